@@ -10,7 +10,7 @@ use criterion::{
     BenchmarkGroup, Criterion, Throughput, criterion_group, criterion_main, measurement::WallTime,
 };
 use eagle_resp::number::LongDouble;
-use eagle_resp::{Decoder, Limits, Protocol, Reply, Requests, format_f64, parse_f64};
+use eagle_resp::{ArgsBatch, DecodeLimits, Decoder, Protocol, Reply, format_f64, parse_f64};
 
 /// Requests of a pipeline.
 const PIPELINE: usize = 32;
@@ -41,9 +41,9 @@ fn set() -> Vec<u8> {
 }
 
 fn decode(group: &mut BenchmarkGroup<'_, WallTime>, name: &str, mut bytes: Vec<u8>, piece: usize) {
-    let limits = Limits::default();
+    let limits = DecodeLimits::default();
     let mut decoder = Decoder::new();
-    let mut requests = Requests::new();
+    let mut requests = ArgsBatch::new();
     group.bench_function(name, |b| {
         b.iter(|| {
             requests.clear();
@@ -79,7 +79,7 @@ fn decoding(c: &mut Criterion) {
 fn encode(
     group: &mut BenchmarkGroup<'_, WallTime>,
     name: &str,
-    say: impl Fn(&mut Reply<'_>, usize),
+    write_reply: impl Fn(&mut Reply<'_>, usize),
 ) {
     let mut out = Vec::new();
     group.bench_function(name, |b| {
@@ -87,7 +87,7 @@ fn encode(
             out.clear();
             let mut reply = Reply::new(&mut out, Protocol::Resp3);
             for i in 0..PIPELINE {
-                say(&mut reply, i);
+                write_reply(&mut reply, i);
             }
             black_box(&out);
         });

@@ -6,7 +6,7 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use eagle_pmem::layout::record_bytes_max;
-use eagle_pmem::{ExtentId, Kind, Log, LogConfig, Policy, PoolOffset, RecordParts};
+use eagle_pmem::{CompactionPolicy, ExtentId, Log, LogConfig, PoolOffset, RecordKind, RecordParts};
 use std::hint::black_box;
 
 const KEY: &[u8; 14] = b"key:0000000000";
@@ -20,7 +20,7 @@ fn log(capacity_bytes: u64) -> Log {
 
 fn append_one(log: &mut Log) -> PoolOffset {
     log.reserve(record_bytes_max(KEY.len(), VALUE.len())).expect("room");
-    log.append(&RecordParts::new(Kind::String, black_box(KEY), &[black_box(VALUE)]))
+    log.append(&RecordParts::new(RecordKind::String, black_box(KEY), &[black_box(VALUE)]))
 }
 
 /// Appends a batch and kills it, so that resident extents are reused in turn.
@@ -53,7 +53,7 @@ fn append(c: &mut Criterion) {
 }
 
 /// Reads and overwrites records, hot and cold.
-fn touch(c: &mut Criterion) {
+fn read_and_overwrite(c: &mut Criterion) {
     let mut group = c.benchmark_group("log");
     group.throughput(Throughput::Elements(BATCH));
     let mut log = log(1 << 30);
@@ -113,27 +113,28 @@ fn relocate(c: &mut Criterion) {
                 let offsets: Vec<PoolOffset> =
                     (0..records + 1).map(|_| append_one(&mut log)).collect();
                 offsets.iter().step_by(2).for_each(|offset| log.kill(*offset));
-                let victim = log.victim(Policy::CostBenefit, 10).expect("a half dead extent");
+                let victim =
+                    log.pick_victim(CompactionPolicy::CostBenefit, 10).expect("a half dead extent");
                 (log, victim)
             },
-            |(mut log, victim)| move_living(&mut log, victim),
+            |(mut log, victim)| move_live_records(&mut log, victim),
             BatchSize::PerIteration,
         );
     });
     group.finish();
 }
 
-fn move_living(log: &mut Log, victim: ExtentId) {
+fn move_live_records(log: &mut Log, victim: ExtentId) {
     let mut walk = log.walk(victim);
-    let mut living = false;
-    while let Some(found) = log.step(&mut walk) {
+    let mut is_live = false;
+    while let Some(found) = log.walk_next(&mut walk) {
         let (offset, version) = (found.offset, found.version);
-        if living {
+        if is_live {
             black_box(log.relocate(offset, version).expect("room"));
         }
-        living = !living;
+        is_live = !is_live;
     }
 }
 
-criterion_group!(benches, append, touch, relocate);
+criterion_group!(benches, append, read_and_overwrite, relocate);
 criterion_main!(benches);

@@ -10,11 +10,11 @@ use std::{
 };
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use eagle_pmem::{Checkpoint, CheckpointWriter};
+use eagle_pmem::{CheckpointWriter, MappedCheckpoint};
 use eagle_shard::{
     call::{DbId, UnixMs},
     shard::{Shard, ShardConfig},
-    value::Encoding,
+    value::StringEncoding,
 };
 
 const DB: DbId = DbId(0);
@@ -27,7 +27,7 @@ fn config() -> ShardConfig {
 }
 
 /// Finishes loading a shard. Commits and syncs complete immediately.
-fn settle(shard: &mut Shard) {
+fn finish_loading(shard: &mut Shard) {
     while let Some(loading) = shard.loading() {
         shard.load(NOW, 100_000).expect("nothing is damaged");
         if loading.bytes_done == loading.bytes_total {
@@ -46,28 +46,28 @@ fn commit(shard: &mut Shard, image: &mut Vec<u8>) {
         }
         image[range.start as usize..end].copy_from_slice(shard.pool_bytes(range));
     }
-    shard.written(position);
-    let mark = shard.begin_sync();
-    shard.end_sync(mark);
+    shard.on_written(position);
+    let marker = shard.begin_sync();
+    shard.end_sync(marker);
 }
 
 /// A pool whose keys were each set `times` times, with the bytes of its file.
 fn pool(times: usize) -> (Shard, Vec<u8>) {
     let mut image = vec![0; 8192];
     let mut shard = Shard::with_image(&config(), &image, None, false).expect("a shard");
-    settle(&mut shard);
+    finish_loading(&mut shard);
     for _ in 0..times {
         for number in 0..KEYS {
             let name = format!("key:{number:010}");
             let key = shard.key(name.as_bytes());
             let old = shard.find(DB, key, NOW);
-            shard.put_string(DB, key, old, &VALUE, None, Encoding::Natural).expect("room");
+            shard.put_string(DB, key, old, &VALUE, None, StringEncoding::Auto).expect("room");
             if number % 10_000 == 0 {
                 commit(&mut shard, &mut image);
             }
         }
     }
-    shard.prepare_to_end();
+    shard.prepare_shutdown();
     commit(&mut shard, &mut image);
     (shard, image)
 }
@@ -81,13 +81,13 @@ fn replay(criterion: &mut Criterion) {
         group.bench_function(name, |bencher| {
             bencher.iter_custom(|rounds| {
                 let open = |_| Shard::with_image(&config(), &image, None, false).expect("a shard");
-                (0..rounds).map(open).map(|shard| timed(shard, settle)).sum()
+                (0..rounds).map(open).map(|shard| timed(shard, finish_loading)).sum()
             });
         });
     }
     let (shard, image) = pool(1);
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("shard-00.checkpoint");
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("shard-00.checkpoint");
     let mut writer = CheckpointWriter::create(&path, config().pool_id).expect("a file");
     shard.write_checkpoint(&mut writer).expect("a file");
     writer.finish().expect("a file");
@@ -95,11 +95,11 @@ fn replay(criterion: &mut Criterion) {
     group.bench_function("checkpoint", |bencher| {
         bencher.iter_custom(|rounds| {
             let open = |()| {
-                let begun = Instant::now();
-                let checkpoint = Checkpoint::open(&path, config().pool_id)
+                let started = Instant::now();
+                let checkpoint = MappedCheckpoint::open(&path, config().pool_id)
                     .expect("a file")
                     .expect("it is whole");
-                let read = begun.elapsed();
+                let read = started.elapsed();
                 let without = timed_open(&image, None);
                 let with = timed_open(&image, Some(&checkpoint));
                 read + with.saturating_sub(without)
@@ -111,18 +111,18 @@ fn replay(criterion: &mut Criterion) {
 }
 
 /// The time to open an image, mostly spent copying it, and to restore a checkpoint if one is given.
-fn timed_open(image: &[u8], checkpoint: Option<&Checkpoint>) -> Duration {
-    let begun = Instant::now();
+fn timed_open(image: &[u8], checkpoint: Option<&MappedCheckpoint>) -> Duration {
+    let started = Instant::now();
     let shard = Shard::with_image(&config(), image, checkpoint, false).expect("a shard");
-    let time = begun.elapsed();
+    let time = started.elapsed();
     drop(black_box(shard));
     time
 }
 
 fn timed(mut shard: Shard, work: impl FnOnce(&mut Shard)) -> Duration {
-    let begun = Instant::now();
+    let started = Instant::now();
     work(&mut shard);
-    let time = begun.elapsed();
+    let time = started.elapsed();
     drop(black_box(shard));
     time
 }

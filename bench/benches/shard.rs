@@ -10,11 +10,11 @@ use std::{hint::black_box, ops::ControlFlow, time::Duration};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use eagle_resp::{Protocol, Reply};
 use eagle_shard::{
-    Budget,
+    WorkBudget,
     call::{DbId, UnixMs},
-    dash::Hashed,
+    dash::HashedKey,
     shard::{Shard, ShardConfig, hash_key},
-    value::{Encoding, HASH},
+    value::{HASH, StringEncoding},
 };
 
 const DB: DbId = DbId(0);
@@ -43,13 +43,13 @@ fn filled(count: usize) -> Shard {
 fn set(shard: &mut Shard, key: &[u8], value: &[u8]) {
     let key = shard.key(key);
     let old = shard.find(DB, key, NOW);
-    shard.put_string(DB, key, old, value, None, Encoding::Natural).expect("room");
+    shard.put_string(DB, key, old, value, None, StringEncoding::Auto).expect("room");
 }
 
 fn get(shard: &mut Shard, key: &[u8], out: &mut Vec<u8>) {
     let key = shard.key(key);
     let mut reply = Reply::new(out, Protocol::Resp2);
-    match shard.find_read(DB, key, NOW) {
+    match shard.find_for_read(DB, key, NOW) {
         Some(found) => shard.string(found).expect("a string").write_bulk(&mut reply),
         None => reply.null(),
     }
@@ -59,7 +59,7 @@ fn get(shard: &mut Shard, key: &[u8], out: &mut Vec<u8>) {
 fn prefetch(shard: &Shard, keys: &[[u8; 14]]) {
     let mut located = [None; BATCH];
     for (key, located) in keys.iter().zip(&mut located) {
-        let hashed: Hashed = hash_key(shard.config().seed, key);
+        let hashed: HashedKey = hash_key(shard.config().seed, key);
         *located = Some(shard.prefetch_bucket(DB, hashed));
     }
     located.iter().flatten().for_each(|at| shard.prefetch_words(DB, *at));
@@ -96,7 +96,7 @@ fn single(c: &mut Criterion) {
                 work += 1;
                 if work % 64 == 0 {
                     black_box(shard.commit().position);
-                    shard.background(NOW, Budget { records: 64, is_idle: false });
+                    shard.run_background(NOW, WorkBudget { records: 64, is_idle: false });
                 }
             });
         });
@@ -195,12 +195,12 @@ fn fields(c: &mut Criterion) {
             let found = shard.find(DB, key, NOW).expect("a hash");
             black_box(
                 shard
-                    .take_entries(&HASH, DB, key, found, fields.iter().map(|field| &field[..]))
+                    .remove_entries(&HASH, DB, key, found, fields.iter().map(|field| &field[..]))
                     .expect("room"),
             );
             put(&mut shard, &fields);
             shard.commit();
-            shard.background(NOW, Budget { records: 64, is_idle: false });
+            shard.run_background(NOW, WorkBudget { records: 64, is_idle: false });
         });
     });
     group.finish();

@@ -10,8 +10,8 @@
 //! bystander                concurrent PINGs, from their own thread
 //! ```
 
-mod bystander;
 mod loads;
+mod ping_thread;
 mod writers;
 
 use std::time::{Duration, Instant};
@@ -19,28 +19,28 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde_json::json;
 
-use self::bystander::Bystander;
-use self::loads::{Load, Round, Rounds};
+use self::loads::{ChurnLoad, ChurnRound, RoundRunner};
+use self::ping_thread::PingThread;
 use crate::client::{Reply, info_field};
-use crate::process::{self, Core};
-use crate::report::{Report, Table};
-use crate::server::{Dialect, Program, Server};
-use crate::setup::Setup;
+use crate::process::{self, CpuId};
+use crate::report::{BenchReport, ReportTable};
+use crate::server::{BenchServer, FlagDialect, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// How long an emptied database may take to release its memory.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
 
 /// Arguments of `cache`.
 #[derive(clap::Args)]
-pub(crate) struct Cache {
+pub(crate) struct CacheArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Shards of EagleDB: with several, all servers run on both cores, which the load then shares
     #[arg(long, default_value_t = 1)]
     shards: usize,
     /// Loads to run [default: all]
     #[arg(long, value_delimiter = ',')]
-    loads: Option<Vec<Load>>,
+    loads: Option<Vec<ChurnLoad>>,
     /// `maxmemory`
     #[arg(long, value_delimiter = ',', default_value = "64mb")]
     limits: Vec<String>,
@@ -74,12 +74,12 @@ pub(crate) struct Cache {
 }
 
 /// Runs the loads on all servers.
-pub(crate) fn run(arguments: &Cache) -> Result<()> {
-    let mut report = Report::new("Keys that come and go", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &CacheArgs) -> Result<()> {
+    let mut report = BenchReport::new("Keys that come and go", arguments.setup.json.as_deref());
     process::pin_this_thread(&cores(arguments, arguments.setup.generator_core))?;
     let mut programs = arguments.setup.programs()?;
     programs[0] = arguments.setup.eagledb(arguments.shards)?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} EagleDB has {} shards and its pool is `{}`. {} rounds, values of {} B, {} connections \
          with {} requests in flight, seed {}. `+` marks a round that had not ended after {} s.",
         arguments.setup.describe(&programs),
@@ -92,7 +92,7 @@ pub(crate) fn run(arguments: &Cache) -> Result<()> {
         arguments.seed,
         arguments.seconds
     ));
-    let heads = [
+    let headers = [
         "load",
         "limit",
         "server",
@@ -104,16 +104,16 @@ pub(crate) fn run(arguments: &Cache) -> Result<()> {
         "most resident MB",
         "used when empty MB",
     ];
-    let mut table = Table::new(&heads);
+    let mut table = ReportTable::new(&headers);
     let mut raw = Vec::new();
-    for load in arguments.loads.as_deref().unwrap_or(&Load::ALL) {
+    for load in arguments.loads.as_deref().unwrap_or(&ChurnLoad::ALL) {
         for limit in &arguments.limits {
             for program in &programs {
                 let outcome = measure(arguments, *load, limit, program);
                 // A server failure is a result too, even if it ends the load.
-                let (cells, figures) = match &outcome {
+                let (cells, results) = match &outcome {
                     Ok(outcome) => (outcome.cells(), outcome.json()),
-                    Err(error) => (failed(error), json!({"error": format!("{error:#}")})),
+                    Err(error) => (failure_cells(error), json!({"error": format!("{error:#}")})),
                 };
                 let row: Vec<String> = [load.name().into(), limit.clone(), program.name.clone()]
                     .into_iter()
@@ -121,27 +121,27 @@ pub(crate) fn run(arguments: &Cache) -> Result<()> {
                     .collect();
                 eprintln!("{}", row.join("  "));
                 raw.push(json!({"load": load.name(), "limit": limit, "server": program.name,
-                    "figures": figures}));
+                    "figures": results}));
                 table.row(row);
             }
         }
     }
     report.table("cache", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
 /// The result of one load on one server.
-struct Outcome {
-    rounds: Vec<Round>,
+struct CacheResult {
+    rounds: Vec<ChurnRound>,
     ping_p99_ms: f64,
     ping_longest_ms: f64,
-    most_resident: u64,
+    peak_resident: u64,
     /// `used_memory` after the last key was removed, minus that of the fresh server.
     used_when_empty: i64,
 }
 
-impl Outcome {
+impl CacheResult {
     fn cells(&self) -> Vec<String> {
         let held = self
             .rounds
@@ -157,7 +157,7 @@ impl Outcome {
             format!("{:.0}", requests as f64 / seconds / 1e3),
             format!("{:.2}", self.ping_p99_ms),
             format!("{:.1}", self.ping_longest_ms),
-            format!("{:.0}", self.most_resident as f64 / 1e6),
+            format!("{:.0}", self.peak_resident as f64 / 1e6),
             format!("{:.2}", self.used_when_empty as f64 / 1e6),
         ]
     }
@@ -167,67 +167,72 @@ impl Outcome {
             "rounds": self.rounds,
             "ping_p99_ms": self.ping_p99_ms,
             "ping_longest_ms": self.ping_longest_ms,
-            "most_resident": self.most_resident,
+            "most_resident": self.peak_resident,
             "used_when_empty": self.used_when_empty,
         })
     }
 }
 
 /// The table cells for a load that a server did not complete.
-fn failed(error: &anyhow::Error) -> Vec<String> {
+fn failure_cells(error: &anyhow::Error) -> Vec<String> {
     let none = || "-".to_owned();
     vec![format!("{error:#}"), none(), none(), none(), none(), none(), none()]
 }
 
-fn measure(arguments: &Cache, load: Load, limit: &str, program: &Program) -> Result<Outcome> {
+fn measure(
+    arguments: &CacheArgs,
+    load: ChurnLoad,
+    limit: &str,
+    program: &ServerProgram,
+) -> Result<CacheResult> {
     let mut program = program.clone();
     let policy = arguments.policy.as_deref().unwrap_or(load.policy());
     program
         .arguments
         .extend(["--maxmemory", limit, "--maxmemory-policy", policy].map(String::from));
-    if matches!(program.dialect, Dialect::Eagle { .. }) {
+    if matches!(program.dialect, FlagDialect::Eagle { .. }) {
         program.arguments.extend(["--pool".into(), arguments.pool.clone()]);
     }
-    let server = Server::start(&program, &cores(arguments, arguments.setup.server_core))?;
+    let server = BenchServer::start(&program, &cores(arguments, arguments.setup.server_core))?;
     let fresh = used_memory(&server)?;
-    let bystander = Bystander::start(server.address)?;
-    let rounds = Rounds::connect(arguments, load, &server)?.run();
-    let delays = bystander.stop();
+    let pinger = PingThread::start(server.address)?;
+    let rounds = RoundRunner::connect(arguments, load, &server)?.run();
+    let delays = pinger.stop();
     // A server that exited during a load has logged why.
     let rounds = rounds
         .with_context(|| format!("the load ended early; the server wrote: {}", server.output()))?;
-    let (delays, most_resident) = (delays?, server.peak_resident_bytes()?);
+    let (delays, peak_resident) = (delays?, server.peak_resident_bytes()?);
     let used_when_empty = used_when_empty(&server, load, fresh)?;
-    Ok(Outcome {
+    Ok(CacheResult {
         rounds,
         ping_p99_ms: delays.p99_ms(),
         ping_longest_ms: delays.longest_ms(),
-        most_resident,
+        peak_resident,
         used_when_empty,
     })
 }
 
 /// The memory that the empty database uses. Flushes it first if the load leaves keys.
-fn used_when_empty(server: &Server, load: Load, fresh: i64) -> Result<i64> {
+fn used_when_empty(server: &BenchServer, load: ChurnLoad, fresh: i64) -> Result<i64> {
     if !load.ends_empty() {
         server.client()?.expect_ok(&["FLUSHALL"])?;
     }
     let deadline = Instant::now() + SETTLE_MAX;
-    let mut least = i64::MAX;
+    let mut lowest = i64::MAX;
     while Instant::now() < deadline {
-        least = least.min(used_memory(server)? - fresh);
+        lowest = lowest.min(used_memory(server)? - fresh);
         std::thread::sleep(Duration::from_millis(100));
     }
-    Ok(least)
+    Ok(lowest)
 }
 
-fn used_memory(server: &Server) -> Result<i64> {
+fn used_memory(server: &BenchServer) -> Result<i64> {
     let info = server.client()?.call(&["INFO", "memory"])?.text()?;
     Ok(info_field(&info, "used_memory").context("used_memory of INFO")?.parse()?)
 }
 
 /// The number of keys.
-fn held_keys(server: &Server) -> Result<u64> {
+fn key_count(server: &BenchServer) -> Result<u64> {
     match server.client()?.call(&["DBSIZE"])? {
         Reply::Integer(count) => Ok(count.try_into()?),
         other => anyhow::bail!("DBSIZE answered {other:?}"),
@@ -235,6 +240,6 @@ fn held_keys(server: &Server) -> Result<u64> {
 }
 
 /// The cores for one side: its own core with one shard, and all cores with several.
-fn cores(arguments: &Cache, own: Core) -> Vec<Core> {
+fn cores(arguments: &CacheArgs, own: CpuId) -> Vec<CpuId> {
     if arguments.shards > 1 { arguments.setup.both_cores().to_vec() } else { vec![own] }
 }

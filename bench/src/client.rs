@@ -60,11 +60,11 @@ impl Reply {
 }
 
 /// A connection to a server.
-pub(crate) struct Client {
+pub(crate) struct BlockingClient {
     stream: BufReader<TcpStream>,
 }
 
-impl Client {
+impl BlockingClient {
     /// Connects to a server.
     pub(crate) fn connect(address: SocketAddr) -> Result<Self> {
         let stream = connect(address)?;

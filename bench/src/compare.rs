@@ -11,25 +11,25 @@ use anyhow::Result;
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::generator::{Generator, Goal, Tally};
-use crate::host::Host;
-use crate::measure::{FILL_PIPELINE, Measure, measure};
+use crate::generator::{LoadGenerator, RunTotals, StopCondition};
+use crate::host::ServerHost;
+use crate::measure::{FILL_PIPELINE, LoadMeasurement, measure};
 use crate::redis_benchmark;
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, Workload};
-use crate::server::{Dialect, Program, Server};
-use crate::setup::Setup;
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind};
+use crate::server::{BenchServer, FlagDialect, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// How long a server is under load before a measurement starts.
 const WARM_UP: Duration = Duration::from_millis(200);
 
 /// Arguments of `compare`.
 #[derive(clap::Args)]
-pub(crate) struct Compare {
+pub(crate) struct CompareArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     #[command(flatten)]
-    load: Load,
+    load: LoadArgs,
     /// The load generator
     #[arg(long, value_enum, default_value = "own")]
     generator: GeneratorKind,
@@ -47,10 +47,10 @@ pub(crate) struct Compare {
 
 /// The parameters of the load.
 #[derive(clap::Args)]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     /// Commands to measure
     #[arg(long, value_delimiter = ',', default_value = "set,get,incr,mset")]
-    pub(crate) workloads: Vec<Workload>,
+    pub(crate) workloads: Vec<WorkloadKind>,
     /// Requests in flight on each connection
     #[arg(long, value_delimiter = ',', default_value = "1,16,32,64")]
     pub(crate) pipelines: Vec<usize>,
@@ -75,22 +75,23 @@ enum GeneratorKind {
 }
 
 /// A server under test, with its load generator.
-struct Subject {
-    server: Server,
-    dialect: Dialect,
-    generator: Generator,
+struct ServerUnderTest {
+    server: BenchServer,
+    dialect: FlagDialect,
+    generator: LoadGenerator,
 }
 
 /// Runs the comparison.
-pub(crate) fn run(arguments: &Compare) -> Result<()> {
-    let mut report = Report::new("Throughput and CPU a request", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &CompareArgs) -> Result<()> {
+    let mut report =
+        BenchReport::new("Throughput and CPU a request", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = programs(arguments)?;
-    introduce(&report, arguments, &programs);
+    describe_setup(&report, arguments, &programs);
     let mut subjects =
         programs.iter().map(|program| start(program, arguments)).collect::<Result<Vec<_>>>()?;
 
-    let mut table = Table::new(&[
+    let mut table = ReportTable::new(&[
         "command",
         "pipeline",
         "server",
@@ -117,33 +118,33 @@ pub(crate) fn run(arguments: &Compare) -> Result<()> {
         }
     }
     report.table("medians", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
-fn programs(arguments: &Compare) -> Result<Vec<Program>> {
+fn programs(arguments: &CompareArgs) -> Result<Vec<ServerProgram>> {
     let mut programs = arguments.setup.programs()?;
-    programs.extend(arguments.floor.clone().map(|path| Program {
+    programs.extend(arguments.floor.clone().map(|path| ServerProgram {
         name: "floor".into(),
         note: path.display().to_string(),
         path,
-        dialect: Dialect::Floor,
+        dialect: FlagDialect::Floor,
         preload: None,
         arguments: Vec::new(),
-        host: Host::SAME,
+        host: ServerHost::SAME,
     }));
     Ok(programs)
 }
 
-fn start(program: &Program, arguments: &Compare) -> Result<Subject> {
+fn start(program: &ServerProgram, arguments: &CompareArgs) -> Result<ServerUnderTest> {
     let server = arguments.setup.start(program)?;
-    let generator = Generator::connect(server.address, arguments.load.connections)?;
-    Ok(Subject { server, dialect: program.dialect, generator })
+    let generator = LoadGenerator::connect(server.address, arguments.load.connections)?;
+    Ok(ServerUnderTest { server, dialect: program.dialect, generator })
 }
 
-fn introduce(report: &Report, arguments: &Compare, programs: &[Program]) {
+fn describe_setup(report: &BenchReport, arguments: &CompareArgs, programs: &[ServerProgram]) {
     let load = &arguments.load;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} {} connections, {} keys, values of {} B, median of {} rounds of {} s, servers taking \
          turns; load by {}. Ratios are EagleDB's figure to this server's.",
         arguments.setup.describe(programs),
@@ -160,17 +161,23 @@ fn introduce(report: &Report, arguments: &Compare, programs: &[Program]) {
 }
 
 /// Fills every server with only the keys of the workload, and returns the requests to send.
-fn prepare(subjects: &mut [Subject], workload: Workload, arguments: &Compare) -> Result<Requests> {
+fn prepare(
+    subjects: &mut [ServerUnderTest],
+    workload: WorkloadKind,
+    arguments: &CompareArgs,
+) -> Result<RequestList> {
     let load = &arguments.load;
     let mut rng = Rng::with_seed(1);
     let writer = workload.writer();
     let fill = writer.requests(load.keys, load.value_bytes, &mut rng);
-    for subject in subjects.iter_mut().filter(|subject| takes(subject, workload)) {
-        if subject.dialect != Dialect::Floor {
+    for subject in subjects.iter_mut().filter(|subject| supports(subject, workload)) {
+        if subject.dialect != FlagDialect::Floor {
             subject.server.client()?.expect_ok(&["FLUSHALL"])?;
         }
         match arguments.generator {
-            GeneratorKind::Own => subject.generator.run(&[&fill], FILL_PIPELINE, Goal::Once)?,
+            GeneratorKind::Own => {
+                subject.generator.run(&[&fill], FILL_PIPELINE, StopCondition::Once)?
+            }
             GeneratorKind::RedisBenchmark => redis_benchmark::run_requests(
                 subject.server.address,
                 writer,
@@ -184,22 +191,23 @@ fn prepare(subjects: &mut [Subject], workload: Workload, arguments: &Compare) ->
 }
 
 /// The baseline server only knows two commands.
-fn takes(subject: &Subject, workload: Workload) -> bool {
-    subject.dialect != Dialect::Floor || matches!(workload, Workload::Set | Workload::Get)
+fn supports(subject: &ServerUnderTest, workload: WorkloadKind) -> bool {
+    subject.dialect != FlagDialect::Floor
+        || matches!(workload, WorkloadKind::Set | WorkloadKind::Get)
 }
 
 /// The measurements of each server, in the order of the servers.
 fn measure_rounds(
-    subjects: &mut [Subject],
-    workload: Workload,
-    requests: &Requests,
+    subjects: &mut [ServerUnderTest],
+    workload: WorkloadKind,
+    requests: &RequestList,
     pipeline: usize,
-    arguments: &Compare,
-) -> Result<Vec<Vec<Measure>>> {
+    arguments: &CompareArgs,
+) -> Result<Vec<Vec<LoadMeasurement>>> {
     let mut rounds = vec![Vec::new(); subjects.len()];
     for _ in 0..arguments.rounds {
         for (subject, measures) in subjects.iter_mut().zip(&mut rounds) {
-            if takes(subject, workload) {
+            if supports(subject, workload) {
                 measures.push(measure_once(subject, workload, requests, pipeline, arguments)?);
             }
         }
@@ -208,17 +216,19 @@ fn measure_rounds(
 }
 
 fn measure_once(
-    subject: &mut Subject,
-    workload: Workload,
-    requests: &Requests,
+    subject: &mut ServerUnderTest,
+    workload: WorkloadKind,
+    requests: &RequestList,
     pipeline: usize,
-    arguments: &Compare,
-) -> Result<Measure> {
+    arguments: &CompareArgs,
+) -> Result<LoadMeasurement> {
     let address = subject.server.address;
     let duration = Duration::from_secs_f64(arguments.seconds);
-    let mut load = |duration: Duration| -> Result<Tally> {
+    let mut load = |duration: Duration| -> Result<RunTotals> {
         match arguments.generator {
-            GeneratorKind::Own => subject.generator.run(&[requests], pipeline, Goal::For(duration)),
+            GeneratorKind::Own => {
+                subject.generator.run(&[requests], pipeline, StopCondition::For(duration))
+            }
             GeneratorKind::RedisBenchmark => {
                 redis_benchmark::run(address, workload, pipeline, &arguments.load, duration)
             }
@@ -229,21 +239,21 @@ fn measure_once(
 }
 
 fn add_rows(
-    table: &mut Table,
-    subjects: &[Subject],
-    workload: Workload,
+    table: &mut ReportTable,
+    subjects: &[ServerUnderTest],
+    workload: WorkloadKind,
     pipeline: usize,
-    rounds: &[Vec<Measure>],
+    rounds: &[Vec<LoadMeasurement>],
 ) {
-    let rate = |measures: &[Measure]| median(measures.iter().map(|measure| measure.rate));
-    let cpu = |measures: &[Measure]| median(measures.iter().map(|measure| measure.cpu_us));
+    let rate = |measures: &[LoadMeasurement]| median(measures.iter().map(|measure| measure.rate));
+    let cpu = |measures: &[LoadMeasurement]| median(measures.iter().map(|measure| measure.cpu_us));
     let (our_rate, our_cpu) = (rate(&rounds[0]), cpu(&rounds[0]));
     for (number, (subject, measures)) in subjects.iter().zip(rounds).enumerate() {
         if measures.is_empty() {
             continue;
         }
-        let ratio = |ours: f64, theirs: f64| {
-            if number == 0 { String::new() } else { format!("{:.2}", ours / theirs) }
+        let ratio = |eagle: f64, peer: f64| {
+            if number == 0 { String::new() } else { format!("{:.2}", eagle / peer) }
         };
         let rates = measures.iter().map(|measure| measure.rate / 1e3);
         let (lowest, highest) = (rates.clone().fold(f64::MAX, f64::min), rates.fold(0.0, f64::max));

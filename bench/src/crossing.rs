@@ -13,14 +13,14 @@ use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::client::Client;
-use crate::generator::{Generator, Goal};
-use crate::measure::{FILL_PIPELINE, Measure, measure, write_keys};
+use crate::client::BlockingClient;
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::measure::{FILL_PIPELINE, LoadMeasurement, measure, write_keys};
 use crate::process;
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, Workload, key, shuffled};
-use crate::server::Server;
-use crate::setup::Setup;
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind, key, shuffled};
+use crate::server::BenchServer;
+use crate::setup::SetupArgs;
 
 /// Cores, and shards of the server.
 const CORES: usize = 2;
@@ -29,12 +29,12 @@ const SLOTS: u16 = 16_384;
 
 /// Arguments of `crossing`.
 #[derive(clap::Args)]
-pub(crate) struct Crossing {
+pub(crate) struct CrossingArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Commands to measure
     #[arg(long, value_delimiter = ',', default_value = "set,get")]
-    workloads: Vec<Workload>,
+    workloads: Vec<WorkloadKind>,
     /// Requests in flight on each connection
     #[arg(long, value_delimiter = ',', default_value = "1,16")]
     pipelines: Vec<usize>,
@@ -56,16 +56,16 @@ pub(crate) struct Crossing {
 }
 
 /// Measures EagleDB alternately with none and with half of the commands crossing cores.
-pub(crate) fn run(arguments: &Crossing) -> Result<()> {
-    let mut report = Report::new("Commands that cross cores", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &CrossingArgs) -> Result<()> {
+    let mut report = BenchReport::new("Commands that cross cores", arguments.setup.json.as_deref());
     let cores = arguments.setup.both_cores();
     process::pin_this_thread(&cores)?;
-    let server = Server::start(&arguments.setup.eagledb(CORES)?, &cores)?;
+    let server = BenchServer::start(&arguments.setup.eagledb(CORES)?, &cores)?;
     let (mut home, mut anywhere) = (
         connections_at_home(server.address, arguments.connections)?,
-        Generator::connect(server.address, arguments.connections)?,
+        LoadGenerator::connect(server.address, arguments.connections)?,
     );
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} shards and the load on cores {} and {}; {} connections, {} keys, values of {} B, \
          median of {} rounds of {} s.",
         CORES,
@@ -82,12 +82,12 @@ pub(crate) fn run(arguments: &Crossing) -> Result<()> {
     let order = shuffled(0..arguments.keys, &mut rng);
     write_keys(&mut anywhere, &order, |_| arguments.value_bytes, None, FILL_PIPELINE)?;
     let mut table =
-        Table::new(&["command", "pipeline", "crossing", "CPU us/req", "ratio", "K req/s"]);
+        ReportTable::new(&["command", "pipeline", "crossing", "CPU us/req", "ratio", "K req/s"]);
     for workload in arguments.workloads.iter().copied() {
-        let lists = Lists::new(workload, arguments.keys, arguments.value_bytes, &mut rng)?;
+        let lists = ShardRequests::new(workload, arguments.keys, arguments.value_bytes, &mut rng)?;
         for pipeline in arguments.pipelines.iter().copied() {
             eprintln!("{} at pipeline {pipeline}", workload.name());
-            let goal = Goal::For(Duration::from_secs_f64(arguments.seconds));
+            let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
             let (mut none, mut half) = (Vec::new(), Vec::new());
             for _ in 0..arguments.rounds {
                 none.push(measure(&server, || {
@@ -96,7 +96,7 @@ pub(crate) fn run(arguments: &Crossing) -> Result<()> {
                 half.push(measure(&server, || anywhere.run(&[&lists.all], pipeline, goal))?);
             }
             let name = format!("{} at pipeline {pipeline}", workload.name());
-            report.figures(&name, json!({"none": none, "half": half}));
+            report.add_json(&name, json!({"none": none, "half": half}));
             add_rows(&mut table, workload, pipeline, &none, &half);
         }
     }
@@ -105,13 +105,13 @@ pub(crate) fn run(arguments: &Crossing) -> Result<()> {
 }
 
 fn add_rows(
-    table: &mut Table,
-    workload: Workload,
+    table: &mut ReportTable,
+    workload: WorkloadKind,
     pipeline: usize,
-    none: &[Measure],
-    half: &[Measure],
+    none: &[LoadMeasurement],
+    half: &[LoadMeasurement],
 ) {
-    let cpu = |measures: &[Measure]| median(measures.iter().map(|measure| measure.cpu_us));
+    let cpu = |measures: &[LoadMeasurement]| median(measures.iter().map(|measure| measure.cpu_us));
     for (name, measures) in [("none", none), ("half", half)] {
         let rate = median(measures.iter().map(|measure| measure.rate));
         table.row(vec![
@@ -126,35 +126,35 @@ fn add_rows(
 }
 
 /// The requests of a workload: over all keys, and over each shard's.
-struct Lists {
-    all: Requests,
-    by_shard: [Requests; CORES],
+struct ShardRequests {
+    all: RequestList,
+    by_shard: [RequestList; CORES],
 }
 
-impl Lists {
-    fn new(workload: Workload, keys: u32, value_bytes: usize, rng: &mut Rng) -> Result<Self> {
+impl ShardRequests {
+    fn new(workload: WorkloadKind, keys: u32, value_bytes: usize, rng: &mut Rng) -> Result<Self> {
         let order = shuffled(0..keys, rng);
         let of = |keys: &[u32]| match workload {
-            Workload::Set => Ok(Requests::set(keys, |_| value_bytes, None)),
-            Workload::Get => Ok(Requests::get(keys, value_bytes)),
+            WorkloadKind::Set => Ok(RequestList::set(keys, |_| value_bytes, None)),
+            WorkloadKind::Get => Ok(RequestList::get(keys, value_bytes)),
             _ => bail!("crossing measures set and get"),
         };
         let (first, second): (Vec<u32>, Vec<u32>) =
-            order.iter().partition(|number| shard(&key("key", **number), CORES) == 0);
+            order.iter().partition(|number| shard_of_key(&key("key", **number), CORES) == 0);
         Ok(Self { all: of(&order)?, by_shard: [of(&first)?, of(&second)?] })
     }
 }
 
 /// Opens connections until each core is the home of half of them. Each sends the requests for its
 /// own core.
-fn connections_at_home(address: SocketAddr, connections: usize) -> Result<Generator> {
+fn connections_at_home(address: SocketAddr, connections: usize) -> Result<LoadGenerator> {
     let wanted = (connections / CORES).max(1);
     let mut at: [Vec<TcpStream>; CORES] = Default::default();
     for _ in 0..wanted * 40 {
         if at.iter().all(|streams| streams.len() == wanted) {
             break;
         }
-        let mut client = Client::connect(address)?;
+        let mut client = BlockingClient::connect(address)?;
         let info = client.call(&["CLIENT", "INFO"])?.text()?;
         let core =
             home_core(&info).with_context(|| format!("CLIENT INFO tells no core=: {info}"))?;
@@ -168,7 +168,7 @@ fn connections_at_home(address: SocketAddr, connections: usize) -> Result<Genera
     }
     let [first, second] = at;
     ensure!(first.len() == wanted && second.len() == wanted, "all connections land on one core");
-    Generator::over(first.into_iter().chain(second).collect(), |number| number / wanted)
+    LoadGenerator::from_streams(first.into_iter().chain(second).collect(), |number| number / wanted)
 }
 
 /// The value of `core=` in a CLIENT INFO line.
@@ -177,7 +177,7 @@ pub(crate) fn home_core(info: &str) -> Option<usize> {
 }
 
 /// The shard that owns a key, given the number of shards.
-pub(crate) fn shard(key: &[u8], shards: usize) -> usize {
+pub(crate) fn shard_of_key(key: &[u8], shards: usize) -> usize {
     usize::from(crc16(key) % SLOTS) % shards
 }
 
@@ -215,40 +215,46 @@ mod tests {
     fn with_none_crossing_a_connection_requests_only_keys_of_its_core() {
         // A mock server assigns connections alternately to two cores, and counts the keys that
         // arrive on the wrong one.
-        let strays = Arc::new(AtomicUsize::new(0));
-        let address = serve_on_two_cores(Arc::clone(&strays));
-        let lists = Lists::new(Workload::Get, 1000, 0, &mut Rng::with_seed(1)).unwrap();
+        let misrouted = Arc::new(AtomicUsize::new(0));
+        let address = serve_on_two_cores(Arc::clone(&misrouted));
+        let lists = ShardRequests::new(WorkloadKind::Get, 1000, 0, &mut Rng::with_seed(1)).unwrap();
         let mut home = connections_at_home(address, 6).unwrap();
-        let tally = home.run(&[&lists.by_shard[0], &lists.by_shard[1]], 4, Goal::Once).unwrap();
-        assert_eq!((tally.requests, strays.load(Relaxed)), (1000, 0));
+        let tally =
+            home.run(&[&lists.by_shard[0], &lists.by_shard[1]], 4, StopCondition::Once).unwrap();
+        assert_eq!((tally.requests, misrouted.load(Relaxed)), (1000, 0));
 
-        let mut anywhere = Generator::connect(address, 6).unwrap();
-        let tally = anywhere.run(&[&lists.all], 4, Goal::Once).unwrap();
-        let crossed = strays.load(Relaxed);
+        let mut anywhere = LoadGenerator::connect(address, 6).unwrap();
+        let tally = anywhere.run(&[&lists.all], 4, StopCondition::Once).unwrap();
+        let crossed = misrouted.load(Relaxed);
         assert_eq!(tally.requests, 1000);
         assert!((400..600).contains(&crossed), "{crossed} of 1000 crossed");
     }
 
-    fn serve_on_two_cores(strays: Arc<AtomicUsize>) -> SocketAddr {
+    fn serve_on_two_cores(misrouted: Arc<AtomicUsize>) -> SocketAddr {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
-                let (stream, strays) = (stream.unwrap(), Arc::clone(&strays));
-                std::thread::spawn(move || serve(BufReader::new(stream), number % CORES, &strays));
+                let (stream, misrouted) = (stream.unwrap(), Arc::clone(&misrouted));
+                std::thread::spawn(move || {
+                    serve(BufReader::new(stream), number % CORES, &misrouted)
+                });
             }
         });
         address
     }
 
     /// Replies to CLIENT INFO with the core, and to every GET with an empty value.
-    fn serve(mut stream: BufReader<TcpStream>, core: usize, strays: &AtomicUsize) {
+    fn serve(mut stream: BufReader<TcpStream>, core: usize, misrouted: &AtomicUsize) {
         let mut line = String::new();
         while stream.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {
             let reply = match line.trim_end() {
                 "INFO" => "$6\r\ncore=C\r\n".replace('C', &core.to_string()),
                 key if key.starts_with("key:") => {
-                    strays.fetch_add(usize::from(shard(key.as_bytes(), CORES) != core), Relaxed);
+                    misrouted.fetch_add(
+                        usize::from(shard_of_key(key.as_bytes(), CORES) != core),
+                        Relaxed,
+                    );
                     "$0\r\n\r\n".to_owned()
                 }
                 _ => String::new(),

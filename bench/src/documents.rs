@@ -12,30 +12,30 @@ use fastrand::Rng;
 use serde_json::json;
 
 use crate::client::Reply;
-use crate::generator::{Generator, Goal};
-use crate::measure::{Measure, measure};
-use crate::peers::Peer;
-use crate::pinger::{Delays, Pinger};
-use crate::replies::Expect;
-use crate::report::{Report, Table};
-use crate::requests::{Requests, shuffled};
-use crate::server::Program;
-use crate::setup::{self, Setup};
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::measure::{LoadMeasurement, measure};
+use crate::peers::PeerServer;
+use crate::pinger::{LatencyProbe, PingLatencies};
+use crate::replies::ExpectedReply;
+use crate::report::{BenchReport, ReportTable};
+use crate::requests::{RequestList, shuffled};
+use crate::server::ServerProgram;
+use crate::setup::{self, SetupArgs};
 
 /// Bytes of a member of a document, and of its value.
 const MEMBER_BYTES: usize = 50;
 const VALUE_BYTES: usize = 40;
 /// How long other clients are observed after a command's reply, since it may leave background work,
 /// as a snapshot does.
-const BEHIND: Duration = Duration::from_millis(500);
+const OBSERVE_AFTER: Duration = Duration::from_millis(500);
 /// The document bytes per request list, which bounds the generator's memory.
-const BYTES_A_LIST: usize = 32 << 20;
+const BYTES_PER_LIST: usize = 32 << 20;
 
 /// Arguments of `documents`.
 #[derive(clap::Args)]
-pub(crate) struct Documents {
+pub(crate) struct DocumentsArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Bytes of a document
     #[arg(long, value_delimiter = ',', default_value = "200,2000,200000")]
     bytes: Vec<usize>,
@@ -57,30 +57,34 @@ pub(crate) struct Documents {
 }
 
 /// Measures all sizes on both servers.
-pub(crate) fn run(arguments: &Documents) -> Result<()> {
-    let mut report = Report::new("JSON documents", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &DocumentsArgs) -> Result<()> {
+    let mut report = BenchReport::new("JSON documents", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let mut programs = vec![arguments.setup.eagledb(1)?];
-    match Peer::RedisJson.program(&setup::peers_dir(arguments.setup.peers_dir())?) {
+    match PeerServer::RedisJson.program(&setup::peers_dir(arguments.setup.peers_dir())?) {
         Ok(program) => programs.push(program),
         Err(error) => eprintln!("left out: {error}"),
     }
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} {} MB of documents of each size. {} connections, pipeline {}.",
         arguments.setup.describe(&programs),
         arguments.megabytes,
         arguments.connections,
         arguments.pipeline
     ));
-    tell_costs(arguments, &programs, &mut report)?;
-    tell_delays(arguments, &programs, &mut report)?;
+    report_costs(arguments, &programs, &mut report)?;
+    report_latencies(arguments, &programs, &mut report)?;
     report.finish()
 }
 
 /// Reports the cost of the commands for each document size.
-fn tell_costs(arguments: &Documents, programs: &[Program], report: &mut Report) -> Result<()> {
-    let heads = ["server", "document B", "command", "requests/s", "CPU us", "B of memory"];
-    let (mut table, mut raw) = (Table::new(&heads), Vec::new());
+fn report_costs(
+    arguments: &DocumentsArgs,
+    programs: &[ServerProgram],
+    report: &mut BenchReport,
+) -> Result<()> {
+    let headers = ["server", "document B", "command", "requests/s", "CPU us", "B of memory"];
+    let (mut table, mut raw) = (ReportTable::new(&headers), Vec::new());
     for program in programs {
         for bytes in arguments.bytes.iter().copied() {
             let (memory, measures) = measure_size(arguments, program, bytes)?;
@@ -99,57 +103,68 @@ fn tell_costs(arguments: &Documents, programs: &[Program], report: &mut Report) 
         }
     }
     report.table("documents", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     Ok(())
 }
 
 /// Reports the latency of another client during commands on a very large document.
-fn tell_delays(arguments: &Documents, programs: &[Program], report: &mut Report) -> Result<()> {
-    let heads = ["server", "command", "round trip ms", "PINGs", "p99 ms", "longest ms"];
-    let (mut table, mut raw) = (Table::new(&heads), Vec::new());
+fn report_latencies(
+    arguments: &DocumentsArgs,
+    programs: &[ServerProgram],
+    report: &mut BenchReport,
+) -> Result<()> {
+    let headers = ["server", "command", "round trip ms", "PINGs", "p99 ms", "longest ms"];
+    let (mut table, mut raw) = (ReportTable::new(&headers), Vec::new());
     for program in programs {
-        for (command, ms, beside) in measure_long(arguments, program)? {
+        for (command, ms, pings) in measure_long(arguments, program)? {
             table.row(vec![
                 program.name.clone(),
                 command.to_owned(),
                 format!("{ms:.1}"),
-                beside.len().to_string(),
-                format!("{:.3}", beside.p99_ms()),
-                format!("{:.2}", beside.longest_ms()),
+                pings.len().to_string(),
+                format!("{:.3}", pings.p99_ms()),
+                format!("{:.2}", pings.longest_ms()),
             ]);
             raw.push(json!({"server": program.name, "command": command, "round_trip_ms": ms,
-                "p99_ms": beside.p99_ms(), "longest_ms": beside.longest_ms()}));
+                "p99_ms": pings.p99_ms(), "longest_ms": pings.longest_ms()}));
         }
     }
-    report.say(&format!("PINGs of another client beside a document of {} B.", arguments.long));
+    report.print_paragraph(&format!(
+        "PINGs of another client beside a document of {} B.",
+        arguments.long
+    ));
     report.table("beside", &table);
-    report.figures("delays", raw.into());
+    report.add_json("delays", raw.into());
     Ok(())
 }
 
 /// The memory per document in bytes, and the cost of each command.
 fn measure_size(
-    arguments: &Documents,
-    program: &Program,
+    arguments: &DocumentsArgs,
+    program: &ServerProgram,
     bytes: usize,
-) -> Result<(f64, Vec<(&'static str, Measure)>)> {
+) -> Result<(f64, Vec<(&'static str, LoadMeasurement)>)> {
     let server = arguments.setup.start(program)?;
-    let mut generator = Generator::connect(server.address, arguments.connections)?;
-    generator.run(&[&Requests::ping(100_000)], 64, Goal::Once)?;
+    let mut generator = LoadGenerator::connect(server.address, arguments.connections)?;
+    generator.run(&[&RequestList::ping(100_000)], 64, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
     let count = (arguments.megabytes * 1_000_000 / bytes).max(1) as u32;
     fill(&mut generator, count, bytes)?;
     let memory = server.resident_bytes()?.saturating_sub(empty) as f64 / f64::from(count);
     let order = shuffled(0..count, &mut Rng::with_seed(1));
     let loads = [
-        ("JSON.GET key .name", Expect::bulk(VALUE_BYTES + 2), &["JSON.GET", ".name"][..]),
-        ("JSON.SET key .count 1234567", Expect::simple("OK"), &["JSON.SET", ".count", "1234567"]),
-        ("JSON.ARRAPPEND key .list 7", Expect::Integer, &["JSON.ARRAPPEND", ".list", "7"]),
+        ("JSON.GET key .name", ExpectedReply::bulk(VALUE_BYTES + 2), &["JSON.GET", ".name"][..]),
+        (
+            "JSON.SET key .count 1234567",
+            ExpectedReply::simple("OK"),
+            &["JSON.SET", ".count", "1234567"],
+        ),
+        ("JSON.ARRAPPEND key .list 7", ExpectedReply::Integer, &["JSON.ARRAPPEND", ".list", "7"]),
     ];
-    let goal = Goal::For(Duration::from_secs_f64(arguments.seconds));
+    let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
     let mut measures = Vec::new();
-    for (name, expect, words) in loads {
-        let requests = Requests::on_documents(expect, &order, words);
+    for (name, expect, command_args) in loads {
+        let requests = RequestList::on_documents(expect, &order, command_args);
         let load = || generator.run(&[&requests], arguments.pipeline, goal);
         measures.push((name, measure(&server, load)?));
     }
@@ -157,15 +172,15 @@ fn measure_size(
 }
 
 /// Sets all documents.
-fn fill(generator: &mut Generator, count: u32, bytes: usize) -> Result<()> {
+fn fill(generator: &mut LoadGenerator, count: u32, bytes: usize) -> Result<()> {
     let text = document(bytes);
     let numbers: Vec<u32> = (0..count).collect();
-    for numbers in numbers.chunks((BYTES_A_LIST / bytes).max(1)) {
-        let words = ["JSON.SET", ".", &text];
+    for numbers in numbers.chunks((BYTES_PER_LIST / bytes).max(1)) {
+        let command_args = ["JSON.SET", ".", &text];
         generator.run(
-            &[&Requests::on_documents(Expect::simple("OK"), numbers, &words)],
+            &[&RequestList::on_documents(ExpectedReply::simple("OK"), numbers, &command_args)],
             1,
-            Goal::Once,
+            StopCondition::Once,
         )?;
     }
     Ok(())
@@ -173,11 +188,11 @@ fn fill(generator: &mut Generator, count: u32, bytes: usize) -> Result<()> {
 
 /// The round trip of each command on one large document, and the PING latencies meanwhile.
 fn measure_long(
-    arguments: &Documents,
-    program: &Program,
-) -> Result<Vec<(&'static str, f64, Delays)>> {
+    arguments: &DocumentsArgs,
+    program: &ServerProgram,
+) -> Result<Vec<(&'static str, f64, PingLatencies)>> {
     let server = arguments.setup.start(program)?;
-    let (mut client, mut pinger) = (server.client()?, Pinger::connect(server.address)?);
+    let (mut client, mut pinger) = (server.client()?, LatencyProbe::connect(server.address)?);
     let text = document(arguments.long);
     // The last text, which comes after all others.
     let last = text.rsplit('"').nth(3).unwrap_or("a");
@@ -202,23 +217,23 @@ fn measure_long(
         ("FLUSHALL", &["FLUSHALL"]),
     ];
     let mut rows = Vec::new();
-    for (name, words) in commands {
+    for (name, command_args) in commands {
         let mut request = Vec::new();
-        encode_into(&mut request, words.iter().map(|word| word.as_bytes()));
-        pinger.take();
+        encode_into(&mut request, command_args.iter().map(|word| word.as_bytes()));
+        pinger.take_latencies();
         let sent = Instant::now();
         client.send(&request)?;
         while !client.has_reply()? {
             pinger.poll()?;
         }
         let (ms, replied) = (sent.elapsed().as_secs_f64() * 1e3, Instant::now());
-        while replied.elapsed() < BEHIND {
+        while replied.elapsed() < OBSERVE_AFTER {
             pinger.poll()?;
         }
-        let beside = pinger.take();
+        let pings = pinger.take_latencies();
         let reply = client.reply()?;
         ensure!(!matches!(reply, Reply::Error(_)), "{name}: {reply:?}");
-        rows.push((name, ms, beside));
+        rows.push((name, ms, pings));
     }
     Ok(rows)
 }

@@ -22,24 +22,24 @@ use fastrand::Rng;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use crate::generator::{Generator, Goal};
-use crate::measure::{FILL_PIPELINE, Measure, measure};
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, Workload, shuffled};
-use crate::server::{Dialect, Program, Server, folder};
-use crate::setup::{Setup, target_dir};
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::measure::{FILL_PIPELINE, LoadMeasurement, measure};
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind, shuffled};
+use crate::server::{BenchServer, FlagDialect, ServerProgram, create_server_dir};
+use crate::setup::{SetupArgs, target_dir};
 
 /// How long a server is loaded before a measurement begins.
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The number of key permutations that are concatenated, so that seven of eight keys have other
 /// neighbours than when they were last set.
-const ORDERS: usize = 8;
+const PERMUTATIONS: usize = 8;
 
 /// Arguments of `durable`.
 #[derive(clap::Args)]
-pub(crate) struct Durable {
+pub(crate) struct DurableArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Where the servers' directories are created [default: cargo's target directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -62,10 +62,10 @@ pub(crate) struct Durable {
         value_delimiter = ',',
         default_values = ["1x1", "50x1", "50x32"]
     )]
-    loads: Vec<Case>,
+    loads: Vec<LoadShape>,
     /// Modes to measure, of EagleDB and of the peers
     #[arg(long, value_delimiter = ',', default_values = ["none", "everysec", "always"])]
-    modes: Vec<Mode>,
+    modes: Vec<DurabilityMode>,
     /// Another EagleDB build to measure in each of these modes; can be repeated
     #[arg(long, value_name = "PATH")]
     baseline: Vec<PathBuf>,
@@ -86,7 +86,7 @@ pub(crate) struct Durable {
     limit_mib: u64,
 }
 
-impl Durable {
+impl DurableArgs {
     fn parent(&self) -> Result<PathBuf> {
         self.dir.clone().map_or_else(target_dir, Ok)
     }
@@ -98,7 +98,7 @@ impl Durable {
 
 /// When writes are synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Mode {
+pub(super) enum DurabilityMode {
     /// No persistence.
     None,
     /// Within a second.
@@ -108,7 +108,7 @@ pub(super) enum Mode {
     Always,
 }
 
-impl Mode {
+impl DurabilityMode {
     const fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -118,10 +118,10 @@ impl Mode {
     }
 
     /// The program in this mode.
-    pub(super) fn of(self, program: &Program) -> Program {
+    pub(super) fn configure(self, program: &ServerProgram) -> ServerProgram {
         let arguments: &[&str] = match (program.dialect, self) {
             (_, Self::None) => &[],
-            (Dialect::Eagle { .. }, _) => &["--pool", "file", "--sync", self.name()],
+            (FlagDialect::Eagle { .. }, _) => &["--pool", "file", "--sync", self.name()],
             (..) => &[
                 "--appendonly",
                 "yes",
@@ -139,27 +139,36 @@ impl Mode {
 }
 
 /// A server in a mode.
-struct Subject {
-    server: Server,
-    mode: Mode,
+struct DurableServer {
+    server: BenchServer,
+    mode: DurabilityMode,
 }
 
-impl Subject {
-    fn start(arguments: &Durable, program: &Program, mode: Mode, parent: &Path) -> Result<Self> {
+impl DurableServer {
+    fn start(
+        arguments: &DurableArgs,
+        program: &ServerProgram,
+        mode: DurabilityMode,
+        parent: &Path,
+    ) -> Result<Self> {
         let cores = [arguments.setup.server_core];
-        let server = Server::start_in(&mode.of(program), &cores, folder(Some(parent))?)?;
+        let server = BenchServer::start_in(
+            &mode.configure(program),
+            &cores,
+            create_server_dir(Some(parent))?,
+        )?;
         Ok(Self { server, mode })
     }
 }
 
 /// A number of connections, and the requests in flight on each.
 #[derive(Clone, Copy, Debug)]
-struct Case {
+struct LoadShape {
     connections: usize,
     pipeline: usize,
 }
 
-impl FromStr for Case {
+impl FromStr for LoadShape {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -171,23 +180,23 @@ impl FromStr for Case {
 
 /// A measurement with the latencies of its batches, in microseconds.
 #[derive(Clone, Copy, serde::Serialize)]
-struct Round {
+struct DurableRound {
     #[serde(flatten)]
-    measure: Measure,
+    measure: LoadMeasurement,
     p50_us: f64,
     p99_us: f64,
     p999_us: f64,
 }
 
-impl Round {
-    fn new(measure: Measure, delays: &Histogram<u64>) -> Self {
+impl DurableRound {
+    fn new(measure: LoadMeasurement, delays: &Histogram<u64>) -> Self {
         let us = |quantile| delays.value_at_quantile(quantile) as f64 / 1e3;
         Self { measure, p50_us: us(0.5), p99_us: us(0.99), p999_us: us(0.999) }
     }
 }
 
 /// Runs the comparison.
-pub(crate) fn run(arguments: &Durable) -> Result<()> {
+pub(crate) fn run(arguments: &DurableArgs) -> Result<()> {
     arguments.setup.pin_generator()?;
     if let Some(minutes) = arguments.minutes {
         return overwrites::run(arguments, minutes);
@@ -195,13 +204,13 @@ pub(crate) fn run(arguments: &Durable) -> Result<()> {
     if let Some(late_ms) = arguments.late_ms {
         return slow::run(arguments, late_ms);
     }
-    let mut report = Report::new("What durability costs", arguments.setup.json.as_deref());
+    let mut report = BenchReport::new("What durability costs", arguments.setup.json.as_deref());
     let (mut programs, parent) = (arguments.setup.programs()?, arguments.parent()?);
     for path in arguments.baseline.iter().rev() {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        programs.insert(1, Program { name, path: path.clone(), ..programs[0].clone() });
+        programs.insert(1, ServerProgram { name, path: path.clone(), ..programs[0].clone() });
     }
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} SET of {} keys, values of {} B, folders in {}; median of {} rounds of {} s, servers \
          taking turns. Delays are of a batch. Ratio is EagleDB's throughput in the same mode to \
          this server's.",
@@ -214,9 +223,10 @@ pub(crate) fn run(arguments: &Durable) -> Result<()> {
     ));
     let mut subjects = Vec::new();
     for program in &programs {
-        let is_ours = matches!(program.dialect, Dialect::Eagle { .. });
-        for mode in arguments.modes.iter().filter(|mode| is_ours || **mode != Mode::None) {
-            subjects.push(Subject::start(arguments, program, *mode, &parent)?);
+        let is_eagle = matches!(program.dialect, FlagDialect::Eagle { .. });
+        for mode in arguments.modes.iter().filter(|mode| is_eagle || **mode != DurabilityMode::None)
+        {
+            subjects.push(DurableServer::start(arguments, program, *mode, &parent)?);
         }
     }
     throughput(arguments, &mut report, &subjects, &parent)?;
@@ -227,22 +237,27 @@ pub(crate) fn run(arguments: &Durable) -> Result<()> {
 }
 
 fn throughput(
-    arguments: &Durable,
-    report: &mut Report,
-    subjects: &[Subject],
+    arguments: &DurableArgs,
+    report: &mut BenchReport,
+    subjects: &[DurableServer],
     parent: &Path,
 ) -> Result<()> {
     let mut rng = Rng::with_seed(1);
-    let fill = Workload::Set.requests(arguments.keys, arguments.value_bytes, &mut rng);
+    let fill = WorkloadKind::Set.requests(arguments.keys, arguments.value_bytes, &mut rng);
     for subject in subjects {
         eprintln!("filling {}", subject.server.name);
-        Generator::connect(subject.server.address, 50)?.run(&[&fill], FILL_PIPELINE, Goal::Once)?;
+        LoadGenerator::connect(subject.server.address, 50)?.run(
+            &[&fill],
+            FILL_PIPELINE,
+            StopCondition::Once,
+        )?;
     }
     // Not in fill order: keys that were set together are stored together, so requesting them in
     // that order again would give unrealistic locality.
-    let keys: Vec<u32> = (0..ORDERS).flat_map(|_| shuffled(0..arguments.keys, &mut rng)).collect();
-    let requests = Requests::set(&keys, |_| arguments.value_bytes, None);
-    let heads = [
+    let keys: Vec<u32> =
+        (0..PERMUTATIONS).flat_map(|_| shuffled(0..arguments.keys, &mut rng)).collect();
+    let requests = RequestList::set(&keys, |_| arguments.value_bytes, None);
+    let headers = [
         "load",
         "server",
         "K req/s",
@@ -253,7 +268,7 @@ fn throughput(
         "p99 us",
         "p99.9 us",
     ];
-    let mut table = Table::new(&heads);
+    let mut table = ReportTable::new(&headers);
     let mut raw = Vec::new();
     for case in arguments.loads.iter().copied() {
         eprintln!("{case:?}");
@@ -275,47 +290,51 @@ fn throughput(
         raw.push(json!({"case": format!("{case:?}"), "server": "floor", "rounds": floors}));
     }
     report.table("medians", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     Ok(())
 }
 
 fn measure_once(
-    arguments: &Durable,
-    subject: &Subject,
-    case: Case,
-    requests: &Requests,
-) -> Result<Round> {
-    let mut generator = Generator::connect(subject.server.address, case.connections)?;
-    generator.run(&[requests], case.pipeline, Goal::For(WARM_UP))?;
-    generator.take_delays();
-    let load = || generator.run(&[requests], case.pipeline, Goal::For(arguments.duration()));
+    arguments: &DurableArgs,
+    subject: &DurableServer,
+    case: LoadShape,
+    requests: &RequestList,
+) -> Result<DurableRound> {
+    let mut generator = LoadGenerator::connect(subject.server.address, case.connections)?;
+    generator.run(&[requests], case.pipeline, StopCondition::For(WARM_UP))?;
+    generator.take_latencies();
+    let load =
+        || generator.run(&[requests], case.pipeline, StopCondition::For(arguments.duration()));
     let measure = measure(&subject.server, load)?;
-    Ok(Round::new(measure, &generator.take_delays()))
+    Ok(DurableRound::new(measure, &generator.take_latencies()))
 }
 
 fn add_rows(
-    table: &mut Table,
-    case: Case,
-    subjects: &[Subject],
-    rounds: &[Vec<Round>],
-    floors: &[floor::Floor],
+    table: &mut ReportTable,
+    case: LoadShape,
+    subjects: &[DurableServer],
+    rounds: &[Vec<DurableRound>],
+    floors: &[floor::FloorResult],
 ) {
     let load = format!("{} x {}", case.connections, case.pipeline);
-    let rate = |rounds: &[Round]| median(rounds.iter().map(|round| round.measure.rate)) / 1e3;
+    let rate =
+        |rounds: &[DurableRound]| median(rounds.iter().map(|round| round.measure.rate)) / 1e3;
     for (number, (subject, measured)) in subjects.iter().zip(rounds).enumerate() {
         // The EagleDB servers come first.
-        let ours = subjects
+        let eagle = subjects
             .iter()
-            .position(|ours| ours.mode == subject.mode)
+            .position(|eagle| eagle.mode == subject.mode)
             .expect("it is in every mode");
-        let ratio = if ours == number {
+        let ratio = if eagle == number {
             String::new()
         } else {
-            format!("{:.2}", rate(&rounds[ours]) / rate(measured))
+            format!("{:.2}", rate(&rounds[eagle]) / rate(measured))
         };
         let rates = measured.iter().map(|round| round.measure.rate / 1e3);
         let (lowest, highest) = (rates.clone().fold(f64::MAX, f64::min), rates.fold(0.0, f64::max));
-        let us = |figure: fn(&Round) -> f64| format!("{:.0}", median(measured.iter().map(figure)));
+        let us = |metric: fn(&DurableRound) -> f64| {
+            format!("{:.0}", median(measured.iter().map(metric)))
+        };
         table.row(vec![
             load.clone(),
             subject.server.name.clone(),
@@ -329,8 +348,9 @@ fn add_rows(
         ]);
     }
     if !floors.is_empty() {
-        let us =
-            |figure: fn(&floor::Floor) -> f64| format!("{:.0}", median(floors.iter().map(figure)));
+        let us = |metric: fn(&floor::FloorResult) -> f64| {
+            format!("{:.0}", median(floors.iter().map(metric)))
+        };
         let rate = format!("{:.1}", median(floors.iter().map(|floor| floor.rate)) / 1e3);
         let none = String::new;
         let (p50, p99, p999) =

@@ -10,23 +10,23 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::client::Reply;
-use crate::generator::{Generator, Goal};
+use crate::generator::{LoadGenerator, StopCondition};
 use crate::measure::FILL_PIPELINE;
-use crate::report::{Report, Table};
-use crate::requests::{Requests, key};
-use crate::server::{Program, Server};
-use crate::setup::Setup;
+use crate::report::{BenchReport, ReportTable};
+use crate::requests::{RequestList, key};
+use crate::server::{BenchServer, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// Writer connections. They stay open, and are warmed up before the empty server is measured.
 const CONNECTIONS: usize = 50;
 /// The elements per request list, which bounds the generator's memory.
-const ELEMENTS_A_LIST: u32 = 250_000;
+const ELEMENTS_PER_LIST: u32 = 250_000;
 
 /// Arguments of `elements`.
 #[derive(clap::Args)]
-pub(crate) struct Elements {
+pub(crate) struct ElementsArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Fields of a hash; their names have 4 bytes, 5 from 1000 fields on
     #[arg(long, value_delimiter = ',', default_value = "100,1000")]
     fields: Vec<u32>,
@@ -42,11 +42,12 @@ pub(crate) struct Elements {
 }
 
 /// Measures all sizes on all servers.
-pub(crate) fn run(arguments: &Elements) -> Result<()> {
-    let mut report = Report::new("Memory an element of a hash", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &ElementsArgs) -> Result<()> {
+    let mut report =
+        BenchReport::new("Memory an element of a hash", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} Bytes an element, field and value of {} B and a share of the key included; {} elements \
          in all, read {} s after the last write.",
         arguments.setup.describe(&programs),
@@ -54,7 +55,7 @@ pub(crate) fn run(arguments: &Elements) -> Result<()> {
         arguments.total,
         arguments.settle
     ));
-    let mut table = Table::new(&["server", "fields", "encoding", "B an element"]);
+    let mut table = ReportTable::new(&["server", "fields", "encoding", "B an element"]);
     let mut raw = Vec::new();
     for program in &programs {
         for fields in arguments.fields.iter().copied() {
@@ -70,22 +71,26 @@ pub(crate) fn run(arguments: &Elements) -> Result<()> {
         }
     }
     report.table("bytes_an_element", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
-fn measure(arguments: &Elements, program: &Program, fields: u32) -> Result<(String, f64)> {
+fn measure(
+    arguments: &ElementsArgs,
+    program: &ServerProgram,
+    fields: u32,
+) -> Result<(String, f64)> {
     let server = arguments.setup.start(program)?;
-    let mut generator = Generator::connect(server.address, CONNECTIONS)?;
-    generator.run(&[&Requests::ping(100_000)], FILL_PIPELINE, Goal::Once)?;
+    let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
+    generator.run(&[&RequestList::ping(100_000)], FILL_PIPELINE, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
     let elements = arguments.total / fields * fields;
-    for first in (0..elements).step_by(ELEMENTS_A_LIST as usize) {
-        let numbers: Vec<u32> = (first..elements.min(first + ELEMENTS_A_LIST)).collect();
+    for first in (0..elements).step_by(ELEMENTS_PER_LIST as usize) {
+        let numbers: Vec<u32> = (first..elements.min(first + ELEMENTS_PER_LIST)).collect();
         generator.run(
-            &[&Requests::hset(&numbers, fields, arguments.value_bytes)],
+            &[&RequestList::hset(&numbers, fields, arguments.value_bytes)],
             FILL_PIPELINE,
-            Goal::Once,
+            StopCondition::Once,
         )?;
     }
     std::thread::sleep(Duration::from_secs_f64(arguments.settle));
@@ -97,7 +102,7 @@ fn measure(arguments: &Elements, program: &Program, fields: u32) -> Result<(Stri
 }
 
 /// Checks that all hashes exist, and that the last one is complete.
-fn check(server: &Server, elements: u32, fields: u32) -> Result<()> {
+fn check(server: &BenchServer, elements: u32, fields: u32) -> Result<()> {
     let mut client = server.client()?;
     let hashes = elements / fields;
     let keys = client.call(&["DBSIZE"])?;

@@ -12,14 +12,14 @@ use eagle_resp::encode_into;
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::client::{Client, Reply, info_field};
-use crate::generator::{Generator, Goal};
-use crate::measure::{Measure, measure, write_keys};
-use crate::process::{self, Core};
-use crate::report::{Report, Table};
-use crate::requests::{Requests, key, varied_size};
-use crate::server::{Program, Server};
-use crate::setup::Setup;
+use crate::client::{BlockingClient, Reply, info_field};
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::measure::{LoadMeasurement, measure, write_keys};
+use crate::process::{self, CpuId};
+use crate::report::{BenchReport, ReportTable};
+use crate::requests::{RequestList, key, varied_size};
+use crate::server::{BenchServer, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// Connections that write.
 const CONNECTIONS: usize = 50;
@@ -30,9 +30,9 @@ const BATCH: usize = 64;
 
 /// Arguments of `eviction`.
 #[derive(clap::Args)]
-pub(crate) struct Eviction {
+pub(crate) struct EvictionArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Shards of EagleDB: with several, all servers run on both cores, which the load then shares
     #[arg(long, default_value_t = 1)]
     shards: usize,
@@ -63,12 +63,12 @@ pub(crate) struct Eviction {
 }
 
 /// Measures all servers with all policies.
-pub(crate) fn run(arguments: &Eviction) -> Result<()> {
-    let mut report = Report::new("Eviction", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &EvictionArgs) -> Result<()> {
+    let mut report = BenchReport::new("Eviction", arguments.setup.json.as_deref());
     process::pin_this_thread(&cores(arguments, arguments.setup.generator_core))?;
     let mut programs = arguments.setup.programs()?;
     programs[0] = arguments.setup.eagledb(arguments.shards)?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} EagleDB has {} shards. Bound: maxmemory {} MiB, {} times as much written in values of \
          {} B within 25 %. Hits: maxmemory {} MiB, {} of {} keys asked for, zipf {}.",
         arguments.setup.describe(&programs),
@@ -81,7 +81,7 @@ pub(crate) fn run(arguments: &Eviction) -> Result<()> {
         arguments.keys,
         arguments.zipf
     ));
-    let heads = [
+    let headers = [
         "server",
         "policy",
         "K SET/s",
@@ -91,33 +91,33 @@ pub(crate) fn run(arguments: &Eviction) -> Result<()> {
         "keys",
         "hits %",
     ];
-    let mut table = Table::new(&heads.map(String::from));
+    let mut table = ReportTable::new(&headers.map(String::from));
     let mut raw = Vec::new();
     for program in &programs {
         for policy in &arguments.policies {
-            let (cells, figures) = measure_policy(arguments, program, policy)?;
+            let (cells, metrics) = measure_policy(arguments, program, policy)?;
             eprintln!("{}", cells.join("  "));
-            raw.push(figures);
+            raw.push(metrics);
             table.row(cells);
         }
     }
     report.table("eviction", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
 /// The memory usage of a server under its limit.
 #[derive(Clone, Copy, serde::Serialize)]
-struct Bound {
-    written: Measure,
+struct MemoryBound {
+    written: LoadMeasurement,
     most_resident: u64,
     empty: u64,
     keys: u64,
 }
 
 fn measure_policy(
-    arguments: &Eviction,
-    program: &Program,
+    arguments: &EvictionArgs,
+    program: &ServerProgram,
     policy: &str,
 ) -> Result<(Vec<String>, serde_json::Value)> {
     let limit = arguments.limit_mib << 20;
@@ -133,7 +133,7 @@ fn measure_policy(
         0 => None,
         mib => Some(hit_ratio(arguments, &start(arguments, program, policy, mib)?)?),
     };
-    let cell = |text: &dyn Fn(Bound) -> String| bound.map_or("-".into(), text);
+    let cell = |text: &dyn Fn(MemoryBound) -> String| bound.map_or("-".into(), text);
     let part = |bytes: u64| format!("{:.3}", bytes as f64 / limit as f64);
     let cells = vec![
         program.name.clone(),
@@ -145,15 +145,15 @@ fn measure_policy(
         cell(&|bound| bound.keys.to_string()),
         hits.map_or("-".into(), |hits| format!("{:.2}", hits * 100.0)),
     ];
-    let figures = json!({"server": program.name, "policy": policy, "limit": limit, "bound": bound,
+    let metrics = json!({"server": program.name, "policy": policy, "limit": limit, "bound": bound,
         "hits": hits});
-    Ok((cells, figures))
+    Ok((cells, metrics))
 }
 
 /// Writes this many bytes in distinct keys, and reports the peak resident memory.
-fn bound(arguments: &Eviction, server: &Server, bytes: u64) -> Result<Bound> {
-    let mut generator = Generator::connect(server.address, CONNECTIONS)?;
-    generator.run(&[&Requests::ping(100_000)], PIPELINE, Goal::Once)?;
+fn bound(arguments: &EvictionArgs, server: &BenchServer, bytes: u64) -> Result<MemoryBound> {
+    let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
+    generator.run(&[&RequestList::ping(100_000)], PIPELINE, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
     let keys =
         u32::try_from(bytes / arguments.value_bytes as u64).context("fewer keys than 2^32")?;
@@ -166,33 +166,38 @@ fn bound(arguments: &Eviction, server: &Server, bytes: u64) -> Result<Bound> {
         .find_map(|part| part.strip_prefix("keys="))
         .context("keys of db0")?
         .parse()?;
-    Ok(Bound { written, most_resident: server.peak_resident_bytes()?, empty, keys: kept })
+    Ok(MemoryBound { written, most_resident: server.peak_resident_bytes()?, empty, keys: kept })
 }
 
 /// The cores for one side: its own core with one shard, or all cores with several.
-fn cores(arguments: &Eviction, own: Core) -> Vec<Core> {
+fn cores(arguments: &EvictionArgs, own: CpuId) -> Vec<CpuId> {
     if arguments.shards > 1 { arguments.setup.both_cores().to_vec() } else { vec![own] }
 }
 
-fn start(arguments: &Eviction, program: &Program, policy: &str, mib: u64) -> Result<Server> {
+fn start(
+    arguments: &EvictionArgs,
+    program: &ServerProgram,
+    policy: &str,
+    mib: u64,
+) -> Result<BenchServer> {
     let mut program = program.clone();
     let limit = format!("{mib}mb");
     program
         .arguments
         .extend(["--maxmemory", &limit, "--maxmemory-policy", policy].map(String::from));
-    Server::start(&program, &cores(arguments, arguments.setup.server_core))
+    BenchServer::start(&program, &cores(arguments, arguments.setup.server_core))
 }
 
 /// A field of a section of INFO.
-fn field(server: &Server, section: &str, name: &str) -> Result<String> {
+fn field(server: &BenchServer, section: &str, name: &str) -> Result<String> {
     let info = server.client()?.call(&["INFO", section])?.text()?;
     Ok(info_field(&info, name).with_context(|| format!("{name} of INFO {section}"))?.to_owned())
 }
 
 /// The hit ratio over the second half of the cache workload.
-fn hit_ratio(arguments: &Eviction, server: &Server) -> Result<f64> {
+fn hit_ratio(arguments: &EvictionArgs, server: &BenchServer) -> Result<f64> {
     let mut client = server.client()?;
-    let mut zipf = Zipf::new(arguments.keys, arguments.zipf);
+    let mut zipf = ZipfSampler::new(arguments.keys, arguments.zipf);
     let (mut hits, mut counted) = (0_u64, 0_u64);
     let batches = arguments.requests / BATCH as u32;
     for batch in 0..batches {
@@ -208,7 +213,7 @@ fn hit_ratio(arguments: &Eviction, server: &Server) -> Result<f64> {
 }
 
 /// The keys that are missing.
-fn missing(client: &mut Client, numbers: &[u32]) -> Result<Vec<u32>> {
+fn missing(client: &mut BlockingClient, numbers: &[u32]) -> Result<Vec<u32>> {
     let mut bytes = Vec::new();
     for number in numbers {
         encode_into(&mut bytes, [&b"GET"[..], &key("key", *number)]);
@@ -225,7 +230,7 @@ fn missing(client: &mut Client, numbers: &[u32]) -> Result<Vec<u32>> {
     Ok(missing)
 }
 
-fn store(client: &mut Client, numbers: &[u32], value_bytes: usize) -> Result<()> {
+fn store(client: &mut BlockingClient, numbers: &[u32], value_bytes: usize) -> Result<()> {
     let mut bytes = Vec::new();
     for number in numbers {
         let value = vec![b'v'; varied_size(value_bytes, *number, 0)];
@@ -242,12 +247,12 @@ fn store(client: &mut Client, numbers: &[u32], value_bytes: usize) -> Result<()>
 }
 
 /// A generator of Zipf-distributed numbers.
-struct Zipf {
+struct ZipfSampler {
     sums: Vec<f64>,
     rng: Rng,
 }
 
-impl Zipf {
+impl ZipfSampler {
     fn new(keys: u32, exponent: f64) -> Self {
         let mut sum = 0.0;
         let add = |rank: u32| {
@@ -268,10 +273,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_frequent_numbers_have_their_share() {
+    fn zipf_frequencies_match_the_distribution() {
         // With exponent 1, the first of a thousand occurs once in 7.485, and the second half as
         // often.
-        let mut zipf = Zipf::new(1_000, 1.0);
+        let mut zipf = ZipfSampler::new(1_000, 1.0);
         let mut counts = [0; 1_000];
         (0..100_000).for_each(|_| counts[zipf.next() as usize] += 1);
         assert!((12_900..13_800).contains(&counts[0]), "{}", counts[0]);

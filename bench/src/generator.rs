@@ -3,9 +3,9 @@
 //!
 //! It must cost much less than the server, or it becomes what is measured. So requests are encoded
 //! in advance (see [`crate::requests`]), a batch is one write, sockets are registered with epoll
-//! once (edge-triggered, both directions), and [`Expect::scan`](crate::replies::Expect::scan)
-//! counts replies in the read buffer. It sleeps when idle, as real clients do, so that the server
-//! pays for waking it.
+//! once (edge-triggered, both directions), and
+//! [`ExpectedReply::scan`](crate::replies::ExpectedReply::scan) counts replies in the read buffer.
+//! It sleeps when idle, as real clients do, so that the server pays for waking it.
 //!
 //! Invariants: a connection has at most one batch in flight, `awaiting` counts its outstanding
 //! requests, and any reply of an unexpected kind fails the run.
@@ -24,7 +24,7 @@ use rustix::event::{Timespec, epoll};
 use rustix::io::retry_on_intr;
 
 use crate::client::connect;
-use crate::requests::Requests;
+use crate::requests::RequestList;
 
 /// Bytes read at once from a connection.
 const READ_BYTES: usize = 256 << 10;
@@ -33,7 +33,7 @@ const SILENCE_MAX: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 
 /// When a run ends.
 #[derive(Clone, Copy)]
-pub(crate) enum Goal {
+pub(crate) enum StopCondition {
     /// When every request of every list has been sent once, in order, and has its reply.
     Once,
     /// After this time. Each batch starts at a random request of its list.
@@ -42,14 +42,14 @@ pub(crate) enum Goal {
 
 /// The totals of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct RunTotals {
     /// The number of completed requests.
     pub(crate) requests: u64,
     /// From the first request to the last reply.
     pub(crate) seconds: f64,
 }
 
-impl Tally {
+impl RunTotals {
     /// Requests per second.
     pub(crate) fn rate(self) -> f64 {
         self.requests as f64 / self.seconds
@@ -57,16 +57,16 @@ impl Tally {
 }
 
 /// Open connections to one server.
-pub(crate) struct Generator {
+pub(crate) struct LoadGenerator {
     epoll: OwnedFd,
-    connections: Vec<Connection>,
+    connections: Vec<LoadConnection>,
     incoming: Vec<u8>,
     /// Nanoseconds from a batch's first byte to its last reply.
-    delays: Histogram<u64>,
+    latencies: Histogram<u64>,
 }
 
-struct Connection {
-    stream: Wire,
+struct LoadConnection {
+    stream: LoadStream,
     /// The index of the list that its requests come from.
     list: usize,
     /// Bytes of the list that are not sent yet.
@@ -74,50 +74,61 @@ struct Connection {
     /// Requests without a reply.
     awaiting: usize,
     /// When its batch was started.
-    begun: Instant,
+    batch_start: Instant,
     /// The start of an incomplete reply.
     carry: Vec<u8>,
     /// The remaining bytes of a large reply whose start was as expected.
     skipping: usize,
 }
 
-impl Generator {
+impl LoadGenerator {
     /// Opens this many connections to a port of this machine.
     pub(crate) fn connect(address: SocketAddr, connections: usize) -> Result<Self> {
         let streams = (0..connections).map(|_| connect(address)).collect::<Result<_>>()?;
-        Self::over(streams, |_| 0)
+        Self::from_streams(streams, |_| 0)
     }
 
     /// Uses open connections. `list` maps the index of each to the list that it sends from.
-    pub(crate) fn over(streams: Vec<TcpStream>, list: impl Fn(usize) -> usize) -> Result<Self> {
-        Self::over_wires(streams.into_iter().map(Wire::Plain).collect(), list)
+    pub(crate) fn from_streams(
+        streams: Vec<TcpStream>,
+        list: impl Fn(usize) -> usize,
+    ) -> Result<Self> {
+        Self::from_load_streams(streams.into_iter().map(LoadStream::Plain).collect(), list)
     }
 
     /// Uses open connections, which may be plain or TLS.
-    pub(crate) fn over_wires(streams: Vec<Wire>, list: impl Fn(usize) -> usize) -> Result<Self> {
+    pub(crate) fn from_load_streams(
+        streams: Vec<LoadStream>,
+        list: impl Fn(usize) -> usize,
+    ) -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut connections = Vec::with_capacity(streams.len());
         for (number, stream) in streams.into_iter().enumerate() {
             stream.socket().set_nonblocking(true)?;
             let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
             epoll::add(&epoll, stream.socket(), epoll::EventData::new_u64(number as u64), flags)?;
-            let (list, begun) = (list(number), Instant::now());
-            connections.push(Connection {
+            let (list, batch_start) = (list(number), Instant::now());
+            connections.push(LoadConnection {
                 stream,
                 list,
                 unsent: 0..0,
                 awaiting: 0,
-                begun,
+                batch_start,
                 carry: Vec::new(),
                 skipping: 0,
             });
         }
-        Ok(Self { epoll, connections, incoming: vec![0; READ_BYTES], delays: no_delays() })
+        Ok(Self {
+            epoll,
+            connections,
+            incoming: vec![0; READ_BYTES],
+            latencies: latency_histogram(),
+        })
     }
 
     /// Takes the batch latencies in nanoseconds since the last call.
-    pub(crate) fn take_delays(&mut self) -> Histogram<u64> {
-        std::mem::replace(&mut self.delays, no_delays())
+    pub(crate) fn take_latencies(&mut self) -> Histogram<u64> {
+        std::mem::replace(&mut self.latencies, latency_histogram())
     }
 
     /// Sends requests from the lists, `pipeline` at a time on each connection, and waits for every
@@ -127,15 +138,15 @@ impl Generator {
     /// An unexpected reply, a closed connection, or silence of all connections for 30 s.
     pub(crate) fn run(
         &mut self,
-        lists: &[&Requests],
+        lists: &[&RequestList],
         pipeline: usize,
-        goal: Goal,
-    ) -> Result<Tally> {
+        stop: StopCondition,
+    ) -> Result<RunTotals> {
         let started = Instant::now();
-        let mut feed = Feed::new(lists, pipeline, goal);
+        let mut batches = BatchSource::new(lists, pipeline, stop);
         let mut busy = 0;
         for connection in &mut self.connections {
-            busy += usize::from(connection.begin(&mut feed)?);
+            busy += usize::from(connection.send_next_batch(&mut batches)?);
         }
         let mut events = Vec::with_capacity(self.connections.len().max(1));
         let mut requests = 0;
@@ -145,89 +156,90 @@ impl Generator {
                 epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&SILENCE_MAX))
             })?;
             ensure!(ready > 0, "the server has been silent for {} s", SILENCE_MAX.tv_sec);
-            if let Goal::For(duration) = goal {
-                feed.over = started.elapsed() >= duration;
+            if let StopCondition::For(duration) = stop {
+                batches.is_expired = started.elapsed() >= duration;
             }
             for event in events.drain(..) {
                 let connection = &mut self.connections[event.data.u64() as usize];
-                connection.flush(feed.lists[connection.list])?;
+                connection.flush(batches.lists[connection.list])?;
                 if connection.awaiting == 0 {
                     continue;
                 }
-                let list = feed.lists[connection.list];
+                let list = batches.lists[connection.list];
                 requests += connection.receive(list, &mut self.incoming)?;
                 if connection.awaiting == 0 {
-                    self.delays.saturating_record(connection.begun.elapsed().as_nanos() as u64);
-                    busy -= usize::from(!connection.begin(&mut feed)?);
+                    self.latencies
+                        .saturating_record(connection.batch_start.elapsed().as_nanos() as u64);
+                    busy -= usize::from(!connection.send_next_batch(&mut batches)?);
                 }
             }
         }
-        Ok(Tally { requests, seconds: started.elapsed().as_secs_f64() })
+        Ok(RunTotals { requests, seconds: started.elapsed().as_secs_f64() })
     }
 }
 
 /// A plain or TLS connection.
-pub(crate) enum Wire {
+pub(crate) enum LoadStream {
     /// The bare socket.
     Plain(TcpStream),
     /// TLS over a socket.
     Tls(Box<rustls::StreamOwned<rustls::ClientConnection, TcpStream>>),
 }
 
-impl Wire {
+impl LoadStream {
     fn socket(&self) -> &TcpStream {
         match self {
-            Wire::Plain(stream) => stream,
-            Wire::Tls(stream) => stream.get_ref(),
+            LoadStream::Plain(stream) => stream,
+            LoadStream::Tls(stream) => stream.get_ref(),
         }
     }
 }
 
-impl Read for Wire {
+impl Read for LoadStream {
     fn read(&mut self, bytes: &mut [u8]) -> std::io::Result<usize> {
         match self {
-            Wire::Plain(stream) => stream.read(bytes),
-            Wire::Tls(stream) => stream.read(bytes),
+            LoadStream::Plain(stream) => stream.read(bytes),
+            LoadStream::Tls(stream) => stream.read(bytes),
         }
     }
 }
 
-impl Write for Wire {
+impl Write for LoadStream {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         match self {
-            Wire::Plain(stream) => stream.write(bytes),
-            Wire::Tls(stream) => stream.write(bytes),
+            LoadStream::Plain(stream) => stream.write(bytes),
+            LoadStream::Tls(stream) => stream.write(bytes),
         }
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
         match self {
-            Wire::Plain(stream) => stream.flush(),
-            Wire::Tls(stream) => stream.flush(),
+            LoadStream::Plain(stream) => stream.flush(),
+            LoadStream::Tls(stream) => stream.flush(),
         }
     }
 }
 
 /// An empty latency histogram for up to a minute, with three significant digits.
-pub(crate) fn no_delays() -> Histogram<u64> {
+pub(crate) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("bounds that a histogram can have")
 }
 
-impl Connection {
+impl LoadConnection {
     /// Sends the next batch of its list. Returns false if there is none.
-    fn begin(&mut self, feed: &mut Feed<'_>) -> Result<bool> {
-        let Some((range, count)) = feed.next(self.list) else {
+    fn send_next_batch(&mut self, batches: &mut BatchSource<'_>) -> Result<bool> {
+        let Some((range, count)) = batches.next(self.list) else {
             return Ok(false);
         };
         self.unsent = range;
         self.awaiting = count;
-        self.begun = Instant::now();
-        self.flush(feed.lists[self.list])?;
+        self.batch_start = Instant::now();
+        self.flush(batches.lists[self.list])?;
         Ok(true)
     }
 
     /// Sends as much as the socket takes.
-    fn flush(&mut self, list: &Requests) -> Result<()> {
+    fn flush(&mut self, list: &RequestList) -> Result<()> {
         while !self.unsent.is_empty() {
             match self.stream.write(&list.bytes()[self.unsent.clone()]) {
                 Ok(sent) => self.unsent.start += sent,
@@ -245,7 +257,7 @@ impl Connection {
     }
 
     /// Reads the available bytes, and returns the number of complete replies.
-    fn receive(&mut self, list: &Requests, incoming: &mut [u8]) -> Result<u64> {
+    fn receive(&mut self, list: &RequestList, incoming: &mut [u8]) -> Result<u64> {
         let before = self.awaiting;
         loop {
             let kept = self.carry.len();
@@ -265,14 +277,14 @@ impl Connection {
             ensure!(found.replies <= self.awaiting, "more replies came than requests were sent");
             self.awaiting -= found.replies;
             let rest = &bytes[found.bytes..];
-            self.skipping = self.skipping.max(list.expect.to_come(rest));
+            self.skipping = self.skipping.max(list.expect.remaining_bytes(rest));
             self.carry.clear();
             if self.skipping == 0 {
                 self.carry.extend_from_slice(rest);
             }
             // A short read has drained the socket, and later data triggers a new event. TLS returns
             // one record at a time.
-            if kept + count < incoming.len() && matches!(self.stream, Wire::Plain(_)) {
+            if kept + count < incoming.len() && matches!(self.stream, LoadStream::Plain(_)) {
                 break;
             }
         }
@@ -292,24 +304,24 @@ impl Connection {
 }
 
 /// Hands out batches: from each list in order, or from random positions until the time is up.
-struct Feed<'a> {
-    lists: &'a [&'a Requests],
+struct BatchSource<'a> {
+    lists: &'a [&'a RequestList],
     pipeline: usize,
-    goal: Goal,
+    stop: StopCondition,
     next: Vec<usize>,
-    over: bool,
+    is_expired: bool,
     rng: Rng,
 }
 
-impl<'a> Feed<'a> {
-    fn new(lists: &'a [&'a Requests], pipeline: usize, goal: Goal) -> Self {
+impl<'a> BatchSource<'a> {
+    fn new(lists: &'a [&'a RequestList], pipeline: usize, stop: StopCondition) -> Self {
         // The seed is fixed: every server gets the same kind of sequence.
         Self {
             lists,
             pipeline,
-            goal,
+            stop,
             next: vec![0; lists.len()],
-            over: false,
+            is_expired: false,
             rng: Rng::with_seed(0x0ea9_1edb),
         }
     }
@@ -317,15 +329,15 @@ impl<'a> Feed<'a> {
     /// The byte range of the next batch of a list, and its number of requests.
     fn next(&mut self, list: usize) -> Option<(Range<usize>, usize)> {
         let requests = self.lists[list];
-        let (first, count) = match self.goal {
-            Goal::Once => {
+        let (first, count) = match self.stop {
+            StopCondition::Once => {
                 let first = self.next[list];
                 let count = self.pipeline.min(requests.len() - first);
                 self.next[list] += count;
                 (first, count)
             }
-            Goal::For(_) if self.over => return None,
-            Goal::For(_) => {
+            StopCondition::For(_) if self.is_expired => return None,
+            StopCondition::For(_) => {
                 let count = self.pipeline.min(requests.len());
                 (self.rng.usize(0..=requests.len() - count), count)
             }
@@ -337,27 +349,27 @@ impl<'a> Feed<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replies::Expect;
+    use crate::replies::ExpectedReply;
     use std::net::TcpListener;
 
     #[test]
-    fn once_deals_each_request_out_once_whatever_the_pipeline() {
+    fn once_sends_each_request_once_at_any_pipeline_depth() {
         // Each request of a pass is sent exactly once, across all connections.
-        let requests = Requests::ping(10);
+        let requests = RequestList::ping(10);
         let lists = [&requests];
-        let mut feed = Feed::new(&lists, 4, Goal::Once);
+        let mut batches = BatchSource::new(&lists, 4, StopCondition::Once);
         let counts: Vec<usize> =
-            std::iter::from_fn(|| feed.next(0)).map(|(_, count)| count).collect();
+            std::iter::from_fn(|| batches.next(0)).map(|(_, count)| count).collect();
         assert_eq!(counts, [4, 4, 2]);
     }
 
     #[test]
-    fn every_request_is_answered_over_a_server_that_answers_in_pieces() {
+    fn replies_split_across_writes_are_counted() {
         // The server sends one +PONG per request, split across writes at arbitrary points.
         let address = serve(|request_count| "+PONG\r\n".repeat(request_count).into_bytes());
-        let mut generator = Generator::connect(address, 3).unwrap();
-        let requests = Requests::ping(1000);
-        let tally = generator.run(&[&requests], 7, Goal::Once).unwrap();
+        let mut generator = LoadGenerator::connect(address, 3).unwrap();
+        let requests = RequestList::ping(1000);
+        let tally = generator.run(&[&requests], 7, StopCondition::Once).unwrap();
         assert_eq!(tally.requests, 1000);
     }
 
@@ -368,24 +380,24 @@ mod tests {
         let address = serve(|count| {
             format!("${VALUE}\r\n{}\r\n", "x".repeat(VALUE)).repeat(count).into_bytes()
         });
-        let mut generator = Generator::connect(address, 2).unwrap();
-        let mut requests = Requests::ping(6);
-        requests.expect = Expect::bulk(VALUE);
-        let tally = generator.run(&[&requests], 3, Goal::Once).unwrap();
+        let mut generator = LoadGenerator::connect(address, 2).unwrap();
+        let mut requests = RequestList::ping(6);
+        requests.expect = ExpectedReply::bulk(VALUE);
+        let tally = generator.run(&[&requests], 3, StopCondition::Once).unwrap();
         assert_eq!(tally.requests, 6);
     }
 
     #[test]
     fn an_error_reply_ends_the_run_with_its_text() {
         let address = serve(|_| b"-OOM out of memory\r\n".to_vec());
-        let mut generator = Generator::connect(address, 1).unwrap();
-        let error = generator.run(&[&Requests::ping(1)], 1, Goal::Once).unwrap_err();
+        let mut generator = LoadGenerator::connect(address, 1).unwrap();
+        let error = generator.run(&[&RequestList::ping(1)], 1, StopCondition::Once).unwrap_err();
         assert_eq!(error.to_string(), "unexpected reply: -OOM out of memory");
     }
 
-    /// Starts a mock server that replies to PINGs with `answer` of their count, in writes of ten
+    /// Starts a mock server that replies to PINGs with `response` of their count, in writes of ten
     /// bytes, or in a thousand writes.
-    fn serve(answer: fn(usize) -> Vec<u8>) -> SocketAddr {
+    fn serve(response: fn(usize) -> Vec<u8>) -> SocketAddr {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -393,11 +405,11 @@ mod tests {
                 std::thread::spawn(move || {
                     let mut stream = stream.unwrap();
                     let (mut bytes, mut buffer) = (0, [0; 4096]);
-                    let request_bytes = Requests::ping(1).bytes().len();
+                    let request_bytes = RequestList::ping(1).bytes().len();
                     while let Ok(count @ 1..) = stream.read(&mut buffer) {
                         bytes += count;
-                        let answer = answer(bytes / request_bytes);
-                        for piece in answer.chunks(10.max(answer.len() / 1000)) {
+                        let response = response(bytes / request_bytes);
+                        for piece in response.chunks(10.max(response.len() / 1000)) {
                             if stream.write_all(piece).is_err() {
                                 return;
                             }

@@ -15,24 +15,24 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
-use crate::client::{Client, Reply};
-use crate::process::Core;
-use crate::replicas::{FOLLOW_MAX, in_sync};
-use crate::report::{Table, median};
-use crate::server::{Program, Server};
+use crate::client::{BlockingClient, Reply};
+use crate::process::CpuId;
+use crate::replicas::{SYNC_TIMEOUT, in_sync_replicas};
+use crate::report::{ReportTable, median};
+use crate::server::{BenchServer, ServerProgram};
 
 /// How long a node may take to shut down.
-const END_MAX: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the client writes before and after.
-const WRITES: Duration = Duration::from_millis(500);
+const WRITE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The state that the writer thread shares with the main thread.
-struct Writing {
+struct WriterState {
     /// The addresses of the nodes.
     nodes: Mutex<Vec<SocketAddr>>,
     /// The longest time between two acknowledged writes.
     pause: Mutex<Duration>,
-    is_over: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -40,24 +40,25 @@ fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// Writes until it is told to stop.
-fn write(writing: &Writing) {
+fn write_until_stopped(state: &WriterState) {
     let (mut client, mut next, mut last) = (None, 0, Instant::now());
-    while !writing.is_over.load(Ordering::Relaxed) {
+    while !state.should_stop.load(Ordering::Relaxed) {
         let Some(connected) = &mut client else {
-            let nodes = lock(&writing.nodes).clone();
-            client = Client::connect(nodes[next % nodes.len()]).ok();
+            let nodes = lock(&state.nodes).clone();
+            client = BlockingClient::connect(nodes[next % nodes.len()]).ok();
             next += 1;
             continue;
         };
         match connected.call(&["SET", "key", "value"]) {
             Ok(Reply::Simple(_)) => {
-                let mut pause = lock(&writing.pause);
+                let mut pause = lock(&state.pause);
                 *pause = last.elapsed().max(*pause);
                 last = Instant::now();
             }
             Ok(Reply::Error(line)) if line.starts_with("MOVED ") => {
-                let place = line.rsplit(' ').next().and_then(|place| place.parse().ok());
-                client = place.and_then(|place: SocketAddr| Client::connect(place).ok());
+                let address = line.rsplit(' ').next().and_then(|address| address.parse().ok());
+                client =
+                    address.and_then(|address: SocketAddr| BlockingClient::connect(address).ok());
             }
             _ => client = None,
         }
@@ -65,16 +66,16 @@ fn write(writing: &Writing) {
 }
 
 /// A node of the cluster, and how to start it.
-pub(crate) struct Node {
-    pub(crate) server: Server,
-    pub(crate) program: Program,
+pub(crate) struct FailoverNode {
+    pub(crate) server: BenchServer,
+    pub(crate) program: ServerProgram,
 }
 
-fn primary(nodes: &[Node], count: usize) -> Result<usize> {
-    let until = Instant::now() + FOLLOW_MAX;
+fn wait_for_primary(nodes: &[FailoverNode], count: usize) -> Result<usize> {
+    let until = Instant::now() + SYNC_TIMEOUT;
     loop {
         for (at, node) in nodes.iter().enumerate() {
-            if in_sync(&mut node.server.client()?)? == Some(count) {
+            if in_sync_replicas(&mut node.server.client()?)? == Some(count) {
                 return Ok(at);
             }
         }
@@ -84,46 +85,52 @@ fn primary(nodes: &[Node], count: usize) -> Result<usize> {
 }
 
 /// Fails over `rounds` times in each way, and returns the write pauses in milliseconds.
-pub(crate) fn measure(mut nodes: Vec<Node>, cores: &[Core], rounds: usize) -> Result<Table> {
-    let mut table = Table::new(&["another node takes over", "ms without a write, p50", "most"]);
-    let (count, places) = (nodes.len() - 1, nodes.iter().map(|node| node.server.address));
-    let writing = Writing {
-        nodes: Mutex::new(places.collect()),
+pub(crate) fn measure(
+    mut nodes: Vec<FailoverNode>,
+    cores: &[CpuId],
+    rounds: usize,
+) -> Result<ReportTable> {
+    let mut table =
+        ReportTable::new(&["another node takes over", "ms without a write, p50", "most"]);
+    let (count, addresses) = (nodes.len() - 1, nodes.iter().map(|node| node.server.address));
+    let state = WriterState {
+        nodes: Mutex::new(addresses.collect()),
         pause: Mutex::default(),
-        is_over: AtomicBool::new(false),
+        should_stop: AtomicBool::new(false),
     };
     thread::scope(|scope| {
-        scope.spawn(|| write(&writing));
+        scope.spawn(|| write_until_stopped(&state));
         let mut measure = || -> Result<()> {
-            for (name, ends) in [("CLUSTER FAILOVER", false), ("the primary ends (SIGTERM)", true)]
+            for (name, shuts_down) in
+                [("CLUSTER FAILOVER", false), ("the primary ends (SIGTERM)", true)]
             {
                 let mut pauses = Vec::new();
                 for _ in 0..rounds {
-                    let old = primary(&nodes, count)?;
-                    thread::sleep(WRITES);
-                    *lock(&writing.pause) = Duration::ZERO;
-                    if ends {
-                        nodes[old].server.end(Signal::TERM, END_MAX)?;
+                    let old = wait_for_primary(&nodes, count)?;
+                    thread::sleep(WRITE_PERIOD);
+                    *lock(&state.pause) = Duration::ZERO;
+                    if shuts_down {
+                        nodes[old].server.stop_with(Signal::TERM, SHUTDOWN_TIMEOUT)?;
                     } else {
-                        let heir = &nodes[(old + 1) % nodes.len()].server;
-                        heir.client()?.expect_ok(&["CLUSTER", "FAILOVER"])?;
+                        let candidate = &nodes[(old + 1) % nodes.len()].server;
+                        candidate.client()?.expect_ok(&["CLUSTER", "FAILOVER"])?;
                     }
-                    thread::sleep(WRITES);
-                    pauses.push(lock(&writing.pause).as_secs_f64() * 1000.0);
-                    if ends {
-                        let (folder, program) = (nodes[old].server.folder(), &nodes[old].program);
-                        nodes[old].server = Server::start_in(program, cores, folder)?;
-                        lock(&writing.nodes)[old] = nodes[old].server.address;
+                    thread::sleep(WRITE_PERIOD);
+                    pauses.push(lock(&state.pause).as_secs_f64() * 1000.0);
+                    if shuts_down {
+                        let (dir, program) = (nodes[old].server.data_dir(), &nodes[old].program);
+                        nodes[old].server = BenchServer::start_in(program, cores, dir)?;
+                        lock(&state.nodes)[old] = nodes[old].server.address;
                     }
                 }
-                let most = pauses.iter().copied().fold(0.0, f64::max);
-                let figures = [median(pauses), most].map(|pause| format!("{pause:.0}"));
-                table.row([name.to_owned()].into_iter().chain(figures).collect());
+                let longest = pauses.iter().copied().fold(0.0, f64::max);
+                let cells = [median(pauses), longest].map(|pause| format!("{pause:.0}"));
+                table.row([name.to_owned()].into_iter().chain(cells).collect());
             }
             Ok(())
         };
         let measured = measure();
-        writing.is_over.store(true, Ordering::Relaxed);
+        state.should_stop.store(true, Ordering::Relaxed);
         measured
     })
     .context("another node takes over")?;

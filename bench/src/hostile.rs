@@ -11,24 +11,24 @@ use std::fmt;
 
 use anyhow::Result;
 
-use crate::host::Host;
-use crate::report::{Report, Table};
-use crate::server::Server;
-use crate::setup::Setup;
+use crate::host::ServerHost;
+use crate::report::{BenchReport, ReportTable};
+use crate::server::BenchServer;
+use crate::setup::SetupArgs;
 
 /// Arguments of `hostile`.
 #[derive(clap::Args)]
-pub(crate) struct Hostile {
+pub(crate) struct HostileArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Checks to run [default: all]
     #[arg(long, value_delimiter = ',')]
-    checks: Option<Vec<Check>>,
+    checks: Option<Vec<HostileCheck>>,
 }
 
 /// One kind of misbehaviour.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Check {
+enum HostileCheck {
     /// Two thousand clients that start a request and send it one byte at a time, slowly
     Slowloris,
     /// Clients that declare the largest allowed requests and send none of their data
@@ -45,83 +45,85 @@ enum Check {
     HugeValue,
 }
 
-impl Check {
-    const ALL: [Check; 7] = [
-        Check::Slowloris,
-        Check::Declared,
-        Check::SlowReader,
-        Check::WriteFirst,
-        Check::Pipeline,
-        Check::ByteWise,
-        Check::HugeValue,
+impl HostileCheck {
+    const ALL: [HostileCheck; 7] = [
+        HostileCheck::Slowloris,
+        HostileCheck::Declared,
+        HostileCheck::SlowReader,
+        HostileCheck::WriteFirst,
+        HostileCheck::Pipeline,
+        HostileCheck::ByteWise,
+        HostileCheck::HugeValue,
     ];
 
     fn name(self) -> &'static str {
         match self {
-            Check::Slowloris => "2000 clients that never end a request",
-            Check::Declared => "huge declared lengths",
-            Check::SlowReader => "slow readers are cut, nobody else is slowed",
-            Check::WriteFirst => "1 M GETs written before a reply is read",
-            Check::Pipeline => "pinger beside a 100 MB pipeline",
-            Check::ByteWise => "client that sends byte by byte",
-            Check::HugeValue => "value of 512 MB, there and back",
+            HostileCheck::Slowloris => "2000 clients that never end a request",
+            HostileCheck::Declared => "huge declared lengths",
+            HostileCheck::SlowReader => "slow readers are cut, nobody else is slowed",
+            HostileCheck::WriteFirst => "1 M GETs written before a reply is read",
+            HostileCheck::Pipeline => "pinger beside a 100 MB pipeline",
+            HostileCheck::ByteWise => "client that sends byte by byte",
+            HostileCheck::HugeValue => "value of 512 MB, there and back",
         }
     }
 
-    fn run(self, server: &Server) -> Result<Outcome> {
+    fn run(self, server: &BenchServer) -> Result<CheckResult> {
         match self {
-            Check::Slowloris => idlers::slowloris(server),
-            Check::Declared => idlers::declared(server),
-            Check::SlowReader => checks::slow_reader(server),
-            Check::WriteFirst => checks::write_first(server),
-            Check::Pipeline => checks::pipeline(server),
-            Check::ByteWise => checks::byte_wise(server),
-            Check::HugeValue => checks::huge_value(server),
+            HostileCheck::Slowloris => idlers::slowloris(server),
+            HostileCheck::Declared => idlers::declared(server),
+            HostileCheck::SlowReader => checks::slow_reader(server),
+            HostileCheck::WriteFirst => checks::write_first(server),
+            HostileCheck::Pipeline => checks::pipeline(server),
+            HostileCheck::ByteWise => checks::byte_wise(server),
+            HostileCheck::HugeValue => checks::huge_value(server),
         }
     }
 }
 
 /// The result of a check.
-struct Outcome {
-    figures: String,
+struct CheckResult {
+    details: String,
     within_bounds: bool,
 }
 
-impl Outcome {
-    fn new(within_bounds: bool, figures: impl fmt::Display) -> Self {
-        Self { figures: figures.to_string(), within_bounds }
+impl CheckResult {
+    fn new(within_bounds: bool, details: impl fmt::Display) -> Self {
+        Self { details: details.to_string(), within_bounds }
     }
 }
 
 /// Runs the checks on all servers.
-pub(crate) fn run(arguments: &Hostile) -> Result<()> {
-    let mut report = Report::new("Hostile clients", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &HostileArgs) -> Result<()> {
+    let mut report = BenchReport::new("Hostile clients", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let mut programs = arguments.setup.programs()?;
-    report.say(&arguments.setup.describe(&programs));
-    match Host::apart(arguments.setup.server_core, arguments.setup.generator_core) {
+    report.print_paragraph(&arguments.setup.describe(&programs));
+    match ServerHost::separate(arguments.setup.server_core, arguments.setup.generator_core) {
         Ok(host) => {
-            report.say("Servers and load have a network namespace each, as if on two hosts.");
+            report.print_paragraph(
+                "Servers and load have a network namespace each, as if on two hosts.",
+            );
             programs.iter_mut().for_each(|program| program.host = host.clone());
         }
-        Err(error) => report.say(&format!(
+        Err(error) => report.print_paragraph(&format!(
             "All over loopback, where the kernel does part of the clients' work on the servers' \
              core: {error:#}"
         )),
     }
-    let mut table = Table::new(&["check", "server", "seen", "verdict"]);
-    for check in arguments.checks.as_deref().unwrap_or(&Check::ALL) {
+    let mut table = ReportTable::new(&["check", "server", "seen", "verdict"]);
+    for check in arguments.checks.as_deref().unwrap_or(&HostileCheck::ALL) {
         for program in &programs {
             eprintln!("{}: {}", program.name, check.name());
             let server = arguments.setup.start(program)?;
             let outcome = check
                 .run(&server)
-                .unwrap_or_else(|error| Outcome::new(false, format!("{error:#}")));
+                .unwrap_or_else(|error| CheckResult::new(false, format!("{error:#}")));
             let verdict = if outcome.within_bounds { "PASS" } else { "FAIL" };
             table.row(vec![
                 check.name().into(),
                 program.name.clone(),
-                outcome.figures,
+                outcome.details,
                 verdict.into(),
             ]);
         }

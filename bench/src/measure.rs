@@ -4,19 +4,19 @@ use std::time::Instant;
 
 use anyhow::Result;
 
-use crate::generator::{Generator, Goal, Tally};
+use crate::generator::{LoadGenerator, RunTotals, StopCondition};
 use crate::process;
-use crate::requests::Requests;
-use crate::server::Server;
+use crate::requests::RequestList;
+use crate::server::BenchServer;
 
 /// The keys per request list while a keyspace is filled, which bounds the generator's memory.
-const KEYS_A_LIST: usize = 250_000;
+const KEYS_PER_LIST: usize = 250_000;
 /// The pipeline depth while a keyspace is filled.
 pub(crate) const FILL_PIPELINE: usize = 64;
 
 /// The throughput and CPU cost of one run.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
-pub(crate) struct Measure {
+pub(crate) struct LoadMeasurement {
     /// Requests per second.
     pub(crate) rate: f64,
     /// Microseconds of server CPU time per request: all its threads, in user and system mode.
@@ -27,15 +27,18 @@ pub(crate) struct Measure {
 }
 
 /// Runs a load, and reads the server's CPU time before and after.
-pub(crate) fn measure(server: &Server, load: impl FnOnce() -> Result<Tally>) -> Result<Measure> {
+pub(crate) fn measure(
+    server: &BenchServer,
+    load: impl FnOnce() -> Result<RunTotals>,
+) -> Result<LoadMeasurement> {
     let (before, load_before) = (server.cpu_seconds()?, process::own_cpu_seconds()?);
     let started = Instant::now();
-    let tally = load()?;
+    let totals = load()?;
     let elapsed = started.elapsed().as_secs_f64();
     let (after, load_after) = (server.cpu_seconds()?, process::own_cpu_seconds()?);
-    Ok(Measure {
-        rate: tally.rate(),
-        cpu_us: (after - before) * 1e6 / tally.requests as f64,
+    Ok(LoadMeasurement {
+        rate: totals.rate(),
+        cpu_us: (after - before) * 1e6 / totals.requests as f64,
         load_share: (load_after - load_before) / elapsed,
     })
 }
@@ -43,18 +46,18 @@ pub(crate) fn measure(server: &Server, load: impl FnOnce() -> Result<Tally>) -> 
 /// Sets each key once, in the given order, to a value of `size` bytes. The returned time excludes
 /// encoding.
 pub(crate) fn write_keys(
-    generator: &mut Generator,
+    generator: &mut LoadGenerator,
     order: &[u32],
     size: impl Fn(u32) -> usize,
     expiry_s: Option<u32>,
     pipeline: usize,
-) -> Result<Tally> {
-    let mut total = Tally::default();
-    for keys in order.chunks(KEYS_A_LIST) {
-        let requests = Requests::set(keys, &size, expiry_s);
-        let tally = generator.run(&[&requests], pipeline, Goal::Once)?;
-        total.requests += tally.requests;
-        total.seconds += tally.seconds;
+) -> Result<RunTotals> {
+    let mut total = RunTotals::default();
+    for keys in order.chunks(KEYS_PER_LIST) {
+        let requests = RequestList::set(keys, &size, expiry_s);
+        let totals = generator.run(&[&requests], pipeline, StopCondition::Once)?;
+        total.requests += totals.requests;
+        total.seconds += totals.seconds;
     }
     Ok(total)
 }

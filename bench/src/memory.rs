@@ -18,12 +18,12 @@ use fastrand::Rng;
 use serde_json::json;
 
 use crate::client::info_field;
-use crate::generator::{Generator, Goal};
+use crate::generator::{LoadGenerator, StopCondition};
 use crate::measure::{FILL_PIPELINE, write_keys};
-use crate::report::{Report, Table};
-use crate::requests::{KEY_BYTES, Requests, shuffled, varied_size};
-use crate::server::{Program, Server};
-use crate::setup::Setup;
+use crate::report::{BenchReport, ReportTable};
+use crate::requests::{KEY_BYTES, RequestList, shuffled, varied_size};
+use crate::server::{BenchServer, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// Writer connections. They stay open, and are warmed up before the empty server is measured.
 const CONNECTIONS: usize = 50;
@@ -34,9 +34,9 @@ const DEAD_BYTES_FIELD: &str = "log_dead_bytes";
 
 /// Arguments of `memory`.
 #[derive(clap::Args)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Numbers of keys, ascending
     #[arg(long, value_delimiter = ',', default_value = "1000000,1200000,1400000,1700000,2000000")]
     keys: Vec<u32>,
@@ -45,10 +45,10 @@ pub(crate) struct Memory {
     values: Vec<usize>,
     /// Keys without and with an expiry
     #[arg(long, value_delimiter = ',', default_value = "no,yes")]
-    expiry: Vec<Expiry>,
+    expiry: Vec<WithExpiry>,
     /// What happens to the keys after each growth
     #[arg(long, value_delimiter = ',', default_value = "fresh,same,varied")]
-    variants: Vec<Variant>,
+    variants: Vec<OverwriteMode>,
     /// How often the variants overwrite every key
     #[arg(long, default_value_t = 3)]
     overwrites: u32,
@@ -59,14 +59,14 @@ pub(crate) struct Memory {
 
 /// Whether keys have an expiry.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Expiry {
+enum WithExpiry {
     No,
     Yes,
 }
 
 /// What happens to keys after they were written.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Variant {
+enum OverwriteMode {
     /// Nothing
     Fresh,
     /// Overwritten by values of the same size
@@ -77,18 +77,18 @@ enum Variant {
 
 /// One test case: a value size, with or without expiry, and a variant.
 #[derive(Clone, Copy)]
-struct Case {
+struct OverheadCase {
     value_bytes: usize,
-    expiry: Expiry,
-    variant: Variant,
+    expiry: WithExpiry,
+    variant: OverwriteMode,
 }
 
-impl Case {
+impl OverheadCase {
     /// The size of a key's value after this many overwrites.
     fn value_size(self, number: u32, generation: u32) -> usize {
         match self.variant {
-            Variant::Varied => varied_size(self.value_bytes, number, generation),
-            Variant::Fresh | Variant::Same => self.value_bytes,
+            OverwriteMode::Varied => varied_size(self.value_bytes, number, generation),
+            OverwriteMode::Fresh | OverwriteMode::Same => self.value_bytes,
         }
     }
 
@@ -100,18 +100,18 @@ impl Case {
 
 /// The overhead at one key count, in bytes per key.
 #[derive(serde::Serialize)]
-struct Cost {
+struct KeyOverhead {
     keys: u32,
     overhead: f64,
     dead: Option<f64>,
 }
 
 /// Measures all cases of all servers.
-pub(crate) fn run(arguments: &Memory) -> Result<()> {
-    let mut report = Report::new("Memory a key", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &MemoryArgs) -> Result<()> {
+    let mut report = BenchReport::new("Memory a key", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} Bytes a key of {KEY_BYTES} B, beyond key, value and the empty server; overwritten {} \
          times where it says so; read {} s after the last write. Of these, dead records where the \
          server tells (largest).",
@@ -119,18 +119,18 @@ pub(crate) fn run(arguments: &Memory) -> Result<()> {
         arguments.overwrites,
         arguments.settle
     ));
-    let mut heads: Vec<String> =
+    let mut headers: Vec<String> =
         ["server", "value", "expiry", "overwritten"].map(String::from).into();
-    heads.extend(arguments.keys.iter().map(|keys| format!("{} M", f64::from(*keys) / 1e6)));
-    heads.extend(["mean", "worst", "of it dead"].map(String::from));
-    let mut table = Table::new(&heads);
+    headers.extend(arguments.keys.iter().map(|keys| format!("{} M", f64::from(*keys) / 1e6)));
+    headers.extend(["mean", "worst", "of it dead"].map(String::from));
+    let mut table = ReportTable::new(&headers);
     let mut raw = Vec::new();
 
     for program in &programs {
         for value_bytes in arguments.values.iter().copied() {
             for expiry in arguments.expiry.iter().copied() {
                 for variant in arguments.variants.iter().copied() {
-                    let case = Case { value_bytes, expiry, variant };
+                    let case = OverheadCase { value_bytes, expiry, variant };
                     let costs = measure_case(arguments, program, case)?;
                     let row = row(&program.name, case, &costs);
                     eprintln!("{}", row.join("  "));
@@ -142,18 +142,22 @@ pub(crate) fn run(arguments: &Memory) -> Result<()> {
         }
     }
     report.table("bytes_a_key", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
-fn measure_case(arguments: &Memory, program: &Program, case: Case) -> Result<Vec<Cost>> {
+fn measure_case(
+    arguments: &MemoryArgs,
+    program: &ServerProgram,
+    case: OverheadCase,
+) -> Result<Vec<KeyOverhead>> {
     let server = arguments.setup.start(program)?;
-    let mut generator = Generator::connect(server.address, CONNECTIONS)?;
-    generator.run(&[&Requests::ping(100_000)], FILL_PIPELINE, Goal::Once)?;
+    let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
+    generator.run(&[&RequestList::ping(100_000)], FILL_PIPELINE, StopCondition::Once)?;
     let empty = server.resident_bytes()?;
 
     let mut rng = Rng::with_seed(1);
-    let expiry_s = (case.expiry == Expiry::Yes).then_some(EXPIRY_S);
+    let expiry_s = (case.expiry == WithExpiry::Yes).then_some(EXPIRY_S);
     let (mut written, mut generation) = (0, 0);
     let mut costs = Vec::new();
     for keys in arguments.keys.iter().copied() {
@@ -169,7 +173,8 @@ fn measure_case(arguments: &Memory, program: &Program, case: Case) -> Result<Vec
         };
         write(written..keys, generation)?;
         written = keys;
-        let overwrites = if case.variant == Variant::Fresh { 0 } else { arguments.overwrites };
+        let overwrites =
+            if case.variant == OverwriteMode::Fresh { 0 } else { arguments.overwrites };
         for _ in 0..overwrites {
             generation += 1;
             write(0..keys, generation)?;
@@ -177,7 +182,7 @@ fn measure_case(arguments: &Memory, program: &Program, case: Case) -> Result<Vec
         std::thread::sleep(Duration::from_secs_f64(arguments.settle));
         let beyond =
             server.resident_bytes()? as f64 - empty as f64 - case.payload(keys, generation) as f64;
-        costs.push(Cost {
+        costs.push(KeyOverhead {
             keys,
             overhead: beyond / f64::from(keys),
             dead: dead_bytes(&server)?.map(|bytes| bytes / f64::from(keys)),
@@ -187,7 +192,7 @@ fn measure_case(arguments: &Memory, program: &Program, case: Case) -> Result<Vec
 }
 
 /// Bytes of dead records, if the server reports them.
-fn dead_bytes(server: &Server) -> Result<Option<f64>> {
+fn dead_bytes(server: &BenchServer) -> Result<Option<f64>> {
     let info = server.client()?.call(&["INFO", "memory"])?.text()?;
     let field = info_field(&info, DEAD_BYTES_FIELD);
     field
@@ -195,7 +200,7 @@ fn dead_bytes(server: &Server) -> Result<Option<f64>> {
         .transpose()
 }
 
-fn row(server: &str, case: Case, costs: &[Cost]) -> Vec<String> {
+fn row(server: &str, case: OverheadCase, costs: &[KeyOverhead]) -> Vec<String> {
     let overheads = costs.iter().map(|cost| cost.overhead);
     let mean = overheads.clone().sum::<f64>() / costs.len() as f64;
     let worst = overheads.clone().fold(f64::MIN, f64::max);
@@ -203,11 +208,11 @@ fn row(server: &str, case: Case, costs: &[Cost]) -> Vec<String> {
     let mut row = vec![
         server.to_owned(),
         format!("{} B", case.value_bytes),
-        if case.expiry == Expiry::Yes { "yes" } else { "no" }.into(),
+        if case.expiry == WithExpiry::Yes { "yes" } else { "no" }.into(),
         match case.variant {
-            Variant::Fresh => "no",
-            Variant::Same => "same size",
-            Variant::Varied => "within 25 %",
+            OverwriteMode::Fresh => "no",
+            OverwriteMode::Same => "same size",
+            OverwriteMode::Varied => "within 25 %",
         }
         .into(),
     ];
@@ -223,18 +228,23 @@ mod tests {
     #[test]
     fn the_payload_counts_the_sizes_that_were_written() {
         // Overhead is measured against the latest value sizes, not the first.
-        let same = Case { value_bytes: 64, expiry: Expiry::No, variant: Variant::Same };
+        let same =
+            OverheadCase { value_bytes: 64, expiry: WithExpiry::No, variant: OverwriteMode::Same };
         assert_eq!(same.payload(10, 3), 780);
-        let varied = Case { variant: Variant::Varied, ..same };
+        let varied = OverheadCase { variant: OverwriteMode::Varied, ..same };
         let expected: usize = (0..10).map(|number| 14 + varied_size(64, number, 3)).sum();
         assert_eq!(varied.payload(10, 3), expected as u64);
     }
 
     #[test]
-    fn a_row_has_mean_and_worst_behind_the_figures() {
+    fn a_row_has_mean_and_worst_after_the_results() {
         // Two rounds of one case: their results, the mean, the worst, and the dead bytes.
-        let case = Case { value_bytes: 8, expiry: Expiry::Yes, variant: Variant::Varied };
-        let cost = |overhead, dead| Cost { keys: 1, overhead, dead };
+        let case = OverheadCase {
+            value_bytes: 8,
+            expiry: WithExpiry::Yes,
+            variant: OverwriteMode::Varied,
+        };
+        let cost = |overhead, dead| KeyOverhead { keys: 1, overhead, dead };
         let cells = row("S", case, &[cost(10.0, Some(1.0)), cost(20.0, Some(2.0))]);
         assert_eq!(
             cells,

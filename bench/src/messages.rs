@@ -16,34 +16,34 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::retry_on_intr;
 
-use crate::client::{Client, Reply};
+use crate::client::{BlockingClient, Reply};
 use crate::process;
-use crate::report::{Report, Table, median};
-use crate::server::{Program, Server};
-use crate::setup::Setup;
+use crate::report::{BenchReport, ReportTable, median};
+use crate::server::{BenchServer, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// Bytes of a message.
 const PAYLOAD: [u8; 64] = [b'x'; 64];
 /// The minimum number of messages published per batch.
 const BATCH_MIN: usize = 16;
 /// The minimum number of deliveries per batch.
-const ARRIVING_MIN: usize = 1000;
+const DELIVERIES_MIN: usize = 1000;
 /// Bytes read at once from a connection.
 const READ_BYTES: usize = 64 << 10;
 /// How long all subscribers may receive nothing before the run counts as hung.
 const SILENCE_MAX: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// The number of clients that share the channels in the many-channels test.
-const SHARERS: usize = 100;
+const CHANNEL_CLIENTS: usize = 100;
 /// Channels per SUBSCRIBE.
-const NAMED_AT_ONCE: usize = 1000;
+const CHANNELS_PER_SUBSCRIBE: usize = 1000;
 /// A generous allowance for this process's files other than connections.
 const OTHER_FILES: u64 = 64;
 
 /// Arguments of `messages`.
 #[derive(clap::Args)]
-pub(crate) struct Messages {
+pub(crate) struct MessagesArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Subscribers of one channel
     #[arg(long, value_delimiter = ',', default_value = "1,100,10000")]
     subscribers: Vec<usize>,
@@ -59,7 +59,7 @@ pub(crate) struct Messages {
 }
 
 /// The result of one round.
-struct Passed {
+struct DeliveryResult {
     /// Messages delivered per second.
     rate: f64,
     /// Server CPU time per message, in microseconds.
@@ -67,16 +67,16 @@ struct Passed {
 }
 
 /// The subscriber connections.
-struct Listeners {
+struct SubscriberSet {
     epoll: OwnedFd,
     streams: Vec<TcpStream>,
     incoming: Vec<u8>,
 }
 
 /// Measures all servers.
-pub(crate) fn run(arguments: &Messages) -> Result<()> {
+pub(crate) fn run(arguments: &MessagesArgs) -> Result<()> {
     let setup = &arguments.setup;
-    let mut report = Report::new("Messages", setup.json.as_deref());
+    let mut report = BenchReport::new("Messages", setup.json.as_deref());
     setup.pin_generator()?;
     let files = process::raise_open_files_limit()?;
     let most = arguments.subscribers.iter().copied().max().unwrap_or(0);
@@ -89,22 +89,22 @@ pub(crate) fn run(arguments: &Messages) -> Result<()> {
         // The publisher and control connections come on top of the subscribers.
         program.arguments.extend(["--maxclients".to_owned(), (most + 100).to_string()]);
     }
-    report.say(&setup.describe(&programs));
-    let mut table = Table::new(&["subscribers", "server", "K messages/s", "CPU us each"]);
+    report.print_paragraph(&setup.describe(&programs));
+    let mut table = ReportTable::new(&["subscribers", "server", "K messages/s", "CPU us each"]);
     let servers = start(arguments, &programs)?;
     for count in arguments.subscribers.iter().copied() {
         let names = ["news".to_owned()];
-        let mut passed: Vec<Vec<Passed>> = servers.iter().map(|_| Vec::new()).collect();
+        let mut results: Vec<Vec<DeliveryResult>> = servers.iter().map(|_| Vec::new()).collect();
         for _ in 0..arguments.rounds {
-            for (server, passed) in servers.iter().zip(&mut passed) {
+            for (server, results) in servers.iter().zip(&mut results) {
                 // They disconnect before those of the next server connect, because open files are
                 // limited.
-                let mut listeners = on_one_channel(server, count)?;
-                passed.push(publish(server, &mut listeners, &names, count, arguments.seconds)?);
+                let mut subscribers = on_one_channel(server, count)?;
+                results.push(publish(server, &mut subscribers, &names, count, arguments.seconds)?);
             }
         }
-        for (server, passed) in servers.iter().zip(&passed) {
-            table.row([vec![count.to_string()], cells(server, passed)].concat());
+        for (server, results) in servers.iter().zip(&results) {
+            table.row([vec![count.to_string()], cells(server, results)].concat());
         }
     }
     report.table("subscribers", &table);
@@ -115,30 +115,37 @@ pub(crate) fn run(arguments: &Messages) -> Result<()> {
 }
 
 /// Measures many channels with one subscriber each.
-fn many_channels(arguments: &Messages, servers: &[Server]) -> Result<Table> {
+fn many_channels(arguments: &MessagesArgs, servers: &[BenchServer]) -> Result<ReportTable> {
     let names: Vec<String> =
         (0..arguments.channels).map(|number| format!("channel:{number:07}")).collect();
     let mut subjects = Vec::new();
     for server in servers {
-        let mut clients: Vec<Client> =
-            (0..SHARERS).map(|_| server.client()).collect::<Result<_>>()?;
+        let mut clients: Vec<BlockingClient> =
+            (0..CHANNEL_CLIENTS).map(|_| server.client()).collect::<Result<_>>()?;
         let before = server.resident_bytes()?;
-        for (client, share) in clients.iter_mut().zip(names.chunks(names.len().div_ceil(SHARERS))) {
-            share.chunks(NAMED_AT_ONCE).try_for_each(|names| subscribe(client, names))?;
+        for (client, share) in
+            clients.iter_mut().zip(names.chunks(names.len().div_ceil(CHANNEL_CLIENTS)))
+        {
+            share.chunks(CHANNELS_PER_SUBSCRIBE).try_for_each(|names| subscribe(client, names))?;
         }
         let bytes = server.resident_bytes()?.saturating_sub(before) / names.len() as u64;
-        subjects.push((server, Listeners::of(clients)?, bytes, Vec::new()));
+        subjects.push((server, SubscriberSet::new(clients)?, bytes, Vec::new()));
     }
     for _ in 0..arguments.rounds {
-        for (server, listeners, _, passed) in &mut subjects {
-            passed.push(publish(server, listeners, &names, 1, arguments.seconds)?);
+        for (server, subscribers, _, results) in &mut subjects {
+            results.push(publish(server, subscribers, &names, 1, arguments.seconds)?);
         }
     }
-    let mut table =
-        Table::new(&["channels", "server", "K messages/s", "CPU us each", "bytes a subscription"]);
-    for (server, _, bytes, passed) in &subjects {
+    let mut table = ReportTable::new(&[
+        "channels",
+        "server",
+        "K messages/s",
+        "CPU us each",
+        "bytes a subscription",
+    ]);
+    for (server, _, bytes, results) in &subjects {
         table.row(
-            [vec![names.len().to_string()], cells(server, passed), vec![bytes.to_string()]]
+            [vec![names.len().to_string()], cells(server, results), vec![bytes.to_string()]]
                 .concat(),
         );
     }
@@ -146,27 +153,28 @@ fn many_channels(arguments: &Messages, servers: &[Server]) -> Result<Table> {
 }
 
 /// A server's name and the medians of its rounds.
-fn cells(server: &Server, passed: &[Passed]) -> Vec<String> {
-    let rate = median(passed.iter().map(|passed| passed.rate / 1000.0));
-    let cpu_us = median(passed.iter().map(|passed| passed.cpu_us));
+fn cells(server: &BenchServer, results: &[DeliveryResult]) -> Vec<String> {
+    let rate = median(results.iter().map(|results| results.rate / 1000.0));
+    let cpu_us = median(results.iter().map(|results| results.cpu_us));
     vec![server.name.clone(), format!("{rate:.0}"), format!("{cpu_us:.2}")]
 }
 
-fn start(arguments: &Messages, programs: &[Program]) -> Result<Vec<Server>> {
+fn start(arguments: &MessagesArgs, programs: &[ServerProgram]) -> Result<Vec<BenchServer>> {
     programs.iter().map(|program| arguments.setup.start(program)).collect()
 }
 
-fn on_one_channel(server: &Server, count: usize) -> Result<Listeners> {
-    let mut clients: Vec<Client> = (0..count).map(|_| server.client()).collect::<Result<_>>()?;
+fn on_one_channel(server: &BenchServer, count: usize) -> Result<SubscriberSet> {
+    let mut clients: Vec<BlockingClient> =
+        (0..count).map(|_| server.client()).collect::<Result<_>>()?;
     clients.iter_mut().try_for_each(|client| subscribe(client, &["news".to_owned()]))?;
-    Listeners::of(clients)
+    SubscriberSet::new(clients)
 }
 
-fn subscribe(client: &mut Client, names: &[String]) -> Result<()> {
+fn subscribe(client: &mut BlockingClient, names: &[String]) -> Result<()> {
     let mut request = Vec::new();
-    let words: Vec<&[u8]> =
+    let args: Vec<&[u8]> =
         [&b"SUBSCRIBE"[..]].into_iter().chain(names.iter().map(String::as_bytes)).collect();
-    encode_into(&mut request, words);
+    encode_into(&mut request, args);
     client.send(&request)?;
     for _ in names {
         ensure!(matches!(client.reply()?, Reply::Array(Some(_))), "no subscription");
@@ -174,45 +182,47 @@ fn subscribe(client: &mut Client, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Publishes for this long, each time to a random channel of `names`, which has `each` subscribers.
+/// Publishes for this long, each time to a random channel of `names`, which has `fanout`
+/// subscribers.
 fn publish(
-    server: &Server,
-    listeners: &mut Listeners,
+    server: &BenchServer,
+    subscribers: &mut SubscriberSet,
     names: &[String],
-    each: usize,
+    fanout: usize,
     seconds: f64,
-) -> Result<Passed> {
+) -> Result<DeliveryResult> {
     let (mut client, mut rng) = (server.client()?, Rng::with_seed(7));
-    let batch = (ARRIVING_MIN / each).max(BATCH_MIN);
-    let (cpu, begun, mut messages) = (server.run_seconds()?, Instant::now(), 0);
-    while begun.elapsed().as_secs_f64() < seconds {
+    let batch = (DELIVERIES_MIN / fanout).max(BATCH_MIN);
+    let (cpu, started, mut messages) = (server.run_seconds()?, Instant::now(), 0);
+    while started.elapsed().as_secs_f64() < seconds {
         let (mut requests, mut arriving) = (Vec::new(), 0);
         for _ in 0..batch {
             let name = names[rng.usize(..names.len())].as_bytes();
             encode_into(&mut requests, [&b"PUBLISH"[..], name, &PAYLOAD]);
             let mut message = Vec::new();
             encode_into(&mut message, [&b"message"[..], name, &PAYLOAD]);
-            arriving += each * message.len();
+            arriving += fanout * message.len();
         }
         client.send(&requests)?;
-        listeners.hear(arriving)?;
+        subscribers.receive(arriving)?;
         for _ in 0..batch {
             let reply = client.reply()?;
             ensure!(
-                reply == Reply::Integer(each as i64),
-                "a message reached {reply:?} subscribers of {each}"
+                reply == Reply::Integer(fanout as i64),
+                "a message reached {reply:?} subscribers of {fanout}"
             );
         }
-        messages += batch * each;
+        messages += batch * fanout;
     }
-    let (seconds, cpu) = (begun.elapsed().as_secs_f64(), server.run_seconds()? - cpu);
-    Ok(Passed { rate: messages as f64 / seconds, cpu_us: cpu * 1e6 / messages as f64 })
+    let (seconds, cpu) = (started.elapsed().as_secs_f64(), server.run_seconds()? - cpu);
+    Ok(DeliveryResult { rate: messages as f64 / seconds, cpu_us: cpu * 1e6 / messages as f64 })
 }
 
-impl Listeners {
-    fn of(clients: Vec<Client>) -> Result<Self> {
+impl SubscriberSet {
+    fn new(clients: Vec<BlockingClient>) -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let streams: Vec<TcpStream> = clients.into_iter().map(Client::into_stream).collect();
+        let streams: Vec<TcpStream> =
+            clients.into_iter().map(BlockingClient::into_stream).collect();
         for (number, stream) in streams.iter().enumerate() {
             stream.set_nonblocking(true)?;
             epoll::add(
@@ -226,23 +236,23 @@ impl Listeners {
     }
 
     /// Waits until this many bytes have arrived on all connections together.
-    fn hear(&mut self, bytes: usize) -> Result<()> {
-        let (mut heard, mut events) = (0, Vec::with_capacity(self.streams.len().clamp(1, 1024)));
-        while heard < bytes {
+    fn receive(&mut self, bytes: usize) -> Result<()> {
+        let (mut received, mut events) = (0, Vec::with_capacity(self.streams.len().clamp(1, 1024)));
+        while received < bytes {
             let ready = retry_on_intr(|| {
                 epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&SILENCE_MAX))
             })?;
             ensure!(
                 ready > 0,
                 "{} of {bytes} bytes have not come for {} s",
-                bytes - heard,
+                bytes - received,
                 SILENCE_MAX.tv_sec
             );
             for event in events.drain(..) {
                 let stream = &mut self.streams[event.data.u64() as usize];
                 match stream.read(&mut self.incoming) {
                     Ok(0) => anyhow::bail!("the server closed the connection of a subscriber"),
-                    Ok(read) => heard += read,
+                    Ok(read) => received += read,
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                     Err(error) => {
                         return Err(error).context("cannot read from a subscriber's connection");
@@ -250,7 +260,7 @@ impl Listeners {
                 }
             }
         }
-        ensure!(heard == bytes, "{heard} bytes have come in place of {bytes}");
+        ensure!(received == bytes, "{received} bytes have come in place of {bytes}");
         Ok(())
     }
 }

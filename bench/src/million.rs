@@ -10,16 +10,16 @@ use anyhow::{Result, ensure};
 use eagle_resp::encode_into;
 use serde_json::json;
 
-use crate::client::{Client, Reply};
-use crate::report::{Report, Table};
-use crate::server::Program;
-use crate::setup::Setup;
+use crate::client::{BlockingClient, Reply};
+use crate::report::{BenchReport, ReportTable};
+use crate::server::ServerProgram;
+use crate::setup::SetupArgs;
 
 /// How often each command is sent. The fastest time is reported, since the machine may delay the
 /// others.
-const TIMES: usize = 3;
+const REPETITIONS: usize = 3;
 /// Elements that one request adds.
-const AT_ONCE: u32 = 1000;
+const ELEMENTS_PER_REQUEST: u32 = 1000;
 
 /// The commands for each type. They leave most elements in place.
 const COMMANDS: [(&str, &str); 5] = [
@@ -65,25 +65,26 @@ const REMOVALS: [(&str, &str); 3] = [
 
 /// Arguments of `million`.
 #[derive(clap::Args)]
-pub(crate) struct Million {
+pub(crate) struct MillionArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Elements of each collection
     #[arg(long, default_value_t = 1_000_000)]
     elements: u32,
 }
 
 /// Measures all servers.
-pub(crate) fn run(arguments: &Million) -> Result<()> {
-    let mut report = Report::new("Commands on a million elements", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &MillionArgs) -> Result<()> {
+    let mut report =
+        BenchReport::new("Commands on a million elements", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
-    report.say(&format!(
-        "{} Collections of {} elements. Round trips, the quickest of {TIMES}.",
+    report.print_paragraph(&format!(
+        "{} Collections of {} elements. Round trips, the quickest of {REPETITIONS}.",
         arguments.setup.describe(&programs),
         arguments.elements
     ));
-    let mut table = Table::new(&["server", "type", "commands", "slowest", "ms"]);
+    let mut table = ReportTable::new(&["server", "type", "commands", "slowest", "ms"]);
     let mut raw = Vec::new();
     for program in &programs {
         for (kind, all) in measure(arguments, program)? {
@@ -102,14 +103,14 @@ pub(crate) fn run(arguments: &Million) -> Result<()> {
         }
     }
     report.table("commands", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
 /// The milliseconds of each command, by type.
-type Timed = Vec<(&'static str, Vec<(&'static str, f64)>)>;
+type TimingsByType = Vec<(&'static str, Vec<(&'static str, f64)>)>;
 
-fn measure(arguments: &Million, program: &Program) -> Result<Timed> {
+fn measure(arguments: &MillionArgs, program: &ServerProgram) -> Result<TimingsByType> {
     let server = arguments.setup.start(program)?;
     let mut client = server.client()?;
     fill(&mut client, arguments.elements)?;
@@ -117,11 +118,11 @@ fn measure(arguments: &Million, program: &Program) -> Result<Timed> {
     for (kind, commands) in COMMANDS {
         let mut all = Vec::new();
         for command in commands.split('|') {
-            let words: Vec<&str> = command.split(' ').collect();
+            let args: Vec<&str> = command.split(' ').collect();
             let mut best = f64::INFINITY;
-            for _ in 0..TIMES {
+            for _ in 0..REPETITIONS {
                 let sent = Instant::now();
-                let reply = client.call(&words)?;
+                let reply = client.call(&args)?;
                 best = best.min(sent.elapsed().as_secs_f64() * 1000.0);
                 ensure!(!matches!(reply, Reply::Error(_)), "{command}: {reply:?}");
             }
@@ -139,9 +140,9 @@ fn measure(arguments: &Million, program: &Program) -> Result<Timed> {
 }
 
 /// Creates a collection of each type, and a stream that three consumers have read completely.
-fn fill(client: &mut Client, elements: u32) -> Result<()> {
-    for first in (0..elements).step_by(AT_ONCE as usize) {
-        let numbers = first..elements.min(first + AT_ONCE);
+fn fill(client: &mut BlockingClient, elements: u32) -> Result<()> {
+    for first in (0..elements).step_by(ELEMENTS_PER_REQUEST as usize) {
+        let numbers = first..elements.min(first + ELEMENTS_PER_REQUEST);
         let (mut requests, mut count) = (Vec::new(), 4);
         let names: Vec<String> = numbers.clone().map(|number| format!("e{number}")).collect();
         let scores: Vec<String> = numbers.clone().map(|number| number.to_string()).collect();
@@ -152,9 +153,9 @@ fn fill(client: &mut Client, elements: u32) -> Result<()> {
                 pair.map(|word| word.as_bytes())
             })
         };
-        let mut add = |command: &str, key: &str, words: Vec<&[u8]>| {
-            let words = [command.as_bytes(), key.as_bytes()].into_iter().chain(words);
-            encode_into(&mut requests, words.collect::<Vec<_>>());
+        let mut add = |command: &str, key: &str, args: Vec<&[u8]>| {
+            let args = [command.as_bytes(), key.as_bytes()].into_iter().chain(args);
+            encode_into(&mut requests, args.collect::<Vec<_>>());
         };
         add("RPUSH", "l", each().collect());
         add("SADD", "s", each().collect());

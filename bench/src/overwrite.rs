@@ -9,18 +9,18 @@ use anyhow::Result;
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::generator::Generator;
-use crate::measure::{Measure, measure, write_keys};
-use crate::report::{Report, Table, median};
+use crate::generator::LoadGenerator;
+use crate::measure::{LoadMeasurement, measure, write_keys};
+use crate::report::{BenchReport, ReportTable, median};
 use crate::requests::{shuffled, varied_size};
-use crate::server::Program;
-use crate::setup::Setup;
+use crate::server::ServerProgram;
+use crate::setup::SetupArgs;
 
 /// Arguments of `overwrite`.
 #[derive(clap::Args)]
-pub(crate) struct Overwrite {
+pub(crate) struct OverwriteArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// How often the keyspace is overwritten before the last pass
     #[arg(long, default_value_t = 10)]
     overwrites: u32,
@@ -42,11 +42,12 @@ pub(crate) struct Overwrite {
 }
 
 /// Measures all servers.
-pub(crate) fn run(arguments: &Overwrite) -> Result<()> {
-    let mut report = Report::new("Throughput under overwrites", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &OverwriteArgs) -> Result<()> {
+    let mut report =
+        BenchReport::new("Throughput under overwrites", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} {} connections, pipeline {}, {} keys, values of {} B within 25 %, median of {} rounds, \
          servers taking turns.",
         arguments.setup.describe(&programs),
@@ -56,7 +57,7 @@ pub(crate) fn run(arguments: &Overwrite) -> Result<()> {
         arguments.value_bytes,
         arguments.rounds
     ));
-    let mut rounds: Vec<Vec<Vec<Measure>>> = vec![Vec::new(); programs.len()];
+    let mut rounds: Vec<Vec<Vec<LoadMeasurement>>> = vec![Vec::new(); programs.len()];
     for round in 1..=arguments.rounds {
         for (program, measures) in programs.iter().zip(&mut rounds) {
             eprintln!("{}, round {round}", program.name);
@@ -64,23 +65,26 @@ pub(crate) fn run(arguments: &Overwrite) -> Result<()> {
         }
     }
 
-    let mut heads: Vec<String> = ["server", "", "fill"].map(String::from).into();
-    heads.extend((1..=arguments.overwrites).map(|pass| pass.to_string()));
-    heads.extend(["after", "after / fill", "after / 1"].map(String::from));
-    let mut table = Table::new(&heads);
+    let mut headers: Vec<String> = ["server", "", "fill"].map(String::from).into();
+    headers.extend((1..=arguments.overwrites).map(|pass| pass.to_string()));
+    headers.extend(["after", "after / fill", "after / 1"].map(String::from));
+    let mut table = ReportTable::new(&headers);
     for (program, rounds) in programs.iter().zip(&rounds) {
         table.row(row(&program.name, "K SET/s", 0, rounds, |measure| measure.rate / 1e3));
         table.row(row(&program.name, "CPU us/SET", 2, rounds, |measure| measure.cpu_us));
-        report.figures(&program.name, json!(rounds));
+        report.add_json(&program.name, json!(rounds));
     }
     report.table("medians", &table);
     report.finish()
 }
 
 /// Measures the fill, the overwrites and the final pass on a fresh server.
-fn measure_passes(arguments: &Overwrite, program: &Program) -> Result<Vec<Measure>> {
+fn measure_passes(
+    arguments: &OverwriteArgs,
+    program: &ServerProgram,
+) -> Result<Vec<LoadMeasurement>> {
     let server = arguments.setup.start(program)?;
-    let mut generator = Generator::connect(server.address, arguments.connections)?;
+    let mut generator = LoadGenerator::connect(server.address, arguments.connections)?;
     let mut rng = Rng::with_seed(1);
     let mut pass = |generation| {
         let order = shuffled(0..arguments.keys, &mut rng);
@@ -94,16 +98,16 @@ fn measure_passes(arguments: &Overwrite, program: &Program) -> Result<Vec<Measur
 /// overwrite.
 fn row(
     server: &str,
-    what: &str,
+    label: &str,
     digits: usize,
-    rounds: &[Vec<Measure>],
-    figure: impl Fn(&Measure) -> f64,
+    rounds: &[Vec<LoadMeasurement>],
+    metric: impl Fn(&LoadMeasurement) -> f64,
 ) -> Vec<String> {
     let passes = rounds[0].len();
     let medians: Vec<f64> =
-        (0..passes).map(|pass| median(rounds.iter().map(|round| figure(&round[pass])))).collect();
+        (0..passes).map(|pass| median(rounds.iter().map(|round| metric(&round[pass])))).collect();
     let last = medians[passes - 1];
-    let mut cells = vec![server.to_owned(), what.to_owned()];
+    let mut cells = vec![server.to_owned(), label.to_owned()];
     cells.extend(medians.iter().map(|median| format!("{median:.digits$}")));
     cells.extend([medians[0], medians[1]].map(|fresh| format!("{:.2}", last / fresh)));
     cells
@@ -117,7 +121,7 @@ mod tests {
     fn the_last_pass_is_compared_with_the_fill_and_the_first_overwrite() {
         // The ratios of a row are to the two earlier passes.
         let round = |rates: [f64; 3]| {
-            rates.map(|rate| Measure { rate, cpu_us: 1.0, load_share: 0.5 }).to_vec()
+            rates.map(|rate| LoadMeasurement { rate, cpu_us: 1.0, load_share: 0.5 }).to_vec()
         };
         let rounds = [
             round([100.0, 200.0, 100.0]),

@@ -27,49 +27,49 @@ use rustix::event::{Timespec, epoll};
 use rustix::io::retry_on_intr;
 
 use crate::client::connect;
-use crate::requests::Requests;
+use crate::requests::RequestList;
 
 /// Bytes read at once, which is enough for one reply.
 const READ_BYTES: usize = 16 << 10;
 
 /// The rate and duration of the load.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RequestSchedule {
     /// Requests per second.
     pub(crate) rate: f64,
     /// The time during which requests are due. A slow server gets the same time again to reply.
     pub(crate) time: Duration,
 }
 
-impl Pace {
+impl RequestSchedule {
     fn due(self, number: u64) -> Duration {
         Duration::from_secs_f64(number as f64 / self.rate)
     }
 }
 
-struct Connection<'a> {
+struct PacedConnection<'a> {
     stream: TcpStream,
-    requests: &'a Requests,
+    requests: &'a RequestList,
     /// When the request in flight was due.
     awaiting: Option<Duration>,
     /// When the queued requests were due.
-    waiting: VecDeque<Duration>,
+    queued: VecDeque<Duration>,
     /// The part of the reply received so far.
     received: Vec<u8>,
 }
 
-/// Sends requests from the lists, round-robin over the connections and lists. Calls `note` with the
-/// due time and latency of each request, in the order of the replies. A request without a reply at
-/// the end counts with the time that it has waited.
+/// Sends requests from the lists, round-robin over the connections and lists. Calls `record` with
+/// the due time and latency of each request, in the order of the replies. A request without a reply
+/// at the end counts with the time that it has waited.
 ///
 /// # Errors
 /// An unexpected reply, or a closed connection.
 pub(crate) fn run(
     address: SocketAddr,
     connections: usize,
-    lists: &[&Requests],
-    pace: Pace,
-    mut note: impl FnMut(Duration, Duration),
+    lists: &[&RequestList],
+    schedule: RequestSchedule,
+    mut record: impl FnMut(Duration, Duration),
 ) -> Result<()> {
     let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let mut open = Vec::with_capacity(connections);
@@ -82,65 +82,69 @@ pub(crate) fn run(
             epoll::EventData::new_u64(number as u64),
             epoll::EventFlags::IN,
         )?;
-        open.push(Connection {
+        open.push(PacedConnection {
             stream,
             requests: lists[number % lists.len()],
             awaiting: None,
-            waiting: VecDeque::new(),
+            queued: VecDeque::new(),
             received: Vec::new(),
         });
     }
-    let load = Load { epoll, open, rng: Rng::with_seed(1) };
-    load.run(pace, &mut note)
+    let load = PacedLoad { epoll, open, rng: Rng::with_seed(1) };
+    load.run(schedule, &mut record)
 }
 
-struct Load<'a> {
+struct PacedLoad<'a> {
     epoll: OwnedFd,
-    open: Vec<Connection<'a>>,
+    open: Vec<PacedConnection<'a>>,
     rng: Rng,
 }
 
-impl Load<'_> {
-    fn run(mut self, pace: Pace, note: &mut impl FnMut(Duration, Duration)) -> Result<()> {
-        let total = (pace.rate * pace.time.as_secs_f64()).round() as u64;
-        let (started, at_once) = (Instant::now(), Timespec { tv_sec: 0, tv_nsec: 0 });
-        let (mut next, mut answered) = (0, 0);
+impl PacedLoad<'_> {
+    fn run(
+        mut self,
+        schedule: RequestSchedule,
+        record: &mut impl FnMut(Duration, Duration),
+    ) -> Result<()> {
+        let total = (schedule.rate * schedule.time.as_secs_f64()).round() as u64;
+        let (started, no_wait) = (Instant::now(), Timespec { tv_sec: 0, tv_nsec: 0 });
+        let (mut next, mut completed) = (0, 0);
         let mut events = Vec::with_capacity(self.open.len());
-        while answered < total && started.elapsed() < 2 * pace.time {
-            while next < total && pace.due(next) <= started.elapsed() {
+        while completed < total && started.elapsed() < 2 * schedule.time {
+            while next < total && schedule.due(next) <= started.elapsed() {
                 let nth = next as usize % self.open.len();
-                self.open[nth].waiting.push_back(pace.due(next));
+                self.open[nth].queued.push_back(schedule.due(next));
                 self.open[nth].send(&mut self.rng)?;
                 next += 1;
             }
             retry_on_intr(|| {
-                epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&at_once))
+                epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&no_wait))
             })?;
             for event in events.drain(..) {
                 let connection = &mut self.open[event.data.u64() as usize];
                 if let Some(due) = connection.receive()? {
-                    note(due, started.elapsed().saturating_sub(due));
-                    answered += 1;
+                    record(due, started.elapsed().saturating_sub(due));
+                    completed += 1;
                     connection.send(&mut self.rng)?;
                 }
             }
         }
         let end = started.elapsed();
         for connection in self.open {
-            let left = connection.awaiting.into_iter().chain(connection.waiting);
-            left.for_each(|due| note(due, end.saturating_sub(due)));
+            let left = connection.awaiting.into_iter().chain(connection.queued);
+            left.for_each(|due| record(due, end.saturating_sub(due)));
         }
         Ok(())
     }
 }
 
-impl Connection<'_> {
+impl PacedConnection<'_> {
     /// Sends the next due request, unless one is in flight.
     fn send(&mut self, rng: &mut Rng) -> Result<()> {
         if self.awaiting.is_some() {
             return Ok(());
         }
-        self.awaiting = self.waiting.pop_front();
+        self.awaiting = self.queued.pop_front();
         if self.awaiting.is_some() {
             let request = self.requests.range(rng.usize(0..self.requests.len()), 1);
             // The socket's buffer is empty, and a request is smaller than it.
@@ -193,7 +197,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             let mut stream = listener.accept().unwrap().0;
-            let mut request = vec![0; Requests::ping(1).bytes().len()];
+            let mut request = vec![0; RequestList::ping(1).bytes().len()];
             let mut count = 0;
             while stream.read_exact(&mut request).is_ok() {
                 count += 1;
@@ -203,9 +207,9 @@ mod tests {
                 stream.write_all(b"+PONG\r\n").unwrap();
             }
         });
-        let pace = Pace { rate: 1000.0, time: Duration::from_millis(400) };
+        let schedule = RequestSchedule { rate: 1000.0, time: Duration::from_millis(400) };
         let mut delays = Vec::new();
-        run(address, 1, &[&Requests::ping(1)], pace, |due, delay| delays.push((due, delay)))
+        run(address, 1, &[&RequestList::ping(1)], schedule, |due, delay| delays.push((due, delay)))
             .unwrap();
         assert_eq!(delays.len(), 400);
         let late = delays.iter().filter(|(_, delay)| *delay >= Duration::from_millis(100)).count();
@@ -214,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_never_answered_counts_with_its_wait() {
+    fn a_request_without_a_reply_counts_with_its_wait() {
         // The server accepts but never replies. All ten requests count, and the first waits
         // longest.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let pace = Pace { rate: 100.0, time: Duration::from_millis(100) };
+        let schedule = RequestSchedule { rate: 100.0, time: Duration::from_millis(100) };
         let mut delays = Vec::new();
-        run(address, 2, &[&Requests::ping(1)], pace, |_, delay| delays.push(delay)).unwrap();
+        run(address, 2, &[&RequestList::ping(1)], schedule, |_, delay| delays.push(delay)).unwrap();
         assert_eq!(delays.len(), 10);
         assert!(delays.iter().all(|delay| *delay >= Duration::from_millis(100)));
     }

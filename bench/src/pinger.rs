@@ -25,7 +25,7 @@ const REPLY: &[u8] = b"+PONG\r\n";
 const RECEIVED_MAX: usize = 64;
 
 /// The probe client.
-pub(crate) struct Pinger {
+pub(crate) struct LatencyProbe {
     stream: TcpStream,
     /// The PING and its PONG, or another request and its reply.
     request: Vec<u8>,
@@ -39,20 +39,20 @@ pub(crate) struct Pinger {
     milliseconds: Vec<f64>,
 }
 
-impl Pinger {
+impl LatencyProbe {
     /// Connects a pinger to a server.
     pub(crate) fn connect(address: SocketAddr) -> Result<Self> {
-        Self::asking(address, &["PING"], REPLY)
+        Self::with_request(address, &["PING"], REPLY)
     }
 
     /// A pinger that sends another request, which always has this reply.
-    pub(crate) fn asking(
+    pub(crate) fn with_request(
         address: SocketAddr,
-        words: &[&str],
+        args: &[&str],
         reply: &'static [u8],
     ) -> Result<Self> {
         let mut request = Vec::new();
-        encode_into(&mut request, words.iter().map(|word| word.as_bytes()));
+        encode_into(&mut request, args.iter().map(|word| word.as_bytes()));
         let stream = connect(address)?;
         stream.set_nonblocking(true)?;
         setsockopt(&stream, sockopt::ReceiveTimestampns, &true)?;
@@ -122,11 +122,11 @@ impl Pinger {
     }
 
     /// Takes the latencies so far. An outstanding PING counts with the time that it has waited.
-    pub(crate) fn take(&mut self) -> Delays {
+    pub(crate) fn take_latencies(&mut self) -> PingLatencies {
         let mut sorted = std::mem::take(&mut self.milliseconds);
         sorted.extend(self.sent.map(|sent| milliseconds(sent, SystemTime::now())));
         sorted.sort_by(f64::total_cmp);
-        Delays { sorted }
+        PingLatencies { sorted }
     }
 }
 
@@ -136,19 +136,19 @@ fn milliseconds(from: SystemTime, to: SystemTime) -> f64 {
 }
 
 /// PING latencies in milliseconds.
-pub(crate) struct Delays {
+pub(crate) struct PingLatencies {
     sorted: Vec<f64>,
 }
 
-impl Delays {
+impl PingLatencies {
     /// The 99th percentile, or infinity without samples.
     pub(crate) fn p99_ms(&self) -> f64 {
-        self.ms(0.99)
+        self.quantile_ms(0.99)
     }
 
     /// The latency at this quantile, or infinity without samples.
-    pub(crate) fn ms(&self, share: f64) -> f64 {
-        if self.sorted.is_empty() { f64::INFINITY } else { quantile(&self.sorted, share) }
+    pub(crate) fn quantile_ms(&self, fraction: f64) -> f64 {
+        if self.sorted.is_empty() { f64::INFINITY } else { quantile(&self.sorted, fraction) }
     }
 
     /// The maximum latency, or infinity without samples.
@@ -162,15 +162,15 @@ impl Delays {
     }
 }
 
-impl fmt::Display for Delays {
+impl fmt::Display for PingLatencies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(longest) = self.sorted.last() else {
             return f.write_str("no ping");
         };
-        let middle = quantile(&self.sorted, 0.5);
+        let p50 = quantile(&self.sorted, 0.5);
         write!(
             f,
-            "{} pings: p50 {middle:.3} ms, p99 {:.3} ms, longest {longest:.1} ms",
+            "{} pings: p50 {p50:.3} ms, p99 {:.3} ms, longest {longest:.1} ms",
             self.sorted.len(),
             self.p99_ms()
         )
@@ -197,12 +197,12 @@ mod tests {
                 stream.write_all(REPLY).unwrap();
             }
         });
-        let mut pinger = Pinger::connect(address).unwrap();
+        let mut pinger = LatencyProbe::connect(address).unwrap();
         while pinger.milliseconds.len() < 3 {
             pinger.poll().unwrap();
         }
-        let delays = pinger.take();
-        assert!(delays.sorted[0] >= 5.0, "{delays}");
+        let latencies = pinger.take_latencies();
+        assert!(latencies.sorted[0] >= 5.0, "{latencies}");
         assert!(pinger.milliseconds.is_empty());
     }
 }

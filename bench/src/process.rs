@@ -11,10 +11,10 @@ use anyhow::{Context, Result, bail};
 use rustix::thread::CpuSet;
 
 /// A CPU number, as the kernel uses it.
-pub(crate) type Core = usize;
+pub(crate) type CpuId = usize;
 
 /// Pins the calling thread, and everything that it starts from now on, to these cores.
-pub(crate) fn pin_this_thread(cores: &[Core]) -> Result<()> {
+pub(crate) fn pin_this_thread(cores: &[CpuId]) -> Result<()> {
     let mut set = CpuSet::new();
     for core in cores {
         set.set(*core);
@@ -116,8 +116,8 @@ fn parse_kilobytes(text: &str, name: &str) -> Option<u64> {
 
 /// The bytes that all processes have written to the block device of a directory. `None` if it has
 /// no such device.
-pub(crate) fn device_written_bytes(folder: &Path) -> Result<Option<u64>> {
-    let device = fs::metadata(folder)?.dev();
+pub(crate) fn device_written_bytes(dir: &Path) -> Result<Option<u64>> {
+    let device = fs::metadata(dir)?.dev();
     let path =
         format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
     let Ok(stat) = fs::read_to_string(&path) else { return Ok(None) };
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_read_behind_a_name_with_blanks_and_parentheses() {
+    fn cpu_time_is_parsed_after_a_name_with_spaces_and_parentheses() {
         // The name of a process may look like the end of its field.
         let stat =
             "42 (a) b (c) S 1 42 42 0 -1 4194560 200 0 0 0 11 22 3 4 20 0 5 0 100 1000 10 184467";

@@ -14,15 +14,15 @@ use anyhow::{Result, ensure};
 use fastrand::Rng;
 use serde_json::json;
 
-use crate::client::{Client, Reply};
-use crate::company::Company;
-use crate::generator::Generator;
+use crate::client::{BlockingClient, Reply};
+use crate::cpu_hogs::CpuHogs;
+use crate::generator::LoadGenerator;
 use crate::measure::{FILL_PIPELINE, write_keys};
-use crate::process::{self, Core};
-use crate::report::{Report, Table, quantile};
+use crate::process::{self, CpuId};
+use crate::report::{BenchReport, ReportTable, quantile};
 use crate::requests;
-use crate::server::{Program, Server};
-use crate::setup::Setup;
+use crate::server::{BenchServer, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// The number of keys that are read.
 const KEYS: u32 = 1000;
@@ -36,9 +36,9 @@ const ROUNDS: u32 = 3;
 
 /// Arguments of `quiet`.
 #[derive(clap::Args)]
-pub(crate) struct Quiet {
+pub(crate) struct QuietArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Milliseconds between two requests
     #[arg(long, value_delimiter = ',', default_value = "1,50,5000")]
     pauses_ms: Vec<u64>,
@@ -54,36 +54,39 @@ pub(crate) struct Quiet {
 }
 
 /// A server and its client.
-struct Subject {
+struct QuietServer {
     name: String,
-    server: Server,
-    client: Client,
+    server: BenchServer,
+    client: BlockingClient,
 }
 
 /// Reply latencies in milliseconds.
 #[derive(Default)]
-struct Delays {
+struct ReplyLatencies {
     ping: Vec<f64>,
     get: Vec<f64>,
 }
 
 /// Measures all servers.
-pub(crate) fn run(arguments: &Quiet) -> Result<()> {
+pub(crate) fn run(arguments: &QuietArgs) -> Result<()> {
     let setup = &arguments.setup;
-    let mut report = Report::new("Clients that pause", setup.json.as_deref());
+    let mut report = BenchReport::new("Clients that pause", setup.json.as_deref());
     setup.pin_generator()?;
     let mut programs = setup.programs()?;
-    report.say(&setup.describe(&programs));
+    report.print_paragraph(&setup.describe(&programs));
     let alone = [setup.server_core];
     let mut subjects =
-        vec![Subject::start(&setup.eagledb(2)?, " on 2 cores", &setup.both_cores())?];
+        vec![QuietServer::start(&setup.eagledb(2)?, " on 2 cores", &setup.both_cores())?];
     for program in programs.drain(..) {
-        subjects.push(Subject::start(&program, "", &alone)?);
+        subjects.push(QuietServer::start(&program, "", &alone)?);
     }
     if arguments.idle_seconds > 0.0 {
-        report.table("idle", &idle(&subjects, Duration::from_secs_f64(arguments.idle_seconds))?);
+        report.table(
+            "idle",
+            &measure_idle(&subjects, Duration::from_secs_f64(arguments.idle_seconds))?,
+        );
     }
-    let mut table = Table::new(&[
+    let mut table = ReportTable::new(&[
         "pause",
         "beside",
         "server",
@@ -95,42 +98,43 @@ pub(crate) fn run(arguments: &Quiet) -> Result<()> {
     ]);
     let mut raw = Vec::new();
     for busy in [false, true].into_iter().take(if arguments.alone { 1 } else { 2 }) {
-        let company = busy.then(|| Company::start(&setup.both_cores())).transpose()?;
-        let beside = company.as_ref().map_or("nothing", |_| "2 busy processes");
+        let hogs = busy.then(|| CpuHogs::start(&setup.both_cores())).transpose()?;
+        let background = hogs.as_ref().map_or("nothing", |_| "2 busy processes");
         for pause_ms in arguments.pauses_ms.iter().copied() {
             let all = measure(&mut subjects, Duration::from_millis(pause_ms), arguments.seconds)?;
-            for (subject, mut delays) in subjects.iter().zip(all) {
-                let mut cells = vec![format!("{pause_ms} ms"), beside.into(), subject.name.clone()];
-                delays.ping.sort_by(f64::total_cmp);
-                delays.get.sort_by(f64::total_cmp);
-                let shares = [
-                    (&delays.ping, 0.5),
-                    (&delays.ping, 0.99),
-                    (&delays.ping, 1.0),
-                    (&delays.get, 0.5),
+            for (subject, mut latencies) in subjects.iter().zip(all) {
+                let mut cells =
+                    vec![format!("{pause_ms} ms"), background.into(), subject.name.clone()];
+                latencies.ping.sort_by(f64::total_cmp);
+                latencies.get.sort_by(f64::total_cmp);
+                let quantiles = [
+                    (&latencies.ping, 0.5),
+                    (&latencies.ping, 0.99),
+                    (&latencies.ping, 1.0),
+                    (&latencies.get, 0.5),
                 ];
-                for (sorted, share) in shares.into_iter().chain([(&delays.get, 0.99)]) {
-                    cells.push(format!("{:.3}", quantile(sorted, share)));
+                for (sorted, fraction) in quantiles.into_iter().chain([(&latencies.get, 0.99)]) {
+                    cells.push(format!("{:.3}", quantile(sorted, fraction)));
                 }
                 table.row(cells);
                 raw.push(json!({
-                    "pause_ms": pause_ms, "beside": beside, "server": subject.name,
-                    "ping_ms": delays.ping, "get_ms": delays.get,
+                    "pause_ms": pause_ms, "beside": background, "server": subject.name,
+                    "ping_ms": latencies.ping, "get_ms": latencies.get,
                 }));
             }
         }
     }
     report.table("delays", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
-impl Subject {
-    fn start(program: &Program, note: &str, cores: &[Core]) -> Result<Self> {
-        let server = Server::start(program, cores)?;
+impl QuietServer {
+    fn start(program: &ServerProgram, note: &str, cores: &[CpuId]) -> Result<Self> {
+        let server = BenchServer::start(program, cores)?;
         let order: Vec<u32> = (0..KEYS).collect();
         write_keys(
-            &mut Generator::connect(server.address, 1)?,
+            &mut LoadGenerator::connect(server.address, 1)?,
             &order,
             |_| VALUE_BYTES,
             None,
@@ -141,32 +145,37 @@ impl Subject {
     }
 
     /// Sends requests for this long, and at least four.
-    fn ask_for(
+    fn probe_for(
         &mut self,
         seconds: f64,
         pause: Duration,
         random: &mut Rng,
-        delays: &mut Delays,
+        latencies: &mut ReplyLatencies,
     ) -> Result<()> {
         let until = Instant::now() + Duration::from_secs_f64(seconds);
-        let mut asked = 0;
-        while asked < 4 || Instant::now() < until {
+        let mut sent = 0;
+        while sent < 4 || Instant::now() < until {
             thread::sleep(pause);
-            self.ask(asked % 2 == 0, random, delays)?;
-            asked += 1;
+            self.probe_once(sent % 2 == 0, random, latencies)?;
+            sent += 1;
         }
         Ok(())
     }
 
-    fn ask(&mut self, pings: bool, random: &mut Rng, delays: &mut Delays) -> Result<()> {
+    fn probe_once(
+        &mut self,
+        pings: bool,
+        random: &mut Rng,
+        latencies: &mut ReplyLatencies,
+    ) -> Result<()> {
         let key = String::from_utf8(requests::key("key", random.u32(0..KEYS)))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let reply =
             if pings { self.client.call(&["PING"])? } else { self.client.call(&["GET", &key])? };
-        let took_ms = begun.elapsed().as_secs_f64() * 1e3;
+        let took_ms = started.elapsed().as_secs_f64() * 1e3;
         match reply {
-            Reply::Simple(_) => delays.ping.push(took_ms),
-            Reply::Bulk(Some(_)) => delays.get.push(took_ms),
+            Reply::Simple(_) => latencies.ping.push(took_ms),
+            Reply::Bulk(Some(_)) => latencies.get.push(took_ms),
             other => anyhow::bail!("{} answered {other:?}", self.name),
         }
         Ok(())
@@ -174,13 +183,17 @@ impl Subject {
 }
 
 /// The latencies of all servers with this pause between requests.
-fn measure(subjects: &mut [Subject], pause: Duration, seconds: f64) -> Result<Vec<Delays>> {
+fn measure(
+    subjects: &mut [QuietServer],
+    pause: Duration,
+    seconds: f64,
+) -> Result<Vec<ReplyLatencies>> {
     let mut random = Rng::with_seed(1);
-    let mut all: Vec<Delays> = subjects.iter().map(|_| Delays::default()).collect();
+    let mut all: Vec<ReplyLatencies> = subjects.iter().map(|_| ReplyLatencies::default()).collect();
     if pause < LONG_PAUSE {
         for _ in 0..ROUNDS {
-            for (subject, delays) in subjects.iter_mut().zip(&mut all) {
-                subject.ask_for(seconds / f64::from(ROUNDS), pause, &mut random, delays)?;
+            for (subject, latencies) in subjects.iter_mut().zip(&mut all) {
+                subject.probe_for(seconds / f64::from(ROUNDS), pause, &mut random, latencies)?;
             }
         }
         return Ok(all);
@@ -188,24 +201,24 @@ fn measure(subjects: &mut [Subject], pause: Duration, seconds: f64) -> Result<Ve
     let rounds = ((seconds / pause.as_secs_f64()) as usize).max(4);
     let part = pause / u32::try_from(subjects.len())?;
     for round in 0..rounds {
-        for (subject, delays) in subjects.iter_mut().zip(&mut all) {
+        for (subject, latencies) in subjects.iter_mut().zip(&mut all) {
             thread::sleep(part);
-            subject.ask(round % 2 == 0, &mut random, delays)?;
+            subject.probe_once(round % 2 == 0, &mut random, latencies)?;
         }
     }
     Ok(all)
 }
 
 /// Measures the CPU time of all servers at once while they are idle.
-fn idle(subjects: &[Subject], time: Duration) -> Result<Table> {
+fn measure_idle(subjects: &[QuietServer], time: Duration) -> Result<ReportTable> {
     let used = || {
         subjects.iter().map(|subject| subject.server.run_seconds()).collect::<Result<Vec<f64>>>()
     };
-    let (before, waited, begun) = (used()?, process::iowait_seconds()?, Instant::now());
+    let (before, waited, started) = (used()?, process::iowait_seconds()?, Instant::now());
     thread::sleep(time);
-    let (after, seconds) = (used()?, begun.elapsed().as_secs_f64());
+    let (after, seconds) = (used()?, started.elapsed().as_secs_f64());
     ensure!(after.len() == before.len(), "a server has ended");
-    let mut table = Table::new(&["idle server", "CPU %"]);
+    let mut table = ReportTable::new(&["idle server", "CPU %"]);
     for (subject, (before, after)) in subjects.iter().zip(before.iter().zip(&after)) {
         table.row(vec![subject.name.clone(), format!("{:.3}", 100.0 * (after - before) / seconds)]);
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::compare::Load;
-use crate::generator::Tally;
-use crate::requests::Workload;
+use crate::compare::LoadArgs;
+use crate::generator::RunTotals;
+use crate::requests::WorkloadKind;
 
 /// Requests of the run that estimates the rate.
 const PROBE_REQUESTS: u64 = 50_000;
@@ -20,25 +20,25 @@ const PROBE_REQUESTS: u64 = 50_000;
 /// Runs it against a port for about this long.
 pub(crate) fn run(
     address: SocketAddr,
-    workload: Workload,
+    workload: WorkloadKind,
     pipeline: usize,
-    load: &Load,
+    load: &LoadArgs,
     duration: Duration,
-) -> Result<Tally> {
+) -> Result<RunTotals> {
     let probe = run_requests(address, workload, pipeline, load, PROBE_REQUESTS)?;
     let requests = (probe.rate() * duration.as_secs_f64()) as u64;
     let run = run_requests(address, workload, pipeline, load, requests.max(PROBE_REQUESTS))?;
-    Ok(Tally { requests: probe.requests + run.requests, seconds: probe.seconds + run.seconds })
+    Ok(RunTotals { requests: probe.requests + run.requests, seconds: probe.seconds + run.seconds })
 }
 
 /// Runs it for this many requests.
 pub(crate) fn run_requests(
     address: SocketAddr,
-    workload: Workload,
+    workload: WorkloadKind,
     pipeline: usize,
-    load: &Load,
+    load: &LoadArgs,
     requests: u64,
-) -> Result<Tally> {
+) -> Result<RunTotals> {
     let mut command = Command::new("redis-benchmark");
     let mut option = |name: &str, value: &dyn ToString| {
         command.arg(name).arg(value.to_string());
@@ -61,13 +61,13 @@ pub(crate) fn run_requests(
         "redis-benchmark failed: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let rate =
-        rate(&text, workload.name()).with_context(|| format!("redis-benchmark printed: {text}"))?;
-    Ok(Tally { requests, seconds: requests as f64 / rate })
+    let requests_per_second = parse_rate(&text, workload.name())
+        .with_context(|| format!("redis-benchmark printed: {text}"))?;
+    Ok(RunTotals { requests, seconds: requests as f64 / requests_per_second })
 }
 
 /// The second column of the test's row: `"SET","123456.00",...`.
-fn rate(csv: &str, test: &str) -> Option<f64> {
+fn parse_rate(csv: &str, test: &str) -> Option<f64> {
     let rows = csv
         .lines()
         .map(|line| line.split("\",\"").map(|cell| cell.trim_matches('"')).collect::<Vec<_>>());
@@ -85,8 +85,8 @@ mod tests {
         // The rate is read from the named row, not from the first.
         let csv = "\"test\",\"rps\",\"avg_latency_ms\"\n\"SET\",\"1000.50\",\"0.2\"\n\"MSET (10 \
                    keys)\",\"77.00\",\"1.0\"\n";
-        assert_eq!(rate(csv, "SET"), Some(1000.5));
-        assert_eq!(rate(csv, "MSET"), Some(77.0));
-        assert_eq!(rate(csv, "GET"), None);
+        assert_eq!(parse_rate(csv, "SET"), Some(1000.5));
+        assert_eq!(parse_rate(csv, "MSET"), Some(77.0));
+        assert_eq!(parse_rate(csv, "GET"), None);
     }
 }

@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use fastrand::Rng;
 
-use crate::client::{Client, info_field};
-use crate::generator::{Generator, Goal};
-use crate::handover::{self, Node};
+use crate::client::{BlockingClient, info_field};
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::handover::{self, FailoverNode};
 use crate::measure::measure;
-use crate::process::Core;
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, Workload};
-use crate::server::{Dialect, Program, Server};
-use crate::setup::Setup;
+use crate::process::CpuId;
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind};
+use crate::server::{BenchServer, FlagDialect, ServerProgram};
+use crate::setup::SetupArgs;
 
 /// How long replicas may take to get in sync.
-pub(crate) const FOLLOW_MAX: Duration = Duration::from_secs(60);
+pub(crate) const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The range of cluster bus ports. The default, 10000 above the client port, may exceed the valid
 /// range.
 const BUS_PORTS: std::ops::Range<u16> = 15_000..30_000;
 
 /// Arguments of `replicas`.
 #[derive(clap::Args)]
-pub(crate) struct Replicas {
+pub(crate) struct ReplicasArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Numbers of replicas
     #[arg(long, value_delimiter = ',', default_value = "0,1,2")]
     replicas: Vec<usize>,
@@ -40,7 +40,7 @@ pub(crate) struct Replicas {
     connections: usize,
     /// The core that replicas run on [default: the core of the load]
     #[arg(long)]
-    replica_core: Option<Core>,
+    replica_core: Option<CpuId>,
     /// Seconds per round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
@@ -53,44 +53,46 @@ pub(crate) struct Replicas {
 }
 
 /// A primary and its replicas.
-struct Followed {
-    primary: Node,
+struct ReplicaSet {
+    primary: FailoverNode,
     /// The replicas run until this is dropped.
-    replicas: Vec<Node>,
+    replicas: Vec<FailoverNode>,
 }
 
 /// Measures all servers with each number of replicas.
-pub(crate) fn run(arguments: &Replicas) -> Result<()> {
+pub(crate) fn run(arguments: &ReplicasArgs) -> Result<()> {
     let setup = &arguments.setup;
-    let mut report = Report::new("Replicas", setup.json.as_deref());
+    let mut report = BenchReport::new("Replicas", setup.json.as_deref());
     setup.pin_generator()?;
     let programs = setup.programs()?;
-    report.say(&setup.describe(&programs));
-    let mut heads = vec!["server".to_owned(), "replicas".to_owned()];
-    heads.extend(["SET us, p50", "p99"].map(str::to_owned));
-    heads
+    report.print_paragraph(&setup.describe(&programs));
+    let mut headers = vec!["server".to_owned(), "replicas".to_owned()];
+    headers.extend(["SET us, p50", "p99"].map(str::to_owned));
+    headers
         .extend(arguments.pipelines.iter().map(|pipeline| format!("K SET/s, pipeline {pipeline}")));
-    let mut table = Table::new(&heads.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut table = ReportTable::new(&headers.iter().map(String::as_str).collect::<Vec<_>>());
     for program in &programs {
         for count in arguments.replicas.iter().copied() {
-            let followed = start(arguments, program, count)?;
+            let replica_set = start(arguments, program, count)?;
             let waits = match program.dialect {
-                Dialect::Eagle { .. } => vec![false],
+                FlagDialect::Eagle { .. } => vec![false],
                 _ if count == 0 => vec![false],
                 _ => vec![false, true],
             };
             for waits in waits {
                 let name = if waits { " with WAIT" } else { "" };
-                let figures = write(arguments, &followed.primary.server, waits.then_some(count))?;
+                let cells =
+                    measure_writes(arguments, &replica_set.primary.server, waits.then_some(count))?;
                 let named = [format!("{}{name}", program.name), count.to_string()];
-                table.row(named.into_iter().chain(figures).collect());
+                table.row(named.into_iter().chain(cells).collect());
             }
         }
     }
     report.table("replicas", &table);
-    let eagle = programs.iter().find(|program| matches!(program.dialect, Dialect::Eagle { .. }));
+    let eagle =
+        programs.iter().find(|program| matches!(program.dialect, FlagDialect::Eagle { .. }));
     if let Some(program) = eagle.filter(|_| arguments.handovers > 0) {
-        let Followed { primary, replicas } = start(arguments, program, 2)?;
+        let ReplicaSet { primary, replicas } = start(arguments, program, 2)?;
         let nodes = [primary].into_iter().chain(replicas).collect();
         let cores = [arguments.setup.server_core];
         report.table("handovers", &handover::measure(nodes, &cores, arguments.handovers)?);
@@ -99,38 +101,42 @@ pub(crate) fn run(arguments: &Replicas) -> Result<()> {
 }
 
 /// Measures the write latency of one client, and the throughput of many.
-fn write(arguments: &Replicas, server: &Server, waits: Option<usize>) -> Result<Vec<String>> {
+fn measure_writes(
+    arguments: &ReplicasArgs,
+    server: &BenchServer,
+    waits: Option<usize>,
+) -> Result<Vec<String>> {
     let mut rng = Rng::with_seed(7);
     let requests = match waits {
-        Some(replicas) => Requests::set_and_wait(100_000, replicas),
-        None => Workload::Set.requests(100_000, 64, &mut rng),
+        Some(replicas) => RequestList::set_and_wait(100_000, replicas),
+        None => WorkloadKind::Set.requests(100_000, 64, &mut rng),
     };
-    let goal = Goal::For(Duration::from_secs_f64(arguments.seconds));
-    let mut one = Generator::connect(server.address, 1)?;
-    let (mut middle, mut late) = (Vec::new(), Vec::new());
+    let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
+    let mut one = LoadGenerator::connect(server.address, 1)?;
+    let (mut p50, mut p99) = (Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
         one.run(&[&requests], 1, goal)?;
-        let delays = one.take_delays();
-        middle.push(delays.value_at_quantile(0.5) as f64 / 1000.0);
-        late.push(delays.value_at_quantile(0.99) as f64 / 1000.0);
+        let delays = one.take_latencies();
+        p50.push(delays.value_at_quantile(0.5) as f64 / 1000.0);
+        p99.push(delays.value_at_quantile(0.99) as f64 / 1000.0);
     }
-    let mut figures = vec![format!("{:.0}", median(middle)), format!("{:.0}", median(late))];
-    let mut many = Generator::connect(server.address, arguments.connections)?;
+    let mut cells = vec![format!("{:.0}", median(p50)), format!("{:.0}", median(p99))];
+    let mut many = LoadGenerator::connect(server.address, arguments.connections)?;
     for pipeline in arguments.pipelines.iter().copied() {
         let mut rates = Vec::new();
         for _ in 0..arguments.rounds {
             rates.push(measure(server, || many.run(&[&requests], pipeline, goal))?.rate / 1000.0);
         }
-        figures.push(format!("{:.0}", median(rates)));
+        cells.push(format!("{:.0}", median(rates)));
     }
-    Ok(figures)
+    Ok(cells)
 }
 
 /// Starts a primary with replicas, and waits until they are in sync.
-fn start(arguments: &Replicas, program: &Program, count: usize) -> Result<Followed> {
+fn start(arguments: &ReplicasArgs, program: &ServerProgram, count: usize) -> Result<ReplicaSet> {
     let cores = [arguments.replica_core.unwrap_or(arguments.setup.generator_core)];
-    let is_cluster = matches!(program.dialect, Dialect::Eagle { .. });
-    let launch = |cores: &[Core]| -> Result<(Node, String)> {
+    let is_cluster = matches!(program.dialect, FlagDialect::Eagle { .. });
+    let launch = |cores: &[CpuId]| -> Result<(FailoverNode, String)> {
         let mut program = program.clone();
         let bus = fastrand::u16(BUS_PORTS).to_string();
         if is_cluster {
@@ -139,7 +145,7 @@ fn start(arguments: &Replicas, program: &Program, count: usize) -> Result<Follow
                 .extend(["--cluster-enabled", "yes", "--cluster-port"].map(str::to_owned));
             program.arguments.push(bus.clone());
         }
-        Ok((Node { server: Server::start(&program, cores)?, program }, bus))
+        Ok((FailoverNode { server: BenchServer::start(&program, cores)?, program }, bus))
     };
     let (primary, bus) = launch(&[arguments.setup.server_core])?;
     let mut client = primary.server.client()?;
@@ -151,35 +157,35 @@ fn start(arguments: &Replicas, program: &Program, count: usize) -> Result<Follow
     let mut replicas = Vec::new();
     for _ in 0..count {
         let (replica, _) = launch(&cores)?;
-        let mut follower = replica.server.client()?;
+        let mut replica_client = replica.server.client()?;
         if is_cluster {
-            follower.expect_ok(&["CLUSTER", "MEET", &host, &port, &bus])?;
+            replica_client.expect_ok(&["CLUSTER", "MEET", &host, &port, &bus])?;
             let id = client.call(&["CLUSTER", "MYID"])?.text()?;
-            follower.expect_ok(&["CLUSTER", "REPLICATE", &id])?;
+            replica_client.expect_ok(&["CLUSTER", "REPLICATE", &id])?;
         } else {
-            follower.expect_ok(&["REPLICAOF", &host, &port])?;
+            replica_client.expect_ok(&["REPLICAOF", &host, &port])?;
         }
         replicas.push(replica);
     }
-    let until = Instant::now() + FOLLOW_MAX;
+    let until = Instant::now() + SYNC_TIMEOUT;
     loop {
-        let followers = if is_cluster {
-            in_sync(&mut client)?
+        let synced = if is_cluster {
+            in_sync_replicas(&mut client)?
         } else {
             let info = client.call(&["INFO", "replication"])?.text()?;
             Some(info.matches("state=online").count())
         };
-        if followers.unwrap_or(0) >= count {
+        if synced.unwrap_or(0) >= count {
             break;
         }
         ensure!(Instant::now() < until, "the replicas did not get in sync");
         std::thread::sleep(Duration::from_millis(50));
     }
-    Ok(Followed { primary, replicas })
+    Ok(ReplicaSet { primary, replicas })
 }
 
 /// The number of in-sync replicas, if the server is the primary of a group.
-pub(crate) fn in_sync(client: &mut Client) -> Result<Option<usize>> {
+pub(crate) fn in_sync_replicas(client: &mut BlockingClient) -> Result<Option<usize>> {
     let info = client.call(&["INFO", "replication"])?.text()?;
     Ok(info_field(&info, "eagle_replicas_in_sync").and_then(|count| count.parse().ok()))
 }

@@ -10,7 +10,7 @@ const LARGE_BYTES: usize = 4096;
 
 /// What every reply to a list of requests looks like.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Expect {
+pub(crate) enum ExpectedReply {
     /// Always the same length, beginning with `head` and ending with a line feed.
     Fixed {
         /// The bytes that each reply begins with.
@@ -24,26 +24,26 @@ pub(crate) enum Expect {
 
 /// An unexpected reply: its first line, or the part of it that has arrived.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Surprise(String);
+pub(crate) struct UnexpectedReply(String);
 
-impl fmt::Display for Surprise {
+impl fmt::Display for UnexpectedReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "unexpected reply: {}", self.0)
     }
 }
 
-impl std::error::Error for Surprise {}
+impl std::error::Error for UnexpectedReply {}
 
 /// The number and size of the complete replies in a buffer.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct ScannedReplies {
     /// Whole replies.
     pub(crate) replies: usize,
     /// Their total bytes. The rest is the start of the next reply.
     pub(crate) bytes: usize,
 }
 
-impl Expect {
+impl ExpectedReply {
     /// A simple reply, such as `+OK`.
     pub(crate) fn simple(line: &str) -> Self {
         let head = format!("+{line}\r\n").into_bytes();
@@ -58,9 +58,11 @@ impl Expect {
 
     /// The remaining bytes of a large reply that starts with these bytes. 0 if they are too few to
     /// know, or if the reply is small.
-    pub(crate) fn to_come(&self, bytes: &[u8]) -> usize {
+    pub(crate) fn remaining_bytes(&self, bytes: &[u8]) -> usize {
         match self {
-            Expect::Fixed { head, length } if *length >= LARGE_BYTES && bytes.starts_with(head) => {
+            ExpectedReply::Fixed { head, length }
+                if *length >= LARGE_BYTES && bytes.starts_with(head) =>
+            {
                 length - bytes.len()
             }
             _ => 0,
@@ -68,47 +70,51 @@ impl Expect {
     }
 
     /// Counts the whole replies at the beginning of the bytes and checks each.
-    pub(crate) fn scan(&self, bytes: &[u8]) -> Result<Found, Surprise> {
+    pub(crate) fn scan(&self, bytes: &[u8]) -> Result<ScannedReplies, UnexpectedReply> {
         match self {
-            Expect::Fixed { head, length } => scan_fixed(bytes, head, *length),
-            Expect::Integer => scan_integers(bytes),
+            ExpectedReply::Fixed { head, length } => scan_fixed(bytes, head, *length),
+            ExpectedReply::Integer => scan_integers(bytes),
         }
     }
 }
 
-fn scan_fixed(bytes: &[u8], head: &[u8], length: usize) -> Result<Found, Surprise> {
+fn scan_fixed(bytes: &[u8], head: &[u8], length: usize) -> Result<ScannedReplies, UnexpectedReply> {
     let whole = bytes.chunks_exact(length);
     let rest = whole.remainder();
-    let mut found = Found { replies: 0, bytes: 0 };
+    let mut scanned = ScannedReplies { replies: 0, bytes: 0 };
     for reply in whole {
         if !reply.starts_with(head) || reply[length - 1] != b'\n' {
-            let rest = &bytes[found.bytes..];
-            return if is_unfinished_error(rest) { Ok(found) } else { Err(surprise(rest)) };
+            let rest = &bytes[scanned.bytes..];
+            return if is_unfinished_error(rest) {
+                Ok(scanned)
+            } else {
+                Err(unexpected_reply(rest))
+            };
         }
-        found.replies += 1;
-        found.bytes += length;
+        scanned.replies += 1;
+        scanned.bytes += length;
     }
     // An error may be shorter than the expected reply, so check the part that has arrived.
     let compared = rest.len().min(head.len());
     if rest[..compared] != head[..compared] && !is_unfinished_error(rest) {
-        return Err(surprise(rest));
+        return Err(unexpected_reply(rest));
     }
-    Ok(found)
+    Ok(scanned)
 }
 
-fn scan_integers(bytes: &[u8]) -> Result<Found, Surprise> {
-    let mut found = Found { replies: 0, bytes: 0 };
-    while let Some(first) = bytes.get(found.bytes) {
+fn scan_integers(bytes: &[u8]) -> Result<ScannedReplies, UnexpectedReply> {
+    let mut scanned = ScannedReplies { replies: 0, bytes: 0 };
+    while let Some(first) = bytes.get(scanned.bytes) {
         if *first != b':' {
-            return Err(surprise(&bytes[found.bytes..]));
+            return Err(unexpected_reply(&bytes[scanned.bytes..]));
         }
-        let Some(end) = memchr(b'\n', &bytes[found.bytes..]) else {
+        let Some(end) = memchr(b'\n', &bytes[scanned.bytes..]) else {
             break;
         };
-        found.replies += 1;
-        found.bytes += end + 1;
+        scanned.replies += 1;
+        scanned.bytes += end + 1;
     }
-    Ok(found)
+    Ok(scanned)
 }
 
 /// Whether the bytes are the start of an error line that is still incomplete.
@@ -116,9 +122,9 @@ fn is_unfinished_error(bytes: &[u8]) -> bool {
     bytes.first() == Some(&b'-') && memchr(b'\r', bytes).is_none()
 }
 
-fn surprise(bytes: &[u8]) -> Surprise {
+fn unexpected_reply(bytes: &[u8]) -> UnexpectedReply {
     let end = memchr(b'\r', bytes).unwrap_or(bytes.len()).min(200);
-    Surprise(String::from_utf8_lossy(&bytes[..end]).into_owned())
+    UnexpectedReply(String::from_utf8_lossy(&bytes[..end]).into_owned())
 }
 
 #[cfg(test)]
@@ -128,30 +134,36 @@ mod tests {
     #[test]
     fn whole_replies_are_counted_and_the_rest_left() {
         // Replies of several kinds, of which the last is truncated.
-        let expect = Expect::bulk(3);
+        let expect = ExpectedReply::bulk(3);
         assert_eq!(
             expect.scan(b"$3\r\nabc\r\n$3\r\nxyz\r\n$3\r"),
-            Ok(Found { replies: 2, bytes: 18 })
+            Ok(ScannedReplies { replies: 2, bytes: 18 })
         );
-        assert_eq!(Expect::Integer.scan(b":1\r\n:22\r\n:3"), Ok(Found { replies: 2, bytes: 9 }));
-        assert_eq!(Expect::simple("OK").scan(b""), Ok(Found { replies: 0, bytes: 0 }));
+        assert_eq!(
+            ExpectedReply::Integer.scan(b":1\r\n:22\r\n:3"),
+            Ok(ScannedReplies { replies: 2, bytes: 9 })
+        );
+        assert_eq!(
+            ExpectedReply::simple("OK").scan(b""),
+            Ok(ScannedReplies { replies: 0, bytes: 0 })
+        );
     }
 
     #[test]
     fn the_rest_of_a_large_reply_is_known_from_its_head() {
-        let large = Expect::bulk(5000);
-        assert_eq!(large.to_come(b"$5000\r\nabc"), 5000 + 2 - 3);
-        assert_eq!(large.to_come(b"$500"), 0);
-        assert_eq!(Expect::bulk(50).to_come(b"$50\r\nabc"), 0);
+        let large = ExpectedReply::bulk(5000);
+        assert_eq!(large.remaining_bytes(b"$5000\r\nabc"), 5000 + 2 - 3);
+        assert_eq!(large.remaining_bytes(b"$500"), 0);
+        assert_eq!(ExpectedReply::bulk(50).remaining_bytes(b"$50\r\nabc"), 0);
     }
 
     #[test]
-    fn a_reply_of_another_kind_is_told_by_its_line() {
+    fn an_unexpected_reply_is_reported_with_its_line() {
         // An error in place of a reply ends the measurement with its text.
-        let told = |expect: Expect, bytes: &[u8]| expect.scan(bytes).unwrap_err().0;
-        assert_eq!(told(Expect::simple("OK"), b"+OK\r\n-OOM full\r\n"), "-OOM full");
-        assert_eq!(told(Expect::bulk(64), b"$-1\r\n"), "$-1");
-        assert_eq!(told(Expect::Integer, b":1\r\n+OK\r\n"), "+OK");
-        assert_eq!(told(Expect::bulk(3), b"$3\r\nabcd\r\n"), "$3");
+        let error_line = |expect: ExpectedReply, bytes: &[u8]| expect.scan(bytes).unwrap_err().0;
+        assert_eq!(error_line(ExpectedReply::simple("OK"), b"+OK\r\n-OOM full\r\n"), "-OOM full");
+        assert_eq!(error_line(ExpectedReply::bulk(64), b"$-1\r\n"), "$-1");
+        assert_eq!(error_line(ExpectedReply::Integer, b":1\r\n+OK\r\n"), "+OK");
+        assert_eq!(error_line(ExpectedReply::bulk(3), b"$3\r\nabcd\r\n"), "$3");
     }
 }

@@ -1,8 +1,8 @@
 //! Benchmark reports: Markdown tables on standard output, and the same results as JSON in a file.
 //!
-//! Every subcommand creates one [`Report`], adds tables and their raw measurements, and finishes
-//! it. A table is printed as soon as it is complete. The JSON is written at the end, so that a
-//! failed run leaves no partial file.
+//! Every subcommand creates one [`BenchReport`], adds tables and their raw measurements, and
+//! finishes it. A table is printed as soon as it is complete. The JSON is written at the end, so
+//! that a failed run leaves no partial file.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 use serde_json::{Map, Value};
 
 /// The results of a subcommand.
-pub(crate) struct Report {
+pub(crate) struct BenchReport {
     json_path: Option<PathBuf>,
     json: Map<String, Value>,
 }
 
-impl Report {
+impl BenchReport {
     /// Starts a report with this title. Its JSON goes to `json_path`, if there is one.
     pub(crate) fn new(title: &str, json_path: Option<&Path>) -> Self {
         println!("## {title}\n");
@@ -26,19 +26,19 @@ impl Report {
     }
 
     /// Prints a paragraph.
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn print_paragraph(&self, text: &str) {
         println!("{text}\n");
     }
 
     /// Prints a table, and adds its rows to the JSON.
-    pub(crate) fn table(&mut self, name: &str, table: &Table) {
+    pub(crate) fn table(&mut self, name: &str, table: &ReportTable) {
         println!("{}", table.markdown());
-        self.figures(name, table.json());
+        self.add_json(name, table.json());
     }
 
     /// Adds results to the JSON only.
-    pub(crate) fn figures(&mut self, name: &str, figures: Value) {
-        self.json.insert(name.into(), figures);
+    pub(crate) fn add_json(&mut self, name: &str, values: Value) {
+        self.json.insert(name.into(), values);
     }
 
     /// Writes the JSON, if it was requested.
@@ -53,20 +53,20 @@ impl Report {
 }
 
 /// A table of text cells with column headers.
-pub(crate) struct Table {
-    heads: Vec<String>,
+pub(crate) struct ReportTable {
+    headers: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl ReportTable {
     /// An empty table with these columns.
-    pub(crate) fn new<S: ToString>(heads: &[S]) -> Self {
-        Self { heads: heads.iter().map(ToString::to_string).collect(), rows: Vec::new() }
+    pub(crate) fn new<S: ToString>(headers: &[S]) -> Self {
+        Self { headers: headers.iter().map(ToString::to_string).collect(), rows: Vec::new() }
     }
 
     /// Adds a row; it has as many cells as the table has columns.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.heads.len(), "a row has a cell for each column");
+        assert_eq!(cells.len(), self.headers.len(), "a row has a cell for each column");
         self.rows.push(cells);
     }
 
@@ -74,9 +74,9 @@ impl Table {
     pub(crate) fn markdown(&self) -> String {
         let width = |column: usize| {
             let cells = self.rows.iter().map(|row| row[column].chars().count());
-            cells.chain([self.heads[column].chars().count(), 3]).max().unwrap_or(3)
+            cells.chain([self.headers[column].chars().count(), 3]).max().unwrap_or(3)
         };
-        let widths: Vec<usize> = (0..self.heads.len()).map(width).collect();
+        let widths: Vec<usize> = (0..self.headers.len()).map(width).collect();
         let mut text = String::new();
         let mut line = |cells: &[String]| {
             for (cell, width) in cells.iter().zip(&widths) {
@@ -85,7 +85,7 @@ impl Table {
             }
             text.push_str("|\n");
         };
-        line(&self.heads);
+        line(&self.headers);
         line(&widths.iter().map(|width| "-".repeat(*width)).collect::<Vec<_>>());
         self.rows.iter().for_each(|row| line(row));
         text
@@ -94,12 +94,12 @@ impl Table {
     /// The table as HTML.
     pub(crate) fn html(&self) -> String {
         let cells = |tag: &str, cells: &[String]| -> String {
-            cells.iter().map(|cell| format!("<{tag}>{}</{tag}>", escaped(cell))).collect()
+            cells.iter().map(|cell| format!("<{tag}>{}</{tag}>", escape_html(cell))).collect()
         };
         let rows = self.rows.iter().map(|row| format!("<tr>{}</tr>\n", cells("td", row)));
         format!(
             "<table>\n<tr>{}</tr>\n{}</table>\n",
-            cells("th", &self.heads),
+            cells("th", &self.headers),
             rows.collect::<String>()
         )
     }
@@ -108,7 +108,7 @@ impl Table {
     fn json(&self) -> Value {
         let object = |row: &Vec<String>| {
             let pairs =
-                self.heads.iter().cloned().zip(row.iter().map(|cell| Value::from(cell.as_str())));
+                self.headers.iter().cloned().zip(row.iter().map(|cell| Value::from(cell.as_str())));
             Value::Object(pairs.collect())
         };
         self.rows.iter().map(object).collect()
@@ -116,7 +116,7 @@ impl Table {
 }
 
 /// Escapes text for HTML, including attribute values.
-pub(crate) fn escaped(text: &str) -> String {
+pub(crate) fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn escaped(text: &str) -> String {
 ///
 /// # Panics
 /// If there are no values.
-pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
-    let mut sorted: Vec<f64> = figures.into_iter().collect();
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut sorted: Vec<f64> = values.into_iter().collect();
     assert!(!sorted.is_empty(), "a median needs a value");
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;
@@ -136,13 +136,13 @@ pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// The value below which the fraction `share` (0 to 1) of the sorted values falls.
+/// The value below which the fraction `fraction` (0 to 1) of the sorted values falls.
 ///
 /// # Panics
 /// If there are no values.
-pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
+pub(crate) fn quantile(sorted: &[f64], fraction: f64) -> f64 {
     assert!(!sorted.is_empty(), "a quantile needs a value");
-    let rank = (share * sorted.len() as f64).ceil() as usize;
+    let rank = (fraction * sorted.len() as f64).ceil() as usize;
     sorted[rank.clamp(1, sorted.len()) - 1]
 }
 
@@ -158,19 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn a_quantile_is_the_figure_at_its_rank() {
+    fn a_quantile_is_the_value_at_its_rank() {
         // The bounds and the middle of a small sorted list.
-        let figures: Vec<f64> = (1..=100).map(f64::from).collect();
-        assert_eq!(quantile(&figures, 0.5), 50.0);
-        assert_eq!(quantile(&figures, 0.99), 99.0);
-        assert_eq!(quantile(&figures, 1.0), 100.0);
-        assert_eq!(quantile(&figures[..1], 0.99), 1.0);
+        let values: Vec<f64> = (1..=100).map(f64::from).collect();
+        assert_eq!(quantile(&values, 0.5), 50.0);
+        assert_eq!(quantile(&values, 0.99), 99.0);
+        assert_eq!(quantile(&values, 1.0), 100.0);
+        assert_eq!(quantile(&values[..1], 0.99), 1.0);
     }
 
     #[test]
     fn a_table_prints_as_markdown_and_as_objects() {
         // The same rows for people and for programs.
-        let mut table = Table::new(&["server", "K/s"]);
+        let mut table = ReportTable::new(&["server", "K/s"]);
         table.row(vec!["Redis 7.0.15".into(), "86".into()]);
         assert_eq!(
             table.markdown(),

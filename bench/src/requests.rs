@@ -10,7 +10,7 @@ use std::ops::Range;
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use crate::replies::Expect;
+use crate::replies::ExpectedReply;
 
 /// Keys per MSET, as in redis-benchmark.
 pub(crate) const MSET_KEYS: usize = 10;
@@ -21,7 +21,7 @@ pub(crate) const KEY_BYTES: usize = 14;
 
 /// The workloads that `compare` supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Workload {
+pub(crate) enum WorkloadKind {
     /// `SET key value`
     Set,
     /// `GET key`, every key present
@@ -38,49 +38,49 @@ pub(crate) enum Workload {
     Hincrby,
 }
 
-impl Workload {
+impl WorkloadKind {
     /// The command's name as Redis writes it.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Workload::Set => "SET",
-            Workload::Get => "GET",
-            Workload::Incr => "INCR",
-            Workload::Mset => "MSET",
-            Workload::Hset => "HSET",
-            Workload::Hgetall => "HGETALL",
-            Workload::Hincrby => "HINCRBY",
+            WorkloadKind::Set => "SET",
+            WorkloadKind::Get => "GET",
+            WorkloadKind::Incr => "INCR",
+            WorkloadKind::Mset => "MSET",
+            WorkloadKind::Hset => "HSET",
+            WorkloadKind::Hgetall => "HGETALL",
+            WorkloadKind::Hincrby => "HINCRBY",
         }
     }
 
     /// The workload that writes the keys that this one reads.
     pub(crate) fn writer(self) -> Self {
         match self {
-            Workload::Get => Workload::Set,
-            Workload::Hgetall => Workload::Hset,
+            WorkloadKind::Get => WorkloadKind::Set,
+            WorkloadKind::Hgetall => WorkloadKind::Hset,
             other => other,
         }
     }
 
     /// One request for each of `keys` keys, shuffled.
-    pub(crate) fn requests(self, keys: u32, value_bytes: usize, rng: &mut Rng) -> Requests {
+    pub(crate) fn requests(self, keys: u32, value_bytes: usize, rng: &mut Rng) -> RequestList {
         let order = shuffled(0..keys, rng);
         match self {
-            Workload::Set => Requests::set(&order, |_| value_bytes, None),
-            Workload::Get => Requests::get(&order, value_bytes),
-            Workload::Incr => Requests::incr(&order),
-            Workload::Mset => Requests::mset(&order, value_bytes),
-            Workload::Hset => Requests::hset(&order, HASH_FIELDS, value_bytes),
-            Workload::Hgetall => {
-                Requests::hgetall(&shuffled(0..keys / HASH_FIELDS, rng), value_bytes)
+            WorkloadKind::Set => RequestList::set(&order, |_| value_bytes, None),
+            WorkloadKind::Get => RequestList::get(&order, value_bytes),
+            WorkloadKind::Incr => RequestList::incr(&order),
+            WorkloadKind::Mset => RequestList::mset(&order, value_bytes),
+            WorkloadKind::Hset => RequestList::hset(&order, HASH_FIELDS, value_bytes),
+            WorkloadKind::Hgetall => {
+                RequestList::hgetall(&shuffled(0..keys / HASH_FIELDS, rng), value_bytes)
             }
-            Workload::Hincrby => Requests::hincrby(&order),
+            WorkloadKind::Hincrby => RequestList::hincrby(&order),
         }
     }
 }
 
 /// The data types, for per-type measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Type {
+pub(crate) enum DataType {
     String,
     Hash,
     Set,
@@ -89,7 +89,7 @@ pub(crate) enum Type {
     Stream,
 }
 
-impl Type {
+impl DataType {
     /// All of them.
     pub(crate) const ALL: [Self; 6] =
         [Self::String, Self::Hash, Self::Set, Self::SortedSet, Self::List, Self::Stream];
@@ -108,21 +108,21 @@ impl Type {
 }
 
 /// A contiguous list of encoded requests, all with the same kind of reply.
-pub(crate) struct Requests {
+pub(crate) struct RequestList {
     bytes: Vec<u8>,
     /// The start of each request, followed by the end of the last.
     bounds: Vec<usize>,
     /// What the reply to each looks like.
-    pub(crate) expect: Expect,
+    pub(crate) expect: ExpectedReply,
 }
 
-impl Requests {
-    fn new(expect: Expect) -> Self {
+impl RequestList {
+    fn new(expect: ExpectedReply) -> Self {
         Self { bytes: Vec::new(), bounds: vec![0], expect }
     }
 
     /// Requests that are encoded already. Each may be several commands, whose replies count as one.
-    pub(crate) fn encoded(expect: Expect, requests: impl Iterator<Item = Vec<u8>>) -> Self {
+    pub(crate) fn encoded(expect: ExpectedReply, requests: impl Iterator<Item = Vec<u8>>) -> Self {
         let mut all = Self::new(expect);
         for request in requests {
             all.bytes.extend(request);
@@ -139,7 +139,7 @@ impl Requests {
     /// SET of each key, to a value of as many bytes as `size` says, with an expiry in seconds if
     /// wanted.
     pub(crate) fn set(keys: &[u32], size: impl Fn(u32) -> usize, expiry_s: Option<u32>) -> Self {
-        let mut requests = Self::new(Expect::simple("OK"));
+        let mut requests = Self::new(ExpectedReply::simple("OK"));
         let largest = keys.iter().map(|number| size(*number)).max().unwrap_or(0);
         let filler = vec![b'x'; largest];
         let expiry = expiry_s.map(|seconds| seconds.to_string());
@@ -158,7 +158,7 @@ impl Requests {
     /// request.
     pub(crate) fn set_and_wait(keys: u32, replicas: usize) -> Self {
         let head = format!("+OK\r\n:{replicas}\r\n").into_bytes();
-        let mut requests = Self::new(Expect::Fixed { length: head.len(), head });
+        let mut requests = Self::new(ExpectedReply::Fixed { length: head.len(), head });
         let count = replicas.to_string();
         for number in 0..keys {
             let arguments = [&b"SET"[..], &key("key", number), &[b'x'; 64]];
@@ -170,21 +170,21 @@ impl Requests {
 
     /// GET of each key; all of them must be there with values of this many bytes.
     pub(crate) fn get(keys: &[u32], value_bytes: usize) -> Self {
-        let mut requests = Self::new(Expect::bulk(value_bytes));
+        let mut requests = Self::new(ExpectedReply::bulk(value_bytes));
         keys.iter().for_each(|number| requests.push(&[b"GET", &key("key", *number)]));
         requests
     }
 
     /// INCR of each key.
     pub(crate) fn incr(keys: &[u32]) -> Self {
-        let mut requests = Self::new(Expect::Integer);
+        let mut requests = Self::new(ExpectedReply::Integer);
         keys.iter().for_each(|number| requests.push(&[b"INCR", &key("ctr", *number)]));
         requests
     }
 
     /// MSET of ten keys at a time. A remainder of fewer than ten is dropped.
     pub(crate) fn mset(keys: &[u32], value_bytes: usize) -> Self {
-        let mut requests = Self::new(Expect::simple("OK"));
+        let mut requests = Self::new(ExpectedReply::simple("OK"));
         let value = vec![b'x'; value_bytes];
         for ten in keys.chunks_exact(MSET_KEYS) {
             let names: Vec<Vec<u8>> = ten.iter().map(|number| key("key", *number)).collect();
@@ -197,7 +197,7 @@ impl Requests {
 
     /// HSET of each number's field: hashes have `fields` fields of 4 bytes (5, from 1000 on).
     pub(crate) fn hset(numbers: &[u32], fields: u32, value_bytes: usize) -> Self {
-        let mut requests = Self::new(Expect::Integer);
+        let mut requests = Self::new(ExpectedReply::Integer);
         let value = vec![b'x'; value_bytes];
         for number in numbers {
             requests.push(&[
@@ -212,17 +212,17 @@ impl Requests {
 
     /// Adds each number's element, of `bytes` bytes, to a collection of `elements` elements, as
     /// applications do. A string has all elements in one value.
-    pub(crate) fn add(kind: Type, numbers: &[u32], elements: u32, bytes: usize) -> Self {
+    pub(crate) fn add(kind: DataType, numbers: &[u32], elements: u32, bytes: usize) -> Self {
         let expect = match kind {
-            Type::Hash => return Self::hset(numbers, elements, bytes),
-            Type::String => {
+            DataType::Hash => return Self::hset(numbers, elements, bytes),
+            DataType::String => {
                 let keys: Vec<u32> =
                     numbers.iter().filter(|n| *n % elements == 0).map(|n| n / elements).collect();
                 return Self::set(&keys, |_| elements as usize * bytes, None);
             }
             // An entry ID has six bytes.
-            Type::Stream => Expect::bulk(6),
-            Type::Set | Type::SortedSet | Type::List => Expect::Integer,
+            DataType::Stream => ExpectedReply::bulk(6),
+            DataType::Set | DataType::SortedSet | DataType::List => ExpectedReply::Integer,
         };
         let mut requests = Self::new(expect);
         for number in numbers {
@@ -231,9 +231,9 @@ impl Requests {
             let data = format!("{number:0bytes$}").into_bytes();
             let (score, id) = (element.to_string(), format!("{}-1", 1000 + element));
             match kind {
-                Type::Set => requests.push(&[b"SADD", &key, &data]),
-                Type::SortedSet => requests.push(&[b"ZADD", &key, score.as_bytes(), &data]),
-                Type::List => requests.push(&[b"RPUSH", &key, &data]),
+                DataType::Set => requests.push(&[b"SADD", &key, &data]),
+                DataType::SortedSet => requests.push(&[b"ZADD", &key, score.as_bytes(), &data]),
+                DataType::List => requests.push(&[b"RPUSH", &key, &data]),
                 _ => requests.push(&[b"XADD", &key, id.as_bytes(), b"data", &data]),
             }
         }
@@ -247,14 +247,14 @@ impl Requests {
         let head = format!("*{}\r\n${field_bytes}\r\n", 2 * HASH_FIELDS).into_bytes();
         let array = format!("*{}\r\n", 2 * HASH_FIELDS).len();
         let length = array + HASH_FIELDS as usize * (bulk(field_bytes) + bulk(value_bytes));
-        let mut requests = Self::new(Expect::Fixed { head, length });
+        let mut requests = Self::new(ExpectedReply::Fixed { head, length });
         hashes.iter().for_each(|number| requests.push(&[b"HGETALL", &key("hsh", *number)]));
         requests
     }
 
     /// HINCRBY of each number's field, in hashes of [`HASH_FIELDS`] fields.
     fn hincrby(numbers: &[u32]) -> Self {
-        let mut requests = Self::new(Expect::Integer);
+        let mut requests = Self::new(ExpectedReply::Integer);
         for number in numbers {
             let field = field(number % HASH_FIELDS, HASH_FIELDS);
             requests.push(&[b"HINCRBY", &key("hct", number / HASH_FIELDS), &field, b"1"]);
@@ -262,13 +262,13 @@ impl Requests {
         requests
     }
 
-    /// A command on each document. `words` are its name and the arguments after the key.
-    pub(crate) fn on_documents(expect: Expect, numbers: &[u32], words: &[&str]) -> Self {
+    /// A command on each document. `args` are its name and the arguments after the key.
+    pub(crate) fn on_documents(expect: ExpectedReply, numbers: &[u32], args: &[&str]) -> Self {
         let mut requests = Self::new(expect);
         for number in numbers {
             let key = key("doc", *number);
-            let rest = words[1..].iter().map(|word| word.as_bytes());
-            let all: Vec<&[u8]> = [words[0].as_bytes(), &key].into_iter().chain(rest).collect();
+            let rest = args[1..].iter().map(|word| word.as_bytes());
+            let all: Vec<&[u8]> = [args[0].as_bytes(), &key].into_iter().chain(rest).collect();
             requests.push(&all);
         }
         requests
@@ -276,7 +276,7 @@ impl Requests {
 
     /// PING, this many times.
     pub(crate) fn ping(count: usize) -> Self {
-        let mut requests = Self::new(Expect::simple("PONG"));
+        let mut requests = Self::new(ExpectedReply::simple("PONG"));
         (0..count).for_each(|_| requests.push(&[b"PING"]));
         requests
     }
@@ -331,7 +331,7 @@ mod tests {
     fn every_key_of_a_pass_is_requested_once() {
         // A shuffled pass neither skips nor repeats a key.
         let mut rng = Rng::with_seed(1);
-        let requests = Workload::Get.requests(100, 8, &mut rng);
+        let requests = WorkloadKind::Get.requests(100, 8, &mut rng);
         assert_eq!(requests.len(), 100);
         let mut seen: Vec<&[u8]> =
             (0..100).map(|n| &requests.bytes()[requests.range(n, 1)]).collect();
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn a_range_covers_whole_requests() {
         // The bytes of a range begin and end with requests.
-        let requests = Requests::set(&[7, 8, 9], |number| number as usize, Some(60));
+        let requests = RequestList::set(&[7, 8, 9], |number| number as usize, Some(60));
         let expected =
             b"*5\r\n$3\r\nSET\r\n$14\r\nkey:0000000008\r\n$8\r\nxxxxxxxx\r\n$2\r\nEX\r\n\
                         $2\r\n60\r\n";
@@ -359,9 +359,9 @@ mod tests {
     }
 
     #[test]
-    fn an_mset_sets_ten_keys_and_leaves_a_rest_out() {
+    fn an_mset_sets_ten_keys_and_drops_the_remainder() {
         // 25 keys make two requests.
-        let requests = Requests::mset(&(0..25).collect::<Vec<_>>(), 2);
+        let requests = RequestList::mset(&(0..25).collect::<Vec<_>>(), 2);
         assert_eq!(requests.len(), 2);
         assert!(
             requests
@@ -374,8 +374,8 @@ mod tests {
     fn every_type_gets_all_of_its_elements() {
         // 20 elements of 8 bytes in collections of 10: one request per element, or one per string.
         let numbers: Vec<u32> = (0..20).collect();
-        let requests = Type::ALL.map(|kind| Requests::add(kind, &numbers, 10, 8));
-        assert_eq!(requests.each_ref().map(Requests::len), [2, 20, 20, 20, 20, 20]);
+        let requests = DataType::ALL.map(|kind| RequestList::add(kind, &numbers, 10, 8));
+        assert_eq!(requests.each_ref().map(RequestList::len), [2, 20, 20, 20, 20, 20]);
         let last = |nth: usize| &requests[nth].bytes()[requests[nth].range(19, 1)];
         let expected =
             b"*4\r\n$4\r\nZADD\r\n$14\r\ncol:0000000001\r\n$1\r\n9\r\n$8\r\n00000019\r\n";
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn all_fields_of_a_hash_are_expected() {
         // The reply as a server would write it, byte for byte, is one reply of the expected length.
-        let requests = Requests::hgetall(&[3], 2);
+        let requests = RequestList::hgetall(&[3], 2);
         let mut reply = b"*20\r\n".to_vec();
         for number in 0..10 {
             reply.extend_from_slice(format!("$4\r\nf{number:03}\r\n$2\r\nxx\r\n").as_bytes());

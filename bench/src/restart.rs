@@ -16,25 +16,25 @@ use indicatif::{ProgressBar, ProgressStyle};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::client::{Client, Reply, info_field};
-use crate::generator::Generator;
+use crate::client::{BlockingClient, Reply, info_field};
+use crate::generator::LoadGenerator;
 use crate::measure::{FILL_PIPELINE, write_keys};
-use crate::report::{Report, Table, median};
-use crate::server::{Dialect, Program, Server, folder};
-use crate::setup::{Setup, target_dir};
+use crate::report::{BenchReport, ReportTable, median};
+use crate::server::{BenchServer, FlagDialect, ServerProgram, create_server_dir};
+use crate::setup::{SetupArgs, target_dir};
 
 /// How long a server may take to shut down or start.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 /// The interval between polls of a starting server.
-const PAUSE: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 /// Keys written between two updates of the progress bar.
 const STEP_KEYS: u32 = 100_000;
 
 /// Arguments of `restart`.
 #[derive(clap::Args)]
-pub(crate) struct Restart {
+pub(crate) struct RestartArgs {
     #[command(flatten)]
-    pub(crate) setup: Setup,
+    pub(crate) setup: SetupArgs,
     /// Where the servers' directories are created [default: cargo's target directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub(crate) struct Restart {
 
 /// The times of one shutdown and start, in seconds.
 #[derive(Clone, Copy, serde::Serialize)]
-pub(crate) struct Times {
+pub(crate) struct RestartTimes {
     pub(crate) end: f64,
     pong: f64,
     get: f64,
@@ -61,17 +61,17 @@ pub(crate) struct Times {
 }
 
 /// Measures all servers with all numbers of keys.
-pub(crate) fn run(arguments: &Restart) -> Result<()> {
-    let mut report = Report::new("Ends and starts", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &RestartArgs) -> Result<()> {
+    let mut report = BenchReport::new("Ends and starts", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
     let programs = arguments.setup.programs()?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} Values of {} B, medians of {} rounds. Times from the start of the process.",
         arguments.setup.describe(&programs),
         arguments.value_bytes,
         arguments.rounds
     ));
-    let heads = [
+    let headers = [
         "keys",
         "server",
         "ended by",
@@ -82,24 +82,27 @@ pub(crate) fn run(arguments: &Restart) -> Result<()> {
         "M keys/s",
         "M keys/CPU s",
     ];
-    let mut table = Table::new(&heads);
+    let mut table = ReportTable::new(&headers);
     let mut raw = Vec::new();
     for keys in arguments.keys.iter().copied() {
         for program in programs.iter().flat_map(variants) {
-            let (orderly, killed) = measure(arguments, &program, keys)?;
-            for (how, times) in [("kill -9", killed), ("SIGTERM", orderly)] {
-                let middle = |figure: fn(&Times) -> f64| median(times.iter().map(figure));
-                let loaded = middle(|times| times.loaded);
+            let (graceful, killed) = measure(arguments, &program, keys)?;
+            for (how, times) in [("kill -9", killed), ("SIGTERM", graceful)] {
+                let median_of = |metric: fn(&RestartTimes) -> f64| median(times.iter().map(metric));
+                let loaded = median_of(|times| times.loaded);
                 table.row(vec![
                     keys.to_string(),
                     program.name.clone(),
                     how.into(),
-                    format!("{:.2}", middle(|times| times.end)),
-                    format!("{:.0}", middle(|times| times.pong) * 1e3),
-                    format!("{:.0}", middle(|times| times.get) * 1e3),
+                    format!("{:.2}", median_of(|times| times.end)),
+                    format!("{:.0}", median_of(|times| times.pong) * 1e3),
+                    format!("{:.0}", median_of(|times| times.get) * 1e3),
                     format!("{:.0}", loaded * 1e3),
                     format!("{:.2}", f64::from(keys) / loaded / 1e6),
-                    format!("{:.2}", f64::from(keys) / middle(|times| times.cpu).max(0.01) / 1e6),
+                    format!(
+                        "{:.2}",
+                        f64::from(keys) / median_of(|times| times.cpu).max(0.01) / 1e6
+                    ),
                 ]);
                 raw.push(
                     json!({"keys": keys, "server": program.name, "ended by": how, "times": times}),
@@ -108,70 +111,70 @@ pub(crate) fn run(arguments: &Restart) -> Result<()> {
         }
     }
     report.table("medians", &table);
-    report.figures("measurements", raw.into());
+    report.add_json("measurements", raw.into());
     report.finish()
 }
 
 /// The persistence configurations of a program.
-pub(crate) fn variants(program: &Program) -> Vec<Program> {
-    let ways: &[(&str, &[&str])] = match program.dialect {
-        Dialect::Eagle { .. } => &[("", &["--pool", "file"])],
+pub(crate) fn variants(program: &ServerProgram) -> Vec<ServerProgram> {
+    let configs: &[(&str, &[&str])] = match program.dialect {
+        FlagDialect::Eagle { .. } => &[("", &["--pool", "file"])],
         _ => &[
             (" AOF", &["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"]),
             (" RDB", &["--save", "31536000 1"]),
         ],
     };
-    let variant = |(name, words): &(&str, &[&str])| {
+    let variant = |(name, flags): &(&str, &[&str])| {
         let mut program = program.clone();
         program.name += name;
-        program.arguments.extend(words.iter().map(ToString::to_string));
+        program.arguments.extend(flags.iter().map(ToString::to_string));
         program
     };
-    ways.iter().map(variant).collect()
+    configs.iter().map(variant).collect()
 }
 
 /// The times after SIGTERM, and after `kill -9`.
 pub(crate) fn measure(
-    arguments: &Restart,
-    program: &Program,
+    arguments: &RestartArgs,
+    program: &ServerProgram,
     keys: u32,
-) -> Result<(Vec<Times>, Vec<Times>)> {
+) -> Result<(Vec<RestartTimes>, Vec<RestartTimes>)> {
     let parent = arguments.dir.clone().map_or_else(target_dir, Ok)?;
     let cores = [arguments.setup.server_core];
-    let mut server = Server::start_in(program, &cores, folder(Some(&parent))?)?;
+    let mut server = BenchServer::start_in(program, &cores, create_server_dir(Some(&parent))?)?;
     load(&server, keys, arguments.value_bytes)?;
-    let (mut orderly, mut killed) = (Vec::new(), Vec::new());
+    let (mut graceful, mut killed) = (Vec::new(), Vec::new());
     if program.arguments.iter().any(|word| word == "--save") {
         server.client()?.expect_ok(&["SAVE"])?;
     }
-    for (signal, all) in [(Signal::KILL, &mut killed), (Signal::TERM, &mut orderly)] {
+    for (signal, all) in [(Signal::KILL, &mut killed), (Signal::TERM, &mut graceful)] {
         for _ in 0..arguments.rounds {
             // As in real use, something was written since the start.
             write_keys(
-                &mut Generator::connect(server.address, 1)?,
+                &mut LoadGenerator::connect(server.address, 1)?,
                 &[0, 1, 2],
                 |_| arguments.value_bytes,
                 None,
                 1,
             )?;
-            let end = server.end(signal, PATIENCE)?.as_secs_f64();
+            let end = server.stop_with(signal, RESTART_TIMEOUT)?.as_secs_f64();
             let started = Instant::now();
-            let next = Server::launch(program, &cores, server.folder())?;
+            let next = BenchServer::launch(program, &cores, server.data_dir())?;
             server = next;
-            let times = watch(&mut server, started, end, keys)?;
+            let times = poll_startup(&mut server, started, end, keys)?;
             eprintln!("{}, {signal:?}: {}", program.name, serde_json::to_string(&times)?);
             all.push(times);
         }
     }
-    Ok((orderly, killed))
+    Ok((graceful, killed))
 }
 
-fn load(server: &Server, keys: u32, value_bytes: usize) -> Result<()> {
+fn load(server: &BenchServer, keys: u32, value_bytes: usize) -> Result<()> {
     let style = ProgressStyle::with_template(
         "{msg} {wide_bar} {human_pos}/{human_len} keys, {per_sec}, {eta}",
     )?;
     let bar = ProgressBar::new(keys.into()).with_style(style).with_message(server.name.clone());
-    let mut generator = Generator::connect(server.address, 50)?;
+    let mut generator = LoadGenerator::connect(server.address, 50)?;
     for first in (0..keys).step_by(STEP_KEYS as usize) {
         let order: Vec<u32> = (first..keys.min(first + STEP_KEYS)).collect();
         write_keys(&mut generator, &order, |_| value_bytes, None, FILL_PIPELINE)?;
@@ -182,30 +185,35 @@ fn load(server: &Server, keys: u32, value_bytes: usize) -> Result<()> {
 }
 
 /// Polls a starting server until it has loaded all keys.
-fn watch(server: &mut Server, started: Instant, end: f64, keys: u32) -> Result<Times> {
-    let until = |server: &mut Server,
+fn poll_startup(
+    server: &mut BenchServer,
+    started: Instant,
+    end: f64,
+    keys: u32,
+) -> Result<RestartTimes> {
+    let until = |server: &mut BenchServer,
                  what: &str,
-                 is_so: &dyn Fn(&mut Client) -> Result<bool>|
+                 condition: &dyn Fn(&mut BlockingClient) -> Result<bool>|
      -> Result<f64> {
         let mut client = None;
         loop {
             ensure!(
-                started.elapsed() < PATIENCE,
+                started.elapsed() < RESTART_TIMEOUT,
                 "{} has no {what}:\n{}",
                 server.name,
                 server.output()
             );
-            ensure!(!server.has_ended()?, "{} ended at start:\n{}", server.name, server.output());
+            ensure!(!server.has_exited()?, "{} ended at start:\n{}", server.name, server.output());
             if client.is_none() {
-                client = Client::connect(server.address).ok();
+                client = BlockingClient::connect(server.address).ok();
             }
-            match client.as_mut().map(is_so) {
+            match client.as_mut().map(condition) {
                 Some(Ok(true)) => return Ok(started.elapsed().as_secs_f64()),
                 // It accepts before it serves, and may close what it accepted.
                 Some(Err(_)) => client = None,
                 Some(Ok(false)) | None => {}
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     };
     let pong = until(server, "PONG", &|client| {
@@ -221,5 +229,5 @@ fn watch(server: &mut Server, started: Instant, end: f64, keys: u32) -> Result<T
     let cpu = server.cpu_seconds()?;
     let found = server.client()?.call(&["DBSIZE"])?;
     ensure!(found == Reply::Integer(keys.into()), "{} has {found:?} keys of {keys}", server.name);
-    Ok(Times { end, pong, get, loaded, cpu })
+    Ok(RestartTimes { end, pong, get, loaded, cpu })
 }

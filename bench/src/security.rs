@@ -16,13 +16,13 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 
-use crate::client::{Client, connect};
-use crate::generator::{Generator, Goal, Wire};
-use crate::measure::{FILL_PIPELINE, Measure, measure, write_keys};
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, Workload, shuffled};
-use crate::server::{Server, folder};
-use crate::setup::Setup;
+use crate::client::{BlockingClient, connect};
+use crate::generator::{LoadGenerator, LoadStream, StopCondition};
+use crate::measure::{FILL_PIPELINE, LoadMeasurement, measure, write_keys};
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind, shuffled};
+use crate::server::{BenchServer, create_server_dir};
+use crate::setup::SetupArgs;
 
 /// The kinds of connections. The first is the baseline.
 const KINDS: [&str; 4] = ["no password", "user, everything", "user, key patterns", "TLS"];
@@ -30,12 +30,12 @@ const PASSWORD: &str = "benchmark";
 
 /// Arguments of `security`.
 #[derive(clap::Args)]
-pub(crate) struct Security {
+pub(crate) struct SecurityArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Commands to measure
     #[arg(long, value_delimiter = ',', default_value = "set,get")]
-    workloads: Vec<Workload>,
+    workloads: Vec<WorkloadKind>,
     /// Requests in flight on each connection
     #[arg(long, value_delimiter = ',', default_value = "1,16")]
     pipelines: Vec<usize>,
@@ -57,15 +57,15 @@ pub(crate) struct Security {
 }
 
 /// Measures all kinds alternately.
-pub(crate) fn run(arguments: &Security) -> Result<()> {
-    let mut report = Report::new("Access control and TLS", arguments.setup.json.as_deref());
+pub(crate) fn run(arguments: &SecurityArgs) -> Result<()> {
+    let mut report = BenchReport::new("Access control and TLS", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
-    let secrets = Secrets::new()?;
+    let tls_setup = TlsSetup::new()?;
     let mut program = arguments.setup.eagledb(1)?;
-    program.arguments.extend(secrets.arguments.iter().cloned());
+    program.arguments.extend(tls_setup.arguments.iter().cloned());
     let server = arguments.setup.start(&program)?;
-    report.say(&arguments.setup.describe(std::slice::from_ref(&program)));
-    report.say(&format!(
+    report.print_paragraph(&arguments.setup.describe(std::slice::from_ref(&program)));
+    report.print_paragraph(&format!(
         "{} connections of each kind, {} keys, values of {} B, median of {} rounds of {} s.",
         arguments.connections,
         arguments.keys,
@@ -73,11 +73,11 @@ pub(crate) fn run(arguments: &Security) -> Result<()> {
         arguments.rounds,
         arguments.seconds
     ));
-    let mut generators = secrets.generators(&server, arguments.connections)?;
+    let mut generators = tls_setup.generators(&server, arguments.connections)?;
     let mut rng = Rng::with_seed(1);
     let order = shuffled(0..arguments.keys, &mut rng);
     write_keys(&mut generators[0], &order, |_| arguments.value_bytes, None, FILL_PIPELINE)?;
-    let mut table = Table::new(&[
+    let mut table = ReportTable::new(&[
         "command",
         "pipeline",
         "connection",
@@ -88,14 +88,14 @@ pub(crate) fn run(arguments: &Security) -> Result<()> {
     ]);
     for workload in arguments.workloads.iter().copied() {
         let requests = match workload {
-            Workload::Set => Requests::set(&order, |_| arguments.value_bytes, None),
-            Workload::Get => Requests::get(&order, arguments.value_bytes),
+            WorkloadKind::Set => RequestList::set(&order, |_| arguments.value_bytes, None),
+            WorkloadKind::Get => RequestList::get(&order, arguments.value_bytes),
             _ => bail!("security measures set and get"),
         };
         for pipeline in arguments.pipelines.iter().copied() {
             eprintln!("{} at pipeline {pipeline}", workload.name());
-            let goal = Goal::For(Duration::from_secs_f64(arguments.seconds));
-            let mut measures: [Vec<Measure>; KINDS.len()] = Default::default();
+            let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
+            let mut measures: [Vec<LoadMeasurement>; KINDS.len()] = Default::default();
             for _ in 0..arguments.rounds {
                 for (generator, measures) in generators.iter_mut().zip(&mut measures) {
                     measures
@@ -103,7 +103,7 @@ pub(crate) fn run(arguments: &Security) -> Result<()> {
                 }
             }
             let name = format!("{} at pipeline {pipeline}", workload.name());
-            report.figures(&name, json!(KINDS.iter().zip(&measures).collect::<Vec<_>>()));
+            report.add_json(&name, json!(KINDS.iter().zip(&measures).collect::<Vec<_>>()));
             add_rows(&mut table, workload, pipeline, &measures);
         }
     }
@@ -111,8 +111,13 @@ pub(crate) fn run(arguments: &Security) -> Result<()> {
     report.finish()
 }
 
-fn add_rows(table: &mut Table, workload: Workload, pipeline: usize, all: &[Vec<Measure>]) {
-    let cpu = |measures: &[Measure]| median(measures.iter().map(|measure| measure.cpu_us));
+fn add_rows(
+    table: &mut ReportTable,
+    workload: WorkloadKind,
+    pipeline: usize,
+    all: &[Vec<LoadMeasurement>],
+) {
+    let cpu = |measures: &[LoadMeasurement]| median(measures.iter().map(|measure| measure.cpu_us));
     let plain = cpu(&all[0]);
     for (name, measures) in KINDS.iter().zip(all) {
         let (cpu, rate) = (cpu(measures), median(measures.iter().map(|measure| measure.rate)));
@@ -133,7 +138,7 @@ fn add_rows(table: &mut Table, workload: Workload, pipeline: usize, all: &[Vec<M
 }
 
 /// The TLS flags for the server, and the port and certificate for clients.
-struct Secrets {
+struct TlsSetup {
     arguments: Vec<String>,
     tls_port: u16,
     certificate: CertificateDer<'static>,
@@ -141,9 +146,9 @@ struct Secrets {
     _dir: std::rc::Rc<tempfile::TempDir>,
 }
 
-impl Secrets {
+impl TlsSetup {
     fn new() -> Result<Self> {
-        let dir = folder(None)?;
+        let dir = create_server_dir(None)?;
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
         let [cert, key] =
             ["server.crt", "server.key"].map(|name| dir.path().join(name).display().to_string());
@@ -157,20 +162,24 @@ impl Secrets {
         Ok(Self { arguments, tls_port, certificate: made.cert.der().clone(), _dir: dir })
     }
 
-    fn generators(&self, server: &Server, connections: usize) -> Result<[Generator; KINDS.len()]> {
+    fn generators(
+        &self,
+        server: &BenchServer,
+        connections: usize,
+    ) -> Result<[LoadGenerator; KINDS.len()]> {
         let mut client = server.client()?;
         let password = format!(">{PASSWORD}");
         client.expect_ok(&["ACL", "SETUSER", "all", "on", &password, "~*", "&*", "+@all"])?;
         let rules = ["on", &password, "+@read", "+@write", "~user:*", "%R~shared:*", "~key:*"];
         client.expect_ok(&[&["ACL", "SETUSER", "some"], &rules[..]].concat())?;
-        let wires = |make: &dyn Fn() -> Result<Wire>| {
-            let wires = (0..connections).map(|_| make()).collect::<Result<_>>()?;
-            Generator::over_wires(wires, |_| 0)
+        let streams = |make: &dyn Fn() -> Result<LoadStream>| {
+            let streams = (0..connections).map(|_| make()).collect::<Result<_>>()?;
+            LoadGenerator::from_load_streams(streams, |_| 0)
         };
         let user = |name: &str| {
-            let mut client = Client::connect(server.address)?;
+            let mut client = BlockingClient::connect(server.address)?;
             client.expect_ok(&["AUTH", name, PASSWORD])?;
-            Ok(Wire::Plain(client.into_stream()))
+            Ok(LoadStream::Plain(client.into_stream()))
         };
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone())?;
@@ -182,13 +191,13 @@ impl Secrets {
             let mut stream: StreamOwned<_, TcpStream> =
                 StreamOwned::new(connection, connect((Ipv4Addr::LOCALHOST, self.tls_port).into())?);
             stream.conn.complete_io(&mut stream.sock).context("no handshake")?;
-            Ok(Wire::Tls(Box::new(stream)))
+            Ok(LoadStream::Tls(Box::new(stream)))
         };
         Ok([
-            wires(&|| Ok(Wire::Plain(connect(server.address)?)))?,
-            wires(&|| user("all"))?,
-            wires(&|| user("some"))?,
-            wires(&tls)?,
+            streams(&|| Ok(LoadStream::Plain(connect(server.address)?)))?,
+            streams(&|| user("all"))?,
+            streams(&|| user("some"))?,
+            streams(&tls)?,
         ])
     }
 }

@@ -1,8 +1,8 @@
 //! A server under test: started with its own port and directory on given cores, and stopped at the
 //! end.
 //!
-//! A [`Program`] describes how to start one. A [`Server`] is running and has replied to a PING.
-//! Dropping it stops the process, so a failed run leaves no server running.
+//! A [`ServerProgram`] describes how to start one. A [`BenchServer`] is running and has replied to
+//! a PING. Dropping it stops the process, so a failed run leaves no server running.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -15,16 +15,16 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::client::Client;
-use crate::host::{Host, aside};
-use crate::process::{self, Core};
+use crate::client::BlockingClient;
+use crate::host::{ServerHost, on_scoped_thread};
+use crate::process::{self, CpuId};
 
 /// How long a server may take to reply to its first PING, or to exit after SIGTERM.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command-line flags that a program understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum FlagDialect {
     /// EagleDB, with this many shards.
     Eagle {
         /// `--shards`
@@ -39,7 +39,7 @@ pub(crate) enum Dialect {
 
 /// How to start a server.
 #[derive(Clone, Debug)]
-pub(crate) struct Program {
+pub(crate) struct ServerProgram {
     /// Its name in tables.
     pub(crate) name: String,
     /// A note that is printed with the name. May be empty.
@@ -47,22 +47,22 @@ pub(crate) struct Program {
     /// The binary.
     pub(crate) path: PathBuf,
     /// Its flags.
-    pub(crate) dialect: Dialect,
+    pub(crate) dialect: FlagDialect,
     /// A library to preload: the allocator that the server is released with, if the binary lacks
     /// it.
     pub(crate) preload: Option<PathBuf>,
     /// Further arguments.
     pub(crate) arguments: Vec<String>,
     /// The host that it runs on.
-    pub(crate) host: Host,
+    pub(crate) host: ServerHost,
 }
 
-impl Program {
+impl ServerProgram {
     fn spawn(
         &self,
         address: SocketAddr,
         dir: &Path,
-        cores: &[Core],
+        cores: &[CpuId],
         output: File,
     ) -> Result<Child> {
         let mut command = self.command(address, dir);
@@ -77,13 +77,13 @@ impl Program {
         // The load may come from another host, with no password.
         let listen = ["--port", &port, "--bind", &ip, "--protected-mode", "no"];
         match self.dialect {
-            Dialect::Floor => {
+            FlagDialect::Floor => {
                 command.arg(port);
             }
-            Dialect::Redis => {
+            FlagDialect::Redis => {
                 command.args(listen).args(["--save", "", "--appendonly", "no", "--dir"]).arg(dir);
             }
-            Dialect::Eagle { shards } => {
+            FlagDialect::Eagle { shards } => {
                 command.args(listen).args(["--admin-port", "0", "--pool", "none"]);
                 command.args(["--shards", &shards.to_string(), "--dir"]).arg(dir);
             }
@@ -97,7 +97,7 @@ impl Program {
 }
 
 /// A running server.
-pub(crate) struct Server {
+pub(crate) struct BenchServer {
     /// Its name in tables.
     pub(crate) name: String,
     /// Its listening address.
@@ -108,32 +108,40 @@ pub(crate) struct Server {
 }
 
 /// Creates a directory for servers, in `parent` or else in the temporary directory.
-pub(crate) fn folder(parent: Option<&Path>) -> Result<Rc<TempDir>> {
+pub(crate) fn create_server_dir(parent: Option<&Path>) -> Result<Rc<TempDir>> {
     let mut builder = tempfile::Builder::new();
     let named = builder.prefix("eagle-bench-");
     let dir = parent.map_or_else(|| named.tempdir(), |parent| named.tempdir_in(parent));
     Ok(Rc::new(dir.context("cannot make a folder for servers")?))
 }
 
-impl Server {
+impl BenchServer {
     /// Starts a server on these cores, and waits until it replies.
     ///
     /// # Errors
     /// It cannot be started, exits, or does not reply for 10 s. The error then includes its output.
-    pub(crate) fn start(program: &Program, cores: &[Core]) -> Result<Self> {
-        Self::start_in(program, cores, folder(None)?)
+    pub(crate) fn start(program: &ServerProgram, cores: &[CpuId]) -> Result<Self> {
+        Self::start_in(program, cores, create_server_dir(None)?)
     }
 
     /// Starts a server in a directory that another may have used before, and waits until it
     /// replies.
-    pub(crate) fn start_in(program: &Program, cores: &[Core], dir: Rc<TempDir>) -> Result<Self> {
+    pub(crate) fn start_in(
+        program: &ServerProgram,
+        cores: &[CpuId],
+        dir: Rc<TempDir>,
+    ) -> Result<Self> {
         let mut server = Self::launch(program, cores, dir)?;
         server.wait_until_ready(program.dialect)?;
         Ok(server)
     }
 
     /// Starts a server and does not wait for it.
-    pub(crate) fn launch(program: &Program, cores: &[Core], dir: Rc<TempDir>) -> Result<Self> {
+    pub(crate) fn launch(
+        program: &ServerProgram,
+        cores: &[CpuId],
+        dir: Rc<TempDir>,
+    ) -> Result<Self> {
         let address = SocketAddr::from((program.host.address, free_port()?));
         let output = File::create(dir.path().join("output"))?;
         let child = program.spawn(address, dir.path(), cores, output)?;
@@ -141,8 +149,8 @@ impl Server {
     }
 
     /// Restarts a server that has exited, with the same port and directory. Does not wait for it.
-    pub(crate) fn launch_again(&mut self, program: &Program, cores: &[Core]) -> Result<()> {
-        ensure!(self.has_ended()?, "{} still runs", self.name);
+    pub(crate) fn relaunch(&mut self, program: &ServerProgram, cores: &[CpuId]) -> Result<()> {
+        ensure!(self.has_exited()?, "{} still runs", self.name);
         let output = File::options().append(true).open(self.dir.path().join("output"))?;
         self.child = program.spawn(self.address, self.dir.path(), cores, output)?;
         Ok(())
@@ -151,16 +159,16 @@ impl Server {
     /// Stops the server with a signal, and returns how long that took.
     ///
     /// # Errors
-    /// It keeps running for longer than `most`.
-    pub(crate) fn end(&mut self, signal: Signal, most: Duration) -> Result<Duration> {
+    /// It keeps running for longer than `timeout`.
+    pub(crate) fn stop_with(&mut self, signal: Signal, timeout: Duration) -> Result<Duration> {
         let started = Instant::now();
         kill_process(Pid::from_child(&self.child), signal)?;
         while self.child.try_wait()?.is_none() {
             ensure!(
-                started.elapsed() < most,
+                started.elapsed() < timeout,
                 "{} still runs {} s after {signal:?}",
                 self.name,
-                most.as_secs()
+                timeout.as_secs()
             );
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -168,24 +176,24 @@ impl Server {
     }
 
     /// Its directory, for starting another server in it after this one has exited.
-    pub(crate) fn folder(&self) -> Rc<TempDir> {
+    pub(crate) fn data_dir(&self) -> Rc<TempDir> {
         Rc::clone(&self.dir)
     }
 
     /// Whether the process has exited.
-    pub(crate) fn has_ended(&mut self) -> Result<bool> {
+    pub(crate) fn has_exited(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
 
-    fn wait_until_ready(&mut self, dialect: Dialect) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_until_ready(&mut self, dialect: FlagDialect) -> Result<()> {
+        let deadline = Instant::now() + SERVER_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait()? {
                 bail!("{} ended at start ({status}):\n{}", self.name, self.output());
             }
             let served = match dialect {
-                Dialect::Floor => Client::connect(self.address).map(|_| ()),
-                _ => Client::connect(self.address)
+                FlagDialect::Floor => BlockingClient::connect(self.address).map(|_| ()),
+                _ => BlockingClient::connect(self.address)
                     .and_then(|mut client| client.call(&["PING"])?.text().map(|_| ())),
             };
             match served {
@@ -211,8 +219,8 @@ impl Server {
     }
 
     /// A connection for commands other than the load.
-    pub(crate) fn client(&self) -> Result<Client> {
-        Client::connect(self.address)
+    pub(crate) fn client(&self) -> Result<BlockingClient> {
+        BlockingClient::connect(self.address)
     }
 
     /// Its process id.
@@ -246,9 +254,9 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for BenchServer {
     fn drop(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SERVER_TIMEOUT;
         let pid = Pid::from_child(&self.child);
         // Errors mean that the process has already exited, which is the goal.
         let _ = kill_process(pid, Signal::TERM);
@@ -261,7 +269,7 @@ impl Drop for Server {
         eprintln!(
             "{} did not end on SIGTERM within {} s: killing it",
             self.name,
-            PATIENCE.as_secs()
+            SERVER_TIMEOUT.as_secs()
         );
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -270,8 +278,8 @@ impl Drop for Server {
 
 /// Spawns the command from a pinned thread on that host, because a child inherits the namespace and
 /// affinity of its parent thread.
-fn spawn_on(command: &mut Command, host: &Host, cores: &[Core]) -> Result<Child> {
-    aside(|| {
+fn spawn_on(command: &mut Command, host: &ServerHost, cores: &[CpuId]) -> Result<Child> {
+    on_scoped_thread(|| {
         host.enter()?;
         process::pin_this_thread(cores)?;
         Ok(command.spawn()?)
@@ -288,18 +296,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_ends_at_start_is_told_with_its_words() {
+    fn a_failed_start_is_reported_with_the_server_output() {
         // The error says why the server did not start.
-        let program = Program {
+        let program = ServerProgram {
             name: "broken".into(),
             note: String::new(),
             path: "/bin/ls".into(),
-            dialect: Dialect::Redis,
+            dialect: FlagDialect::Redis,
             preload: None,
             arguments: vec![],
-            host: Host::SAME,
+            host: ServerHost::SAME,
         };
-        let error = Server::start(&program, &[0]).err().unwrap().to_string();
+        let error = BenchServer::start(&program, &[0]).err().unwrap().to_string();
         assert!(error.starts_with("broken ended at start") && error.contains("--port"), "{error}");
     }
 }

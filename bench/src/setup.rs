@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::host::Host;
-use crate::peers::Peer;
-use crate::process::{self, Core};
-use crate::server::{Dialect, Program, Server};
+use crate::host::ServerHost;
+use crate::peers::PeerServer;
+use crate::process::{self, CpuId};
+use crate::server::{BenchServer, FlagDialect, ServerProgram};
 
 /// Arguments that all subcommands share.
 #[derive(Clone, clap::Args)]
-pub(crate) struct Setup {
+pub(crate) struct SetupArgs {
     /// The EagleDB binary [default: release/eagle-node in cargo's target directory]. A redis-server
     /// or valkey-server may be given instead
     #[arg(long, value_name = "PATH")]
@@ -24,7 +24,7 @@ pub(crate) struct Setup {
 
     /// The servers to compare with [default: those of redis,valkey,redis8 that are installed]
     #[arg(long = "peer", value_name = "PEERS", value_delimiter = ',')]
-    peers: Option<Vec<Peer>>,
+    peers: Option<Vec<PeerServer>>,
 
     /// The directory that `eagle-bench peers` fetches into [default: peers in cargo's target
     /// directory]
@@ -33,24 +33,28 @@ pub(crate) struct Setup {
 
     /// The core that servers run on
     #[arg(long, default_value_t = 0)]
-    pub(crate) server_core: Core,
+    pub(crate) server_core: CpuId,
 
     /// The core that the load generator runs on
     #[arg(long, default_value_t = 1)]
-    pub(crate) generator_core: Core,
+    pub(crate) generator_core: CpuId,
 
     /// Also writes the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
 }
 
-impl Setup {
+impl SetupArgs {
     /// EagleDB with one shard, followed by the peers.
-    pub(crate) fn programs(&self) -> Result<Vec<Program>> {
+    pub(crate) fn programs(&self) -> Result<Vec<ServerProgram>> {
         let mut programs = vec![self.eagledb(1)?];
         let dir = peers_dir(self.peers_dir.as_deref())?;
-        for peer in
-            self.peers.as_deref().unwrap_or(&Peer::USUAL).iter().filter(|peer| **peer != Peer::None)
+        for peer in self
+            .peers
+            .as_deref()
+            .unwrap_or(&PeerServer::DEFAULT)
+            .iter()
+            .filter(|peer| **peer != PeerServer::None)
         {
             match peer.program(&dir) {
                 Ok(program) => programs.push(program),
@@ -67,7 +71,7 @@ impl Setup {
     }
 
     /// EagleDB alone, with this many shards.
-    pub(crate) fn eagledb(&self, shards: usize) -> Result<Program> {
+    pub(crate) fn eagledb(&self, shards: usize) -> Result<ServerProgram> {
         let path = match &self.eagledb {
             Some(path) => path.clone(),
             None => target_dir()?.join("release/eagle-node"),
@@ -80,14 +84,14 @@ impl Setup {
         );
         let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let stands_in = file.starts_with("redis") || file.starts_with("valkey");
-        Ok(Program {
+        Ok(ServerProgram {
             name: if stands_in { format!("{file} as EagleDB") } else { "EagleDB".into() },
             note: String::new(),
             path,
-            dialect: if stands_in { Dialect::Redis } else { Dialect::Eagle { shards } },
+            dialect: if stands_in { FlagDialect::Redis } else { FlagDialect::Eagle { shards } },
             preload: None,
             arguments: self.eagledb_args.clone(),
-            host: Host::SAME,
+            host: ServerHost::SAME,
         })
     }
 
@@ -97,17 +101,17 @@ impl Setup {
     }
 
     /// Starts a server on the servers' core.
-    pub(crate) fn start(&self, program: &Program) -> Result<Server> {
-        Server::start(program, &[self.server_core])
+    pub(crate) fn start(&self, program: &ServerProgram) -> Result<BenchServer> {
+        BenchServer::start(program, &[self.server_core])
     }
 
     /// Both cores, for measurements that use two.
-    pub(crate) fn both_cores(&self) -> [Core; 2] {
+    pub(crate) fn both_cores(&self) -> [CpuId; 2] {
         [self.server_core, self.generator_core]
     }
 
     /// One line that describes the machine, the servers, and their cores.
-    pub(crate) fn describe(&self, programs: &[Program]) -> String {
+    pub(crate) fn describe(&self, programs: &[ServerProgram]) -> String {
         let uname = rustix::system::uname();
         let servers = programs.iter().map(|program| match program.note.as_str() {
             "" => program.name.clone(),

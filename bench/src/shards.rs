@@ -13,17 +13,17 @@ use anyhow::{Context, Result, ensure};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use crate::client::Client;
-use crate::crossing::{home_core, shard};
-use crate::generator::{Generator, Goal};
+use crate::client::BlockingClient;
+use crate::crossing::{home_core, shard_of_key};
+use crate::generator::{LoadGenerator, StopCondition};
 use crate::measure::{FILL_PIPELINE, measure, write_keys};
 use crate::process;
-use crate::reader::Reader;
-use crate::replies::Expect;
-use crate::report::{Report, Table, median, quantile};
-use crate::requests::{Requests, key, shuffled};
-use crate::server::Server;
-use crate::setup::Setup;
+use crate::reader::GetProbe;
+use crate::replies::ExpectedReply;
+use crate::report::{BenchReport, ReportTable, median, quantile};
+use crate::requests::{RequestList, key, shuffled};
+use crate::server::BenchServer;
+use crate::setup::SetupArgs;
 
 /// The number of keys.
 const KEYS: u32 = 100_000;
@@ -35,9 +35,9 @@ const BULLMQ: &str = include_str!("bullmq.js");
 
 /// Arguments of `shards`.
 #[derive(clap::Args)]
-pub(crate) struct Shards {
+pub(crate) struct ShardsArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// Numbers of shards
     #[arg(long, value_delimiter = ',', default_value = "1,2,4,8")]
     shards: Vec<usize>,
@@ -79,21 +79,22 @@ impl CommandKind {
         (Self::Mix, "nine GETs and an EVAL, each"),
     ];
 
-    fn requests(self, keys: &[u32]) -> Requests {
+    fn requests(self, keys: &[u32]) -> RequestList {
         let value = vec![b'x'; VALUE_BYTES];
         let eval = |number: u32| encoded(&[&[b"EVAL", SCRIPT, b"1", &key("key", number), &value]]);
         match self {
-            Self::GetAtHome | Self::Get => Requests::get(keys, VALUE_BYTES),
-            Self::Set => Requests::set(keys, |_| VALUE_BYTES, None),
-            Self::Mset => Requests::mset(keys, VALUE_BYTES),
-            Self::Eval => {
-                Requests::encoded(Expect::bulk(VALUE_BYTES), keys.iter().copied().map(eval))
-            }
+            Self::GetAtHome | Self::Get => RequestList::get(keys, VALUE_BYTES),
+            Self::Set => RequestList::set(keys, |_| VALUE_BYTES, None),
+            Self::Mset => RequestList::mset(keys, VALUE_BYTES),
+            Self::Eval => RequestList::encoded(
+                ExpectedReply::bulk(VALUE_BYTES),
+                keys.iter().copied().map(eval),
+            ),
             Self::Mix => {
                 let get = |number| encoded(&[&[b"GET", &key("key", number)]]);
                 let each = |(at, number)| if at % 10 == 0 { eval(number) } else { get(number) };
                 let requests = keys.iter().copied().enumerate().map(each);
-                Requests::encoded(Expect::bulk(VALUE_BYTES), requests)
+                RequestList::encoded(ExpectedReply::bulk(VALUE_BYTES), requests)
             }
             Self::Multi => {
                 let head = b"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n+OK\r\n".to_vec();
@@ -103,8 +104,8 @@ impl CommandKind {
                         [&[b"SET", &first, &value], &[b"SET", &second, &value]];
                     encoded(&[&[b"MULTI"], sets[0], sets[1], &[b"EXEC"]])
                 };
-                let expect = Expect::Fixed { length: head.len(), head };
-                Requests::encoded(expect, keys.chunks_exact(2).map(pair))
+                let expect = ExpectedReply::Fixed { length: head.len(), head };
+                RequestList::encoded(expect, keys.chunks_exact(2).map(pair))
             }
         }
     }
@@ -112,14 +113,14 @@ impl CommandKind {
 
 fn encoded(commands: &[&[&[u8]]]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    commands.iter().for_each(|words| encode_into(&mut bytes, words.iter().copied()));
+    commands.iter().for_each(|args| encode_into(&mut bytes, args.iter().copied()));
     bytes
 }
 
 /// Measures EagleDB with each number of shards, and the peers.
-pub(crate) fn run(arguments: &Shards) -> Result<()> {
+pub(crate) fn run(arguments: &ShardsArgs) -> Result<()> {
     let setup = &arguments.setup;
-    let mut report = Report::new("Commands over several shards", setup.json.as_deref());
+    let mut report = BenchReport::new("Commands over several shards", setup.json.as_deref());
     let mut programs: Vec<_> =
         setup.programs()?.into_iter().skip(1).map(|program| (program, 1)).collect();
     for shards in &arguments.shards {
@@ -128,7 +129,7 @@ pub(crate) fn run(arguments: &Shards) -> Result<()> {
         programs.push((program, *shards));
     }
     process::pin_this_thread(&setup.both_cores())?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "CPU us of the server for each; server and load on cores {} and {}, {} connections, \
          median of {} rounds of {} s.",
         setup.server_core,
@@ -137,30 +138,34 @@ pub(crate) fn run(arguments: &Shards) -> Result<()> {
         arguments.rounds,
         arguments.seconds
     ));
-    let of_bullmq = [
+    let bullmq_rows = [
         "a job of BullMQ",
         "p99 of a GET beside BullMQ, us",
         "a job of BullMQ with a hash tag",
         "p99 of a GET beside that, us",
     ];
-    let names = CommandKind::ALL.iter().map(|(_, name)| *name).chain(of_bullmq);
+    let names = CommandKind::ALL.iter().map(|(_, name)| *name).chain(bullmq_rows);
     let mut rows: Vec<Vec<String>> = names.map(|name| vec![name.to_owned()]).collect();
     for (program, shards) in &programs {
         eprintln!("{}", program.name);
-        let server = Server::start(program, &setup.both_cores())?;
-        for (row, figure) in rows.iter_mut().zip(measure_all(arguments, &server, *shards)?) {
-            row.push(figure.map_or("-".to_owned(), |figure| format!("{figure:.1}")));
+        let server = BenchServer::start(program, &setup.both_cores())?;
+        for (row, result) in rows.iter_mut().zip(measure_all(arguments, &server, *shards)?) {
+            row.push(result.map_or("-".to_owned(), |result| format!("{result:.1}")));
         }
     }
-    let heads = programs.iter().map(|(program, _)| program.name.as_str());
-    let mut table = Table::new(&["command"].into_iter().chain(heads).collect::<Vec<_>>());
+    let headers = programs.iter().map(|(program, _)| program.name.as_str());
+    let mut table = ReportTable::new(&["command"].into_iter().chain(headers).collect::<Vec<_>>());
     rows.into_iter().for_each(|row| table.row(row));
     report.table("CPU us", &table);
     report.finish()
 }
 
 /// CPU microseconds of each kind, in the order of the table.
-fn measure_all(arguments: &Shards, server: &Server, shards: usize) -> Result<Vec<Option<f64>>> {
+fn measure_all(
+    arguments: &ShardsArgs,
+    server: &BenchServer,
+    shards: usize,
+) -> Result<Vec<Option<f64>>> {
     let order = shuffled(0..KEYS, &mut Rng::with_seed(1));
     let (mut streams, mut homes): (Vec<TcpStream>, Vec<usize>) = (Vec::new(), Vec::new());
     for _ in 0..arguments.connections {
@@ -168,40 +173,44 @@ fn measure_all(arguments: &Shards, server: &Server, shards: usize) -> Result<Vec
         homes.push(if shards == 1 { 0 } else { home_of(&mut client)? });
         streams.push(client.into_stream());
     }
-    let mut generator = Generator::over(streams, |number| homes[number])?;
-    let mut filler = Generator::connect(server.address, 1)?;
+    let mut generator = LoadGenerator::from_streams(streams, |number| homes[number])?;
+    let mut filler = LoadGenerator::connect(server.address, 1)?;
     write_keys(&mut filler, &order, |_| VALUE_BYTES, None, FILL_PIPELINE)?;
-    let mut figures = Vec::new();
+    let mut results = Vec::new();
     for (load, _) in CommandKind::ALL {
-        let lists: Vec<Requests> =
+        let lists: Vec<RequestList> =
             (0..shards).map(|home| load.requests(&keys_for(load, &order, home, shards))).collect();
-        let lists: Vec<&Requests> = lists.iter().collect();
-        let goal = Goal::For(Duration::from_secs_f64(arguments.seconds));
+        let lists: Vec<&RequestList> = lists.iter().collect();
+        let goal = StopCondition::For(Duration::from_secs_f64(arguments.seconds));
         let measures = (0..arguments.rounds)
             .map(|_| measure(server, || generator.run(&lists, 1, goal)))
             .collect::<Result<Vec<_>>>()?;
-        figures.push(Some(median(measures.iter().map(|measure| measure.cpu_us))));
+        results.push(Some(median(measures.iter().map(|measure| measure.cpu_us))));
     }
-    figures.extend(measure_bullmq(arguments, server, "jobs")?);
+    results.extend(measure_bullmq(arguments, server, "jobs")?);
     // Peers reject the directive, and do not need it.
     server.client()?.call(&["CONFIG", "SET", "script-keys-share-tag", "yes"])?;
-    figures.extend(measure_bullmq(arguments, server, "{jobs}")?);
-    Ok(figures)
+    results.extend(measure_bullmq(arguments, server, "{jobs}")?);
+    Ok(results)
 }
 
 /// The CPU microseconds per job in this queue, and the p99 latency of another client's GET in
 /// microseconds.
-fn measure_bullmq(arguments: &Shards, server: &Server, queue: &str) -> Result<[Option<f64>; 2]> {
+fn measure_bullmq(
+    arguments: &ShardsArgs,
+    server: &BenchServer,
+    queue: &str,
+) -> Result<[Option<f64>; 2]> {
     let jobs = (0..arguments.rounds).map(|_| bullmq(server, arguments.jobs, queue));
     let jobs = jobs.collect::<Result<Option<Vec<f64>>>>()?;
     // A separate run, because these GETs take CPU time too.
-    let reader = Reader::start(server.address)?;
+    let reader = GetProbe::start(server.address)?;
     let has_run = bullmq(server, arguments.jobs, queue)?.is_some();
     let delays_ms = reader.stop()?;
     Ok([jobs.map(median), has_run.then(|| quantile(&delays_ms, 0.99) * 1e3)])
 }
 
-fn home_of(client: &mut Client) -> Result<usize> {
+fn home_of(client: &mut BlockingClient) -> Result<usize> {
     let info = client.call(&["CLIENT", "INFO"])?.text()?;
     home_core(&info).with_context(|| format!("CLIENT INFO tells no core=: {info}"))
 }
@@ -213,13 +222,14 @@ fn keys_for(load: CommandKind, order: &[u32], home: usize, shards: usize) -> Vec
         CommandKind::Get | CommandKind::Set => Some((home + 1) % shards),
         _ => None,
     };
-    let is_used =
-        |number: &u32| owner.is_none_or(|owner| shard(&key("key", *number), shards) == owner);
+    let is_used = |number: &u32| {
+        owner.is_none_or(|owner| shard_of_key(&key("key", *number), shards) == owner)
+    };
     order.iter().copied().filter(is_used).collect()
 }
 
 /// The CPU microseconds per job. `None` without BullMQ.
-fn bullmq(server: &Server, jobs: u32, queue: &str) -> Result<Option<f64>> {
+fn bullmq(server: &BenchServer, jobs: u32, queue: &str) -> Result<Option<f64>> {
     let Some(modules) = env::var_os("EAGLE_NODE_MODULES").filter(|_| jobs > 0) else {
         eprintln!("left out: BullMQ, as EAGLE_NODE_MODULES is not set");
         return Ok(None);
@@ -247,7 +257,7 @@ mod tests {
             let shards_of = |load| {
                 let keys = keys_for(load, &order, home, 3).into_iter();
                 let mut shards: Vec<usize> =
-                    keys.map(|number| shard(&key("key", number), 3)).collect();
+                    keys.map(|number| shard_of_key(&key("key", number), 3)).collect();
                 shards.sort_unstable();
                 shards.dedup();
                 shards

@@ -9,14 +9,15 @@
 //! passwords) is logged. The level is process-wide, like standard output.
 //!
 //! No core waits for the log's reader: lines that do not fit in the queue are dropped and counted
-//! ([`lost`]). The queue is flushed at exit ([`end`]). A file that was moved or removed is
-//! recreated for the next line, so it can be rotated at any time. As in Redis, a bare file name is
-//! relative to `dir`, and stays in that directory when `CONFIG SET` changes `dir`.
+//! ([`lost`]). The queue is flushed at exit ([`flush_at_exit`]). A file that was moved or removed
+//! is recreated for the next line, so it can be rotated at any time. As in Redis, a bare file name
+//! is relative to `dir`, and stays in that directory when `CONFIG SET` changes `dir`.
 //!
-//! The first lines identify the version, process and configuration ([`greet`]).
+//! The first lines identify the version, process and configuration ([`log_banner`]).
 //!
-//! Lines about a connection carry its ID and address (`connection{id=3 addr=...}`, [`connection`]).
-//! At `debug`, each request also carries its sequence number and command name.
+//! Lines about a connection carry its ID and address (`connection{id=3 addr=...}`,
+//! [`connection_span`]). At `debug`, each request also carries its sequence number and command
+//! name.
 
 use std::{
     fmt,
@@ -37,15 +38,15 @@ use crate::config::{Config, LogLevel};
 const LINES_MAX: usize = 16_384;
 
 /// The logging state of this process.
-struct Log {
+struct LoggerState {
     level: reload::Handle<LevelFilter, Registry>,
-    lost: ErrorCounter,
+    dropped: ErrorCounter,
     /// Keeps the writer thread running. Dropped at exit, which flushes the queue.
     guard: Mutex<Option<WorkerGuard>>,
 }
 
 /// Set once, by [`start`].
-static LOG: OnceLock<Log> = OnceLock::new();
+static LOG: OnceLock<LoggerState> = OnceLock::new();
 
 /// Why logging could not be started.
 #[derive(Debug)]
@@ -53,9 +54,9 @@ pub enum LogError {
     /// The file at this path cannot be opened for appending.
     File(String, io::Error),
     /// The log's directory does not exist.
-    Folder(String, io::Error),
+    Directory(String, io::Error),
     /// Logging was already started in this process.
-    Started,
+    AlreadyStarted,
 }
 
 impl std::error::Error for LogError {}
@@ -64,7 +65,7 @@ impl LogError {
     /// The directive whose value caused the error.
     #[must_use]
     pub fn directive(&self) -> &'static str {
-        if matches!(self, Self::Folder(..)) { "dir" } else { "logfile" }
+        if matches!(self, Self::Directory(..)) { "dir" } else { "logfile" }
     }
 }
 
@@ -74,13 +75,13 @@ impl fmt::Display for LogError {
             Self::File(path, error) => {
                 write!(f, "cannot write the log file '{path}': {error}; see directive logfile")
             }
-            Self::Folder(dir, error) => {
+            Self::Directory(dir, error) => {
                 write!(
                     f,
                     "cannot write the log in '{dir}': {error}; make the folder, or correct --dir"
                 )
             }
-            Self::Started => f.write_str("the log was started before"),
+            Self::AlreadyStarted => f.write_str("the log was started before"),
         }
     }
 }
@@ -94,7 +95,8 @@ pub fn start(config: &Config) -> Result<(), LogError> {
     let sink: Box<dyn Write + Send> = match config.logfile.as_str() {
         "" => Box::new(io::stdout()),
         name => {
-            let path = path(config).map_err(|error| LogError::Folder(config.dir.clone(), error))?;
+            let path =
+                path(config).map_err(|error| LogError::Directory(config.dir.clone(), error))?;
             Box::new(LogFile::open(&path).map_err(|error| LogError::File(name.to_owned(), error))?)
         }
     };
@@ -103,15 +105,15 @@ pub fn start(config: &Config) -> Result<(), LogError> {
         .lossy(true)
         .thread_name("log")
         .finish(sink);
-    let lost = queue.error_counter();
+    let dropped = queue.error_counter();
     let (filter, handle) = reload::Layer::new(level(config.loglevel));
     let lines =
         tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_writer(queue);
     let lines = if config.log_json { lines.json().boxed() } else { lines.boxed() };
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
-    tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::Started)?;
-    LOG.set(Log { level: handle, lost, guard: Mutex::new(Some(guard)) })
-        .map_err(|_| LogError::Started)
+    tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyStarted)?;
+    LOG.set(LoggerState { level: handle, dropped, guard: Mutex::new(Some(guard)) })
+        .map_err(|_| LogError::AlreadyStarted)
 }
 
 /// The absolute path of the log file, independent of later changes of the working directory.
@@ -128,7 +130,7 @@ pub fn path(config: &Config) -> io::Result<PathBuf> {
 }
 
 /// Logs the startup banner, which is the first thing to read when something is wrong.
-pub fn greet(config: &Config) {
+pub fn log_banner(config: &Config) {
     let (version, redis, pid) = (crate::VERSION, crate::REDIS_VERSION, std::process::id());
     tracing::info!("EagleDB version={version} (as Redis {redis}), pid={pid}, just started");
     match config.config_file.as_str() {
@@ -141,39 +143,39 @@ pub fn greet(config: &Config) {
 }
 
 /// Changes the log level. Has no effect before [`start`], as in a simulation.
-pub fn set_level(level_now: LogLevel) {
+pub fn set_level(new_level: LogLevel) {
     if let Some(log) = LOG.get() {
         // Fails only if the subscriber is gone, and then nothing is logged at all.
-        let _ = log.level.modify(|filter| *filter = level(level_now));
+        let _ = log.level.modify(|filter| *filter = level(new_level));
     }
 }
 
 /// Lines that were dropped because the log is slow.
 #[must_use]
-pub fn lost() -> usize {
-    LOG.get().map_or(0, |log| log.lost.dropped_lines())
+pub fn dropped_lines() -> usize {
+    LOG.get().map_or(0, |log| log.dropped.dropped_lines())
 }
 
 /// Flushes the queue, for at most a second, before the process exits. Later lines are lost.
-pub fn end() {
+pub fn flush_at_exit() {
     if let Some(log) = LOG.get() {
         drop(log.guard.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 }
 
 /// Enters a span for this connection, until it is dropped.
-pub fn connection(id: u64, address: &str) -> EnteredSpan {
+pub fn connection_span(id: u64, address: &str) -> EnteredSpan {
     tracing::error_span!("connection", id, addr = address).entered()
 }
 
 /// Whether each request is logged.
 #[must_use]
-pub fn is_of_requests() -> bool {
+pub fn logs_requests() -> bool {
     tracing::enabled!(Level::TRACE)
 }
 
 /// Enters a span for this request of a connection, until it is dropped.
-pub fn request(number: u64, command: &str) -> EnteredSpan {
+pub fn request_span(number: u64, command: &str) -> EnteredSpan {
     tracing::trace_span!("request", number, command).entered()
 }
 
@@ -194,10 +196,10 @@ impl LogFile {
 
     /// Reopens the path if the file was replaced or removed. If that fails, the old file stays in
     /// use.
-    fn follow(&mut self) {
-        let present =
+    fn reopen_if_rotated(&mut self) {
+        let current =
             std::fs::metadata(&self.path).map(|metadata| (metadata.dev(), metadata.ino()));
-        if present.ok() != Some(self.identity)
+        if current.ok() != Some(self.identity)
             && let Ok(file) = Self::open(&self.path)
         {
             *self = file;
@@ -207,7 +209,7 @@ impl LogFile {
 
 impl Write for LogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.follow();
+        self.reopen_if_rotated();
         self.file.write(bytes)
     }
 
@@ -231,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_go_to_the_file_from_the_level_on() {
+    fn lines_at_or_above_the_level_reach_the_file() {
         // Lines below the level are dropped, the level can change at run time, and a connection's
         // lines carry its span. Everything is flushed at the end. A second start is refused.
         let path = std::env::temp_dir().join(format!("eagle-log-{}", std::process::id()));
@@ -245,10 +247,10 @@ mod tests {
         tracing::info!("two");
         set_level(LogLevel::Verbose);
         {
-            let _connection = connection(7, "1.2.3.4:5");
+            let _connection_span = connection_span(7, "1.2.3.4:5");
             tracing::debug!("three");
         }
-        end();
+        flush_at_exit();
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         let lines: Vec<serde_json::Value> =
@@ -261,8 +263,8 @@ mod tests {
                 && lines[1]["span"]["id"] == 7
                 && lines[1]["span"]["addr"] == "1.2.3.4:5"
         );
-        assert_eq!(lost(), 0);
-        assert!(matches!(start(&config), Err(LogError::Started)));
+        assert_eq!(dropped_lines(), 0);
+        assert!(matches!(start(&config), Err(LogError::AlreadyStarted)));
         let bare = Config {
             logfile: "eagle.log".to_owned(),
             dir: "/tmp/".to_owned(),
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_moved_is_made_anew() {
+    fn rotated_log_file_is_recreated() {
         // Covers a silent move, as logrotate does it, and a removal.
         let path = std::env::temp_dir().join(format!("eagle-rotated-{}", std::process::id()));
         let moved = path.with_extension("1");

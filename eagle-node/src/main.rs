@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use eagle_node::{
-    config::{Config, Start, args::Sources},
+    config::{Config, StartupAction, args::DirectiveSources},
     log, server,
     tool::{check, cluster, doctor, generate, snapshot},
 };
@@ -17,9 +17,9 @@ use eagle_node::{
     reason = "startup output goes to the terminal"
 )]
 fn main() -> ExitCode {
-    end_at_panics();
+    abort_on_panic();
     let arguments: Vec<String> =
-        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+        std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     let environment: Vec<(String, String)> = std::env::vars_os()
         .map(|(name, value)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
@@ -39,27 +39,31 @@ fn main() -> ExitCode {
         return ExitCode::from(code);
     }
     match Config::from_args(&arguments, &environment) {
-        Ok(Start::Print(text)) => {
+        Ok(StartupAction::Print(text)) => {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Ok(Start::Topology(config)) => match eagle_node::tool::topology::describe(&config) {
-            Ok(text) => {
-                print!("{text}");
-                ExitCode::SUCCESS
+        Ok(StartupAction::Topology(config)) => {
+            match eagle_node::tool::topology::describe(&config) {
+                Ok(text) => {
+                    print!("{text}");
+                    ExitCode::SUCCESS
+                }
+                Err(error) => {
+                    eprintln!("{error}");
+                    ExitCode::FAILURE
+                }
             }
-            Err(error) => {
-                eprintln!("{error}");
-                ExitCode::FAILURE
+        }
+        Ok(StartupAction::Serve { config, notes, sources }) => {
+            match serve(*config, &notes, &sources) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(message) => {
+                    eprintln!("{message}");
+                    ExitCode::FAILURE
+                }
             }
-        },
-        Ok(Start::Serve { config, notes, sources }) => match serve(*config, &notes, &sources) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(sentence) => {
-                eprintln!("{sentence}");
-                ExitCode::FAILURE
-            }
-        },
+        }
         Err(error) => {
             eprintln!("{error}");
             ExitCode::FAILURE
@@ -69,37 +73,39 @@ fn main() -> ExitCode {
 
 /// Makes a panic abort the process, even in builds that unwind. Recovery is well tested, and a node
 /// that is missing a thread is worse than none.
-fn end_at_panics() {
-    let tell = std::panic::take_hook();
+fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tell(panic);
+        default_hook(panic);
         std::process::abort();
     }));
 }
 
-fn serve(config: Config, notes: &[String], sources: &Sources) -> Result<(), String> {
+fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result<(), String> {
     // This must happen before the log thread is spawned.
     server::hold_signals_back();
-    log::start(&config).map_err(|error| blamed(Some(error.directive()), &error, sources))?;
-    log::greet(&config);
+    log::start(&config)
+        .map_err(|error| with_directive_source(Some(error.directive()), &error, sources))?;
+    log::log_banner(&config);
     for note in notes {
         tracing::warn!("{note}");
     }
     let has_file = !config.logfile.is_empty();
-    let ran = server::run(config).map_err(|error| blamed(error.directive(), &error, sources));
-    if let (Err(sentence), true) = (&ran, has_file) {
+    let result = server::run(config)
+        .map_err(|error| with_directive_source(error.directive(), &error, sources));
+    if let (Err(message), true) = (&result, has_file) {
         // Also write it to the log file, where an operator may look.
-        tracing::error!("{sentence}");
+        tracing::error!("{message}");
     }
-    log::end();
-    ran
+    log::flush_at_exit();
+    result
 }
 
 /// Formats an error, prefixed with the directive that it concerns and where that was set.
-fn blamed(
+fn with_directive_source(
     directive: Option<&'static str>,
     error: &dyn std::error::Error,
-    sources: &Sources,
+    sources: &DirectiveSources,
 ) -> String {
     match directive.map(|name| (name, sources.get(name))) {
         Some((name, Some(source))) => format!("{source}: '{name}': {error}"),

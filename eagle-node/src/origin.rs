@@ -28,7 +28,7 @@ pub struct ConnId {
 
 /// The current time, read once per turn.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Now {
+pub struct TurnTime {
     /// Wall clock, for expiry.
     pub unix: UnixMs,
     /// The sub-millisecond part of the wall clock in microseconds (below 1000), for `TIME`.
@@ -37,7 +37,7 @@ pub struct Now {
     pub mono_us: u64,
 }
 
-impl Now {
+impl TurnTime {
     /// Microseconds since the Unix epoch.
     #[must_use]
     pub fn unix_us(&self) -> u64 {
@@ -56,7 +56,7 @@ pub fn monotonic_ns() -> u64 {
 
 /// The other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Peer {
+pub enum PeerAddr {
     /// TCP: the client's address and ours.
     Tcp {
         /// The client's address.
@@ -72,11 +72,11 @@ pub enum Peer {
     /// An internal thread that loads data, replicates another server or migrates keys.
     Node {
         /// It acts for a command that holds its keys' locks, so it does not wait for them.
-        holds: bool,
+        holds_locks: bool,
     },
 }
 
-impl Peer {
+impl PeerAddr {
     /// Whether it is on this host: a Unix socket or the loopback interface.
     #[must_use]
     pub fn is_local(&self) -> bool {
@@ -88,30 +88,30 @@ impl Peer {
 }
 
 /// The client's address, in Redis' format.
-pub(crate) fn remote(peer: &Peer) -> String {
+pub(crate) fn remote_address(peer: &PeerAddr) -> String {
     match peer {
-        Peer::Tcp { remote, .. } => address(*remote),
-        Peer::Unix { path } => format!("{path}:0"),
-        Peer::Node { .. } => "node:0".to_owned(),
+        PeerAddr::Tcp { remote, .. } => format_address(*remote),
+        PeerAddr::Unix { path } => format!("{path}:0"),
+        PeerAddr::Node { .. } => "node:0".to_owned(),
     }
 }
 
 /// The address that the client connected to.
-pub(crate) fn local(peer: &Peer) -> String {
+pub(crate) fn local_address(peer: &PeerAddr) -> String {
     match peer {
-        Peer::Tcp { local, .. } => address(*local),
-        Peer::Unix { path } => format!("{path}:0"),
-        Peer::Node { .. } => "node:0".to_owned(),
+        PeerAddr::Tcp { local, .. } => format_address(*local),
+        PeerAddr::Unix { path } => format!("{path}:0"),
+        PeerAddr::Node { .. } => "node:0".to_owned(),
     }
 }
 
 /// Formats an address. An IPv4 client of a dual-stack socket is shown with its IPv4 address.
-pub(crate) fn address(socket: SocketAddr) -> String {
+pub(crate) fn format_address(socket: SocketAddr) -> String {
     SocketAddr::new(socket.ip().to_canonical(), socket.port()).to_string()
 }
 
 /// Whole seconds between two readings of the monotonic clock in microseconds.
 #[must_use]
-pub fn seconds_since(then_us: u64, now: Now) -> u64 {
+pub fn seconds_since(then_us: u64, now: TurnTime) -> u64 {
     now.mono_us.saturating_sub(then_us) / 1_000_000
 }

@@ -56,27 +56,27 @@ impl CheckpointWriter {
     /// On an I/O error.
     pub fn create(path: &Path, pool_id: u64) -> Result<Self, PoolError> {
         let create = || -> io::Result<BufWriter<File>> {
-            let mut file = BufWriter::with_capacity(1 << 20, File::create(unfinished(path))?);
+            let mut file = BufWriter::with_capacity(1 << 20, File::create(temp_path(path))?);
             file.write_all(&MAGIC.to_le_bytes())?;
             file.write_all(&pool_id.to_le_bytes())?;
             Ok(file)
         };
-        let fault = |source| PoolError::File {
+        let to_error = |source| PoolError::File {
             path: path.to_owned(),
-            doing: "create a checkpoint of",
+            operation: "create a checkpoint of",
             source,
         };
-        Ok(Self { file: create().map_err(fault)?, path: path.to_owned(), blocks: 0 })
+        Ok(Self { file: create().map_err(to_error)?, path: path.to_owned(), blocks: 0 })
     }
 
     /// Adds a block whose payload is the concatenation of the slices. `kind` must not be 0.
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn block(&mut self, kind: u8, payload: &[&[u8]]) -> Result<(), PoolError> {
+    pub fn add_block(&mut self, kind: u8, payload: &[&[u8]]) -> Result<(), PoolError> {
         let written = self.write(kind, payload);
         self.blocks += 1;
-        written.map_err(|source| self.fault(source))
+        written.map_err(|source| self.write_error(source))
     }
 
     /// Writes the end block, syncs the file, and atomically replaces the previous checkpoint.
@@ -89,21 +89,21 @@ impl CheckpointWriter {
             this.write(END, &[&count])?;
             this.file.flush()?;
             this.file.get_ref().sync_data()?;
-            std::fs::rename(unfinished(&this.path), &this.path)?;
-            crate::pool::sync_folder_of(&this.path)
+            std::fs::rename(temp_path(&this.path), &this.path)?;
+            crate::pool::sync_parent_dir(&this.path)
         };
-        finish(&mut self).map_err(|source| self.fault(source))
+        finish(&mut self).map_err(|source| self.write_error(source))
     }
 
     fn write(&mut self, kind: u8, payload: &[&[u8]]) -> io::Result<()> {
-        let (header, zeros) = frame(kind, payload);
+        let (header, zeros) = frame_block(kind, payload);
         self.file.write_all(&header)?;
         payload.iter().try_for_each(|piece| self.file.write_all(piece))?;
         self.file.write_all(zeros)
     }
 
-    fn fault(&self, source: io::Error) -> PoolError {
-        PoolError::File { path: self.path.clone(), doing: "write a checkpoint of", source }
+    fn write_error(&self, source: io::Error) -> PoolError {
+        PoolError::File { path: self.path.clone(), operation: "write a checkpoint of", source }
     }
 }
 
@@ -117,13 +117,13 @@ pub struct CheckpointBlocks {
 impl CheckpointBlocks {
     /// Starts a checkpoint of a pool with its file header. `Default` starts a run of blocks to
     /// append to one.
-    pub fn begin(pool_id: u64) -> Self {
+    pub fn with_header(pool_id: u64) -> Self {
         Self { bytes: [MAGIC.to_le_bytes(), pool_id.to_le_bytes()].concat(), count: 0 }
     }
 
     /// Adds a block whose payload is the concatenation of the slices. `kind` must not be 0.
-    pub fn block(&mut self, kind: u8, payload: &[&[u8]]) {
-        let (header, zeros) = frame(kind, payload);
+    pub fn add_block(&mut self, kind: u8, payload: &[&[u8]]) {
+        let (header, zeros) = frame_block(kind, payload);
         self.bytes.extend_from_slice(&header);
         payload.iter().for_each(|piece| self.bytes.extend_from_slice(piece));
         self.bytes.extend_from_slice(zeros);
@@ -141,9 +141,9 @@ impl CheckpointBlocks {
     }
 
     /// Adds the end block, which must be the last.
-    pub fn end(&mut self) {
+    pub fn add_end_block(&mut self) {
         let count = self.count.to_le_bytes();
-        self.block(END, &[&count]);
+        self.add_block(END, &[&count]);
     }
 
     /// The number of buffered bytes.
@@ -165,43 +165,44 @@ impl CheckpointBlocks {
 /// A validated, mapped checkpoint. Clones share the memory, which keeps its address as long as any
 /// clone exists.
 #[derive(Clone, Debug)]
-pub struct Checkpoint {
-    bytes: Arc<Bytes>,
+pub struct MappedCheckpoint {
+    bytes: Arc<CheckpointBytes>,
 }
 
 #[derive(Debug)]
-enum Bytes {
+enum CheckpointBytes {
     #[cfg(not(miri))]
     Mapped(memmap2::Mmap),
     /// A buffer that is aligned like a mapping, and its length in bytes.
-    Owned(Vec<Line>, usize),
+    Owned(Vec<AlignedLine>, usize),
 }
 
 #[derive(Clone, Copy, Debug)]
 #[repr(align(64))]
-struct Line([u8; BLOCK_ALIGN as usize]);
+struct AlignedLine([u8; BLOCK_ALIGN as usize]);
 
-impl Checkpoint {
+impl MappedCheckpoint {
     /// Opens the checkpoint at `path`. `None` if it is missing, invalid or of another pool.
     ///
     /// # Errors
     /// If the file exists but cannot be read.
     #[cfg(not(miri))]
     pub fn open(path: &Path, pool_id: u64) -> Result<Option<Self>, PoolError> {
-        let fault = |source| PoolError::File {
+        let to_error = |source| PoolError::File {
             path: path.to_owned(),
-            doing: "read the checkpoint of",
+            operation: "read the checkpoint of",
             source,
         };
         let file = match File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(fault(error)),
+            Err(error) => return Err(to_error(error)),
         };
         // SAFETY: the directory lock gives us exclusive access to the file, which is only ever
         // replaced, never modified.
-        let mapped = unsafe { memmap2::MmapOptions::new().populate().map(&file) }.map_err(fault)?;
-        Ok(Self::checked(Bytes::Mapped(mapped), pool_id))
+        let mapped =
+            unsafe { memmap2::MmapOptions::new().populate().map(&file) }.map_err(to_error)?;
+        Ok(Self::validate(CheckpointBytes::Mapped(mapped), pool_id))
     }
 
     /// Opens the checkpoint in an anonymous file. `None` if it is invalid or of another pool.
@@ -209,10 +210,10 @@ impl Checkpoint {
     /// # Errors
     /// If the file cannot be mapped.
     #[cfg(not(miri))]
-    pub fn of_file(file: &File, pool_id: u64) -> io::Result<Option<Self>> {
+    pub fn from_file(file: &File, pool_id: u64) -> io::Result<Option<Self>> {
         // SAFETY: no other process can open the file, and its writer has finished.
         let mapped = unsafe { memmap2::Mmap::map(file) }?;
-        Ok(Self::checked(Bytes::Mapped(mapped), pool_id))
+        Ok(Self::validate(CheckpointBytes::Mapped(mapped), pool_id))
     }
 
     /// Durably removes the checkpoint at `path`, if there is one.
@@ -220,30 +221,30 @@ impl Checkpoint {
     /// # Errors
     /// On an I/O error.
     pub fn remove(path: &Path) -> Result<(), PoolError> {
-        let fault = |source| PoolError::File {
+        let to_error = |source| PoolError::File {
             path: path.to_owned(),
-            doing: "remove the checkpoint of",
+            operation: "remove the checkpoint of",
             source,
         };
         match std::fs::remove_file(path) {
-            Ok(()) => crate::pool::sync_folder_of(path).map_err(fault),
+            Ok(()) => crate::pool::sync_parent_dir(path).map_err(to_error),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(fault(error)),
+            Err(error) => Err(to_error(error)),
         }
     }
 
     /// Copies a checkpoint from these bytes. `None` if it is invalid or of another pool.
-    pub fn of_bytes(bytes: &[u8], pool_id: u64) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8], pool_id: u64) -> Option<Self> {
         let line = |chunk: &[u8]| {
-            let mut line = Line([0; BLOCK_ALIGN as usize]);
+            let mut line = AlignedLine([0; BLOCK_ALIGN as usize]);
             line.0[..chunk.len()].copy_from_slice(chunk);
             line
         };
         let lines = bytes.chunks(BLOCK_ALIGN as usize).map(line).collect();
-        Self::checked(Bytes::Owned(lines, bytes.len()), pool_id)
+        Self::validate(CheckpointBytes::Owned(lines, bytes.len()), pool_id)
     }
 
-    fn checked(bytes: Bytes, pool_id: u64) -> Option<Self> {
+    fn validate(bytes: CheckpointBytes, pool_id: u64) -> Option<Self> {
         let checkpoint = Self { bytes: Arc::new(bytes) };
         let bytes = checkpoint.bytes();
         let number = |at: usize| {
@@ -269,8 +270,8 @@ impl Checkpoint {
                 return None;
             }
             if kind == END {
-                let is_whole = *payload == count.to_le_bytes() && next == bytes.len();
-                return is_whole.then_some(checkpoint);
+                let is_complete = *payload == count.to_le_bytes() && next == bytes.len();
+                return is_complete.then_some(checkpoint);
             }
             count += 1;
             at = next;
@@ -291,9 +292,9 @@ impl Checkpoint {
     pub fn bytes(&self) -> &[u8] {
         match &*self.bytes {
             #[cfg(not(miri))]
-            Bytes::Mapped(mapped) => mapped,
-            // SAFETY: `Line` has no padding, and `lines` holds at least `len` bytes.
-            Bytes::Owned(lines, len) => unsafe {
+            CheckpointBytes::Mapped(mapped) => mapped,
+            // SAFETY: `AlignedLine` has no padding, and `lines` holds at least `len` bytes.
+            CheckpointBytes::Owned(lines, len) => unsafe {
                 std::slice::from_raw_parts(lines.as_ptr().cast(), *len)
             },
         }
@@ -301,7 +302,7 @@ impl Checkpoint {
 }
 
 /// The header and the padding of a block.
-fn frame(kind: u8, payload: &[&[u8]]) -> ([u8; BLOCK_HEADER_BYTES], &'static [u8]) {
+fn frame_block(kind: u8, payload: &[&[u8]]) -> ([u8; BLOCK_HEADER_BYTES], &'static [u8]) {
     let len: usize = payload.iter().map(|piece| piece.len()).sum();
     let (kind, len) = ([kind, 0, 0, 0], (len as u64).to_le_bytes());
     let crc = crc_of(kind, len, payload).to_le_bytes();
@@ -340,7 +341,7 @@ const fn padding(len: u64) -> usize {
 }
 
 /// The temporary path at which the checkpoint for `path` is written.
-pub fn unfinished(path: &Path) -> PathBuf {
+pub fn temp_path(path: &Path) -> PathBuf {
     path.with_extension("checkpoint.new")
 }
 
@@ -352,33 +353,33 @@ mod tests {
     fn a_checkpoint_is_read_as_it_was_written_or_not_at_all() {
         // Blocks with payloads of any length are read back. Truncation, trailing bytes or any
         // flipped bit invalidate the checkpoint.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.checkpoint");
-        assert!(Checkpoint::open(&path, 7).unwrap().is_none());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.checkpoint");
+        assert!(MappedCheckpoint::open(&path, 7).unwrap().is_none());
         let mut writer = CheckpointWriter::create(&path, 7).unwrap();
-        writer.block(3, &[b"one ", b"block"]).unwrap();
-        writer.block(9, &[]).unwrap();
-        assert!(Checkpoint::open(&path, 7).unwrap().is_none(), "it is not finished");
+        writer.add_block(3, &[b"one ", b"block"]).unwrap();
+        writer.add_block(9, &[]).unwrap();
+        assert!(MappedCheckpoint::open(&path, 7).unwrap().is_none(), "it is not finished");
         writer.finish().unwrap();
-        let found = Checkpoint::open(&path, 7).unwrap().expect("a valid checkpoint");
+        let found = MappedCheckpoint::open(&path, 7).unwrap().expect("a valid checkpoint");
         assert_eq!(found.blocks().collect::<Vec<_>>(), [(3, &b"one block"[..]), (9, b"")]);
-        assert!(Checkpoint::open(&path, 8).unwrap().is_none(), "it is another pool's");
+        assert!(MappedCheckpoint::open(&path, 8).unwrap().is_none(), "it is another pool's");
         let bytes = std::fs::read(&path).unwrap();
         for len in 0..bytes.len() {
-            assert!(Checkpoint::of_bytes(&bytes[..len], 7).is_none(), "cut at {len}");
+            assert!(MappedCheckpoint::from_bytes(&bytes[..len], 7).is_none(), "cut at {len}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut changed = bytes.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                Checkpoint::of_bytes(&changed, 7).is_none(),
+                MappedCheckpoint::from_bytes(&changed, 7).is_none(),
                 "bit {} of byte {}",
                 bit % 8,
                 bit / 8
             );
         }
         assert!(
-            Checkpoint::of_bytes(&[&bytes[..], &[0]].concat(), 7).is_none(),
+            MappedCheckpoint::from_bytes(&[&bytes[..], &[0]].concat(), 7).is_none(),
             "something follows"
         );
     }

@@ -42,7 +42,7 @@ impl ExtentSeed {
     /// The checksum of a record at `offset`, given its bytes without the checksum field. For tools
     /// and tests.
     pub fn checksum(self, bytes: &[u8], offset: PoolOffset) -> u32 {
-        Checksum::new().of(bytes, self.at(offset))
+        RecordHasher::new().checksum(bytes, self.at(offset))
     }
 
     /// Recovers the extent sequence for which `seed` is valid at `offset`, assuming that it is
@@ -70,11 +70,11 @@ const fn mix(mut x: u64) -> u64 {
 /// Computes CRC32. It is reused, because creating a hasher detects CPU features, which costs as
 /// much as hashing 20 bytes.
 #[derive(Clone)]
-pub(crate) struct Checksum {
+pub(crate) struct RecordHasher {
     fresh: Hasher,
 }
 
-impl Checksum {
+impl RecordHasher {
     pub(crate) fn new() -> Self {
         Self { fresh: Hasher::new() }
     }
@@ -82,7 +82,7 @@ impl Checksum {
     /// The seeded checksum of `bytes`, in one pass, because each separate update has a fixed
     /// overhead.
     #[inline]
-    pub(crate) fn of(&self, bytes: &[u8], seed: u32) -> u32 {
+    pub(crate) fn checksum(&self, bytes: &[u8], seed: u32) -> u32 {
         let mut hasher = self.fresh.clone();
         hasher.update(bytes);
         hasher.finalize() ^ seed
@@ -98,22 +98,22 @@ mod tests {
     fn seeds_differ_between_openings_and_offsets() {
         // 10,000 sequences at one offset, and 10,000 offsets with one sequence, all have distinct
         // seeds.
-        let place = PoolOffset::from_raw(12_345);
+        let offset = PoolOffset::from_raw(12_345);
         let mut openings: Vec<u32> =
-            (0..10_000).map(|sequence| ExtentSeed::new(42, sequence).at(place)).collect();
+            (0..10_000).map(|sequence| ExtentSeed::new(42, sequence).at(offset)).collect();
         openings.sort_unstable();
         openings.dedup();
         assert_eq!(openings.len(), 10_000);
         let opening = ExtentSeed::new(42, 7);
-        let mut places: Vec<u32> =
+        let mut seeds: Vec<u32> =
             (1..=10_000).map(|raw| opening.at(PoolOffset::from_raw(raw))).collect();
-        places.sort_unstable();
-        places.dedup();
-        assert_eq!(places.len(), 10_000);
+        seeds.sort_unstable();
+        seeds.dedup();
+        assert_eq!(seeds.len(), 10_000);
     }
 
     #[test]
-    fn a_seed_tells_its_sequence() {
+    fn the_sequence_can_be_recovered_from_a_seed() {
         // This holds for any sequence and offset.
         for (sequence, raw) in
             [(1, 1034), (77, 1 << 35), ((5 << 32) + 9, 3), (u64::from(u32::MAX), 8)]

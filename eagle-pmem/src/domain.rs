@@ -38,7 +38,7 @@ pub enum MapMode {
 /// Where a pool's stores become as durable as promised.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Domain {
+pub enum PersistenceDomain {
     /// Process memory. It promises no durability, so stores need no further work.
     Volatile,
     /// An ordinary file that mirrors the memory. The log's owner writes and syncs it.
@@ -46,11 +46,11 @@ pub enum Domain {
     /// Persistent memory: a file mapped with `MAP_SYNC`.
     Dax(WriteBack),
     /// Simulated persistent memory, for tests.
-    Simulated(Box<dyn Persistence>),
+    Simulated(Box<dyn SimulatedPmem>),
 }
 
 /// Simulated persistent memory, which receives the flushes and drains in place of the CPU.
-pub trait Persistence: Send {
+pub trait SimulatedPmem: Send {
     /// The write-back of the bytes in this range of the pool has started.
     fn flush(&mut self, range: Range<u64>, bytes: &[u8]);
 
@@ -58,16 +58,16 @@ pub trait Persistence: Send {
     fn drain(&mut self, pool: &[u8]);
 }
 
-impl fmt::Debug for dyn Persistence {
+impl fmt::Debug for dyn SimulatedPmem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Persistence")
     }
 }
 
-impl Domain {
+impl PersistenceDomain {
     /// Whether a commit is complete when [`crate::Log::commit`] returns, so that replies need not
     /// wait.
-    pub const fn commits_at_once(&self) -> bool {
+    pub const fn commits_synchronously(&self) -> bool {
         match self {
             Self::Volatile | Self::Dax(_) | Self::Simulated(_) => true,
             Self::File => false,
@@ -75,7 +75,7 @@ impl Domain {
     }
 
     /// Whether the pool is on persistent memory, real or simulated.
-    pub const fn is_in_place(&self) -> bool {
+    pub const fn is_dax(&self) -> bool {
         matches!(self, Self::Dax(_) | Self::Simulated(_))
     }
 
@@ -105,18 +105,18 @@ impl Domain {
 /// # Errors
 /// If the file system does not support `MAP_SYNC` for the file, or the CPU has no cache line
 /// write-back instruction.
-pub(crate) fn write_back_of(file: &File) -> io::Result<WriteBack> {
+pub(crate) fn detect_write_back(file: &File) -> io::Result<WriteBack> {
     crate::mapping::probe_sync(file)?;
-    if region::outlives_power_loss(file) {
-        return Ok(WriteBack::Nothing);
+    if region::has_eadr(file) {
+        return Ok(WriteBack::Eadr);
     }
-    let none = || {
+    let unsupported = || {
         io::Error::new(
             io::ErrorKind::Unsupported,
             "this processor cannot write a cache line back to memory",
         )
     };
-    WriteBack::of_processor().ok_or_else(none)
+    WriteBack::of_cpu().ok_or_else(unsupported)
 }
 
 /// Determines how a pool in this directory would be persisted with DAX. `None` if it would be an
@@ -124,22 +124,23 @@ pub(crate) fn write_back_of(file: &File) -> io::Result<WriteBack> {
 ///
 /// # Errors
 /// If no file can be created there.
-pub fn write_back_in(folder: &Path) -> io::Result<Option<WriteBack>> {
-    let unnamed =
-        OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).open(folder);
+pub fn probe_write_back(dir: &Path) -> io::Result<Option<WriteBack>> {
+    let unnamed = OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).open(dir);
     let file = match unnamed.map_err(|error| (error.raw_os_error(), error)) {
         Ok(file) => file,
         // NFS, FUSE and others do not support `O_TMPFILE`.
-        Err((Some(libc::EOPNOTSUPP | libc::EISDIR | libc::EINVAL), _)) => removed_file(folder)?,
+        Err((Some(libc::EOPNOTSUPP | libc::EISDIR | libc::EINVAL), _)) => {
+            create_unlinked_file(dir)?
+        }
         Err((_, error)) => return Err(error),
     };
     file.set_len(crate::layout::PAGE_BYTES)?;
-    Ok(write_back_of(&file).ok())
+    Ok(detect_write_back(&file).ok())
 }
 
 /// Creates a file in this directory and unlinks it.
-fn removed_file(folder: &Path) -> io::Result<File> {
-    let path = folder.join(format!(".eagledb-{}.tmp", std::process::id()));
+fn create_unlinked_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(format!(".eagledb-{}.tmp", std::process::id()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
     std::fs::remove_file(&path)?;
     Ok(file)
@@ -150,17 +151,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_says_how_pools_in_it_would_be_kept() {
+    fn a_directory_is_probed_for_dax_support() {
         // The result is an ordinary file or the CPU's write-back method. A missing directory is an
         // error.
-        let folder = tempfile::tempdir().unwrap();
-        let found = write_back_in(folder.path()).unwrap();
-        assert!(found.is_none_or(
-            |found| Some(found) == WriteBack::of_processor() || found == WriteBack::Nothing
-        ));
-        assert!(write_back_in(&folder.path().join("none")).is_err());
-        let file = removed_file(folder.path()).unwrap();
-        assert_eq!(write_back_of(&file).ok(), found, "as on file systems without O_TMPFILE");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        let found = probe_write_back(dir.path()).unwrap();
+        assert!(
+            found
+                .is_none_or(|found| Some(found) == WriteBack::of_cpu() || found == WriteBack::Eadr)
+        );
+        assert!(probe_write_back(&dir.path().join("none")).is_err());
+        let file = create_unlinked_file(dir.path()).unwrap();
+        assert_eq!(detect_write_back(&file).ok(), found, "as on file systems without O_TMPFILE");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

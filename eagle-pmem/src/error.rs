@@ -29,7 +29,7 @@ pub enum PoolError {
         /// The file's path.
         path: PathBuf,
         /// The operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         /// The OS error.
         source: io::Error,
     },
@@ -72,8 +72,8 @@ impl fmt::Display for PoolError {
                      bytes"
                 )
             }
-            Self::File { path, doing, source } => {
-                write!(f, "cannot {doing} the pool {}: {source}", path.display())
+            Self::File { path, operation, source } => {
+                write!(f, "cannot {operation} the pool {}: {source}", path.display())
             }
             Self::Superblock { path, source } => {
                 write!(f, "cannot open the pool {}: {source}", path.display())
@@ -107,17 +107,17 @@ impl std::error::Error for PoolError {
 
 /// The log has no space for a write. Nothing was changed; compaction or eviction may free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Full {
+pub struct LogFull {
     /// The requested size in bytes.
     pub bytes_wanted: u64,
     /// The total size of the extents that can still be opened.
     pub bytes_free: u64,
 }
 
-impl fmt::Display for Full {
+impl fmt::Display for LogFull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "log is full: {} bytes wanted, {} bytes free", self.bytes_wanted, self.bytes_free)
     }
 }
 
-impl std::error::Error for Full {}
+impl std::error::Error for LogFull {}

@@ -14,8 +14,8 @@
 //!
 //! All of this state is volatile, and is rebuilt when a pool is opened.
 
+mod capacity;
 mod holes;
-mod room;
 #[cfg(test)]
 mod tests;
 
@@ -24,8 +24,8 @@ use crate::layout::{
     EXTENT_OVERHEAD, ExtentHeader, ExtentKind, SEAL_BYTES, SUPERBLOCKS_BYTES, extent_header,
 };
 use crate::log::RESERVE_EXTENTS;
-use crate::sync::Synced;
-use holes::Holes;
+use crate::sync::SyncPoint;
+use holes::HoleTracker;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
@@ -68,7 +68,7 @@ pub enum ExtentState {
     /// The continuation of a run.
     Body,
     /// Freed, but not reusable until the medium has recorded that.
-    Dying,
+    PendingFree,
 }
 
 /// The accounting of one extent or, at its head, of a run. The fields that are updated when a
@@ -93,13 +93,13 @@ pub struct Extent {
     pub(crate) tombstones: u64,
     pub(crate) tombstone_version_max: u64,
     /// The sync progress at the time it was opened.
-    pub(crate) whole_before: u64,
-    pub(crate) except: u64,
+    pub(crate) durable_before: u64,
+    pub(crate) durable_except: u64,
     /// The extent that records were appended to before this one.
-    pub(crate) before: (u64, u32),
+    pub(crate) previous: (u64, u32),
     pub(crate) hint: u64,
     /// It was open when the process exited, and is less than half full.
-    pub(crate) is_short: bool,
+    pub(crate) is_underfilled: bool,
 }
 
 const _: () = assert!(std::mem::offset_of!(Extent, state) < 64);
@@ -118,11 +118,11 @@ impl Extent {
         run: 1,
         kind: ExtentKind::Appended,
         state: ExtentState::Free,
-        whole_before: 0,
-        except: 0,
-        before: (0, 0),
+        durable_before: 0,
+        durable_except: 0,
+        previous: (0, 0),
         hint: 0,
-        is_short: false,
+        is_underfilled: false,
     };
 
     /// Its current state.
@@ -162,20 +162,20 @@ impl Extent {
 }
 
 /// All extents of a pool.
-pub(crate) struct Extents {
+pub(crate) struct ExtentTable {
     table: Vec<Extent>,
     /// Free extents that are still resident, most recently freed last. If there are too many, the
     /// first is being released.
     resident: VecDeque<u32>,
     /// Bytes of the first extent in `resident` that are already released.
-    given_back: u64,
+    released_bytes: u64,
     /// A configurable limit on resident free extents, in addition to the usual one.
-    kept_free: usize,
+    resident_limit: usize,
     /// Whether all free extents are being released, until that is done or an extent is needed
     /// again.
     is_purging: bool,
     /// Free extents whose memory was released.
-    returned: BTreeSet<u32>,
+    released: BTreeSet<u32>,
     /// A range of free extents, in neither set, that is held for the runs of the current
     /// reservation.
     held: Range<u32>,
@@ -185,58 +185,58 @@ pub(crate) struct Extents {
     addressable: usize,
     /// The number of extents that a medium may have for writers. Those beyond are for deletes and
     /// compaction.
-    places: usize,
+    writer_limit: usize,
     /// The growth state of the medium, if there is one.
-    growth: Option<Growth>,
+    growth: Option<GrowthState>,
     pool_id: u64,
     shift: u32,
 }
 
 /// The state of growing a medium.
 #[derive(Default)]
-struct Growth {
+struct GrowthState {
     /// Extents that are being allocated and zeroed. They count as pending free until then.
-    under_way: Option<Range<u32>>,
+    in_progress: Option<Range<u32>>,
     /// Whether extents may be opened only in allocated space, and not in space that is assumed to
     /// be available.
-    is_doubted: bool,
+    needs_allocated_space: bool,
     /// The last growth failed. Until one succeeds, extents are opened only in allocated space.
     is_full: bool,
     /// The medium has so little free space that it may fill up before the next growth. The same
     /// restriction applies.
-    is_tight: bool,
+    is_low_on_space: bool,
     /// The growth in progress is a single extent for deletes and compaction, on a full medium.
     is_for_reserve: bool,
     /// Whether the medium is persistent memory. Space is then never assumed, because nothing backs
     /// the addresses beyond its end.
-    is_in_place: bool,
+    is_dax: bool,
     /// Whether the growth in progress fills holes, rather than extending the medium.
     fills_holes: bool,
     /// The minimum growth step, in extents.
     min: u64,
-    holes: Holes,
+    holes: HoleTracker,
 }
 
 /// A medium grows by this fraction (1/n) of the pool, within the byte bounds below.
-const GROWTH_PART: u64 = 8;
+const GROWTH_DIVISOR: u64 = 8;
 /// The minimum growth step of a medium, in bytes.
 pub const GROWTH_BYTES_MIN: u64 = 4 << 20;
 pub(crate) const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
-impl Extents {
+impl ExtentTable {
     pub(crate) fn new(pool_id: u64, extent_bytes: usize, addressable: usize) -> Self {
         Self {
             table: Vec::new(),
             resident: VecDeque::new(),
-            given_back: 0,
-            kept_free: usize::MAX,
+            released_bytes: 0,
+            resident_limit: usize::MAX,
             is_purging: false,
-            returned: BTreeSet::new(),
+            released: BTreeSet::new(),
             held: 0..0,
             in_use: 0,
             next_sequence: 1,
             addressable,
-            places: addressable,
+            writer_limit: addressable,
             growth: None,
             pool_id,
             shift: extent_bytes.trailing_zeros(),
@@ -244,21 +244,21 @@ impl Extents {
     }
 
     /// Creates the table for a medium with space for `extents` extents, all free and clean.
-    /// `is_in_place` is whether it is persistent memory.
+    /// `is_dax` is whether it is persistent memory.
     pub(crate) fn on_medium(
         pool_id: u64,
         extent_bytes: usize,
         addressable: usize,
         extents: usize,
-        is_in_place: bool,
+        is_dax: bool,
     ) -> Self {
         let mut table = Self::new(pool_id, extent_bytes, addressable);
         table.table = vec![Extent::FREE; extents];
-        table.returned = (0..extents as u32).collect();
-        table.growth = Some(Growth {
-            is_in_place,
+        table.released = (0..extents as u32).collect();
+        table.growth = Some(GrowthState {
+            is_dax,
             min: GROWTH_BYTES_MIN.div_ceil(extent_bytes as u64),
-            ..Growth::default()
+            ..GrowthState::default()
         });
         table
     }
@@ -339,12 +339,12 @@ impl Extents {
 
     /// Every open or sealed extent. A run appears once.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ExtentId, &Extent)> {
-        let heads =
+        let is_head =
             |extent: &Extent| matches!(extent.state, ExtentState::Open | ExtentState::Sealed);
         self.table
             .iter()
             .enumerate()
-            .filter(move |(_, extent)| heads(extent))
+            .filter(move |(_, extent)| is_head(extent))
             .map(|(i, extent)| (ExtentId(i as u32), extent))
     }
 
@@ -360,17 +360,17 @@ impl Extents {
         count: u32,
         kind: ExtentKind,
         version_base: u64,
-        synced: &Synced,
+        synced: &SyncPoint,
     ) -> Option<ExtentId> {
         // Otherwise a writer that frees extents steadily would keep the purge going forever, and
         // every page that it writes would be a fresh one.
         self.is_purging = false;
-        let leaves_seen = self.leaves_seen(count as usize);
-        let index = if count == 1 && leaves_seen {
-            self.take_hole().or_else(|| self.grow(1)).or_else(|| self.take_seen())?
+        let spares_allocated = self.should_spare_allocated(count as usize);
+        let index = if count == 1 && spares_allocated {
+            self.take_hole().or_else(|| self.grow(1)).or_else(|| self.take_allocated())?
         } else if count == 1 {
-            self.take_seen().or_else(|| self.take_hole()).or_else(|| self.grow(1))?
-        } else if self.growth.is_some() && !leaves_seen {
+            self.take_allocated().or_else(|| self.take_hole()).or_else(|| self.grow(1))?
+        } else if self.growth.is_some() && !spares_allocated {
             // Prefers space that the medium has over space that it would have to allocate.
             self.take_held(count).or_else(|| self.take_gap(count)).or_else(|| self.grow(count))?
         } else {
@@ -384,7 +384,7 @@ impl Extents {
     pub(crate) fn hold_run(&mut self, count: u32) -> bool {
         let held = std::mem::replace(&mut self.held, 0..0);
         if self.growth.is_some() {
-            held.for_each(|index| self.revive_free(index));
+            held.for_each(|index| self.return_to_free(index));
         } else {
             self.resident.extend(held);
         }
@@ -414,9 +414,9 @@ impl Extents {
             version_base: extent.version_base,
             kind: extent.kind,
             run: extent.run,
-            whole_before: extent.whole_before,
-            except: extent.except,
-            before: extent.before,
+            durable_before: extent.durable_before,
+            durable_except: extent.durable_except,
+            previous: extent.previous,
             hint: extent.hint,
         }
     }
@@ -429,21 +429,21 @@ impl Extents {
             version_base: 0,
             kind: ExtentKind::Large,
             run: 1,
-            whole_before: 0,
-            except: 0,
-            before: (0, 0),
+            durable_before: 0,
+            durable_except: 0,
+            previous: (0, 0),
             hint: 0,
         }
     }
 
     /// Frees an extent or a whole run. With a medium the extents are pending free, and are returned
-    /// for a later [`Extents::revive`].
+    /// for a later [`ExtentTable::make_reusable`].
     pub(crate) fn free(&mut self, id: ExtentId) -> Range<u32> {
         debug_assert!(matches!(self.get(id).state, ExtentState::Open | ExtentState::Sealed));
         self.free_range(id.0..id.0 + self.get(id).run)
     }
 
-    /// Truncates a run to its first `count` extents and frees the others, as [`Extents::free`]
+    /// Truncates a run to its first `count` extents and frees the others, as [`ExtentTable::free`]
     /// does.
     pub(crate) fn shorten_run(&mut self, id: ExtentId, count: u32) -> Range<u32> {
         let run = self.get(id).run;
@@ -452,61 +452,61 @@ impl Extents {
         self.free_range(id.0 + count..id.0 + run)
     }
 
-    /// Makes just-freed extents pending free, until [`Extents::revive_resident`]. With a medium
-    /// they already are.
-    pub(crate) fn keep_dying(&mut self, freed: Range<u32>) {
+    /// Makes just-freed extents pending free, until [`ExtentTable::make_reusable_resident`]. With a
+    /// medium they already are.
+    pub(crate) fn defer_reuse(&mut self, freed: Range<u32>) {
         if self.growth.is_none() {
             self.resident.truncate(self.resident.len() - freed.len());
             for index in freed {
-                self.table[index as usize].state = ExtentState::Dying;
+                self.table[index as usize].state = ExtentState::PendingFree;
             }
         }
     }
 
     /// Makes a pending-free extent, whose memory was released, reusable.
-    pub(crate) fn revive(&mut self, index: u32) {
-        debug_assert_eq!(self.table[index as usize].state, ExtentState::Dying);
+    pub(crate) fn make_reusable(&mut self, index: u32) {
+        debug_assert_eq!(self.table[index as usize].state, ExtentState::PendingFree);
         self.table[index as usize].state = ExtentState::Free;
-        self.revive_free(index);
+        self.return_to_free(index);
     }
 
     /// Makes a pending-free extent that is still resident reusable.
-    pub(crate) fn revive_resident(&mut self, index: u32) {
-        debug_assert_eq!(self.table[index as usize].state, ExtentState::Dying);
+    pub(crate) fn make_reusable_resident(&mut self, index: u32) {
+        debug_assert_eq!(self.table[index as usize].state, ExtentState::PendingFree);
         self.table[index as usize].state = ExtentState::Free;
         self.resident.push_back(index);
     }
 
     /// Whether one more free extent may stay resident, besides `kept` that are not clean yet.
-    pub(crate) fn may_keep(&self, kept: usize) -> bool {
-        !self.is_purging && self.resident.len() + kept < self.keeps()
+    pub(crate) fn may_stay_resident(&self, kept: usize) -> bool {
+        !self.is_purging && self.resident.len() + kept < self.resident_max()
     }
 
     /// The number of free extents that may stay resident.
-    fn keeps(&self) -> usize {
+    fn resident_max(&self) -> usize {
         let usual = match self.growth {
             Some(_) => (self.in_use / 2).clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_ON_MEDIUM),
             None => RESIDENT_FREE_MAX,
         };
-        self.kept_free.min(usual)
+        self.resident_limit.min(usual)
     }
 
     /// Starts the next growth or hole fill, and returns its byte ranges. `None` if one is in
     /// progress or there are enough clean extents.
     pub(crate) fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
-        let (clean, ahead) = (self.returned.len(), self.ahead());
+        let (clean, ahead) = (self.released.len(), self.growth_step());
         let growth = self.growth.as_ref()?;
-        if growth.under_way.is_some() {
+        if growth.in_progress.is_some() {
             return None;
         }
         let is_full = growth.is_full;
         if !is_full && clean >= ahead.max(RESERVE_EXTENTS + 1) {
             return None;
         }
-        let is_for_reserve = !growth.is_believed() && self.lacks_reserve();
+        let is_for_reserve = !growth.assumes_space() && self.lacks_reserve();
         let range = self.next_to_fill(if is_for_reserve { 1 } else { ahead });
         let growth = self.growth.as_mut()?;
-        (growth.under_way, growth.is_for_reserve) = (range.clone(), is_for_reserve);
+        (growth.in_progress, growth.is_for_reserve) = (range.clone(), is_for_reserve);
         // If nothing is left to allocate, nothing can fail.
         growth.is_full &= range.is_some();
         Some(self.bytes_to_fill(&range?))
@@ -514,81 +514,82 @@ impl Extents {
 
     /// Sets whether extents may be opened beyond the medium's allocated space, on the assumption
     /// that it can grow.
-    pub(crate) fn trust_growth(&mut self, is_trusted: bool) {
-        self.growth.as_mut().expect("a medium").is_doubted = !is_trusted;
+    pub(crate) fn set_assume_space(&mut self, is_trusted: bool) {
+        self.growth.as_mut().expect("a medium").needs_allocated_space = !is_trusted;
     }
 
     /// The first extent of the growth in progress.
     pub(crate) fn first_growing(&self) -> Option<u32> {
-        self.growth.as_ref()?.under_way.as_ref().map(|range| range.start)
+        self.growth.as_ref()?.in_progress.as_ref().map(|range| range.start)
     }
 
     /// The byte range of the growth in progress.
-    pub(crate) fn growing(&self) -> Option<Range<u64>> {
-        let range = self.growth.as_ref()?.under_way.clone()?;
+    pub(crate) fn growth_range(&self) -> Option<Range<u64>> {
+        let range = self.growth.as_ref()?.in_progress.clone()?;
         Some(self.start(ExtentId(range.start))..self.start(ExtentId(range.end)))
     }
 
     /// The byte range of `count` more extents by which persistent memory could grow, unless it is
     /// known to be full.
     pub(crate) fn urgent_growth(&self, count: usize, is_for_writers: bool) -> Option<Range<u64>> {
-        let can_grow =
-            self.growth.as_ref().is_some_and(|growth| growth.is_in_place && !growth.is_full);
-        let (len, most) =
-            (self.table.len(), if is_for_writers { self.places } else { self.addressable });
-        (can_grow && len + count <= most)
+        let can_grow = self.growth.as_ref().is_some_and(|growth| growth.is_dax && !growth.is_full);
+        let (len, limit) =
+            (self.table.len(), if is_for_writers { self.writer_limit } else { self.addressable });
+        (can_grow && len + count <= limit)
             .then(|| self.start(ExtentId(len as u32))..self.start(ExtentId((len + count) as u32)))
     }
 
     /// Records that the medium has grown by `count` extents at its end.
-    pub(crate) fn grown_urgently(&mut self, count: usize) {
+    pub(crate) fn finish_urgent_growth(&mut self, count: usize) {
         let len = self.table.len();
         self.table.resize(len + count, Extent::FREE);
-        self.returned.extend(len as u32..(len + count) as u32);
+        self.released.extend(len as u32..(len + count) as u32);
     }
 
     /// Completes the growth in progress: its extents are allocated and zeroed.
-    pub(crate) fn grown(&mut self) {
+    pub(crate) fn finish_growth(&mut self) {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.under_way.take().expect("a growth is in progress");
+        let range = growth.in_progress.take().expect("a growth is in progress");
         growth.is_full &= growth.is_for_reserve;
-        range.for_each(|index| self.revive(index));
+        range.for_each(|index| self.make_reusable(index));
     }
 
     /// Records that the growth failed because the medium is full. Returns whether the next attempt
     /// is smaller: a single extent, while too few are left for deletes and compaction.
     pub(crate) fn growth_failed(&mut self) -> bool {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.under_way.take().expect("a growth is in progress");
+        let range = growth.in_progress.take().expect("a growth is in progress");
         growth.is_full = true;
         let is_single = range.len() == 1;
-        self.leave_unfilled(range);
-        !is_single && self.seen() < RESERVE_EXTENTS
+        self.cancel_fill(range);
+        !is_single && self.allocated_free() < RESERVE_EXTENTS
     }
 
     /// Whether a growth is in progress.
     pub(crate) fn is_growing(&self) -> bool {
-        self.growth.as_ref().is_some_and(|growth| growth.under_way.is_some())
+        self.growth.as_ref().is_some_and(|growth| growth.in_progress.is_some())
     }
 
     /// Whether fewer allocated extents are free than the reserve for deletes and compaction.
     pub(crate) fn lacks_reserve(&self) -> bool {
-        self.growth.is_some() && self.seen() < RESERVE_EXTENTS
+        self.growth.is_some() && self.allocated_free() < RESERVE_EXTENTS
     }
 
     /// Whether the medium is low on space, and is about to grow by the reserve for deletes.
     pub(crate) fn awaits_reserve(&self) -> bool {
-        let is_fillable = self.hole_count() > 0 || self.table.len() < self.places;
-        let is_tight = |growth: &Growth| {
-            !growth.is_full && !growth.is_believed() && (is_fillable || growth.under_way.is_some())
+        let is_fillable = self.hole_count() > 0 || self.table.len() < self.writer_limit;
+        let is_low_on_space = |growth: &GrowthState| {
+            !growth.is_full
+                && !growth.assumes_space()
+                && (is_fillable || growth.in_progress.is_some())
         };
-        self.lacks_reserve() && self.growth.as_ref().is_some_and(is_tight)
+        self.lacks_reserve() && self.growth.as_ref().is_some_and(is_low_on_space)
     }
 
     /// Sets whether the medium is low on space.
-    pub(crate) fn set_tight(&mut self, is_tight: bool) {
+    pub(crate) fn set_low_on_space(&mut self, is_low_on_space: bool) {
         if let Some(growth) = &mut self.growth {
-            growth.is_tight = is_tight;
+            growth.is_low_on_space = is_low_on_space;
         }
     }
 
@@ -603,10 +604,10 @@ impl Extents {
     }
 
     /// Registers an extent that recovery found. It was free until now.
-    pub(crate) fn found(&mut self, id: ExtentId, header: &ExtentHeader) {
+    pub(crate) fn add_recovered(&mut self, id: ExtentId, header: &ExtentHeader) {
         for back in 0..header.run {
             let index = id.0 + back;
-            let is_first = self.returned.remove(&index) || self.found_in_hole(index);
+            let is_first = self.released.remove(&index) || self.recover_hole(index);
             assert!(is_first, "an extent is found once");
             self.table[index as usize] =
                 Extent { state: ExtentState::Body, run: back, ..Extent::FREE };
@@ -620,9 +621,9 @@ impl Extents {
             run: header.run,
             kind: header.kind,
             state: ExtentState::Sealed,
-            whole_before: header.whole_before,
-            except: header.except,
-            before: header.before,
+            durable_before: header.durable_before,
+            durable_except: header.durable_except,
+            previous: header.previous,
             hint: header.hint,
             ..Extent::FREE
         };
@@ -631,12 +632,12 @@ impl Extents {
     /// The resident size of free extents, in bytes.
     #[inline]
     pub(crate) fn bytes_free_resident(&self) -> u64 {
-        ((self.resident.len() + self.held.len()) as u64) * self.bytes() - self.given_back
+        ((self.resident.len() + self.held.len()) as u64) * self.bytes() - self.released_bytes
     }
 
     /// Sets how many free extents may stay resident.
-    pub(crate) fn keep_free(&mut self, extents: usize) {
-        self.kept_free = extents;
+    pub(crate) fn set_resident_limit(&mut self, extents: usize) {
+        self.resident_limit = extents;
     }
 
     /// Allows the memory of all currently free extents to be released.
@@ -646,17 +647,17 @@ impl Extents {
 
     /// The next range of memory to release, at most `bytes_max` long. `None` once few enough free
     /// extents are resident.
-    pub(crate) fn next_to_give_back(&mut self, bytes_max: u64) -> Option<Range<u64>> {
-        if self.resident.len() <= if self.is_purging { 0 } else { self.keeps() } {
+    pub(crate) fn next_to_release(&mut self, bytes_max: u64) -> Option<Range<u64>> {
+        if self.resident.len() <= if self.is_purging { 0 } else { self.resident_max() } {
             self.is_purging = false;
             return None;
         }
-        let start = self.start(ExtentId(self.resident[0])) + self.given_back;
-        let len = bytes_max.min(self.bytes() - self.given_back);
-        self.given_back += len;
-        if self.given_back == self.bytes() {
-            self.given_back = 0;
-            self.returned.extend(self.resident.pop_front());
+        let start = self.start(ExtentId(self.resident[0])) + self.released_bytes;
+        let len = bytes_max.min(self.bytes() - self.released_bytes);
+        self.released_bytes += len;
+        if self.released_bytes == self.bytes() {
+            self.released_bytes = 0;
+            self.released.extend(self.resident.pop_front());
         }
         Some(start..start + len)
     }
@@ -667,7 +668,7 @@ impl Extents {
         count: u32,
         kind: ExtentKind,
         version_base: u64,
-        synced: &Synced,
+        synced: &SyncPoint,
     ) -> ExtentId {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -683,8 +684,8 @@ impl Extents {
             run: count,
             kind,
             state: ExtentState::Open,
-            whole_before: synced.whole_before(),
-            except: synced.except(),
+            durable_before: synced.durable_before(),
+            durable_except: synced.durable_except(),
             ..Extent::FREE
         };
         ExtentId(index)
@@ -694,7 +695,8 @@ impl Extents {
         self.in_use -= range.len();
         for index in range.clone() {
             if self.growth.is_some() {
-                self.table[index as usize] = Extent { state: ExtentState::Dying, ..Extent::FREE };
+                self.table[index as usize] =
+                    Extent { state: ExtentState::PendingFree, ..Extent::FREE };
             } else {
                 self.table[index as usize] = Extent::FREE;
                 self.resident.push_back(index);
@@ -704,14 +706,14 @@ impl Extents {
     }
 
     /// Takes a free extent that the medium has allocated.
-    fn take_seen(&mut self) -> Option<u32> {
-        self.take_resident().or_else(|| self.returned.pop_first())
+    fn take_allocated(&mut self) -> Option<u32> {
+        self.take_resident().or_else(|| self.released.pop_first())
     }
 
     fn take_resident(&mut self) -> Option<u32> {
         let index = self.resident.pop_back();
         if self.resident.is_empty() {
-            self.given_back = 0;
+            self.released_bytes = 0;
         }
         index
     }
@@ -720,9 +722,9 @@ impl Extents {
     /// has run out since, writes to them wait until it has space again.
     fn grow(&mut self, count: u32) -> Option<u32> {
         let len = self.table.len();
-        let is_known = |growth: &Growth| growth.is_in_place || growth.is_doubted;
+        let needs_allocation = |growth: &GrowthState| growth.is_dax || growth.needs_allocated_space;
         let growable = match &self.growth {
-            Some(growth) if !is_known(growth) => self.addressable - len,
+            Some(growth) if !needs_allocation(growth) => self.addressable - len,
             _ => self.growable(),
         };
         if growable < count as usize {
@@ -755,10 +757,10 @@ impl Extents {
         })?;
         let gap = end + 1 - count..end + 1;
         if self.resident.front().is_some_and(|first| gap.contains(first)) {
-            self.given_back = 0;
+            self.released_bytes = 0;
         }
         self.resident.retain(|index| !gap.contains(index));
-        self.returned.retain(|index| !gap.contains(index));
+        self.released.retain(|index| !gap.contains(index));
         self.open_holes_in(&gap);
         Some(gap.start)
     }

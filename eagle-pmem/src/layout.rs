@@ -130,15 +130,15 @@ pub mod extent_header {
     /// `u32`: the number of adjacent extents with this header. More than 1 only for a run.
     pub const RUN: usize = ZEROS_A + 3;
     /// `u64`: extents with lower sequences are fully durable.
-    pub const WHOLE_BEFORE: usize = RUN + 4;
+    pub const DURABLE_BEFORE: usize = RUN + 4;
     /// `u64`: the sequence of the one among them that is not, or 0.
-    pub const EXCEPT: usize = WHOLE_BEFORE + 8;
+    pub const DURABLE_EXCEPT: usize = DURABLE_BEFORE + 8;
     /// `u64`: the sequence of the extent that records were appended to before this one, or 0.
-    pub const BEFORE: usize = EXCEPT + 8;
+    pub const PREVIOUS: usize = DURABLE_EXCEPT + 8;
     /// `u32`: the index of that extent.
-    pub const BEFORE_EXTENT: usize = BEFORE + 8;
+    pub const PREVIOUS_EXTENT: usize = PREVIOUS + 8;
     /// `u64`: a value that the shard needs first when the pool is opened.
-    pub const HINT: usize = BEFORE_EXTENT + 4;
+    pub const HINT: usize = PREVIOUS_EXTENT + 4;
     /// `u32`: crc32 of all bytes before it.
     pub const CHECKSUM: usize = HINT + 8;
     /// Size of the header.
@@ -198,7 +198,7 @@ pub mod record_header {
     pub const VERSION: u8 = 1 << 5;
     /// The checksum is deferred until the scrub first reads the record. Used only in a log that is
     /// not replayed, so it never appears on a medium.
-    pub const LATE: u8 = 1 << 6;
+    pub const DEFERRED_CRC: u8 = 1 << 6;
     /// All flags that may appear on a medium.
     pub const FLAGS_ALL: u8 = MORE | EXPIRY | LONG | DB | ID | VERSION;
 
@@ -314,11 +314,11 @@ pub struct ExtentHeader {
     /// The number of adjacent extents with this header, at least 1.
     pub run: u32,
     /// Extents with a lower sequence were fully durable when this one was opened.
-    pub whole_before: u64,
+    pub durable_before: u64,
     /// The sequence of the one exception to that, or 0 for none.
-    pub except: u64,
+    pub durable_except: u64,
     /// The extent that records were appended to before: its sequence, or 0 for none, and its index.
-    pub before: (u64, u32),
+    pub previous: (u64, u32),
     /// A value that the shard needs first when the pool is opened.
     pub hint: u64,
 }
@@ -349,11 +349,11 @@ impl ExtentHeader {
         bytes[SEQUENCE..VERSION_BASE].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[VERSION_BASE..KIND].copy_from_slice(&self.version_base.to_le_bytes());
         bytes[KIND] = self.kind as u8;
-        bytes[RUN..WHOLE_BEFORE].copy_from_slice(&self.run.to_le_bytes());
-        bytes[WHOLE_BEFORE..EXCEPT].copy_from_slice(&self.whole_before.to_le_bytes());
-        bytes[EXCEPT..BEFORE].copy_from_slice(&self.except.to_le_bytes());
-        bytes[BEFORE..BEFORE_EXTENT].copy_from_slice(&self.before.0.to_le_bytes());
-        bytes[BEFORE_EXTENT..HINT].copy_from_slice(&self.before.1.to_le_bytes());
+        bytes[RUN..DURABLE_BEFORE].copy_from_slice(&self.run.to_le_bytes());
+        bytes[DURABLE_BEFORE..DURABLE_EXCEPT].copy_from_slice(&self.durable_before.to_le_bytes());
+        bytes[DURABLE_EXCEPT..PREVIOUS].copy_from_slice(&self.durable_except.to_le_bytes());
+        bytes[PREVIOUS..PREVIOUS_EXTENT].copy_from_slice(&self.previous.0.to_le_bytes());
+        bytes[PREVIOUS_EXTENT..HINT].copy_from_slice(&self.previous.1.to_le_bytes());
         bytes[HINT..CHECKSUM].copy_from_slice(&self.hint.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..CHECKSUM]);
         bytes[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
@@ -361,14 +361,14 @@ impl ExtentHeader {
     }
 
     /// Parses the former contents of an invalidated header.
-    pub(crate) fn former(bytes: &[u8; extent_header::BYTES]) -> Option<Self> {
+    pub(crate) fn parse_invalidated(bytes: &[u8; extent_header::BYTES]) -> Option<Self> {
         let (magic, _) = bytes.split_at(extent_header::POOL_ID);
         if magic.iter().any(|byte| *byte != 0) {
             return None;
         }
-        let mut whole = *bytes;
-        whole[..extent_header::POOL_ID].copy_from_slice(&EXTENT_MAGIC.to_le_bytes());
-        Self::parse(&whole).ok()
+        let mut restored = *bytes;
+        restored[..extent_header::POOL_ID].copy_from_slice(&EXTENT_MAGIC.to_le_bytes());
+        Self::parse(&restored).ok()
     }
 
     /// Reads a header from a medium.
@@ -392,9 +392,9 @@ impl ExtentHeader {
             return Err(ExtentHeaderError::Run);
         }
         let sequence = u64_at(SEQUENCE);
-        let is_behind = u64_at(WHOLE_BEFORE) <= sequence
-            && [EXCEPT, BEFORE].iter().all(|at| u64_at(*at) <= sequence);
-        if sequence.max(u64_at(VERSION_BASE)) > NUMBER_MAX || !is_behind {
+        let refers_to_older = u64_at(DURABLE_BEFORE) <= sequence
+            && [DURABLE_EXCEPT, PREVIOUS].iter().all(|at| u64_at(*at) <= sequence);
+        if sequence.max(u64_at(VERSION_BASE)) > NUMBER_MAX || !refers_to_older {
             return Err(ExtentHeaderError::Number);
         }
         Ok(Self {
@@ -403,9 +403,9 @@ impl ExtentHeader {
             version_base: u64_at(VERSION_BASE),
             kind,
             run,
-            whole_before: u64_at(WHOLE_BEFORE),
-            except: u64_at(EXCEPT),
-            before: (u64_at(BEFORE), u32_at(BEFORE_EXTENT)),
+            durable_before: u64_at(DURABLE_BEFORE),
+            durable_except: u64_at(DURABLE_EXCEPT),
+            previous: (u64_at(PREVIOUS), u32_at(PREVIOUS_EXTENT)),
             hint: u64_at(HINT),
         })
     }
@@ -416,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_begins_behind_the_flagged_fields() {
+    fn the_key_starts_after_the_flagged_fields() {
         // The offset table matches the drawing for every combination of flags.
         for flags in 0..=record_header::FLAGS_ALL {
             let unpadded = record_header::key_at(flags) + 7;
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn extent_header_survives_its_bytes_and_nothing_else() {
+    fn an_extent_header_round_trips_and_detects_bit_flips() {
         // A header round-trips, and flipping any single bit makes it invalid.
         let header = ExtentHeader {
             pool_id: 7,
@@ -438,9 +438,9 @@ mod tests {
             version_base: 99,
             kind: ExtentKind::Compacted,
             run: 3,
-            whole_before: 17,
-            except: 12,
-            before: (16, 3),
+            durable_before: 17,
+            durable_except: 12,
+            previous: (16, 3),
             hint: 5,
         };
         let bytes = header.to_bytes();

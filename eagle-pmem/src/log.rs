@@ -22,55 +22,58 @@ mod check;
 mod commit;
 mod compact;
 mod dead;
-mod facts;
+mod file_scrub;
 mod group;
-mod keep;
-mod mirror;
-mod note;
 mod overwrite;
 mod pending;
+mod pin;
 mod recover;
 mod scrub;
+mod sequence_mark;
 mod space;
 mod state;
 mod storage;
+mod superblock_state;
 mod tail;
 mod tombstone;
 mod transaction;
 
-pub use append::Edit;
-pub use check::CheckError;
-pub use commit::{Commit, Committed};
-pub use compact::{Found, Policy, Walk};
-pub use keep::{Kept, Recall};
-pub use mirror::MirrorPlace;
-pub(crate) use note::Note;
-pub use recover::{Damage, DamageKind, EXTENT_KINDS, KINDS, RecoveryReport, Scan, Verdict};
-pub use scrub::{ScrubPlace, Scrubbed};
-pub use state::{LogState, Stale};
+pub use append::RecordEdit;
+pub use check::LogCheckError;
+pub use commit::{DeferredCommit, LogCommit};
+pub use compact::{CompactionPolicy, ExtentWalk, WalkedRecord};
+pub use file_scrub::FileScrubCursor;
+pub use pin::{PinGuard, RecallSignal};
+pub use recover::{
+    DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryReport, RecoveryScan,
+    RecoveryVerdict,
+};
+pub use scrub::{ScrubCursor, ScrubResult};
+pub(crate) use sequence_mark::SequenceMark;
+pub use state::{LogState, StaleExtents};
 pub use tail::{LogTail, RecoveredTail};
 pub use transaction::mark_bytes_max;
 
-use crate::checksum::{Checksum, ExtentSeed};
-use crate::domain::{Domain, MapMode};
+use crate::checksum::{ExtentSeed, RecordHasher};
+use crate::domain::{MapMode, PersistenceDomain};
 use crate::error::PoolError;
-use crate::extent::{Extent, ExtentId, ExtentState, Extents, GROWTH_BYTES_MIN};
+use crate::extent::{Extent, ExtentId, ExtentState, ExtentTable, GROWTH_BYTES_MIN};
 use crate::layout::{
     EXTENT_BYTES_DEFAULT, EXTENT_BYTES_MAX, EXTENT_BYTES_MIN, POOL_BYTES_MAX, RECORD_ALIGN,
     SUPERBLOCKS_BYTES, extent_header,
 };
-use crate::mapping::{GUARD_BYTES, Mapping, Sharing};
-use crate::offset::{PoolOffset, Position};
+use crate::mapping::{GUARD_BYTES, PoolMapping, Sharing};
+use crate::offset::{LogPosition, PoolOffset};
 use crate::pool::PoolFile;
 use crate::record::Record;
 use crate::stage::Stage;
 use crate::superblock::Superblock;
-use crate::sync::Sync;
+use crate::sync::MediumState;
 use dead::DeadMarks;
-use facts::Facts;
-use keep::Keeping;
+use pin::PinState;
 use std::collections::BTreeSet;
 use std::ops::Range;
+use superblock_state::SuperblockState;
 use transaction::UnstableTransactions;
 
 /// Extents that only deletes and compaction may use: one to move records to, and one for
@@ -79,7 +82,7 @@ pub(crate) const RESERVE_EXTENTS: usize = 2;
 
 /// A medium may exceed its size limit by this fraction (1/n), for deletes and compaction. Both free
 /// more space than they use, and without this headroom a full pool could not be emptied in one go.
-const BEYOND_PART: usize = 4;
+const HEADROOM_DIVISOR: usize = 4;
 
 /// The settings of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -138,25 +141,25 @@ impl LogConfig {
     }
 
     /// These settings, overridden by those in the pool's superblock.
-    const fn of_pool(self, superblock: &Superblock) -> Self {
+    const fn with_superblock(self, superblock: &Superblock) -> Self {
         let &Superblock { pool_id, extent_bytes, .. } = superblock;
         Self { pool_id, extent_bytes, replayed: true, ..self }
     }
 
     /// The number of addressable extents for a medium. It may exceed the capacity only by
-    /// [`BEYOND_PART`], but must cover the medium's current size.
+    /// [`HEADROOM_DIVISOR`], but must cover the medium's current size.
     fn addressable_on_medium(&self, medium_bytes: u64) -> Result<usize, PoolError> {
-        let most = self.addressable()?;
+        let limit = self.addressable()?;
         let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
-        let there = medium_bytes
+        let existing = medium_bytes
             .saturating_sub(SUPERBLOCKS_BYTES as u64)
             .div_ceil(self.extent_bytes as u64) as usize;
         let bytes_max = POOL_BYTES_MAX;
         if medium_bytes > bytes_max {
             return Err(PoolError::Capacity { bytes: medium_bytes, bytes_min: 0, bytes_max });
         }
-        let beyond = capacity / BEYOND_PART + RESERVE_EXTENTS;
-        Ok(most.min(capacity + beyond).max(there + RESERVE_EXTENTS))
+        let headroom = capacity / HEADROOM_DIVISOR + RESERVE_EXTENTS;
+        Ok(limit.min(capacity + headroom).max(existing + RESERVE_EXTENTS))
     }
 
     const fn mapped_bytes(&self, addressable: usize) -> usize {
@@ -166,7 +169,7 @@ impl LogConfig {
 
 /// The space usage of a log. The numbers are maintained incrementally, so reading them is cheap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Usage {
+pub struct LogUsage {
     /// Extents that hold records or are open.
     pub extents: usize,
     /// Extents that were used and are free.
@@ -190,19 +193,19 @@ pub struct Usage {
 
 /// Selects one of the two open extents: for new records, or for compaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Lane {
+enum AppendLane {
     Appended = 0,
     Compacted = 1,
 }
 
 /// The offset of a record that is being written, and its checksum seed.
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordSlot {
     offset: PoolOffset,
     seed: ExtentSeed,
 }
 
-impl Place {
+impl RecordSlot {
     #[inline(always)]
     fn range(self, len: usize) -> Range<u64> {
         self.offset.byte()..self.offset.byte() + len as u64
@@ -211,29 +214,29 @@ impl Place {
 
 /// The maximum size of the records whose checksums are pending. It is small enough that they are
 /// still in the CPU cache when the checksums are computed.
-const UNSUMMED_BYTES_MAX: u64 = 128 << 10;
+const UNCHECKSUMMED_BYTES_MAX: u64 = 128 << 10;
 
 /// The append position in an open extent.
 #[derive(Clone, Copy)]
-struct Cursor {
+struct AppendCursor {
     next: u64,
     /// Records can be appended up to here on the fast path.
     stop: u64,
     /// The end of the extent's space for records.
     end: u64,
     /// Records up to here have their checksums and are marked as written.
-    summed: u64,
+    checksummed: u64,
     seed: ExtentSeed,
     extent: ExtentId,
 }
 
-impl Cursor {
+impl AppendCursor {
     /// No extent is open. Nothing fits, so the other fields are not read.
     const CLOSED: Self = Self {
         next: 0,
         stop: 0,
         end: 0,
-        summed: 0,
+        checksummed: 0,
         seed: ExtentSeed::NONE,
         extent: ExtentId::FIRST,
     };
@@ -244,19 +247,19 @@ impl Cursor {
 
     /// The bytes that can be appended on the fast path.
     #[inline(always)]
-    const fn free(&self) -> u64 {
+    const fn fast_bytes(&self) -> u64 {
         self.stop - self.next
     }
 
     /// The bytes that still fit in the extent.
     #[inline(always)]
-    const fn room(&self) -> u64 {
+    const fn remaining(&self) -> u64 {
         self.end - self.next
     }
 
     /// Extends the fast path by at least `len` bytes, which must fit.
-    fn allow(&mut self, len: u64) {
-        self.stop = self.end.min(self.next + len.max(UNSUMMED_BYTES_MAX));
+    fn extend_fast_path(&mut self, len: u64) {
+        self.stop = self.end.min(self.next + len.max(UNCHECKSUMMED_BYTES_MAX));
     }
 
     /// Moves the end. It must not be before `next`.
@@ -268,33 +271,33 @@ impl Cursor {
 
 /// A group that is being appended.
 #[derive(Clone, Copy)]
-struct Group {
+struct OpenGroup {
     /// It declared its size, and is in one extent.
     is_bounded: bool,
     /// The log's position when the group started.
-    position: Position,
+    position: LogPosition,
     /// Once it has a record: the same position, and the sequence of the first record's extent.
-    first: Option<(Position, u64)>,
+    first: Option<(LogPosition, u64)>,
     /// The last record so far.
     last: Option<PoolOffset>,
     /// The number of nested groups that have not ended.
-    within: usize,
+    nested: usize,
 }
 
-impl Group {
-    const fn new(position: Position) -> Self {
-        Self { is_bounded: false, position, first: None, last: None, within: 0 }
+impl OpenGroup {
+    const fn new(position: LogPosition) -> Self {
+        Self { is_bounded: false, position, first: None, last: None, nested: 0 }
     }
 }
 
 /// A shard's log of records.
 pub struct Log {
-    mapping: Mapping,
-    extents: Extents,
-    lanes: [Cursor; 2],
-    checksum: Checksum,
+    mapping: PoolMapping,
+    extents: ExtentTable,
+    lanes: [AppendCursor; 2],
+    hasher: RecordHasher,
     replayed: bool,
-    domain: Domain,
+    domain: PersistenceDomain,
     bytes_used: u64,
     bytes_live: u64,
     bytes_tombstones: u64,
@@ -305,20 +308,20 @@ pub struct Log {
     last_appended: (u64, u32),
     /// The shard's hint for the header of the next extent.
     hint: u64,
-    position: Position,
+    position: LogPosition,
     /// The maximum number of extents in use: for writers, who leave [`RESERVE_EXTENTS`], and for
     /// deletes and compaction.
     extents_max: usize,
     extents_max_privileged: usize,
     /// Bytes that are reserved for the log's internal records.
-    promised: u64,
-    group: Option<Group>,
+    internal_reserve: u64,
+    group: Option<OpenGroup>,
     /// Ranges written since the last commit, excluding records whose checksums are pending.
     written: Vec<Range<u64>>,
     /// Whether `written` was returned to the caller and must be cleared.
     handed_out: bool,
     /// The sync state of the medium, if there is one.
-    sync: Option<Box<Sync>>,
+    sync: Option<Box<MediumState>>,
     /// Extents of the opened file whose mapping was replaced with fresh memory.
     replaced: BTreeSet<u32>,
     /// The medium, if it is a file.
@@ -326,19 +329,19 @@ pub struct Log {
     /// Holds commits that are not written to the file yet, in case the process crashes.
     stage: Option<Stage>,
     /// The position of the last commit, and the committed pages whose write has not started.
-    committed: Position,
+    committed: LogPosition,
     unwritten: Vec<Range<u64>>,
     dead_marks: DeadMarks,
     /// The state of the superblock, if the log has one.
-    facts: Option<Box<Facts>>,
+    superblock_state: Option<Box<SuperblockState>>,
     unstable: UnstableTransactions,
     /// The size that the medium is known to have allocated.
-    medium_bytes_seen: u64,
+    medium_bytes_allocated: u64,
     /// How the medium is mapped, if it is persistent memory.
     sharing: Sharing,
     /// Records that are pinned for other readers, and the guard if this log is itself a view.
-    keeping: Keeping,
-    kept: Option<Kept>,
+    pins: PinState,
+    view_guard: Option<PinGuard>,
 }
 
 /// A log may be created on one thread and used on another.
@@ -354,20 +357,20 @@ impl Log {
     /// If the extent size or capacity is invalid, or the address range cannot be reserved.
     pub fn anonymous(config: LogConfig) -> Result<Self, PoolError> {
         let addressable = config.addressable()?;
-        let mapping = Mapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
-        let extents = Extents::new(config.pool_id, config.extent_bytes, addressable);
-        Ok(Self::of_parts(config, mapping, extents))
+        let mapping = PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
+        let extents = ExtentTable::new(config.pool_id, config.extent_bytes, addressable);
+        Ok(Self::from_parts(config, mapping, extents))
     }
 
-    fn of_parts(config: LogConfig, mapping: Mapping, extents: Extents) -> Self {
+    fn from_parts(config: LogConfig, mapping: PoolMapping, extents: ExtentTable) -> Self {
         let extents_max = (config.capacity_bytes / config.extent_bytes as u64) as usize;
         Self {
             mapping,
             extents,
-            lanes: [Cursor::CLOSED; 2],
-            checksum: Checksum::new(),
+            lanes: [AppendCursor::CLOSED; 2],
+            hasher: RecordHasher::new(),
             replayed: config.replayed,
-            domain: Domain::Volatile,
+            domain: PersistenceDomain::Volatile,
             bytes_used: 0,
             bytes_live: 0,
             bytes_tombstones: 0,
@@ -375,10 +378,10 @@ impl Log {
             recovered_tail: RecoveredTail::default(),
             last_appended: (0, 0),
             hint: 0,
-            position: Position::default(),
+            position: LogPosition::default(),
             extents_max,
             extents_max_privileged: extents_max,
-            promised: 0,
+            internal_reserve: 0,
             group: None,
             written: Vec::new(),
             handed_out: false,
@@ -386,20 +389,20 @@ impl Log {
             sync: None,
             file: None,
             stage: None,
-            committed: Position::default(),
+            committed: LogPosition::default(),
             unwritten: Vec::new(),
             dead_marks: DeadMarks::new(config.extent_bytes),
-            facts: None,
+            superblock_state: None,
             unstable: UnstableTransactions::default(),
-            medium_bytes_seen: 0,
+            medium_bytes_allocated: 0,
             sharing: Sharing::Sync,
-            keeping: Keeping::default(),
-            kept: None,
+            pins: PinState::default(),
+            view_guard: None,
         }
     }
 
     /// Where the pool's stores become durable.
-    pub const fn domain(&self) -> &Domain {
+    pub const fn domain(&self) -> &PersistenceDomain {
         &self.domain
     }
 
@@ -414,9 +417,9 @@ impl Log {
     }
 
     /// The current space usage.
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> LogUsage {
         let (extents_free, extents_free_resident) = self.extents.free_counts();
-        Usage {
+        LogUsage {
             extents: self.extents.in_use(),
             extents_free,
             extents_free_resident,
@@ -432,14 +435,14 @@ impl Log {
     /// The log's memory usage in bytes: all records including dead ones, extent headers, and
     /// resident free extents. The unwritten part of an open extent does not count.
     #[inline]
-    pub fn bytes_taken(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         let headers = self.extents.in_use() as u64 * extent_header::BYTES as u64;
         self.bytes_used
             + headers
             + self.dead_marks.bytes()
             + self.extents.bytes_free_resident()
             + self.bytes_unreleased()
-            + self.bytes_kept()
+            + self.bytes_freed_resident()
     }
 
     /// The accounting of an extent.
@@ -500,7 +503,7 @@ impl Log {
     #[inline]
     fn kill_bytes(&mut self, offset: PoolOffset, len: u64) {
         if self.replayed {
-            self.note_dead(offset);
+            self.record_death(offset);
         }
         let id = self.extent_of(offset);
         let extent = self.extents.get_mut(id);
@@ -512,14 +515,14 @@ impl Log {
             *pending += len;
         }
         if is_empty {
-            self.free(id);
+            self.free_extent(id);
         }
     }
 
     /// The offset of a record, with its checksum seed.
     #[inline]
-    fn place_of(&self, offset: PoolOffset) -> Place {
-        Place { offset, seed: self.extents.get(self.extent_of(offset)).seed }
+    fn slot_of(&self, offset: PoolOffset) -> RecordSlot {
+        RecordSlot { offset, seed: self.extents.get(self.extent_of(offset)).seed }
     }
 
     /// Kills all records and frees all extents. In a replayed log, a flush record must follow.
@@ -531,13 +534,13 @@ impl Log {
             self.group.is_none() && self.sync.is_none(),
             "clear is not allowed in a group or with a medium"
         );
-        self.seal(Lane::Appended);
-        self.seal(Lane::Compacted);
+        self.seal_extent(AppendLane::Appended);
+        self.seal_extent(AppendLane::Compacted);
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
         for id in ids {
             self.bytes_live -= self.extents.get(id).live;
             self.extents.get_mut(id).live = 0;
-            self.free(id);
+            self.free_extent(id);
         }
         self.bytes_tombstones = 0;
         self.written.clear();
@@ -545,18 +548,18 @@ impl Log {
     }
 
     /// Frees an extent without live records.
-    fn free(&mut self, id: ExtentId) {
+    fn free_extent(&mut self, id: ExtentId) {
         let extent = self.extents.get(id);
         debug_assert_eq!(extent.live, 0);
         self.bytes_used -= extent.used;
         let extent = *extent;
         let freed = self.extents.free(id);
-        self.dead_marks.forget(freed.clone());
-        if self.keeping.keeps(extent.sequence) {
-            self.extents.keep_dying(freed.clone());
-            self.keeping.wait(freed, extent);
+        self.dead_marks.clear_extents(freed.clone());
+        if self.pins.is_pinned(extent.sequence) {
+            self.extents.defer_reuse(freed.clone());
+            self.pins.hold_freed(freed, extent);
         } else {
-            self.note_freed(freed, &extent);
+            self.queue_freed(freed, &extent);
         }
     }
 }
@@ -591,7 +594,7 @@ fn prefetch_line(line: *const u8) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, RecordParts};
+    use crate::{RecordKind, RecordParts};
 
     #[test]
     fn appended_records_are_read_and_die() {
@@ -602,13 +605,13 @@ mod tests {
         for i in 0..10_000u32 {
             let (key, value) = (i.to_le_bytes(), [i as u8; 64]);
             let pieces = [&value[..]];
-            let parts = RecordParts::new(Kind::String, &key, &pieces);
+            let parts = RecordParts::new(RecordKind::String, &key, &pieces);
             log.reserve(parts.bytes()).unwrap();
             let offset = log.append(&parts);
             let record = log.read(offset);
             assert_eq!(
                 (record.kind(), record.key(), record.value()),
-                (Kind::String, &key[..], &value[..])
+                (RecordKind::String, &key[..], &value[..])
             );
             log.verify(offset).unwrap();
             if let Some(last) = last.replace(offset) {

@@ -24,9 +24,9 @@ const _: () =
 
 /// The address range of a pool. It is readable and writable, and does not move until the mapping is
 /// dropped.
-pub(crate) struct Mapping {
+pub(crate) struct PoolMapping {
     memory: Memory,
-    base: Base,
+    base: BasePtr,
     len: usize,
     /// The length of the prefix that is, or was, mapped privately from a file.
     file_len: u64,
@@ -39,18 +39,18 @@ pub(crate) struct Mapping {
 
 /// The mapping's base address, cached here to save an indirection on each read.
 #[derive(Clone, Copy)]
-struct Base(*mut u8);
+struct BasePtr(*mut u8);
 
 // SAFETY: it points into memory that its mapping co-owns, which may be used on any thread.
-unsafe impl Send for Base {}
+unsafe impl Send for BasePtr {}
 
-impl Mapping {
+impl PoolMapping {
     /// Reserves `len` bytes of anonymous memory, all zeros.
     pub(crate) fn anonymous(len: usize, huge_pages: bool) -> Result<Self, PoolError> {
         let bytes = len + GUARD_BYTES;
         let memory = Memory::reserve(bytes, huge_pages)
             .map_err(|source| PoolError::Map { bytes: bytes as u64, source })?;
-        let base = Base(memory.base());
+        let base = BasePtr(memory.base());
         Ok(Self { memory, base, len, file_len: 0, shared_len: 0, dumped_len: 0, huge_pages })
     }
 
@@ -63,7 +63,7 @@ impl Mapping {
     /// Maps the first `bytes` of a file over the start of the range.
     #[cfg(not(miri))]
     pub(crate) fn map_file(&mut self, file: &std::fs::File, bytes: u64) -> Result<(), PoolError> {
-        self.check(&(0..bytes));
+        self.checked_len(&(0..bytes));
         self.memory
             .map_file(file, bytes as usize)
             .map_err(|source| PoolError::Map { bytes, source })?;
@@ -79,14 +79,14 @@ impl Mapping {
         range: Range<u64>,
         sharing: Sharing,
     ) -> std::io::Result<()> {
-        self.check(&range);
+        self.checked_len(&range);
         self.memory.map_shared(file, range.start as usize..range.end as usize, sharing)?;
         self.shared_len = self.shared_len.max(range.end);
         Ok(())
     }
 
     /// Includes the bytes up to `end`, which are about to be used, in core dumps.
-    pub(crate) fn dump_to(&mut self, end: u64) {
+    pub(crate) fn include_in_dumps(&mut self, end: u64) {
         /// The step by which the dumped range grows. Untouched pages cost a dump nothing.
         const STEP_BYTES: u64 = 16 << 20;
         if end > self.dumped_len {
@@ -114,7 +114,7 @@ impl Mapping {
     /// If the range exceeds the mapping.
     #[inline]
     pub(crate) fn bytes(&self, range: Range<u64>) -> &[u8] {
-        let len = self.check(&range);
+        let len = self.checked_len(&range);
         // SAFETY: within the mapping, whose memory is initialised; it changes only through `&mut
         // self`.
         unsafe { std::slice::from_raw_parts(self.base().add(range.start as usize), len) }
@@ -126,7 +126,7 @@ impl Mapping {
     /// If the range exceeds the mapping.
     #[inline]
     pub(crate) fn bytes_mut(&mut self, range: Range<u64>) -> &mut [u8] {
-        let len = self.check(&range);
+        let len = self.checked_len(&range);
         // SAFETY: as in `bytes`, and borrowed from `&mut self`.
         unsafe { std::slice::from_raw_parts_mut(self.base().add(range.start as usize), len) }
     }
@@ -141,7 +141,7 @@ impl Mapping {
             source.end <= range.start || range.end <= source.start,
             "a record is not copied onto itself"
         );
-        let (source_len, len) = (self.check(&source), self.check(&range));
+        let (source_len, len) = (self.checked_len(&source), self.checked_len(&range));
         // SAFETY: both within the mapping, disjoint, and borrowed from `&mut self`.
         unsafe {
             let source =
@@ -151,24 +151,24 @@ impl Mapping {
     }
 
     #[inline(always)]
-    fn check(&self, range: &Range<u64>) -> usize {
+    fn checked_len(&self, range: &Range<u64>) -> usize {
         assert!(range.start <= range.end && range.end <= self.len as u64, "range exceeds the pool");
         (range.end - range.start) as usize
     }
 
     /// Whether a byte is, or was, mapped privately from the file.
-    pub(crate) fn is_of_file(&self, byte: u64) -> bool {
+    pub(crate) fn is_file_backed(&self, byte: u64) -> bool {
         byte < self.file_len
     }
 
     /// Releases the whole pages within `range` to the system. They then use no memory, and read as
     /// zeros.
-    pub(crate) fn give_back(&mut self, range: Range<u64>) {
-        self.check(&range);
+    pub(crate) fn release_pages(&mut self, range: Range<u64>) {
+        self.checked_len(&range);
         assert!(range.start >= self.shared_len, "persistent memory is never released");
-        let of_file = self.is_of_file(range.start);
+        let is_from_file = self.is_file_backed(range.start);
         let range = range.start as usize..range.end as usize;
-        if !of_file || !self.memory.replace(range.clone(), self.huge_pages) {
+        if !is_from_file || !self.memory.replace(range.clone(), self.huge_pages) {
             self.memory.give_back(range);
         }
     }
@@ -403,11 +403,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_given_back_is_zeros() {
+    fn released_memory_reads_as_zeros() {
         // A released range loses its contents, and its neighbours keep theirs.
-        let mut mapping = Mapping::anonymous(1 << 20, false).unwrap();
+        let mut mapping = PoolMapping::anonymous(1 << 20, false).unwrap();
         mapping.bytes_mut(0..1 << 20).fill(7);
-        mapping.give_back(8192..65536);
+        mapping.release_pages(8192..65536);
         assert!(mapping.bytes(8192..65536).iter().all(|&byte| byte == 0));
         assert!(mapping.bytes(0..8192).iter().all(|&byte| byte == 7));
         assert!(mapping.bytes(65536..1 << 20).iter().all(|&byte| byte == 7));
@@ -418,7 +418,7 @@ mod tests {
     fn half_a_tebibyte_is_reserved_and_not_taken() {
         // The largest pool costs address space only, and its last byte can be used.
         let len = crate::layout::POOL_BYTES_MAX as usize;
-        let mut mapping = Mapping::anonymous(len, false).unwrap();
+        let mut mapping = PoolMapping::anonymous(len, false).unwrap();
         mapping.bytes_mut(len as u64 - 1..len as u64)[0] = 1;
         assert_eq!(mapping.bytes(len as u64 - 1..len as u64), [1]);
     }

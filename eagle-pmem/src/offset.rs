@@ -48,9 +48,9 @@ impl PoolOffset {
 /// reader that saw position p has seen every change up to p.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
-pub struct Position(u64);
+pub struct LogPosition(u64);
 
-impl Position {
+impl LogPosition {
     /// Creates a position from its raw value.
     pub const fn from_raw(raw: u64) -> Self {
         Self(raw)
@@ -108,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn position_advances() {
+    fn a_position_advances_by_bytes() {
         // A position is a sum of bytes, and is ordered accordingly.
-        let mut position = Position::default();
+        let mut position = LogPosition::default();
         position.advance(88);
-        assert!(position > Position::default());
-        assert_eq!(position, Position::from_raw(88));
+        assert!(position > LogPosition::default());
+        assert_eq!(position, LogPosition::from_raw(88));
     }
 }

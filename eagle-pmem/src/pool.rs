@@ -36,7 +36,7 @@ pub struct PoolFile {
     superblock: Superblock,
     is_new: bool,
     may_write: bool,
-    is_older: bool,
+    needs_upgrade: bool,
     bytes: u64,
 }
 
@@ -47,33 +47,34 @@ impl PoolFile {
     /// # Errors
     /// On an I/O error, or if the file already exists.
     pub fn create(path: &Path, superblock: &Superblock) -> Result<Self, PoolError> {
-        let fault = |doing| move |source| PoolError::File { path: path.to_owned(), doing, source };
+        let to_error =
+            |operation| move |source| PoolError::File { path: path.to_owned(), operation, source };
         if path.exists() {
-            return Err(fault("create")(io::ErrorKind::AlreadyExists.into()));
+            return Err(to_error("create")(io::ErrorKind::AlreadyExists.into()));
         }
-        let unfinished = path.with_extension("pool.new");
+        let temp_path = path.with_extension("pool.new");
         let extent = superblock.extent_bytes as u64;
         let bytes = SUPERBLOCKS_BYTES as u64 + extent * NEW_EXTENTS_MIN.max(NEW_BYTES / extent);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        let file = options.open(&unfinished).map_err(fault("create"))?;
-        allocate(&file, 0..bytes).map_err(fault("allocate space for"))?;
-        write_zeros(&file, 0..bytes).and_then(|()| file.sync_all()).map_err(fault("fill"))?;
-        forget(&file, bytes);
+        let file = options.open(&temp_path).map_err(to_error("create"))?;
+        allocate(&file, 0..bytes).map_err(to_error("allocate space for"))?;
+        write_zeros(&file, 0..bytes).and_then(|()| file.sync_all()).map_err(to_error("fill"))?;
+        drop_page_cache(&file, bytes);
         let mut pool = Self {
             file,
             path: path.to_owned(),
             superblock: *superblock,
             is_new: true,
             may_write: true,
-            is_older: false,
+            needs_upgrade: false,
             bytes,
         };
         // Both copies, so that the pool survives the loss of one.
         pool.write_superblock(superblock)?;
         pool.write_superblock(superblock)?;
-        std::fs::rename(&unfinished, path).map_err(fault("name"))?;
-        sync_folder_of(path).map_err(fault("name"))?;
+        std::fs::rename(&temp_path, path).map_err(to_error("name"))?;
+        sync_parent_dir(path).map_err(to_error("name"))?;
         Ok(pool)
     }
 
@@ -82,34 +83,35 @@ impl PoolFile {
     /// # Errors
     /// If it cannot be opened, or is not a pool that this program supports.
     pub fn open(path: &Path) -> Result<Self, PoolError> {
-        Self::open_to(path, true)
+        Self::open_with_access(path, true)
     }
 
     /// Opens a pool file read-only.
     ///
     /// # Errors
     /// As [`PoolFile::open`].
-    pub fn open_to_read(path: &Path) -> Result<Self, PoolError> {
-        Self::open_to(path, false)
+    pub fn open_read_only(path: &Path) -> Result<Self, PoolError> {
+        Self::open_with_access(path, false)
     }
 
-    fn open_to(path: &Path, may_write: bool) -> Result<Self, PoolError> {
-        let fault = |doing| move |source| PoolError::File { path: path.to_owned(), doing, source };
+    fn open_with_access(path: &Path, may_write: bool) -> Result<Self, PoolError> {
+        let to_error =
+            |operation| move |source| PoolError::File { path: path.to_owned(), operation, source };
         let file =
-            OpenOptions::new().read(true).write(may_write).open(path).map_err(fault("open"))?;
-        let bytes = file.metadata().map_err(fault("look at"))?.len();
+            OpenOptions::new().read(true).write(may_write).open(path).map_err(to_error("open"))?;
+        let bytes = file.metadata().map_err(to_error("look at"))?.len();
         let mut superblocks = [0; SUPERBLOCKS_BYTES];
-        file.read_exact_at(&mut superblocks, 0).map_err(fault("read"))?;
+        file.read_exact_at(&mut superblocks, 0).map_err(to_error("read"))?;
         let superblock = Superblock::newest(&superblocks)
             .map_err(|source| PoolError::Superblock { path: path.to_owned(), source })?;
-        let is_older = superblock.has_older_copy(&superblocks);
+        let needs_upgrade = superblock.has_older_copy(&superblocks);
         Ok(Self {
             file,
             path: path.to_owned(),
             superblock,
             is_new: false,
             may_write,
-            is_older,
+            needs_upgrade,
             bytes,
         })
     }
@@ -120,11 +122,11 @@ impl PoolFile {
     /// # Errors
     /// On an I/O error.
     pub fn upgrade(&mut self) -> Result<(), PoolError> {
-        if self.is_older && self.may_write {
+        if self.needs_upgrade && self.may_write {
             let superblock = self.superblock;
             self.write_superblock(&superblock)?;
             self.write_superblock(&superblock)?;
-            self.is_older = false;
+            self.needs_upgrade = false;
         }
         Ok(())
     }
@@ -137,14 +139,14 @@ impl PoolFile {
         let next = Superblock { generation: self.superblock.generation + 1, ..*superblock };
         let written = self
             .file
-            .write_all_at(&next.to_bytes(), next.place())
+            .write_all_at(&next.to_bytes(), next.copy_offset())
             .and_then(|()| self.file.sync_data());
-        let fault = |source| PoolError::File {
+        let to_error = |source| PoolError::File {
             path: self.path.clone(),
-            doing: "write the superblock of",
+            operation: "write the superblock of",
             source,
         };
-        written.map_err(fault)?;
+        written.map_err(to_error)?;
         self.superblock = next;
         Ok(())
     }
@@ -154,12 +156,12 @@ impl PoolFile {
     ///
     /// # Errors
     /// On an I/O error, such as lack of space.
-    pub(crate) fn make_whole(&mut self) -> Result<u64, PoolError> {
+    pub(crate) fn prepare_for_dax(&mut self) -> Result<u64, PoolError> {
         let extent = self.superblock.extent_bytes as u64;
-        let whole = SUPERBLOCKS_BYTES as u64
+        let full_len = SUPERBLOCKS_BYTES as u64
             + (self.bytes - SUPERBLOCKS_BYTES as u64).next_multiple_of(extent);
         let filled =
-            if self.bytes < whole { allocate(&self.file, self.bytes..whole) } else { Ok(()) }
+            if self.bytes < full_len { allocate(&self.file, self.bytes..full_len) } else { Ok(()) }
                 .and_then(|()| {
                     holes(&self.file)?
                         .into_iter()
@@ -168,11 +170,11 @@ impl PoolFile {
                 .and_then(|()| self.file.sync_all());
         filled.map_err(|source| PoolError::File {
             path: self.path.clone(),
-            doing: "fill",
+            operation: "fill",
             source,
         })?;
-        self.bytes = whole;
-        Ok(whole)
+        self.bytes = full_len;
+        Ok(full_len)
     }
 
     /// Durably extends the file with zeros in this range.
@@ -180,7 +182,7 @@ impl PoolFile {
     /// # Errors
     /// On an I/O error, such as lack of space.
     pub(crate) fn extend(&self, range: Range<u64>) -> io::Result<()> {
-        make_room(&self.file, range)?;
+        allocate_zeroed(&self.file, range)?;
         self.file.sync_data()
     }
 
@@ -189,8 +191,8 @@ impl PoolFile {
     ///
     /// # Errors
     /// On an I/O error, such as lack of space.
-    pub(crate) fn make_room(&self, range: Range<u64>) -> io::Result<()> {
-        make_room(&self.file, range)
+    pub(crate) fn allocate_zeroed(&self, range: Range<u64>) -> io::Result<()> {
+        allocate_zeroed(&self.file, range)
     }
 
     /// The ranges that are unallocated or were never written. Empty if the file is read-only.
@@ -201,7 +203,7 @@ impl PoolFile {
         let found = if self.may_write { holes(&self.file) } else { Ok(Vec::new()) };
         found.map_err(|source| PoolError::File {
             path: self.path.clone(),
-            doing: "look for holes in",
+            operation: "look for holes in",
             source,
         })
     }
@@ -220,8 +222,8 @@ impl PoolFile {
     }
 
     /// Whether the file system has fewer than `bytes` free. False if that is unknown.
-    pub(crate) fn lacks_room(&self, bytes: u64) -> bool {
-        crate::place::bytes_left(&self.file).is_ok_and(|left| left < bytes)
+    pub(crate) fn lacks_space(&self, bytes: u64) -> bool {
+        crate::filesystem::free_bytes(&self.file).is_ok_and(|left| left < bytes)
     }
 
     /// The file's allocated size in bytes, or 0 if that is unknown.
@@ -282,7 +284,7 @@ fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
 }
 
 /// Allocates a range of a file and fills it with zeros.
-pub(crate) fn make_room(file: &File, range: Range<u64>) -> io::Result<()> {
+pub(crate) fn allocate_zeroed(file: &File, range: Range<u64>) -> io::Result<()> {
     allocate(file, range.clone())?;
     write_zeros(file, range)
 }
@@ -295,7 +297,7 @@ pub(crate) fn wait_for_writes(file: &File) -> io::Result<()> {
 
 /// Drops a synced file from the page cache. The zeros are never read. They are cached in large
 /// folios, and a commit that writes a few pages of one would dirty the whole folio.
-fn forget(file: &File, bytes: u64) {
+fn drop_page_cache(file: &File, bytes: u64) {
     // SAFETY: no memory is passed. The advice may be ignored.
     let _ = unsafe {
         libc::posix_fadvise(file.as_raw_fd(), 0, bytes as libc::off_t, libc::POSIX_FADV_DONTNEED)
@@ -326,9 +328,9 @@ fn holes(file: &File) -> io::Result<Vec<Range<u64>>> {
 }
 
 /// The offset of the next hole or data at or after `from`, if any.
-fn seek(file: &File, from: u64, what: i32) -> io::Result<Option<u64>> {
+fn seek(file: &File, from: u64, whence: i32) -> io::Result<Option<u64>> {
     // SAFETY: the descriptor is open, and its file position is not used elsewhere.
-    let found = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, what) };
+    let found = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, whence) };
     match io::Error::last_os_error() {
         error if found < 0 && error.raw_os_error() != Some(libc::ENXIO) => Err(error),
         _ => Ok(u64::try_from(found).ok()),
@@ -336,10 +338,9 @@ fn seek(file: &File, from: u64, what: i32) -> io::Result<Option<u64>> {
 }
 
 /// Syncs a file's directory, which makes its name durable.
-pub(crate) fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder =
-        path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder)?.sync_all()
+pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(all(test, not(miri)))]
@@ -348,19 +349,19 @@ mod tests {
     use crate::{SuperblockError, superblock::FORMAT_VERSION_BASE};
 
     #[test]
-    fn a_file_is_found_again_as_it_was_made() {
+    fn a_created_file_is_reopened_unchanged() {
         // A new file is reopened with its superblock. Creating it again fails, and each superblock
         // write is a new generation.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
-        let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
-        assert!(made.is_new());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
+        let created = PoolFile::create(&path, &Superblock::sample()).unwrap();
+        assert!(created.is_new());
         assert!(matches!(
             PoolFile::create(&path, &Superblock::sample()),
-            Err(PoolError::File { doing: "create", .. })
+            Err(PoolError::File { operation: "create", .. })
         ));
         let mut found = PoolFile::open(&path).unwrap();
-        assert_eq!(found.superblock(), made.superblock());
+        assert_eq!(found.superblock(), created.superblock());
         assert!(!found.is_new() && found.bytes() == 8192 + (8 << 20));
         found.write_superblock(&Superblock { boot_id: [8; 16], ..Superblock::sample() }).unwrap();
         let again = PoolFile::open(&path).unwrap();
@@ -370,18 +371,18 @@ mod tests {
     #[test]
     fn an_older_file_is_upgraded_in_both_copies() {
         // Otherwise an older program would continue with the copy that still has the old version.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
-        let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
+        let created = PoolFile::create(&path, &Superblock::sample()).unwrap();
         for copy in [1, 0] {
             let mut old = Superblock { generation: 1 + copy, ..Superblock::sample() }.to_bytes();
             old[8] = 1;
             let checksum = crc32fast::hash(&old[..4092]);
             old[4092..].copy_from_slice(&checksum.to_le_bytes());
-            made.file().write_all_at(&old, copy % 2 * 4096).unwrap();
+            created.file().write_all_at(&old, copy % 2 * 4096).unwrap();
         }
         let version = || std::fs::read(&path).map(|file| [file[8], file[4096 + 8]]).unwrap();
-        PoolFile::open_to_read(&path).unwrap().upgrade().unwrap();
+        PoolFile::open_read_only(&path).unwrap().upgrade().unwrap();
         assert_eq!(version(), [1, 1], "a read-only file is not upgraded");
         PoolFile::open(&path).unwrap().upgrade().unwrap();
         assert_eq!(version(), [FORMAT_VERSION_BASE as u8; 2]);
@@ -389,25 +390,25 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_made_whole_before_it_is_mapped() {
+    fn a_file_is_fully_written_before_a_dax_mapping() {
         // A partial extent at the end is completed. Preallocated, unwritten space becomes zeros,
         // and written data stays.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
-        let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
-        let (len, extent) = (made.bytes(), 64 << 10);
-        allocate(made.file(), len..len + 3 * extent).unwrap();
-        made.file().write_all_at(&[7; 4096], len + extent).unwrap();
-        made.file().set_len(len + 2 * extent + 5000).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
+        let created = PoolFile::create(&path, &Superblock::sample()).unwrap();
+        let (len, extent) = (created.bytes(), 64 << 10);
+        allocate(created.file(), len..len + 3 * extent).unwrap();
+        created.file().write_all_at(&[7; 4096], len + extent).unwrap();
+        created.file().set_len(len + 2 * extent + 5000).unwrap();
         let mut found = PoolFile::open(&path).unwrap();
-        assert_eq!(found.make_whole().unwrap(), len + 3 * extent);
+        assert_eq!(found.prepare_for_dax().unwrap(), len + 3 * extent);
         assert_eq!(holes(found.file()).unwrap(), []);
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len() as u64, len + 3 * extent);
-        let (before, behind) = bytes[len as usize..].split_at(extent as usize);
+        let (before, after) = bytes[len as usize..].split_at(extent as usize);
         assert!(
-            before.iter().chain(&behind[4096..]).all(|byte| *byte == 0)
-                && behind[..4096] == [7; 4096]
+            before.iter().chain(&after[4096..]).all(|byte| *byte == 0)
+                && after[..4096] == [7; 4096]
         );
         found.extend(len + 3 * extent..len + 4 * extent).unwrap();
         assert_eq!(holes(found.file()).unwrap(), []);
@@ -417,8 +418,8 @@ mod tests {
     #[test]
     fn other_files_are_left_alone() {
         // A file that is not a pool is reported with its first bytes, and left unchanged.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
         std::fs::write(&path, vec![b'R'; 10_000]).unwrap();
         let error = PoolFile::open(&path).unwrap_err();
         assert!(
@@ -427,8 +428,8 @@ mod tests {
         );
         assert_eq!(std::fs::read(&path).unwrap(), vec![b'R'; 10_000]);
         assert!(matches!(
-            PoolFile::open(&folder.path().join("none")),
-            Err(PoolError::File { doing: "open", .. })
+            PoolFile::open(&dir.path().join("none")),
+            Err(PoolError::File { operation: "open", .. })
         ));
     }
 }

@@ -12,7 +12,7 @@
 //! The file and its name are synced before the log changes anything. A line covers at most one
 //! extent, so a longer range takes several lines.
 
-use crate::log::{Damage, Log};
+use crate::log::{DamagedRange, Log};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct QuarantineHeader {
     eagle_quarantine: u32,
     pool: String,
     pool_id: u64,
@@ -31,7 +31,7 @@ struct Head {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Line {
+struct QuarantineLine {
     byte: u64,
     len: u64,
     extent: u32,
@@ -41,11 +41,11 @@ struct Line {
 
 /// A range of a pool's bytes, read from a quarantine file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Quarantined {
+pub struct QuarantinedRange {
     /// Their byte offset in the pool.
     pub byte: u64,
     /// The kind of data that was expected there.
-    pub what: String,
+    pub kind: String,
     /// The damaged bytes.
     pub bytes: Vec<u8>,
 }
@@ -56,9 +56,9 @@ impl Log {
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn quarantine(
+    pub fn write_quarantine(
         &self,
-        damage: &[Damage],
+        damage: &[DamagedRange],
         unix_seconds: u64,
     ) -> io::Result<Option<(PathBuf, u64)>> {
         let Some(pool) = self.file().filter(|pool| pool.may_write()) else {
@@ -69,7 +69,7 @@ impl Log {
         let name = pool.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
         let superblock = pool.superblock();
         let extent_bytes = superblock.extent_bytes as u64;
-        let head = Head {
+        let head = QuarantineHeader {
             eagle_quarantine: VERSION,
             pool: name,
             pool_id: superblock.pool_id,
@@ -83,11 +83,11 @@ impl Log {
                 let piece = byte..range.end.min(byte + extent_bytes);
                 let len = piece.end - piece.start;
                 let base64 = STANDARD.encode(self.bytes(piece));
-                let line = Line {
+                let line = QuarantineLine {
                     byte,
                     len,
                     extent: damage.extent,
-                    what: damage.what.name().to_owned(),
+                    what: damage.kind.name().to_owned(),
                     base64,
                 };
                 writeln!(out, "{}", serde_json::to_string(&line)?)?;
@@ -95,7 +95,7 @@ impl Log {
             }
         }
         out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-        crate::pool::sync_folder_of(&path)?;
+        crate::pool::sync_parent_dir(&path)?;
         Ok(Some((path, total)))
     }
 }
@@ -117,20 +117,20 @@ fn create_beside(pool: &Path, unix_seconds: u64) -> io::Result<(PathBuf, File)> 
 ///
 /// # Errors
 /// If it cannot be read, or is not a quarantine file.
-pub fn read_quarantine(path: &Path) -> io::Result<Vec<Quarantined>> {
+pub fn read_quarantine(path: &Path) -> io::Result<Vec<QuarantinedRange>> {
     let mut lines = BufReader::new(File::open(path)?).lines();
     let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    let head: Head =
+    let head: QuarantineHeader =
         serde_json::from_str(&lines.next().ok_or_else(|| invalid("an empty quarantine"))??)?;
     if head.eagle_quarantine != VERSION {
         return Err(invalid("another version of the format"));
     }
     lines
         .map(|line| {
-            let line: Line = serde_json::from_str(&line?)?;
+            let line: QuarantineLine = serde_json::from_str(&line?)?;
             let bytes =
                 STANDARD.decode(line.base64).map_err(|error| invalid(&error.to_string()))?;
-            Ok(Quarantined { byte: line.byte, what: line.what, bytes })
+            Ok(QuarantinedRange { byte: line.byte, kind: line.what, bytes })
         })
         .collect()
 }

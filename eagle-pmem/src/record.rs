@@ -1,8 +1,8 @@
 //! A record is a self-describing, checksummed entry of the log. [`RecordParts`] is the input for an
 //! append, and [`Record`] is the view for reading.
 //!
-//! [`crate::layout`] describes the bytes. A record's `Shape` says which fields it has and where, so
-//! its size is known before it is written.
+//! [`crate::layout`] describes the bytes. A record's `RecordLayout` says which fields it has and
+//! where, so its size is known before it is written.
 //!
 //! There are two ways to read a record. `Record::trusted` is for offsets that the log returned: it
 //! takes few instructions and checks nothing. [`Record::parse`] is for untrusted bytes, and never
@@ -11,9 +11,9 @@
 mod parts;
 
 pub use parts::{EXPIRY_MS_MAX, RecordParts};
-pub(crate) use parts::{PART_BYTES_MAX, Shape};
+pub(crate) use parts::{PART_BYTES_MAX, RecordLayout};
 
-use crate::checksum::{Checksum, ExtentSeed};
+use crate::checksum::{ExtentSeed, RecordHasher};
 use crate::layout::record_header as header;
 use crate::layout::{RECORD_ALIGN, meta};
 use crate::offset::{CollectionId, PoolOffset};
@@ -23,7 +23,7 @@ use std::fmt;
 /// shard and for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
-pub enum Kind {
+pub enum RecordKind {
     /// A key and its string value.
     String = 1,
     /// A key and its small collection, packed.
@@ -52,7 +52,7 @@ pub enum Kind {
     Meta = 13,
 }
 
-impl Kind {
+impl RecordKind {
     /// The kind with this number.
     #[inline]
     pub const fn from_byte(byte: u8) -> Option<Self> {
@@ -97,7 +97,7 @@ pub enum RecordError {
         found: u64,
     },
     /// An unknown kind. It is 0 where nothing was ever written.
-    Kind(u8),
+    RecordKind(u8),
     /// Unknown flags.
     Flags(u8),
     /// Long lengths are used where the short form would fit.
@@ -117,7 +117,7 @@ impl fmt::Display for RecordError {
             Self::Short { wanted, found } => {
                 write!(f, "record of {wanted} bytes where only {found} are")
             }
-            Self::Kind(kind) => write!(f, "unknown record kind {kind}"),
+            Self::RecordKind(kind) => write!(f, "unknown record kind {kind}"),
             Self::Flags(flags) => write!(f, "unknown record flags {flags:#010b}"),
             Self::Lengths => write!(f, "record lengths are not in their shortest form"),
             Self::Checksum { found, computed } => {
@@ -133,10 +133,10 @@ impl<'a> Record<'a> {
     /// The record that starts at `start`, unchecked.
     ///
     /// # Safety
-    /// `room` bytes from `start` on are initialised, readable and unchanged for `'a`. They hold a
-    /// record, or are enough for any record with short lengths.
+    /// `available` bytes from `start` on are initialised, readable and unchanged for `'a`. They
+    /// hold a record, or are enough for any record with short lengths.
     #[inline(always)]
-    pub(crate) unsafe fn trusted(start: *const u8, room: usize) -> Self {
+    pub(crate) unsafe fn trusted(start: *const u8, available: usize) -> Self {
         // SAFETY: the caller guarantees a header and short lengths. Long lengths are checked.
         unsafe {
             let flags = *start.add(header::FLAGS);
@@ -151,7 +151,7 @@ impl<'a> Record<'a> {
                     .map(u32::from_le_bytes);
                 let len =
                     (key_at + lens[0] as usize + lens[1] as usize).next_multiple_of(RECORD_ALIGN);
-                assert!(len <= room, "a record lies within the pool");
+                assert!(len <= available, "a record lies within the pool");
                 (lens[0], lens[1])
             };
             let len =
@@ -171,23 +171,23 @@ impl<'a> Record<'a> {
         seed: ExtentSeed,
         offset: PoolOffset,
     ) -> Result<Self, RecordError> {
-        let record = Self::parse_shape(bytes)?;
-        record.verify(&Checksum::new(), seed, offset)?;
+        let record = Self::parse_unverified(bytes)?;
+        record.verify(&RecordHasher::new(), seed, offset)?;
         Ok(record)
     }
 
     /// As [`Record::parse`], without the checksum. The lengths are within `bytes`, but the rest may
     /// be garbage.
-    pub(crate) fn parse_shape(bytes: &'a [u8]) -> Result<Self, RecordError> {
+    pub(crate) fn parse_unverified(bytes: &'a [u8]) -> Result<Self, RecordError> {
         let short = |wanted: u64| RecordError::Short { wanted, found: bytes.len() as u64 };
         if bytes.len() < header::BYTES {
             return Err(short(header::BYTES as u64));
         }
-        if Kind::from_byte(bytes[header::KIND]).is_none() {
-            return Err(RecordError::Kind(bytes[header::KIND]));
+        if RecordKind::from_byte(bytes[header::KIND]).is_none() {
+            return Err(RecordError::RecordKind(bytes[header::KIND]));
         }
         let flags = bytes[header::FLAGS];
-        if flags & !(header::FLAGS_ALL | header::LATE) != 0 {
+        if flags & !(header::FLAGS_ALL | header::DEFERRED_CRC) != 0 {
             return Err(RecordError::Flags(flags));
         }
         let key_at = header::key_at(flags);
@@ -202,7 +202,7 @@ impl<'a> Record<'a> {
             short_lens
         } else {
             let long = header::long_at(flags);
-            let lens = (number(bytes, long, 4) as u32, number(bytes, long + 4, 4) as u32);
+            let lens = (read_le(bytes, long, 4) as u32, read_le(bytes, long + 4, 4) as u32);
             let needed = lens.0 > u32::from(u8::MAX) || lens.1 > u32::from(u16::MAX);
             if short_lens != (0, 0) || !needed || lens.0.max(lens.1) as usize > PART_BYTES_MAX {
                 return Err(RecordError::Lengths);
@@ -220,27 +220,32 @@ impl<'a> Record<'a> {
     /// Checks that the checksum is valid for the bytes and their offset.
     pub(crate) fn verify(
         &self,
-        checksum: &Checksum,
+        checksum: &RecordHasher,
         seed: ExtentSeed,
         offset: PoolOffset,
     ) -> Result<(), RecordError> {
         let found = self.crc();
-        let computed = checksum.of(&self.bytes[header::KIND..], seed.at(offset));
+        let computed = checksum.checksum(&self.bytes[header::KIND..], seed.at(offset));
         if found == computed { Ok(()) } else { Err(RecordError::Checksum { found, computed }) }
     }
 
     /// The seed that would make the checksum valid.
-    pub(crate) fn implied_seed(&self, checksum: &Checksum) -> u32 {
-        self.crc() ^ checksum.of(&self.bytes[header::KIND..], 0)
+    pub(crate) fn implied_seed(&self, checksum: &RecordHasher) -> u32 {
+        self.crc() ^ checksum.checksum(&self.bytes[header::KIND..], 0)
     }
 
     /// The checksum in the record.
     pub(crate) fn crc(&self) -> u32 {
-        number(self.bytes, header::CRC, 4) as u32
+        read_le(self.bytes, header::CRC, 4) as u32
     }
 
     /// The bits by which the checksum is wrong; 0 for a valid record.
-    pub(crate) fn damage(&self, checksum: &Checksum, seed: ExtentSeed, offset: PoolOffset) -> u32 {
+    pub(crate) fn checksum_error_bits(
+        &self,
+        checksum: &RecordHasher,
+        seed: ExtentSeed,
+        offset: PoolOffset,
+    ) -> u32 {
         match self.verify(checksum, seed, offset) {
             Err(RecordError::Checksum { found, computed }) => found ^ computed,
             _ => 0,
@@ -252,21 +257,21 @@ impl<'a> Record<'a> {
     /// # Panics
     /// If the bytes are not a record, because the offset did not come from the log.
     #[inline]
-    pub fn kind(&self) -> Kind {
-        Kind::from_byte(self.bytes[header::KIND]).expect("a record has a kind")
+    pub fn kind(&self) -> RecordKind {
+        RecordKind::from_byte(self.bytes[header::KIND]).expect("a record has a kind")
     }
 
     /// Whether this is a meta record. The result may be wrong if its bytes are damaged.
     #[inline(always)]
     pub(crate) fn is_meta(&self) -> bool {
-        self.bytes[header::KIND] == Kind::Meta as u8
+        self.bytes[header::KIND] == RecordKind::Meta as u8
     }
 
     /// Whether this is an internal record: a meta record or a transaction mark. Unreliable like
     /// [`Record::is_meta`].
     #[inline(always)]
-    pub(crate) fn is_own(&self) -> bool {
-        self.bytes[header::KIND] >= Kind::Prepare as u8
+    pub(crate) fn is_internal(&self) -> bool {
+        self.bytes[header::KIND] >= RecordKind::Prepare as u8
     }
 
     /// The tag that the shard gave it: type and encoding of the value.
@@ -294,8 +299,8 @@ impl<'a> Record<'a> {
 
     /// Whether its checksum is deferred.
     #[inline(always)]
-    pub(crate) fn is_late(&self) -> bool {
-        self.flags() & header::LATE != 0
+    pub(crate) fn is_crc_deferred(&self) -> bool {
+        self.flags() & header::DEFERRED_CRC != 0
     }
 
     /// Whether the next record belongs to the same group.
@@ -311,7 +316,7 @@ impl<'a> Record<'a> {
         if flags & header::DB == 0 {
             0
         } else {
-            number(self.bytes, header::db_at(flags), header::DB_BYTES) as u16
+            read_le(self.bytes, header::db_at(flags), header::DB_BYTES) as u16
         }
     }
 
@@ -319,7 +324,7 @@ impl<'a> Record<'a> {
     #[inline]
     pub fn expiry(&self) -> Option<u64> {
         (self.flags() & header::EXPIRY != 0)
-            .then(|| number(self.bytes, header::BYTES, header::EXPIRY_BYTES))
+            .then(|| read_le(self.bytes, header::BYTES, header::EXPIRY_BYTES))
     }
 
     /// The collection that the record belongs to.
@@ -327,7 +332,7 @@ impl<'a> Record<'a> {
     pub fn id(&self) -> Option<CollectionId> {
         let flags = self.flags();
         (flags & header::ID != 0).then(|| {
-            CollectionId::from_raw(number(self.bytes, header::id_at(flags), header::ID_BYTES))
+            CollectionId::from_raw(read_le(self.bytes, header::id_at(flags), header::ID_BYTES))
         })
     }
 
@@ -346,7 +351,7 @@ impl<'a> Record<'a> {
     pub fn version(&self) -> Option<u64> {
         let flags = self.flags();
         (flags & header::VERSION != 0)
-            .then(|| number(self.bytes, header::version_at(flags), header::VERSION_BYTES))
+            .then(|| read_le(self.bytes, header::version_at(flags), header::VERSION_BYTES))
     }
 
     /// The key or field.
@@ -396,7 +401,7 @@ impl<'a> Record<'a> {
 impl fmt::Debug for Record<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Record")
-            .field("kind", &Kind::from_byte(self.bytes[header::KIND]))
+            .field("kind", &RecordKind::from_byte(self.bytes[header::KIND]))
             .field("tag", &self.tag())
             .field("more_follows", &self.more_follows())
             .field("db", &self.db())
@@ -411,10 +416,10 @@ impl fmt::Debug for Record<'_> {
 
 /// The little-endian number of `len` bytes at `at`.
 #[inline(always)]
-fn number(bytes: &[u8], at: usize, len: usize) -> u64 {
-    let mut number = [0; 8];
-    number[..len].copy_from_slice(&bytes[at..at + len]);
-    u64::from_le_bytes(number)
+fn read_le(bytes: &[u8], at: usize, len: usize) -> u64 {
+    let mut buffer = [0; 8];
+    buffer[..len].copy_from_slice(&bytes[at..at + len]);
+    u64::from_le_bytes(buffer)
 }
 
 #[cfg(test)]

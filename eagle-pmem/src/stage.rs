@@ -62,7 +62,7 @@ const HALF_BYTES_MAX: usize = 4 << 20;
 /// The minimum size of a half, used if the disk is nearly full.
 const HALF_BYTES_MIN: usize = 64 << 10;
 /// A half may take this fraction (1/n) of the free disk space, because deletes need the rest.
-const PART_OF_ROOM: u64 = 32;
+const FREE_SPACE_DIVISOR: u64 = 32;
 /// A half is written once it holds this many bytes, if it has space for twice as many. This is
 /// small enough to stay in the CPU caches.
 const FILLED_BYTES: usize = 256 << 10;
@@ -78,7 +78,7 @@ pub struct StageOwner {
 
 /// A stage that commits are copied to.
 pub struct Stage {
-    memory: Memory,
+    memory: StageMemory,
     half_bytes: usize,
     /// The half that receives commits, and its end.
     current: usize,
@@ -88,13 +88,13 @@ pub struct Stage {
     is_writing: bool,
 }
 
-enum Memory {
+enum StageMemory {
     #[cfg(not(miri))]
     File(memmap2::MmapMut),
     Plain(Box<[u64]>),
 }
 
-impl Memory {
+impl StageMemory {
     fn bytes(&self) -> &[u8] {
         match self {
             #[cfg(not(miri))]
@@ -119,9 +119,9 @@ impl Memory {
 
     /// Stores a word of the header, ordered after all earlier stores.
     fn publish(&mut self, at: usize, word: u64) {
-        let place = &mut self.bytes_mut()[at..at + 8];
+        let target = &mut self.bytes_mut()[at..at + 8];
         // SAFETY: 8 bytes at a multiple of 8 within a mapping or a word buffer, borrowed mutably.
-        unsafe { AtomicU64::from_ptr(place.as_mut_ptr().cast()) }
+        unsafe { AtomicU64::from_ptr(target.as_mut_ptr().cast()) }
             .store(word.to_le(), Ordering::Release);
     }
 }
@@ -134,9 +134,9 @@ impl Stage {
     /// On an I/O error, such as lack of space.
     #[cfg(not(miri))]
     pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Option<Self>, PoolError> {
-        let path = path_of(pool.path());
-        let fault =
-            |source| PoolError::File { path: path.clone(), doing: "make the stage of", source };
+        let path = stage_path(pool.path());
+        let to_error =
+            |source| PoolError::File { path: path.clone(), operation: "make the stage of", source };
         let mut options = std::fs::OpenOptions::new();
         let file = options
             .read(true)
@@ -144,38 +144,38 @@ impl Stage {
             .create(true)
             .truncate(true)
             .open(&path)
-            .map_err(fault)?;
-        if crate::place::keeps_space(&file).map_err(fault)? {
-            Self::in_file(&file, pool, boot_id).map(Some).map_err(fault)
+            .map_err(to_error)?;
+        if crate::filesystem::overwrites_in_place(&file).map_err(to_error)? {
+            Self::in_file(&file, pool, boot_id).map(Some).map_err(to_error)
         } else {
-            std::fs::remove_file(&path).map(|()| None).map_err(fault)
+            std::fs::remove_file(&path).map(|()| None).map_err(to_error)
         }
     }
 
     /// Creates the stage of a pool in this empty file.
     #[cfg(not(miri))]
     fn in_file(file: &std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
-        let left = crate::place::bytes_left(file)? / PART_OF_ROOM;
-        let room = usize::try_from(left).unwrap_or(usize::MAX).next_multiple_of(HALF_BYTES_MIN);
-        let most = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
-        let half_bytes = room.clamp(HALF_BYTES_MIN, most);
+        let left = crate::filesystem::free_bytes(file)? / FREE_SPACE_DIVISOR;
+        let space = usize::try_from(left).unwrap_or(usize::MAX).next_multiple_of(HALF_BYTES_MIN);
+        let half_max = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
+        let half_bytes = space.clamp(HALF_BYTES_MIN, half_max);
         // Allocates now, so that later stores cannot run out of space.
-        crate::pool::make_room(file, 0..(HEADER + 2 * half_bytes) as u64)?;
+        crate::pool::allocate_zeroed(file, 0..(HEADER + 2 * half_bytes) as u64)?;
         // SAFETY: this process has locked the directory, so no other writes to or truncates the
         // file.
         let map = unsafe { memmap2::MmapMut::map_mut(file) }?;
         let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
-        Ok(Self::over(Memory::File(map), half_bytes, owner))
+        Ok(Self::from_memory(StageMemory::File(map), half_bytes, owner))
     }
 
     /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
     #[must_use]
     pub fn simulated(half_bytes: usize, owner: StageOwner) -> Self {
         let words = vec![0; (HEADER + 2 * half_bytes) / size_of::<u64>()].into_boxed_slice();
-        Self::over(Memory::Plain(words), half_bytes, owner)
+        Self::from_memory(StageMemory::Plain(words), half_bytes, owner)
     }
 
-    fn over(mut memory: Memory, half_bytes: usize, owner: StageOwner) -> Self {
+    fn from_memory(mut memory: StageMemory, half_bytes: usize, owner: StageOwner) -> Self {
         let bytes = memory.bytes_mut();
         let mut put = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
         put(field::VERSION, &VERSION.to_le_bytes());
@@ -192,12 +192,12 @@ impl Stage {
         self.memory.bytes()
     }
 
-    /// Stages a commit: these ranges of the pool, whose bytes `of` returns. Returns false, with
-    /// nothing changed, if there is no space.
-    pub(crate) fn take<'a>(
+    /// Stages a commit: these ranges of the pool, whose bytes `bytes_of` returns. Returns false,
+    /// with nothing changed, if there is no space.
+    pub(crate) fn add_commit<'a>(
         &mut self,
         ranges: &[Range<u64>],
-        of: impl Fn(Range<u64>) -> &'a [u8],
+        bytes_of: impl Fn(Range<u64>) -> &'a [u8],
     ) -> bool {
         let entry_bytes = |range: &Range<u64>| {
             ENTRY_HEADER + ((range.end - range.start) as usize).next_multiple_of(8)
@@ -208,11 +208,11 @@ impl Stage {
         let start = HEADER + self.current * self.half_bytes;
         let half = &mut self.memory.bytes_mut()[start..start + self.half_bytes];
         for range in ranges {
-            let (header, place) = half[self.end..].split_at_mut(ENTRY_HEADER);
+            let (header, payload) = half[self.end..].split_at_mut(ENTRY_HEADER);
             let len = (range.end - range.start) as usize;
             header[..8].copy_from_slice(&range.start.to_le_bytes());
             header[8..].copy_from_slice(&(len as u64).to_le_bytes());
-            place[..len].copy_from_slice(of(range.clone()));
+            payload[..len].copy_from_slice(bytes_of(range.clone()));
             self.end += entry_bytes(range);
         }
         self.memory.publish(field::HALVES + self.current * HALF_FIELDS + 8, self.end as u64);
@@ -237,7 +237,7 @@ impl Stage {
     }
 
     /// Finishes that write, which frees its half.
-    pub(crate) fn written(&mut self) {
+    pub(crate) fn finish_write(&mut self) {
         if std::mem::take(&mut self.is_writing) {
             self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS + 8, 0);
         }
@@ -246,7 +246,7 @@ impl Stage {
 
 /// The path of the stage for the pool at this path.
 #[must_use]
-pub fn path_of(pool: &Path) -> PathBuf {
+pub fn stage_path(pool: &Path) -> PathBuf {
     pool.with_extension("stage")
 }
 
@@ -263,15 +263,15 @@ pub fn recover(pool: &Path, boot_id: [u8; 16]) -> Result<u64, PoolError> {
     };
     let opened = PoolFile::open(pool)?;
     let owner = StageOwner { pool_id: opened.superblock().pool_id, boot_id };
-    let fault = |source| PoolError::File {
+    let to_error = |source| PoolError::File {
         path: pool.to_owned(),
-        doing: "write what is staged to",
+        operation: "write what is staged to",
         source,
     };
-    crate::pool::wait_for_writes(opened.file()).map_err(fault)?;
-    let bytes =
-        replay(&stage, owner, |at, bytes| opened.file().write_all_at(bytes, at)).map_err(fault)?;
-    std::fs::remove_file(path_of(pool)).map_err(fault)?;
+    crate::pool::wait_for_writes(opened.file()).map_err(to_error)?;
+    let bytes = replay(&stage, owner, |at, bytes| opened.file().write_all_at(bytes, at))
+        .map_err(to_error)?;
+    std::fs::remove_file(stage_path(pool)).map_err(to_error)?;
     Ok(bytes)
 }
 
@@ -279,7 +279,7 @@ pub fn recover(pool: &Path, boot_id: [u8; 16]) -> Result<u64, PoolError> {
 ///
 /// # Errors
 /// If the stage cannot be read.
-pub fn left_beside(pool: &PoolFile, boot_id: [u8; 16]) -> Result<u64, PoolError> {
+pub fn staged_bytes(pool: &PoolFile, boot_id: [u8; 16]) -> Result<u64, PoolError> {
     let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
     Ok(read(pool.path())?
         .map_or(0, |stage| replay(&stage, owner, |_, _| Ok(())).unwrap_or_default()))
@@ -287,11 +287,11 @@ pub fn left_beside(pool: &PoolFile, boot_id: [u8; 16]) -> Result<u64, PoolError>
 
 /// Reads the stage of a pool, if there is one.
 fn read(pool: &Path) -> Result<Option<Vec<u8>>, PoolError> {
-    let path = path_of(pool);
+    let path = stage_path(pool);
     match std::fs::read(&path) {
         Ok(stage) => Ok(Some(stage)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(PoolError::File { path, doing: "read the stage of", source }),
+        Err(source) => Err(PoolError::File { path, operation: "read the stage of", source }),
     }
 }
 
@@ -310,12 +310,12 @@ pub fn replay(
             .get(at..at + 8)
             .map_or(0, |word| u64::from_le_bytes(word.try_into().expect("8 bytes")))
     };
-    let is_ours = word(field::MAGIC) == MAGIC
+    let is_owned = word(field::MAGIC) == MAGIC
         && word(field::VERSION) == VERSION
         && word(field::POOL_ID) == owner.pool_id
         && stage[field::BOOT_ID..field::HALVES] == owner.boot_id
         && owner.boot_id != [0; 16];
-    if !is_ours {
+    if !is_owned {
         return Ok(0);
     }
     let half_bytes = word(field::HALF_BYTES) as usize;
@@ -324,22 +324,22 @@ pub fn replay(
         (word(fields), HEADER + half * half_bytes, word(fields + 8) as usize)
     });
     halves.sort_unstable();
-    let mut written = 0;
+    let mut total = 0;
     for (_, start, end) in halves {
         let mut half = stage.get(start..start + end).unwrap_or_default();
         while let Some((header, rest)) = half.split_at_checked(ENTRY_HEADER) {
             let field =
                 |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
-            let (place, len) = (field(0), field(8) as usize);
+            let (offset, len) = (field(0), field(8) as usize);
             let Some(bytes) = rest.get(..len) else {
                 break;
             };
-            write(place, bytes)?;
-            written += len as u64;
+            write(offset, bytes)?;
+            total += len as u64;
             half = rest.get(len.next_multiple_of(8)..).unwrap_or_default();
         }
     }
-    Ok(written)
+    Ok(total)
 }
 
 #[cfg(test)]
@@ -362,11 +362,11 @@ mod tests {
     /// Stages one range filled with `byte`.
     fn take(stage: &mut Stage, range: Range<u64>, byte: u8) -> bool {
         let bytes = vec![byte; (range.end - range.start) as usize];
-        stage.take(&[range], |_| &bytes)
+        stage.add_commit(&[range], |_| &bytes)
     }
 
     #[test]
-    fn what_is_not_written_is_found_in_order() {
+    fn unwritten_commits_are_replayed_in_order() {
         // The half being written is replayed first, whichever it is. A half that was written is
         // dropped.
         let mut stage = Stage::simulated(64 << 10, OWNER);
@@ -379,20 +379,20 @@ mod tests {
                 (&pool[..5], &pool[5..21], &pool[21..24]),
                 (&[1; 5][..], &[3; 16][..], &[2, 2, 0][..])
             );
-            stage.written();
+            stage.finish_write();
             let pool = replayed(&stage, OWNER);
             assert_eq!(
                 (&pool[..5], &pool[5..21], &pool[21..24]),
                 (&[0; 5][..], &[3; 16][..], &[0; 3][..])
             );
             stage.begin_write();
-            stage.written();
+            stage.finish_write();
             assert_eq!(replayed(&stage, OWNER), [0; 100]);
         }
     }
 
     #[test]
-    fn another_pools_or_boots_stage_says_nothing() {
+    fn a_stage_of_another_pool_or_boot_is_ignored() {
         // A stage is also ignored on a system without boot IDs.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         take(&mut stage, 0..10, 1);
@@ -401,19 +401,19 @@ mod tests {
         {
             assert_eq!(replayed(&stage, owner), [0; 100]);
         }
-        let nobody = StageOwner { boot_id: [0; 16], ..OWNER };
-        let mut stage = Stage::simulated(64 << 10, nobody);
+        let no_boot_id = StageOwner { boot_id: [0; 16], ..OWNER };
+        let mut stage = Stage::simulated(64 << 10, no_boot_id);
         take(&mut stage, 0..10, 1);
-        assert_eq!(replayed(&stage, nobody), [0; 100]);
+        assert_eq!(replayed(&stage, no_boot_id), [0; 100]);
         assert_eq!(replay(&[], OWNER, |_, _| Ok(())).unwrap(), 0);
     }
 
     #[test]
-    fn a_commit_is_taken_whole_or_not_at_all() {
+    fn a_commit_is_staged_whole_or_not_at_all() {
         // A commit that does not fit changes nothing. A written half has all its space again.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         assert!(take(&mut stage, 0..60 << 10, 1) && stage.is_filled());
-        assert!(!stage.take(&[0..8, 8..8 << 10], |range| &[9; 8 << 10]
+        assert!(!stage.add_commit(&[0..8, 8..8 << 10], |range| &[9; 8 << 10]
             [..(range.end - range.start) as usize]));
         assert_eq!(
             replay(stage.contents(), OWNER, |at, bytes| {
@@ -425,35 +425,35 @@ mod tests {
         );
         stage.begin_write();
         assert!(!stage.is_filled() && take(&mut stage, 0..60 << 10, 2));
-        stage.written();
+        stage.finish_write();
         stage.begin_write();
         assert!(take(&mut stage, 0..60 << 10, 3));
     }
 
     #[test]
     #[cfg(not(miri))]
-    fn a_pool_gets_what_was_left_beside_it_once() {
+    fn a_leftover_stage_is_applied_once() {
         // With real files, the data is written at its offset in the pool, and the stage is removed.
         use crate::Superblock;
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
         let pool = PoolFile::create(&path, &Superblock::sample()).unwrap();
         let file = std::fs::File::options()
             .read(true)
             .write(true)
             .create_new(true)
-            .open(path_of(&path))
+            .open(stage_path(&path))
             .unwrap();
         let mut stage = Stage::in_file(&file, &pool, [7; 16]).unwrap();
         assert!(take(&mut stage, 100_000..100_010, 9));
         drop(stage);
-        assert_eq!(left_beside(&pool, [7; 16]).unwrap(), 10);
+        assert_eq!(staged_bytes(&pool, [7; 16]).unwrap(), 10);
         assert_eq!(recover(&path, [7; 16]).unwrap(), 10);
         assert_eq!(
             std::fs::read(&path).unwrap()[99_999..100_011],
             [0, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0]
         );
-        assert!(!path_of(&path).exists());
+        assert!(!stage_path(&path).exists());
         assert_eq!(recover(&path, [7; 16]).unwrap(), 0);
     }
 }

@@ -48,8 +48,8 @@ mod field {
     pub(super) const HASH_SEED: usize = EXTENT_SHIFT + 1 + 2;
     pub(super) const BOOT_ID: usize = HASH_SEED + 8;
     pub(super) const CHECKPOINT: usize = BOOT_ID + 16;
-    pub(super) const NOTE: usize = CHECKPOINT + 8;
-    pub(super) const TOGETHER: usize = NOTE + 8;
+    pub(super) const STABLE_EPOCH: usize = CHECKPOINT + 8;
+    pub(super) const TOGETHER: usize = STABLE_EPOCH + 8;
     pub(super) const ZEROS: usize = TOGETHER + 8;
     pub(super) const CHECKSUM: usize = super::SUPERBLOCK_BYTES - 4;
 }
@@ -111,7 +111,7 @@ pub struct Superblock {
     pub checkpoint: u64,
     /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
     /// This is "note" in the drawing.
-    pub note: u64,
+    pub stable_epoch: u64,
     /// Identifies the patterns of keys that share a shard (`together`); 0 if there are none.
     pub together: u64,
 }
@@ -178,7 +178,7 @@ impl Superblock {
         put(field::HASH_SEED, &self.hash_seed.to_le_bytes());
         put(field::BOOT_ID, &self.boot_id);
         put(field::CHECKPOINT, &self.checkpoint.to_le_bytes());
-        put(field::NOTE, &self.note.to_le_bytes());
+        put(field::STABLE_EPOCH, &self.stable_epoch.to_le_bytes());
         put(field::TOGETHER, &self.together.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[..field::CHECKSUM]);
         bytes[field::CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
@@ -187,7 +187,7 @@ impl Superblock {
 
     /// The offset of this generation's copy in the pool.
     #[must_use]
-    pub fn place(&self) -> u64 {
+    pub fn copy_offset(&self) -> u64 {
         self.generation % 2 * SUPERBLOCK_BYTES as u64
     }
 
@@ -240,7 +240,7 @@ impl Superblock {
             hash_seed: number(field::HASH_SEED, 8),
             boot_id: bytes[field::BOOT_ID..field::CHECKPOINT].try_into().expect("16 bytes"),
             checkpoint: number(field::CHECKPOINT, 8),
-            note: number(field::NOTE, 8),
+            stable_epoch: number(field::STABLE_EPOCH, 8),
             together: number(field::TOGETHER, 8),
         })
     }
@@ -262,7 +262,7 @@ impl Superblock {
         let [a, b] = [a, b].map(|copy| Self::parse(copy.try_into().expect("a copy's bytes")));
         match (a, b) {
             (Ok(a), Ok(b)) => Ok(if a.generation >= b.generation { a } else { b }),
-            (Ok(whole), Err(_)) | (Err(_), Ok(whole)) => Ok(whole),
+            (Ok(valid), Err(_)) | (Err(_), Ok(valid)) => Ok(valid),
             (Err(SuperblockError::Blank), Err(error)) | (Err(error), Err(_)) => Err(error),
         }
     }
@@ -283,7 +283,7 @@ impl Superblock {
             hash_seed: 6,
             boot_id: [7; 16],
             checkpoint: 0,
-            note: 0,
+            stable_epoch: 0,
             together: 0,
         }
     }
@@ -305,7 +305,7 @@ mod tests {
             hash_seed: 99,
             boot_id: *b"0123456789abcdef",
             checkpoint: 1 << 30,
-            note: 77,
+            stable_epoch: 77,
             together: 1 << 40,
         }
     }
@@ -313,7 +313,7 @@ mod tests {
     fn copies(copies: [Superblock; 2]) -> [u8; SUPERBLOCKS_BYTES] {
         let mut bytes = [0; SUPERBLOCKS_BYTES];
         for copy in copies {
-            let at = copy.place() as usize;
+            let at = copy.copy_offset() as usize;
             bytes[at..at + SUPERBLOCK_BYTES].copy_from_slice(&copy.to_bytes());
         }
         bytes
@@ -345,23 +345,23 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_whole_copy_counts() {
+    fn the_newer_valid_copy_is_used() {
         // Generations are written alternately. If a copy is torn, the previous one is still valid.
         let old = superblock();
         let new = Superblock { generation: 7, checkpoint: 0, ..old };
-        assert_ne!(old.place(), new.place());
+        assert_ne!(old.copy_offset(), new.copy_offset());
         let both = copies([old, new]);
         assert_eq!(Superblock::newest(&both), Ok(new));
         for torn in 0..SUPERBLOCK_BYTES / 512 {
             let mut bytes = copies([old, Superblock { generation: 5, ..old }]);
-            let at = new.place() as usize;
+            let at = new.copy_offset() as usize;
             bytes[at..at + torn * 512].copy_from_slice(&new.to_bytes()[..torn * 512]);
             assert_eq!(Superblock::newest(&bytes), Ok(old), "{torn} sectors");
         }
     }
 
     #[test]
-    fn what_is_no_pool_says_why() {
+    fn invalid_superblocks_report_the_reason() {
         // A blank file, another program's file, a later version, and a file with only half a copy.
         let blank = [0; SUPERBLOCKS_BYTES];
         assert_eq!(Superblock::newest(&blank), Err(SuperblockError::Blank));

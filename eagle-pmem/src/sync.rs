@@ -34,17 +34,17 @@
 
 mod freed;
 
-use self::freed::Freed;
+use self::freed::FreedExtents;
 use crate::extent::ExtentId;
-use crate::log::Note;
-use crate::offset::Position;
+use crate::log::SequenceMark;
+use crate::offset::LogPosition;
 use std::collections::VecDeque;
 use std::ops::Range;
 
 /// How far the medium is durable, in terms of extents. Every extent with a sequence below
 /// `next_sequence` is fully durable, except the open ones, which are durable up to a byte count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Synced {
+pub struct SyncPoint {
     /// The sequence that the next extent would get.
     pub next_sequence: u64,
     /// The open extents for appends and for compaction: their sequence (0 for none) and record
@@ -52,10 +52,10 @@ pub struct Synced {
     pub open: [(u64, u64); 2],
 }
 
-/// The stored size of [`Synced`]: three 8-byte sequences and two 4-byte lengths.
+/// The stored size of [`SyncPoint`]: three 8-byte sequences and two 4-byte lengths.
 pub(crate) const SYNCED_BYTES: usize = 32;
 
-impl Synced {
+impl SyncPoint {
     /// Whether the extent with this sequence is fully durable.
     #[inline]
     pub fn covers(&self, sequence: u64) -> bool {
@@ -73,13 +73,13 @@ impl Synced {
 
     /// The compact form for an extent header: the first extent that is not fully durable is the
     /// open one for appends.
-    pub(crate) fn whole_before(&self) -> u64 {
+    pub(crate) fn durable_before(&self) -> u64 {
         if self.open[0].0 == 0 { self.next_sequence } else { self.open[0].0 }
     }
 
     /// The open compaction extent, if it is older than that one.
-    pub(crate) fn except(&self) -> u64 {
-        if self.open[1].0 < self.whole_before() { self.open[1].0 } else { 0 }
+    pub(crate) fn durable_except(&self) -> u64 {
+        if self.open[1].0 < self.durable_before() { self.open[1].0 } else { 0 }
     }
 
     pub(crate) fn to_bytes(self) -> [u8; SYNCED_BYTES] {
@@ -107,40 +107,40 @@ impl Synced {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncMark {
     number: u64,
-    pub(crate) synced: Synced,
-    position: Position,
+    pub(crate) synced: SyncPoint,
+    position: LogPosition,
 }
 
 impl SyncMark {
     /// Every change up to here is covered.
-    pub const fn position(&self) -> Position {
+    pub const fn position(&self) -> LogPosition {
         self.position
     }
 }
 
 /// The write and sync state of a log's medium.
 #[derive(Debug, Default)]
-pub(crate) struct Sync {
+pub(crate) struct MediumState {
     /// The state once the latest commit is written.
-    begun: Synced,
+    committed: SyncPoint,
     /// The state once the current write finishes, if later commits have started since.
-    writing: Option<Synced>,
+    writing: Option<SyncPoint>,
     /// The state that a sync would make durable if it started now.
-    written: Synced,
-    written_to: Position,
+    written: SyncPoint,
+    written_to: LogPosition,
     /// The durable state.
-    pub(crate) synced: Synced,
-    pub(crate) synced_to: Position,
+    pub(crate) synced: SyncPoint,
+    pub(crate) synced_to: LogPosition,
     /// The number of syncs started.
-    number: u64,
+    syncs_started: u64,
     /// Whether the log has appended a marker since the durable state last changed.
     pub(crate) marked: bool,
     /// Runs whose headers are not synced yet, oldest first.
-    unannounced: VecDeque<Unannounced>,
+    unsynced_runs: VecDeque<UnsyncedRun>,
     /// Body extents of runs with synced headers, whose first pages are still to be written.
-    pub(crate) announced: Vec<u32>,
+    pub(crate) bodies_due: Vec<u32>,
     /// Freed extents that are not clean yet.
-    pub(crate) freed: Freed,
+    pub(crate) freed: FreedExtents,
     /// Bytes of dead records in extents that are not fully synced, and so cannot be compacted yet.
     pub(crate) dead_unsynced: u64,
     /// Bytes of dead records in synced extents that cannot be compacted until transactions are
@@ -154,94 +154,94 @@ pub(crate) struct Sync {
     /// Extents that recovery found without a header. They get an invalid one at the same time.
     pub(crate) headers_due: Vec<ExtentId>,
     /// Whether the sequence mark must also be written at that time.
-    pub(crate) note_due: bool,
+    pub(crate) mark_due: bool,
     /// The progress of writing the sequence mark.
-    pub(crate) note: Note,
+    pub(crate) sequence_mark: SequenceMark,
     /// Whether recovery has nothing left to write.
-    pub(crate) is_settled: bool,
+    pub(crate) is_recovered: bool,
 }
 
 /// A run whose header is not known to be synced.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unannounced {
+pub(crate) struct UnsyncedRun {
     /// Its first extent.
     pub(crate) head: u32,
     /// The number of its extents.
     pub(crate) run: u32,
     /// No commit goes beyond this position until the header is synced.
-    position: Position,
+    position: LogPosition,
     /// The number of syncs that had started when the header was written.
     header: Option<u64>,
 }
 
-impl Sync {
+impl MediumState {
     /// Records that the log reaches `state` once the commit that starts now is written. While a
     /// run's header is unsynced, the state does not advance.
-    pub(crate) fn begin_commit(&mut self, state: Synced) {
-        if self.unannounced.is_empty() {
-            self.begun = state;
+    pub(crate) fn begin_commit(&mut self, state: SyncPoint) {
+        if self.unsynced_runs.is_empty() {
+            self.committed = state;
         }
     }
 
     /// Starts a write of the commits so far, excluding any that start later.
     pub(crate) fn begin_write(&mut self) {
-        self.writing = Some(self.begun);
+        self.writing = Some(self.committed);
     }
 
     /// Whether pages of runs are being withheld from commits, or are due in the next one.
     pub(crate) fn has_runs_to_write(&self) -> bool {
-        !self.unannounced.is_empty() || !self.announced.is_empty()
+        !self.unsynced_runs.is_empty() || !self.bodies_due.is_empty()
     }
 
     /// Registers a new run whose header must be synced first. `position` is beyond every commit
     /// started so far.
-    pub(crate) fn open_run(&mut self, head: u32, run: u32, position: Position) {
-        self.unannounced.push_back(Unannounced { head, run, position, header: None });
+    pub(crate) fn open_run(&mut self, head: u32, run: u32, position: LogPosition) {
+        self.unsynced_runs.push_back(UnsyncedRun { head, run, position, header: None });
     }
 
     /// Shortens the run that was opened last, possibly to a single extent.
     pub(crate) fn shorten_run(&mut self, head: u32, run: u32) {
-        if self.unannounced.back().is_some_and(|last| last.head == head) {
-            let last = self.unannounced.pop_back().expect("there is one");
+        if self.unsynced_runs.back().is_some_and(|last| last.head == head) {
+            let last = self.unsynced_runs.pop_back().expect("there is one");
             if run > 1 {
-                self.unannounced.push_back(Unannounced { run, ..last });
+                self.unsynced_runs.push_back(UnsyncedRun { run, ..last });
             }
         }
     }
 
     /// The position that a commit starting now may reach, given the log's `position`.
     #[inline]
-    pub(crate) fn committable(&self, position: Position) -> Position {
-        self.unannounced.front().map_or(position, |run| run.position)
+    pub(crate) fn committable(&self, position: LogPosition) -> LogPosition {
+        self.unsynced_runs.front().map_or(position, |run| run.position)
     }
 
     /// The runs whose headers are not synced.
-    pub(crate) fn unannounced(&self) -> impl Iterator<Item = &Unannounced> {
-        self.unannounced.iter()
+    pub(crate) fn unsynced_runs(&self) -> impl Iterator<Item = &UnsyncedRun> {
+        self.unsynced_runs.iter()
     }
 
     /// Whether a run's header is written and is waiting for a sync to start.
-    pub(crate) fn wants_to_announce(&self) -> bool {
-        self.unannounced.front().is_some_and(|run| run.header == Some(self.number))
+    pub(crate) fn needs_header_sync(&self) -> bool {
+        self.unsynced_runs.front().is_some_and(|run| run.header == Some(self.syncs_started))
     }
 
     /// Records that the commit up to `position` is written.
-    pub(crate) fn written(&mut self, position: Position) {
-        self.written = self.writing.take().unwrap_or(self.begun);
+    pub(crate) fn written(&mut self, position: LogPosition) {
+        self.written = self.writing.take().unwrap_or(self.committed);
         self.written_to = position;
         for run in self
-            .unannounced
+            .unsynced_runs
             .iter_mut()
             .filter(|run| run.header.is_none() && run.position <= position)
         {
-            run.header = Some(self.number);
+            run.header = Some(self.syncs_started);
         }
-        self.freed.written(position, self.number);
+        self.freed.on_written(position, self.syncs_started);
     }
 
     pub(crate) fn begin_sync(&mut self) -> SyncMark {
-        self.number += 1;
-        SyncMark { number: self.number, synced: self.written, position: self.written_to }
+        self.syncs_started += 1;
+        SyncMark { number: self.syncs_started, synced: self.written, position: self.written_to }
     }
 
     /// Records that a sync has completed. Returns the extents that are clean now.
@@ -252,14 +252,15 @@ impl Sync {
         }
         self.synced_to = self.synced_to.max(mark.position);
         while self
-            .unannounced
+            .unsynced_runs
             .front()
             .is_some_and(|run| run.header.is_some_and(|number| number < mark.number))
         {
-            let Unannounced { head, run, .. } = self.unannounced.pop_front().expect("there is one");
-            self.announced.extend(head + 1..head + run);
+            let UnsyncedRun { head, run, .. } =
+                self.unsynced_runs.pop_front().expect("there is one");
+            self.bodies_due.extend(head + 1..head + run);
         }
-        self.freed.synced(mark.number)
+        self.freed.on_synced(mark.number)
     }
 
     /// The next range of freed memory to release: an extent and at most `bytes_max` of it.
@@ -268,12 +269,12 @@ impl Sync {
         extent_bytes: u64,
         bytes_max: u64,
     ) -> Option<(u32, Range<u64>)> {
-        self.freed.next_to_release(extent_bytes, bytes_max, self.number)
+        self.freed.next_to_release(extent_bytes, bytes_max, self.syncs_started)
     }
 
     /// Keeps the next extent resident instead of releasing it.
-    pub(crate) fn keep_next(&mut self) {
-        self.freed.keep_next(self.number);
+    pub(crate) fn keep_next_resident(&mut self) {
+        self.freed.keep_next_resident(self.syncs_started);
     }
 }
 
@@ -283,7 +284,7 @@ mod tests {
 
     const EXTENT: u64 = 64 << 10;
 
-    fn release_all(sync: &mut Sync) {
+    fn release_all(sync: &mut MediumState) {
         while sync.next_to_release(EXTENT, EXTENT / 4).is_some() {}
     }
 
@@ -291,8 +292,8 @@ mod tests {
     fn a_freed_extent_is_clean_after_two_syncs_and_not_before() {
         // The superseding records are written and synced, then the header is zeroed, written and
         // synced. Each sync must start after its write.
-        let at = Position::from_raw;
-        let mut sync = Sync::default();
+        let at = LogPosition::from_raw;
+        let mut sync = MediumState::default();
         sync.freed.free(7, None, 3, at(10));
         sync.written(at(9));
         assert!(sync.next_to_release(EXTENT, EXTENT).is_none(), "its successor is not written");
@@ -315,16 +316,16 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_clean_all_at_once_however_late_its_memory_is_given_back() {
+    fn a_run_becomes_clean_at_once_even_if_released_late() {
         // The head is durably invalid before the body's memory is even released. The body still
         // gets its header, and only then is the head free.
-        let mut sync = Sync::default();
+        let mut sync = MediumState::default();
         let mut position = 10;
-        sync.freed.free(7, None, 3, Position::from_raw(1));
-        sync.freed.free(8, Some(7), 3, Position::from_raw(1));
+        sync.freed.free(7, None, 3, LogPosition::from_raw(1));
+        sync.freed.free(8, Some(7), 3, LogPosition::from_raw(1));
         let mut clean = Vec::new();
         for round in 0..12 {
-            sync.written(Position::from_raw(position));
+            sync.written(LogPosition::from_raw(position));
             if round == 0 || round == 6 {
                 sync.next_to_release(EXTENT, EXTENT);
             }
@@ -332,7 +333,7 @@ mod tests {
             clean.extend(sync.end_sync(mark));
             assert!(clean.is_empty() || round > 6, "round {round}");
             position += 10;
-            let due = sync.freed.invalidate(|| Position::from_raw(position));
+            let due = sync.freed.invalidate(|| LogPosition::from_raw(position));
             assert!(due.iter().all(|(index, is_body)| *is_body == (*index == 8)));
         }
         clean.sort_unstable();
@@ -341,16 +342,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_synced_survives_its_bytes() {
+    fn a_sync_point_round_trips() {
         // All numbers round-trip, and other lengths are rejected.
-        let synced = Synced { next_sequence: 1 << 50, open: [(1 << 49, 77), (3, 1 << 20)] };
-        assert_eq!(Synced::parse(&synced.to_bytes()), Some(synced));
-        assert_eq!(Synced::parse(&[0; 31]), None);
+        let synced = SyncPoint { next_sequence: 1 << 50, open: [(1 << 49, 77), (3, 1 << 20)] };
+        assert_eq!(SyncPoint::parse(&synced.to_bytes()), Some(synced));
+        assert_eq!(SyncPoint::parse(&[0; 31]), None);
         assert!(synced.covers(4) && !synced.covers(3) && !synced.covers(1 << 50));
         assert_eq!(
             (synced.bytes_of(3), synced.bytes_of(5), synced.bytes_of(1 << 51)),
             (Some(1 << 20), None, Some(0))
         );
-        assert_eq!((synced.whole_before(), synced.except()), (1 << 49, 3));
+        assert_eq!((synced.durable_before(), synced.durable_except()), (1 << 49, 3));
     }
 }

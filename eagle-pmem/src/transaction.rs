@@ -16,7 +16,7 @@
 //! - A transaction is *complete* if each of these shards has its last Prepare.
 //! - After a *Commit*, others may have seen the transaction on this shard.
 
-use crate::record::{Kind, Record};
+use crate::record::{Record, RecordKind};
 
 /// The ID of a transaction, unique in a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -34,7 +34,7 @@ const ID_BYTES: usize = 10;
 /// The minimum stored size of a shard set.
 const SET_BYTES_MIN: usize = 4;
 
-/// Tags of [`Kind::Prepare`].
+/// Tags of [`RecordKind::Prepare`].
 const LAST: u8 = 1;
 const MORE: u8 = 2;
 
@@ -98,25 +98,25 @@ pub struct TransactionMark {
 
 impl TransactionMark {
     /// The kind, tag and value of its record.
-    pub(crate) fn to_record(&self) -> (Kind, u8, Vec<u8>) {
+    pub(crate) fn to_record(&self) -> (RecordKind, u8, Vec<u8>) {
         let mut value = Vec::with_capacity(ID_BYTES + SET_BYTES_MIN);
         value.extend_from_slice(&self.id.epoch.to_le_bytes());
         value.extend_from_slice(&self.id.home.to_le_bytes());
         value.extend_from_slice(&self.id.number.to_le_bytes());
         match &self.step {
-            TransactionStep::Write => (Kind::Prepare, MORE, value),
+            TransactionStep::Write => (RecordKind::Prepare, MORE, value),
             TransactionStep::Prepare(shards) => {
                 value.extend_from_slice(&shards.0);
                 value.resize(value.len().max(ID_BYTES + SET_BYTES_MIN), 0);
-                (Kind::Prepare, LAST, value)
+                (RecordKind::Prepare, LAST, value)
             }
-            TransactionStep::Commit => (Kind::Commit, 0, value),
+            TransactionStep::Commit => (RecordKind::Commit, 0, value),
         }
     }
 
     /// Parses a record as a mark, if it is one.
-    pub(crate) fn of_record(record: Record<'_>) -> Option<Self> {
-        let is_mark = matches!(record.kind(), Kind::Prepare | Kind::Commit);
+    pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
+        let is_mark = matches!(record.kind(), RecordKind::Prepare | RecordKind::Commit);
         let (bytes, rest) = record.value().split_at_checked(ID_BYTES).filter(|_| is_mark)?;
         let id = TransactionId {
             epoch: u32::from_le_bytes(bytes[..4].try_into().ok()?),
@@ -124,7 +124,7 @@ impl TransactionMark {
             number: u32::from_le_bytes(bytes[6..].try_into().ok()?),
         };
         let step = match (record.kind(), record.tag()) {
-            (Kind::Commit, _) => TransactionStep::Commit,
+            (RecordKind::Commit, _) => TransactionStep::Commit,
             (_, LAST) => TransactionStep::Prepare(
                 (0..).take(rest.len() * 8).filter(|at| is_set(rest, *at)).collect(),
             ),

@@ -9,8 +9,8 @@
 
 use eagle_pmem::layout::{ExtentHeader, SUPERBLOCKS_BYTES, extent_header, record_bytes_max};
 use eagle_pmem::{
-    CollectionId, EXPIRY_MS_MAX, Edit, ExtentSeed, ExtentState, Kind, Log, LogConfig, Policy,
-    PoolOffset, Record, RecordParts, Walk,
+    CollectionId, CompactionPolicy, EXPIRY_MS_MAX, ExtentSeed, ExtentState, ExtentWalk, Log,
+    LogConfig, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,
 };
 use fastrand::Rng;
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ const EXTENTS_MAX: usize = 48;
 
 /// The model's expectation of a record.
 #[derive(Clone, PartialEq, Debug)]
-struct Known {
+struct ExpectedRecord {
     offset: PoolOffset,
     tag: u8,
     db: u16,
@@ -30,31 +30,31 @@ struct Known {
     value: Vec<u8>,
 }
 
-impl Known {
+impl ExpectedRecord {
     fn parts<'a>(&self, key: &'a [u8], value: &'a [&'a [u8]]) -> RecordParts<'a> {
         RecordParts {
             tag: self.tag,
             db: self.db,
             expiry: self.expiry,
             id: self.id,
-            ..RecordParts::new(Kind::String, key, value)
+            ..RecordParts::new(RecordKind::String, key, value)
         }
     }
 }
 
 /// A log, the map that it must agree with and, if it is replayed, the file that its commits would
 /// write.
-struct Bed {
+struct LogFixture {
     log: Log,
-    model: HashMap<Vec<u8>, Known>,
+    model: HashMap<Vec<u8>, ExpectedRecord>,
     /// The keys by record offset, for picking a random one and recognizing live records.
     keys: HashMap<PoolOffset, Vec<u8>>,
     file: Vec<u8>,
-    walk: Option<Walk>,
+    walk: Option<ExtentWalk>,
     rng: Rng,
 }
 
-impl Bed {
+impl LogFixture {
     fn new(replayed: bool, rng: Rng) -> Self {
         let capacity_bytes = (EXTENTS_MAX * EXTENT) as u64;
         let config =
@@ -76,13 +76,13 @@ impl Bed {
         format!("{number:0len$}").into_bytes()
     }
 
-    fn random_known(&mut self) -> Known {
+    fn random_record(&mut self) -> ExpectedRecord {
         let len = match self.rng.u32(..1000) {
             0..5 => self.rng.usize(..EXTENT * 3),
             5..30 => self.rng.usize(..EXTENT / 2),
             _ => self.rng.usize(..200),
         };
-        Known {
+        ExpectedRecord {
             offset: PoolOffset::from_raw(0),
             tag: self.rng.u8(..),
             db: if self.rng.bool() { self.rng.u16(..) } else { 0 },
@@ -106,13 +106,15 @@ impl Bed {
     /// Walks at most `steps` records of an extent, and moves those that the model knows. An
     /// unfinished walk is continued by the next call.
     fn compact(&mut self, steps: usize) -> bool {
-        let policy = if self.rng.bool() { Policy::CostBenefit } else { Policy::Greedy };
-        let walk = self.walk.take().or_else(|| Some(self.log.walk(self.log.victim(policy, 1)?)));
+        let policy =
+            if self.rng.bool() { CompactionPolicy::CostBenefit } else { CompactionPolicy::Greedy };
+        let walk =
+            self.walk.take().or_else(|| Some(self.log.walk(self.log.pick_victim(policy, 1)?)));
         let Some(mut walk) = walk else {
             return false;
         };
         for _ in 0..steps {
-            let Some(found) = self.log.step(&mut walk) else {
+            let Some(found) = self.log.walk_next(&mut walk) else {
                 return true;
             };
             let (offset, version, kind) = (found.offset, found.version, found.record.kind());
@@ -120,7 +122,7 @@ impl Bed {
                 let moved = self.log.relocate(offset, version).expect("space for compaction");
                 self.model.get_mut(&key).expect("a known key").offset = moved;
                 self.keys.insert(moved, key);
-            } else if kind == Kind::Tombstone {
+            } else if kind == RecordKind::Tombstone {
                 self.log.relocate(offset, version).expect("space for compaction");
             }
         }
@@ -129,35 +131,35 @@ impl Bed {
     }
 
     /// Points the model at a key's new record, and kills the old one.
-    fn point(&mut self, key: &[u8], known: Known) {
-        self.keys.insert(known.offset, key.to_vec());
-        if let Some(old) = self.model.insert(key.to_vec(), known) {
+    fn update_model(&mut self, key: &[u8], expected: ExpectedRecord) {
+        self.keys.insert(expected.offset, key.to_vec());
+        if let Some(old) = self.model.insert(key.to_vec(), expected) {
             self.keys.remove(&old.offset);
             self.log.kill(old.offset);
         }
     }
 
     fn set(&mut self) {
-        let (key, mut known) = (self.random_key(), self.random_known());
-        let cut = self.rng.usize(..=known.value.len());
-        let value = known.value.clone();
+        let (key, mut expected) = (self.random_key(), self.random_record());
+        let cut = self.rng.usize(..=expected.value.len());
+        let value = expected.value.clone();
         let pieces = [&value[..cut], &value[cut..]];
-        let parts = known.parts(&key, &pieces);
+        let parts = expected.parts(&key, &pieces);
         if let Some(old) = self.model.get(&key)
             && self.log.overwrite(old.offset, &parts)
         {
-            known.offset = old.offset;
-            self.model.insert(key, known);
+            expected.offset = old.offset;
+            self.model.insert(key, expected);
             return;
         }
         self.reserve(parts.bytes());
-        known.offset = if self.rng.bool() {
+        expected.offset = if self.rng.bool() {
             self.log.append(&parts)
         } else {
             let parts = RecordParts { value: &[], ..parts };
-            self.log.append_with(&parts, value.len(), |place| place.copy_from_slice(&value))
+            self.log.append_with(&parts, value.len(), |buffer| buffer.copy_from_slice(&value))
         };
-        self.point(&key, known);
+        self.update_model(&key, expected);
     }
 
     fn delete(&mut self) {
@@ -177,76 +179,79 @@ impl Bed {
     /// Extends a key's value, in place if possible and otherwise by appending a new record.
     fn extend(&mut self) {
         let key = self.random_key();
-        let Some(mut known) = self.model.get(&key).cloned() else {
+        let Some(mut expected) = self.model.get(&key).cloned() else {
             return;
         };
-        let more = known.value.len().min(50);
-        known.value.extend_from_within(..more);
-        if self.log.overwrite_value(known.offset, &[&known.value]) {
-            self.model.insert(key, known);
+        let more = expected.value.len().min(50);
+        expected.value.extend_from_within(..more);
+        if self.log.overwrite_value(expected.offset, &[&expected.value]) {
+            self.model.insert(key, expected);
             return;
         }
-        self.reserve(record_bytes_max(key.len(), known.value.len()));
+        self.reserve(record_bytes_max(key.len(), expected.value.len()));
         let source = self.model[&key].offset;
-        let parts = known.parts(&key, &[]);
-        known.offset = self.log.append_from(source, &parts, known.value.len(), |old, place| {
-            let (start, end) = place.split_at_mut(old.value().len());
-            start.copy_from_slice(old.value());
-            end.copy_from_slice(&old.value()[..more]);
-        });
-        self.point(&key, known);
+        let parts = expected.parts(&key, &[]);
+        expected.offset =
+            self.log.append_from(source, &parts, expected.value.len(), |old, buffer| {
+                let (start, end) = buffer.split_at_mut(old.value().len());
+                start.copy_from_slice(old.value());
+                end.copy_from_slice(&old.value()[..more]);
+            });
+        self.update_model(&key, expected);
     }
 
     /// Copies a key's record to another key, or changes its expiry.
     fn copy(&mut self) {
         let (from, to) = (self.random_key(), self.random_key());
-        let Some(mut known) = self.model.get(&from).cloned() else {
+        let Some(mut expected) = self.model.get(&from).cloned() else {
             return;
         };
-        known.expiry = self.rng.bool().then(|| self.rng.u64(..=EXPIRY_MS_MAX));
-        known.db = self.rng.u16(..3);
-        self.reserve(record_bytes_max(to.len(), known.value.len()));
-        let edit = Edit {
+        expected.expiry = self.rng.bool().then(|| self.rng.u64(..=EXPIRY_MS_MAX));
+        expected.db = self.rng.u16(..3);
+        self.reserve(record_bytes_max(to.len(), expected.value.len()));
+        let edit = RecordEdit {
             key: Some(&to),
-            db: Some(known.db),
-            expiry: Some(known.expiry),
-            ..Edit::default()
+            db: Some(expected.db),
+            expiry: Some(expected.expiry),
+            ..RecordEdit::default()
         };
-        known.offset = self.log.append_copy(self.model[&from].offset, &edit);
-        self.point(&to, known);
+        expected.offset = self.log.append_copy(self.model[&from].offset, &edit);
+        self.update_model(&to, expected);
     }
 
     fn change_in_place(&mut self) {
         let key = self.random_key();
-        let Some(known) = self.model.get_mut(&key) else {
+        let Some(expected) = self.model.get_mut(&key) else {
             return;
         };
         let at = self.rng.u64(..=EXPIRY_MS_MAX);
-        if self.log.set_expiry(known.offset, at) {
-            known.expiry = Some(at);
+        if self.log.set_expiry(expected.offset, at) {
+            expected.expiry = Some(at);
         }
-        if self.log.change_value(known.offset, |value| value.fill(3)) {
-            known.value.fill(3);
+        if self.log.change_value(expected.offset, |value| value.fill(3)) {
+            expected.value.fill(3);
         }
     }
 
     /// Sets several keys in one group.
     fn set_group(&mut self) {
         let count = self.rng.usize(1..40);
-        let mut group: Vec<(Vec<u8>, Known)> = Vec::new();
+        let mut group: Vec<(Vec<u8>, ExpectedRecord)> = Vec::new();
         for _ in 0..count {
-            let (key, known) = (self.random_key(), self.random_known());
+            let (key, expected) = (self.random_key(), self.random_record());
             group.retain(|(other, _)| *other != key);
-            group.push((key, known));
+            group.push((key, expected));
         }
-        let bytes =
-            group.iter().map(|(key, known)| record_bytes_max(key.len(), known.value.len())).sum();
+        let bytes = group
+            .iter()
+            .map(|(key, expected)| record_bytes_max(key.len(), expected.value.len()))
+            .sum();
         self.reserve(bytes);
         self.log.begin_group(bytes);
-        for (key, mut known) in group {
-            let value = known.value.clone();
-            known.offset = self.log.append(&known.parts(&key, &[&value]));
-            self.point(&key, known);
+        for (key, mut expected) in group {
+            let value = expected.value.clone();
+            expected.offset = self.log.append(&expected.parts(&key, &[&value]));
+            self.update_model(&key, expected);
         }
         self.log.end_group();
     }
@@ -280,16 +285,16 @@ impl Bed {
 
     /// Compares the log with the model.
     fn check(&self) {
-        for (key, known) in &self.model {
-            let record = self.log.read(known.offset);
-            assert!(record.key() == key && record.value() == known.value, "key {key:?}");
-            assert_eq!((record.tag(), record.db()), (known.tag, known.db));
-            assert_eq!((record.expiry(), record.id()), (known.expiry, known.id));
+        for (key, expected) in &self.model {
+            let record = self.log.read(expected.offset);
+            assert!(record.key() == key && record.value() == expected.value, "key {key:?}");
+            assert_eq!((record.tag(), record.db()), (expected.tag, expected.db));
+            assert_eq!((record.expiry(), record.id()), (expected.expiry, expected.id));
         }
         // It is unknown which tombstones of a partly walked extent were moved. Otherwise all
         // tombstones are live.
         if self.walk.is_none() || !self.log.is_replayed() {
-            let tombstone = |offset| self.log.read(offset).kind() == Kind::Tombstone;
+            let tombstone = |offset| self.log.read(offset).kind() == RecordKind::Tombstone;
             let live = |offset| self.keys.contains_key(&offset) || tombstone(offset);
             self.log.check(live).expect("a consistent log");
         }
@@ -304,7 +309,7 @@ impl Bed {
 
 /// Reads a file as recovery would, knowing only the pool's ID and extent size. Returns the live
 /// records by key.
-fn recover(file: &[u8]) -> HashMap<Vec<u8>, Known> {
+fn recover(file: &[u8]) -> HashMap<Vec<u8>, ExpectedRecord> {
     let start_of = |index: usize| SUPERBLOCKS_BYTES + index * EXTENT;
     let count = file.len().saturating_sub(SUPERBLOCKS_BYTES).div_ceil(EXTENT);
     let mut headers: Vec<(usize, ExtentHeader)> = (0..count)
@@ -317,7 +322,7 @@ fn recover(file: &[u8]) -> HashMap<Vec<u8>, Known> {
     // sequence wins.
     headers.sort_by_key(|(_, header)| std::cmp::Reverse(header.sequence));
     let mut taken = vec![false; count];
-    let mut newest: HashMap<Vec<u8>, (u64, Option<Known>)> = HashMap::new();
+    let mut newest: HashMap<Vec<u8>, (u64, Option<ExpectedRecord>)> = HashMap::new();
     for (index, header) in headers {
         let run = index..(index + header.run as usize).min(count);
         if taken[run.clone()].iter().any(|taken| *taken) {
@@ -327,14 +332,14 @@ fn recover(file: &[u8]) -> HashMap<Vec<u8>, Known> {
         let end = start_of(run.end).min(file.len());
         replay(&file[..end], start_of(index), &header, &mut newest);
     }
-    newest.into_iter().filter_map(|(key, (_, known))| Some((key, known?))).collect()
+    newest.into_iter().filter_map(|(key, (_, expected))| Some((key, expected?))).collect()
 }
 
 fn replay(
     file: &[u8],
     start: usize,
     header: &ExtentHeader,
-    newest: &mut HashMap<Vec<u8>, (u64, Option<Known>)>,
+    newest: &mut HashMap<Vec<u8>, (u64, Option<ExpectedRecord>)>,
 ) {
     let seed = ExtentSeed::new(POOL_ID, header.sequence);
     let mut at = start + extent_header::BYTES;
@@ -345,21 +350,21 @@ fn replay(
             break;
         };
         let version = record.version().unwrap_or(header.version_base + ordinal);
-        let known = (record.kind() != Kind::Tombstone).then(|| known_of(&record));
+        let expected = (record.kind() != RecordKind::Tombstone).then(|| to_expected(&record));
         let entry = newest.entry(record.key().to_vec()).or_default();
         if version > entry.0 {
-            *entry = (version, known);
+            *entry = (version, expected);
         } else if version == entry.0 {
             // A moved record, and its original in an extent that was freed but not reused.
-            assert_eq!(entry.1, known, "one version of a key is one thing");
+            assert_eq!(entry.1, expected, "one version of a key is one thing");
         }
         ordinal += 1;
         at += record.bytes_on_medium();
     }
 }
 
-fn known_of(record: &Record<'_>) -> Known {
-    Known {
+fn to_expected(record: &Record<'_>) -> ExpectedRecord {
+    ExpectedRecord {
         offset: PoolOffset::from_raw(0),
         tag: record.tag(),
         db: record.db(),
@@ -384,38 +389,38 @@ const fn steps() -> usize {
 fn the_log_agrees_with_a_map() {
     // 30,000 random changes in a non-replayed log, with in-place overwrites, compaction and runs.
     // It is compared with a map every 500 steps.
-    let mut bed = Bed::new(false, Rng::with_seed(seed()));
+    let mut fixture = LogFixture::new(false, Rng::with_seed(seed()));
     for step in 0..steps() {
-        bed.step();
+        fixture.step();
         if step % 500 == 0 {
-            bed.check();
+            fixture.check();
         }
     }
-    bed.check();
+    fixture.check();
 }
 
 #[test]
-fn what_commits_name_is_enough_to_read_the_log_back() {
+fn committed_ranges_are_enough_to_recover_the_log() {
     // The same with tombstones, groups and versions. The committed ranges alone hold every live
     // key.
-    let mut bed = Bed::new(true, Rng::with_seed(seed()));
+    let mut fixture = LogFixture::new(true, Rng::with_seed(seed()));
     for step in 0..steps() / 3 {
-        bed.step();
+        fixture.step();
         if step % 500 == 0 {
-            bed.check();
+            fixture.check();
         }
     }
-    while bed.walk.is_some() {
-        bed.compact(20);
+    while fixture.walk.is_some() {
+        fixture.compact(20);
     }
-    bed.commit();
-    bed.check();
-    let recovered = recover(&bed.file);
-    let (recovered_keys, keys) = (recovered.len(), bed.model.len());
-    for (key, known) in bed.model {
+    fixture.commit();
+    fixture.check();
+    let recovered = recover(&fixture.file);
+    let (recovered_keys, keys) = (recovered.len(), fixture.model.len());
+    for (key, expected) in fixture.model {
         let found = recovered.get(&key).expect("a live key is recovered");
-        let known = Known { offset: found.offset, ..known };
-        assert!(*found == known, "key {key:?} differs: {found:?}, {known:?}");
+        let expected = ExpectedRecord { offset: found.offset, ..expected };
+        assert!(*found == expected, "key {key:?} differs: {found:?}, {expected:?}");
     }
     assert_eq!(recovered_keys, keys, "a dead key came back");
 }
@@ -441,7 +446,7 @@ fn overwriting_for_ever_stays_within_bounds() {
             copied += compact_once(&mut log, &mut offsets);
         }
         let key = format!("{number:014}");
-        let offset = log.append(&RecordParts::new(Kind::String, key.as_bytes(), &[&value]));
+        let offset = log.append(&RecordParts::new(RecordKind::String, key.as_bytes(), &[&value]));
         if let Some(old) = offsets[number as usize].replace(offset) {
             log.kill(old);
         }
@@ -452,10 +457,10 @@ fn overwriting_for_ever_stays_within_bounds() {
 }
 
 fn compact_once(log: &mut Log, offsets: &mut [Option<PoolOffset>]) -> u64 {
-    let victim = log.victim(Policy::CostBenefit, 5).expect("dead space to win");
+    let victim = log.pick_victim(CompactionPolicy::CostBenefit, 5).expect("dead space to win");
     let mut walk = log.walk(victim);
     let mut copied = 0;
-    while let Some(found) = log.step(&mut walk) {
+    while let Some(found) = log.walk_next(&mut walk) {
         let key = std::str::from_utf8(found.record.key()).expect("digits");
         let number: usize = key.parse().expect("a number");
         let (offset, version) = (found.offset, found.version);

@@ -21,14 +21,14 @@
 //!
 //! Source: Redis 7.2 `networking.c`, `processInputBuffer` and what it calls.
 
-mod whole;
+mod fast_path;
 
 use memchr::{memchr, memchr2};
 
 use crate::{
     error::ProtocolError,
     number::parse_i64,
-    request::{ArgRange, Requests},
+    request::{ArgRange, ArgsBatch},
     words,
 };
 
@@ -37,11 +37,11 @@ const UNAUTHENTICATED_ARGS_MAX: u32 = 10;
 /// The maximum argument length before the client has authenticated.
 const UNAUTHENTICATED_BULK_LEN_MAX: usize = 16 * 1024;
 /// The number of ranges for which an idle decoder retains memory: 128 bytes.
-const RANGES_KEPT: usize = 16;
+const RANGES_RETAINED: usize = 16;
 
 /// Size limits for a client's requests.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct DecodeLimits {
     /// The maximum length of one argument (`proto-max-bulk-len`). A whole request stays below 4 GiB
     /// in any case.
     pub bulk_len_max: usize,
@@ -54,7 +54,7 @@ pub struct Limits {
     pub authenticated: bool,
 }
 
-impl Default for Limits {
+impl Default for DecodeLimits {
     /// 512 MiB per argument, 1 Mi arguments, 64 KiB per line, authenticated.
     fn default() -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Default for Limits {
 
 /// The result of one call of [`Decoder::decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Decoded {
+pub struct DecodeResult {
     /// The bytes of complete requests and empty lines, counted from where decoding started. The
     /// bytes after them are an incomplete or invalid request, or exceed the requested number of
     /// requests.
@@ -94,13 +94,13 @@ pub struct Decoder {
 const _: () = assert!(size_of::<Decoder>() == 32);
 
 /// One step of the resumable decoder.
-enum Step {
+enum DecodeStep {
     /// More bytes are needed: at least this many, unless it is 0.
     Wait(usize),
     /// A request of this length. Its ranges are in the decoder.
     Request(usize),
     /// This many bytes without a request: an empty line, or a multibulk without arguments.
-    Nothing(usize),
+    Empty(usize),
 }
 
 impl Decoder {
@@ -114,17 +114,17 @@ impl Decoder {
     ///
     /// `bytes[from..]` must begin where the last call stopped consuming. Inline requests are
     /// unescaped in place, which changes the consumed bytes. To decode them again, call
-    /// [`Requests::restore`] first. After an error, close the connection.
+    /// [`ArgsBatch::restore`] first. After an error, close the connection.
     ///
     /// Panics if `bytes` has 4 GiB or more.
     pub fn decode(
         &mut self,
         bytes: &mut [u8],
         from: usize,
-        limits: &Limits,
+        limits: &DecodeLimits,
         max: usize,
-        out: &mut Requests,
-    ) -> Decoded {
+        out: &mut ArgsBatch,
+    ) -> DecodeResult {
         assert!(u32::try_from(bytes.len()).is_ok(), "a buffer stays below 4 GiB");
         let mut start = from;
         let mut count = 0;
@@ -133,34 +133,34 @@ impl Decoder {
         while count < max && start < bytes.len() {
             if self.is_idle()
                 && limits.authenticated
-                && let Some(end) = whole::multibulk(bytes, start, limits, out)
+                && let Some(end) = fast_path::multibulk(bytes, start, limits, out)
             {
                 start = end;
                 count += 1;
                 continue;
             }
             match self.step(bytes, start, limits, out) {
-                Ok(Step::Request(len)) => {
-                    self.hand_over(start, start + len, out);
+                Ok(DecodeStep::Request(len)) => {
+                    self.emit_request(start, start + len, out);
                     start += len;
                     count += 1;
                 }
-                Ok(Step::Nothing(len)) => {
+                Ok(DecodeStep::Empty(len)) => {
                     self.reset();
                     start += len;
                 }
-                Ok(Step::Wait(missing)) => {
+                Ok(DecodeStep::Wait(missing)) => {
                     need = missing;
                     break;
                 }
-                Err(wrong) => {
+                Err(failure) => {
                     self.reset();
-                    error = Some(wrong);
+                    error = Some(failure);
                     break;
                 }
             }
         }
-        Decoded { consumed: start - from, need, error }
+        DecodeResult { consumed: start - from, need, error }
     }
 
     /// Whether no request is partly received.
@@ -184,9 +184,9 @@ impl Decoder {
         &mut self,
         bytes: &mut [u8],
         start: usize,
-        limits: &Limits,
-        out: &mut Requests,
-    ) -> Result<Step, ProtocolError> {
+        limits: &DecodeLimits,
+        out: &mut ArgsBatch,
+    ) -> Result<DecodeStep, ProtocolError> {
         let rest = &mut bytes[start..];
         if rest[0] == b'*' {
             self.multibulk(rest, limits)
@@ -199,13 +199,13 @@ impl Decoder {
         &mut self,
         bytes: &mut [u8],
         start: usize,
-        limits: &Limits,
-        out: &mut Requests,
-    ) -> Result<Step, ProtocolError> {
-        let newline = match self.find(b'\n', bytes, 0, limits) {
-            Found::At(newline) => newline,
-            Found::NotYet => return Ok(Step::Wait(0)),
-            Found::Never => return Err(ProtocolError::InlineTooBig),
+        limits: &DecodeLimits,
+        out: &mut ArgsBatch,
+    ) -> Result<DecodeStep, ProtocolError> {
+        let newline = match self.find_line_end(b'\n', bytes, 0, limits) {
+            LineEnd::At(newline) => newline,
+            LineEnd::NotYet => return Ok(DecodeStep::Wait(0)),
+            LineEnd::TooLong => return Err(ProtocolError::InlineTooBig),
         };
         let line = &mut bytes[..newline];
         let line = match line {
@@ -213,29 +213,33 @@ impl Decoder {
             line => line,
         };
         let original = memchr2(b'"', b'\'', line).map(|_| line.to_vec());
-        let whole = words::split_in_place(line, &mut self.ranges);
+        let split_result = words::split_in_place(line, &mut self.ranges);
         if let Some(original) = original {
-            if whole.is_err() {
+            if split_result.is_err() {
                 line.copy_from_slice(&original);
             } else {
                 out.keep_original(start, original);
             }
         }
-        whole.map_err(|words::Unbalanced| ProtocolError::UnbalancedQuotes)?;
+        split_result.map_err(|words::UnbalancedQuote| ProtocolError::UnbalancedQuotes)?;
         let len = newline + 1;
-        Ok(if self.ranges.is_empty() { Step::Nothing(len) } else { Step::Request(len) })
+        Ok(if self.ranges.is_empty() { DecodeStep::Empty(len) } else { DecodeStep::Request(len) })
     }
 
-    fn multibulk(&mut self, bytes: &[u8], limits: &Limits) -> Result<Step, ProtocolError> {
+    fn multibulk(
+        &mut self,
+        bytes: &[u8],
+        limits: &DecodeLimits,
+    ) -> Result<DecodeStep, ProtocolError> {
         let mut header = match self.ranges.last() {
             Some(last) => last.end as usize + 2,
             None if self.left > 0 => memchr(b'\r', bytes).expect("the count was read") + 2,
             None => {
                 let Some((count, next)) = self.count(bytes, limits)? else {
-                    return Ok(Step::Wait(0));
+                    return Ok(DecodeStep::Wait(0));
                 };
                 if count == 0 {
-                    return Ok(Step::Nothing(next));
+                    return Ok(DecodeStep::Empty(next));
                 }
                 self.left = count;
                 self.at = next as u32;
@@ -244,7 +248,7 @@ impl Decoder {
         };
         while self.left > 0 && header < bytes.len() {
             let Some(range) = self.bulk(bytes, header, limits)? else {
-                return Ok(Step::Wait(0));
+                return Ok(DecodeStep::Wait(0));
             };
             self.ranges.push(range);
             self.left -= 1;
@@ -252,9 +256,9 @@ impl Decoder {
             self.at = range.end + 2;
         }
         if self.left == 0 && header <= bytes.len() {
-            return Ok(Step::Request(header));
+            return Ok(DecodeStep::Request(header));
         }
-        Ok(Step::Wait(header.saturating_sub(bytes.len())))
+        Ok(DecodeStep::Wait(header.saturating_sub(bytes.len())))
     }
 
     /// The number of arguments, and the position of the first argument's header. A negative number
@@ -262,12 +266,12 @@ impl Decoder {
     fn count(
         &mut self,
         bytes: &[u8],
-        limits: &Limits,
+        limits: &DecodeLimits,
     ) -> Result<Option<(u32, usize)>, ProtocolError> {
-        let end = match self.find(b'\r', bytes, 0, limits) {
-            Found::At(end) => end,
-            Found::NotYet => return Ok(None),
-            Found::Never => return Err(ProtocolError::MultibulkCountTooBig),
+        let end = match self.find_line_end(b'\r', bytes, 0, limits) {
+            LineEnd::At(end) => end,
+            LineEnd::NotYet => return Ok(None),
+            LineEnd::TooLong => return Err(ProtocolError::MultibulkCountTooBig),
         };
         let count = parse_i64(&bytes[1..end])
             .and_then(|count| u32::try_from(count.max(0)).ok())
@@ -284,12 +288,12 @@ impl Decoder {
         &mut self,
         bytes: &[u8],
         header: usize,
-        limits: &Limits,
+        limits: &DecodeLimits,
     ) -> Result<Option<ArgRange>, ProtocolError> {
-        let end = match self.find(b'\r', bytes, header, limits) {
-            Found::At(end) => end,
-            Found::NotYet => return Ok(None),
-            Found::Never => return Err(ProtocolError::BulkCountTooBig),
+        let end = match self.find_line_end(b'\r', bytes, header, limits) {
+            LineEnd::At(end) => end,
+            LineEnd::NotYet => return Ok(None),
+            LineEnd::TooLong => return Err(ProtocolError::BulkCountTooBig),
         };
         if bytes[header] != b'$' {
             return Err(ProtocolError::ExpectedBulk(bytes[header]));
@@ -310,25 +314,31 @@ impl Decoder {
 
     /// Finds the end of the line that starts at `line`, resuming the previous search. The end
     /// counts as found once the byte after `\r` has arrived too.
-    fn find(&mut self, end: u8, bytes: &[u8], line: usize, limits: &Limits) -> Found {
+    fn find_line_end(
+        &mut self,
+        end: u8,
+        bytes: &[u8],
+        line: usize,
+        limits: &DecodeLimits,
+    ) -> LineEnd {
         let from = self.at.max(line as u32) as usize;
         let limit = bytes.len().min(line + limits.inline_len_max + 1);
         match bytes.get(from..limit).and_then(|rest| memchr(end, rest)) {
             Some(i) if end == b'\r' && from + i + 1 >= bytes.len() => {
                 self.at = (from + i) as u32;
-                Found::NotYet
+                LineEnd::NotYet
             }
-            Some(i) => Found::At(from + i),
-            None if bytes.len() - line > limits.inline_len_max => Found::Never,
+            Some(i) => LineEnd::At(from + i),
+            None if bytes.len() - line > limits.inline_len_max => LineEnd::TooLong,
             None => {
                 self.at = bytes.len() as u32;
-                Found::NotYet
+                LineEnd::NotYet
             }
         }
     }
 
     /// Moves the complete request at `start..end` to `out`.
-    fn hand_over(&mut self, start: usize, end: usize, out: &mut Requests) {
+    fn emit_request(&mut self, start: usize, end: usize, out: &mut ArgsBatch) {
         let first = out.begin();
         out.ranges_mut().extend(self.ranges.iter().map(|range| range.shifted(start as u32)));
         out.finish(first, end as u32);
@@ -339,7 +349,7 @@ impl Decoder {
     fn reset(&mut self) {
         self.at = 0;
         self.left = 0;
-        if self.ranges.capacity() > RANGES_KEPT {
+        if self.ranges.capacity() > RANGES_RETAINED {
             self.ranges = Vec::new();
         }
         self.ranges.clear();
@@ -347,13 +357,13 @@ impl Decoder {
 }
 
 /// The result of searching for the end of a line.
-enum Found {
+enum LineEnd {
     /// At this position.
     At(usize),
     /// Beyond the received bytes.
     NotYet,
     /// Beyond the limit.
-    Never,
+    TooLong,
 }
 
 #[cfg(test)]

@@ -40,14 +40,14 @@ impl ProtocolError {
                 out.push(shown);
                 out.push(b'\'');
             }
-            fixed => out.extend_from_slice(fixed.words().as_bytes()),
+            fixed => out.extend_from_slice(fixed.message().as_bytes()),
         }
         out.extend_from_slice(b"\r\n");
     }
 
     /// The message after "Protocol error: ". For an argument that does not start with `$`, it lacks
     /// the offending byte.
-    fn words(self) -> &'static str {
+    fn message(self) -> &'static str {
         match self {
             Self::MultibulkLength => "invalid multibulk length",
             Self::BulkLength => "invalid bulk length",
@@ -64,7 +64,7 @@ impl ProtocolError {
 
 impl fmt::Display for ProtocolError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Protocol error: {}", self.words())?;
+        write!(f, "Protocol error: {}", self.message())?;
         match self {
             Self::ExpectedBulk(got) => write!(f, ", got '{}'", got.escape_ascii()),
             _ => Ok(()),
@@ -95,10 +95,10 @@ mod tests {
             (ProtocolError::UnauthenticatedMultibulkLength, b"unauthenticated multibulk length"),
             (ProtocolError::UnauthenticatedBulkLength, b"unauthenticated bulk length"),
         ];
-        for (error, words) in rows {
+        for (error, text) in rows {
             let mut line = Vec::new();
             error.write_line(&mut line);
-            assert_eq!(line, [b"-ERR Protocol error: ", *words, b"\r\n"].concat());
+            assert_eq!(line, [b"-ERR Protocol error: ", *text, b"\r\n"].concat());
         }
         assert_eq!(
             ProtocolError::ExpectedBulk(0).to_string(),

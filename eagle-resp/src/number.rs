@@ -44,29 +44,29 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
 /// number for C's `strtod`: `1e3`, `.5`, `+7`, `0x1p-3`, `inf`, `-Infinity`. Spaces, NaN, and
 /// numbers that overflow to infinity or underflow to zero are refused.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
-    if hex::begins(text) {
+    if hex::has_prefix(text) {
         return hex::parse::<Double>(text).map(|n| f64::from_bits(n.to_bits() as u64));
     }
-    if let Some(is_negative) = spelt_infinity(text) {
+    if let Some(is_negative) = parse_infinity(text) {
         return Some(if is_negative { f64::NEG_INFINITY } else { f64::INFINITY });
     }
     if !is_decimal(text) {
         return None;
     }
     let n: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
-    (n.is_finite() && (n != 0.0 || is_spelt_zero(text))).then_some(n)
+    (n.is_finite() && (n != 0.0 || is_literal_zero(text))).then_some(n)
 }
 
 /// Whether all of `text` is a decimal number. Sign, point and exponent are optional.
 fn is_decimal(text: &[u8]) -> bool {
     let digits = |text: &[u8]| text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let unsigned = strip_sign(text);
-    let whole = digits(unsigned);
-    let mut rest = &unsigned[whole..];
+    let integer_digits = digits(unsigned);
+    let mut rest = &unsigned[integer_digits..];
     let mut fraction = 0;
-    if let [b'.', behind @ ..] = rest {
-        fraction = digits(behind);
-        rest = &behind[fraction..];
+    if let [b'.', after_point @ ..] = rest {
+        fraction = digits(after_point);
+        rest = &after_point[fraction..];
     }
     if let [b'e' | b'E', exponent @ ..] = rest {
         let exponent = strip_sign(exponent);
@@ -75,18 +75,18 @@ fn is_decimal(text: &[u8]) -> bool {
         }
         rest = &exponent[digits(exponent)..];
     }
-    whole + fraction > 0 && rest.is_empty()
+    integer_digits + fraction > 0 && rest.is_empty()
 }
 
 /// Whether all digits of a decimal number before its exponent are zeros.
-fn is_spelt_zero(text: &[u8]) -> bool {
+fn is_literal_zero(text: &[u8]) -> bool {
     text.iter()
         .take_while(|byte| !matches!(byte, b'e' | b'E'))
         .all(|byte| !matches!(byte, b'1'..=b'9'))
 }
 
 /// If `text` spells infinity, returns whether it is negative.
-fn spelt_infinity(text: &[u8]) -> Option<bool> {
+fn parse_infinity(text: &[u8]) -> Option<bool> {
     let word = strip_sign(text);
     let is_infinity = word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"infinity");
     is_infinity.then(|| text[0] == b'-')
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_only_what_prints_the_same() {
+    fn only_canonical_integers_are_parsed() {
         // Redis' own cases. A text is an integer exactly if the integer prints as that text.
         let rows: &[(&str, Option<i64>)] = &[
             ("", None),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_are_what_strtod_takes_whole() {
+    fn floats_are_parsed_like_strtod() {
         // Texts that a real Redis accepts as a score, and texts that it refuses.
         let infinity = f64::INFINITY;
         let rows: &[(&str, Option<f64>)] = &[

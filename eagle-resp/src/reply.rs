@@ -5,11 +5,11 @@
 //! and a push an array. A double, a big number and a verbatim text become a bulk, and a boolean 0
 //! or 1.
 //!
-//! An encoder may have a size limit ([`Reply::within`]). The first part that does not fit
+//! An encoder may have a size limit ([`Reply::with_limit`]). The first part that does not fit
 //! *truncates* the reply: nothing more is appended, and the caller must not send it. Handlers that
 //! visit many elements stop at [`Reply::flow`].
 //!
-//! An encoder may have a [`Outlet`], which sends a long string directly from its source without
+//! An encoder may have a [`ReplySink`], which sends a long string directly from its source without
 //! copying it.
 //!
 //! Invariants:
@@ -34,19 +34,19 @@ pub enum Protocol {
 }
 
 /// Writes output directly to the connection in the middle of a reply.
-pub trait Outlet: fmt::Debug {
+pub trait ReplySink: fmt::Debug {
     /// Sends these parts in order, as far as possible without blocking. Returns the number of bytes
     /// sent.
     fn send(&mut self, parts: &[&[u8]]) -> usize;
 
     /// Takes the bytes that were not sent. Everything encoded so far was either sent or is among
     /// these, so the reply's buffer has nothing left to send.
-    fn keep(&mut self, rest: Vec<u8>);
+    fn queue_unsent(&mut self, rest: Vec<u8>);
 }
 
-/// The minimum length of a string that is sent through a [`Outlet`]. Copying less is faster than a
-/// system call.
-const OUTLET_LEN_MIN: usize = 32 << 10;
+/// The minimum length of a string that is sent through a [`ReplySink`]. Copying less is faster than
+/// a system call.
+const SINK_LEN_MIN: usize = 32 << 10;
 /// Pieces that are shorter on average are copied, because a system call with many of them is
 /// slower.
 const PIECE_LEN_MIN: usize = 4096;
@@ -62,41 +62,41 @@ pub struct Reply<'a> {
     end: usize,
     /// Sends a long string at once, together with the contents of `out`. It is used for at most one
     /// string, so only a reply that ends with that string may have one.
-    pub outlet: Option<&'a mut dyn Outlet>,
+    pub sink: Option<&'a mut dyn ReplySink>,
 }
 
 /// The position of a header whose count is known only later; see [`Reply::deferred`].
 #[derive(Clone, Copy, Debug)]
 #[must_use = "a deferred header must be written"]
-pub struct Deferred(usize);
+pub struct DeferredHeader(usize);
 
 impl<'a> Reply<'a> {
     /// An encoder that appends to `out`.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, end: usize::MAX, outlet: None }
+        Self { out, protocol, end: usize::MAX, sink: None }
     }
 
     /// An encoder that appends at most `room` bytes to `out`.
-    pub fn within(out: &'a mut Vec<u8>, protocol: Protocol, room: usize) -> Self {
-        let end = out.len().saturating_add(room).saturating_add(1);
-        Self { out, protocol, end, outlet: None }
+    pub fn with_limit(out: &'a mut Vec<u8>, protocol: Protocol, capacity: usize) -> Self {
+        let end = out.len().saturating_add(capacity).saturating_add(1);
+        Self { out, protocol, end, sink: None }
     }
 
     /// Whether the reply was truncated, and must not be sent.
     #[inline]
-    pub fn is_cut(&self) -> bool {
+    pub fn is_truncated(&self) -> bool {
         self.end == 0
     }
 
     /// The bytes that can still be added before the reply is truncated.
-    pub fn room(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.end.saturating_sub(self.out.len() + 1)
     }
 
     /// Whether to continue: breaks once the reply is truncated.
     #[inline]
     pub fn flow(&self) -> ControlFlow<()> {
-        if self.is_cut() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if self.is_truncated() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     /// Whether this many bytes fit. If not, the reply is truncated.
@@ -165,10 +165,11 @@ impl<'a> Reply<'a> {
     /// A bulk string of `len` bytes, given in `pieces`. It is sent without copying if there is a
     /// reply sink.
     pub fn bulk_pieces<'p>(&mut self, len: usize, pieces: impl Iterator<Item = &'p [u8]> + Clone) {
-        let most = len / PIECE_LEN_MIN;
-        let is_copied = || len < OUTLET_LEN_MIN || pieces.clone().take(most + 1).count() > most;
-        let outlet = if is_copied() { None } else { self.outlet.take() };
-        let Some(outlet) = outlet else {
+        let pieces_max = len / PIECE_LEN_MIN;
+        let is_copied =
+            || len < SINK_LEN_MIN || pieces.clone().take(pieces_max + 1).count() > pieces_max;
+        let sink = if is_copied() { None } else { self.sink.take() };
+        let Some(sink) = sink else {
             return self
                 .bulk_with(len, |out| pieces.for_each(|piece| out.extend_from_slice(piece)));
         };
@@ -177,15 +178,15 @@ impl<'a> Reply<'a> {
         }
         self.header(b'$', len);
         let end = iter::once(&b"\r\n"[..]);
-        let behind = pieces.chain(end);
+        let tail = pieces.chain(end);
         let mut parts = vec![&self.out[..]];
-        behind.clone().for_each(|part| parts.push(part));
-        let sent = outlet.send(&parts);
+        tail.clone().for_each(|part| parts.push(part));
+        let sent = sink.send(&parts);
         if sent > 0 {
-            return outlet.keep(rest_of(&parts, sent));
+            return sink.queue_unsent(unsent_bytes(&parts, sent));
         }
         self.out.reserve(len + 2);
-        behind.for_each(|part| self.out.extend_from_slice(part));
+        tail.for_each(|part| self.out.extend_from_slice(part));
     }
 
     /// A bulk string made of `parts`.
@@ -273,33 +274,33 @@ impl<'a> Reply<'a> {
 
     /// Marks the current position for a header whose count is known only after its parts are
     /// written.
-    pub fn deferred(&mut self) -> Deferred {
-        Deferred(self.out.len())
+    pub fn deferred(&mut self) -> DeferredHeader {
+        DeferredHeader(self.out.len())
     }
 
-    /// Writes the header of an array of `n` at `place`, and moves what was written since.
-    pub fn array_at(&mut self, place: Deferred, n: usize) {
-        self.put_at(place, |reply| reply.header(b'*', n));
+    /// Writes the header of an array of `n` at `position`, and moves what was written since.
+    pub fn array_at(&mut self, position: DeferredHeader, n: usize) {
+        self.put_at(position, |reply| reply.header(b'*', n));
     }
 
-    /// Writes the header of a map of `n` pairs at `place`, and moves what was written since.
-    pub fn map_at(&mut self, place: Deferred, n: usize) {
-        self.put_at(place, |reply| reply.map_header(n));
+    /// Writes the header of a map of `n` pairs at `position`, and moves what was written since.
+    pub fn map_at(&mut self, position: DeferredHeader, n: usize) {
+        self.put_at(position, |reply| reply.map_header(n));
     }
 
-    /// Writes the header of a set of `n` at `place`, and moves what was written since.
-    pub fn set_at(&mut self, place: Deferred, n: usize) {
-        self.put_at(place, |reply| reply.set_header(n));
+    /// Writes the header of a set of `n` at `position`, and moves what was written since.
+    pub fn set_at(&mut self, position: DeferredHeader, n: usize) {
+        self.put_at(position, |reply| reply.set_header(n));
     }
 
     /// A floating point number, in the digits of [`format_f64`].
     pub fn double(&mut self, n: f64) {
         let mut text = [0; F64_TEXT_MAX];
-        self.digits(format_f64(n, &mut text).as_bytes());
+        self.double_text(format_f64(n, &mut text).as_bytes());
     }
 
     /// A floating point number that is already formatted.
-    pub fn digits(&mut self, text: &[u8]) {
+    pub fn double_text(&mut self, text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
             Protocol::Resp3 => self.line(b',', text),
@@ -310,7 +311,7 @@ impl<'a> Reply<'a> {
     pub fn decimal(&mut self, n: f64) {
         let text = format!("{n:.17}");
         let text = text.trim_end_matches('0').trim_end_matches('.');
-        self.digits(if text == "-0" { "0" } else { text }.as_bytes());
+        self.double_text(if text == "-0" { "0" } else { text }.as_bytes());
     }
 
     /// True or false.
@@ -395,12 +396,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes at `place`, and moves what was written since.
-    pub fn put_at(&mut self, place: Deferred, write: impl FnOnce(&mut Self)) {
+    /// Writes at `position`, and moves what was written since.
+    pub fn put_at(&mut self, position: DeferredHeader, write: impl FnOnce(&mut Self)) {
         let end = self.out.len();
         write(self);
         let len = self.out.len() - end;
-        self.out[place.0..].rotate_right(len);
+        self.out[position.0..].rotate_right(len);
     }
 }
 
@@ -410,7 +411,7 @@ const HEADER_LEN_MAX: usize = 23;
 const REPLY_LEN_MIN: usize = 3;
 
 /// The bytes of `parts` after the first `sent`.
-fn rest_of(parts: &[&[u8]], sent: usize) -> Vec<u8> {
+fn unsent_bytes(parts: &[&[u8]], sent: usize) -> Vec<u8> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     let (mut rest, mut left) = (Vec::with_capacity(len - sent), sent);
     for part in parts {
@@ -425,11 +426,11 @@ fn rest_of(parts: &[&[u8]], sent: usize) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The output of `say` in each protocol, with `|` for line endings.
-    fn both(say: impl Fn(&mut Reply<'_>)) -> [String; 2] {
+    /// The output of `encode` in each protocol, with `|` for line endings.
+    fn encode_both(encode: impl Fn(&mut Reply<'_>)) -> [String; 2] {
         [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
             let mut out = b"before".to_vec();
-            say(&mut Reply::new(&mut out, protocol));
+            encode(&mut Reply::new(&mut out, protocol));
             let text = String::from_utf8(out.split_off(6)).expect("ASCII");
             assert_eq!(out, b"before");
             text.replace("\r\n", "|")
@@ -437,12 +438,12 @@ mod tests {
     }
 
     /// A reply, and its text in each protocol.
-    type Row = (fn(&mut Reply<'_>), [&'static str; 2]);
+    type ReplyCase = (fn(&mut Reply<'_>), [&'static str; 2]);
 
     #[test]
     fn replies_are_those_of_redis() {
         // Each kind of reply in RESP2 and RESP3.
-        let rows: &[Row] = &[
+        let rows: &[ReplyCase] = &[
             (|r| r.ok(), ["+OK|"; 2]),
             (|r| r.simple("PONG"), ["+PONG|"; 2]),
             (|r| r.integer(0), [":0|"; 2]),
@@ -474,8 +475,8 @@ mod tests {
             (|r| r.error_line("ERR a\r\nb\nc\r\n\n"), ["-ERR a  b c|"; 2]),
             (|r| r.error_line("\n"), ["-|"; 2]),
         ];
-        for (say, expected) in rows {
-            assert_eq!(both(say), *expected);
+        for (encode, expected) in rows {
+            assert_eq!(encode_both(encode), *expected);
         }
         let mut out = Vec::new();
         Reply::new(&mut out, Protocol::Resp3).attribute(1);
@@ -486,7 +487,7 @@ mod tests {
     fn a_header_may_come_last() {
         // A deferred header is inserted at its position, before everything written since. Deferred
         // headers nest.
-        let said = both(|reply| {
+        let encoded = encode_both(|reply| {
             let outer = reply.deferred();
             reply.integer(7);
             let inner = reply.deferred();
@@ -497,7 +498,7 @@ mod tests {
             reply.array_at(outer, 3);
         });
         let pairs = ":0|:1|".repeat(6);
-        assert_eq!(said, [format!("*3|:7|*12|{pairs}*0|"), format!("*3|:7|%6|{pairs}~0|")]);
+        assert_eq!(encoded, [format!("*3|:7|*12|{pairs}*0|"), format!("*3|:7|%6|{pairs}~0|")]);
     }
 
     #[test]
@@ -515,13 +516,13 @@ mod tests {
     fn a_reply_ends_where_it_does_not_fit() {
         // Elements are appended up to the first that does not fit. A header whose elements cannot
         // fit truncates the reply at once.
-        let cut = |room: usize, say: &dyn Fn(&mut Reply<'_>)| {
+        let encode_limited = |capacity: usize, encode: &dyn Fn(&mut Reply<'_>)| {
             let mut out = b"before".to_vec();
-            let mut reply = Reply::within(&mut out, Protocol::Resp2, room);
-            say(&mut reply);
-            let (is_cut, flow) = (reply.is_cut(), reply.flow());
-            assert_eq!(is_cut, flow.is_break());
-            (is_cut, out.len() - "before".len())
+            let mut reply = Reply::with_limit(&mut out, Protocol::Resp2, capacity);
+            encode(&mut reply);
+            let (is_truncated, flow) = (reply.is_truncated(), reply.flow());
+            assert_eq!(is_truncated, flow.is_break());
+            (is_truncated, out.len() - "before".len())
         };
         let elements = |reply: &mut Reply<'_>| {
             reply.array(1000);
@@ -529,83 +530,84 @@ mod tests {
             reply.ok();
         };
         assert_eq!(
-            cut(1 << 20, &elements),
+            encode_limited(1 << 20, &elements),
             (false, "*1000\r\n".len() + 1000 * "$7\r\nelement\r\n".len() + 5)
         );
-        let (is_cut, len) = cut(5000, &elements);
-        assert!(is_cut && (4980..5020).contains(&len), "{len}");
-        assert_eq!(cut(2000, &elements), (true, 0));
-        assert_eq!(cut(1 << 40, &|reply| reply.array(i64::MAX as usize)), (true, 0));
+        let (is_truncated, len) = encode_limited(5000, &elements);
+        assert!(is_truncated && (4980..5020).contains(&len), "{len}");
+        assert_eq!(encode_limited(2000, &elements), (true, 0));
+        assert_eq!(encode_limited(1 << 40, &|reply| reply.array(i64::MAX as usize)), (true, 0));
         assert_eq!(
-            cut(100, &|reply| reply.bulk_with(1000, |_| unreachable!("it does not fit"))),
+            encode_limited(100, &|reply| reply
+                .bulk_with(1000, |_| unreachable!("it does not fit"))),
             (true, 0)
         );
         // A deferred header counts only its own length, not that of its parts.
         let deferred = |reply: &mut Reply<'_>| {
-            let place = reply.deferred();
+            let position = reply.deferred();
             (0..100).for_each(|_| reply.null());
-            reply.array_at(place, 100);
+            reply.array_at(position, 100);
         };
-        assert_eq!(cut(520, &deferred), (false, 506));
+        assert_eq!(encode_limited(520, &deferred), (false, 506));
     }
 
     #[test]
     #[should_panic(expected = "a bulk has the length that its header says")]
-    fn a_bulk_of_another_length_is_our_mistake() {
+    fn a_bulk_with_a_wrong_length_panics() {
         // Writing a different number of bytes than declared panics, because the client could not
         // parse what follows.
-        both(|reply| reply.bulk_with(3, |out| out.push(b'x')));
+        encode_both(|reply| reply.bulk_with(3, |out| out.push(b'x')));
     }
 
     /// A socket that accepts a limited number of bytes at once.
     #[derive(Debug)]
-    struct Socket {
-        room: usize,
+    struct LimitedSocket {
+        capacity: usize,
         sent: Vec<u8>,
         rest: Option<Vec<u8>>,
     }
 
-    impl Outlet for Socket {
+    impl ReplySink for LimitedSocket {
         fn send(&mut self, parts: &[&[u8]]) -> usize {
             let all = parts.concat();
-            self.sent = all[..self.room.min(all.len())].to_vec();
+            self.sent = all[..self.capacity.min(all.len())].to_vec();
             self.sent.len()
         }
 
-        fn keep(&mut self, rest: Vec<u8>) {
+        fn queue_unsent(&mut self, rest: Vec<u8>) {
             self.rest = Some(rest);
         }
     }
 
     #[test]
-    fn an_outlet_gets_a_string_where_it_lies() {
+    fn a_sink_sends_a_string_without_copying() {
         // However much the socket accepts, the client gets the same bytes, including those encoded
         // earlier. A reply that does not fit sends nothing, and a short string is copied.
-        let string: Vec<u8> = (0..OUTLET_LEN_MIN).map(|at| at as u8).collect();
+        let string: Vec<u8> = (0..SINK_LEN_MIN).map(|at| at as u8).collect();
         let whole = [b"+OK\r\n$32768\r\n", &string[..], b"\r\n"].concat();
-        for room in [0, 3, 5, 12, 13, 14, 20_000, whole.len() - 1, whole.len(), usize::MAX] {
-            let mut socket = Socket { room, sent: vec![], rest: None };
+        for capacity in [0, 3, 5, 12, 13, 14, 20_000, whole.len() - 1, whole.len(), usize::MAX] {
+            let mut socket = LimitedSocket { capacity, sent: vec![], rest: None };
             let mut out = b"+OK\r\n".to_vec();
             let mut reply = Reply::new(&mut out, Protocol::Resp2);
-            reply.outlet = Some(&mut socket);
+            reply.sink = Some(&mut socket);
             reply.bulk_pieces(string.len(), string.chunks(10_000));
-            let behind = socket.rest.as_ref().unwrap_or(&out);
-            assert!([&socket.sent[..], behind].concat() == whole, "room for {room}");
+            let tail = socket.rest.as_ref().unwrap_or(&out);
+            assert!([&socket.sent[..], tail].concat() == whole, "room for {capacity}");
         }
         let cases = [(string.len() - 1, &string[..], true), (usize::MAX, b"short", false)];
-        for (room, string, is_cut) in cases {
-            let mut socket = Socket { room: usize::MAX, sent: vec![], rest: None };
+        for (capacity, string, is_truncated) in cases {
+            let mut socket = LimitedSocket { capacity: usize::MAX, sent: vec![], rest: None };
             let mut out = Vec::new();
-            let mut reply = Reply::within(&mut out, Protocol::Resp2, room);
-            reply.outlet = Some(&mut socket);
+            let mut reply = Reply::with_limit(&mut out, Protocol::Resp2, capacity);
+            reply.sink = Some(&mut socket);
             reply.bulk_pieces(string.len(), [string].into_iter());
-            assert_eq!((reply.is_cut(), out.is_empty()), (is_cut, is_cut));
+            assert_eq!((reply.is_truncated(), out.is_empty()), (is_truncated, is_truncated));
             assert!(socket.sent.is_empty() && socket.rest.is_none());
         }
-        let mut socket = Socket { room: usize::MAX, sent: vec![], rest: None };
+        let mut socket = LimitedSocket { capacity: usize::MAX, sent: vec![], rest: None };
         let mut out = b"+OK\r\n".to_vec();
         let mut reply = Reply::new(&mut out, Protocol::Resp2);
-        reply.outlet = Some(&mut socket);
+        reply.sink = Some(&mut socket);
         reply.bulk_pieces(string.len(), string.chunks(100));
         assert!(out == whole && socket.sent.is_empty(), "many short pieces are copied");
     }

@@ -1,7 +1,7 @@
 //! A request: one command with its arguments, as ranges into the received bytes.
 //!
 //! - [`Args`] is what a command sees: a `Copy` view of bytes and ranges. Index 0 is the name.
-//! - [`Requests`] is a batch that the decoder fills. It has all ranges in one vector. So a batch
+//! - [`ArgsBatch`] is a batch that the decoder fills. It has all ranges in one vector. So a batch
 //!   that is cleared and filled again allocates nothing.
 //! - [`OwnedArgs`] owns its bytes. It is for requests that wait, change, or go to another core.
 //! - [`encode`] writes a request as clients send it.
@@ -14,8 +14,8 @@ use std::ops::Index;
 
 use crate::reply::{Protocol, Reply};
 
-/// The number of ranges for which [`Requests`] retains memory when it is cleared: 512 KiB.
-const RANGES_KEPT: usize = 64 * 1024;
+/// The number of ranges for which [`ArgsBatch`] retains memory when it is cleared: 512 KiB.
+const RANGES_RETAINED: usize = 64 * 1024;
 
 /// The byte range of one argument within its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl ArgRange {
         Self { start: self.start + by, end: self.end + by }
     }
 
-    fn of(self, bytes: &[u8]) -> &[u8] {
+    fn slice(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.start as usize..self.end as usize]
     }
 }
@@ -67,12 +67,12 @@ impl<'a> Args<'a> {
 
     /// Argument `i`, for as long as the bytes live.
     pub fn get(&self, i: usize) -> Option<&'a [u8]> {
-        self.ranges.get(i).map(|range| range.of(self.bytes))
+        self.ranges.get(i).map(|range| range.slice(self.bytes))
     }
 
     /// All arguments in order.
-    pub fn iter(&self) -> Iter<'a> {
-        Iter { bytes: self.bytes, ranges: self.ranges.iter() }
+    pub fn iter(&self) -> ArgsIter<'a> {
+        ArgsIter { bytes: self.bytes, ranges: self.ranges.iter() }
     }
 
     /// The arguments from `i` on. Panics if there are fewer than `i`.
@@ -113,15 +113,15 @@ impl Index<usize> for Args<'_> {
     type Output = [u8];
 
     fn index(&self, i: usize) -> &[u8] {
-        self.ranges[i].of(self.bytes)
+        self.ranges[i].slice(self.bytes)
     }
 }
 
 impl<'a> IntoIterator for Args<'a> {
     type Item = &'a [u8];
-    type IntoIter = Iter<'a>;
+    type IntoIter = ArgsIter<'a>;
 
-    fn into_iter(self) -> Iter<'a> {
+    fn into_iter(self) -> ArgsIter<'a> {
         self.iter()
     }
 }
@@ -142,16 +142,16 @@ impl fmt::Debug for Args<'_> {
 
 /// An iterator over [`Args`].
 #[derive(Clone)]
-pub struct Iter<'a> {
+pub struct ArgsIter<'a> {
     bytes: &'a [u8],
     ranges: std::slice::Iter<'a, ArgRange>,
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for ArgsIter<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
-        self.ranges.next().map(|range| range.of(self.bytes))
+        self.ranges.next().map(|range| range.slice(self.bytes))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -159,14 +159,14 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-impl DoubleEndedIterator for Iter<'_> {
+impl DoubleEndedIterator for ArgsIter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.ranges.next_back().map(|range| range.of(self.bytes))
+        self.ranges.next_back().map(|range| range.slice(self.bytes))
     }
 }
 
-impl ExactSizeIterator for Iter<'_> {}
-impl FusedIterator for Iter<'_> {}
+impl ExactSizeIterator for ArgsIter<'_> {}
+impl FusedIterator for ArgsIter<'_> {}
 
 /// A request that owns its bytes.
 #[derive(Clone, Default)]
@@ -183,7 +183,7 @@ impl OwnedArgs {
 
     /// The arguments at `ranges` of `bytes`, which are not copied. Reading a range outside of
     /// `bytes` panics.
-    pub fn within(bytes: Vec<u8>, ranges: Vec<ArgRange>) -> Self {
+    pub fn from_parts(bytes: Vec<u8>, ranges: Vec<ArgRange>) -> Self {
         Self { bytes, ranges }
     }
 
@@ -248,16 +248,16 @@ impl fmt::Debug for OwnedArgs {
 
 /// A batch of requests, all in the same bytes.
 #[derive(Clone, Debug, Default)]
-pub struct Requests {
+pub struct ArgsBatch {
     ranges: Vec<ArgRange>,
-    heads: Vec<Head>,
+    entries: Vec<RequestEntry>,
     /// Lines of inline requests before they were unescaped, with their positions.
     originals: Vec<(u32, Vec<u8>)>,
 }
 
 /// One request of a batch.
 #[derive(Clone, Copy, Debug)]
-struct Head {
+struct RequestEntry {
     /// Its first range among those of the batch.
     first: u32,
     /// Number of its ranges.
@@ -266,9 +266,9 @@ struct Head {
     end: u32,
 }
 
-const _: () = assert!(size_of::<Head>() == 12);
+const _: () = assert!(size_of::<RequestEntry>() == 12);
 
-impl Requests {
+impl ArgsBatch {
     /// An empty batch.
     pub fn new() -> Self {
         Self::default()
@@ -276,34 +276,34 @@ impl Requests {
 
     /// Removes all requests. Keeps memory for more, up to a limit.
     pub fn clear(&mut self) {
-        if self.ranges.capacity() > RANGES_KEPT {
+        if self.ranges.capacity() > RANGES_RETAINED {
             *self = Self::default();
         }
         self.ranges.clear();
-        self.heads.clear();
+        self.entries.clear();
         self.originals.clear();
     }
 
     /// The number of requests.
     pub fn len(&self) -> usize {
-        self.heads.len()
+        self.entries.len()
     }
 
     /// Whether there is no request.
     pub fn is_empty(&self) -> bool {
-        self.heads.is_empty()
+        self.entries.is_empty()
     }
 
     /// The arguments of request `i`. `bytes` are those that it was decoded from.
     pub fn args<'a>(&'a self, i: usize, bytes: &'a [u8]) -> Args<'a> {
-        let head = self.heads[i];
-        let first = head.first as usize;
-        Args { bytes, ranges: &self.ranges[first..first + head.argc as usize] }
+        let entry = self.entries[i];
+        let first = entry.first as usize;
+        Args { bytes, ranges: &self.ranges[first..first + entry.argc as usize] }
     }
 
     /// Position in the bytes after request `i`.
     pub fn end(&self, i: usize) -> usize {
-        self.heads[i].end as usize
+        self.entries[i].end as usize
     }
 
     /// Appends a copy of `args` as one more request, and its bytes to `bytes`. Batches for other
@@ -330,7 +330,7 @@ impl Requests {
     pub fn memory(&self) -> usize {
         let lines: usize = self.originals.iter().map(|(_, line)| line.capacity()).sum();
         self.ranges.capacity() * size_of::<ArgRange>()
-            + self.heads.capacity() * size_of::<Head>()
+            + self.entries.capacity() * size_of::<RequestEntry>()
             + self.originals.capacity() * size_of::<(u32, Vec<u8>)>()
             + lines
     }
@@ -348,7 +348,7 @@ impl Requests {
     /// Makes a request of the ranges pushed since `first`.
     pub(crate) fn finish(&mut self, first: usize, end: u32) {
         let argc = self.ranges.len() - first;
-        self.heads.push(Head { first: position(first), argc: position(argc), end });
+        self.entries.push(RequestEntry { first: position(first), argc: position(argc), end });
     }
 
     /// Drops the ranges pushed since `first`.
@@ -364,20 +364,20 @@ impl Requests {
 
 /// Encodes a request as clients send it: an array of bulk strings.
 #[must_use]
-pub fn encode(words: &[&[u8]]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum::<usize>() + 16);
-    encode_into(&mut out, words.iter().copied());
+pub fn encode(args: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(args.iter().map(|arg| arg.len() + 16).sum::<usize>() + 16);
+    encode_into(&mut out, args.iter().copied());
     out
 }
 
 /// Appends such a request.
 pub fn encode_into<'a>(
     out: &mut Vec<u8>,
-    words: impl IntoIterator<Item = &'a [u8], IntoIter: ExactSizeIterator>,
+    args: impl IntoIterator<Item = &'a [u8], IntoIter: ExactSizeIterator>,
 ) {
-    let (words, mut request) = (words.into_iter(), Reply::new(out, Protocol::Resp2));
-    request.array(words.len());
-    words.for_each(|word| request.bulk(word));
+    let (args, mut request) = (args.into_iter(), Reply::new(out, Protocol::Resp2));
+    request.array(args.len());
+    args.for_each(|arg| request.bulk(arg));
 }
 
 /// Appends `arg` to `bytes` and returns its range.
@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn args_are_looked_at_in_every_way() {
+    fn all_accessors_show_the_same_arguments() {
         // Index, `get`, iteration from both ends, `from` and `first` all show the same arguments.
         let owned: OwnedArgs = [&b"SET"[..], b"k", b"", b"v\n"].into_iter().collect();
         let args = owned.as_args();
@@ -417,7 +417,7 @@ mod tests {
     fn a_batch_keeps_requests_apart() {
         // Requests appended to a batch are read back, also after it was cleared. Refilling it
         // allocates nothing.
-        let (mut batch, mut bytes) = (Requests::new(), Vec::new());
+        let (mut batch, mut bytes) = (ArgsBatch::new(), Vec::new());
         for _ in 0..3 {
             batch.clear();
             bytes.clear();
@@ -435,11 +435,11 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_gives_back_what_is_beyond_reason() {
+    fn a_batch_releases_excess_memory() {
         // A batch releases the memory of a request with very many arguments.
-        let (mut batch, mut bytes) = (Requests::new(), Vec::new());
-        batch.append(&mut bytes, std::iter::repeat_n(&b"x"[..], RANGES_KEPT + 1));
-        assert!(batch.memory() > RANGES_KEPT * size_of::<ArgRange>());
+        let (mut batch, mut bytes) = (ArgsBatch::new(), Vec::new());
+        batch.append(&mut bytes, std::iter::repeat_n(&b"x"[..], RANGES_RETAINED + 1));
+        assert!(batch.memory() > RANGES_RETAINED * size_of::<ArgRange>());
         batch.clear();
         assert_eq!(batch.memory(), 0);
     }

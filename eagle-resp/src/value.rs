@@ -1,7 +1,7 @@
-//! [`Value`] is a decoded reply. It is used by clients and tests, and for merging the replies of
-//! several shards.
+//! [`RespValue`] is a decoded reply. It is used by clients and tests, and for merging the replies
+//! of several shards.
 //!
-//! - [`Value::parse`] builds an owned tree.
+//! - [`RespValue::parse`] builds an owned tree.
 //! - [`skip`] finds where a reply ends. It neither allocates nor recurses.
 //! - [`array_header`] reads the header of an array. With it, the arrays of several shards are
 //!   joined as bytes.
@@ -23,7 +23,7 @@ const LINE_LEN_MAX: usize = 1024 * 1024;
 
 /// A reply of RESP2 or RESP3.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub enum RespValue {
     /// `+`: a simple string.
     Simple(Vec<u8>),
     /// `-` or `!`: an error, with its code and message.
@@ -35,13 +35,13 @@ pub enum Value {
     /// `_`, `$-1` or `*-1`: no value.
     Null,
     /// `*`
-    Array(Vec<Value>),
+    Array(Vec<RespValue>),
     /// `%`: pairs in the order received.
-    Map(Vec<(Value, Value)>),
+    Map(Vec<(RespValue, RespValue)>),
     /// `~`
-    Set(Vec<Value>),
+    Set(Vec<RespValue>),
     /// `>`: a push message.
-    Push(Vec<Value>),
+    Push(Vec<RespValue>),
     /// `,`
     Double(f64),
     /// `#`
@@ -56,12 +56,12 @@ pub enum Value {
         text: Vec<u8>,
     },
     /// `|`: attribute pairs, and the value that they describe.
-    Attribute(Vec<(Value, Value)>, Box<Value>),
+    Attribute(Vec<(RespValue, RespValue)>, Box<RespValue>),
 }
 
 /// Why bytes are not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueError {
+pub enum RespValueError {
     /// No reply begins with this byte.
     Kind(u8),
     /// The line of a header or a short value is invalid for its type, or is unterminated.
@@ -72,7 +72,7 @@ pub enum ValueError {
     TooDeep,
 }
 
-impl fmt::Display for ValueError {
+impl fmt::Display for RespValueError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kind(byte) => write!(f, "no reply begins with '{}'", byte.escape_ascii()),
@@ -83,11 +83,11 @@ impl fmt::Display for ValueError {
     }
 }
 
-impl std::error::Error for ValueError {}
+impl std::error::Error for RespValueError {}
 
-impl Value {
+impl RespValue {
     /// Reads the reply at the start of `bytes`, and its length. `None` if it is incomplete.
-    pub fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, ValueError> {
+    pub fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, RespValueError> {
         let mut at = 0;
         let value = parse_at(bytes, &mut at, 0)?;
         Ok(value.map(|value| (value, at)))
@@ -95,16 +95,16 @@ impl Value {
 }
 
 /// The length of the reply at the start of `bytes`, at any depth. `None` if it is incomplete.
-pub fn skip(bytes: &[u8]) -> Result<Option<usize>, ValueError> {
+pub fn skip(bytes: &[u8]) -> Result<Option<usize>, RespValueError> {
     let mut at = 0;
     let mut left = 1usize;
     while left > 0 {
-        let Some(item) = item(bytes, &mut at)? else {
+        let Some(next_item) = parse_item(bytes, &mut at)? else {
             return Ok(None);
         };
-        left = match item {
-            Item::Parts(_, n) => (left - 1).saturating_add(n),
-            Item::Attribute(n) => left.saturating_add(n),
+        left = match next_item {
+            ReplyItem::Parts(_, n) => (left - 1).saturating_add(n),
+            ReplyItem::Attribute(n) => left.saturating_add(n),
             _ => left - 1,
         };
     }
@@ -113,11 +113,11 @@ pub fn skip(bytes: &[u8]) -> Result<Option<usize>, ValueError> {
 
 /// The number of parts and the length of the header, if the reply is an array, a set or a push.
 /// `None` if it is another reply or null, or if its header is incomplete.
-pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, ValueError> {
+pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, RespValueError> {
     let mut at = 0;
     Ok(match bytes.first() {
-        Some(b'*' | b'~' | b'>') => match item(bytes, &mut at)? {
-            Some(Item::Parts(_, n)) => Some((n, at)),
+        Some(b'*' | b'~' | b'>') => match parse_item(bytes, &mut at)? {
+            Some(ReplyItem::Parts(_, n)) => Some((n, at)),
             _ => None,
         },
         _ => None,
@@ -125,7 +125,7 @@ pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, ValueError> 
 }
 
 /// A parsed header, with its value if it is a scalar.
-enum Item<'a> {
+enum ReplyItem<'a> {
     Leaf(u8, &'a [u8]),
     Null,
     /// The kind, and the number of replies that follow as parts.
@@ -134,82 +134,89 @@ enum Item<'a> {
     Attribute(usize),
 }
 
-fn item<'a>(bytes: &'a [u8], at: &mut usize) -> Result<Option<Item<'a>>, ValueError> {
+fn parse_item<'a>(
+    bytes: &'a [u8],
+    at: &mut usize,
+) -> Result<Option<ReplyItem<'a>>, RespValueError> {
     let Some(&kind) = bytes.get(*at) else {
         return Ok(None);
     };
     if !b"+-:$*%~>,#(=!|_".contains(&kind) {
-        return Err(ValueError::Kind(kind));
+        return Err(RespValueError::Kind(kind));
     }
     let rest = &bytes[*at + 1..];
     let Some(len) = memchr(b'\r', &rest[..rest.len().min(LINE_LEN_MAX)]) else {
-        return if rest.len() >= LINE_LEN_MAX { Err(ValueError::Line) } else { Ok(None) };
+        return if rest.len() >= LINE_LEN_MAX { Err(RespValueError::Line) } else { Ok(None) };
     };
     match rest.get(len + 1) {
         None => return Ok(None),
         Some(b'\n') => {}
-        Some(_) => return Err(ValueError::Line),
+        Some(_) => return Err(RespValueError::Line),
     }
     let line = &rest[..len];
     let next = *at + 1 + len + 2;
-    let number = || parse_i64(line).ok_or(ValueError::Line);
+    let number = || parse_i64(line).ok_or(RespValueError::Line);
     let found = match kind {
         b'$' | b'=' | b'!' => match usize::try_from(number()?) {
             Ok(len) => {
-                let Some(behind) = bytes[next..].get(len..) else {
+                let Some(after) = bytes[next..].get(len..) else {
                     return Ok(None);
                 };
-                if behind.len() < 2 {
+                if after.len() < 2 {
                     return Ok(None);
                 }
-                if !behind.starts_with(b"\r\n") {
-                    return Err(ValueError::BulkEnd);
+                if !after.starts_with(b"\r\n") {
+                    return Err(RespValueError::BulkEnd);
                 }
                 *at = next + len + 2;
-                return Ok(Some(Item::Leaf(kind, &bytes[next..next + len])));
+                return Ok(Some(ReplyItem::Leaf(kind, &bytes[next..next + len])));
             }
-            Err(_) if line == b"-1" && kind == b'$' => Item::Null,
-            Err(_) => return Err(ValueError::Line),
+            Err(_) if line == b"-1" && kind == b'$' => ReplyItem::Null,
+            Err(_) => return Err(RespValueError::Line),
         },
         b'*' | b'~' | b'>' | b'%' | b'|' => match usize::try_from(number()?) {
-            Ok(n) if kind == b'%' => Item::Parts(kind, n.saturating_mul(2)),
-            Ok(n) if kind == b'|' => Item::Attribute(n.saturating_mul(2)),
-            Ok(n) => Item::Parts(kind, n),
-            Err(_) if line == b"-1" && kind == b'*' => Item::Null,
-            Err(_) => return Err(ValueError::Line),
+            Ok(n) if kind == b'%' => ReplyItem::Parts(kind, n.saturating_mul(2)),
+            Ok(n) if kind == b'|' => ReplyItem::Attribute(n.saturating_mul(2)),
+            Ok(n) => ReplyItem::Parts(kind, n),
+            Err(_) if line == b"-1" && kind == b'*' => ReplyItem::Null,
+            Err(_) => return Err(RespValueError::Line),
         },
-        b'_' if line.is_empty() => Item::Null,
-        b'_' => return Err(ValueError::Line),
-        _ => Item::Leaf(kind, line),
+        b'_' if line.is_empty() => ReplyItem::Null,
+        b'_' => return Err(RespValueError::Line),
+        _ => ReplyItem::Leaf(kind, line),
     };
     *at = next;
     Ok(Some(found))
 }
 
-fn parse_at(bytes: &[u8], at: &mut usize, depth: usize) -> Result<Option<Value>, ValueError> {
+fn parse_at(
+    bytes: &[u8],
+    at: &mut usize,
+    depth: usize,
+) -> Result<Option<RespValue>, RespValueError> {
     if depth > DEPTH_MAX {
-        return Err(ValueError::TooDeep);
+        return Err(RespValueError::TooDeep);
     }
-    let Some(item) = item(bytes, at)? else {
+    let Some(next_item) = parse_item(bytes, at)? else {
         return Ok(None);
     };
-    Ok(Some(match item {
-        Item::Null => Value::Null,
-        Item::Leaf(kind, text) => leaf(kind, text)?,
-        Item::Parts(b'%', n) => match pairs(bytes, at, depth, n)? {
-            Some(pairs) => Value::Map(pairs),
+    Ok(Some(match next_item {
+        ReplyItem::Null => RespValue::Null,
+        ReplyItem::Leaf(kind, text) => parse_leaf(kind, text)?,
+        ReplyItem::Parts(b'%', n) => match pairs(bytes, at, depth, n)? {
+            Some(pairs) => RespValue::Map(pairs),
             None => return Ok(None),
         },
-        Item::Attribute(n) => {
+        ReplyItem::Attribute(n) => {
             let Some(pairs) = pairs(bytes, at, depth, n)? else {
                 return Ok(None);
             };
             let Some(value) = parse_at(bytes, at, depth + 1)? else {
                 return Ok(None);
             };
-            Value::Attribute(pairs, Box::new(value))
+            RespValue::Attribute(pairs, Box::new(value))
         }
-        Item::Parts(kind, n) => {
+        ReplyItem::Parts(kind, n) => {
             let mut parts = Vec::new();
             for _ in 0..n {
                 let Some(part) = parse_at(bytes, at, depth + 1)? else {
@@ -218,9 +225,9 @@ fn parse_at(bytes: &[u8], at: &mut usize, depth: usize) -> Result<Option<Value>,
                 parts.push(part);
             }
             match kind {
-                b'*' => Value::Array(parts),
-                b'~' => Value::Set(parts),
-                _ => Value::Push(parts),
+                b'*' => RespValue::Array(parts),
+                b'~' => RespValue::Set(parts),
+                _ => RespValue::Push(parts),
             }
         }
     }))
@@ -232,7 +239,7 @@ fn pairs(
     at: &mut usize,
     depth: usize,
     n: usize,
-) -> Result<Option<Vec<(Value, Value)>>, ValueError> {
+) -> Result<Option<Vec<(RespValue, RespValue)>>, RespValueError> {
     let mut pairs = Vec::new();
     for _ in 0..n / 2 {
         let Some(key) = parse_at(bytes, at, depth + 1)? else {
@@ -246,36 +253,36 @@ fn pairs(
     Ok(Some(pairs))
 }
 
-fn leaf(kind: u8, text: &[u8]) -> Result<Value, ValueError> {
+fn parse_leaf(kind: u8, text: &[u8]) -> Result<RespValue, RespValueError> {
     Ok(match kind {
-        b'+' => Value::Simple(text.to_vec()),
-        b'-' | b'!' => Value::Error(text.to_vec()),
-        b':' => Value::Integer(
-            parse_i64(text.strip_prefix(b"+").unwrap_or(text)).ok_or(ValueError::Line)?,
+        b'+' => RespValue::Simple(text.to_vec()),
+        b'-' | b'!' => RespValue::Error(text.to_vec()),
+        b':' => RespValue::Integer(
+            parse_i64(text.strip_prefix(b"+").unwrap_or(text)).ok_or(RespValueError::Line)?,
         ),
-        b'$' => Value::Bulk(text.to_vec()),
+        b'$' => RespValue::Bulk(text.to_vec()),
         b',' => {
-            let text = std::str::from_utf8(text).map_err(|_| ValueError::Line)?;
-            Value::Double(text.parse().map_err(|_| ValueError::Line)?)
+            let text = std::str::from_utf8(text).map_err(|_| RespValueError::Line)?;
+            RespValue::Double(text.parse().map_err(|_| RespValueError::Line)?)
         }
         b'#' => match text {
-            b"t" => Value::Boolean(true),
-            b"f" => Value::Boolean(false),
-            _ => return Err(ValueError::Line),
+            b"t" => RespValue::Boolean(true),
+            b"f" => RespValue::Boolean(false),
+            _ => return Err(RespValueError::Line),
         },
         b'(' => {
             let digits =
                 text.strip_prefix(b"-").or_else(|| text.strip_prefix(b"+")).unwrap_or(text);
             if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
-                return Err(ValueError::Line);
+                return Err(RespValueError::Line);
             }
-            Value::BigNumber(text.to_vec())
+            RespValue::BigNumber(text.to_vec())
         }
         _ => match text {
             [a, b, c, b':', text @ ..] => {
-                Value::Verbatim { format: [*a, *b, *c], text: text.to_vec() }
+                RespValue::Verbatim { format: [*a, *b, *c], text: text.to_vec() }
             }
-            _ => return Err(ValueError::Line),
+            _ => return Err(RespValueError::Line),
         },
     })
 }
@@ -285,13 +292,13 @@ mod tests {
     use super::*;
     use crate::{Protocol, Reply};
 
-    fn bulk(text: &str) -> Value {
-        Value::Bulk(text.into())
+    fn bulk(text: &str) -> RespValue {
+        RespValue::Bulk(text.into())
     }
 
     /// Encoded replies and their values.
-    fn samples() -> Vec<(&'static [u8], Value)> {
-        use Value::*;
+    fn samples() -> Vec<(&'static [u8], RespValue)> {
+        use RespValue::*;
         vec![
             (b"+OK\r\n", Simple(b"OK".to_vec())),
             (b"+\r\n", Simple(b"".to_vec())),
@@ -333,22 +340,26 @@ mod tests {
             let shown = bytes.escape_ascii();
             for follows in [&b""[..], b"+next\r\n", b"\xff"] {
                 let more = [bytes, follows].concat();
-                assert_eq!(Value::parse(&more), Ok(Some((value.clone(), bytes.len()))), "{shown}");
+                assert_eq!(
+                    RespValue::parse(&more),
+                    Ok(Some((value.clone(), bytes.len()))),
+                    "{shown}"
+                );
                 assert_eq!(skip(&more), Ok(Some(bytes.len())), "{shown}");
             }
             for len in 0..bytes.len() {
-                assert_eq!(Value::parse(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
+                assert_eq!(RespValue::parse(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
                 assert_eq!(skip(&bytes[..len]), Ok(None), "{len} bytes of {shown}");
             }
         }
     }
 
     #[test]
-    fn malformed_replies_are_told() {
+    fn malformed_replies_are_reported() {
         // Bytes that no server should send are an error. They never cause a panic, or an allocation
         // larger than the input.
-        use ValueError::*;
-        let rows: &[(&[u8], ValueError)] = &[
+        use RespValueError::*;
+        let rows: &[(&[u8], RespValueError)] = &[
             (b"x\r\n", Kind(b'x')),
             (b"\r\n", Kind(b'\r')),
             (b":\r\n", Line),
@@ -369,10 +380,10 @@ mod tests {
             (b"*1\r\nx\r\n", Kind(b'x')),
         ];
         for (bytes, error) in rows {
-            assert_eq!(Value::parse(bytes), Err(*error), "{}", bytes.escape_ascii());
+            assert_eq!(RespValue::parse(bytes), Err(*error), "{}", bytes.escape_ascii());
         }
-        assert_eq!(Value::parse(&[b'+'; LINE_LEN_MAX + 1]), Err(Line));
-        assert_eq!(Value::parse(b"*9223372036854775807\r\n:1\r\n"), Ok(None));
+        assert_eq!(RespValue::parse(&[b'+'; LINE_LEN_MAX + 1]), Err(Line));
+        assert_eq!(RespValue::parse(b"*9223372036854775807\r\n:1\r\n"), Ok(None));
         assert_eq!(skip(b"%9223372036854775807\r\n%9223372036854775807\r\n"), Ok(None));
         assert_eq!(skip(b"$9223372036854775807\r\n"), Ok(None));
     }
@@ -381,8 +392,8 @@ mod tests {
     fn depth_is_bounded() {
         // The deepest allowed value is read, and a deeper one is refused. Skipping takes any depth.
         let nested = |depth: usize| [b"*1\r\n".repeat(depth), b":1\r\n".to_vec()].concat();
-        assert!(matches!(Value::parse(&nested(DEPTH_MAX)), Ok(Some(_))));
-        assert_eq!(Value::parse(&nested(DEPTH_MAX + 1)), Err(ValueError::TooDeep));
+        assert!(matches!(RespValue::parse(&nested(DEPTH_MAX)), Ok(Some(_))));
+        assert_eq!(RespValue::parse(&nested(DEPTH_MAX + 1)), Err(RespValueError::TooDeep));
         let deep = nested(100_000);
         assert_eq!(skip(&deep), Ok(Some(deep.len())));
     }
@@ -399,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reply_writes_value_reads() {
+    fn encoded_replies_parse_to_the_same_value() {
         // Random trees that the encoder writes are read back unchanged.
         let mut random = crate::test_random();
         for _ in 0..2000 {
@@ -407,65 +418,65 @@ mod tests {
             let mut out = Vec::new();
             write(&value, &mut Reply::new(&mut out, Protocol::Resp3));
             assert_eq!(skip(&out), Ok(Some(out.len())));
-            assert_eq!(Value::parse(&out), Ok(Some((value, out.len()))));
+            assert_eq!(RespValue::parse(&out), Ok(Some((value, out.len()))));
         }
     }
 
-    fn random_value(random: &mut fastrand::Rng, depth: u32) -> Value {
+    fn random_value(random: &mut fastrand::Rng, depth: u32) -> RespValue {
         let mut text =
             |n| (0..random.usize(..n)).map(|_| random.u8(b' '..b'~')).collect::<Vec<u8>>();
         let text = text(30);
         let parts = if depth == 0 { 0 } else { random.usize(..4) };
         let part = |random: &mut fastrand::Rng| random_value(random, depth.saturating_sub(1));
         match random.u8(..13) {
-            0 => Value::Simple(text),
-            1 => Value::Error(text),
-            2 => Value::Integer(random.i64(..) >> random.u32(..64)),
-            3 => Value::Bulk(text),
-            4 => Value::Null,
-            5 => Value::Array((0..parts).map(|_| part(random)).collect()),
-            6 => Value::Map((0..parts).map(|_| (part(random), part(random))).collect()),
-            7 => Value::Set((0..parts).map(|_| part(random)).collect()),
-            8 => Value::Push((0..parts).map(|_| part(random)).collect()),
-            9 => Value::Double(random.f64() * 1e6),
-            10 => Value::Boolean(random.bool()),
-            11 => Value::BigNumber(random.u64(..).to_string().into_bytes()),
-            _ => Value::Verbatim { format: *b"mkd", text },
+            0 => RespValue::Simple(text),
+            1 => RespValue::Error(text),
+            2 => RespValue::Integer(random.i64(..) >> random.u32(..64)),
+            3 => RespValue::Bulk(text),
+            4 => RespValue::Null,
+            5 => RespValue::Array((0..parts).map(|_| part(random)).collect()),
+            6 => RespValue::Map((0..parts).map(|_| (part(random), part(random))).collect()),
+            7 => RespValue::Set((0..parts).map(|_| part(random)).collect()),
+            8 => RespValue::Push((0..parts).map(|_| part(random)).collect()),
+            9 => RespValue::Double(random.f64() * 1e6),
+            10 => RespValue::Boolean(random.bool()),
+            11 => RespValue::BigNumber(random.u64(..).to_string().into_bytes()),
+            _ => RespValue::Verbatim { format: *b"mkd", text },
         }
     }
 
-    fn write(value: &Value, reply: &mut Reply<'_>) {
+    fn write(value: &RespValue, reply: &mut Reply<'_>) {
         let utf8 = |text: &[u8]| String::from_utf8(text.to_vec()).expect("ASCII");
         match value {
-            Value::Simple(text) => reply.simple(&utf8(text)),
-            Value::Error(text) => reply.error_bytes(text),
-            Value::Integer(n) => reply.integer(*n),
-            Value::Bulk(text) => reply.bulk(text),
-            Value::Null => reply.null(),
-            Value::Array(parts) => {
+            RespValue::Simple(text) => reply.simple(&utf8(text)),
+            RespValue::Error(text) => reply.error_bytes(text),
+            RespValue::Integer(n) => reply.integer(*n),
+            RespValue::Bulk(text) => reply.bulk(text),
+            RespValue::Null => reply.null(),
+            RespValue::Array(parts) => {
                 reply.array(parts.len());
                 parts.iter().for_each(|part| write(part, reply));
             }
-            Value::Set(parts) => {
+            RespValue::Set(parts) => {
                 reply.set(parts.len());
                 parts.iter().for_each(|part| write(part, reply));
             }
-            Value::Push(parts) => {
+            RespValue::Push(parts) => {
                 reply.push(parts.len());
                 parts.iter().for_each(|part| write(part, reply));
             }
-            Value::Map(pairs) => {
+            RespValue::Map(pairs) => {
                 reply.map(pairs.len());
                 for (key, value) in pairs {
                     write(key, reply);
                     write(value, reply);
                 }
             }
-            Value::Double(n) => reply.double(*n),
-            Value::Boolean(yes) => reply.boolean(*yes),
-            Value::BigNumber(digits) => reply.big_number(&utf8(digits)),
-            Value::Verbatim { format, text } => reply.verbatim(&utf8(format), text),
-            Value::Attribute(..) => unreachable!("not generated"),
+            RespValue::Double(n) => reply.double(*n),
+            RespValue::Boolean(yes) => reply.boolean(*yes),
+            RespValue::BigNumber(digits) => reply.big_number(&utf8(digits)),
+            RespValue::Verbatim { format, text } => reply.verbatim(&utf8(format), text),
+            RespValue::Attribute(..) => unreachable!("not generated"),
         }
     }
 }

@@ -10,10 +10,13 @@ use crate::request::ArgRange;
 
 /// The line has an unclosed quote, or one that closes in the middle of an argument.
 #[derive(Debug)]
-pub(crate) struct Unbalanced;
+pub(crate) struct UnbalancedQuote;
 
 /// Splits `line`, which has no line ending, into arguments and pushes their ranges.
-pub(crate) fn split_in_place(line: &mut [u8], words: &mut Vec<ArgRange>) -> Result<(), Unbalanced> {
+pub(crate) fn split_in_place(
+    line: &mut [u8],
+    ranges: &mut Vec<ArgRange>,
+) -> Result<(), UnbalancedQuote> {
     let mut at = 0;
     loop {
         while at < line.len() && is_space(line[at]) {
@@ -24,8 +27,8 @@ pub(crate) fn split_in_place(line: &mut [u8], words: &mut Vec<ArgRange>) -> Resu
         }
         let start = at;
         let mut end = at;
-        at = word(line, at, &mut end)?;
-        words.push(ArgRange { start: start as u32, end: end as u32 });
+        at = read_arg(line, at, &mut end)?;
+        ranges.push(ArgRange { start: start as u32, end: end as u32 });
     }
 }
 
@@ -46,9 +49,9 @@ pub fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
 }
 
 /// Appends an argument in double quotes, with the escapes that [`split`] accepts.
-pub fn push_quoted(text: &mut Vec<u8>, word: &[u8]) {
+pub fn push_quoted(text: &mut Vec<u8>, arg: &[u8]) {
     text.push(b'"');
-    for byte in word {
+    for byte in arg {
         match byte {
             b'"' | b'\\' => text.extend([b'\\', *byte]),
             b'\n' => text.extend(b"\\n"),
@@ -67,7 +70,7 @@ pub fn push_quoted(text: &mut Vec<u8>, word: &[u8]) {
 }
 
 /// Unescapes the argument at `at` in place, advancing `end`. Returns the position after its text.
-fn word(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, Unbalanced> {
+fn read_arg(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, UnbalancedQuote> {
     let mut put = |line: &mut [u8], byte: u8| {
         line[*end] = byte;
         *end += 1;
@@ -77,13 +80,13 @@ fn word(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, Unbala
             None | Some(b' ' | b'\n' | b'\r' | b'\t') => return Ok(at),
             Some(&quote @ (b'"' | b'\'')) => {
                 at += 1;
-                while let Some((byte, len)) = quoted(&line[at..], quote)? {
+                while let Some((byte, len)) = next_quoted_byte(&line[at..], quote)? {
                     put(line, byte);
                     at += len;
                 }
                 at += 1;
                 return match line.get(at) {
-                    Some(&next) if !is_space(next) => Err(Unbalanced),
+                    Some(&next) if !is_space(next) => Err(UnbalancedQuote),
                     _ => Ok(at),
                 };
             }
@@ -96,18 +99,18 @@ fn word(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, Unbala
 }
 
 /// The next byte between quotes and the length of its encoding; `None` at the closing quote.
-fn quoted(rest: &[u8], quote: u8) -> Result<Option<(u8, usize)>, Unbalanced> {
+fn next_quoted_byte(rest: &[u8], quote: u8) -> Result<Option<(u8, usize)>, UnbalancedQuote> {
     Ok(Some(match (quote, rest) {
         (b'"', [b'\\', b'x', high, low, ..])
             if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
         {
-            (hex(*high) << 4 | hex(*low), 4)
+            (hex_value(*high) << 4 | hex_value(*low), 4)
         }
         (b'"', [b'\\', escaped, ..]) => (unescape(*escaped), 2),
         (b'\'', [b'\\', b'\'', ..]) => (b'\'', 2),
         (_, [byte, ..]) if *byte == quote => return Ok(None),
         (_, [byte, ..]) => (*byte, 1),
-        (_, []) => return Err(Unbalanced),
+        (_, []) => return Err(UnbalancedQuote),
     }))
 }
 
@@ -122,7 +125,7 @@ fn unescape(escaped: u8) -> u8 {
     }
 }
 
-fn hex(digit: u8) -> u8 {
+fn hex_value(digit: u8) -> u8 {
     match digit {
         b'0'..=b'9' => digit - b'0',
         _ => (digit | 0x20) - b'a' + 10,
@@ -151,13 +154,13 @@ mod tests {
     }
 
     /// A line and its arguments.
-    type Row = (&'static [u8], Option<&'static [&'static [u8]]>);
+    type SplitCase = (&'static [u8], Option<&'static [&'static [u8]]>);
 
     #[test]
     fn lines_split_as_on_a_server() {
         // The arguments into which Redis 7.0.15 split each line, or `None` where it found
         // unbalanced quotes.
-        let rows: &[Row] = &[
+        let rows: &[SplitCase] = &[
             (b"", Some(&[])),
             (b" \t\r\x0b\x0c ", Some(&[])),
             (b"PING", Some(&[b"PING"])),
@@ -189,7 +192,7 @@ mod tests {
             (b"k \"a\"\0", None),
         ];
         for (line, expected) in rows {
-            let expected = expected.map(|words| words.iter().map(|word| word.to_vec()).collect());
+            let expected = expected.map(|words| words.iter().map(|arg| arg.to_vec()).collect());
             assert_eq!(words(line), expected, "{}", line.escape_ascii());
         }
     }

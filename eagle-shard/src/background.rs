@@ -8,7 +8,7 @@
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{SegmentId, Word},
+    dash::{IndexWord, SegmentId},
     keyspace::offset_of,
     memory::access_time::AGING_PERIOD_SECONDS,
     shard::Shard,
@@ -17,7 +17,7 @@ use crate::{
 
 /// How much work a slice may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct WorkBudget {
     /// Approximate number of records (or dozens of index entries) to examine.
     pub records: usize,
     /// Whether the core is idle, in which case the bound on dead space is lower.
@@ -26,88 +26,88 @@ pub struct Budget {
 
 /// The result of a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct WorkProgress {
     /// Records examined.
     pub records: usize,
     /// Whether more work is ready. If not, the next slice can wait for
     /// [`EXPIRY_ROUND_MS`](crate::EXPIRY_ROUND_MS).
-    pub more: bool,
+    pub has_more_work: bool,
 }
 
 /// Index entries that cost as much of the budget as one record.
-pub(crate) const ENTRIES_A_RECORD: usize = 32;
+pub(crate) const ENTRIES_PER_RECORD: usize = 32;
 
 /// Budget cost, in records, of releasing one slice of memory.
-const RECORDS_A_SLICE: usize = 64;
+const RECORDS_PER_SLICE: usize = 64;
 
 /// Progress of the pass that ages access stamps.
 #[derive(Default)]
-pub(crate) struct Aging {
+pub(crate) struct AgingPass {
     db: u16,
     segment: SegmentId,
     /// When the next pass begins.
     next_pass: UnixMs,
     /// Whether this pass resets all stamps, because their meaning has changed.
-    anew: bool,
+    reset: bool,
 }
 
-impl Aging {
+impl AgingPass {
     /// A pass that starts immediately and resets all stamps.
-    pub(crate) fn anew() -> Self {
-        Self { anew: true, ..Self::default() }
+    pub(crate) fn reset() -> Self {
+        Self { reset: true, ..Self::default() }
     }
 }
 
 impl Shard {
     /// Does a slice of background work.
-    pub fn background(&mut self, now: UnixMs, budget: Budget) -> Progress {
+    pub fn run_background(&mut self, now: UnixMs, budget: WorkBudget) -> WorkProgress {
         self.set_time(now);
         // The last command may have come from the primary, and those do not expire keys.
-        self.manner.replays = false;
-        self.log.tend_kept();
+        self.exec_options.is_replicated = false;
+        self.log.update_pins();
         let mut left = budget.records;
-        if !self.flushed.is_empty() {
-            left = left.saturating_sub(self.sweep_flushed(left));
+        if !self.lazy_free.is_empty() {
+            left = left.saturating_sub(self.sweep_lazy_free(left));
         }
-        if self.sweeps {
+        if self.active_expire {
             left = left.saturating_sub(self.sweep_expired(now, left));
             left = left.saturating_sub(self.expire_fields(now, left));
         }
-        left = left.saturating_sub(self.go_on_with_checkpoint(left));
-        left = left.saturating_sub(self.make_room_ahead(left));
+        left = left.saturating_sub(self.continue_checkpoint(left));
+        left = left.saturating_sub(self.free_memory_ahead(left));
         left = left.saturating_sub(self.compact(left, budget.is_idle));
         if budget.is_idle && self.is_quiet() && left > 0 {
             self.drop_spare_chunks();
-            self.clear_remains();
+            self.shrink_empty_shard();
             self.log.purge();
         }
         left = left.saturating_sub(self.build_indexes(left));
         left = left.saturating_sub(self.link_vectors(left));
-        left = left.saturating_sub(self.forget_dropped_indexes(left));
-        left = left.saturating_sub(self.age_heat(left));
+        left = left.saturating_sub(self.free_dropped_indexes(left));
+        left = left.saturating_sub(self.age_access_stamps(left));
         let is_behind = self.scrub_slice(now);
-        let has_more = self.give_back(left);
-        self.look_at_flushed(has_more);
-        let more = left == 0
+        let has_more = self.release_free_memory(left);
+        self.update_flush_state(has_more);
+        let has_more_work = left == 0
             || has_more
             || is_behind
             || self.checkpoint_has_more()
-            || self.builds_indexes() && self.replay.is_none()
-            || self.links_vectors()
+            || self.is_building_indexes() && self.replay.is_none()
+            || self.has_graph_work()
             || self.has_dropped_indexes();
-        Progress { records: budget.records - left, more }
+        WorkProgress { records: budget.records - left, has_more_work }
     }
 
     /// Returns memory of free extents to the OS: one slice, or more if the budget allows. Returns
     /// whether any is left.
-    fn give_back(&mut self, records: usize) -> bool {
-        let slices = 1 + records / RECORDS_A_SLICE;
-        (0..slices).all(|_| self.log.give_back())
+    fn release_free_memory(&mut self, records: usize) -> bool {
+        let slices = 1 + records / RECORDS_PER_SLICE;
+        (0..slices).all(|_| self.log.release_memory())
     }
 
     /// Ages access stamps, one index segment at a time, until the pass ends or the budget is spent.
     /// Returns the budget used. The same pass finds hashes with expiring fields.
-    pub(crate) fn age_heat(&mut self, records: usize) -> usize {
+    pub(crate) fn age_access_stamps(&mut self, records: usize) -> usize {
         let clock = self.clock;
         if clock < self.aging.next_pass {
             return 0;
@@ -117,26 +117,30 @@ impl Shard {
             let aging = &mut self.aging;
             let Some(database) = self.databases.get_mut(usize::from(aging.db)) else {
                 let next_pass = UnixMs(clock.0 + AGING_PERIOD_SECONDS * 1000 / 2);
-                *aging = Aging { next_pass, ..Aging::default() };
+                *aging = AgingPass { next_pass, ..AgingPass::default() };
                 break;
             };
-            let measure = self.evictor.measure();
-            let anew = aging.anew.then(|| measure.fresh(clock));
-            let heat = |heat: u16| anew.unwrap_or_else(|| measure.aged(heat, clock));
+            let measure = self.evictor.metric();
+            let reset_stamp = aging.reset.then(|| measure.initial_stamp(clock));
+            let aged_stamp = |aged_stamp: u16| {
+                reset_stamp.unwrap_or_else(|| measure.age_stamp(aged_stamp, clock))
+            };
             let db = DbId(aging.db);
-            let change = |word: Word| {
+            let change = |word: IndexWord| {
                 if word.tag() == TIMED_HASH.form.tag() {
                     timed.push(offset_of(word));
                 }
-                word.with_heat(heat(word.heat()))
+                word.with_access_stamp(aged_stamp(word.access_stamp()))
             };
             match database.dash.update_words(aging.segment, change) {
                 Some(entries) => {
-                    aging.segment = aging.segment.after();
-                    done += 1 + entries / ENTRIES_A_RECORD + timed.len();
-                    self.meet_timed(db, timed.drain(..), self.now);
+                    aging.segment = aging.segment.next();
+                    done += 1 + entries / ENTRIES_PER_RECORD + timed.len();
+                    self.schedule_timed_hashes(db, timed.drain(..), self.now);
                 }
-                None => *aging = Aging { db: aging.db + 1, segment: SegmentId::FIRST, ..*aging },
+                None => {
+                    *aging = AgingPass { db: aging.db + 1, segment: SegmentId::FIRST, ..*aging }
+                }
             }
         }
         done

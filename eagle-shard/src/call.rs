@@ -6,7 +6,7 @@
 use ahash::AHashMap;
 use eagle_resp::{Args, Reply};
 
-use crate::{dash::Hashed, error::Error, spec::Spec};
+use crate::{dash::HashedKey, error::Error, spec::CommandSpec};
 
 /// Milliseconds since the Unix epoch, as in Redis' `PEXPIREAT`. Stored in at most 48 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -23,18 +23,18 @@ pub struct DbId(pub u16);
 
 /// A key with its slot and hash.
 #[derive(Clone, Copy, Debug)]
-pub struct Key<'a> {
+pub struct KeyRef<'a> {
     /// The key itself, at most 512 MB.
     pub bytes: &'a [u8],
     /// Its slot and hash, under the shard's seed.
-    pub hashed: Hashed,
+    pub hashed: HashedKey,
 }
 
 /// The execution context of one command.
 #[derive(Debug)]
 pub struct Call<'a> {
     /// The command's entry in the command table.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The connection's selected database.
@@ -43,7 +43,7 @@ pub struct Call<'a> {
     pub now: UnixMs,
     /// The hash of the first key. `None` if the command has no key, or the router did not compute
     /// it.
-    pub first: Option<Hashed>,
+    pub first: Option<HashedKey>,
     /// The reply buffer.
     pub reply: Reply<'a>,
 }
@@ -64,13 +64,13 @@ pub fn is(arg: &[u8], word: &str) -> bool {
 /// Values from other shards, by the argument index of their key in the running command. The value
 /// of a missing key is empty.
 #[derive(Clone, Debug, Default)]
-pub struct Fetched {
+pub struct FetchedValues {
     pub(crate) named: Vec<(usize, Vec<u8>)>,
-    /// The values of derived keys ([`crate::command::sort::Derived`]), by name.
+    /// The values of derived keys ([`crate::command::sort::DerivedKey`]), by name.
     pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Fetched {
+impl FetchedValues {
     /// The value of a derived key: a type tag and its bytes, or empty. `None` if it was not
     /// fetched.
     pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {

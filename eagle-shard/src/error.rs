@@ -3,7 +3,7 @@
 //! The texts are those of Redis 7.2 (`src/server.c: createSharedObjects` and the commands' own).
 //! Storage errors are in `eagle_pmem`, with their details. Bugs are assertions.
 
-use crate::value::document::{path::PathMistake, read::Mistake};
+use crate::value::document::{path::PathError, read::JsonError};
 
 /// A client error, or a command that the shard must reject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,14 +53,14 @@ pub enum Error {
     /// A command over several keys that is given none. With its name, lower case.
     NoInputKey(&'static str),
     /// A longitude and latitude that cannot be stored, as the bits of two floats.
-    OffMap([u64; 2]),
+    InvalidCoordinates([u64; 2]),
     /// The command is slow and must run on another thread ([`crate::offload`]). Never sent to a
     /// client.
     Offload,
     /// An argument is not a valid JSON path.
-    Path(PathMistake),
+    Path(PathError),
     /// An argument is not valid JSON.
-    Json(Mistake),
+    Json(JsonError),
     /// Any other line with its code (`ERR ...`), for errors of a single command.
     Line(&'static str),
 }
@@ -110,19 +110,19 @@ impl Error {
                 line.push_str(name);
                 "' command"
             }
-            Self::OffMap(bits) => {
+            Self::InvalidCoordinates(bits) => {
                 let [longitude, latitude] = bits.map(f64::from_bits);
                 line.push_str(&format!(
                     "ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"
                 ));
                 ""
             }
-            Self::Path(mistake) => {
-                line.push_str(&mistake.to_string());
+            Self::Path(error) => {
+                line.push_str(&error.to_string());
                 ""
             }
-            Self::Json(mistake) => {
-                line.push_str(&mistake.to_string());
+            Self::Json(error) => {
+                line.push_str(&error.to_string());
                 ""
             }
             Self::Offload => "ERR the command runs on another thread",

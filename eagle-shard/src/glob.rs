@@ -21,7 +21,7 @@ const STARS_MAX: usize = 1000;
 
 /// Case sensitivity of a match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Case {
+pub enum MatchCase {
     /// For keys and channels.
     Sensitive,
     /// For names of configuration directives and commands.
@@ -30,7 +30,7 @@ pub enum Case {
 
 /// Whether `pattern` matches all of `text`.
 #[must_use]
-pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
+pub fn matches(pattern: &[u8], text: &[u8], case: MatchCase) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut stars = 0;
     // Where to resume after a mismatch: after the last star, and at the next offset in the text.
@@ -53,7 +53,7 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
                 retry = Some((p, t));
                 continue;
             }
-            let (matched, next) = one(&pattern[p..], text[t], case);
+            let (matched, next) = match_element(&pattern[p..], text[t], case);
             if matched {
                 p += next;
                 t += 1;
@@ -64,9 +64,9 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
             return pattern[p..].iter().all(|&byte| byte == b'*');
         }
         match &mut retry {
-            Some((behind_star, start)) if *start + 1 < text.len() => {
+            Some((after_star, start)) if *start + 1 < text.len() => {
                 *start += 1;
-                (p, t) = (*behind_star, *start);
+                (p, t) = (*after_star, *start);
             }
             _ => return false,
         }
@@ -74,17 +74,17 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
 }
 
 /// Whether the first element of `pattern` (not a star) matches `byte`, and the element's length.
-fn one(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
+fn match_element(pattern: &[u8], byte: u8, case: MatchCase) -> (bool, usize) {
     match pattern {
         [b'?', ..] => (true, 1),
-        [b'[', ..] => class(pattern, byte, case),
-        [b'\\', escaped, ..] => (same(*escaped, byte, case), 2),
-        _ => (same(pattern[0], byte, case), 1),
+        [b'[', ..] => match_class(pattern, byte, case),
+        [b'\\', escaped, ..] => (bytes_equal(*escaped, byte, case), 2),
+        _ => (bytes_equal(pattern[0], byte, case), 1),
     }
 }
 
-/// As [`one`] for a class; `pattern` begins with its bracket.
-fn class(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
+/// As [`match_element`] for a class; `pattern` begins with its bracket.
+fn match_class(pattern: &[u8], byte: u8, case: MatchCase) -> (bool, usize) {
     let inverted = pattern.get(1) == Some(&b'^');
     let mut at = if inverted { 2 } else { 1 };
     let mut found = false;
@@ -105,7 +105,7 @@ fn class(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
                 at += 3;
             }
             [single, ..] => {
-                found |= same(*single, byte, case);
+                found |= bytes_equal(*single, byte, case);
                 at += 1;
             }
         }
@@ -113,21 +113,21 @@ fn class(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
     (found != inverted, at)
 }
 
-fn in_range(first: u8, last: u8, byte: u8, case: Case) -> bool {
+fn in_range(first: u8, last: u8, byte: u8, case: MatchCase) -> bool {
     let signed = |byte: u8| byte.cast_signed();
     let fold = |byte: i8| match case {
-        Case::Sensitive => byte,
-        Case::Ignore => signed(byte.cast_unsigned().to_ascii_lowercase()),
+        MatchCase::Sensitive => byte,
+        MatchCase::Ignore => signed(byte.cast_unsigned().to_ascii_lowercase()),
     };
     // The bounds are sorted before their case is folded.
     let (low, high) = (signed(first).min(signed(last)), signed(first).max(signed(last)));
     (fold(low)..=fold(high)).contains(&fold(signed(byte)))
 }
 
-fn same(a: u8, b: u8, case: Case) -> bool {
+fn bytes_equal(a: u8, b: u8, case: MatchCase) -> bool {
     match case {
-        Case::Sensitive => a == b,
-        Case::Ignore => a.eq_ignore_ascii_case(&b),
+        MatchCase::Sensitive => a == b,
+        MatchCase::Ignore => a.eq_ignore_ascii_case(&b),
     }
 }
 
@@ -135,12 +135,12 @@ fn same(a: u8, b: u8, case: Case) -> bool {
 mod tests {
     use super::*;
 
-    fn yes(pattern: &(impl AsRef<[u8]> + ?Sized), text: &(impl AsRef<[u8]> + ?Sized)) -> bool {
-        matches(pattern.as_ref(), text.as_ref(), Case::Sensitive)
+    fn is_match(pattern: &(impl AsRef<[u8]> + ?Sized), text: &(impl AsRef<[u8]> + ?Sized)) -> bool {
+        matches(pattern.as_ref(), text.as_ref(), MatchCase::Sensitive)
     }
 
     #[test]
-    fn answers_as_redis_does() {
+    fn matches_like_redis_does() {
         // Each case was checked against Redis 7.0.15 and Valkey 8.1.8 (`KEYS pattern` with that one
         // key).
         let cases: [(&[u8], &[u8], bool); 40] = [
@@ -187,7 +187,7 @@ mod tests {
         ];
         for (pattern, text, expected) in cases {
             assert_eq!(
-                yes(pattern, text),
+                is_match(pattern, text),
                 expected,
                 "{} on {}",
                 pattern.escape_ascii(),
@@ -206,26 +206,27 @@ mod tests {
             ("a*".repeat(1001), "a".repeat(1001), true),
             ("a*".repeat(1002), "a".repeat(1002), false),
         ] {
-            assert_eq!(yes(&pattern, &text), expected, "{} elements", pattern.len());
+            assert_eq!(is_match(&pattern, &text), expected, "{} elements", pattern.len());
         }
     }
 
     #[test]
-    fn case_is_ignored_when_asked() {
+    fn case_is_ignored_on_request() {
         // CONFIG GET's patterns: letters and ranges fold, escapes within a class do not.
-        let folded =
-            |pattern: &str, text: &str| matches(pattern.as_bytes(), text.as_bytes(), Case::Ignore);
+        let folded = |pattern: &str, text: &str| {
+            matches(pattern.as_bytes(), text.as_bytes(), MatchCase::Ignore)
+        };
         assert!(folded("MAX*", "maxmemory"));
         assert!(folded("[A-C]x", "bX"));
         assert!(!folded("[\\A]", "a"));
-        assert!(!yes("MAX*", "maxmemory"));
+        assert!(!is_match("MAX*", "maxmemory"));
     }
 
     #[test]
     fn a_hostile_pattern_takes_no_exponential_time() {
         // Plain backtracking would take 2^50 steps; this is at most a product of the lengths.
         let pattern = format!("{}b", "a*".repeat(50));
-        assert!(!yes(&pattern, &"a".repeat(20_000)));
+        assert!(!is_match(&pattern, &"a".repeat(20_000)));
     }
 
     /// Redis' recursive algorithm, without its protection against many stars.
@@ -237,7 +238,7 @@ mod tests {
                 return rest.is_empty()
                     || (0..t.len()).any(|start| by_recursion(rest, &t[start..]));
             }
-            let (matched, next) = one(p, t[0], Case::Sensitive);
+            let (matched, next) = match_element(p, t[0], MatchCase::Sensitive);
             if !matched {
                 return false;
             }
@@ -255,13 +256,15 @@ mod tests {
         let seed = std::env::var("EAGLE_SEED")
             .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut pick = |alphabet: &[u8], most: usize| -> Vec<u8> {
-            (0..random.usize(..=most)).map(|_| alphabet[random.usize(..alphabet.len())]).collect()
+        let mut pick = |alphabet: &[u8], len_max: usize| -> Vec<u8> {
+            (0..random.usize(..=len_max))
+                .map(|_| alphabet[random.usize(..alphabet.len())])
+                .collect()
         };
         for _ in 0..200_000 {
             let (pattern, text) = (pick(b"ab*?[]^-\\c", 9), pick(b"abc-]\\", 8));
             assert_eq!(
-                yes(&pattern, &text),
+                is_match(&pattern, &text),
                 by_recursion(&pattern, &text),
                 "{} on {}; EAGLE_SEED={seed} repeats",
                 pattern.escape_ascii(),

@@ -11,7 +11,7 @@
 //! transaction or a script the command runs inline instead.
 //!
 //! The handler runs again on the worker thread. There `Shard::document` returns the copy, and the
-//! handler's writes are buffered (`Written`) until the key's shard applies them. A read-only
+//! handler's writes are buffered (`OffloadedWrite`) until the key's shard applies them. A read-only
 //! command can pass its copy on to another ([`OffloadedResult::share_copy_with`]).
 
 use std::{
@@ -25,29 +25,29 @@ use eagle_pmem::{CollectionId, layout::record_bytes_max};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use crate::{
-    call::{Call, DbId, Key, UnixMs},
+    call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
     keyspace::{
-        Found,
-        change::{Changes, Class, Event},
+        FoundKey,
+        change::{ChangeList, EventClass, KeyEvent},
     },
-    shard::{Manner, Shard, ShardConfig},
-    spec::Spec,
+    shard::{ExecOptions, Shard, ShardConfig},
+    spec::CommandSpec,
     value::{
-        DOCUMENT, Encoding, collection_of,
+        DOCUMENT, StringEncoding, collection_of,
         document::{
-            Document, Excess, Token,
-            path::Step,
-            reading::Reading,
+            DocumentError, JsonDocument, JsonToken,
+            path::PathStep,
             store::{LONG_BYTES, is_packed},
+            subtree::SubtreeReader,
         },
     },
 };
 
 /// Tokens scanned and bytes copied per slice: about 50 us.
-const SLICE: (usize, usize) = (16 << 10, 128 << 10);
+const COPY_SLICE: (usize, usize) = (16 << 10, 128 << 10);
 /// Pieces of a new document written per slice: about 100 us.
-const PIECES: usize = 2;
+const PIECES_PER_SLICE: usize = 2;
 /// Bytes of a piece of a long reply.
 const REPLY_PIECE: usize = 256 << 10;
 /// Copies of its document that a command holds in memory, and its overhead in bytes per token.
@@ -56,7 +56,7 @@ const TOKEN_BYTES: usize = 24;
 
 /// The kind of value that a key holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Holding {
+enum StoredValue {
     #[default]
     Nothing,
     /// A value of another type.
@@ -70,11 +70,11 @@ enum Holding {
 /// The part of a key's value that has been copied so far.
 #[derive(Default)]
 struct KeyCopy {
-    holding: Holding,
+    stored: StoredValue,
     expiry: Option<UnixMs>,
-    document: Reading,
+    document: SubtreeReader,
     /// The finished copy, if commands share it.
-    shared: Option<Arc<Document>>,
+    shared: Option<Arc<JsonDocument>>,
 }
 
 /// The part of its key's value that a command reads.
@@ -83,17 +83,17 @@ pub(crate) enum OffloadNeeds {
     /// Nothing: it replaces the value.
     Nothing,
     /// The subtree at the end of this path prefix
-    /// ([`Path::way`](crate::value::document::path::Path::way)).
-    Way(Vec<Step>),
+    /// ([`Path::static_prefix`](crate::value::document::path::Path::static_prefix)).
+    Subtree(Vec<PathStep>),
 }
 
 impl OffloadNeeds {
     /// Whether a copy with this has all that `other` needs.
     fn covers(&self, other: &Self) -> bool {
-        let (Self::Way(own), Self::Way(other)) = (self, other) else { return false };
-        let is_same = |steps: (&Step, &Step)| match steps {
-            (Step::Names(own), Step::Names(other)) => own == other,
-            (Step::Places(own), Step::Places(other)) => own == other,
+        let (Self::Subtree(own), Self::Subtree(other)) = (self, other) else { return false };
+        let is_same = |steps: (&PathStep, &PathStep)| match steps {
+            (PathStep::Names(own), PathStep::Names(other)) => own == other,
+            (PathStep::Indices(own), PathStep::Indices(other)) => own == other,
             _ => false,
         };
         own.len() <= other.len() && own.iter().zip(other).all(is_same)
@@ -103,7 +103,7 @@ impl OffloadNeeds {
 /// A command that is to run on another thread.
 pub struct OffloadedCommand {
     /// Its entry in the command table.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its arguments.
     pub args: OwnedArgs,
     /// Its database.
@@ -113,9 +113,9 @@ pub struct OffloadedCommand {
     /// The protocol of its client.
     pub protocol: Protocol,
     /// Maximum size of its reply in bytes.
-    pub room: usize,
+    pub reply_limit: usize,
     /// Its execution options.
-    manner: Manner,
+    options: ExecOptions,
     needs: OffloadNeeds,
     rewritten_bytes: usize,
     copy: KeyCopy,
@@ -125,37 +125,37 @@ pub struct OffloadedCommand {
 
 /// The buffered write of an offloaded command.
 #[derive(Debug, Default)]
-pub(crate) enum Written {
+pub(crate) enum OffloadedWrite {
     #[default]
     Nothing,
     /// Nothing yet: the command needs the whole document.
     NeedsAll,
     /// The key was deleted.
-    Gone,
+    Deleted,
     /// A range of tokens of a large document was replaced.
-    Tokens { taken: Range<usize>, tokens: Vec<Vec<u8>> },
+    Tokens { range: Range<usize>, tokens: Vec<Vec<u8>> },
     /// The key has a new document, whose tokens before `next` are already in the log.
-    Document { document: Document, expiry: Option<UnixMs>, next: usize },
+    Document { document: JsonDocument, expiry: Option<UnixMs>, next: usize },
 }
 
 /// The input and output of an offloaded command, held by its temporary shard.
-pub(crate) struct Desk {
-    copy: RefCell<Option<Arc<Document>>>,
+pub(crate) struct OffloadContext {
+    copy: RefCell<Option<Arc<JsonDocument>>>,
     /// The document is a large collection.
     pub(crate) is_large: bool,
     /// The value of [`Shard::rewritten_bytes`] on the key's shard.
     pub(crate) rewritten_bytes: usize,
-    pub(crate) written: Written,
+    pub(crate) written: OffloadedWrite,
 }
 
-impl Desk {
+impl OffloadContext {
     /// The document of the key. A command reads it once.
-    pub(crate) fn take_copy(&self) -> Option<Document> {
+    pub(crate) fn take_copy(&self) -> Option<JsonDocument> {
         self.take_shared_copy().map(Arc::unwrap_or_clone)
     }
 
     /// The same for a command that does not change it.
-    pub(crate) fn take_shared_copy(&self) -> Option<Arc<Document>> {
+    pub(crate) fn take_shared_copy(&self) -> Option<Arc<JsonDocument>> {
         self.copy.borrow_mut().take()
     }
 }
@@ -163,14 +163,14 @@ impl Desk {
 /// The result of an offloaded command, to be applied by the key's shard.
 pub struct OffloadedResult {
     command: OffloadedCommand,
-    written: Written,
-    events: Vec<Event>,
+    written: OffloadedWrite,
+    events: Vec<KeyEvent>,
     /// The reply, in pieces that can be sent separately.
     reply: Vec<Vec<u8>>,
     /// Memory for the caller to free: freeing a large buffer takes milliseconds.
-    pub remains: Vec<u8>,
+    pub garbage: Vec<u8>,
     /// Whether the reply exceeded its size limit.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 impl fmt::Debug for OffloadedCommand {
@@ -190,21 +190,21 @@ impl OffloadedCommand {
         self.spec.first_key(self.args.as_args()).expect("it has a key")
     }
 
-    fn name(&self) -> &[u8] {
+    fn key_name(&self) -> &[u8] {
         self.args.as_args().get(self.key_index()).expect("it has a key")
     }
 
     /// Whether both commands are read-only, and this one's copy covers what `next` reads.
-    fn reads_for(&self, next: &Self) -> bool {
+    fn can_share_with(&self, next: &Self) -> bool {
         !self.spec.writes()
             && !next.spec.writes()
-            && (self.db, self.name()) == (next.db, next.name())
+            && (self.db, self.key_name()) == (next.db, next.key_name())
             && self.needs.covers(&next.needs)
     }
 
     /// Retains the copy after the run if `next` can use it, and returns whether it can.
     pub fn keep_copy_for(&mut self, next: &Self) -> bool {
-        self.keeps_copy = self.reads_for(next);
+        self.keeps_copy = self.can_share_with(next);
         self.keeps_copy
     }
 
@@ -212,13 +212,13 @@ impl OffloadedCommand {
     #[must_use]
     pub fn run(mut self) -> OffloadedResult {
         let (mut out, copy) = (Vec::new(), mem::take(&mut self.copy));
-        (self.copy.holding, self.copy.expiry) = (copy.holding, copy.expiry);
+        (self.copy.stored, self.copy.expiry) = (copy.stored, copy.expiry);
         let mut result = OffloadedResult {
-            written: Written::Nothing,
+            written: OffloadedWrite::Nothing,
             events: Vec::new(),
             reply: Vec::new(),
-            remains: Vec::new(),
-            is_cut: false,
+            garbage: Vec::new(),
+            is_truncated: false,
             command: self,
         };
         let shard = result.command.shard_with(copy);
@@ -231,18 +231,20 @@ impl OffloadedCommand {
                     db: DB,
                     now: command.now,
                     first: None,
-                    reply: Reply::within(&mut out, command.protocol, command.room),
+                    reply: Reply::with_limit(&mut out, command.protocol, command.reply_limit),
                 };
-                shard.execute_as(&mut call, command.manner);
-                result.is_cut = call.reply.is_cut();
-                let is_there = shard.peek(DB, shard.key(command.name())).is_some();
-                let mut changes = Changes::default();
+                shard.execute_with(&mut call, command.options);
+                result.is_truncated = call.reply.is_truncated();
+                let exists = shard.peek(DB, shard.key(command.key_name())).is_some();
+                let mut changes = ChangeList::default();
                 shard.take_changes(&mut changes);
                 result.events = changes.iter().map(|change| change.event).collect();
-                let desk = shard.desk.take().expect("it has one");
-                result.written = match desk.written {
-                    Written::Nothing if !is_there && command.copy.holding != Holding::Nothing => {
-                        Written::Gone
+                let state = shard.offload_context.take().expect("it has one");
+                result.written = match state.written {
+                    OffloadedWrite::Nothing
+                        if !exists && command.copy.stored != StoredValue::Nothing =>
+                    {
+                        OffloadedWrite::Deleted
                     }
                     written => written,
                 };
@@ -273,24 +275,27 @@ impl OffloadedCommand {
         let config =
             ShardConfig { databases: 1, extent_size, capacity_max, ..ShardConfig::default() };
         let mut shard = Shard::new(config).map_err(|_| Error::OutOfMemory)?;
-        let key = shard.key(self.name());
-        let document = match copy.holding {
-            Holding::Nothing => None,
-            Holding::Other => {
-                shard.put_string(DB, key, None, b"", copy.expiry, Encoding::Natural)?;
+        let key = shard.key(self.key_name());
+        let document = match copy.stored {
+            StoredValue::Nothing => None,
+            StoredValue::Other => {
+                shard.put_string(DB, key, None, b"", copy.expiry, StringEncoding::Auto)?;
                 None
             }
-            Holding::Packed | Holding::Large(_) => {
+            StoredValue::Packed | StoredValue::Large(_) => {
                 // The index needs a placeholder. The handler reads the copy.
-                let mut stand_in = Document::default();
-                stand_in.push(Token::Null).expect("it is small");
-                shard.put_document(DB, key, None, &stand_in, copy.expiry)?;
+                let mut placeholder = JsonDocument::default();
+                placeholder.push(JsonToken::Null).expect("it is small");
+                shard.put_document(DB, key, None, &placeholder, copy.expiry)?;
                 match &self.needs {
                     OffloadNeeds::Nothing => None,
-                    OffloadNeeds::Way(_) if copy.shared.is_some() => copy.shared,
-                    OffloadNeeds::Way(way) => {
-                        let document = copy.document.end(way);
-                        Some(Arc::new(document.map_err(|_| Error::Line(Excess::Order.line()))?))
+                    OffloadNeeds::Subtree(_) if copy.shared.is_some() => copy.shared,
+                    OffloadNeeds::Subtree(prefix) => {
+                        let document = copy.document.finish(prefix);
+                        Some(Arc::new(
+                            document
+                                .map_err(|_| Error::Line(DocumentError::Malformed.message()))?,
+                        ))
                     }
                 }
             }
@@ -298,12 +303,12 @@ impl OffloadedCommand {
         if self.keeps_copy {
             self.copy.shared.clone_from(&document);
         }
-        shard.select_changes(Class::all().difference(Class::INDEXED));
-        shard.desk = Some(Box::new(Desk {
+        shard.select_changes(EventClass::all().difference(EventClass::INDEXED));
+        shard.offload_context = Some(Box::new(OffloadContext {
             copy: RefCell::new(document),
-            is_large: matches!(copy.holding, Holding::Large(_)),
+            is_large: matches!(copy.stored, StoredValue::Large(_)),
             rewritten_bytes: self.rewritten_bytes,
-            written: Written::Nothing,
+            written: OffloadedWrite::Nothing,
         }));
         Ok(shard)
     }
@@ -326,13 +331,14 @@ impl OffloadedResult {
     /// such a command. Both must have locked the key.
     pub fn share_copy_with(&self, next: &mut OffloadedCommand) -> bool {
         let own = &self.command;
-        let shares = own.copy.shared.is_some() && own.reads_for(next);
+        let shares = own.copy.shared.is_some() && own.can_share_with(next);
         if shares {
-            let KeyCopy { holding, expiry, .. } = own.copy;
+            let KeyCopy { stored, expiry, .. } = own.copy;
             let shared = own.copy.shared.clone();
-            next.copy = KeyCopy { holding, expiry, shared, ..KeyCopy::default() };
-            if let OffloadNeeds::Way(way) = &own.needs {
-                next.needs = OffloadNeeds::Way(way.iter().map(Step::copy_of_way).collect());
+            next.copy = KeyCopy { stored, expiry, shared, ..KeyCopy::default() };
+            if let OffloadNeeds::Subtree(prefix) = &own.needs {
+                next.needs =
+                    OffloadNeeds::Subtree(prefix.iter().map(PathStep::clone_prefix_step).collect());
             }
         }
         shares
@@ -342,7 +348,7 @@ impl OffloadedResult {
     #[must_use]
     pub fn into_command(self) -> OffloadedCommand {
         let needs = match self.written {
-            Written::NeedsAll => OffloadNeeds::Way(Vec::new()),
+            OffloadedWrite::NeedsAll => OffloadNeeds::Subtree(Vec::new()),
             _ => self.command.needs,
         };
         OffloadedCommand { copy: KeyCopy::default(), needs, ..self.command }
@@ -352,8 +358,8 @@ impl OffloadedResult {
     pub fn fail(&mut self, error: Error) {
         let mut out = Vec::new();
         write_error(error, self.command.protocol, &mut out);
-        (self.written, self.events, self.reply) = (Written::Nothing, Vec::new(), vec![out]);
-        self.is_cut = false;
+        (self.written, self.events, self.reply) = (OffloadedWrite::Nothing, Vec::new(), vec![out]);
+        self.is_truncated = false;
     }
 }
 
@@ -369,12 +375,12 @@ impl Shard {
     ///
     /// # Panics
     /// If the last command did not request offloading.
-    pub fn offloaded(
+    pub fn take_offloaded(
         &mut self,
-        (spec, args): (&'static Spec, OwnedArgs),
+        (spec, args): (&'static CommandSpec, OwnedArgs),
         (db, now): (DbId, UnixMs),
-        (protocol, room): (Protocol, usize),
-        manner: Manner,
+        (protocol, reply_limit): (Protocol, usize),
+        options: ExecOptions,
     ) -> OffloadedCommand {
         let needs = self.offload.take().expect("offloading was requested");
         OffloadedCommand {
@@ -383,8 +389,8 @@ impl Shard {
             db,
             now,
             protocol,
-            room,
-            manner: Manner { may_offload: false, ..manner },
+            reply_limit,
+            options: ExecOptions { may_offload: false, ..options },
             needs,
             rewritten_bytes: self.rewritten_bytes(),
             copy: KeyCopy::default(),
@@ -395,26 +401,26 @@ impl Shard {
     /// Fails with an offload request if `text` is long. `reads` is whether the command reads its
     /// key's value.
     pub(crate) fn offload_text(&mut self, text: &[u8], reads: bool) -> Result<(), Error> {
-        if !self.manner.may_offload || text.len() <= LONG_BYTES {
+        if !self.exec_options.may_offload || text.len() <= LONG_BYTES {
             return Ok(());
         }
-        let needs = if reads { OffloadNeeds::Way(Vec::new()) } else { OffloadNeeds::Nothing };
+        let needs = if reads { OffloadNeeds::Subtree(Vec::new()) } else { OffloadNeeds::Nothing };
         self.offload = Some(needs);
         Err(Error::Offload)
     }
 
     /// The same if the command reads the whole document under its key, and that is large.
-    pub(crate) fn offload_document(&mut self, found: Found) -> Result<(), Error> {
-        if !self.manner.may_offload || !self.has_long_document(found) {
+    pub(crate) fn offload_document(&mut self, found: FoundKey) -> Result<(), Error> {
+        if !self.exec_options.may_offload || !self.has_long_document(found) {
             return Ok(());
         }
-        self.offload = Some(OffloadNeeds::Way(Vec::new()));
+        self.offload = Some(OffloadNeeds::Subtree(Vec::new()));
         Err(Error::Offload)
     }
 
     /// Counts document bytes processed on this thread.
     #[inline]
-    pub(crate) fn note_work(&self, bytes: usize) {
+    pub(crate) fn count_document_work(&self, bytes: usize) {
         let before = self.document_work.load(Ordering::Relaxed);
         self.document_work.store(before + bytes as u64, Ordering::Relaxed);
     }
@@ -425,28 +431,28 @@ impl Shard {
         self.document_work.load(Ordering::Relaxed)
     }
 
-    fn holding(&self, command: &OffloadedCommand) -> (Option<Found>, Holding) {
-        let key = self.key(command.name());
-        let found = match command.manner.replays {
+    fn stored_value(&self, command: &OffloadedCommand) -> (Option<FoundKey>, StoredValue) {
+        let key = self.key(command.key_name());
+        let found = match command.options.is_replicated {
             true => self.peek(command.db, key),
-            false => self.shown(command.db, key, command.now),
+            false => self.find_visible(command.db, key, command.now),
         };
-        let holding = match found {
-            None => Holding::Nothing,
-            Some(found) if found.form() != DOCUMENT.form => Holding::Other,
+        let stored = match found {
+            None => StoredValue::Nothing,
+            Some(found) if found.form() != DOCUMENT.form => StoredValue::Other,
             Some(found) => {
-                collection_of(self.record(found)).map_or(Holding::Packed, Holding::Large)
+                collection_of(self.record(found)).map_or(StoredValue::Packed, StoredValue::Large)
             }
         };
-        (found, holding)
+        (found, stored)
     }
 
     /// Estimates the memory that a command takes while it runs, in bytes: for the copy of its
     /// document, its parsed arguments, and a reply or a new document.
     #[must_use]
-    pub fn memory_for(&self, command: &OffloadedCommand) -> usize {
-        let document = match (self.holding(command).1, &command.needs) {
-            (Holding::Large(id), OffloadNeeds::Way(_)) => {
+    pub fn offload_memory(&self, command: &OffloadedCommand) -> usize {
+        let document = match (self.stored_value(command).1, &command.needs) {
+            (StoredValue::Large(id), OffloadNeeds::Subtree(_)) => {
                 let tokens = self.collections.get(id);
                 COPIES * tokens.memory_usage(&self.log) + TOKEN_BYTES * tokens.len()
             }
@@ -456,65 +462,70 @@ impl Shard {
     }
 
     /// Copies one slice of the value of a command's key. Returns whether more remains.
-    pub fn copy_for(&self, command: &mut OffloadedCommand) -> bool {
-        let (found, holding) = self.holding(command);
-        if holding != command.copy.holding {
+    pub fn copy_offload_slice(&self, command: &mut OffloadedCommand) -> bool {
+        let (found, stored) = self.stored_value(command);
+        if stored != command.copy.stored {
             // This is the first slice, or the key has expired since.
             let expiry = found.and_then(|found| self.expiry(found));
-            command.copy = KeyCopy { holding, expiry, ..KeyCopy::default() };
+            command.copy = KeyCopy { stored, expiry, ..KeyCopy::default() };
         }
         if command.copy.shared.is_some() {
             return false;
         }
-        let (Some(found), OffloadNeeds::Way(way)) = (found, &command.needs) else { return false };
+        let (Some(found), OffloadNeeds::Subtree(prefix)) = (found, &command.needs) else {
+            return false;
+        };
         let Ok(tokens) = self.entries(&DOCUMENT, found) else { return false };
         let document = &mut command.copy.document;
         let before = document.work();
-        let has_more = document.go_on(way, &tokens, SLICE);
-        self.note_work(document.work() - before);
+        let has_more = document.read_slice(prefix, &tokens, COPY_SLICE);
+        self.count_document_work(document.work() - before);
         has_more
     }
 
     /// Whether the key still holds the value that was copied, and the copy was sufficient.
     #[must_use]
-    pub fn is_as_copied(&self, result: &OffloadedResult) -> bool {
-        !matches!(result.written, Written::NeedsAll)
-            && self.holding(&result.command).1 == result.command.copy.holding
+    pub fn is_copy_current(&self, result: &OffloadedResult) -> bool {
+        !matches!(result.written, OffloadedWrite::NeedsAll)
+            && self.stored_value(&result.command).1 == result.command.copy.stored
     }
 
     /// Writes one slice of a large document that a command has produced. Returns whether more
-    /// remains. For `is_patient`, see [`Manner`].
+    /// remains. For `can_wait`, see [`ExecOptions`].
     ///
     /// # Errors
     /// Out of memory. The call can be retried if memory may be freed later. Otherwise
-    /// [`Self::abandon_for`] must follow.
-    pub fn write_for(
+    /// [`Self::abort_offload`] must follow.
+    pub fn write_offload_slice(
         &mut self,
         result: &mut OffloadedResult,
-        is_patient: bool,
+        can_wait: bool,
     ) -> Result<bool, Error> {
-        let OffloadedResult { command, written: Written::Document { document, next, .. }, .. } =
-            result
+        let OffloadedResult {
+            command,
+            written: OffloadedWrite::Document { document, next, .. },
+            ..
+        } = result
         else {
             return Ok(false);
         };
         if is_packed(document) {
             return Ok(false);
         }
-        let (db, key) = (command.db, self.key(command.name()));
-        self.manner = Manner { is_patient, ..command.manner };
-        let id = match self.arrival(db, key, None) {
+        let (db, key) = (command.db, self.key(command.key_name()));
+        self.exec_options = ExecOptions { can_wait, ..command.options };
+        let id = match self.pending_import(db, key, None) {
             Some(id) if *next > 0 => id,
             _ => {
                 self.check_space(document)?;
-                self.begin_arrival(db, key, None, DOCUMENT.form);
-                self.arrival(db, key, None).expect("the import was just started")
+                self.start_import(db, key, None, DOCUMENT.form);
+                self.pending_import(db, key, None).expect("the import was just started")
             }
         };
-        for _ in 0..PIECES {
+        for _ in 0..PIECES_PER_SLICE {
             let from = *next;
             *next = self.write_piece(id, document, from)?;
-            self.note_work(document.raws(from..*next).map(<[u8]>::len).sum());
+            self.count_document_work(document.raw_tokens(from..*next).map(<[u8]>::len).sum());
             if *next == document.len() {
                 return Ok(false);
             }
@@ -522,26 +533,26 @@ impl Shard {
         Ok(true)
     }
 
-    /// Drops what [`Self::write_for`] has written.
-    pub fn abandon_for(&mut self, result: &OffloadedResult) {
-        let key = self.key(result.command.name());
-        self.abandon(result.command.db, key);
+    /// Drops what [`Self::write_offload_slice`] has written.
+    pub fn abort_offload(&mut self, result: &OffloadedResult) {
+        let key = self.key(result.command.key_name());
+        self.abort_import(result.command.db, key);
     }
 
     /// Applies an offloaded command's write, and sends its reply unless that is long.
     pub fn end_offload(
         &mut self,
         call: &mut Call<'_>,
-        manner: Manner,
+        options: ExecOptions,
         result: &mut OffloadedResult,
     ) {
         self.set_time(call.now);
-        self.manner = manner;
-        let key = self.key(result.command.name());
-        match self.take_over(call.db, key, mem::take(&mut result.written)) {
-            Ok(remains) => {
-                result.remains = remains;
-                result.events.iter().for_each(|event| self.changed(call.db, key, *event));
+        self.exec_options = options;
+        let key = self.key(result.command.key_name());
+        match self.apply_offloaded_write(call.db, key, mem::take(&mut result.written)) {
+            Ok(garbage) => {
+                result.garbage = garbage;
+                result.events.iter().for_each(|event| self.notify(call.db, key, *event));
             }
             Err(error) => result.fail(error),
         }
@@ -552,28 +563,33 @@ impl Shard {
     }
 
     /// Applies an offloaded command's write. Returns memory for the caller to free.
-    fn take_over(&mut self, db: DbId, key: Key<'_>, written: Written) -> Result<Vec<u8>, Error> {
+    fn apply_offloaded_write(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        written: OffloadedWrite,
+    ) -> Result<Vec<u8>, Error> {
         let old = self.peek(db, key);
         match written {
-            Written::Nothing | Written::NeedsAll => {}
-            Written::Gone => {
-                self.make_tombstone_room(record_bytes_max(key.bytes.len(), 0))?;
+            OffloadedWrite::Nothing | OffloadedWrite::NeedsAll => {}
+            OffloadedWrite::Deleted => {
+                self.reserve_tombstones(record_bytes_max(key.bytes.len(), 0))?;
                 let found = self.find_again(db, key);
                 self.remove(db, key, found);
             }
-            Written::Tokens { taken, tokens } => {
+            OffloadedWrite::Tokens { range, tokens } => {
                 let tokens: Vec<&[u8]> = tokens.iter().map(Vec::as_slice).collect();
-                self.splice_document(db, old.expect("it was copied"), taken, &tokens)?;
+                self.splice_document(db, old.expect("it was copied"), range, &tokens)?;
             }
-            Written::Document { document, expiry, next: 0 } => {
+            OffloadedWrite::Document { document, expiry, next: 0 } => {
                 self.put_document(db, key, old, &document, expiry)?;
             }
-            Written::Document { document, expiry, .. } => {
-                if let Err(error) = self.make_room(record_bytes_max(key.bytes.len(), 0)) {
-                    self.abandon(db, key);
+            OffloadedWrite::Document { document, expiry, .. } => {
+                if let Err(error) = self.reserve_space(record_bytes_max(key.bytes.len(), 0)) {
+                    self.abort_import(db, key);
                     return Err(error);
                 }
-                let (id, old) = (self.take_arrival(db, key), self.peek(db, key));
+                let (id, old) = (self.take_import(db, key), self.peek(db, key));
                 self.put_collection_head(db, key, old, DOCUMENT.form, id, expiry);
                 return Ok(document.into_bytes());
             }

@@ -1,7 +1,7 @@
 //! The shard: one core's keys, with their log and the index of each database.
 //!
 //! [`Shard::execute`] is the only entry point for commands. The runtime calls [`Shard::commit`]
-//! once per batch and [`Shard::background`] when it has time. The API for handlers (`find`,
+//! once per batch and [`Shard::run_background`] when it has time. The API for handlers (`find`,
 //! `put_string`, `remove`, ...) is in [`crate::keyspace`], [`crate::value`] and related modules.
 //!
 //! Invariant between commands: every index entry points at a live record of its key, and every live
@@ -15,42 +15,43 @@ use std::{
 };
 
 use eagle_pmem::{
-    CheckError, CollectionId, Commit, Committed, Kind, Log, MapMode, PoolError, PoolOffset,
-    Position, Record, RecoveryReport, SlotMap,
+    CollectionId, DeferredCommit, Log, LogCheckError, LogCommit, LogPosition, MapMode, PoolError,
+    PoolOffset, Record, RecordKind, RecoveryReport, SlotMap,
 };
 
 use crate::{
-    background::Aging,
-    call::{Call, DbId, Fetched, Key, UnixMs},
-    dash::{Cursor, Hashed, Located},
+    background::AgingPass,
+    call::{Call, DbId, FetchedValues, KeyRef, UnixMs},
+    dash::{DashCursor, HashedKey, LookupHint},
     error::Error,
     keyspace::{
-        Database, change::Changes, databases::Databases, export::Arrival, flush::Flushed, offset_of,
+        Database, change::ChangeList, databases::DatabaseList, export::PendingImport,
+        flush::LazyFreeQueue, offset_of,
     },
-    memory::{evict::Evictor, expire::Sweeper, limit::Limit},
-    offload::{Desk, OffloadNeeds},
+    memory::{evict::KeyEvictor, expire::ExpirySweeper, limit::MemoryLimit},
+    offload::{OffloadContext, OffloadNeeds},
     persistence::{
-        checkpoint::Taking,
-        compact::Compactor,
-        recovery::Guard,
-        replay::{Replay, log_config},
-        scrub::Scrub,
+        checkpoint::CheckpointJob,
+        compact::LogCompactor,
+        recovery::ProtectedKeys,
+        replay::{LogReplay, log_config},
+        scrub::LogScrubber,
         snapshot::SnapshotCut,
-        tombstones::Forgotten,
+        tombstones::PendingTombstone,
     },
     search::LocalIndexes,
     slot::{SlotBits, SlotId},
-    spec::Run,
+    spec::CommandRunner,
     value::{
-        Form, Limits,
-        arriving::ArrivingString,
-        collection::timed::FieldTimes,
+        EncodingLimits, ValueForm,
+        collection::timed::FieldExpirySchedule,
         collection_of,
-        elements::Collections,
+        elements::CollectionTable,
+        incoming::IncomingString,
         is_collection_head,
         large::LargeStrings,
-        packed::Packing,
-        patch::{Patches, Patching},
+        packed::PackedEditor,
+        patch::{PatchBuilder, PatchTable},
         stream::{DeliveryIndex, StreamId},
     },
 };
@@ -84,7 +85,7 @@ pub struct ShardConfig {
     /// Minimum growth step of the pool file, in bytes.
     pub growth_bytes_min: u64,
     /// Size limits for packed collections.
-    pub packed: Limits,
+    pub packed: EncodingLimits,
     /// The longest sparse HyperLogLog, in bytes (`hll-sparse-max-bytes`).
     pub sparse_bytes_max: usize,
     /// Distinguishes the pool's bytes from any other's.
@@ -108,7 +109,7 @@ impl Default for ShardConfig {
             string_len_max: 512 << 20,
             huge_pages: false,
             growth_bytes_min: eagle_pmem::GROWTH_BYTES_MIN,
-            packed: Limits::default(),
+            packed: EncodingLimits::default(),
             sparse_bytes_max: 3000,
             pool_id: 1,
             map: MapMode::Auto,
@@ -118,7 +119,7 @@ impl Default for ShardConfig {
 
 /// A shard's counters since its creation or `CONFIG RESETSTAT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct ShardStats {
     /// Commands executed.
     pub commands: u64,
     /// Write commands started.
@@ -140,7 +141,7 @@ pub struct Stats {
     /// Patches written for packed collections and for chunks of large strings.
     pub patches: u64,
     /// Packed collections and chunks that were rewritten with their patch merged in.
-    pub folded: u64,
+    pub merged_patches: u64,
 }
 
 /// A shard's key counts and memory usage. Cheap to compute.
@@ -171,32 +172,32 @@ pub struct ShardUsage {
 
 /// Options for executing a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Manner {
+pub struct ExecOptions {
     /// Whether access stamps are updated. False for a client with `CLIENT NO-TOUCH`.
-    pub touches: bool,
+    pub touches_keys: bool,
     /// Whether expired keys are removed on access; they are hidden either way. False for a read
     /// while writes are paused. Must be true for a write.
-    pub removes: bool,
+    pub removes_expired: bool,
     /// Whether failed lookups count as misses. False within a write command.
-    pub misses: bool,
+    pub counts_misses: bool,
     /// Whether the command comes from another server. Keys then expire only when that server
     /// deletes them.
-    pub replays: bool,
-    /// Whether the command can be retried if the pool is full ([`Shard::refused_for_now`]). It then
+    pub is_replicated: bool,
+    /// Whether the command can be retried if the pool is full ([`Shard::should_retry`]). It then
     /// leaves the reserve to commands that cannot wait.
-    pub is_patient: bool,
+    pub can_wait: bool,
     /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
 }
 
-impl Default for Manner {
+impl Default for ExecOptions {
     fn default() -> Self {
         Self {
-            touches: true,
-            removes: true,
-            replays: false,
-            misses: true,
-            is_patient: false,
+            touches_keys: true,
+            removes_expired: true,
+            is_replicated: false,
+            counts_misses: true,
+            can_wait: false,
             may_offload: false,
         }
     }
@@ -206,33 +207,33 @@ impl Default for Manner {
 pub struct Shard {
     pub(crate) config: ShardConfig,
     pub(crate) log: Log,
-    pub(crate) databases: Databases,
+    pub(crate) databases: DatabaseList,
     pub(crate) large: LargeStrings,
-    pub(crate) collections: Collections,
-    pub(crate) patches: Patches,
+    pub(crate) collections: CollectionTable,
+    pub(crate) patches: PatchTable,
     /// Large collections that are being imported.
-    pub(crate) arrivals: Vec<Arrival>,
+    pub(crate) imports: Vec<PendingImport>,
     /// A string, received in pieces, that the next command stores.
-    pub(crate) arrived: Option<ArrivingString>,
+    pub(crate) incoming_string: Option<IncomingString>,
     /// The highest id allocated for a collection, large string or patch base.
     pub(crate) ids_used: u64,
     /// Scratch buffers for changing packed collections.
-    pub(crate) packing: Packing,
-    pub(crate) patching: Patching,
-    pub(crate) flushed: Flushed,
+    pub(crate) packed_editor: PackedEditor,
+    pub(crate) patch_builder: PatchBuilder,
+    pub(crate) lazy_free: LazyFreeQueue,
     /// The expiry schedule of hash fields.
-    pub(crate) field_times: FieldTimes,
-    pub(crate) forgotten: Forgotten,
-    pub(crate) compactor: Compactor,
-    pub(crate) sweeper: Sweeper,
-    pub(crate) aging: Aging,
-    pub(crate) limit: Limit,
-    pub(crate) changes: Changes,
-    pub(crate) evictor: Evictor,
+    pub(crate) field_times: FieldExpirySchedule,
+    pub(crate) pending_tombstone: PendingTombstone,
+    pub(crate) compactor: LogCompactor,
+    pub(crate) sweeper: ExpirySweeper,
+    pub(crate) aging: AgingPass,
+    pub(crate) limit: MemoryLimit,
+    pub(crate) changes: ChangeList,
+    pub(crate) evictor: KeyEvictor,
     /// Search indexes.
     pub(crate) search: LocalIndexes,
     /// The record of the last database swap, with a persistent log.
-    pub(crate) swap_mark: Option<PoolOffset>,
+    pub(crate) swap_marker: Option<PoolOffset>,
     /// The time of the last command or background slice.
     pub(crate) now: UnixMs,
     /// The clock for idle times. It never goes back: neither when the wall clock is set back, nor
@@ -243,58 +244,59 @@ pub struct Shard {
     /// Randomness for `RANDOMKEY` and similar commands, seeded from the configuration.
     pub(crate) rng: fastrand::Rng,
     /// The slot whose keys were last requested, and where that scan ended.
-    pub(crate) last_slot: Option<(SlotId, Cursor)>,
+    pub(crate) last_slot: Option<(SlotId, DashCursor)>,
     error_line: String,
     /// The recovery in progress, and the report of the last one.
-    pub(crate) replay: Option<Box<Replay>>,
+    pub(crate) replay: Option<Box<LogReplay>>,
     pub(crate) recovery: RecoveryReport,
     /// The number of keys dropped because parts of them were corrupt.
     pub(crate) keys_lost: u64,
     /// Whether it was recovered from a checkpoint.
-    pub(crate) took_checkpoint: bool,
+    pub(crate) restored_checkpoint: bool,
     /// The checkpoint in progress.
-    pub(crate) taking: Option<Box<Taking>>,
+    pub(crate) checkpoint_job: Option<Box<CheckpointJob>>,
     /// The index of the snapshot in progress, and the cut that its reader gets first.
-    pub(crate) snapshot: Option<Box<Taking>>,
+    pub(crate) snapshot: Option<Box<CheckpointJob>>,
     pub(crate) snapshot_cut: Option<Box<SnapshotCut>>,
     pub(crate) snapshot_number: u64,
     pub(crate) checkpoints: u32,
     /// Whether a checkpoint should start as soon as possible.
-    pub(crate) wants_checkpoint: bool,
+    pub(crate) checkpoint_requested: bool,
     pub(crate) lost_heads: Vec<PoolOffset>,
-    pub(crate) scrub: Scrub,
+    pub(crate) scrub: LogScrubber,
     /// Keys whose values a crash may roll back.
-    pub(crate) guard: Guard,
-    /// Slots whose keys are stored here but belong to another shard: see [`Shard::set_away`].
-    pub(crate) away: Option<Arc<SlotBits>>,
+    pub(crate) guard: ProtectedKeys,
+    /// Slots whose keys are stored here but belong to another shard: see
+    /// [`Shard::set_foreign_slots`].
+    pub(crate) foreign_slots: Option<Arc<SlotBits>>,
     /// The options of the current command.
-    pub(crate) manner: Manner,
+    pub(crate) exec_options: ExecOptions,
     /// Whether an atomic group of changes is in progress.
-    pub(crate) is_at_once: bool,
+    pub(crate) is_atomic: bool,
     /// Whether the next command is a part whose space was reserved
-    /// ([`crate::memory::free_space::PartBytes`]).
-    pub is_promised: bool,
+    /// ([`crate::memory::free_space::WriteSize`]).
+    pub is_space_reserved: bool,
     /// The data that the last command needs, if it is to be offloaded.
     pub(crate) offload: Option<OffloadNeeds>,
     /// The input and output of an offloaded command.
-    pub(crate) desk: Option<Box<Desk>>,
+    pub(crate) offload_context: Option<Box<OffloadContext>>,
     /// Bytes of documents that commands have processed.
     pub(crate) document_work: AtomicU64,
-    /// The blocking timeout that [`Shard::execute_as`] will return for the current command.
-    pub(crate) waits: Option<u64>,
+    /// The blocking timeout that [`Shard::execute_with`] will return for the current command.
+    pub(crate) block_timeout: Option<u64>,
     /// Stream entries that the last command trimmed, if they are not just the first ones, or that
     /// are no longer pending.
-    pub(crate) gone_entries: Vec<StreamId>,
+    pub(crate) removed_entries: Vec<StreamId>,
     /// The oldest pending entries of large streams.
     pub(crate) deliveries: RefCell<DeliveryIndex>,
     /// Values that the current command has fetched from other shards.
-    pub(crate) fetched: Fetched,
+    pub(crate) fetched: FetchedValues,
     /// Whether active expiry is enabled.
-    pub sweeps: bool,
+    pub active_expire: bool,
     /// Whether keys may be evicted.
-    pub evicts: bool,
+    pub eviction_enabled: bool,
     /// Counters; the owner may reset them.
-    pub stats: Stats,
+    pub stats: ShardStats,
 }
 
 impl Shard {
@@ -305,76 +307,76 @@ impl Shard {
     /// cannot be reserved.
     pub fn new(config: ShardConfig) -> Result<Self, PoolError> {
         let log = Log::anonymous(log_config(&config))?;
-        Ok(Self::over(config, log))
+        Ok(Self::with_log(config, log))
     }
 
     /// Creates a shard with an empty index on a log.
-    pub(crate) fn over(config: ShardConfig, log: Log) -> Self {
-        let databases = Databases::new(config.databases);
+    pub(crate) fn with_log(config: ShardConfig, log: Log) -> Self {
+        let databases = DatabaseList::new(config.databases);
         let rng = fastrand::Rng::with_seed(config.seed ^ u64::from(config.index));
         Self {
             log,
             databases,
             large: LargeStrings::default(),
-            collections: Collections::default(),
-            patches: Patches::new(config.seed),
-            arrivals: Vec::new(),
-            arrived: None,
+            collections: CollectionTable::default(),
+            patches: PatchTable::new(config.seed),
+            imports: Vec::new(),
+            incoming_string: None,
             ids_used: 0,
-            packing: Packing::default(),
-            patching: Patching::default(),
-            flushed: Flushed::default(),
-            field_times: FieldTimes::default(),
-            forgotten: Forgotten::default(),
-            compactor: Compactor::default(),
-            sweeper: Sweeper::default(),
-            aging: Aging::default(),
-            limit: Limit::default(),
-            changes: Changes::default(),
-            evictor: Evictor::default(),
+            packed_editor: PackedEditor::default(),
+            patch_builder: PatchBuilder::default(),
+            lazy_free: LazyFreeQueue::default(),
+            field_times: FieldExpirySchedule::default(),
+            pending_tombstone: PendingTombstone::default(),
+            compactor: LogCompactor::default(),
+            sweeper: ExpirySweeper::default(),
+            aging: AgingPass::default(),
+            limit: MemoryLimit::default(),
+            changes: ChangeList::default(),
+            evictor: KeyEvictor::default(),
             search: LocalIndexes::default(),
-            swap_mark: None,
+            swap_marker: None,
             now: UnixMs(0),
             clock: UnixMs(0),
             clock_ahead: 0,
             rng,
             last_slot: None,
             error_line: String::new(),
-            manner: Manner::default(),
-            is_at_once: false,
-            is_promised: false,
+            exec_options: ExecOptions::default(),
+            is_atomic: false,
+            is_space_reserved: false,
             offload: None,
-            desk: None,
+            offload_context: None,
             document_work: AtomicU64::new(0),
-            waits: None,
-            gone_entries: Vec::new(),
+            block_timeout: None,
+            removed_entries: Vec::new(),
             deliveries: RefCell::default(),
-            fetched: Fetched::default(),
-            sweeps: true,
-            evicts: true,
-            stats: Stats::default(),
+            fetched: FetchedValues::default(),
+            active_expire: true,
+            eviction_enabled: true,
+            stats: ShardStats::default(),
             replay: None,
             recovery: RecoveryReport::default(),
             keys_lost: 0,
-            took_checkpoint: false,
-            taking: None,
+            restored_checkpoint: false,
+            checkpoint_job: None,
             snapshot: None,
             snapshot_cut: None,
             snapshot_number: 0,
             checkpoints: 0,
-            wants_checkpoint: false,
+            checkpoint_requested: false,
             lost_heads: Vec::new(),
-            scrub: Scrub::default(),
-            guard: Guard::default(),
-            away: None,
+            scrub: LogScrubber::default(),
+            guard: ProtectedKeys::default(),
+            foreign_slots: None,
             config,
         }
     }
 
     /// A key with its slot and hash under the shard's seed.
     #[inline]
-    pub fn key<'a>(&self, bytes: &'a [u8]) -> Key<'a> {
-        Key { bytes, hashed: hash_key(self.config.seed, bytes) }
+    pub fn key<'a>(&self, bytes: &'a [u8]) -> KeyRef<'a> {
+        KeyRef { bytes, hashed: hash_key(self.config.seed, bytes) }
     }
 
     /// The shard's configuration.
@@ -383,10 +385,10 @@ impl Shard {
         &self.config
     }
 
-    /// Calibrates the monotonic clock: it reads `steady` when the wall clock reads `now`.
+    /// Calibrates the monotonic clock: it reads `monotonic` when the wall clock reads `now`.
     #[inline]
-    pub fn steady_time(&mut self, now: UnixMs, steady: UnixMs) {
-        self.clock_ahead = steady.0.wrapping_sub(now.0);
+    pub fn set_monotonic_time(&mut self, now: UnixMs, monotonic: UnixMs) {
+        self.clock_ahead = monotonic.0.wrapping_sub(now.0);
     }
 
     /// Sets the current time. The idle clock follows a jump back only if it exceeds a minute.
@@ -400,12 +402,12 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::execute_as`], with default options.
+    /// Like [`Shard::execute_with`], with default options.
     ///
     /// # Panics
     /// In the same cases.
     pub fn execute(&mut self, call: &mut Call<'_>) -> Option<u64> {
-        self.execute_as(call, Manner::default())
+        self.execute_with(call, ExecOptions::default())
     }
 
     /// Executes a shard command and writes exactly one reply, which is an error if it fails. If a
@@ -416,19 +418,19 @@ impl Shard {
     /// If the command table says that the node runs it, or its handler fails after starting a
     /// reply.
     #[inline]
-    pub fn execute_as(&mut self, call: &mut Call<'_>, manner: Manner) -> Option<u64> {
-        let Run::Shard(run) = call.spec.run else {
+    pub fn execute_with(&mut self, call: &mut Call<'_>, exec_options: ExecOptions) -> Option<u64> {
+        let CommandRunner::Shard(run) = call.spec.run else {
             panic!("{} is not a shard command", call.spec.name)
         };
         self.set_time(call.now);
         self.stats.commands += 1;
         let begin = call.reply.out.len();
-        self.manner = manner;
-        let done = match self.prepare(call) {
+        self.exec_options = exec_options;
+        let done = match self.reserve_before_run(call) {
             Ok(()) => run(self, call),
             Err(error) => Err(error),
         };
-        self.manner = manner;
+        self.exec_options = exec_options;
         if let Err(error) = done {
             assert_eq!(
                 call.reply.out.len(),
@@ -443,37 +445,37 @@ impl Shard {
             error.write(&mut self.error_line);
             call.reply.error_line(&self.error_line);
         }
-        self.waits.take()
+        self.block_timeout.take()
     }
 
     /// Reserves space for the command's appends before it changes anything. A read is never
     /// rejected: without space for a tombstone it hides expired keys but does not remove them.
     #[inline]
-    fn prepare(&mut self, call: &Call<'_>) -> Result<(), Error> {
+    fn reserve_before_run(&mut self, call: &Call<'_>) -> Result<(), Error> {
         if call.spec.writes() {
             self.stats.writes += 1;
-            return self.make_room_for(call);
+            return self.reserve_for_command(call);
         }
-        self.manner.removes &= self.config.in_place || self.has_room_for(call);
+        self.exec_options.removes_expired &= self.config.in_place || self.tombstones_fit(call);
         Ok(())
     }
 
     /// First stage of a prefetching lookup: finds the key's bucket and prefetches its fingerprints.
     /// Changes nothing. Leave some tens of nanoseconds between the stages.
     #[inline]
-    pub fn prefetch_bucket(&self, db: DbId, hashed: Hashed) -> Located {
+    pub fn prefetch_bucket(&self, db: DbId, hashed: HashedKey) -> LookupHint {
         self.databases[usize::from(db.0)].dash.locate(hashed)
     }
 
     /// Second stage: prefetches the entries whose fingerprints match.
     #[inline]
-    pub fn prefetch_words(&self, db: DbId, at: Located) {
+    pub fn prefetch_words(&self, db: DbId, at: LookupHint) {
         self.databases[usize::from(db.0)].dash.prefetch_words(at);
     }
 
     /// Third stage: prefetches the record that is most likely the key's.
     #[inline]
-    pub fn prefetch_record(&self, db: DbId, at: Located) {
+    pub fn prefetch_record(&self, db: DbId, at: LookupHint) {
         if let Some(word) = self.databases[usize::from(db.0)].dash.candidate(at) {
             self.log.prefetch(offset_of(word));
             self.log.prefetch_mark(offset_of(word));
@@ -482,32 +484,32 @@ impl Shard {
 
     /// Ends a batch. Returns the data to make durable, and the position that its replies must wait
     /// for.
-    pub fn commit(&mut self) -> Commit<'_> {
-        self.measure_room();
-        self.databases.look_on();
-        self.hint_size();
+    pub fn commit(&mut self) -> LogCommit<'_> {
+        self.update_free_space();
+        self.databases.sample_sizes();
+        self.store_size_hint();
         self.log.commit()
     }
 
-    /// The same for a caller that writes several commits at once ([`Log::commit_to_write`],
+    /// The same for a caller that writes several commits at once ([`Log::commit_deferred`],
     /// [`Shard::begin_write`]).
-    pub fn commit_to_write(&mut self, stages: bool) -> Committed {
-        self.measure_room();
-        self.databases.look_on();
-        self.hint_size();
-        self.log.commit_to_write(stages)
+    pub fn commit_to_write(&mut self, stages: bool) -> DeferredCommit {
+        self.update_free_space();
+        self.databases.sample_sizes();
+        self.store_size_hint();
+        self.log.commit_deferred(stages)
     }
 
     /// The log's position, including uncommitted changes.
     #[inline]
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> LogPosition {
         self.log.position()
     }
 
     /// The position that the next commit would reach ([`Log::committable`]).
     #[inline]
     #[must_use]
-    pub fn committable(&self) -> Position {
+    pub fn committable(&self) -> LogPosition {
         self.log.committable()
     }
 
@@ -537,13 +539,13 @@ impl Shard {
 
     /// Memory of a database's index in bytes.
     #[must_use]
-    pub fn index_bytes_of(&self, db: DbId) -> usize {
+    pub fn db_index_bytes(&self, db: DbId) -> usize {
         self.databases[usize::from(db.0)].dash.bytes()
     }
 
     /// Memory of the index in bytes, including flushed tables.
     pub(crate) fn index_bytes(&self) -> usize {
-        self.databases.index_bytes() + self.flushed.bytes()
+        self.databases.index_bytes() + self.lazy_free.bytes()
     }
 
     /// Memory of structures other than the index and the log, in bytes.
@@ -562,7 +564,7 @@ impl Shard {
     }
 
     /// Changes the size limits for packed collections. Existing ones stay packed until they change.
-    pub fn set_packed(&mut self, limits: Limits) {
+    pub fn set_packed_limits(&mut self, limits: EncodingLimits) {
         self.config.packed = limits;
     }
 
@@ -579,7 +581,7 @@ impl Shard {
 
     /// Whether a record is the base of a patch.
     fn has_patch(&self, record: Record<'_>) -> bool {
-        record.kind() == Kind::Packed && self.patches.get(&self.log, record).is_some()
+        record.kind() == RecordKind::Packed && self.patches.get(&self.log, record).is_some()
     }
 
     /// Verifies all records against all accounting, for tests and the scrubber.
@@ -590,21 +592,21 @@ impl Shard {
     /// # Panics
     /// If two entries point at one record, or an entry at another key's; if a large collection has
     /// no head or no elements.
-    pub fn check(&self) -> Result<(), CheckError> {
+    pub fn check(&self) -> Result<(), LogCheckError> {
         let mut alive = HashMap::new();
-        let mut add = |offset: PoolOffset, what: &'static str| {
-            let before = alive.insert(offset, what);
-            assert_eq!(before, None, "two owners of one record, the second a {what}");
+        let mut add = |offset: PoolOffset, owner: &'static str| {
+            let before = alive.insert(offset, owner);
+            assert_eq!(before, None, "two owners of one record, the second a {owner}");
         };
         let (mut heads, mut patched, mut strings) = (0, 0, 0);
         for database in self.databases.iter() {
             let mut expires = 0;
-            for (place, word) in database.dash.iter() {
+            for (pos, word) in database.dash.iter() {
                 let record = self.log.read(offset_of(word));
                 let key = self.key(record.key());
                 let found =
-                    database.dash.find(key.hashed, |other| other == database.dash.word(place));
-                assert_eq!(found, Some(place), "an entry is found by its record's key");
+                    database.dash.find(key.hashed, |other| other == database.dash.word(pos));
+                assert_eq!(found, Some(pos), "an entry is found by its record's key");
                 assert_eq!(
                     (record.db(), record.expiry().is_some()),
                     (database.space, word.has_expiry())
@@ -614,16 +616,20 @@ impl Shard {
                     let id = record.id().expect("a head carries an id");
                     assert!(self.collections.get(id).len() > 0, "a collection is never empty");
                     heads += 1;
-                } else if Form::of_entry(&self.log, word) == Form::LargeString {
+                } else if ValueForm::from_entry(&self.log, word) == ValueForm::LargeString {
                     strings += 1;
                     assert!(
-                        self.config.in_place || self.large.is_whole(record),
+                        self.config.in_place || self.large.is_intact(record),
                         "a string matches its chunks"
                     );
                 }
                 if self.has_patch(record) {
                     assert!(
-                        self.patches.fit(&self.log, record, Form::of_entry(&self.log, word).step()),
+                        self.patches.matches_base(
+                            &self.log,
+                            record,
+                            ValueForm::from_entry(&self.log, word).items_per_entry()
+                        ),
                         "a patch matches its base"
                     );
                     patched += 1;
@@ -631,14 +637,14 @@ impl Shard {
                 add(offset_of(word), "key");
             }
             assert_eq!(expires, database.expires, "keys with expiry are counted");
-            database.flush_mark.into_iter().for_each(|offset| add(offset, "flush mark"));
+            database.flush_marker.into_iter().for_each(|offset| add(offset, "flush mark"));
         }
-        self.swap_mark.into_iter().for_each(|offset| add(offset, "swap mark"));
+        self.swap_marker.into_iter().for_each(|offset| add(offset, "swap mark"));
         self.lost_heads().for_each(|offset| add(offset, "head of a lost key"));
         self.large.records().for_each(|offset| add(offset, "chunk"));
         self.collections.offsets(&self.log).into_iter().for_each(|offset| add(offset, "element"));
         self.patches.offsets().for_each(|offset| add(offset, "patch"));
-        self.flushed.offsets().for_each(|offset| {
+        self.lazy_free.offsets().for_each(|offset| {
             let record = self.log.read(offset);
             // The elements of a head that a checkpoint listed as dead are already dead.
             heads += usize::from(
@@ -648,14 +654,14 @@ impl Shard {
             strings += usize::from(self.large.has_head(record));
             add(offset, "flushed record");
         });
-        let collections = heads + self.arrivals.len();
+        let collections = heads + self.imports.len();
         assert_eq!(
             collections,
             self.collections.len(),
             "each collection has one head or is still to get it"
         );
         assert_eq!(patched, self.patches.len(), "each patch has one base");
-        assert_eq!(strings, self.large.heads(), "each large string has one head");
+        assert_eq!(strings, self.large.head_count(), "each large string has one head");
         self.tombstones().for_each(|offset| add(offset, "tombstone"));
         self.log.check(|offset| alive.contains_key(&offset))
     }
@@ -664,6 +670,6 @@ impl Shard {
 /// Hashes a key under a node's seed, as its shards and its router both need it.
 #[inline]
 #[must_use]
-pub fn hash_key(seed: u64, bytes: &[u8]) -> Hashed {
-    Hashed::of_key(seed, bytes)
+pub fn hash_key(seed: u64, bytes: &[u8]) -> HashedKey {
+    HashedKey::of_key(seed, bytes)
 }

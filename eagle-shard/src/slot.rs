@@ -67,7 +67,7 @@ impl SlotBits {
 
     /// All slots that are not in the set.
     #[must_use]
-    pub fn others(&self) -> Self {
+    pub fn complement(&self) -> Self {
         Self(Box::new(self.0.map(|bits| !bits)))
     }
 }
@@ -115,9 +115,9 @@ fn tag_or_key(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else {
         return key;
     };
-    let behind = &key[open + 1..];
-    match memchr::memchr(b'}', behind) {
-        Some(length) if length > 0 => &behind[..length],
+    let after_open = &key[open + 1..];
+    match memchr::memchr(b'}', after_open) {
+        Some(length) if length > 0 => &after_open[..length],
         _ => key,
     }
 }

@@ -21,34 +21,34 @@ use std::ops::Range;
 use eagle_resp::{Args, number};
 
 pub use self::{
-    effect::Effect,
-    traits::{ByOptions, InCluster, Indexes, Secrets, Traits},
+    effect::ReplEffect,
+    traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, VariableFlagsFn},
 };
 use crate::{call::Call, error::Error, shard::Shard};
 
-/// The metadata of one command. A spec states only its differences from [`Spec::BLANK`].
+/// The metadata of one command. A spec states only its differences from [`CommandSpec::BLANK`].
 #[derive(Debug)]
-pub struct Spec {
+pub struct CommandSpec {
     /// Lower case; `container|sub` for a subcommand.
     pub name: &'static str,
-    /// The arguments without the name, in the notation of [`crate::command::syntax`]: `key [condition: NX |
-    /// XX]`. `COMMAND DOCS` and the tests that generate commands parse it.
+    /// The arguments without the name, in the notation of [`crate::command::syntax`]: `key
+    /// [condition: NX | XX]`. `COMMAND DOCS` and the tests that generate commands parse it.
     pub syntax: &'static str,
     /// The number of arguments, including the name (and that of the container). A negative number
     /// is a minimum.
     pub arity: i8,
     /// Behaviour, as `COMMAND INFO` prints it.
-    pub flags: Flags,
+    pub flags: CommandFlags,
     /// Where the keys are among the arguments.
     pub keys: &'static [KeySpec],
     /// Hints for clients and proxies, as `COMMAND INFO` prints them.
     pub tips: &'static [&'static str],
     /// ACL categories. The flags imply some, which are not repeated here.
-    pub categories: Categories,
+    pub categories: AclCategories,
     /// Which shards take part, and how their replies are merged.
-    pub route: Route,
+    pub route: CommandRoute,
     /// The group of the command reference.
-    pub group: Group,
+    pub group: CommandGroup,
     /// The first version of Redis that has it.
     pub since: &'static str,
     /// As in the command reference, or empty.
@@ -60,31 +60,31 @@ pub struct Spec {
     /// Whether `COMMAND DOCS` says that it is for developers (`syscmd`).
     pub is_internal: bool,
     /// Its replacement, if it is deprecated.
-    pub deprecated: Option<Deprecated>,
+    pub deprecated: Option<DeprecationInfo>,
     /// The specs of a container's subcommands.
-    pub subcommands: &'static [Spec],
+    pub subcommands: &'static [CommandSpec],
     /// Which arguments name channels.
     pub channels: ChannelArgs,
     /// The positions of its shard channels, which belong to slots as keys do.
     pub sharded: &'static [KeySpec],
     /// Whether a subscribed RESP2 client may send it.
-    pub is_for_listeners: bool,
+    pub allowed_when_subscribed: bool,
     /// Which databases it uses besides that of its connection.
-    pub databases: Databases,
+    pub databases: DatabaseAccess,
     /// Which search indexes it uses.
-    pub indexes: Indexes,
+    pub indexes: IndexAccess,
     /// Special behaviour.
-    pub traits: Traits,
+    pub traits: CommandTraits,
     /// How its changes are propagated to replicas.
-    pub effect: Effect,
+    pub effect: ReplEffect,
     /// Which of its arguments are redacted in logs.
-    pub secrets: Secrets,
+    pub secrets: SecretArgs,
     /// Computes the access flags of keys marked [`KeyFlags::VARIABLE`].
-    pub by_options: Option<ByOptions>,
+    pub variable_flags: Option<VariableFlagsFn>,
     /// Rejects requests that are invalid in cluster mode.
-    pub in_cluster: Option<InCluster>,
+    pub cluster_check: Option<ClusterCheck>,
     /// Its handler.
-    pub run: Run,
+    pub run: CommandRunner,
 }
 
 /// Which arguments of a command are channels that are subject to ACL checks.
@@ -102,7 +102,7 @@ pub enum ChannelArgs {
 
 /// Which databases a command uses besides that of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Databases {
+pub enum DatabaseAccess {
     /// None.
     Own,
     /// Those named by the arguments at these indices.
@@ -115,7 +115,7 @@ pub enum Databases {
 
 /// Deprecation details of a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Deprecated {
+pub struct DeprecationInfo {
     /// The version that deprecated it.
     pub since: &'static str,
     /// Its replacement, in the words of the command reference.
@@ -124,13 +124,13 @@ pub struct Deprecated {
 
 /// Runs a command on its shard. It reads `call.args` and either writes exactly one reply or returns
 /// an error.
-pub type Handler = fn(&mut Shard, &mut Call<'_>) -> Result<(), Error>;
+pub type ShardHandler = fn(&mut Shard, &mut Call<'_>) -> Result<(), Error>;
 
 /// The handler of a command.
 #[derive(Clone, Copy, Debug)]
-pub enum Run {
+pub enum CommandRunner {
     /// A function of the shard.
-    Shard(Handler),
+    Shard(ShardHandler),
     /// A function of the node, for connection and server commands. The node finds it by the spec's
     /// name.
     Node,
@@ -140,26 +140,26 @@ pub enum Run {
 
 /// Which shards take part in a command, and how their replies are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
+pub enum CommandRoute {
     /// None: the connection's core replies on its own.
-    Home,
+    Local,
     /// The shard of the keys. The plan applies if they are on several shards.
-    Keys(Steps),
+    Keys(MultiKeyPlan),
     /// The shard of each key gets that key with its arguments. The replies are merged.
-    Split(Merge),
+    Split(ReplyMerge),
     /// Every shard gets the whole command. The replies are merged.
-    Every(Merge),
+    Broadcast(ReplyMerge),
     /// The shard that the cursor names (`SCAN`).
     Cursor,
     /// A random shard (`RANDOMKEY`). Shards with more keys are chosen more often.
     Random,
-    /// Every shard, in several rounds ([`crate::search::Conversation`]).
-    Search(SearchTopic),
+    /// Every shard, in several rounds ([`crate::search::SearchCoordinator`]).
+    Search(SearchKind),
 }
 
 /// The kind of a search request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchTopic {
+pub enum SearchKind {
     /// Documents (`FT.SEARCH`).
     Documents,
     /// Rows made of documents (`FT.AGGREGATE`).
@@ -169,7 +169,7 @@ pub enum SearchTopic {
     /// A search or aggregation with timings (`FT.PROFILE`).
     Profile,
     /// Statistics of an index (`FT.INFO`).
-    Facts,
+    Info,
     /// The tags of a field (`FT.TAGVALS`).
     Tags,
     /// Terms similar to those of a query (`FT.SPELLCHECK`).
@@ -177,12 +177,12 @@ pub enum SearchTopic {
     /// The next rows of a cursor (`FT.CURSOR READ`).
     NextRows,
     /// Deletion of a cursor (`FT.CURSOR DEL`).
-    ForgetRows,
+    DeleteCursor,
 }
 
 /// How the replies of several shards are merged. If there is an error, the first one is the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Merge {
+pub enum ReplyMerge {
     /// One OK for all.
     Ok,
     /// The sum of integers.
@@ -196,7 +196,7 @@ pub enum Merge {
 /// How a command runs if its keys are on several shards. It locks its keys until it is done, so
 /// other clients see all of its changes or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Steps {
+pub enum MultiKeyPlan {
     /// It has one key, so this cannot happen.
     Single,
     /// Copies to the destination, then deletes the source (`RENAME`, `RENAMENX`).
@@ -206,25 +206,25 @@ pub enum Steps {
     /// Checks all keys, then sets all or none (`MSETNX`, `MSETEX`).
     SetAll,
     /// Validates the parts on all shards, then executes them (`JSON.MSET`).
-    Agree,
+    TwoPhase,
     /// Picks very many fields of one key in slices (`HRANDFIELD`).
-    Pick,
+    RandomFields,
     /// Adds an element to the destination, then removes it from the source (`SMOVE`).
-    Shift,
+    MoveMember,
     /// Pushes an item onto the destination, then pops it from the source (`LMOVE`).
-    Pass,
+    MoveItem,
     /// Pops from the first non-empty key (`ZMPOP`).
-    FirstOf,
-    /// Like [`Self::FirstOf`], but blocks until a key has data (`BLPOP`).
-    Await,
-    /// Like [`Self::Pass`], but blocks until the source has an item (`BLMOVE`).
-    AwaitPass,
+    PopFirst,
+    /// Like [`Self::PopFirst`], but blocks until a key has data (`BLPOP`).
+    BlockingPop,
+    /// Like [`Self::MoveItem`], but blocks until the source has an item (`BLMOVE`).
+    BlockingMove,
     /// Fetches its inputs from other shards, and runs on the shard of its first key (`LCS`,
     /// `BITOP`).
     Fetch,
     /// Like [`Self::Fetch`], with keys that are not in the arguments (`SORT`). The node selects it
     /// based on the arguments.
-    Derive,
+    FetchDerived,
     /// Reads each stream on its shard (`XREAD`).
     Streams,
 }
@@ -260,7 +260,7 @@ impl KeySpec {
     pub const OPTION: i8 = i8::MIN + 2;
 
     /// The `last` of a key that may be empty, in which case the keys follow the keyword `KEYS`.
-    pub const MOVED: i8 = i8::MIN + 3;
+    pub const MIGRATE: i8 = i8::MIN + 3;
 
     /// A single key at `first`.
     #[must_use]
@@ -270,19 +270,19 @@ impl KeySpec {
 
     /// The value of an option at `first` or later.
     #[must_use]
-    pub const fn behind(option: &'static str, first: u8, access: KeyFlags) -> Self {
+    pub const fn after_option(option: &'static str, first: u8, access: KeyFlags) -> Self {
         Self { last: Self::OPTION, option, ..Self::one(first, access) }
     }
 
     /// A single key at `first`, or, if that is empty, all arguments after the keyword `KEYS`.
     #[must_use]
-    pub const fn moved(first: u8, access: KeyFlags) -> Self {
-        Self { last: Self::MOVED, ..Self::one(first, access) }
+    pub const fn migrate(first: u8, access: KeyFlags) -> Self {
+        Self { last: Self::MIGRATE, ..Self::one(first, access) }
     }
 
     /// The same with a note.
     #[must_use]
-    pub const fn noted(self, notes: &'static str) -> Self {
+    pub const fn with_notes(self, notes: &'static str) -> Self {
         Self { notes, ..self }
     }
 
@@ -321,15 +321,15 @@ impl KeySpec {
                 keys.end
             }
             Self::OPTION => {
-                first = stored(args, first)
+                first = store_option(args, first)
                     .filter(|(option, _)| *option == self.option)
                     .map_or(argc, |(_, at)| at);
                 first + 1
             }
-            Self::MOVED => {
+            Self::MIGRATE => {
                 let is_one = args.get(first).is_none_or(|key| !key.is_empty());
-                let word = (first..argc).find(|at| args[*at].eq_ignore_ascii_case(b"KEYS"));
-                match word {
+                let arg = (first..argc).find(|at| args[*at].eq_ignore_ascii_case(b"KEYS"));
+                match arg {
                     Some(at) if !is_one => {
                         first = at + 1;
                         argc
@@ -347,30 +347,30 @@ impl KeySpec {
     /// The indices of the trailing arguments, out of `argc`, for a range that ends before the last
     /// argument.
     #[must_use]
-    pub fn shared(&self, argc: usize) -> Range<usize> {
-        let behind = match self.last {
-            last @ ..-1 if last > Self::MOVED => usize::from(last.unsigned_abs()) - 1,
+    pub fn trailing_args(&self, argc: usize) -> Range<usize> {
+        let trailing = match self.last {
+            last @ ..-1 if last > Self::MIGRATE => usize::from(last.unsigned_abs()) - 1,
             _ => 0,
         };
-        argc - behind.min(argc)..argc
+        argc - trailing.min(argc)..argc
     }
 
     /// The key count in the argument before the first key. `None` if there are fewer keys.
     fn count(&self, args: Args<'_>) -> Option<usize> {
         let first = usize::from(self.first);
         let count = usize::try_from(number::parse_i64(args.get(first - 1)?)?).ok()?;
-        let room = args.len().saturating_sub(first) / usize::from(self.step);
-        (1..=room).contains(&count).then_some(count)
+        let available = args.len().saturating_sub(first) / usize::from(self.step);
+        (1..=available).contains(&count).then_some(count)
     }
 
     /// Whether each key has all of its arguments.
-    fn is_whole(&self, args: Args<'_>) -> bool {
+    fn is_complete(&self, args: Args<'_>) -> bool {
         match self.last {
             Self::COUNTED => self.count(args).is_some(),
             Self::STREAMS => {
                 stream_keys(args).is_some_and(|keys| keys.end + keys.len() == args.len())
             }
-            0.. | Self::OPTION | Self::MOVED => true,
+            0.. | Self::OPTION | Self::MIGRATE => true,
             _ => args
                 .len()
                 .saturating_sub(usize::from(self.first))
@@ -385,25 +385,24 @@ pub(crate) fn stream_keys(args: Args<'_>) -> Option<Range<usize>> {
     let mut at = 1;
     loop {
         at += match args.get(at)? {
-            word if word.eq_ignore_ascii_case(b"COUNT") || word.eq_ignore_ascii_case(b"BLOCK") => 2,
-            word if word.eq_ignore_ascii_case(b"GROUP") => 3,
-            word if word.eq_ignore_ascii_case(b"STREAMS") => break,
+            arg if arg.eq_ignore_ascii_case(b"COUNT") || arg.eq_ignore_ascii_case(b"BLOCK") => 2,
+            arg if arg.eq_ignore_ascii_case(b"GROUP") => 3,
+            arg if arg.eq_ignore_ascii_case(b"STREAMS") => break,
             _ => 1,
         };
     }
-    let words = args.len() - at - 1;
-    (words > 1).then_some(at + 1..at + 1 + words / 2)
+    let remaining = args.len() - at - 1;
+    (remaining > 1).then_some(at + 1..at + 1 + remaining / 2)
 }
 
 /// The option that names the destination key, and the index of that key. Options are parsed from
 /// `first` on, and the last one wins.
-fn stored(args: Args<'_>, first: usize) -> Option<(&'static str, usize)> {
+fn store_option(args: Args<'_>, first: usize) -> Option<(&'static str, usize)> {
     const VALUES: [(&str, usize); 6] =
         [("STORE", 1), ("STOREDIST", 1), ("COUNT", 1), ("BY", 1), ("GET", 1), ("LIMIT", 2)];
     let (mut at, mut found) = (first, None);
-    while let Some(word) = args.get(at) {
-        let option =
-            VALUES.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()));
+    while let Some(arg) = args.get(at) {
+        let option = VALUES.into_iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
         if let Some((name @ ("STORE" | "STOREDIST"), _)) = option
             && at + 1 < args.len()
         {
@@ -417,7 +416,7 @@ fn stored(args: Args<'_>, first: usize) -> Option<(&'static str, usize)> {
 bitflags::bitflags! {
     /// Behaviour of a command, as `COMMAND INFO` prints it.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Flags: u32 {
+    pub struct CommandFlags: u32 {
         /// May change data.
         const WRITE = 1 << 0;
         /// Reads data, never changes it.
@@ -460,7 +459,7 @@ bitflags::bitflags! {
 
     /// ACL categories that the flags do not imply.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Categories: u32 {
+    pub struct AclCategories: u32 {
         /// `@keyspace`
         const KEYSPACE = 1 << 0;
         /// `@string`
@@ -527,7 +526,7 @@ bitflags::bitflags! {
     }
 }
 
-impl Flags {
+impl CommandFlags {
     /// A fast read.
     pub const READ_FAST: Self = Self::READONLY.union(Self::FAST);
     /// A fast write that needs no memory.
@@ -559,7 +558,7 @@ impl KeyFlags {
 
 /// A group of the command reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Group {
+pub enum CommandGroup {
     /// Strings.
     String,
     /// Strings as arrays of bits.
@@ -600,7 +599,7 @@ pub enum Group {
     Server,
 }
 
-impl Group {
+impl CommandGroup {
     /// As `COMMAND DOCS` prints it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -628,15 +627,15 @@ impl Group {
     }
 }
 
-impl Spec {
+impl CommandSpec {
     /// The collection element that the command most likely uses, for prefetching.
     #[inline]
     #[must_use]
-    pub fn element<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
+    pub fn likely_element<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         match self.group {
-            Group::Hash | Group::Set => args.get(2),
+            CommandGroup::Hash | CommandGroup::Set => args.get(2),
             // After the score, if there is one.
-            Group::SortedSet => args.get(args.len().checked_sub(1)?),
+            CommandGroup::SortedSet => args.get(args.len().checked_sub(1)?),
             _ => None,
         }
     }
@@ -646,12 +645,12 @@ impl Spec {
         name: "",
         syntax: "",
         arity: 0,
-        flags: Flags::empty(),
+        flags: CommandFlags::empty(),
         keys: &[],
         tips: &[],
-        categories: Categories::empty(),
-        route: Route::Home,
-        group: Group::Generic,
+        categories: AclCategories::empty(),
+        route: CommandRoute::Local,
+        group: CommandGroup::Generic,
         since: "",
         complexity: "",
         summary: "",
@@ -661,20 +660,20 @@ impl Spec {
         subcommands: &[],
         channels: ChannelArgs::None,
         sharded: &[],
-        is_for_listeners: false,
-        databases: Databases::Own,
-        indexes: Indexes::None,
-        traits: Traits::empty(),
-        effect: Effect::Same,
-        secrets: Secrets::None,
-        by_options: None,
-        in_cluster: None,
-        run: Run::Node,
+        allowed_when_subscribed: false,
+        databases: DatabaseAccess::Own,
+        indexes: IndexAccess::None,
+        traits: CommandTraits::empty(),
+        effect: ReplEffect::Verbatim,
+        secrets: SecretArgs::None,
+        variable_flags: None,
+        cluster_check: None,
+        run: CommandRunner::Node,
     };
 
     /// Whether the command accepts `argc` arguments, including the name.
     #[must_use]
-    pub fn takes(&self, argc: usize) -> bool {
+    pub fn accepts_argc(&self, argc: usize) -> bool {
         let bound = self.arity.unsigned_abs() as usize;
         if self.arity >= 0 { argc == bound } else { argc >= bound }
     }
@@ -686,8 +685,8 @@ impl Spec {
 
     /// Whether each key has all of its arguments: `MSET` takes pairs.
     #[must_use]
-    pub fn keys_are_whole(&self, args: Args<'_>) -> bool {
-        self.keys.iter().all(|range| range.is_whole(args))
+    pub fn keys_are_complete(&self, args: Args<'_>) -> bool {
+        self.keys.iter().all(|range| range.is_complete(args))
     }
 
     /// Index of the first key among the arguments, or `None` for commands without keys.
@@ -705,14 +704,14 @@ impl Spec {
     #[must_use]
     pub fn destination(&self, args: Args<'_>) -> Option<usize> {
         let stores = |range: &&KeySpec| range.access.contains(KeyFlags::OW);
-        let mut stored = self.keys.iter().filter(stores).flat_map(|range| range.indices(args));
-        stored.next().or_else(|| self.first_key(args))
+        let mut targets = self.keys.iter().filter(stores).flat_map(|range| range.indices(args));
+        targets.next().or_else(|| self.first_key(args))
     }
 
     /// Whether the command may change data.
     #[must_use]
     pub const fn writes(&self) -> bool {
-        self.flags.contains(Flags::WRITE)
+        self.flags.contains(CommandFlags::WRITE)
     }
 }
 
@@ -729,7 +728,7 @@ mod tests {
         let (pairs, counted) =
             (KeySpec::rest(1, 2, KeyFlags::OW), KeySpec::counted(2, 2, KeyFlags::OW));
         let streams = KeySpec::streams(1, KeyFlags::SHOW);
-        let store = KeySpec::behind("STORE", 6, KeyFlags::REPLACE);
+        let store = KeySpec::after_option("STORE", 6, KeyFlags::REPLACE);
         for (keys, line, expected) in [
             (one(1), "GET k", &[1][..]),
             (one(2), "PFMERGE k", &[]),

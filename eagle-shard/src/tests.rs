@@ -11,38 +11,38 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use crate::{
-    Budget, ExportCursor,
-    call::{DbId, Key, UnixMs},
-    dash::Cursor,
+    ExportCursor, WorkBudget,
+    call::{DbId, KeyRef, UnixMs},
+    dash::DashCursor,
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::{Shard, ShardConfig},
-    value::Encoding,
+    value::StringEncoding,
 };
 
 /// The model's value for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Value {
+struct ModelString {
     bytes: Vec<u8>,
     expiry: Option<UnixMs>,
-    encoding: Encoding,
+    encoding: StringEncoding,
 }
 
-type Name = (u16, Vec<u8>);
+type ModelKey = (u16, Vec<u8>);
 
 /// The number of databases used.
 const DATABASES: u16 = 3;
 
-struct History {
+struct KeyspaceModelTest {
     shard: Shard,
-    model: BTreeMap<Name, Value>,
+    model: BTreeMap<ModelKey, ModelString>,
     rng: fastrand::Rng,
     now: UnixMs,
     /// The number of distinct keys.
     keys: u32,
     /// One in this many values is above 64 KiB.
     large_every: u32,
-    refused: usize,
+    rejected: usize,
 }
 
 /// The seed of this run, which a failing test prints.
@@ -51,7 +51,7 @@ fn seed() -> u64 {
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("EAGLE_SEED is a number"))
 }
 
-impl History {
+impl KeyspaceModelTest {
     fn new(config: ShardConfig, seed: u64, keys: u32, large_every: u32) -> Self {
         let shard = Shard::new(config).expect("a shard");
         let (model, now) = (BTreeMap::new(), UnixMs(1_700_000_000_000));
@@ -62,7 +62,7 @@ impl History {
             now,
             keys,
             large_every,
-            refused: 0,
+            rejected: 0,
         }
     }
 
@@ -70,8 +70,8 @@ impl History {
         for _ in 0..steps {
             self.shard.now = self.now;
             // As before a command, which does not start without space for its tombstones.
-            if self.shard.make_tombstone_room(5 * 400).is_err() {
-                self.refused += 1;
+            if self.shard.reserve_tombstones(5 * 400).is_err() {
+                self.rejected += 1;
                 self.background();
                 continue;
             }
@@ -82,7 +82,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        let (db, bytes) = self.any_name();
+        let (db, bytes) = self.random_name();
         let name = (db.0, bytes.clone());
         let key = self.shard.key(&bytes);
         match self.rng.u32(0..1000) {
@@ -94,7 +94,7 @@ impl History {
             700..800 => self.compare(db, key, &name),
             800..830 => self.transfer(db, key, &name, true),
             830..860 => self.transfer(db, key, &name, false),
-            860..880 => self.carry(db, key, &name),
+            860..880 => self.export_and_import(db, key, &name),
             880..881 => self.flush(db),
             881..884 => self.swap(),
             884..900 => self.now.0 += self.rng.u64(0..2000),
@@ -103,7 +103,7 @@ impl History {
         }
     }
 
-    fn any_name(&mut self) -> (DbId, Vec<u8>) {
+    fn random_name(&mut self) -> (DbId, Vec<u8>) {
         let number = self.rng.u32(0..self.keys);
         // A few keys are long enough for the long form of a record.
         let text = if number.is_multiple_of(97) {
@@ -114,7 +114,7 @@ impl History {
         (DbId(self.rng.u16(0..DATABASES)), text.into_bytes())
     }
 
-    fn any_bytes(&mut self) -> Vec<u8> {
+    fn random_bytes(&mut self) -> Vec<u8> {
         let rng = &mut self.rng;
         let len = match rng.u32(0..100) {
             _ if rng.u32(0..self.large_every) == 0 => rng.usize(65_000..300_000),
@@ -127,12 +127,12 @@ impl History {
         (0..len).map(|at| first.wrapping_add((at % 251) as u8)).collect()
     }
 
-    fn any_expiry(&mut self) -> Option<UnixMs> {
+    fn random_expiry(&mut self) -> Option<UnixMs> {
         (self.rng.u32(0..3) == 0).then(|| UnixMs(self.now.0 + self.rng.u64(1..20_000)))
     }
 
     /// The model's value unless it has expired.
-    fn expected(&mut self, name: &Name) -> Option<Value> {
+    fn expected(&mut self, name: &ModelKey) -> Option<ModelString> {
         let value = self.model.get(name)?;
         if value.expiry.is_some_and(|at| at <= self.now) {
             self.model.remove(name);
@@ -141,14 +141,14 @@ impl History {
         Some(value.clone())
     }
 
-    fn compare(&mut self, db: DbId, key: Key<'_>, name: &Name) {
-        let found = self.shard.find_read(db, key, self.now);
+    fn compare(&mut self, db: DbId, key: KeyRef<'_>, name: &ModelKey) {
+        let found = self.shard.find_for_read(db, key, self.now);
         let expected = self.expected(name);
-        let shown = found.map(|found| shown(&self.shard, found));
+        let actual = found.map(|found| read_value(&self.shard, found));
         assert!(
-            shown == expected,
+            actual == expected,
             "{name:?}: shown {:?}, expected {:?}",
-            brief(&shown),
+            brief(&actual),
             brief(&expected)
         );
     }
@@ -156,12 +156,12 @@ impl History {
     fn compare_all(&mut self) {
         let mut scanned = Vec::new();
         for db in (0..DATABASES).map(DbId) {
-            let mut cursor = Cursor::START;
+            let mut cursor = DashCursor::START;
             loop {
                 cursor = self.shard.scan(db, cursor, self.now, |key, _| {
                     scanned.push((db.0, key.to_vec()));
                 });
-                if cursor == Cursor::START {
+                if cursor == DashCursor::START {
                     break;
                 }
             }
@@ -182,66 +182,67 @@ impl History {
                 ControlFlow::Continue(())
             });
             let is_empty = !self.model.keys().any(|name| name.0 == db.0);
-            assert_eq!(self.shard.random(db, now).is_none(), is_empty);
+            assert_eq!(self.shard.random_key(db, now).is_none(), is_empty);
         }
         assert_eq!(listed, self.model.len());
     }
 
     /// Applies `change` to the model if the shard's operation succeeded.
-    fn settle<T>(
+    fn apply_if_ok<T>(
         &mut self,
         done: &Result<T, Error>,
-        change: impl FnOnce(&mut BTreeMap<Name, Value>),
+        change: impl FnOnce(&mut BTreeMap<ModelKey, ModelString>),
     ) {
         match done {
             Ok(_) => change(&mut self.model),
             Err(error) => {
-                assert_eq!(*error, self.shard.no_room());
-                self.refused += 1;
+                assert_eq!(*error, self.shard.out_of_space_error());
+                self.rejected += 1;
             }
         }
     }
 
-    fn put(&mut self, db: DbId, key: Key<'_>, name: Name) {
+    fn put(&mut self, db: DbId, key: KeyRef<'_>, name: ModelKey) {
         let old = self.shard.find(db, key, self.now);
         let bytes = match old {
             // Often of the same length, so that it can be overwritten in place.
             Some(found) if self.rng.bool() => {
                 vec![self.rng.u8(..); self.shard.string_len(found).expect("a string")]
             }
-            _ => self.any_bytes(),
+            _ => self.random_bytes(),
         };
-        let encoding = [Encoding::Natural, Encoding::Text, Encoding::Raw][self.rng.usize(0..3)];
-        let encoding = if bytes.len() > 65_536 { Encoding::Raw } else { encoding };
-        let value = Value { bytes, expiry: self.any_expiry(), encoding };
+        let encoding =
+            [StringEncoding::Auto, StringEncoding::Text, StringEncoding::Raw][self.rng.usize(0..3)];
+        let encoding = if bytes.len() > 65_536 { StringEncoding::Raw } else { encoding };
+        let value = ModelString { bytes, expiry: self.random_expiry(), encoding };
         let done = self.shard.put_string(db, key, old, &value.bytes, value.expiry, encoding);
         self.expected(&name);
-        self.settle(&done, |model| drop(model.insert(name, value)));
+        self.apply_if_ok(&done, |model| drop(model.insert(name, value)));
     }
 
-    fn append(&mut self, db: DbId, key: Key<'_>, name: Name) {
-        let tail = self.any_bytes();
+    fn append(&mut self, db: DbId, key: KeyRef<'_>, name: ModelKey) {
+        let tail = self.random_bytes();
         let old = self.shard.find(db, key, self.now);
         let done = self.shard.append(db, key, old, &tail);
         let before = self.expected(&name);
         let is_new = before.is_none();
-        let mut value = before.unwrap_or(Value {
+        let mut value = before.unwrap_or(ModelString {
             bytes: Vec::new(),
             expiry: None,
-            encoding: Encoding::Natural,
+            encoding: StringEncoding::Auto,
         });
         value.bytes.extend_from_slice(&tail);
         if (!is_new && !tail.is_empty()) || value.bytes.len() > 65_536 {
-            value.encoding = Encoding::Raw;
+            value.encoding = StringEncoding::Raw;
         }
         if let Ok(len) = done {
             assert_eq!(len, value.bytes.len());
         }
-        self.settle(&done, |model| drop(model.insert(name, value)));
+        self.apply_if_ok(&done, |model| drop(model.insert(name, value)));
     }
 
-    fn set_range(&mut self, db: DbId, key: Key<'_>, name: Name) {
-        let bytes = self.any_bytes();
+    fn set_range(&mut self, db: DbId, key: KeyRef<'_>, name: ModelKey) {
+        let bytes = self.random_bytes();
         let far = if self.rng.u32(0..self.large_every) == 0 { 400_000 } else { 200 };
         let at = self.rng.usize(0..far);
         let old = self.shard.find(db, key, self.now);
@@ -251,28 +252,31 @@ impl History {
             assert_eq!(done, Ok(before.map_or(0, |value| value.bytes.len())));
             return;
         }
-        let mut value =
-            before.unwrap_or(Value { bytes: Vec::new(), expiry: None, encoding: Encoding::Raw });
+        let mut value = before.unwrap_or(ModelString {
+            bytes: Vec::new(),
+            expiry: None,
+            encoding: StringEncoding::Raw,
+        });
         let len = value.bytes.len().max(at + bytes.len());
         value.bytes.resize(len, 0);
         value.bytes[at..at + bytes.len()].copy_from_slice(&bytes);
-        value.encoding = Encoding::Raw;
-        self.settle(&done, |model| drop(model.insert(name, value)));
+        value.encoding = StringEncoding::Raw;
+        self.apply_if_ok(&done, |model| drop(model.insert(name, value)));
     }
 
-    fn expire(&mut self, db: DbId, key: Key<'_>, name: &Name) {
+    fn expire(&mut self, db: DbId, key: KeyRef<'_>, name: &ModelKey) {
         let Some(found) = self.shard.find(db, key, self.now) else {
             assert_eq!(self.expected(name), None);
             return;
         };
-        let expiry = self.any_expiry();
+        let expiry = self.random_expiry();
         let done = self.shard.set_expiry(db, key, found, expiry);
-        self.settle(&done, |model| {
+        self.apply_if_ok(&done, |model| {
             model.get_mut(name).expect("the shard had it").expiry = expiry;
         });
     }
 
-    fn delete(&mut self, db: DbId, key: Key<'_>, name: &Name) {
+    fn delete(&mut self, db: DbId, key: KeyRef<'_>, name: &ModelKey) {
         let found = self.shard.find(db, key, self.now);
         assert_eq!(found.is_some(), self.expected(name).is_some());
         if let Some(found) = found {
@@ -282,8 +286,8 @@ impl History {
     }
 
     /// Moves or copies a value to another name.
-    fn transfer(&mut self, db: DbId, key: Key<'_>, name: &Name, is_move: bool) {
-        let (to_db, to_bytes) = self.any_name();
+    fn transfer(&mut self, db: DbId, key: KeyRef<'_>, name: &ModelKey, is_move: bool) {
+        let (to_db, to_bytes) = self.random_name();
         let to_name = (to_db.0, to_bytes.clone());
         let Some(found) = self.shard.find(db, key, self.now) else {
             return;
@@ -298,7 +302,7 @@ impl History {
         } else {
             self.shard.copy_key((db, key), found, to)
         };
-        self.settle(&done, |model| {
+        self.apply_if_ok(&done, |model| {
             if is_move {
                 model.remove(name);
             }
@@ -307,24 +311,24 @@ impl History {
     }
 
     /// Exports a value and imports it under another name, as RENAME across shards does.
-    fn carry(&mut self, db: DbId, key: Key<'_>, name: &Name) {
-        let (to_db, to_bytes) = self.any_name();
+    fn export_and_import(&mut self, db: DbId, key: KeyRef<'_>, name: &ModelKey) {
+        let (to_db, to_bytes) = self.random_name();
         let to_name = (to_db.0, to_bytes.clone());
         let Some(found) = self.shard.find(db, key, self.now) else {
             return;
         };
         let exported = self.shard.export(found, ExportCursor::START);
-        let exported =
-            crate::Exported::from_bytes(exported.as_bytes().to_vec()).expect("what was exported");
+        let exported = crate::ExportedValue::from_bytes(exported.as_bytes().to_vec())
+            .expect("what was exported");
         let (value, replace) = (self.expected(name).expect("the shard has it"), self.rng.bool());
         let to = self.shard.key(&to_bytes);
         let done = self.shard.import(to_db, to, &exported, replace, self.now);
-        let is_there = self.expected(&to_name).is_some();
+        let exists = self.expected(&to_name).is_some();
         if let Ok(imported) = done {
-            assert_eq!(imported, replace || !is_there);
+            assert_eq!(imported, replace || !exists);
         }
-        self.settle(&done, |model| {
-            if replace || !is_there {
+        self.apply_if_ok(&done, |model| {
+            if replace || !exists {
                 model.insert(to_name, value);
             }
         });
@@ -333,10 +337,10 @@ impl History {
     fn flush(&mut self, db: DbId) {
         if self.rng.u32(0..4) == 0 {
             let done = self.shard.clear_all();
-            self.settle(&done, BTreeMap::clear);
+            self.apply_if_ok(&done, BTreeMap::clear);
         } else {
             let done = self.shard.clear(db);
-            self.settle(&done, |model| model.retain(|name, _| name.0 != db.0));
+            self.apply_if_ok(&done, |model| model.retain(|name, _| name.0 != db.0));
         }
     }
 
@@ -348,7 +352,7 @@ impl History {
             _ if db == second => first,
             _ => db,
         };
-        self.settle(&done, |model| {
+        self.apply_if_ok(&done, |model| {
             *model = std::mem::take(model)
                 .into_iter()
                 .map(|((db, key), value)| ((other(db), key), value))
@@ -357,17 +361,17 @@ impl History {
     }
 
     fn background(&mut self) {
-        let budget = Budget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
-        self.shard.background(self.now, budget);
+        let budget = WorkBudget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
+        self.shard.run_background(self.now, budget);
     }
 }
 
-fn shown(shard: &Shard, found: Found) -> Value {
+fn read_value(shard: &Shard, found: FoundKey) -> ModelString {
     let bytes = shard.string(found).expect("a string").to_vec();
-    Value { bytes, expiry: shard.expiry(found), encoding: shard.encoding(found) }
+    ModelString { bytes, expiry: shard.expiry(found), encoding: shard.encoding(found) }
 }
 
-fn brief(value: &Option<Value>) -> Option<(usize, Option<UnixMs>, Encoding)> {
+fn brief(value: &Option<ModelString>) -> Option<(usize, Option<UnixMs>, StringEncoding)> {
     value.as_ref().map(|value| (value.bytes.len(), value.expiry, value.encoding))
 }
 
@@ -396,10 +400,12 @@ fn overwriting_for_ever_takes_bounded_memory() {
                 let key = shard.key(name.as_bytes());
                 let old = shard.find(DbId(0), key, now);
                 let value = vec![b'v'; rng.usize(..LEN_MAX)];
-                shard.put_string(DbId(0), key, old, &value, None, Encoding::Natural).expect("room");
+                shard
+                    .put_string(DbId(0), key, old, &value, None, StringEncoding::Auto)
+                    .expect("room");
                 if step % 64 == 0 {
                     shard.commit();
-                    shard.background(now, Budget { records: 1, is_idle: false });
+                    shard.run_background(now, WorkBudget { records: 1, is_idle: false });
                 }
             }
             now.0 += 100;
@@ -431,19 +437,21 @@ fn deleting_for_ever_takes_bounded_memory() {
     for number in 0..1_000_000u32 {
         let name = number.to_string();
         let key = shard.key(name.as_bytes());
-        shard.put_string(DbId(0), key, None, &[b'v'; 20], None, Encoding::Natural).expect("room");
+        shard
+            .put_string(DbId(0), key, None, &[b'v'; 20], None, StringEncoding::Auto)
+            .expect("room");
         let old = number.saturating_sub(2000);
         if !old.is_multiple_of(500) {
             let name = old.to_string();
             let key = shard.key(name.as_bytes());
             if let Some(found) = shard.find(DbId(0), key, now) {
-                shard.make_tombstone_room(100).expect("room");
+                shard.reserve_tombstones(100).expect("room");
                 shard.remove(DbId(0), key, found);
             }
         }
         if number.is_multiple_of(64) {
             shard.commit();
-            shard.background(now, Budget { records: 64, is_idle: false });
+            shard.run_background(now, WorkBudget { records: 64, is_idle: false });
             worst = worst.max(shard.usage().log_bytes);
         }
     }
@@ -476,12 +484,12 @@ fn keyspace_is_a_map_while_memory_is_plenty() {
     eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {
         for (keys, large_every) in [(60, 30), (20_000, 1000)] {
-            let mut history =
-                History::new(small_config(in_place, 1 << 30), seed, keys, large_every);
+            let mut test =
+                KeyspaceModelTest::new(small_config(in_place, 1 << 30), seed, keys, large_every);
             for _ in 0..3 {
-                history.run(12_000);
+                test.run(12_000);
             }
-            assert_eq!(history.refused, 0, "there was room for everything");
+            assert_eq!(test.rejected, 0, "there was room for everything");
         }
     }
 }
@@ -493,10 +501,10 @@ fn keyspace_is_a_map_while_memory_is_short() {
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {
-        let mut history = History::new(small_config(in_place, 5 << 20), seed, 3000, 20);
+        let mut test = KeyspaceModelTest::new(small_config(in_place, 5 << 20), seed, 3000, 20);
         for _ in 0..3 {
-            history.run(12_000);
+            test.run(12_000);
         }
-        assert!(history.refused > 0, "memory was short");
+        assert!(test.rejected > 0, "memory was short");
     }
 }

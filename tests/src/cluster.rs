@@ -10,37 +10,37 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 
 use crate::{
     ports::free_port,
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 
 /// How long nodes may take to converge on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server process in cluster mode.
 #[derive(Debug)]
-pub struct Node {
+pub struct ClusterNode {
     /// The server.
-    pub process: Process,
+    pub process: ServerProcess,
     /// The cluster bus port.
-    pub bus: u16,
+    pub bus_port: u16,
     arguments: Vec<String>,
 }
 
-impl Node {
+impl ClusterNode {
     /// Starts a node that has not joined a cluster.
     #[must_use]
     pub fn start(arguments: &[&str]) -> Self {
-        let bus = free_port();
-        let port = bus.to_string();
-        let words = [&["--cluster-enabled", "yes", "--cluster-port", &port], arguments].concat();
-        let process = Process::eagledb(&words);
-        Self { process, bus, arguments: words.into_iter().map(str::to_owned).collect() }
+        let bus_port = free_port();
+        let port = bus_port.to_string();
+        let args = [&["--cluster-enabled", "yes", "--cluster-port", &port], arguments].concat();
+        let process = ServerProcess::eagledb(&args);
+        Self { process, bus_port, arguments: args.into_iter().map(str::to_owned).collect() }
     }
 
     /// Stops the node with a signal, and restarts it with the same ports and directory.
@@ -49,55 +49,56 @@ impl Node {
     /// If it does not stop or does not start.
     pub fn restart(&mut self, signal: &str) {
         self.process.signal(signal);
-        assert!(self.process.wait(PATIENCE).is_some(), "{}", self.process.log());
-        self.begin_again();
+        assert!(self.process.wait(CLUSTER_TIMEOUT).is_some(), "{}", self.process.log());
+        self.start_again();
     }
 
     /// Starts a stopped node with the same ports and directory.
     ///
     /// # Panics
     /// If it does not start.
-    pub fn begin_again(&mut self) {
-        let (port, folder) = (self.process.port(), self.process.folder());
-        let words: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
-        self.process = Process::start_at(&eagledb_path(), &folder, port, &[], &words)
+    pub fn start_again(&mut self) {
+        let (port, dir) = (self.process.port(), self.process.dir_handle());
+        let args: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
+        self.process = ServerProcess::start_at(&eagledb_path(), &dir, port, &[], &args)
             .unwrap_or_else(|| panic!("{}", self.process.log()));
     }
 
     /// The output of `eagle-node cluster status`.
     #[must_use]
     pub fn status(&self) -> String {
-        let bus = self.bus.to_string();
-        run_eagledb(&["cluster", "status", "--cluster-enabled", "yes", "--cluster-port", &bus]).1
+        let bus_port = self.bus_port.to_string();
+        run_eagledb(&["cluster", "status", "--cluster-enabled", "yes", "--cluster-port", &bus_port])
+            .1
     }
 
     /// Opens a connection to the node.
     #[must_use]
-    pub fn wire(&self) -> Wire {
-        Wire::connect(self.process.address())
+    pub fn connect(&self) -> RawClient {
+        RawClient::connect(self.process.address())
     }
 
     /// A field of `CLUSTER INFO`, named without the `cluster_` prefix.
     #[must_use]
-    pub fn info(&self, field: &str) -> String {
-        let all = text(&self.wire().text(&["CLUSTER", "INFO"]));
-        let line = all.lines().find_map(|line| line.strip_prefix(&format!("cluster_{field}:")));
+    pub fn cluster_info(&self, name: &str) -> String {
+        let all = text(&self.connect().call(&["CLUSTER", "INFO"]));
+        let line = all.lines().find_map(|line| line.strip_prefix(&format!("cluster_{name}:")));
         line.unwrap_or_default().to_owned()
     }
 }
 
 /// Nodes of one cluster.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct TestCluster {
     /// The nodes.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<ClusterNode>,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts nodes that do not know each other yet.
     #[must_use]
     pub fn start(count: usize, arguments: &[&str]) -> Self {
-        Self { nodes: (0..count).map(|_| Node::start(arguments)).collect() }
+        Self { nodes: (0..count).map(|_| ClusterNode::start(arguments)).collect() }
     }
 
     /// Creates a cluster from the first `count` nodes with redis-cli.
@@ -105,11 +106,11 @@ impl Cluster {
     /// # Panics
     /// If redis-cli fails.
     pub fn create(&self, count: usize) {
-        let nodes = (0..count).map(|node| self.place(node));
+        let nodes = (0..count).map(|node| self.bus_address(node));
         let nodes: Vec<String> = nodes.collect();
-        let words: Vec<&str> = nodes.iter().map(String::as_str).collect();
-        let said = self.manage("create", &words);
-        assert!(said.contains("[OK] All 16384 slots covered."), "{said}");
+        let args: Vec<&str> = nodes.iter().map(String::as_str).collect();
+        let printed = self.run_cluster_cli("create", &args);
+        assert!(printed.contains("[OK] All 16384 slots covered."), "{printed}");
     }
 
     /// Creates a cluster from all nodes with redis-cli, with `replicas` replicas per primary.
@@ -117,12 +118,15 @@ impl Cluster {
     /// # Panics
     /// If redis-cli fails.
     pub fn create_with_replicas(&self, replicas: usize) {
-        let nodes: Vec<String> = (0..self.nodes.len()).map(|node| self.place(node)).collect();
+        let nodes: Vec<String> = (0..self.nodes.len()).map(|node| self.bus_address(node)).collect();
         let count = replicas.to_string();
-        let words = nodes.iter().map(String::as_str).chain(["--cluster-replicas", &count]);
-        let said = self.manage("create", &words.collect::<Vec<_>>());
+        let args = nodes.iter().map(String::as_str).chain(["--cluster-replicas", &count]);
+        let printed = self.run_cluster_cli("create", &args.collect::<Vec<_>>());
         let all = format!("{replicas} additional replica(s)");
-        assert!(said.contains("[OK] All 16384 slots covered.") && said.contains(&all), "{said}");
+        assert!(
+            printed.contains("[OK] All 16384 slots covered.") && printed.contains(&all),
+            "{printed}"
+        );
     }
 
     /// Runs `redis-cli --cluster` and returns its output.
@@ -130,17 +134,17 @@ impl Cluster {
     /// # Panics
     /// If redis-cli fails.
     #[must_use]
-    pub fn manage(&self, what: &str, words: &[&str]) -> String {
+    pub fn run_cluster_cli(&self, subcommand: &str, args: &[&str]) -> String {
         let mut command = Command::new("timeout");
-        command.args(["120", "redis-cli", "--cluster", what]).args(words).arg("--cluster-yes");
+        command.args(["120", "redis-cli", "--cluster", subcommand]).args(args).arg("--cluster-yes");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("redis-cli is installed");
         // It may still prompt. Otherwise it may already have exited.
         let _ = child.stdin.take().expect("a pipe").write_all(b"yes\n");
         let output = child.wait_with_output().expect("it ends");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "redis-cli --cluster {what} {words:?}: {said}");
-        said
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "redis-cli --cluster {subcommand} {args:?}: {printed}");
+        printed
     }
 
     /// The client port of a node.
@@ -157,34 +161,34 @@ impl Cluster {
 
     /// The address with the bus port, in the format of redis-cli.
     #[must_use]
-    pub fn place(&self, node: usize) -> String {
-        format!("{}@{}", self.address(node), self.nodes[node].bus)
+    pub fn bus_address(&self, node: usize) -> String {
+        format!("{}@{}", self.address(node), self.nodes[node].bus_port)
     }
 
     /// Opens a connection to a node.
     #[must_use]
-    pub fn wire(&self, node: usize) -> Wire {
-        self.nodes[node].wire()
+    pub fn connect(&self, node: usize) -> RawClient {
+        self.nodes[node].connect()
     }
 
     /// A field of a node's `INFO`.
     #[must_use]
-    pub fn field(&self, node: usize, name: &str) -> String {
-        let all = text(&self.wire(node).text(&["INFO", "everything"]));
+    pub fn info_field(&self, node: usize, name: &str) -> String {
+        let all = text(&self.connect(node).call(&["INFO", "everything"]));
         let line = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.unwrap_or_default().to_owned()
     }
 
     /// Whether a node is a replica whose link to its primary is up.
     #[must_use]
-    pub fn follows(&self, node: usize) -> bool {
-        self.field(node, "master_link_status") == "up"
+    pub fn is_link_up(&self, node: usize) -> bool {
+        self.info_field(node, "master_link_status") == "up"
     }
 
     /// The node ID.
     #[must_use]
     pub fn id(&self, node: usize) -> String {
-        text(&self.wire(node).text(&["CLUSTER", "MYID"]))
+        text(&self.connect(node).call(&["CLUSTER", "MYID"]))
     }
 
     /// How many keys each node has.
@@ -192,33 +196,39 @@ impl Cluster {
     /// # Panics
     /// If `DBSIZE` fails on a node.
     #[must_use]
-    pub fn sizes(&self) -> Vec<i64> {
-        let size = |node| match self.wire(node).text(&["DBSIZE"]) {
-            Value::Integer(size) => size,
+    pub fn key_counts(&self) -> Vec<i64> {
+        let size = |node| match self.connect(node).call(&["DBSIZE"]) {
+            RespValue::Integer(size) => size,
             other => panic!("DBSIZE: {other:?}"),
         };
         (0..self.nodes.len()).map(size).collect()
     }
 
-    /// Migrates a slot as redis-cli does, to the node `by` indexes after its owner. Returns the old
-    /// and the new owner, or `None` if the nodes do not agree on the owner yet.
+    /// Migrates a slot as redis-cli does, to the node `distance` indexes after its owner. Returns
+    /// the old and the new owner, or `None` if the nodes do not agree on the owner yet.
     ///
     /// # Panics
     /// If a node returns an error.
     #[must_use]
-    pub fn move_slot(&self, ids: &[String], slot: SlotId, by: usize) -> Option<(usize, usize)> {
+    pub fn move_slot(
+        &self,
+        ids: &[String],
+        slot: SlotId,
+        distance: usize,
+    ) -> Option<(usize, usize)> {
         let (number, count) = (slot.get().to_string(), ids.len());
-        let set = |node: usize, words: &[&str]| {
-            text(&self.wire(node).text(&[&["CLUSTER", "SETSLOT", &number], words].concat()))
+        let set = |node: usize, args: &[&str]| {
+            text(&self.connect(node).call(&[&["CLUSTER", "SETSLOT", &number], args].concat()))
         };
-        let is_owner = |node: &usize| set(*node, &["MIGRATING", &ids[(node + by) % count]]) == "OK";
+        let is_owner =
+            |node: &usize| set(*node, &["MIGRATING", &ids[(node + distance) % count]]) == "OK";
         let from = (0..count).find(is_owner)?;
-        let to = (from + by) % count;
+        let to = (from + distance) % count;
         let ok = |reply: String| assert_eq!(reply, "OK", "slot {number} from {from} to {to}");
         ok(set(to, &["IMPORTING", &ids[from]]));
-        let mut source = self.wire(from);
+        let mut source = self.connect(from);
         loop {
-            let Value::Array(keys) = source.text(&["CLUSTER", "GETKEYSINSLOT", &number, "5"])
+            let RespValue::Array(keys) = source.call(&["CLUSTER", "GETKEYSINSLOT", &number, "5"])
             else {
                 panic!("a list of keys")
             };
@@ -227,10 +237,9 @@ impl Cluster {
             }
             let keys: Vec<String> = keys.iter().map(text).collect();
             let port = self.port(to).to_string();
-            let words = ["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"];
-            let words: Vec<&str> =
-                words.into_iter().chain(keys.iter().map(String::as_str)).collect();
-            let reply = text(&source.text(&words));
+            let args = ["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"];
+            let args: Vec<&str> = args.into_iter().chain(keys.iter().map(String::as_str)).collect();
+            let reply = text(&source.call(&args));
             assert!(reply == "OK" || reply == "NOKEY", "{reply}");
         }
         ok(set(to, &["NODE", &ids[to]]));
@@ -241,9 +250,9 @@ impl Cluster {
 
 /// A reply as text.
 #[must_use]
-pub fn text(value: &Value) -> String {
+pub fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) | Value::Simple(bytes) | Value::Error(bytes) => {
+        RespValue::Bulk(bytes) | RespValue::Simple(bytes) | RespValue::Error(bytes) => {
             String::from_utf8_lossy(bytes).into_owned()
         }
         other => format!("{other:?}"),
@@ -254,49 +263,49 @@ pub fn text(value: &Value) -> String {
 #[derive(Debug)]
 pub struct ClusterClient {
     seed: u16,
-    wires: BTreeMap<u16, Wire>,
+    conns: BTreeMap<u16, RawClient>,
     owners: BTreeMap<u16, u16>,
     /// Counts of `MOVED`, `ASK` and `TRYAGAIN` replies.
-    pub sent_on: [u32; 3],
+    pub redirects: [u32; 3],
 }
 
 impl ClusterClient {
     /// Creates a client from the port of one seed node.
     #[must_use]
     pub fn new(seed: u16) -> Self {
-        Self { seed, wires: BTreeMap::new(), owners: BTreeMap::new(), sent_on: [0; 3] }
+        Self { seed, conns: BTreeMap::new(), owners: BTreeMap::new(), redirects: [0; 3] }
     }
 
-    fn wire(&mut self, port: u16) -> &mut Wire {
-        let connect = || Wire::connect(SocketAddr::from(([127, 0, 0, 1], port)));
-        self.wires.entry(port).or_insert_with(connect)
+    fn connection(&mut self, port: u16) -> &mut RawClient {
+        let connect = || RawClient::connect(SocketAddr::from(([127, 0, 0, 1], port)));
+        self.conns.entry(port).or_insert_with(connect)
     }
 
     /// Runs `work` on a connection to the owner of `key`, and retries if it returns a redirection.
     ///
     /// # Panics
     /// If redirections continue until the timeout, or on any other error.
-    pub fn at_owner<T>(
+    pub fn with_owner<T>(
         &mut self,
         key: &str,
-        mut work: impl FnMut(&mut Wire) -> Result<T, Value>,
+        mut work: impl FnMut(&mut RawClient) -> Result<T, RespValue>,
     ) -> T {
         let slot = SlotId::of(key.as_bytes()).get();
-        let until = Instant::now() + PATIENCE;
-        while Instant::now() < until {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        while Instant::now() < deadline {
             let port = *self.owners.get(&slot).unwrap_or(&self.seed);
-            let line = match work(self.wire(port)) {
+            let line = match work(self.connection(port)) {
                 Ok(done) => return done,
                 Err(reply) => text(&reply),
             };
             match line.split([' ', ':']).next() {
                 Some("MOVED") => {
-                    let there = line.rsplit(':').next().and_then(|port| port.parse().ok());
-                    self.owners.insert(slot, there.expect("MOVED names a port"));
-                    self.sent_on[0] += 1;
+                    let new_port = line.rsplit(':').next().and_then(|port| port.parse().ok());
+                    self.owners.insert(slot, new_port.expect("MOVED names a port"));
+                    self.redirects[0] += 1;
                 }
                 Some("TRYAGAIN" | "CLUSTERDOWN") => {
-                    self.sent_on[2] += 1;
+                    self.redirects[2] += 1;
                     thread::sleep(Duration::from_millis(1));
                 }
                 _ => panic!("{key}: {line}"),
@@ -309,41 +318,41 @@ impl ClusterClient {
     ///
     /// # Panics
     /// If redirections continue until the timeout.
-    pub fn ask(&mut self, words: &[&str]) -> Value {
-        let slot = SlotId::of(words[1].as_bytes()).get();
-        let until = Instant::now() + PATIENCE;
+    pub fn request(&mut self, args: &[&str]) -> RespValue {
+        let slot = SlotId::of(args[1].as_bytes()).get();
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         let mut port = *self.owners.get(&slot).unwrap_or(&self.seed);
         let mut is_asking = false;
-        while Instant::now() < until {
-            let wire = self.wire(port);
+        while Instant::now() < deadline {
+            let conn = self.connection(port);
             if is_asking {
-                assert_eq!(text(&wire.text(&["ASKING"])), "OK");
+                assert_eq!(text(&conn.call(&["ASKING"])), "OK");
             }
-            let reply = wire.text(words);
-            let Value::Error(line) = &reply else { return reply };
+            let reply = conn.call(args);
+            let RespValue::Error(line) = &reply else { return reply };
             let line = String::from_utf8_lossy(line).into_owned();
             let mut parts = line.split([' ', ':']);
-            let (code, place) = (parts.next().unwrap_or_default(), parts.next_back());
-            let place = place.and_then(|port| port.parse().ok());
+            let (code, target_port) = (parts.next().unwrap_or_default(), parts.next_back());
+            let target_port = target_port.and_then(|port| port.parse().ok());
             is_asking = code == "ASK";
-            match (code, place) {
-                ("MOVED", Some(there)) => {
-                    self.owners.insert(slot, there);
-                    port = there;
-                    self.sent_on[0] += 1;
+            match (code, target_port) {
+                ("MOVED", Some(new_port)) => {
+                    self.owners.insert(slot, new_port);
+                    port = new_port;
+                    self.redirects[0] += 1;
                 }
-                ("ASK", Some(there)) => {
-                    port = there;
-                    self.sent_on[1] += 1;
+                ("ASK", Some(new_port)) => {
+                    port = new_port;
+                    self.redirects[1] += 1;
                 }
                 ("TRYAGAIN" | "CLUSTERDOWN", _) => {
                     port = *self.owners.get(&slot).unwrap_or(&self.seed);
-                    self.sent_on[2] += 1;
+                    self.redirects[2] += 1;
                     thread::sleep(Duration::from_millis(1));
                 }
                 _ => return reply,
             }
         }
-        panic!("{words:?} is redirected endlessly");
+        panic!("{args:?} is redirected endlessly");
     }
 }

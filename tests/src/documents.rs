@@ -6,19 +6,19 @@ use fastrand::Rng;
 
 /// Random JSON text, usually valid and small.
 pub fn value(rng: &mut Rng) -> Vec<u8> {
-    const WRONG: [&str; 6] = ["", "{", "[1,]", "'a'", "nul", "{\"a\" 1}"];
+    const INVALID: [&str; 6] = ["", "{", "[1,]", "'a'", "nul", "{\"a\" 1}"];
     let mut text = String::new();
     match rng.u8(0..40) {
-        0 | 1 => return WRONG[rng.usize(..WRONG.len())].into(),
-        2 => wide(rng, (400, 10), &mut text),
-        3 => wide(rng, (300, 500), &mut text),
-        _ => add(rng, 3, &mut text),
+        0 | 1 => return INVALID[rng.usize(..INVALID.len())].into(),
+        2 => push_wide_array(rng, (400, 10), &mut text),
+        3 => push_wide_array(rng, (300, 500), &mut text),
+        _ => push_value(rng, 3, &mut text),
     }
     text.into_bytes()
 }
 
 /// Appends an array of `count` strings of `len` bytes.
-fn wide(rng: &mut Rng, (count, len): (usize, usize), text: &mut String) {
+fn push_wide_array(rng: &mut Rng, (count, len): (usize, usize), text: &mut String) {
     text.push('[');
     for at in 0..count {
         let _ = write!(text, "{}\"{:0len$}\"", if at > 0 { "," } else { "" }, rng.u32(..));
@@ -26,7 +26,7 @@ fn wide(rng: &mut Rng, (count, len): (usize, usize), text: &mut String) {
     text.push(']');
 }
 
-fn add(rng: &mut Rng, depth: usize, text: &mut String) {
+fn push_value(rng: &mut Rng, depth: usize, text: &mut String) {
     const SIMPLE: [&str; 12] = [
         "null",
         "true",
@@ -50,7 +50,7 @@ fn add(rng: &mut Rng, depth: usize, text: &mut String) {
             text.push('[');
             for at in 0..rng.usize(0..5) {
                 text.push_str(if at > 0 { ", " } else { "" });
-                add(rng, depth - 1, text);
+                push_value(rng, depth - 1, text);
             }
             text.push(']');
         }
@@ -59,7 +59,7 @@ fn add(rng: &mut Rng, depth: usize, text: &mut String) {
             for at in 0..rng.usize(0..5) {
                 text.push_str(if at > 0 { "," } else { "" });
                 let _ = write!(text, "\"{}\":", char::from(rng.u8(b'a'..=b'e')));
-                add(rng, depth - 1, text);
+                push_value(rng, depth - 1, text);
             }
             text.push('}');
         }
@@ -127,7 +127,7 @@ pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
         }
         6..9 => {
             let mut whole = "{\"list\":".to_owned();
-            wide(rng, (300, 500), &mut whole);
+            push_wide_array(rng, (300, 500), &mut whole);
             line(format!("JSON.SET {key} $ {whole},\"field1\":1}}"))
         }
         9..35 => line(format!("JSON.SET {key} {field} {text}")),

@@ -22,7 +22,7 @@ mod snapshot;
 pub use cluster::cluster;
 pub use command::command;
 pub use decode::decode;
-pub use generator::Tally;
+pub use generator::ParseCounts;
 pub use languages::{definition, expression, path, query, shape};
 pub use module::module;
 pub use open::open;

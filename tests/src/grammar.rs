@@ -2,8 +2,8 @@
 //! so that they collide, and are occasionally invalid.
 
 use eagle_shard::{
-    command::syntax::{self, Argument, Kind},
-    spec::{Group, Spec},
+    command::syntax::{self, ArgKind, ArgSyntax},
+    spec::{CommandGroup, CommandSpec},
 };
 use fastrand::Rng;
 
@@ -11,58 +11,62 @@ use crate::documents;
 
 /// Generates random commands.
 #[derive(Debug)]
-pub struct Grammar {
-    rows: Vec<(&'static Spec, Vec<Argument>)>,
+pub struct CommandGenerator {
+    specs: Vec<(&'static CommandSpec, Vec<ArgSyntax>)>,
     keys: Vec<Vec<u8>>,
     /// The current time in Unix milliseconds, for absolute expiry times.
     pub now_ms: u64,
-    waits: bool,
+    may_block: bool,
 }
 
 /// Whether `version` is older than `other`. A string comparison would put 8.10 before 8.2.
 #[must_use]
-pub fn is_before(version: &str, other: &str) -> bool {
+pub fn is_older(version: &str, other: &str) -> bool {
     let numbers = |version: &str| -> Vec<u32> {
         version.split('.').map(|number| number.parse().expect("a version")).collect()
     };
     numbers(version) < numbers(other)
 }
 
-impl Grammar {
+impl CommandGenerator {
     /// Creates a generator for these commands over `keys` keys.
     #[must_use]
-    pub fn new(rows: impl Iterator<Item = &'static Spec>, keys: usize, now_ms: u64) -> Self {
+    pub fn new(
+        specs: impl Iterator<Item = &'static CommandSpec>,
+        keys: usize,
+        now_ms: u64,
+    ) -> Self {
         Self {
-            rows: rows.map(|row| (row, arguments(row, false))).collect(),
+            specs: specs.map(|spec| (spec, arguments(spec, false))).collect(),
             keys: (0..keys).map(|key| format!("key:{key}").into_bytes()).collect(),
             now_ms,
-            waits: false,
+            may_block: false,
         }
     }
 
     /// Also generates commands that block, with or without a timeout.
     #[must_use]
-    pub fn that_waits(mut self) -> Self {
-        self.waits = true;
-        self.rows.iter_mut().for_each(|(row, found)| *found = arguments(row, true));
+    pub fn with_blocking(mut self) -> Self {
+        self.may_block = true;
+        self.specs.iter_mut().for_each(|(spec, found)| *found = arguments(spec, true));
         self
     }
 
     /// Omits arguments that were added in `version` or later.
     #[must_use]
-    pub fn before(mut self, version: &str) -> Self {
-        fn forget(arguments: &mut Vec<Argument>, version: &str) {
+    pub fn before_version(mut self, version: &str) -> Self {
+        fn remove_newer(arguments: &mut Vec<ArgSyntax>, version: &str) {
             arguments
-                .retain(|argument| argument.since.is_none_or(|since| is_before(since, version)));
-            arguments.iter_mut().for_each(|argument| forget(&mut argument.within, version));
+                .retain(|argument| argument.since.is_none_or(|since| is_older(since, version)));
+            arguments.iter_mut().for_each(|argument| remove_newer(&mut argument.children, version));
         }
-        for (row, arguments) in &mut self.rows {
-            forget(arguments, version);
+        for (spec, arguments) in &mut self.specs {
+            remove_newer(arguments, version);
             // Some are mentioned only in the command's history.
-            let later: Vec<&str> = row
+            let later: Vec<&str> = spec
                 .history
                 .iter()
-                .filter(|(since, _)| !is_before(since, version))
+                .filter(|(since, _)| !is_older(since, version))
                 .map(|(_, text)| *text)
                 .collect();
             arguments.retain(|argument| {
@@ -75,92 +79,93 @@ impl Grammar {
     }
 
     /// A random command and its spec.
-    pub fn command(&self, rng: &mut Rng) -> (&'static Spec, Vec<Vec<u8>>) {
-        let (row, arguments) = &self.rows[rng.usize(..self.rows.len())];
-        let mut words: Vec<Vec<u8>> = row.name.split('|').map(|word| case(rng, word)).collect();
+    pub fn command(&self, rng: &mut Rng) -> (&'static CommandSpec, Vec<Vec<u8>>) {
+        let (spec, arguments) = &self.specs[rng.usize(..self.specs.len())];
+        let mut args: Vec<Vec<u8>> =
+            spec.name.split('|').map(|word| random_case(rng, word)).collect();
         for argument in arguments {
-            self.argument(rng, argument, &mut words);
+            self.push_argument(rng, argument, &mut args);
         }
         // These groups mostly get their own keys: few strings are valid HyperLogLogs, and the
         // scores of other sorted sets are not geo points.
-        let own: Option<&[u8]> = match row.group {
-            Group::HyperLogLog => Some(b"hll:"),
-            Group::Geo => Some(b"geo:"),
-            Group::Json => Some(b"json:"),
-            Group::Bloom => Some(b"bloom:"),
+        let prefix: Option<&[u8]> = match spec.group {
+            CommandGroup::HyperLogLog => Some(b"hll:"),
+            CommandGroup::Geo => Some(b"geo:"),
+            CommandGroup::Json => Some(b"json:"),
+            CommandGroup::Bloom => Some(b"bloom:"),
             _ => None,
         };
-        if let Some(own) = own {
-            for word in words.iter_mut() {
+        if let Some(prefix) = prefix {
+            for word in args.iter_mut() {
                 if word.starts_with(b"key:") && rng.u8(0..20) > 0 {
-                    word.splice(..4, own.iter().copied());
+                    word.splice(..4, prefix.iter().copied());
                 }
             }
         }
-        if row.group == Group::Stream {
-            fit_stream(rng, row, &mut words);
+        if spec.group == CommandGroup::Stream {
+            adapt_to_stream(rng, spec, &mut args);
         }
         // A misplaced number must not become a timeout, or an expiry that falls within the test,
         // because the two servers read their clocks at different times.
-        let expires = row.syntax.contains("seconds") || row.syntax.contains("timeout");
-        spoil(rng, &mut words, !expires);
-        (row, words)
+        let expires = spec.syntax.contains("seconds") || spec.syntax.contains("timeout");
+        maybe_corrupt(rng, &mut args, !expires);
+        (spec, args)
     }
 
     /// Appends a random value for one argument.
-    pub fn argument(&self, rng: &mut Rng, argument: &Argument, words: &mut Vec<Vec<u8>>) {
+    pub fn push_argument(&self, rng: &mut Rng, argument: &ArgSyntax, args: &mut Vec<Vec<u8>>) {
         if argument.optional && rng.u8(0..3) > 0 {
             return;
         }
         let times = if argument.multiple { rng.usize(1..=4) } else { 1 };
         for _ in 0..times {
             if let Some(token) = argument.token {
-                words.push(case(rng, token));
+                args.push(random_case(rng, token));
             }
             match argument.kind {
-                Kind::PureToken => {}
-                Kind::OneOf => {
-                    let choice = rng.usize(..argument.within.len());
-                    self.argument(rng, &argument.within[choice], words);
+                ArgKind::PureToken => {}
+                ArgKind::OneOf => {
+                    let choice = rng.usize(..argument.children.len());
+                    self.push_argument(rng, &argument.children[choice], args);
                 }
-                Kind::Block if argument.name == "streams" => {
+                ArgKind::Block if argument.name == "streams" => {
                     // As many IDs as keys.
                     let count = rng.usize(1..4);
-                    for part in &argument.within {
+                    for part in &argument.children {
                         (0..count).for_each(|_| {
-                            self.argument(
+                            self.push_argument(
                                 rng,
-                                &Argument { multiple: false, ..part.clone() },
-                                words,
+                                &ArgSyntax { multiple: false, ..part.clone() },
+                                args,
                             );
                         });
                     }
                 }
-                Kind::Block => {
-                    argument.within.iter().for_each(|part| self.argument(rng, part, words));
+                ArgKind::Block => {
+                    argument.children.iter().for_each(|part| self.push_argument(rng, part, args));
                 }
-                Kind::Key => words.push(self.keys[rng.usize(..self.keys.len())].clone()),
-                Kind::Integer => words.push(integer(rng, argument.name)),
-                Kind::Double if argument.name == "timeout" => {
-                    words.push(timeout(rng, self.waits));
+                ArgKind::Key => args.push(self.keys[rng.usize(..self.keys.len())].clone()),
+                ArgKind::Integer => args.push(integer(rng, argument.name)),
+                ArgKind::Double if argument.name == "timeout" => {
+                    args.push(timeout(rng, self.may_block));
                 }
-                Kind::Double if rng.u8(0..12) > 0 && is_of_map(argument.name) => {
-                    words.push(of_map(rng, argument.name));
+                ArgKind::Double if rng.u8(0..12) > 0 && is_geo_argument(argument.name) => {
+                    args.push(geo_number(rng, argument.name));
                 }
-                Kind::Double => words.push(double(rng)),
-                Kind::UnixTime => words.push(self.time(rng, argument.name)),
-                Kind::Pattern => words.push(pattern(rng)),
-                Kind::String if argument.name == "field" => words.push(field(rng)),
-                Kind::String if argument.name == "encoding" => words.push(width(rng)),
-                Kind::String if argument.name.starts_with("member") => words.push(member(rng)),
-                Kind::String if argument.name == "id" => words.push(id(rng)),
-                Kind::String if argument.name == "json" => words.push(documents::value(rng)),
-                Kind::String if argument.name == "json path" => words.push(documents::path(rng)),
-                Kind::String if argument.name == "blank" => words.push(blank(rng)),
-                Kind::String if matches!(argument.name, "group" | "consumer") => {
-                    words.push(vec![rng.u8(b'a'..=b'c')]);
+                ArgKind::Double => args.push(double(rng)),
+                ArgKind::UnixTime => args.push(self.time(rng, argument.name)),
+                ArgKind::Pattern => args.push(pattern(rng)),
+                ArgKind::String if argument.name == "field" => args.push(field(rng)),
+                ArgKind::String if argument.name == "encoding" => args.push(bitfield_type(rng)),
+                ArgKind::String if argument.name.starts_with("member") => args.push(member(rng)),
+                ArgKind::String if argument.name == "id" => args.push(id(rng)),
+                ArgKind::String if argument.name == "json" => args.push(documents::value(rng)),
+                ArgKind::String if argument.name == "json path" => args.push(documents::path(rng)),
+                ArgKind::String if argument.name == "blank" => args.push(whitespace(rng)),
+                ArgKind::String if matches!(argument.name, "group" | "consumer") => {
+                    args.push(vec![rng.u8(b'a'..=b'c')]);
                 }
-                Kind::String => words.push(string(rng)),
+                ArgKind::String => args.push(string(rng)),
             }
         }
     }
@@ -180,18 +185,18 @@ impl Grammar {
 /// The arguments of a command. Stream entry IDs and JSON arguments are renamed to select their
 /// generator.
 #[must_use]
-pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
-    fn name_ids(arguments: &mut [Argument]) {
+pub fn arguments(spec: &CommandSpec, may_block: bool) -> Vec<ArgSyntax> {
+    fn name_ids(arguments: &mut [ArgSyntax]) {
         for argument in arguments {
             if ["start", "end", "threshold", "last-id", "lastid", "max-deleted-id"]
                 .contains(&argument.name)
             {
                 argument.name = "id";
             }
-            name_ids(&mut argument.within);
+            name_ids(&mut argument.children);
         }
     }
-    fn name_json(arguments: &mut [Argument]) {
+    fn name_json(arguments: &mut [ArgSyntax]) {
         for argument in arguments {
             argument.name = match argument.name {
                 "value" => "json",
@@ -199,15 +204,15 @@ pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
                 "indent" | "newline" | "space" => "blank",
                 name => name,
             };
-            name_json(&mut argument.within);
+            name_json(&mut argument.children);
         }
     }
-    let mut arguments = syntax::parse(row.syntax);
-    if row.group == Group::Json {
+    let mut arguments = syntax::parse(spec.syntax);
+    if spec.group == CommandGroup::Json {
         name_json(&mut arguments);
     }
-    if row.group == Group::Stream {
-        arguments.retain(|argument| waits || argument.token != Some("BLOCK"));
+    if spec.group == CommandGroup::Stream {
+        arguments.retain(|argument| may_block || argument.token != Some("BLOCK"));
         name_ids(&mut arguments);
     }
     arguments
@@ -215,21 +220,21 @@ pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
 
 /// Adapts a stream command: it mostly gets stream keys, and new entries get IDs that are usually
 /// valid and never depend on the clock.
-fn fit_stream(rng: &mut Rng, row: &Spec, words: &mut [Vec<u8>]) {
-    for word in words.iter_mut() {
+fn adapt_to_stream(rng: &mut Rng, spec: &CommandSpec, args: &mut [Vec<u8>]) {
+    for word in args.iter_mut() {
         if word.starts_with(b"key:") && rng.u8(0..20) > 0 {
             *word = [b"stream:", &word[word.len() - 1..]].concat();
         } else if word == b"*" {
-            *word = if row.name == "xadd" { b"100-*".to_vec() } else { id(rng) };
+            *word = if spec.name == "xadd" { b"100-*".to_vec() } else { id(rng) };
         }
     }
 }
 
 /// A stream entry ID, or a special ID.
 fn id(rng: &mut Rng) -> Vec<u8> {
-    const ODD: [&str; 7] = ["-", "$", ">", "(5", "0", "abc", "18446744073709551615"];
+    const SPECIAL: [&str; 7] = ["-", "$", ">", "(5", "0", "abc", "18446744073709551615"];
     match rng.u8(0..10) {
-        0 => ODD[rng.usize(..ODD.len())].as_bytes().to_vec(),
+        0 => SPECIAL[rng.usize(..SPECIAL.len())].as_bytes().to_vec(),
         1 => rng.u8(0..101).to_string().into_bytes(),
         2..5 => format!("{}-{}", rng.u8(0..100), rng.u8(0..3)).into_bytes(),
         _ => format!("100-{}", rng.u8(0..60)).into_bytes(),
@@ -237,45 +242,45 @@ fn id(rng: &mut Rng) -> Vec<u8> {
 }
 
 /// Whitespace for JSON formatting options.
-fn blank(rng: &mut Rng) -> Vec<u8> {
+fn whitespace(rng: &mut Rng) -> Vec<u8> {
     [&b""[..], b" ", b"\n", b"\t\t"][rng.usize(..4)].to_vec()
 }
 
-/// A blocking timeout: minimal unless `waits` is set, and sometimes invalid.
-fn timeout(rng: &mut Rng, waits: bool) -> Vec<u8> {
-    const WRONG: [&str; 4] = ["-1", "abc", "nan", ""];
+/// A blocking timeout: minimal unless `may_block` is set, and sometimes invalid.
+fn timeout(rng: &mut Rng, may_block: bool) -> Vec<u8> {
+    const INVALID: [&str; 4] = ["-1", "abc", "nan", ""];
     const LONG: [&str; 4] = ["0", "0", "0.05", "0.5"];
     match rng.u8(0..10) {
-        0 => WRONG[rng.usize(..WRONG.len())].into(),
-        _ if waits => LONG[rng.usize(..LONG.len())].into(),
+        0 => INVALID[rng.usize(..INVALID.len())].into(),
+        _ if may_block => LONG[rng.usize(..LONG.len())].into(),
         _ => "0.001".into(),
     }
 }
 
 /// Corrupts one command in twelve, with too few or too many arguments or, if `may_move` is set,
 /// misplaced ones.
-fn spoil(rng: &mut Rng, words: &mut Vec<Vec<u8>>, may_move: bool) {
+fn maybe_corrupt(rng: &mut Rng, args: &mut Vec<Vec<u8>>, may_move: bool) {
     if rng.u8(0..12) > 0 {
         return;
     }
     match rng.u8(0..if may_move { 5 } else { 2 }) {
-        0 if words.len() > 1 => {
-            words.pop();
+        0 if args.len() > 1 => {
+            args.pop();
         }
-        2 => words.push(short(rng)),
-        3 if words.len() > 1 => {
-            let place = rng.usize(1..words.len());
-            words[place] = short(rng);
+        2 => args.push(short_string(rng)),
+        3 if args.len() > 1 => {
+            let index = rng.usize(1..args.len());
+            args[index] = short_string(rng);
         }
-        4 if words.len() > 2 => {
-            let (a, b) = (rng.usize(1..words.len()), rng.usize(1..words.len()));
-            words.swap(a, b);
+        4 if args.len() > 2 => {
+            let (a, b) = (rng.usize(1..args.len()), rng.usize(1..args.len()));
+            args.swap(a, b);
         }
-        _ => words.push(b"extra".to_vec()),
+        _ => args.push(b"extra".to_vec()),
     }
 }
 
-fn case(rng: &mut Rng, word: &str) -> Vec<u8> {
+fn random_case(rng: &mut Rng, word: &str) -> Vec<u8> {
     match rng.u8(0..3) {
         0 => word.to_ascii_uppercase(),
         1 => word.to_ascii_lowercase(),
@@ -290,10 +295,10 @@ fn case(rng: &mut Rng, word: &str) -> Vec<u8> {
 fn integer(rng: &mut Rng, name: &str) -> Vec<u8> {
     if name.contains("seconds") {
         // Relative expiries must be as distant as absolute ones, or invalid.
-        const WRONG: [&str; 6] =
+        const INVALID: [&str; 6] =
             ["0", "-1", "9223372036854775807", "-9223372036854775808", "1.5", "abc"];
         if rng.u8(0..4) == 0 {
-            return WRONG[rng.usize(..WRONG.len())].as_bytes().to_vec();
+            return INVALID[rng.usize(..INVALID.len())].as_bytes().to_vec();
         }
         return rng.u32(2_000_000..9_000_000).to_string().into_bytes();
     }
@@ -330,19 +335,19 @@ fn integer(rng: &mut Rng, name: &str) -> Vec<u8> {
 /// A member from a small pool, mostly integers, so that sets overlap.
 fn member(rng: &mut Rng) -> Vec<u8> {
     match rng.u8(0..40) {
-        0 => short(rng),
+        0 => short_string(rng),
         1 => vec![b'm'; rng.usize(60..70)],
         2..6 => vec![rng.u8(b'a'..=b'e')],
         _ => rng.i32(-3..12).to_string().into_bytes(),
     }
 }
 
-fn is_of_map(name: &str) -> bool {
+fn is_geo_argument(name: &str) -> bool {
     ["longitude", "latitude", "radius", "width", "height"].contains(&name)
 }
 
 /// Any longitude or latitude, or a distance from one step to half the globe.
-fn of_map(rng: &mut Rng, name: &str) -> Vec<u8> {
+fn geo_number(rng: &mut Rng, name: &str) -> Vec<u8> {
     let number = match name {
         "longitude" => rng.f64() * 360.0 - 180.0,
         "latitude" => rng.f64() * 170.0 - 85.0,
@@ -352,10 +357,10 @@ fn of_map(rng: &mut Rng, name: &str) -> Vec<u8> {
 }
 
 fn double(rng: &mut Rng) -> Vec<u8> {
-    const ODD: [&str; 10] =
+    const SPECIAL: [&str; 10] =
         ["0", "-0", "1e300", "inf", "-inf", "nan", "0x10", "1e-7", "3.0e3", "abc"];
     if rng.u8(0..3) == 0 {
-        return ODD[rng.usize(..ODD.len())].as_bytes().to_vec();
+        return SPECIAL[rng.usize(..SPECIAL.len())].as_bytes().to_vec();
     }
     format!("{}", f64::from(rng.i32(-100_000..100_000)) / 100.0).into_bytes()
 }
@@ -368,7 +373,7 @@ fn pattern(rng: &mut Rng) -> Vec<u8> {
 
 /// A short string for misplaced arguments. Errors quote them, and error lines are limited in
 /// length.
-fn short(rng: &mut Rng) -> Vec<u8> {
+fn short_string(rng: &mut Rng) -> Vec<u8> {
     let mut text = string(rng);
     text.truncate(200);
     text
@@ -379,13 +384,13 @@ fn short(rng: &mut Rng) -> Vec<u8> {
 fn field(rng: &mut Rng) -> Vec<u8> {
     match rng.u8(0..30) {
         0 => vec![b'f'; rng.usize(60..70)],
-        1 => short(rng),
+        1 => short_string(rng),
         _ => format!("field:{}", rng.u8(0..12)).into_bytes(),
     }
 }
 
 /// A `BITFIELD` integer type, occasionally invalid.
-fn width(rng: &mut Rng) -> Vec<u8> {
+fn bitfield_type(rng: &mut Rng) -> Vec<u8> {
     let kind = if rng.bool() { 'i' } else { 'u' };
     format!("{kind}{}", rng.u8(0..66)).into_bytes()
 }

@@ -15,36 +15,36 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 /// A set of hosts on one virtual network.
 #[derive(Debug)]
-pub struct Hosts {
+pub struct VirtualHosts {
     bridge: File,
     hosts: Vec<File>,
 }
 
-impl Hosts {
+impl VirtualHosts {
     /// Creates `count` hosts.
     ///
     /// # Errors
     /// If the process may not create network namespaces, or iproute2 is missing.
     pub fn new(count: usize) -> io::Result<Self> {
         let hosts = Self {
-            bridge: namespace()?,
-            hosts: (0..count).map(|_| namespace()).collect::<io::Result<_>>()?,
+            bridge: create_namespace()?,
+            hosts: (0..count).map(|_| create_namespace()).collect::<io::Result<_>>()?,
         };
-        enter(&hosts.bridge, || {
+        run_in_namespace(&hosts.bridge, || {
             ip("link add bridge type bridge")?;
             ip("link set bridge up")
         })?;
         for (host, network) in hosts.hosts.iter().enumerate() {
             let peer = format!("/proc/{}/fd/{}", std::process::id(), network.as_raw_fd());
-            enter(&hosts.bridge, || {
+            run_in_namespace(&hosts.bridge, || {
                 ip(&format!("link add cable{host} type veth peer name eth0 netns {peer}"))?;
                 ip(&format!("link set cable{host} master bridge"))
             })?;
-            enter(network, || {
+            run_in_namespace(network, || {
                 ip(&format!("address add {}/24 dev eth0", hosts.address(host)))?;
                 ip("link set eth0 up")
             })?;
-            hosts.plug(host, true);
+            hosts.set_connected(host, true);
         }
         Ok(hosts)
     }
@@ -59,74 +59,78 @@ impl Hosts {
     ///
     /// # Panics
     /// If the task does.
-    pub fn on<T: Send>(&self, host: usize, task: impl FnOnce() -> T + Send) -> T {
-        enter(&self.hosts[host], || Ok(task())).expect("the host is there")
+    pub fn run_on<T: Send>(&self, host: usize, task: impl FnOnce() -> T + Send) -> T {
+        run_in_namespace(&self.hosts[host], || Ok(task())).expect("the host is there")
     }
 
     /// Connects a host to the bridge, or disconnects it.
     ///
     /// # Panics
     /// If `ip` fails.
-    pub fn plug(&self, host: usize, is_in: bool) {
-        let state = if is_in { "up" } else { "down" };
-        enter(&self.bridge, || ip(&format!("link set cable{host} {state}"))).expect("a cable");
+    pub fn set_connected(&self, host: usize, is_up: bool) {
+        let state = if is_up { "up" } else { "down" };
+        run_in_namespace(&self.bridge, || ip(&format!("link set cable{host} {state}")))
+            .expect("a cable");
     }
 
     /// Cuts or restores the link between two hosts. Both still reach all others.
     ///
     /// # Panics
     /// If `ip` fails.
-    pub fn link(&self, [host, other]: [usize; 2], is_whole: bool) {
-        self.way([host, other], is_whole);
-        self.way([other, host], is_whole);
+    pub fn set_link(&self, [host, other]: [usize; 2], is_up: bool) {
+        self.set_one_way_link([host, other], is_up);
+        self.set_one_way_link([other, host], is_up);
     }
 
     /// Drops or restores the traffic from the first host to the second.
     ///
     /// # Panics
     /// If `ip` fails.
-    pub fn way(&self, [from, to]: [usize; 2], is_whole: bool) {
+    pub fn set_one_way_link(&self, [from, to]: [usize; 2], is_up: bool) {
         // No host has this hardware address.
-        let (deed, rest) = match is_whole {
+        let (action, rest) = match is_up {
             true => ("del", ""),
             false => ("replace", " lladdr 02:00:00:00:00:01 nud permanent"),
         };
-        let words = format!("neighbour {deed} {}{rest} dev eth0", self.address(to));
-        enter(&self.hosts[from], || ip(&words)).expect("a neighbour");
+        let args = format!("neighbour {action} {}{rest} dev eth0", self.address(to));
+        run_in_namespace(&self.hosts[from], || ip(&args)).expect("a neighbour");
     }
 }
 
 /// Creates a network namespace in which only loopback is up.
-fn namespace() -> io::Result<File> {
-    apart(|| {
+fn create_namespace() -> io::Result<File> {
+    run_on_new_thread(|| {
         unshare(CloneFlags::CLONE_NEWNET)?;
         ip("link set lo up")?;
         File::open("/proc/thread-self/ns/net")
     })
 }
 
-fn enter<T: Send>(network: &File, task: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    apart(|| {
+fn run_in_namespace<T: Send>(
+    network: &File,
+    task: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    run_on_new_thread(|| {
         setns(network, CloneFlags::CLONE_NEWNET)?;
         task()
     })
 }
 
 /// Runs `task` on a new thread, so that the calling thread keeps its namespace.
-fn apart<T: Send>(task: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn run_on_new_thread<T: Send>(task: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| match scope.spawn(task).join() {
         Ok(done) => done,
         Err(panic) => std::panic::resume_unwind(panic),
     })
 }
 
-fn ip(words: &str) -> io::Result<()> {
-    let output = Command::new("ip").args(words.split(' ')).output()?;
+fn ip(args: &str) -> io::Result<()> {
+    let output = Command::new("ip").args(args.split(' ')).output()?;
     match output.status.success() {
         true => Ok(()),
         false => {
-            let why = String::from_utf8_lossy(&output.stderr);
-            Err(io::Error::other(format!("ip {words}: {}", why.trim_end())))
+            let reason = String::from_utf8_lossy(&output.stderr);
+            Err(io::Error::other(format!("ip {args}: {}", reason.trim_end())))
         }
     }
 }

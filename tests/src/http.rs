@@ -7,11 +7,11 @@ use std::{
 };
 
 /// The response timeout, long enough for a loaded machine.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     /// The status line and headers.
@@ -24,17 +24,17 @@ pub struct Answer {
 ///
 /// # Errors
 /// If the connection fails or the response is not HTTP.
-pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
-    exchange(address, &format!("GET {path} HTTP/1.0\r\nHost: eagle\r\n\r\n"))
+pub fn get(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
+    send_raw(address, &format!("GET {path} HTTP/1.0\r\nHost: eagle\r\n\r\n"))
 }
 
 /// Sends a raw request and reads until the server closes the connection.
 ///
 /// # Errors
 /// As [`get`].
-pub fn exchange(address: SocketAddr, request: &str) -> io::Result<Answer> {
+pub fn send_raw(address: SocketAddr, request: &str) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
     let mut text = Vec::new();
     stream.read_to_end(&mut text)?;
@@ -43,5 +43,5 @@ pub fn exchange(address: SocketAddr, request: &str) -> io::Result<Answer> {
     let (head, body) = text.split_once("\r\n\r\n").ok_or_else(malformed)?;
     let status =
         head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(malformed)?;
-    Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })
+    Ok(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
 }

@@ -6,9 +6,9 @@ use tempfile::TempDir;
 
 /// A temporary tmpfs mount.
 #[derive(Debug)]
-pub struct Mount(TempDir);
+pub struct TmpfsMount(TempDir);
 
-impl Mount {
+impl TmpfsMount {
     /// Mounts a tmpfs of this size. Prints the reason and returns `None` if mounting is not
     /// permitted.
     ///
@@ -46,7 +46,7 @@ impl Mount {
     }
 }
 
-impl Drop for Mount {
+impl Drop for TmpfsMount {
     fn drop(&mut self) {
         let unmounted = Command::new("umount").arg("-l").arg(self.path()).status();
         assert!(unmounted.is_ok_and(|status| status.success()), "umount succeeds");

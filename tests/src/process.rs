@@ -1,6 +1,6 @@
 //! Starts server processes, EagleDB and others, each with its own port and directory.
 //!
-//! Dropping a [`Process`] kills it, so a test leaves nothing running. Its port is reserved
+//! Dropping a [`ServerProcess`] kills it, so a test leaves nothing running. Its port is reserved
 //! ([`crate::ports`]). EagleDB's admin port is off unless a test sets `--admin-port`, so that
 //! servers can run in parallel.
 
@@ -18,20 +18,20 @@ use tempfile::TempDir;
 use crate::ports::free_port;
 
 /// How long to wait for a server's first reply, even on a busy machine.
-const START_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The environment variable that disables EagleDB's admin port. Flags override it.
 pub const NO_ADMIN_PORT: (&str, &str) = ("EAGLE_CONF_ADMIN_PORT", "0");
 
 /// A running server.
 #[derive(Debug)]
-pub struct Process {
+pub struct ServerProcess {
     child: Child,
     port: u16,
     dir: Arc<TempDir>,
 }
 
-impl Process {
+impl ServerProcess {
     /// Starts the EagleDB under test with extra arguments.
     ///
     /// # Panics
@@ -113,7 +113,7 @@ impl Process {
             .stderr(Stdio::from(log_file(dir.path())))
             .spawn()
             .unwrap_or_else(|error| panic!("{} starts: {error}", binary.display()));
-        if answers(&mut child, port) {
+        if wait_until_ready(&mut child, port) {
             return Some(Self { child, port, dir: Arc::clone(dir) });
         }
         let log = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
@@ -169,7 +169,7 @@ impl Process {
 
     /// A handle that keeps the directory alive, to start another server in it later.
     #[must_use]
-    pub fn folder(&self) -> Arc<TempDir> {
+    pub fn dir_handle(&self) -> Arc<TempDir> {
         Arc::clone(&self.dir)
     }
 
@@ -179,13 +179,13 @@ impl Process {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits for `words` to appear in the log, which a separate thread writes. Returns false on
+    /// Waits for `needle` to appear in the log, which a separate thread writes. Returns false on
     /// timeout.
     #[must_use]
-    pub fn says(&self, words: &str) -> bool {
-        let until = Instant::now() + START_MAX;
-        while Instant::now() < until {
-            if self.log().contains(words) {
+    pub fn wait_for_log(&self, needle: &str) -> bool {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while Instant::now() < deadline {
+            if self.log().contains(needle) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -203,17 +203,17 @@ impl Process {
             Command::new("kill").args([&format!("-{name}"), &pid]).status().expect("kill runs");
         assert!(status.success(), "kill -{name} {pid}");
         // On a busy machine its threads keep running briefly.
-        let until = Instant::now() + START_MAX;
-        while name == "STOP" && !are_stopped(&pid) {
-            assert!(Instant::now() < until, "{pid} did not stop");
+        let deadline = Instant::now() + START_TIMEOUT;
+        while name == "STOP" && !is_stopped(&pid) {
+            assert!(Instant::now() < deadline, "{pid} did not stop");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     /// Waits for the process to exit. Returns `None` on timeout.
-    pub fn wait(&mut self, most: Duration) -> Option<std::process::ExitStatus> {
-        let until = Instant::now() + most;
-        while Instant::now() < until {
+    pub fn wait(&mut self, timeout: Duration) -> Option<std::process::ExitStatus> {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
                 return Some(status);
             }
@@ -224,7 +224,7 @@ impl Process {
 }
 
 /// Whether each thread of a process is stopped.
-fn are_stopped(pid: &str) -> bool {
+fn is_stopped(pid: &str) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process");
     threads.flatten().all(|thread| {
         // The state follows the name, which ends at the last parenthesis.
@@ -233,7 +233,7 @@ fn are_stopped(pid: &str) -> bool {
     })
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         // If it has already exited, only its status needs collecting.
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
@@ -284,13 +284,13 @@ fn log_file(dir: &Path) -> std::fs::File {
     std::fs::OpenOptions::new().create(true).append(true).open(dir.join("log")).expect("a log file")
 }
 
-fn answers(child: &mut Child, port: u16) -> bool {
-    let until = Instant::now() + START_MAX;
-    while Instant::now() < until {
+fn wait_until_ready(child: &mut Child, port: u16) -> bool {
+    let deadline = Instant::now() + START_TIMEOUT;
+    while Instant::now() < deadline {
         if child.try_wait().expect("a child can be waited for").is_some() {
             return false;
         }
-        if pings(port).is_ok() {
+        if ping(port).is_ok() {
             return true;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -300,7 +300,7 @@ fn answers(child: &mut Child, port: u16) -> bool {
     false
 }
 
-fn pings(port: u16) -> io::Result<()> {
+fn ping(port: u16) -> io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     io::Write::write_all(&mut stream, b"PING\r\n")?;

@@ -20,54 +20,54 @@ const STEP_NS_MAX: u64 = 10_000_000_000;
 /// The wall-clock limit of a step, allowing for a busy machine.
 const STEP_MAX: Duration = Duration::from_secs(120);
 /// The interval between checks.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
-struct State {
+struct WatchdogState {
     steps: AtomicU64,
-    is_over: AtomicBool,
+    is_done: AtomicBool,
     log: Mutex<Vec<String>>,
 }
 
 /// Monitors the thread that created it.
 #[derive(Debug)]
-pub struct Watchdog(Arc<State>);
+pub struct TestWatchdog(Arc<WatchdogState>);
 
-impl Default for Watchdog {
+impl Default for TestWatchdog {
     fn default() -> Self {
-        let state = Arc::new(State::default());
+        let state = Arc::new(WatchdogState::default());
         let (watched, id) = (Arc::clone(&state), rustix::thread::gettid().as_raw_nonzero());
         thread::spawn(move || watch(&watched, &format!("/proc/self/task/{id}/schedstat")));
         Self(state)
     }
 }
 
-impl Drop for Watchdog {
+impl Drop for TestWatchdog {
     fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::Relaxed);
+        self.0.is_done.store(true, Ordering::Relaxed);
     }
 }
 
-impl Watchdog {
+impl TestWatchdog {
     /// Reports that the test has made progress.
     pub fn step(&self) {
         self.0.steps.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Appends a line to the log.
-    pub fn note(&self, line: String) {
+    pub fn log_line(&self, line: String) {
         self.log().push(line);
     }
 
     /// Restarts the log with this line.
-    pub fn begin(&self, line: String) {
+    pub fn restart_log(&self, line: String) {
         *self.log() = vec![line];
     }
 
     /// The first line of the log, and its `last` last lines.
     #[must_use]
-    pub fn story(&self, last: usize) -> String {
-        story(&self.log(), last)
+    pub fn log_excerpt(&self, last: usize) -> String {
+        log_excerpt(&self.log(), last)
     }
 
     fn log(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
@@ -75,25 +75,30 @@ impl Watchdog {
     }
 }
 
-fn story(log: &[String], last: usize) -> String {
-    let behind = log.len().saturating_sub(last).max(1);
-    log.iter().take(1).chain(&log[behind.min(log.len())..]).cloned().collect::<Vec<_>>().join("\n")
+fn log_excerpt(log: &[String], last: usize) -> String {
+    let tail_start = log.len().saturating_sub(last).max(1);
+    log.iter()
+        .take(1)
+        .chain(&log[tail_start.min(log.len())..])
+        .cloned()
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
-fn watch(state: &State, times: &str) {
+fn watch(state: &WatchdogState, schedstat_path: &str) {
     let used_ns = || {
-        let text = fs::read_to_string(times).unwrap_or_default();
+        let text = fs::read_to_string(schedstat_path).unwrap_or_default();
         text.split(' ').next().and_then(|word| word.parse::<u64>().ok()).unwrap_or_default()
     };
     let (mut seen, mut since_ns, mut since) = (0, used_ns(), Instant::now());
-    while !state.is_over.load(Ordering::Relaxed) {
-        thread::sleep(LOOK);
+    while !state.is_done.load(Ordering::Relaxed) {
+        thread::sleep(CHECK_INTERVAL);
         let steps = state.steps.load(Ordering::Relaxed);
         if steps != seen {
             (seen, since_ns, since) = (steps, used_ns(), Instant::now());
         } else if used_ns().saturating_sub(since_ns) > STEP_NS_MAX || since.elapsed() > STEP_MAX {
             let log = state.log.lock().unwrap_or_else(PoisonError::into_inner);
-            let text = format!("a step does not end: {}\n", story(&log, 30));
+            let text = format!("a step does not end: {}\n", log_excerpt(&log, 30));
             let _ = std::io::stderr().write_all(text.as_bytes());
             process::abort();
         }

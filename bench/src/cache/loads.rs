@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use super::writers::{Counts, Until, Writers};
-use super::{Cache, held_keys};
+use super::writers::{StopRule, WriteCounts, WriterPool};
+use super::{CacheArgs, key_count};
 use crate::requests::key;
-use crate::server::Server;
+use crate::server::BenchServer;
 
 /// The TTL of a session key in milliseconds.
 const SESSION_MS: &str = "1000";
@@ -22,7 +22,7 @@ const MIX_BITS: std::ops::Range<u32> = 3..13;
 
 /// A pattern of key churn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Load {
+pub(super) enum ChurnLoad {
     /// New keys in every round, which evict the old ones
     Fresh,
     /// Keys that expire after a second, all of them before the next round
@@ -36,45 +36,50 @@ pub(super) enum Load {
     Random,
 }
 
-impl Load {
-    pub(super) const ALL: [Load; 5] =
-        [Load::Fresh, Load::Sessions, Load::Filldelete, Load::Mix, Load::Random];
+impl ChurnLoad {
+    pub(super) const ALL: [ChurnLoad; 5] = [
+        ChurnLoad::Fresh,
+        ChurnLoad::Sessions,
+        ChurnLoad::Filldelete,
+        ChurnLoad::Mix,
+        ChurnLoad::Random,
+    ];
 
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Load::Fresh => "fresh",
-            Load::Sessions => "sessions",
-            Load::Filldelete => "filldelete",
-            Load::Mix => "mix",
-            Load::Random => "random",
+            ChurnLoad::Fresh => "fresh",
+            ChurnLoad::Sessions => "sessions",
+            ChurnLoad::Filldelete => "filldelete",
+            ChurnLoad::Mix => "mix",
+            ChurnLoad::Random => "random",
         }
     }
 
     /// The usual eviction policy for this workload.
     pub(super) const fn policy(self) -> &'static str {
         match self {
-            Load::Sessions | Load::Filldelete => "noeviction",
-            Load::Fresh | Load::Mix | Load::Random => "allkeys-lru",
+            ChurnLoad::Sessions | ChurnLoad::Filldelete => "noeviction",
+            ChurnLoad::Fresh | ChurnLoad::Mix | ChurnLoad::Random => "allkeys-lru",
         }
     }
 
     /// Whether the database is empty after a round.
     pub(super) const fn ends_empty(self) -> bool {
-        matches!(self, Load::Sessions | Load::Filldelete)
+        matches!(self, ChurnLoad::Sessions | ChurnLoad::Filldelete)
     }
 
     const fn requests(self) -> u32 {
         match self {
-            Load::Fresh | Load::Filldelete | Load::Mix => 1_000_000,
-            Load::Sessions => 300_000,
-            Load::Random => 2_000_000,
+            ChurnLoad::Fresh | ChurnLoad::Filldelete | ChurnLoad::Mix => 1_000_000,
+            ChurnLoad::Sessions => 300_000,
+            ChurnLoad::Random => 2_000_000,
         }
     }
 }
 
 /// The result of a round.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
-pub(super) struct Round {
+pub(super) struct ChurnRound {
     /// The number of keys after the last write.
     pub(super) held: u64,
     /// Rejected writes. For `filldelete`, the first rejection ends the fill and is not counted.
@@ -88,66 +93,74 @@ pub(super) struct Round {
 }
 
 /// Runs the rounds of a load on a server.
-pub(super) struct Rounds<'a> {
-    arguments: &'a Cache,
-    load: Load,
-    server: &'a Server,
-    writers: Writers,
+pub(super) struct RoundRunner<'a> {
+    arguments: &'a CacheArgs,
+    load: ChurnLoad,
+    server: &'a BenchServer,
+    writers: WriterPool,
     requests: u32,
     filler: Vec<u8>,
     rng: Rng,
 }
 
-impl<'a> Rounds<'a> {
-    pub(super) fn connect(arguments: &'a Cache, load: Load, server: &'a Server) -> Result<Self> {
+impl<'a> RoundRunner<'a> {
+    pub(super) fn connect(
+        arguments: &'a CacheArgs,
+        load: ChurnLoad,
+        server: &'a BenchServer,
+    ) -> Result<Self> {
         Ok(Self {
             arguments,
             load,
             server,
-            writers: Writers::connect(server.address, arguments.connections, arguments.pipeline)?,
+            writers: WriterPool::connect(
+                server.address,
+                arguments.connections,
+                arguments.pipeline,
+            )?,
             requests: arguments.keys.unwrap_or(load.requests()),
             filler: vec![b'v'; arguments.value_bytes.max(1 << MIX_BITS.end)],
             rng: Rng::with_seed(arguments.seed),
         })
     }
 
-    pub(super) fn run(mut self) -> Result<Vec<Round>> {
+    pub(super) fn run(mut self) -> Result<Vec<ChurnRound>> {
         (0..self.arguments.rounds).map(|round| self.round(round)).collect()
     }
 
-    fn round(&mut self, round: u32) -> Result<Round> {
+    fn round(&mut self, round: u32) -> Result<ChurnRound> {
         let started = Instant::now();
-        let until = Until {
+        let stop = StopRule {
             deadline: started + Duration::from_secs_f64(self.arguments.seconds),
-            refusal: self.load == Load::Filldelete,
+            on_oom: self.load == ChurnLoad::Filldelete,
         };
         let counts = match self.load {
-            Load::Fresh | Load::Filldelete => self.set_new(round, until, &[])?,
-            Load::Sessions => self.set_new(round, until, &[b"PX", SESSION_MS.as_bytes()])?,
-            Load::Mix => self.mix(until)?,
-            Load::Random => self.set_random(until)?,
+            ChurnLoad::Fresh | ChurnLoad::Filldelete => self.set_new(round, stop, &[])?,
+            ChurnLoad::Sessions => self.set_new(round, stop, &[b"PX", SESSION_MS.as_bytes()])?,
+            ChurnLoad::Mix => self.mix(stop)?,
+            ChurnLoad::Random => self.set_random(stop)?,
         };
         let seconds = started.elapsed().as_secs_f64();
-        let held = held_keys(self.server)?;
+        let held = key_count(self.server)?;
         match self.load {
-            Load::Filldelete => self.delete(round)?,
-            Load::Sessions => self.wait_for_expiry()?,
+            ChurnLoad::Filldelete => self.delete(round)?,
+            ChurnLoad::Sessions => self.wait_for_expiry()?,
             _ => {}
         }
-        Ok(Round {
+        Ok(ChurnRound {
             held,
-            refused: if until.refusal { 0 } else { counts.refused },
-            requests: counts.answered,
+            refused: if stop.on_oom { 0 } else { counts.rejected },
+            requests: counts.replies,
             seconds,
-            is_whole: !counts.is_cut,
+            is_whole: !counts.timed_out,
         })
     }
 
     /// SET of new keys.
-    fn set_new(&mut self, round: u32, until: Until, options: &[&[u8]]) -> Result<Counts> {
+    fn set_new(&mut self, round: u32, stop: StopRule, options: &[&[u8]]) -> Result<WriteCounts> {
         let value = &self.filler[..self.arguments.value_bytes];
         let mut numbers = self.numbers(round);
-        self.writers.run(until, |bytes| {
+        self.writers.run(stop, |bytes| {
             if let Some(number) = numbers.next() {
                 set(bytes, number, value, options);
             }
@@ -159,10 +172,10 @@ impl<'a> Rounds<'a> {
         round * self.requests..(round + 1) * self.requests
     }
 
-    fn set_random(&mut self, until: Until) -> Result<Counts> {
+    fn set_random(&mut self, stop: StopRule) -> Result<WriteCounts> {
         let value = &self.filler[..self.arguments.value_bytes];
         let (rng, mut left) = (&mut self.rng, self.requests);
-        self.writers.run(until, |bytes| {
+        self.writers.run(stop, |bytes| {
             if left > 0 {
                 left -= 1;
                 set(bytes, rng.u32(0..RANDOM_KEYS), value, &[]);
@@ -172,10 +185,10 @@ impl<'a> Rounds<'a> {
 
     /// Half of the requests set keys without expiry, a quarter with a short TTL, and the rest
     /// delete or touch.
-    fn mix(&mut self, until: Until) -> Result<Counts> {
+    fn mix(&mut self, stop: StopRule) -> Result<WriteCounts> {
         let (rng, filler, keys, mut left) =
             (&mut self.rng, &self.filler, self.requests, self.requests);
-        self.writers.run(until, |bytes| {
+        self.writers.run(stop, |bytes| {
             if left == 0 {
                 return;
             }
@@ -196,22 +209,26 @@ impl<'a> Rounds<'a> {
     /// DEL of each key of a round.
     fn delete(&mut self, round: u32) -> Result<()> {
         let mut numbers = self.numbers(round);
-        let until = Until { deadline: Instant::now() + EMPTY_WAIT_MAX, refusal: false };
-        let counts = self.writers.run(until, |bytes| {
+        let stop = StopRule { deadline: Instant::now() + EMPTY_WAIT_MAX, on_oom: false };
+        let counts = self.writers.run(stop, |bytes| {
             if let Some(number) = numbers.next() {
                 encode_into(bytes, [&b"DEL"[..], &key("key", number)]);
             }
         })?;
-        ensure!(!counts.is_cut, "DEL of each key takes more than {} s", EMPTY_WAIT_MAX.as_secs());
-        ensure!(counts.refused == 0, "{} DELs were refused", counts.refused);
-        let left = held_keys(self.server)?;
+        ensure!(
+            !counts.timed_out,
+            "DEL of each key takes more than {} s",
+            EMPTY_WAIT_MAX.as_secs()
+        );
+        ensure!(counts.rejected == 0, "{} DELs were refused", counts.rejected);
+        let left = key_count(self.server)?;
         ensure!(left == 0, "{left} keys are there after DEL of each");
         Ok(())
     }
 
     fn wait_for_expiry(&self) -> Result<()> {
         let deadline = Instant::now() + EMPTY_WAIT_MAX;
-        while held_keys(self.server)? > 0 {
+        while key_count(self.server)? > 0 {
             ensure!(
                 Instant::now() < deadline,
                 "keys are there {} s after they expired",

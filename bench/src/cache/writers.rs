@@ -18,43 +18,43 @@ const REPLY_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Counts of request results.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Counts {
+pub(super) struct WriteCounts {
     /// Requests answered, including rejected ones.
-    pub(super) answered: u64,
+    pub(super) replies: u64,
     /// Requests rejected for lack of memory.
-    pub(super) refused: u64,
+    pub(super) rejected: u64,
     /// Whether the deadline passed before all requests were sent.
-    pub(super) is_cut: bool,
+    pub(super) timed_out: bool,
 }
 
 /// When to stop sending before all requests are sent.
 #[derive(Clone, Copy)]
-pub(super) struct Until {
+pub(super) struct StopRule {
     /// Stop at this time.
     pub(super) deadline: Instant,
     /// Whether to stop at the first rejection.
-    pub(super) refusal: bool,
+    pub(super) on_oom: bool,
 }
 
 /// The writing connections.
-pub(super) struct Writers {
-    writers: Vec<Writer>,
+pub(super) struct WriterPool {
+    writers: Vec<WriterConnection>,
     pipeline: u32,
 }
 
-struct Writer {
+struct WriterConnection {
     stream: TcpStream,
     awaiting: u64,
 }
 
-impl Writers {
+impl WriterPool {
     /// Opens the connections.
     pub(super) fn connect(address: SocketAddr, connections: u32, pipeline: u32) -> Result<Self> {
         let writer = |_| {
             let stream = connect(address)?;
             stream.set_read_timeout(Some(REPLY_WAIT_MAX))?;
             stream.set_write_timeout(Some(REPLY_WAIT_MAX))?;
-            Ok(Writer { stream, awaiting: 0 })
+            Ok(WriterConnection { stream, awaiting: 0 })
         };
         Ok(Self { writers: (0..connections).map(writer).collect::<Result<_>>()?, pipeline })
     }
@@ -66,25 +66,25 @@ impl Writers {
     /// An error reply other than out of memory, or a timeout.
     pub(super) fn run(
         &mut self,
-        until: Until,
+        stop: StopRule,
         mut next: impl FnMut(&mut Vec<u8>),
-    ) -> Result<Counts> {
-        let (mut counts, mut bytes) = (Counts::default(), Vec::new());
-        let mut is_over = false;
-        while !is_over {
+    ) -> Result<WriteCounts> {
+        let (mut counts, mut bytes) = (WriteCounts::default(), Vec::new());
+        let mut is_done = false;
+        while !is_done {
             for writer in &mut self.writers {
                 writer.receive(&mut counts)?;
-                counts.is_cut = Instant::now() >= until.deadline;
-                is_over = counts.is_cut || until.refusal && counts.refused > 0;
+                counts.timed_out = Instant::now() >= stop.deadline;
+                is_done = counts.timed_out || stop.on_oom && counts.rejected > 0;
                 bytes.clear();
-                while !is_over && writer.awaiting < u64::from(self.pipeline) {
+                while !is_done && writer.awaiting < u64::from(self.pipeline) {
                     let before = bytes.len();
                     next(&mut bytes);
-                    is_over = bytes.len() == before;
-                    writer.awaiting += u64::from(!is_over);
+                    is_done = bytes.len() == before;
+                    writer.awaiting += u64::from(!is_done);
                 }
                 writer.stream.write_all(&bytes).context("the server reads no further")?;
-                if is_over {
+                if is_done {
                     break;
                 }
             }
@@ -94,9 +94,9 @@ impl Writers {
     }
 }
 
-impl Writer {
+impl WriterConnection {
     /// Waits for all replies to the last batch.
-    fn receive(&mut self, counts: &mut Counts) -> Result<()> {
+    fn receive(&mut self, counts: &mut WriteCounts) -> Result<()> {
         let (mut buffer, mut kept) = ([0; 16 << 10], 0);
         while self.awaiting > 0 {
             let read = self.stream.read(&mut buffer[kept..]).context("no reply to a request")?;
@@ -104,8 +104,8 @@ impl Writer {
             let filled = kept + read;
             let mut start = 0;
             for end in memchr_iter(b'\n', &buffer[..filled]) {
-                counts.refused += u64::from(is_refusal(&buffer[start..end])?);
-                counts.answered += 1;
+                counts.rejected += u64::from(is_oom(&buffer[start..end])?);
+                counts.replies += 1;
                 self.awaiting =
                     self.awaiting.checked_sub(1).context("more replies than requests")?;
                 start = end + 1;
@@ -118,7 +118,7 @@ impl Writer {
 }
 
 /// Whether a reply line is an out-of-memory error.
-fn is_refusal(line: &[u8]) -> Result<bool> {
+fn is_oom(line: &[u8]) -> Result<bool> {
     match line.first() {
         Some(b'+' | b':') => Ok(false),
         Some(b'-') if line.starts_with(b"-OOM") => Ok(true),
@@ -132,7 +132,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn refusals_are_counted_and_end_a_run_that_asks_for_it() {
+    fn oom_replies_are_counted_and_can_stop_a_run() {
         // Replies arrive in pieces, and the third of every four requests is rejected.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
@@ -145,20 +145,20 @@ mod tests {
                 }
             }
         });
-        let mut writers = Writers::connect(address, 1, 4).unwrap();
+        let mut writers = WriterPool::connect(address, 1, 4).unwrap();
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut requests = [b'x'; 12].into_iter();
-        let counts =
-            writers.run(Until { deadline, refusal: false }, |bytes| bytes.extend(requests.next()));
-        assert_eq!(counts.unwrap(), Counts { answered: 12, refused: 3, is_cut: false });
-        let counts = writers.run(Until { deadline, refusal: true }, |bytes| bytes.push(b'x'));
-        assert_eq!(counts.unwrap(), Counts { answered: 4, refused: 1, is_cut: false });
+        let counts = writers
+            .run(StopRule { deadline, on_oom: false }, |bytes| bytes.extend(requests.next()));
+        assert_eq!(counts.unwrap(), WriteCounts { replies: 12, rejected: 3, timed_out: false });
+        let counts = writers.run(StopRule { deadline, on_oom: true }, |bytes| bytes.push(b'x'));
+        assert_eq!(counts.unwrap(), WriteCounts { replies: 4, rejected: 1, timed_out: false });
     }
 
     #[test]
-    fn an_error_of_another_kind_is_told() {
-        assert!(is_refusal(b"-OOM full\r").unwrap());
-        assert!(!is_refusal(b":5\r").unwrap());
-        assert_eq!(is_refusal(b"-ERR no\r").unwrap_err().to_string(), "a request got -ERR no");
+    fn other_errors_are_reported() {
+        assert!(is_oom(b"-OOM full\r").unwrap());
+        assert!(!is_oom(b":5\r").unwrap());
+        assert_eq!(is_oom(b"-ERR no\r").unwrap_err().to_string(), "a request got -ERR no");
     }
 }

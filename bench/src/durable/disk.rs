@@ -12,11 +12,11 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use fastrand::Rng;
 
-use super::{Durable, Mode, Subject};
-use crate::generator::{Generator, Goal};
+use super::{DurabilityMode, DurableArgs, DurableServer};
+use crate::generator::{LoadGenerator, StopCondition};
 use crate::process;
-use crate::report::{Report, Table, median};
-use crate::requests::{Requests, shuffled};
+use crate::report::{BenchReport, ReportTable, median};
+use crate::requests::{RequestList, shuffled};
 
 /// Bytes of a value here.
 const VALUE_BYTES: usize = 100;
@@ -28,46 +28,51 @@ const COUNTERS: u32 = 100;
 
 /// Measures all servers that persist data.
 pub(super) fn measure_all(
-    arguments: &Durable,
-    report: &mut Report,
-    subjects: &[Subject],
+    arguments: &DurableArgs,
+    report: &mut BenchReport,
+    subjects: &[DurableServer],
 ) -> Result<()> {
     let mut rng = Rng::with_seed(2);
     let order = shuffled(0..arguments.keys, &mut rng);
     let counters: Vec<u32> = (0..50_000).map(|_| rng.u32(0..COUNTERS)).collect();
-    let loads: [(String, Requests); 3] = [
-        (format!("SET of {VALUE_BYTES} B"), Requests::set(&order, |_| VALUE_BYTES, None)),
+    let loads: [(String, RequestList); 3] = [
+        (format!("SET of {VALUE_BYTES} B"), RequestList::set(&order, |_| VALUE_BYTES, None)),
         (
             format!("HSET into hashes of {FIELDS} fields"),
-            Requests::hset(&order, FIELDS, FIELD_VALUE_BYTES),
+            RequestList::hset(&order, FIELDS, FIELD_VALUE_BYTES),
         ),
-        (format!("INCR of {COUNTERS} keys"), Requests::incr(&counters)),
+        (format!("INCR of {COUNTERS} keys"), RequestList::incr(&counters)),
     ];
     let parent = arguments.parent()?;
-    let heads = ["command", "server", "bytes a command, 50 x 1", "lowest", "50 x 32", "lowest"];
-    let mut table = Table::new(&heads);
+    let headers = ["command", "server", "bytes a command, 50 x 1", "lowest", "50 x 32", "lowest"];
+    let mut table = ReportTable::new(&headers);
     for (name, requests) in &loads {
         eprintln!("bytes of {name}");
         let mut bytes = vec![[Vec::new(), Vec::new()]; subjects.len()];
         for round in 0..arguments.rounds {
-            for (subject, bytes) in
-                subjects.iter().zip(&mut bytes).filter(|(subject, _)| subject.mode != Mode::None)
+            for (subject, bytes) in subjects
+                .iter()
+                .zip(&mut bytes)
+                .filter(|(subject, _)| subject.mode != DurabilityMode::None)
             {
-                let mut generator = Generator::connect(subject.server.address, 50)?;
+                let mut generator = LoadGenerator::connect(subject.server.address, 50)?;
                 if round == 0 {
                     // Create the fields first, so that all measured writes are overwrites.
-                    generator.run(&[requests], 32, Goal::Once)?;
+                    generator.run(&[requests], 32, StopCondition::Once)?;
                 }
                 for (pipeline, bytes) in [1, 32].into_iter().zip(bytes) {
                     let before = synced_bytes(&parent)?;
-                    let tally =
-                        generator.run(&[requests], pipeline, Goal::For(arguments.duration()))?;
+                    let tally = generator.run(
+                        &[requests],
+                        pipeline,
+                        StopCondition::For(arguments.duration()),
+                    )?;
                     bytes.push((synced_bytes(&parent)? - before) as f64 / tally.requests as f64);
                 }
             }
         }
         for (subject, bytes) in
-            subjects.iter().zip(bytes).filter(|(subject, _)| subject.mode != Mode::None)
+            subjects.iter().zip(bytes).filter(|(subject, _)| subject.mode != DurabilityMode::None)
         {
             let lowest = |bytes: &[f64]| bytes.iter().copied().fold(f64::MAX, f64::min);
             let mut row = vec![name.clone(), subject.server.name.clone()];
@@ -85,8 +90,8 @@ pub(super) fn measure_all(
 }
 
 /// The bytes that the device has written, after a sync of the file system.
-fn synced_bytes(folder: &Path) -> Result<u64> {
-    rustix::fs::syncfs(File::open(folder)?)?;
-    process::device_written_bytes(folder)?
+fn synced_bytes(dir: &Path) -> Result<u64> {
+    rustix::fs::syncfs(File::open(dir)?)?;
+    process::device_written_bytes(dir)?
         .context("the directory is not on a block device: name another with --dir")
 }

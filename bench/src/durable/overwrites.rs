@@ -10,13 +10,13 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use super::{Durable, Mode, Subject};
+use super::{DurabilityMode, DurableArgs, DurableServer};
 use crate::client::info_field;
-use crate::generator::{Generator, Goal, Tally, no_delays};
+use crate::generator::{LoadGenerator, RunTotals, StopCondition, latency_histogram};
 use crate::measure::write_keys;
-use crate::report::{Report, Table};
-use crate::requests::{Requests, shuffled, varied_size};
-use crate::server::Server;
+use crate::report::{BenchReport, ReportTable};
+use crate::requests::{RequestList, shuffled, varied_size};
+use crate::server::BenchServer;
 
 /// The mean size of a value in bytes.
 const VALUE_BYTES: usize = 100;
@@ -35,7 +35,7 @@ const BURST_KEYS: usize = 20_000;
 const BURST: Duration = Duration::from_millis(50);
 
 /// The results of one half of the run.
-struct Half {
+struct HalfResult {
     delays: Histogram<u64>,
     requests: u64,
     seconds: f64,
@@ -46,7 +46,7 @@ struct Half {
 }
 
 /// A sample of a server's memory, in bytes.
-struct Memory {
+struct MemorySample {
     used: u64,
     resident: u64,
     log: u64,
@@ -54,16 +54,17 @@ struct Memory {
 }
 
 /// Runs the test on EagleDB.
-pub(super) fn run(arguments: &Durable, minutes: f64) -> Result<()> {
-    let mut report = Report::new("Overwrites at random, for long", arguments.setup.json.as_deref());
+pub(super) fn run(arguments: &DurableArgs, minutes: f64) -> Result<()> {
+    let mut report =
+        BenchReport::new("Overwrites at random, for long", arguments.setup.json.as_deref());
     let limit = arguments.limit_mib << 20;
     let mut program = arguments.setup.eagledb(1)?;
     program.arguments.extend(["--maxmemory".into(), limit.to_string()]);
-    let Subject { server, .. } =
-        Subject::start(arguments, &program, Mode::EverySec, &arguments.parent()?)?;
-    let mut generator = Generator::connect(server.address, CONNECTIONS)?;
+    let DurableServer { server, .. } =
+        DurableServer::start(arguments, &program, DurabilityMode::EverySec, &arguments.parent()?)?;
+    let mut generator = LoadGenerator::connect(server.address, CONNECTIONS)?;
     let keys = fill(&server, &mut generator, limit * 4 / 5)?;
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "{} sync everysec, maxmemory {} MiB, {keys} keys, values of {VALUE_BYTES} B within 25 %, \
          {CONNECTIONS} connections at pipeline {PIPELINE}, {minutes} minutes, writing in {} % of \
          the time.",
@@ -76,7 +77,7 @@ pub(super) fn run(arguments: &Durable, minutes: f64) -> Result<()> {
         [1, 2].map(|number| overwrite(&server, &mut generator, keys, half, arguments.duty, number));
     let [first, second] = halves;
     let halves = [first?, second?];
-    let mut table = Table::new(&[
+    let mut table = ReportTable::new(&[
         "half",
         "K SET/s",
         "p50 us",
@@ -102,17 +103,17 @@ pub(super) fn run(arguments: &Durable, minutes: f64) -> Result<()> {
         ]);
     }
     report.table("halves", &table);
-    let p99 = |half: &Half| half.delays.value_at_quantile(0.99) as f64;
+    let p99 = |half: &HalfResult| half.delays.value_at_quantile(0.99) as f64;
     let ratio = p99(&halves[1]) / p99(&halves[0]);
-    report.say(&format!(
+    report.print_paragraph(&format!(
         "p99 of the second half is {ratio:.2} times that of the first (goal: at most 1.5)."
     ));
-    report.figures("ratio", json!(ratio));
+    report.add_json("ratio", json!(ratio));
     report.finish()
 }
 
 /// Writes keys until this many bytes are used. Returns the number of keys.
-fn fill(server: &Server, generator: &mut Generator, bytes: u64) -> Result<u32> {
+fn fill(server: &BenchServer, generator: &mut LoadGenerator, bytes: u64) -> Result<u32> {
     let bar = ProgressBar::new(bytes)
         .with_style(ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}")?);
     let mut keys = 0;
@@ -130,16 +131,16 @@ fn fill(server: &Server, generator: &mut Generator, bytes: u64) -> Result<u32> {
 }
 
 fn overwrite(
-    server: &Server,
-    generator: &mut Generator,
+    server: &BenchServer,
+    generator: &mut LoadGenerator,
     keys: u32,
     time: Duration,
     duty: u32,
     seed: u64,
-) -> Result<Half> {
+) -> Result<HalfResult> {
     let mut rng = Rng::with_seed(seed);
-    let mut half = Half {
-        delays: no_delays(),
+    let mut half = HalfResult {
+        delays: latency_histogram(),
         requests: 0,
         seconds: 0.0,
         used_max: 0,
@@ -149,7 +150,7 @@ fn overwrite(
     let style = ProgressStyle::with_template("{msg} {wide_bar} {elapsed}/{duration}")?;
     let bar = ProgressBar::new(time.as_secs()).with_style(style);
     let started = Instant::now();
-    generator.take_delays();
+    generator.take_latencies();
     while started.elapsed() < time {
         let left = time.saturating_sub(started.elapsed()).min(Duration::from_secs(SLICE_S));
         let tally = if duty == 100 {
@@ -157,8 +158,8 @@ fn overwrite(
             order.truncate(LIST_KEYS);
             let generation = rng.u32(..);
             let requests =
-                Requests::set(&order, |key| varied_size(VALUE_BYTES, key, generation), None);
-            generator.run(&[&requests], PIPELINE, Goal::For(left))?
+                RequestList::set(&order, |key| varied_size(VALUE_BYTES, key, generation), None);
+            generator.run(&[&requests], PIPELINE, StopCondition::For(left))?
         } else {
             bursts(generator, keys, left, duty, &mut rng)?
         };
@@ -172,7 +173,7 @@ fn overwrite(
         bar.set_message(format!("{:.0} K/s, {} MiB used", tally.rate() / 1e3, memory.used >> 20));
     }
     bar.finish_and_clear();
-    half.delays = generator.take_delays();
+    half.delays = generator.take_latencies();
     ensure!(half.requests > 0, "half the time is too short");
     Ok(half)
 }
@@ -180,34 +181,35 @@ fn overwrite(
 /// Writes random keys in bursts for `time`, with pauses between. The result counts only the time of
 /// the bursts.
 fn bursts(
-    generator: &mut Generator,
+    generator: &mut LoadGenerator,
     keys: u32,
     time: Duration,
     duty: u32,
     rng: &mut Rng,
-) -> Result<Tally> {
-    let (started, mut all) = (Instant::now(), Tally::default());
+) -> Result<RunTotals> {
+    let (started, mut all) = (Instant::now(), RunTotals::default());
     while started.elapsed() < time {
         let order: Vec<u32> = (0..BURST_KEYS).map(|_| rng.u32(0..keys)).collect();
         let generation = rng.u32(..);
-        let requests = Requests::set(&order, |key| varied_size(VALUE_BYTES, key, generation), None);
-        let begun = Instant::now();
-        let tally = generator.run(&[&requests], PIPELINE, Goal::For(BURST))?;
+        let requests =
+            RequestList::set(&order, |key| varied_size(VALUE_BYTES, key, generation), None);
+        let burst_start = Instant::now();
+        let tally = generator.run(&[&requests], PIPELINE, StopCondition::For(BURST))?;
         all.requests += tally.requests;
         all.seconds += tally.seconds;
-        std::thread::sleep(begun.elapsed() * (100 - duty) / duty);
+        std::thread::sleep(burst_start.elapsed() * (100 - duty) / duty);
     }
     Ok(all)
 }
 
-fn memory(server: &Server) -> Result<Memory> {
+fn memory(server: &BenchServer) -> Result<MemorySample> {
     let mut client = server.client()?;
     let info = client.call(&["INFO", "memory"])?.text()?;
     let used = info_field(&info, "used_memory").context("INFO has used_memory")?.parse()?;
     let stats = client.call(&["MEMORY", "MALLOC-STATS"])?.text()?;
     let (log, dead) = log_bytes(&stats)
         .with_context(|| format!("no log line in MEMORY MALLOC-STATS: {stats}"))?;
-    Ok(Memory { used, resident: server.resident_bytes_roughly()?, log, dead })
+    Ok(MemorySample { used, resident: server.resident_bytes_roughly()?, log, dead })
 }
 
 /// Parses the log's used and dead bytes from `log: in_use=8388608 free_resident=0 live=0 dead=0`.

@@ -9,16 +9,16 @@ use anyhow::{Context, Result, bail, ensure};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use super::Outcome;
+use super::CheckResult;
 use crate::client::connect;
-use crate::pinger::{Delays, Pinger};
-use crate::replies::Expect;
+use crate::pinger::{LatencyProbe, PingLatencies};
+use crate::replies::ExpectedReply;
 use crate::report::median;
-use crate::requests::{Requests, shuffled};
-use crate::server::Server;
+use crate::requests::{RequestList, shuffled};
+use crate::server::BenchServer;
 
 /// The factor by which other clients' p99 may exceed its baseline.
-pub(super) const TIMES_MAX: f64 = 2.0;
+pub(super) const SLOWDOWN_MAX: f64 = 2.0;
 /// How long a socket may make no progress before the server counts as hung.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// Bytes sent or read between two polls of the pinger.
@@ -26,7 +26,7 @@ const STEP_BYTES: usize = 16 << 10;
 
 /// One after the other, clients that never read request four times the output limit. Each must be
 /// disconnected.
-pub(super) fn slow_reader(server: &Server) -> Result<Outcome> {
+pub(super) fn slow_reader(server: &BenchServer) -> Result<CheckResult> {
     const LIMIT_BYTES: usize = 32 << 20;
     const VALUE_BYTES: usize = 64 << 10;
     const DURATION: Duration = Duration::from_secs(4);
@@ -43,34 +43,34 @@ pub(super) fn slow_reader(server: &Server) -> Result<Outcome> {
         encode_into(&mut request, [b"GET".as_slice(), b"value"]);
     }
 
-    let mut pinger = Pinger::connect(server.address)?;
-    let alone = ping_alone(&mut pinger)?;
+    let mut pinger = LatencyProbe::connect(server.address)?;
+    let baseline = ping_baseline(&mut pinger)?;
     let before = server.resident_bytes()?;
-    let (mut cut, mut readers) = (0, 0);
+    let (mut disconnected, mut readers) = (0, 0);
     let started = Instant::now();
     while started.elapsed() < DURATION {
         readers += 1;
-        cut += usize::from(is_cut(server.address, &request, &mut pinger)?);
+        disconnected += usize::from(is_disconnected(server.address, &request, &mut pinger)?);
     }
-    let beside = pinger.take();
+    let loaded = pinger.take_latencies();
     let growth = server.peak_resident_bytes()?.saturating_sub(before);
     let bounded = growth < 4 * LIMIT_BYTES as u64;
-    Ok(Outcome::new(
-        cut == readers && bounded && beside.p99_ms() <= TIMES_MAX * alone.p99_ms(),
+    Ok(CheckResult::new(
+        disconnected == readers && bounded && loaded.p99_ms() <= SLOWDOWN_MAX * baseline.p99_ms(),
         format!(
-            "{cut} of {readers} cut at a limit of {} MB, server grew by {} MB; {beside} ({})",
+            "{disconnected} of {readers} cut at a limit of {} MB, server grew by {} MB; {loaded} ({})",
             LIMIT_BYTES >> 20,
             growth >> 20,
-            times(&beside, &alone)
+            format_slowdown(&loaded, &baseline)
         ),
     ))
 }
 
 /// Sends the requests, reads nothing for a while, and returns whether the server closed the
 /// connection.
-fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bool> {
+fn is_disconnected(address: SocketAddr, request: &[u8], pinger: &mut LatencyProbe) -> Result<bool> {
     const UNREAD: Duration = Duration::from_millis(300);
-    const SILENCE: Duration = Duration::from_secs(2);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
     let mut stream = connect(address)?;
     stream.set_nonblocking(true)?;
     let mut sent = 0;
@@ -79,7 +79,7 @@ fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bo
         match stream.write(&request[sent..]) {
             Ok(count) => sent += count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) if ended(&error) => return Ok(true),
+            Err(error) if is_connection_closed(&error) => return Ok(true),
             Err(error) => return Err(error.into()),
         }
         pinger.poll()?;
@@ -88,12 +88,12 @@ fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bo
     // did not disconnect, more replies.
     let mut last = Instant::now();
     let mut bytes = [0; STEP_BYTES];
-    while last.elapsed() < SILENCE {
+    while last.elapsed() < IDLE_TIMEOUT {
         match stream.read(&mut bytes) {
             Ok(0) => return Ok(true),
             Ok(_) => last = Instant::now(),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Err(error) if ended(&error) => return Ok(true),
+            Err(error) if is_connection_closed(&error) => return Ok(true),
             Err(error) => return Err(error.into()),
         }
         pinger.poll()?;
@@ -101,26 +101,30 @@ fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bo
     Ok(false)
 }
 
-pub(super) fn ended(error: &std::io::Error) -> bool {
+pub(super) fn is_connection_closed(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
 /// Measures baseline latency with a second of PINGs.
-pub(super) fn ping_alone(pinger: &mut Pinger) -> Result<Delays> {
+pub(super) fn ping_baseline(pinger: &mut LatencyProbe) -> Result<PingLatencies> {
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(1) {
         pinger.poll()?;
     }
-    Ok(pinger.take())
+    Ok(pinger.take_latencies())
 }
 
 /// Formats the p99 as a multiple of the baseline.
-pub(super) fn times(beside: &Delays, alone: &Delays) -> String {
-    format!("p99 {:.1} times the {:.3} ms alone", beside.p99_ms() / alone.p99_ms(), alone.p99_ms())
+pub(super) fn format_slowdown(loaded: &PingLatencies, baseline: &PingLatencies) -> String {
+    format!(
+        "p99 {:.1} times the {:.3} ms alone",
+        loaded.p99_ms() / baseline.p99_ms(),
+        baseline.p99_ms()
+    )
 }
 
 /// As redis-py does with a pipeline: everything is written before anything is read.
-pub(super) fn write_first(server: &Server) -> Result<Outcome> {
+pub(super) fn write_first(server: &BenchServer) -> Result<CheckResult> {
     const REQUESTS: u32 = 1_000_000;
     const KEYS: u32 = 1000;
     let order: Vec<u32> = shuffled(0..REQUESTS, &mut Rng::with_seed(1))
@@ -128,22 +132,22 @@ pub(super) fn write_first(server: &Server) -> Result<Outcome> {
         .map(|number| number % KEYS)
         .collect();
     let keys: Vec<u32> = (0..KEYS).collect();
-    let fill = Requests::set(&keys, |_| 64, None);
+    let fill = RequestList::set(&keys, |_| 64, None);
     let mut stream = connect(server.address)?;
     exchange(&mut stream, &fill)?;
 
     let started = Instant::now();
-    exchange(&mut stream, &Requests::get(&order, 64))?;
+    exchange(&mut stream, &RequestList::get(&order, 64))?;
     let seconds = started.elapsed().as_secs_f64();
     let peak = server.peak_resident_bytes()? >> 20;
-    Ok(Outcome::new(
+    Ok(CheckResult::new(
         true,
         format!("all answered in {seconds:.1} s, server's memory at most {peak} MB"),
     ))
 }
 
 /// Writes all requests, then reads all replies.
-fn exchange(stream: &mut TcpStream, requests: &Requests) -> Result<()> {
+fn exchange(stream: &mut TcpStream, requests: &RequestList) -> Result<()> {
     stream.set_write_timeout(Some(STALL_MAX))?;
     stream.set_read_timeout(Some(STALL_MAX))?;
     stream.write_all(requests.bytes()).context("the server stopped reading requests")?;
@@ -161,14 +165,14 @@ fn exchange(stream: &mut TcpStream, requests: &Requests) -> Result<()> {
 
 /// Reads and counts replies of one kind.
 struct ReplyReader<'a> {
-    expect: &'a Expect,
+    expect: &'a ExpectedReply,
     buffer: Vec<u8>,
     filled: usize,
     count: usize,
 }
 
 impl<'a> ReplyReader<'a> {
-    fn new(expect: &'a Expect) -> Self {
+    fn new(expect: &'a ExpectedReply) -> Self {
         Self { expect, buffer: vec![0; STEP_BYTES], filled: 0, count: 0 }
     }
 
@@ -191,44 +195,44 @@ impl<'a> ReplyReader<'a> {
 /// One connection sends 100 MB of SETs as fast as possible and reads its replies, while another
 /// pings. That takes a second, so one stall of the machine can decide the p99. It is therefore
 /// repeated, alternately with and without the pipeline, and medians are compared.
-pub(super) fn pipeline(server: &Server) -> Result<Outcome> {
+pub(super) fn pipeline(server: &BenchServer) -> Result<CheckResult> {
     const TOTAL_BYTES: usize = 100 << 20;
     const ROUNDS: usize = 7;
     let keys: Vec<u32> = shuffled(0..1_000_000, &mut Rng::with_seed(1));
-    let requests = Requests::set(&keys, |_| 64, None);
+    let requests = RequestList::set(&keys, |_| 64, None);
     ensure!(
         requests.bytes().len() >= TOTAL_BYTES,
         "the pipeline has only {} bytes",
         requests.bytes().len()
     );
-    let mut pinger = Pinger::connect(server.address)?;
-    let (mut alone, mut beside, mut seconds) = (Vec::new(), Vec::new(), Vec::new());
+    let mut pinger = LatencyProbe::connect(server.address)?;
+    let (mut baseline, mut loaded, mut seconds) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        alone.push(ping_alone(&mut pinger)?.p99_ms());
+        baseline.push(ping_baseline(&mut pinger)?.p99_ms());
         let started = Instant::now();
         flood(server.address, &requests, &mut pinger)?;
         seconds.push(started.elapsed().as_secs_f64());
-        beside.push(pinger.take().p99_ms());
+        loaded.push(pinger.take_latencies().p99_ms());
     }
-    let (alone, beside) = (median(alone), median(beside));
-    Ok(Outcome::new(
-        beside <= TIMES_MAX * alone,
+    let (baseline, loaded) = (median(baseline), median(loaded));
+    Ok(CheckResult::new(
+        loaded <= SLOWDOWN_MAX * baseline,
         format!(
-            "{} MB in {:.2} s; medians of {ROUNDS} rounds: p99 {beside:.3} ms, {:.1} times the \
-             {alone:.3} ms alone",
+            "{} MB in {:.2} s; medians of {ROUNDS} rounds: p99 {loaded:.3} ms, {:.1} times the \
+             {baseline:.3} ms alone",
             requests.bytes().len() >> 20,
             median(seconds),
-            beside / alone
+            loaded / baseline
         ),
     ))
 }
 
 /// Sends all requests and reads all replies, polling the pinger in between.
-fn flood(address: SocketAddr, requests: &Requests, pinger: &mut Pinger) -> Result<()> {
+fn flood(address: SocketAddr, requests: &RequestList, pinger: &mut LatencyProbe) -> Result<()> {
     let mut stream = connect(address)?;
     stream.set_nonblocking(true)?;
     let mut replies = ReplyReader::new(&requests.expect);
-    let (mut sent, mut moved) = (0, Instant::now());
+    let (mut sent, mut last_progress) = (0, Instant::now());
     while replies.count < requests.len() {
         let step = &requests.bytes()[sent..requests.bytes().len().min(sent + STEP_BYTES)];
         match stream.write(step) {
@@ -238,10 +242,10 @@ fn flood(address: SocketAddr, requests: &Requests, pinger: &mut Pinger) -> Resul
         }
         pinger.poll()?;
         if replies.read(&mut stream)? {
-            moved = Instant::now();
+            last_progress = Instant::now();
         }
         ensure!(
-            moved.elapsed() < STALL_MAX,
+            last_progress.elapsed() < STALL_MAX,
             "no reply for {} s after {} of them",
             STALL_MAX.as_secs(),
             replies.count
@@ -252,7 +256,7 @@ fn flood(address: SocketAddr, requests: &Requests, pinger: &mut Pinger) -> Resul
 }
 
 /// Sends every byte in its own packet, for both RESP and inline requests.
-pub(super) fn byte_wise(server: &Server) -> Result<Outcome> {
+pub(super) fn byte_wise(server: &BenchServer) -> Result<CheckResult> {
     let mut request = Vec::new();
     encode_into(&mut request, [b"SET".as_slice(), b"key", b"line\r\nbreak"]);
     encode_into(&mut request, [b"GET".as_slice(), b"key"]);
@@ -271,16 +275,16 @@ pub(super) fn byte_wise(server: &Server) -> Result<Outcome> {
     let mut reply = vec![0; expected.len()];
     stream.read_exact(&mut reply)?;
     let milliseconds = started.elapsed().as_millis();
-    let figures = if reply == expected {
+    let details = if reply == expected {
         format!("{} bytes, all replies right, in {milliseconds} ms", request.len())
     } else {
         format!("replies differ: {}", reply.escape_ascii())
     };
-    Ok(Outcome::new(reply == expected, figures))
+    Ok(CheckResult::new(reply == expected, details))
 }
 
 /// SET and GET of the largest value that Redis allows.
-pub(super) fn huge_value(server: &Server) -> Result<Outcome> {
+pub(super) fn huge_value(server: &BenchServer) -> Result<CheckResult> {
     const BLOCK_BYTES: usize = 1 << 20;
     const BLOCKS: usize = 512;
     let mut rng = Rng::with_seed(1);
@@ -298,7 +302,7 @@ pub(super) fn huge_value(server: &Server) -> Result<Outcome> {
     }
     stream.write_all(b"\r\n")?;
     expect_bytes(&mut stream, b"+OK\r\n")?;
-    let there = started.elapsed().as_secs_f64();
+    let set_seconds = started.elapsed().as_secs_f64();
 
     let started = Instant::now();
     stream.write_all(b"*2\r\n$3\r\nGET\r\n$4\r\nhuge\r\n")?;
@@ -307,11 +311,13 @@ pub(super) fn huge_value(server: &Server) -> Result<Outcome> {
         expect_bytes(&mut stream, &block)?;
     }
     expect_bytes(&mut stream, b"\r\n")?;
-    let back = started.elapsed().as_secs_f64();
+    let get_seconds = started.elapsed().as_secs_f64();
     let peak = server.peak_resident_bytes()? >> 20;
-    Ok(Outcome::new(
+    Ok(CheckResult::new(
         true,
-        format!("same bytes; SET {there:.2} s, GET {back:.2} s, server's memory at most {peak} MB"),
+        format!(
+            "same bytes; SET {set_seconds:.2} s, GET {get_seconds:.2} s, server's memory at most {peak} MB"
+        ),
     ))
 }
 
@@ -320,8 +326,12 @@ fn expect_bytes(stream: &mut TcpStream, expected: &[u8]) -> Result<()> {
     // An error reply is shorter than a block: read its line before waiting for more.
     let first = stream.read(&mut bytes)?;
     ensure!(first > 0, "the server closed the connection");
-    let told = || bytes[..first.min(80)].escape_ascii().to_string();
-    ensure!(bytes[..first] == expected[..first], "other bytes came than were expected: {}", told());
+    let preview = || bytes[..first.min(80)].escape_ascii().to_string();
+    ensure!(
+        bytes[..first] == expected[..first],
+        "other bytes came than were expected: {}",
+        preview()
+    );
     stream.read_exact(&mut bytes[first..])?;
     ensure!(bytes == expected, "other bytes came than were sent");
     Ok(())

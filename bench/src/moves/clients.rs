@@ -9,125 +9,130 @@ use anyhow::{Result, bail, ensure};
 use fastrand::Rng;
 use hdrhistogram::Histogram;
 
-use super::data::Data;
-use crate::client::{Client, Reply};
+use super::data::MigrationDataset;
+use crate::client::{BlockingClient, Reply};
 
 /// One request in this many increments a counter, to detect lost or duplicated writes.
-const COUNTED: u64 = 8;
+const INCR_ONE_IN: u64 = 8;
 /// How long a request may keep being redirected.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REDIRECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The latencies and redirects that clients observed.
-pub(super) struct Noticed {
+pub(super) struct TrafficStats {
     /// Microseconds from when a request was due until its reply.
     pub(super) delays: Histogram<u64>,
     /// Requests that were redirected.
-    pub(super) sent_on: u64,
+    pub(super) redirects: u64,
 }
 
-impl Noticed {
+impl TrafficStats {
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { delays: Histogram::new(3)?, sent_on: 0 })
+        Ok(Self { delays: Histogram::new(3)?, redirects: 0 })
     }
 
     pub(super) fn add(&mut self, other: &Self) -> Result<()> {
-        self.sent_on += other.sent_on;
+        self.redirects += other.redirects;
         Ok(self.delays.add(&other.delays)?)
     }
 
     /// The latency at this quantile, in milliseconds.
-    pub(super) fn ms(&self, share: f64) -> f64 {
-        self.delays.value_at_quantile(share) as f64 / 1000.0
+    pub(super) fn ms(&self, quantile: f64) -> f64 {
+        self.delays.value_at_quantile(quantile) as f64 / 1000.0
     }
 }
 
 /// A client that follows cluster redirects.
-pub(super) struct Roamer {
+pub(super) struct RedirectingClient {
     nodes: [SocketAddr; 2],
-    clients: [Client; 2],
+    clients: [BlockingClient; 2],
     /// The last known owner of the keys.
-    at: usize,
+    owner: usize,
     number: usize,
     counted: i64,
     rng: Rng,
 }
 
-impl Roamer {
+impl RedirectingClient {
     pub(super) fn connect(nodes: [SocketAddr; 2], number: usize) -> Result<Self> {
-        let clients = [Client::connect(nodes[0])?, Client::connect(nodes[1])?];
+        let clients = [BlockingClient::connect(nodes[0])?, BlockingClient::connect(nodes[1])?];
         let rng = Rng::with_seed(number as u64);
-        Ok(Self { nodes, clients, at: 0, number, counted: 0, rng })
+        Ok(Self { nodes, clients, owner: 0, number, counted: 0, rng })
     }
 
     /// Sends `rate` requests per second until stopped.
-    fn roam(&mut self, data: &Data, rate: f64, is_over: &AtomicBool) -> Result<Noticed> {
-        let (mut noticed, begun) = (Noticed::new()?, Instant::now());
+    fn run_traffic(
+        &mut self,
+        data: &MigrationDataset,
+        rate: f64,
+        should_stop: &AtomicBool,
+    ) -> Result<TrafficStats> {
+        let (mut stats, started) = (TrafficStats::new()?, Instant::now());
         for turn in 0_u64.. {
-            let due = begun + Duration::from_secs_f64(turn as f64 / rate);
+            let due = started + Duration::from_secs_f64(turn as f64 / rate);
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            if is_over.load(Ordering::Acquire) {
+            if should_stop.load(Ordering::Acquire) {
                 break;
             }
-            if turn % COUNTED == 0 {
-                let words = ["INCR".to_owned(), data.name("counter", self.number)];
+            if turn % INCR_ONE_IN == 0 {
+                let args = ["INCR".to_owned(), data.key_name("counter", self.number)];
                 self.counted += 1;
-                let reply = self.ask(&words, &mut noticed)?;
-                ensure!(reply == Reply::Integer(self.counted), "{words:?}: {reply:?}");
+                let reply = self.send_request(&args, &mut stats)?;
+                ensure!(reply == Reply::Integer(self.counted), "{args:?}: {reply:?}");
             } else {
-                let words = data.ask(self.rng.usize(..data.keys), &mut self.rng);
-                let reply = self.ask(&words, &mut noticed)?;
+                let args = data.random_request(self.rng.usize(..data.keys), &mut self.rng);
+                let reply = self.send_request(&args, &mut stats)?;
                 let is_missing = matches!(&reply, Reply::Bulk(None) | Reply::Error(_));
-                ensure!(!is_missing, "{words:?}: {reply:?}");
+                ensure!(!is_missing, "{args:?}: {reply:?}");
             }
-            noticed.delays.record(due.elapsed().as_micros() as u64)?;
+            stats.delays.record(due.elapsed().as_micros() as u64)?;
         }
-        Ok(noticed)
+        Ok(stats)
     }
 
-    fn ask(&mut self, words: &[String], noticed: &mut Noticed) -> Result<Reply> {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let until = Instant::now() + PATIENCE;
-        let (mut at, mut is_asking) = (self.at, false);
+    fn send_request(&mut self, args: &[String], stats: &mut TrafficStats) -> Result<Reply> {
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let until = Instant::now() + REDIRECT_TIMEOUT;
+        let (mut at, mut is_asking) = (self.owner, false);
         while Instant::now() < until {
             if is_asking {
                 self.clients[at].expect_ok(&["ASKING"])?;
             }
-            let reply = self.clients[at].call(&words)?;
+            let reply = self.clients[at].call(&args)?;
             let Reply::Error(line) = &reply else { return Ok(reply) };
-            noticed.sent_on += 1;
+            stats.redirects += 1;
             is_asking = line.starts_with("ASK ");
             if is_asking || line.starts_with("MOVED ") {
                 let port = line.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
-                let there = self.nodes.iter().position(|node| Some(node.port()) == port);
-                at = there.unwrap_or(1 - at);
-                self.at = if is_asking { self.at } else { at };
+                let redirect_target = self.nodes.iter().position(|node| Some(node.port()) == port);
+                at = redirect_target.unwrap_or(1 - at);
+                self.owner = if is_asking { self.owner } else { at };
             } else if line.starts_with("TRYAGAIN") || line.starts_with("CLUSTERDOWN") {
-                at = self.at;
+                at = self.owner;
                 thread::sleep(Duration::from_millis(1));
             } else {
                 return Ok(reply);
             }
         }
-        bail!("{words:?} keeps being redirected")
+        bail!("{args:?} keeps being redirected")
     }
 }
 
 /// Runs client traffic during `work`. Returns the clients' statistics and the result of `work`.
-pub(super) fn while_they_ask<T>(
-    clients: &mut [Roamer],
-    data: &Data,
+pub(super) fn with_traffic<T>(
+    clients: &mut [RedirectingClient],
+    data: &MigrationDataset,
     rate: f64,
     work: impl FnOnce() -> Result<T>,
-) -> Result<(Noticed, T)> {
-    let (is_over, each) = (&AtomicBool::new(false), rate / clients.len() as f64);
+) -> Result<(TrafficStats, T)> {
+    let (should_stop, per_client) = (&AtomicBool::new(false), rate / clients.len() as f64);
     thread::scope(|scope| {
         let threads: Vec<_> = clients
             .iter_mut()
-            .map(|client| scope.spawn(move || client.roam(data, each, is_over)))
+            .map(|client| scope.spawn(move || client.run_traffic(data, per_client, should_stop)))
             .collect();
         let done = work();
-        is_over.store(true, Ordering::Release);
-        let mut all = Noticed::new()?;
+        should_stop.store(true, Ordering::Release);
+        let mut all = TrafficStats::new()?;
         for thread in threads {
             all.add(&thread.join().expect("a client does not panic")?)?;
         }

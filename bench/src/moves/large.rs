@@ -12,13 +12,13 @@ use anyhow::{Result, ensure};
 use eagle_resp::encode_into;
 use fastrand::Rng;
 
-use super::data::{tags, text};
-use super::nodes::{Node, ask_until_ok};
-use super::{MOVE_MAX, Moves};
-use crate::client::{Client, Reply, info_field};
-use crate::pinger::{Delays, Pinger};
-use crate::report::Table;
-use crate::server::Program;
+use super::data::{random_text, tags};
+use super::nodes::{BenchNode, retry_until_ok};
+use super::{MIGRATION_TIMEOUT, MovesArgs};
+use crate::client::{BlockingClient, Reply, info_field};
+use crate::pinger::{LatencyProbe, PingLatencies};
+use crate::report::ReportTable;
+use crate::server::ServerProgram;
 
 /// Fields that one request sets or reads, and the bytes of each value.
 const FIELDS: usize = 1000;
@@ -28,14 +28,14 @@ const PIECE_BYTES: usize = 1_000_000;
 /// Bytes of an object in the array of a document.
 const OBJECT_BYTES: usize = 100;
 /// Keys in the slots 3300 and 15495, which stay with source and target.
-const OTHERS: [&str; 2] = ["b", "a"];
+const PROBE_KEYS: [&str; 2] = ["b", "a"];
 /// The interval for polling the nodes.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The clients' sleep between polls, since they may share a core with the target.
-const NAP: Duration = Duration::from_micros(100);
-/// Memory is stable when it has not shrunk by [`SHRINKS_BYTES`] for this long.
-const REST: Duration = Duration::from_secs(2);
-const SHRINKS_BYTES: u64 = 1 << 20;
+const CLIENT_SLEEP: Duration = Duration::from_micros(100);
+/// Memory is stable when it has not shrunk by [`SHRINK_BYTES_MIN`] for this long.
+const STABLE_TIME: Duration = Duration::from_secs(2);
+const SHRINK_BYTES_MIN: u64 = 1 << 20;
 
 /// The type of a large value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -47,7 +47,7 @@ pub(super) enum LargeType {
 
 /// The large values to migrate, and their sizes.
 #[derive(clap::Args)]
-pub(super) struct LargeValues {
+pub(super) struct LargeValueArgs {
     /// Migrates one large value of each of these types, and shows the effect on clients of other
     /// slots
     #[arg(long = "large", value_name = "TYPES", value_delimiter = ',')]
@@ -65,40 +65,43 @@ pub(super) struct LargeValues {
 
 /// A large value in slot 0. It is written and read in pieces.
 struct LargeValue {
-    of: LargeType,
+    value_type: LargeType,
     key: String,
     /// Fields or megabytes.
     size: usize,
 }
 
 /// Migrates each value on each server that supports it.
-pub(super) fn measure(arguments: &Moves, programs: &[Program]) -> Result<Table> {
-    let heads = ["server", "value", "move s", "node", "GETs", "p50 ms", "p99", "p99.9", "longest"];
-    let (mut table, large) = (Table::new(&heads), &arguments.large);
+pub(super) fn measure(arguments: &MovesArgs, programs: &[ServerProgram]) -> Result<ReportTable> {
+    let headers =
+        ["server", "value", "move s", "node", "GETs", "p50 ms", "p99", "p99.9", "longest"];
+    let (mut table, large) = (ReportTable::new(&headers), &arguments.large);
     for program in programs {
-        for of in large.types.iter().copied() {
-            let size = match of {
+        for value_type in large.types.iter().copied() {
+            let size = match value_type {
                 LargeType::Hash => large.fields,
                 LargeType::String => large.string_megabytes,
                 LargeType::Json => large.json_megabytes,
             };
             ensure!(size > 0, "a large value is not empty");
-            let value = LargeValue { of, key: format!("{{{}}}:large", tags(1)[0]), size };
+            let value = LargeValue { value_type, key: format!("{{{}}}:large", tags(1)[0]), size };
             let nodes = arguments.start_pair(program)?;
             let mut source = nodes[0].server.client()?;
             let knows_json = !matches!(source.call(&["JSON.GET", &value.key])?, Reply::Error(_));
-            if !nodes[0].moves_whole()? || of == LargeType::Json && !knows_json {
+            if !nodes[0].supports_slot_migration()? || value_type == LargeType::Json && !knows_json
+            {
                 eprintln!("left out: {} cannot move the {}", program.name, value.name());
                 continue;
             }
             value.write(&mut source)?;
-            rest(&mut source)?;
-            let (delays, took) = while_they_read(&nodes, || move_value(&nodes, &value.key))?;
+            wait_for_stable_memory(&mut source)?;
+            let (delays, took) = with_readers(&nodes, || migrate_value(&nodes, &value.key))?;
             value.check(&mut nodes[1].server.client()?)?;
             for (node, delays) in ["source", "target"].into_iter().zip(delays) {
                 let took = format!("{:.1}", took.as_secs_f64());
                 let named = [&program.name, &value.name(), &took, node, &delays.len().to_string()];
-                let ms = [0.5, 0.99, 0.999, 1.0].map(|share| format!("{:.2}", delays.ms(share)));
+                let ms = [0.5, 0.99, 0.999, 1.0]
+                    .map(|quantile| format!("{:.2}", delays.quantile_ms(quantile)));
                 let row: Vec<String> = named.map(str::to_owned).into_iter().chain(ms).collect();
                 eprintln!("{}", row.join("  "));
                 table.row(row);
@@ -110,67 +113,71 @@ pub(super) fn measure(arguments: &Moves, programs: &[Program]) -> Result<Table> 
 
 /// Migrates slot 0, and waits until the source has freed its copy. Returns the time until the
 /// target served the key.
-fn move_value(nodes: &[Node], key: &str) -> Result<Duration> {
+fn migrate_value(nodes: &[BenchNode], key: &str) -> Result<Duration> {
     let (mut source, mut target) = (nodes[0].server.client()?, nodes[1].server.client()?);
-    let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "0", "NODE", &nodes[1].id];
-    let begun = Instant::now();
-    ask_until_ok(&mut source, &words)?;
+    let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "0", "NODE", &nodes[1].id];
+    let started = Instant::now();
+    retry_until_ok(&mut source, &args)?;
     while target.call(&["EXISTS", key])? != Reply::Integer(1) {
-        ensure!(begun.elapsed() < MOVE_MAX, "no move:\n{}", nodes[0].server.output());
-        thread::sleep(LOOK);
+        ensure!(started.elapsed() < MIGRATION_TIMEOUT, "no move:\n{}", nodes[0].server.output());
+        thread::sleep(POLL_INTERVAL);
     }
-    let took = begun.elapsed();
+    let took = started.elapsed();
     while source.call(&["DBSIZE"])? != Reply::Integer(1) {
-        ensure!(begun.elapsed() < MOVE_MAX, "the source keeps its copy");
-        thread::sleep(LOOK);
+        ensure!(started.elapsed() < MIGRATION_TIMEOUT, "the source keeps its copy");
+        thread::sleep(POLL_INTERVAL);
     }
-    rest(&mut source)?;
+    wait_for_stable_memory(&mut source)?;
     Ok(took)
 }
 
 /// Waits until a node's memory stops shrinking.
-fn rest(client: &mut Client) -> Result<()> {
-    let (mut least, mut shrunk) = (u64::MAX, Instant::now());
-    while shrunk.elapsed() < REST {
+fn wait_for_stable_memory(client: &mut BlockingClient) -> Result<()> {
+    let (mut lowest, mut shrunk) = (u64::MAX, Instant::now());
+    while shrunk.elapsed() < STABLE_TIME {
         let info = client.call(&["INFO", "memory"])?.text()?;
         let bytes: u64 = info_field(&info, "used_memory").unwrap_or_default().parse()?;
-        if bytes + SHRINKS_BYTES <= least {
-            (least, shrunk) = (bytes, Instant::now());
+        if bytes + SHRINK_BYTES_MIN <= lowest {
+            (lowest, shrunk) = (bytes, Instant::now());
         }
-        thread::sleep(5 * LOOK);
+        thread::sleep(5 * POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// A client of each node reads a key during `work`. Returns their latencies.
-fn while_they_read<T>(
-    nodes: &[Node],
+fn with_readers<T>(
+    nodes: &[BenchNode],
     work: impl FnOnce() -> Result<T>,
-) -> Result<(Vec<Delays>, T)> {
+) -> Result<(Vec<PingLatencies>, T)> {
     let mut pingers = Vec::new();
-    for (node, key) in nodes.iter().zip(OTHERS) {
+    for (node, key) in nodes.iter().zip(PROBE_KEYS) {
         node.server.client()?.expect_ok(&["SET", key, "here"])?;
-        pingers.push(Pinger::asking(node.server.address, &["GET", key], b"$4\r\nhere\r\n")?);
+        pingers.push(LatencyProbe::with_request(
+            node.server.address,
+            &["GET", key],
+            b"$4\r\nhere\r\n",
+        )?);
     }
-    let is_over = &AtomicBool::new(false);
-    let read = move || -> Result<Vec<Delays>> {
-        while !is_over.load(Ordering::Acquire) {
-            pingers.iter_mut().try_for_each(Pinger::poll)?;
-            thread::sleep(NAP);
+    let should_stop = &AtomicBool::new(false);
+    let read = move || -> Result<Vec<PingLatencies>> {
+        while !should_stop.load(Ordering::Acquire) {
+            pingers.iter_mut().try_for_each(LatencyProbe::poll)?;
+            thread::sleep(CLIENT_SLEEP);
         }
-        Ok(pingers.iter_mut().map(Pinger::take).collect())
+        Ok(pingers.iter_mut().map(LatencyProbe::take_latencies).collect())
     };
     thread::scope(|scope| {
         let reading = scope.spawn(read);
         let done = work();
-        is_over.store(true, Ordering::Release);
+        should_stop.store(true, Ordering::Release);
         Ok((reading.join().expect("a client does not panic")?, done?))
     })
 }
 
 impl LargeValue {
     fn name(&self) -> String {
-        match self.of {
+        match self.value_type {
             LargeType::Hash => format!("hash of {} fields", self.size),
             LargeType::String => format!("string of {} MB", self.size),
             LargeType::Json => format!("document of {} MB", self.size),
@@ -178,7 +185,7 @@ impl LargeValue {
     }
 
     fn pieces(&self) -> usize {
-        match self.of {
+        match self.value_type {
             LargeType::Hash => self.size.div_ceil(FIELDS),
             LargeType::String => self.size,
             LargeType::Json => 1,
@@ -188,16 +195,18 @@ impl LargeValue {
     /// The fields of a piece, and its values. Only a hash has fields.
     fn piece(&self, number: usize) -> (Vec<String>, Vec<String>) {
         let rng = &mut Rng::with_seed(number as u64);
-        match self.of {
+        match self.value_type {
             LargeType::Hash => {
                 let fields = number * FIELDS..self.size.min((number + 1) * FIELDS);
-                fields.map(|field| (format!("field:{field}"), text(rng, FIELD_BYTES))).unzip()
+                fields
+                    .map(|field| (format!("field:{field}"), random_text(rng, FIELD_BYTES)))
+                    .unzip()
             }
-            LargeType::String => (Vec::new(), vec![text(rng, PIECE_BYTES)]),
+            LargeType::String => (Vec::new(), vec![random_text(rng, PIECE_BYTES)]),
             LargeType::Json => {
                 let object = |id: usize| {
                     let head = format!("{{\"id\":{id},\"text\":\"");
-                    format!("{head}{}\"}}", text(rng, OBJECT_BYTES - head.len() - 3))
+                    format!("{head}{}\"}}", random_text(rng, OBJECT_BYTES - head.len() - 3))
                 };
                 let objects: Vec<String> =
                     (0..self.size * 1_000_000 / OBJECT_BYTES).map(object).collect();
@@ -206,28 +215,28 @@ impl LargeValue {
         }
     }
 
-    fn write(&self, client: &mut Client) -> Result<()> {
+    fn write(&self, client: &mut BlockingClient) -> Result<()> {
         for number in 0..self.pieces() {
             let ((fields, values), key) = (self.piece(number), self.key.as_str());
             let pairs = fields.iter().zip(&values).flat_map(|(field, value)| [&**field, value]);
-            let words: Vec<&str> = match self.of {
+            let args: Vec<&str> = match self.value_type {
                 LargeType::Hash => ["HSET", key].into_iter().chain(pairs).collect(),
                 LargeType::String => vec!["APPEND", key, &values[0]],
                 LargeType::Json => vec!["JSON.SET", key, "$", &values[0]],
             };
             let mut request = Vec::new();
-            encode_into(&mut request, words.iter().map(|word| word.as_bytes()));
+            encode_into(&mut request, args.iter().map(|word| word.as_bytes()));
             client.send(&request)?;
             let reply = client.reply()?;
-            ensure!(!matches!(reply, Reply::Error(_)), "{} is refused: {reply:?}", words[0]);
+            ensure!(!matches!(reply, Reply::Error(_)), "{} is refused: {reply:?}", args[0]);
         }
         Ok(())
     }
 
     /// Fails unless the node has exactly the expected value.
-    fn check(&self, client: &mut Client) -> Result<()> {
+    fn check(&self, client: &mut BlockingClient) -> Result<()> {
         let key = self.key.as_str();
-        let (command, len) = match self.of {
+        let (command, len) = match self.value_type {
             LargeType::Hash => ("HLEN", self.size),
             LargeType::String => ("STRLEN", self.size * PIECE_BYTES),
             LargeType::Json => ("JSON.ARRLEN", self.size * 1_000_000 / OBJECT_BYTES),
@@ -239,12 +248,12 @@ impl LargeValue {
             let ends = [number * PIECE_BYTES, (number + 1) * PIECE_BYTES - 1];
             let ends = ends.map(|at| at.to_string());
             let fields = fields.iter().map(String::as_str);
-            let words: Vec<&str> = match self.of {
+            let args: Vec<&str> = match self.value_type {
                 LargeType::Hash => ["HMGET", key].into_iter().chain(fields).collect(),
                 LargeType::String => vec!["GETRANGE", key, &ends[0], &ends[1]],
                 LargeType::Json => vec!["JSON.GET", key],
             };
-            let found = client.call(&words)?.texts()?;
+            let found = client.call(&args)?.texts()?;
             ensure!(found == values, "piece {number} of the {} differs", self.name());
         }
         Ok(())

@@ -5,32 +5,32 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::client::{Client, Reply};
-use crate::process::Core;
-use crate::server::{Program, Server};
+use crate::client::{BlockingClient, Reply};
+use crate::process::CpuId;
+use crate::server::{BenchServer, ServerProgram};
 
 /// How long nodes may take to agree, and a migration to start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The range for cluster bus ports. The default, 10000 above the client port, may exceed 65535.
 const BUS_PORTS: std::ops::Range<u16> = 15_000..30_000;
 
 /// A node of the cluster, and how to restart it.
-pub(super) struct Node {
-    pub(super) server: Server,
-    pub(super) program: Program,
-    pub(super) cores: Vec<Core>,
+pub(super) struct BenchNode {
+    pub(super) server: BenchServer,
+    pub(super) program: ServerProgram,
+    pub(super) cores: Vec<CpuId>,
     /// Its cluster bus port.
     pub(super) bus: String,
     /// Its node ID.
     pub(super) id: String,
 }
 
-impl Node {
-    fn start(program: &Program, cores: &[Core]) -> Result<Self> {
+impl BenchNode {
+    fn start(program: &ServerProgram, cores: &[CpuId]) -> Result<Self> {
         let (mut program, bus) = (program.clone(), fastrand::u16(BUS_PORTS).to_string());
-        let words = ["--cluster-enabled", "yes", "--cluster-port", &bus];
-        program.arguments.extend(words.map(str::to_owned));
-        let server = Server::start(&program, cores)?;
+        let args = ["--cluster-enabled", "yes", "--cluster-port", &bus];
+        program.arguments.extend(args.map(str::to_owned));
+        let server = BenchServer::start(&program, cores)?;
         let id = server.client()?.call(&["CLUSTER", "MYID"])?.text()?;
         Ok(Self { server, program, cores: cores.to_vec(), bus, id })
     }
@@ -41,7 +41,7 @@ impl Node {
     }
 
     /// Whether the node supports migrating whole slots.
-    pub(super) fn moves_whole(&self) -> Result<bool> {
+    pub(super) fn supports_slot_migration(&self) -> Result<bool> {
         let reply = self.server.client()?.call(&["CLUSTER", "GETSLOTMIGRATIONS"])?;
         Ok(!matches!(reply, Reply::Error(_)))
     }
@@ -49,9 +49,9 @@ impl Node {
 
 /// Starts a node on each set of cores, and forms a cluster. The first two nodes get half of the
 /// slots each. A third node replicates the first, and a fourth the second.
-pub(super) fn start(program: &Program, cores: &[&[Core]]) -> Result<Vec<Node>> {
-    let nodes = cores.iter().map(|cores| Node::start(program, cores));
-    let nodes: Vec<Node> = nodes.collect::<Result<_>>()?;
+pub(super) fn start(program: &ServerProgram, cores: &[&[CpuId]]) -> Result<Vec<BenchNode>> {
+    let nodes = cores.iter().map(|cores| BenchNode::start(program, cores));
+    let nodes: Vec<BenchNode> = nodes.collect::<Result<_>>()?;
     let first = nodes[0].server.address;
     let (host, port) = (first.ip().to_string(), first.port().to_string());
     for (at, node) in nodes.iter().enumerate() {
@@ -60,13 +60,13 @@ pub(super) fn start(program: &Program, cores: &[&[Core]]) -> Result<Vec<Node>> {
             client.expect_ok(&["CLUSTER", "ADDSLOTSRANGE", first, last])?;
         }
         if at > 0 {
-            ask_until_ok(&mut client, &["CLUSTER", "MEET", &host, &port, &nodes[0].bus])?;
+            retry_until_ok(&mut client, &["CLUSTER", "MEET", &host, &port, &nodes[0].bus])?;
         }
         if at > 1 {
-            ask_until_ok(&mut client, &["CLUSTER", "REPLICATE", &nodes[at - 2].id])?;
+            retry_until_ok(&mut client, &["CLUSTER", "REPLICATE", &nodes[at - 2].id])?;
         }
     }
-    let (until, known) = (Instant::now() + PATIENCE, format!("known_nodes:{}", nodes.len()));
+    let (until, known) = (Instant::now() + CLUSTER_TIMEOUT, format!("known_nodes:{}", nodes.len()));
     for node in &nodes {
         let mut client = node.server.client()?;
         loop {
@@ -82,10 +82,10 @@ pub(super) fn start(program: &Program, cores: &[&[Core]]) -> Result<Vec<Node>> {
 }
 
 /// Retries while the node returns an error: it may still be cleaning up after the last migration.
-pub(super) fn ask_until_ok(client: &mut Client, words: &[&str]) -> Result<()> {
-    let begun = Instant::now();
-    while let Reply::Error(line) = client.call(words)? {
-        ensure!(begun.elapsed() < PATIENCE, "{}: {line}", words.join(" "));
+pub(super) fn retry_until_ok(client: &mut BlockingClient, args: &[&str]) -> Result<()> {
+    let started = Instant::now();
+    while let Reply::Error(line) = client.call(args)? {
+        ensure!(started.elapsed() < CLUSTER_TIMEOUT, "{}: {line}", args.join(" "));
         thread::sleep(Duration::from_millis(20));
     }
     Ok(())

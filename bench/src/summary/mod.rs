@@ -10,12 +10,12 @@
 //! The page is rewritten whenever a part has new results, so a run that is interrupted by a signal
 //! or an error keeps what it has measured.
 
-mod figure;
 mod latency;
 mod memory;
 mod page;
 mod restart;
 mod saving;
+mod section;
 mod svg;
 mod throughput;
 
@@ -27,16 +27,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::report::Report;
-use crate::server::Program;
-use crate::setup::Setup;
-use page::Page;
+use crate::report::BenchReport;
+use crate::server::ServerProgram;
+use crate::setup::SetupArgs;
+use page::ReportPage;
 
 /// Arguments of `report`.
 #[derive(clap::Args)]
-pub(crate) struct Summary {
+pub(crate) struct SummaryArgs {
     #[command(flatten)]
-    setup: Setup,
+    setup: SetupArgs,
     /// The page to write
     #[arg(long, value_name = "FILE", default_value = "eagledb-report.html")]
     output: PathBuf,
@@ -47,8 +47,8 @@ pub(crate) struct Summary {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     connections: u16,
     /// Parts to measure
-    #[arg(long, value_delimiter = ',', default_values = Part::ALL.map(Part::name))]
-    parts: Vec<Part>,
+    #[arg(long, value_delimiter = ',', default_values = ReportPart::ALL.map(ReportPart::name))]
+    parts: Vec<ReportPart>,
 }
 
 /// A measurement shorter than 50 ms is meaningless.
@@ -60,7 +60,7 @@ fn seconds(text: &str) -> Result<f64> {
 
 /// A part of the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
+enum ReportPart {
     /// Throughput and CPU time by pipeline and size of values
     Throughput,
     /// Latency at fixed rates of requests
@@ -73,7 +73,7 @@ enum Part {
     Saving,
 }
 
-impl Part {
+impl ReportPart {
     const ALL: [Self; 5] =
         [Self::Throughput, Self::Latency, Self::Memory, Self::Restart, Self::Saving];
 
@@ -89,64 +89,64 @@ impl Part {
 }
 
 /// The context shared by all parts.
-struct Run<'a> {
-    setup: &'a Setup,
-    programs: &'a [Program],
+struct SummaryRun<'a> {
+    setup: &'a SetupArgs,
+    programs: &'a [ServerProgram],
     /// The duration of a measurement.
     time: Duration,
     /// Connections that measure latency.
     connections: usize,
     /// Set by a signal.
-    is_cut: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
-impl Run<'_> {
+impl SummaryRun<'_> {
     /// Fails if a signal has been received.
-    fn go_on(&self) -> Result<()> {
-        ensure!(!self.is_cut.load(Ordering::Relaxed), "cut short by a signal");
+    fn check_interrupted(&self) -> Result<()> {
+        ensure!(!self.is_interrupted.load(Ordering::Relaxed), "cut short by a signal");
         Ok(())
     }
 }
 
 /// Measures all parts.
-pub(crate) fn run(arguments: &Summary) -> Result<()> {
+pub(crate) fn run(arguments: &SummaryArgs) -> Result<()> {
     let setup = &arguments.setup;
-    let mut report = Report::new("EagleDB beside its peers", setup.json.as_deref());
+    let mut report = BenchReport::new("EagleDB beside its peers", setup.json.as_deref());
     setup.pin_generator()?;
     let programs = setup.programs()?;
-    report.say(&setup.describe(&programs));
-    let is_cut = Arc::new(AtomicBool::new(false));
+    report.print_paragraph(&setup.describe(&programs));
+    let is_interrupted = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         // The first signal ends the run after the current step, the second immediately.
-        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_cut))
-            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_cut)))
+        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_interrupted))
+            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_interrupted)))
             .context("cannot listen to signals")?;
     }
     let time = Duration::from_secs_f64(arguments.seconds);
     let connections = arguments.connections.into();
-    let run = Run { setup, programs: &programs, time, connections, is_cut };
-    let mut page = Page::new(&arguments.output, setup, &programs)?;
+    let run = SummaryRun { setup, programs: &programs, time, connections, is_interrupted };
+    let mut page = ReportPage::new(&arguments.output, setup, &programs)?;
     let mut failed = Vec::new();
     for part in &arguments.parts {
         eprintln!("{}", part.name());
-        let measured = run.go_on().and_then(|()| match part {
-            Part::Throughput => throughput::measure_all(&run, &mut page),
-            Part::Latency => latency::measure_all(&run, &mut page),
-            Part::Memory => memory::measure_all(&run, &mut page),
-            Part::Restart => restart::measure_all(&run, &mut page),
-            Part::Saving => saving::measure_all(&run, &mut page),
+        let measured = run.check_interrupted().and_then(|()| match part {
+            ReportPart::Throughput => throughput::measure_all(&run, &mut page),
+            ReportPart::Latency => latency::measure_all(&run, &mut page),
+            ReportPart::Memory => memory::measure_all(&run, &mut page),
+            ReportPart::Restart => restart::measure_all(&run, &mut page),
+            ReportPart::Saving => saving::measure_all(&run, &mut page),
         });
         if let Err(error) = measured {
             // If a server exited, its output follows the first line.
             let error = format!("{error:#}");
-            let what = format!("{}: {}", part.name(), error.lines().next().unwrap_or_default());
-            eprintln!("{what}");
-            failed.push(what);
+            let failure = format!("{}: {}", part.name(), error.lines().next().unwrap_or_default());
+            eprintln!("{failure}");
+            failed.push(failure);
         }
     }
     page.end(&failed)?;
     for section in page.sections() {
-        report.say(&format!("### {}\n\n{}", section.title, section.method));
+        report.print_paragraph(&format!("### {}\n\n{}", section.title, section.method));
         report.table(section.title, &section.table);
     }
     report.finish()?;

@@ -7,35 +7,35 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::figure::{Glance, Section};
+use super::section::{OverviewRow, PageSection};
 use super::svg;
-use crate::report::escaped;
-use crate::server::Program;
-use crate::setup::Setup;
+use crate::report::escape_html;
+use crate::server::ServerProgram;
+use crate::setup::SetupArgs;
 
 const TEMPLATE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 /// Values that differ by less than this fraction count as equal.
-const SAME: f64 = 0.03;
+const TIE_TOLERANCE: f64 = 0.03;
 
 /// The page of a run, rewritten whenever something is added.
-pub(super) struct Page {
+pub(super) struct ReportPage {
     path: PathBuf,
     servers: Vec<String>,
     /// Paragraphs on the machine and the servers.
     about: Vec<String>,
     /// A notice about missing parts.
     state: String,
-    sections: Vec<Section>,
+    sections: Vec<PageSection>,
 }
 
-impl Page {
+impl ReportPage {
     /// Creates a page without results.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub(super) fn new(path: &Path, setup: &Setup, programs: &[Program]) -> Result<Self> {
+    pub(super) fn new(path: &Path, setup: &SetupArgs, programs: &[ServerProgram]) -> Result<Self> {
         let page = Self {
             path: path.to_owned(),
             servers: programs.iter().map(|program| program.name.clone()).collect(),
@@ -48,7 +48,7 @@ impl Page {
     }
 
     /// Adds a section, or replaces it with a more complete one.
-    pub(super) fn put(&mut self, section: Section) -> Result<()> {
+    pub(super) fn put(&mut self, section: PageSection) -> Result<()> {
         match self.sections.iter_mut().find(|other| other.title == section.title) {
             Some(other) => *other = section,
             None => self.sections.push(section),
@@ -65,31 +65,31 @@ impl Page {
         self.write()
     }
 
-    pub(super) fn sections(&self) -> &[Section] {
+    pub(super) fn sections(&self) -> &[PageSection] {
         &self.sections
     }
 
     /// Writes a temporary file and renames it, so that a reader never sees half a page.
     fn write(&self) -> Result<()> {
-        let mut beside = self.path.clone().into_os_string();
-        beside.push(".new");
-        fs::write(&beside, self.html())
-            .and_then(|()| fs::rename(&beside, &self.path))
+        let mut temp_path = self.path.clone().into_os_string();
+        temp_path.push(".new");
+        fs::write(&temp_path, self.html())
+            .and_then(|()| fs::rename(&temp_path, &self.path))
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 
     fn html(&self) -> String {
         let key = |server: &String| {
             let colour = svg::colour(server);
-            format!("<li><i class=\"s{colour}\"></i>{}</li>", escaped(server))
+            format!("<li><i class=\"s{colour}\"></i>{}</li>", escape_html(server))
         };
         let paragraph = |text: &String| match text.as_str() {
             "" => String::new(),
-            text => format!("<p>{}</p>\n", escaped(text)),
+            text => format!("<p>{}</p>\n", escape_html(text)),
         };
         let state = match self.state.as_str() {
             "" => String::new(),
-            state => format!("<p class=\"state\">{}</p>\n", escaped(state)),
+            state => format!("<p class=\"state\">{}</p>\n", escape_html(state)),
         };
         let parts: String = self.sections.iter().map(|section| self.section(section)).collect();
         TEMPLATE
@@ -98,30 +98,30 @@ impl Page {
             .replace("<!-- state -->", &state)
             .replace("<!-- key -->", &self.servers.iter().map(key).collect::<String>())
             .replace("<!-- about -->", &self.about.iter().map(paragraph).collect::<String>())
-            .replace("<!-- parts -->", &(self.at_a_glance() + &parts))
+            .replace("<!-- parts -->", &(self.overview_html() + &parts))
     }
 
-    fn at_a_glance(&self) -> String {
-        let glances = self.sections.iter().flat_map(|section| &section.glance);
-        let rows: String = glances.map(row).collect();
+    fn overview_html(&self) -> String {
+        let overview = self.sections.iter().flat_map(|section| &section.overview);
+        let rows: String = overview.map(row).collect();
         if rows.is_empty() {
             return rows;
         }
-        let heads = self.servers.iter().map(|server| format!("<th>{}</th>", escaped(server)));
+        let headers = self.servers.iter().map(|server| format!("<th>{}</th>", escape_html(server)));
         format!(
             "<section>\n<h2>At a glance</h2>\n<p>The best of each line is bold, and what is within \
              {:.0} % of it.</p>\n<div class=\"scroll\"><table>\n<tr><th></th>{}</tr>\n{rows}\
              </table></div>\n</section>\n",
-            100.0 * SAME,
-            heads.collect::<String>()
+            100.0 * TIE_TOLERANCE,
+            headers.collect::<String>()
         )
     }
 
-    fn section(&self, section: &Section) -> String {
+    fn section(&self, section: &PageSection) -> String {
         let mut html = format!(
             "<section>\n<h2>{}</h2>\n<p>{}</p>\n<div class=\"charts\">\n",
             section.title,
-            escaped(&section.method)
+            escape_html(&section.method)
         );
         for panel in &section.panels {
             // Writing to a String cannot fail.
@@ -129,7 +129,7 @@ impl Page {
                 html,
                 "<figure class=\"{}\"><figcaption>{}</figcaption>\n{}</figure>\n",
                 if svg::is_wide(panel) { "wide" } else { "" },
-                escaped(&panel.title),
+                escape_html(&panel.title),
                 svg::draw(panel, &self.servers)
             );
         }
@@ -143,18 +143,22 @@ impl Page {
     }
 }
 
-fn row(glance: &Glance) -> String {
-    let is_more_better = glance.unit.is_more_better();
-    let values = glance.values.iter().flatten().copied();
-    let best = values.reduce(if is_more_better { f64::max } else { f64::min });
-    let cells = glance.values.iter().map(|value| {
+fn row(overview_row: &OverviewRow) -> String {
+    let higher_is_better = overview_row.unit.higher_is_better();
+    let values = overview_row.values.iter().flatten().copied();
+    let best = values.reduce(if higher_is_better { f64::max } else { f64::min });
+    let cells = overview_row.values.iter().map(|value| {
         let is_best = value.zip(best).is_some_and(|(value, best)| {
-            if is_more_better { value >= best * (1.0 - SAME) } else { value <= best * (1.0 + SAME) }
+            if higher_is_better {
+                value >= best * (1.0 - TIE_TOLERANCE)
+            } else {
+                value <= best * (1.0 + TIE_TOLERANCE)
+            }
         });
         let class = if is_best { " class=\"best\"" } else { "" };
-        format!("<td{class}>{}</td>", glance.unit.cell(*value))
+        format!("<td{class}>{}</td>", overview_row.unit.cell(*value))
     });
-    format!("<tr><td>{}</td>{}</tr>\n", escaped(&glance.what), cells.collect::<String>())
+    format!("<tr><td>{}</td>{}</tr>\n", escape_html(&overview_row.label), cells.collect::<String>())
 }
 
 /// A line with the CPU, memory and date.
@@ -164,9 +168,9 @@ fn machine() -> String {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         line.map(|rest| rest.trim_start_matches([' ', '\t', ':']).to_owned())
     };
-    let (processors, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
-    let cores = processors.lines().filter(|line| line.starts_with("processor")).count();
-    let model = value(&processors, "model name").unwrap_or_else(|| "unknown processor".into());
+    let (cpuinfo, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
+    let cores = cpuinfo.lines().filter(|line| line.starts_with("processor")).count();
+    let model = value(&cpuinfo, "model name").unwrap_or_else(|| "unknown processor".into());
     let kib = value(&memory, "MemTotal").and_then(|text| text.split(' ').next()?.parse().ok());
     let gib = kib.unwrap_or(0.0_f64) / f64::from(1 << 20);
     let day = Command::new("date").arg("+%Y-%m-%d").output().map(|output| output.stdout);
@@ -175,7 +179,7 @@ fn machine() -> String {
 }
 
 /// A line with EagleDB's version. The peers have theirs in their names.
-fn version(program: &Program) -> String {
+fn version(program: &ServerProgram) -> String {
     let output = Command::new(&program.path).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     text.unwrap_or_default()
@@ -184,23 +188,36 @@ fn version(program: &Program) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Table;
-    use crate::summary::figure::Unit;
+    use crate::report::ReportTable;
+    use crate::summary::section::ValueUnit;
 
-    fn page(path: PathBuf) -> Page {
+    fn page(path: PathBuf) -> ReportPage {
         let servers = ["EagleDB", "Redis 7.0.15", "Valkey 9.1.2"].map(str::to_owned).into();
-        Page { path, servers, about: Vec::new(), state: "unfinished".into(), sections: Vec::new() }
+        ReportPage {
+            path,
+            servers,
+            about: Vec::new(),
+            state: "unfinished".into(),
+            sections: Vec::new(),
+        }
     }
 
-    fn section(rate: f64) -> Section {
+    fn section(rate: f64) -> PageSection {
         let values = vec![Some(rate), Some(50.0), None];
-        let glance = vec![Glance { what: "SET <1>".into(), unit: Unit::Rate, values }];
-        let table = Table::new(&["server"]);
-        Section { title: "Throughput", method: String::new(), panels: Vec::new(), table, glance }
+        let overview_row =
+            vec![OverviewRow { label: "SET <1>".into(), unit: ValueUnit::Rate, values }];
+        let table = ReportTable::new(&["server"]);
+        PageSection {
+            title: "Throughput",
+            method: String::new(),
+            panels: Vec::new(),
+            table,
+            overview: overview_row,
+        }
     }
 
     #[test]
-    fn a_run_that_is_cut_short_leaves_what_it_has() {
+    fn interrupted_run_keeps_its_results() {
         // The file is complete after each part, a section replaces its earlier version, and the end
         // lists what is missing.
         let dir = tempfile::tempdir().unwrap();
@@ -219,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_needs_nothing_from_elsewhere() {
+    fn the_page_is_self_contained() {
         let dir = tempfile::tempdir().unwrap();
         let html = page(dir.path().join("report.html")).html();
         for foreign in ["http://", "https://", "src=", "href=", "@import", "url("] {

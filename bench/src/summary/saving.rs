@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 
-use super::figure::{Glance, Panel, Section, Shape, Unit};
-use super::{Run, page::Page};
-use crate::client::{Client, info_field};
-use crate::generator::{Generator, Goal};
+use super::section::{ChartKind, ChartPanel, OverviewRow, PageSection, ValueUnit};
+use super::{SummaryRun, page::ReportPage};
+use crate::client::{BlockingClient, info_field};
+use crate::generator::{LoadGenerator, StopCondition};
 use crate::measure::FILL_PIPELINE;
-use crate::paced::{self, Pace};
+use crate::paced::{self, RequestSchedule};
 use crate::process;
-use crate::report::{Table, quantile};
-use crate::requests::{Requests, Workload};
-use crate::server::Program;
+use crate::report::{ReportTable, quantile};
+use crate::requests::{RequestList, WorkloadKind};
+use crate::server::ServerProgram;
 
 const KEYS: u32 = 1_000_000;
 const VALUE_BYTES: usize = 100;
@@ -26,12 +26,12 @@ const RATE: u32 = 30_000;
 /// The time that one point of the charts covers.
 const POINT: Duration = Duration::from_millis(100);
 /// The interval for polling whether the snapshot has finished.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The fraction of the time after which the snapshot starts.
-const BEGIN: f64 = 0.2;
+const START_FRACTION: f64 = 0.2;
 
 /// The measurements of one server.
-struct Timeline {
+struct SaveTimeline {
     /// The highest latency of the requests that were due in each point, in microseconds.
     longest: Vec<Option<f64>>,
     /// Replies a second in each point.
@@ -44,7 +44,7 @@ struct Timeline {
     memory: f64,
 }
 
-impl Timeline {
+impl SaveTimeline {
     /// The highest latency in a range of points.
     fn longest_in(&self, range: Range<usize>) -> Option<f64> {
         let range = range.start.min(self.longest.len())..range.end.min(self.longest.len());
@@ -58,13 +58,13 @@ impl Timeline {
     }
 }
 
-pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
+pub(super) fn measure_all(run: &SummaryRun<'_>, page: &mut ReportPage) -> Result<()> {
     let mut rng = Rng::with_seed(1);
-    let lists = [Workload::Set, Workload::Get]
+    let lists = [WorkloadKind::Set, WorkloadKind::Get]
         .map(|workload| workload.requests(KEYS, VALUE_BYTES, &mut rng));
     let mut all = Vec::new();
     for program in run.programs {
-        run.go_on()?;
+        run.check_interrupted()?;
         eprintln!("  {}", program.name);
         all.push(measure(run, program, &lists)?);
         page.put(section(run, &all))?;
@@ -72,9 +72,17 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
     Ok(())
 }
 
-fn measure(run: &Run<'_>, program: &Program, lists: &[Requests; 2]) -> Result<Timeline> {
+fn measure(
+    run: &SummaryRun<'_>,
+    program: &ServerProgram,
+    lists: &[RequestList; 2],
+) -> Result<SaveTimeline> {
     let server = run.setup.start(program)?;
-    Generator::connect(server.address, 4)?.run(&[&lists[0]], FILL_PIPELINE, Goal::Once)?;
+    LoadGenerator::connect(server.address, 4)?.run(
+        &[&lists[0]],
+        FILL_PIPELINE,
+        StopCondition::Once,
+    )?;
     let time = 10 * run.time;
     let points = (time.as_secs_f64() / POINT.as_secs_f64()).ceil() as usize;
     let (mut longest, mut replies) = (vec![None; points], vec![0_u32; points]);
@@ -82,9 +90,10 @@ fn measure(run: &Run<'_>, program: &Program, lists: &[Requests; 2]) -> Result<Ti
     let (address, core) = (server.address, run.setup.generator_core);
     let started = Instant::now();
     let (pid, mut all) = (server.pid(), Vec::new());
-    let saving =
-        std::thread::spawn(move || save((address, pid), core, started, time.mul_f64(BEGIN)));
-    let pace = Pace { rate: RATE.into(), time };
+    let saving = std::thread::spawn(move || {
+        save((address, pid), core, started, time.mul_f64(START_FRACTION))
+    });
+    let pace = RequestSchedule { rate: RATE.into(), time };
     paced::run(address, CONNECTIONS, &lists.each_ref(), pace, |due, delay| {
         let us = delay.as_secs_f64() * 1e6;
         all.push((due.as_secs_f64(), us));
@@ -104,25 +113,25 @@ fn measure(run: &Run<'_>, program: &Program, lists: &[Requests; 2]) -> Result<Ti
         (!delays.is_empty()).then(|| quantile(&delays, 0.99))
     });
     let rates = replies.iter().map(rate).collect();
-    Ok(Timeline { longest, rates, saving, p99, memory: memory as f64 })
+    Ok(SaveTimeline { longest, rates, saving, p99, memory: memory as f64 })
 }
 
 /// Requests a snapshot after a delay and waits for its end. Returns its time range in seconds, and
 /// the memory that it took in bytes.
 fn save(
     (address, pid): (SocketAddr, u32),
-    core: process::Core,
+    core: process::CpuId,
     started: Instant,
     after: Duration,
 ) -> Result<(Range<f64>, u64)> {
     process::pin_this_thread(&[core])?;
-    let mut client = Client::connect(address)?;
+    let mut client = BlockingClient::connect(address)?;
     std::thread::sleep(after.saturating_sub(started.elapsed()));
     let (begun, before) = (started.elapsed(), process::resident_bytes_roughly(pid)?);
     let mut peak = before;
     client.call(&["BGSAVE"])?.text().context("BGSAVE")?;
     loop {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         peak = peak.max(process::resident_bytes_roughly(pid)?);
         let info = client.call(&["INFO", "persistence"])?.text()?;
         if info_field(&info, "rdb_bgsave_in_progress") == Some("0") {
@@ -138,20 +147,20 @@ fn save(
     }
 }
 
-fn section(run: &Run<'_>, all: &[Timeline]) -> Section {
+fn section(run: &SummaryRun<'_>, all: &[SaveTimeline]) -> PageSection {
     let points = all.iter().map(|timeline| timeline.longest.len()).max().unwrap_or(0);
-    let places = (0..points).map(|nth| format!("{:.1} s", nth as f64 * POINT.as_secs_f64()));
-    let places: Vec<String> = places.collect();
-    let panel = |title: &str, unit, shape, of: fn(&Timeline) -> &Vec<Option<f64>>| Panel {
+    let labels = (0..points).map(|nth| format!("{:.1} s", nth as f64 * POINT.as_secs_f64()));
+    let labels: Vec<String> = labels.collect();
+    let panel = |title: &str, unit, shape, of: fn(&SaveTimeline) -> &Vec<Option<f64>>| ChartPanel {
         title: title.into(),
         unit,
         shape,
         axis: "time; the bars above are the snapshots",
-        places: places.clone(),
+        labels: labels.clone(),
         values: all.iter().map(|timeline| of(timeline).clone()).collect(),
         spans: all.iter().map(|timeline| Some(timeline.points())).collect(),
     };
-    let mut table = Table::new(&[
+    let mut table = ReportTable::new(&[
         "server",
         "snapshot took",
         "more memory",
@@ -164,17 +173,17 @@ fn section(run: &Run<'_>, all: &[Timeline]) -> Section {
         let saving = timeline.points();
         table.row(vec![
             program.name.clone(),
-            Unit::Time.text(1e6 * (timeline.saving.end - timeline.saving.start)),
-            Unit::Bytes.text(timeline.memory),
-            Unit::Time.cell(timeline.p99[0]),
-            Unit::Time.cell(timeline.p99[1]),
-            Unit::Time.cell(timeline.longest_in(0..saving.start)),
-            Unit::Time.cell(timeline.longest_in(saving)),
+            ValueUnit::Time.text(1e6 * (timeline.saving.end - timeline.saving.start)),
+            ValueUnit::Bytes.text(timeline.memory),
+            ValueUnit::Time.cell(timeline.p99[0]),
+            ValueUnit::Time.cell(timeline.p99[1]),
+            ValueUnit::Time.cell(timeline.longest_in(0..saving.start)),
+            ValueUnit::Time.cell(timeline.longest_in(saving)),
         ]);
     }
     let during =
         |server: usize| all.get(server).and_then(|timeline| timeline.longest_in(timeline.points()));
-    Section {
+    PageSection {
         title: "Through a snapshot",
         method: format!(
             "{} k requests a second, half SET and half GET, {} M keys with values of \
@@ -185,13 +194,17 @@ fn section(run: &Run<'_>, all: &[Timeline]) -> Section {
             POINT.as_millis()
         ),
         panels: vec![
-            panel("longest latency", Unit::Time, Shape::Lines, |timeline| &timeline.longest),
-            panel("throughput", Unit::Rate, Shape::LinesFromZero, |timeline| &timeline.rates),
+            panel("longest latency", ValueUnit::Time, ChartKind::Lines, |timeline| {
+                &timeline.longest
+            }),
+            panel("throughput", ValueUnit::Rate, ChartKind::LinesFromZero, |timeline| {
+                &timeline.rates
+            }),
         ],
         table,
-        glance: vec![Glance {
-            what: "longest latency during a BGSAVE".into(),
-            unit: Unit::Time,
+        overview: vec![OverviewRow {
+            label: "longest latency during a BGSAVE".into(),
+            unit: ValueUnit::Time,
             values: (0..run.programs.len()).map(during).collect(),
         }],
     }
@@ -202,11 +215,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_during_the_snapshot_are_told_from_those_before() {
+    fn latency_during_the_snapshot_is_separated_from_before() {
         // A snapshot from 0.25 s to 0.42 s covers the points 2 to 4. One that outlasts the run uses
         // the available points.
         let longest = [1.0, 2.0, 7.0, 3.0, 9.0, 50.0].map(Some).into();
-        let mut timeline = Timeline {
+        let mut timeline = SaveTimeline {
             longest,
             rates: Vec::new(),
             saving: 0.25..0.42,

@@ -6,8 +6,8 @@
 
 use std::fmt::Write as _;
 
-use super::figure::{Panel, Shape, Unit};
-use crate::report::escaped;
+use super::section::{ChartKind, ChartPanel, ValueUnit};
+use crate::report::escape_html;
 
 const HEIGHT: f64 = 200.0;
 const LEFT: f64 = 54.0;
@@ -15,7 +15,7 @@ const RIGHT: f64 = 8.0;
 const TOP: f64 = 18.0;
 const BOTTOM: f64 = 36.0;
 /// Up to this many points, each has a marker and a label.
-const MARKED: usize = 12;
+const MARKED_POINTS_MAX: usize = 12;
 /// The round values for the top of an axis, up to a power of ten.
 const ROUND: [f64; 9] = [1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0];
 
@@ -26,35 +26,36 @@ pub(super) fn colour(server: &str) -> usize {
 }
 
 /// Whether a chart needs double width: bar groups with long labels, and timelines.
-pub(super) fn is_wide(panel: &Panel) -> bool {
-    panel.places.len() > MARKED || panel.shape == Shape::Bars && panel.places.len() > 4
+pub(super) fn is_wide(panel: &ChartPanel) -> bool {
+    panel.labels.len() > MARKED_POINTS_MAX
+        || panel.shape == ChartKind::Bars && panel.labels.len() > 4
 }
 
 /// The vertical axis.
-struct Scale {
+struct AxisScale {
     is_log: bool,
     from: f64,
     to: f64,
 }
 
-impl Scale {
-    fn of(panel: &Panel) -> Self {
+impl AxisScale {
+    fn for_panel(panel: &ChartPanel) -> Self {
         let values =
             || panel.values.iter().flatten().flatten().copied().filter(|value| *value > 0.0);
-        let most = values().fold(0.0, f64::max);
-        let least = values().fold(most, f64::min);
-        if panel.shape == Shape::Lines && most > 0.0 {
+        let highest = values().fold(0.0, f64::max);
+        let lowest = values().fold(highest, f64::min);
+        if panel.shape == ChartKind::Lines && highest > 0.0 {
             let decade = |value: f64| 10_f64.powf(value);
-            let (from, to) = (decade(least.log10().floor()), decade(most.log10().ceil()));
+            let (from, to) = (decade(lowest.log10().floor()), decade(highest.log10().ceil()));
             return Self { is_log: true, from, to: to.max(from * 10.0) };
         }
         // Sizes are round in units of 1024.
         let mut unit = 1.0;
-        while panel.unit == Unit::Bytes && most / unit >= 1024.0 {
+        while panel.unit == ValueUnit::Bytes && highest / unit >= 1024.0 {
             unit *= 1024.0;
         }
-        let power = unit * 10_f64.powf((most / unit).max(1e-9).log10().floor());
-        let to = ROUND.iter().map(|round| round * power).find(|round| *round >= most * 0.9999);
+        let power = unit * 10_f64.powf((highest / unit).max(1e-9).log10().floor());
+        let to = ROUND.iter().map(|round| round * power).find(|round| *round >= highest * 0.9999);
         Self { is_log: false, from: 0.0, to: to.unwrap_or(10.0 * power) }
     }
 
@@ -77,14 +78,14 @@ impl Scale {
 }
 
 /// Draws a chart of these servers.
-pub(super) fn draw(panel: &Panel, servers: &[String]) -> String {
-    let (scale, places) = (Scale::of(panel), panel.places.len());
+pub(super) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
+    let (scale, points) = (AxisScale::for_panel(panel), panel.labels.len());
     let width = if is_wide(panel) { 660.0 } else { 320.0 };
-    let step = (width - LEFT - RIGHT) / places.max(1) as f64;
-    let middle = |place: usize| LEFT + (place as f64 + 0.5) * step;
+    let step = (width - LEFT - RIGHT) / points.max(1) as f64;
+    let middle = |point: usize| LEFT + (point as f64 + 0.5) * step;
     let mut svg = format!(
         "<svg viewBox=\"0 0 {width} {HEIGHT}\" role=\"img\" aria-label=\"{}\">\n",
-        escaped(&panel.title)
+        escape_html(&panel.title)
     );
     // Writing to a String cannot fail.
     for tick in scale.ticks() {
@@ -100,14 +101,18 @@ pub(super) fn draw(panel: &Panel, servers: &[String]) -> String {
         );
     }
     // A timeline is labelled at round values.
-    let every = if places > MARKED { places.div_ceil(MARKED).next_multiple_of(10) } else { 1 };
-    for (place, name) in panel.places.iter().enumerate().step_by(every) {
+    let every = if points > MARKED_POINTS_MAX {
+        points.div_ceil(MARKED_POINTS_MAX).next_multiple_of(10)
+    } else {
+        1
+    };
+    for (point, name) in panel.labels.iter().enumerate().step_by(every) {
         let _ = writeln!(
             svg,
             "<text x=\"{:.1}\" y=\"{}\" class=\"middle\">{}</text>",
-            middle(place),
+            middle(point),
             HEIGHT - BOTTOM + 14.0,
-            escaped(name)
+            escape_html(name)
         );
     }
     let _ = writeln!(
@@ -120,8 +125,10 @@ pub(super) fn draw(panel: &Panel, servers: &[String]) -> String {
     for (server, values) in panel.values.iter().enumerate() {
         let class = colour(&servers[server]);
         match panel.shape {
-            Shape::Bars => bars(&mut svg, class, server, panel, &scale, step),
-            Shape::Lines | Shape::LinesFromZero => line(&mut svg, class, values, &scale, &middle),
+            ChartKind::Bars => bars(&mut svg, class, server, panel, &scale, step),
+            ChartKind::Lines | ChartKind::LinesFromZero => {
+                line(&mut svg, class, values, &scale, &middle)
+            }
         }
         if let Some(Some(span)) = panel.spans.get(server) {
             let y = TOP - 14.0 + 3.0 * server as f64;
@@ -130,25 +137,32 @@ pub(super) fn draw(panel: &Panel, servers: &[String]) -> String {
             let _ = writeln!(svg, "<path class=\"span s{class}\" d=\"M{from:.1} {y}H{to:.1}\"/>");
         }
     }
-    for place in 0..places {
+    for point in 0..points {
         let _ = writeln!(
             svg,
             "<rect class=\"hit\" x=\"{:.1}\" y=\"0\" width=\"{step:.1}\" height=\"{HEIGHT}\" \
              data-tip=\"{}\"/>",
-            LEFT + place as f64 * step,
-            escaped(&tip(panel, place, servers))
+            LEFT + point as f64 * step,
+            escape_html(&tooltip(panel, point, servers))
         );
     }
     svg.push_str("</svg>\n");
     svg
 }
 
-fn bars(svg: &mut String, class: usize, server: usize, panel: &Panel, scale: &Scale, step: f64) {
+fn bars(
+    svg: &mut String,
+    class: usize,
+    server: usize,
+    panel: &ChartPanel,
+    scale: &AxisScale,
+    step: f64,
+) {
     let count = panel.values.len() as f64;
     let width = (0.82 * step / count).min(26.0);
-    for (place, value) in panel.values[server].iter().enumerate() {
+    for (point, value) in panel.values[server].iter().enumerate() {
         let Some(value) = value else { continue };
-        let x = LEFT + (place as f64 + 0.5) * step + (server as f64 - count / 2.0) * width;
+        let x = LEFT + (point as f64 + 0.5) * step + (server as f64 - count / 2.0) * width;
         // Keep a small value visible.
         let y = scale.y(*value).min(scale.y(0.0) - 1.0);
         let _ = writeln!(
@@ -164,29 +178,30 @@ fn line(
     svg: &mut String,
     class: usize,
     values: &[Option<f64>],
-    scale: &Scale,
+    scale: &AxisScale,
     middle: &impl Fn(usize) -> f64,
 ) {
     let (mut path, mut is_open) = (String::new(), false);
-    for (place, value) in values.iter().enumerate() {
+    for (point, value) in values.iter().enumerate() {
         if let Some(value) = value {
             let begin = if is_open { 'L' } else { 'M' };
-            let _ = write!(path, "{begin}{:.1} {:.1}", middle(place), scale.y(*value));
+            let _ = write!(path, "{begin}{:.1} {:.1}", middle(point), scale.y(*value));
         }
         is_open = value.is_some();
     }
     let _ = writeln!(svg, "<path class=\"line s{class}\" d=\"{path}\"/>");
-    if values.len() <= MARKED {
-        for (place, value) in values.iter().enumerate() {
+    if values.len() <= MARKED_POINTS_MAX {
+        for (point, value) in values.iter().enumerate() {
             let Some(value) = value else { continue };
-            let (x, y) = (middle(place), scale.y(*value));
-            let _ = writeln!(svg, "<path class=\"mark s{class}\" d=\"{}\"/>", mark(class, x, y));
+            let (x, y) = (middle(point), scale.y(*value));
+            let _ =
+                writeln!(svg, "<path class=\"mark s{class}\" d=\"{}\"/>", marker_path(class, x, y));
         }
     }
 }
 
 /// A marker shape that distinguishes servers without colours.
-fn mark(class: usize, x: f64, y: f64) -> String {
+fn marker_path(class: usize, x: f64, y: f64) -> String {
     let points: &[(f64, f64)] = match class {
         0 => &[(-3.5, -3.5), (3.5, -3.5), (3.5, 3.5), (-3.5, 3.5)],
         1 => &[(0.0, -4.5), (4.5, 0.0), (0.0, 4.5), (-4.5, 0.0)],
@@ -199,13 +214,13 @@ fn mark(class: usize, x: f64, y: f64) -> String {
 }
 
 /// The tooltip for a point: a title line, then a line per server.
-fn tip(panel: &Panel, place: usize, servers: &[String]) -> String {
+fn tooltip(panel: &ChartPanel, point: usize, servers: &[String]) -> String {
     let mut text = match panel.axis.split_once(';') {
-        Some((axis, _)) => format!("{axis} {}", panel.places[place]),
-        None => format!("{} {}", panel.axis, panel.places[place]),
+        Some((axis, _)) => format!("{axis} {}", panel.labels[point]),
+        None => format!("{} {}", panel.axis, panel.labels[point]),
     };
     for (server, values) in servers.iter().zip(&panel.values) {
-        let value = panel.unit.cell(values.get(place).copied().flatten());
+        let value = panel.unit.cell(values.get(point).copied().flatten());
         let _ = write!(text, "\n{}\t{server}\t{value}", colour(server));
     }
     text
@@ -215,10 +230,10 @@ fn tip(panel: &Panel, place: usize, servers: &[String]) -> String {
 mod tests {
     use super::*;
 
-    fn panel(shape: Shape, values: Vec<Vec<Option<f64>>>) -> Panel {
-        let places = (0..values[0].len()).map(|place| place.to_string()).collect();
+    fn panel(shape: ChartKind, values: Vec<Vec<Option<f64>>>) -> ChartPanel {
+        let points = (0..values[0].len()).map(|point| point.to_string()).collect();
         let (title, axis, spans) = ("a & b".into(), "place", Vec::new());
-        Panel { title, unit: Unit::Rate, shape, axis, places, values, spans }
+        ChartPanel { title, unit: ValueUnit::Rate, shape, axis, labels: points, values, spans }
     }
 
     /// The numeric values of an attribute in all elements of a class.
@@ -235,7 +250,7 @@ mod tests {
         // Twice the value is twice the height, and a server's colour depends on its name.
         let servers = ["EagleDB".to_owned(), "Valkey 9.1.2".to_owned()];
         let values = vec![vec![Some(40.0), Some(20.0)], vec![Some(10.0), None]];
-        let svg = draw(&panel(Shape::Bars, values), &servers);
+        let svg = draw(&panel(ChartKind::Bars, values), &servers);
         let heights = numbers(&svg, "s0", "height");
         assert!((heights[0] - 2.0 * heights[1]).abs() < 0.2, "{heights:?}");
         assert_eq!(heights[0], HEIGHT - TOP - BOTTOM, "40 is round, so it is the top");
@@ -246,20 +261,21 @@ mod tests {
 
     #[test]
     fn an_axis_of_sizes_ends_at_a_round_size() {
-        let mut panel = panel(Shape::Bars, vec![vec![Some(4500.0)]]);
-        panel.unit = Unit::Bytes;
-        assert_eq!(Scale::of(&panel).to, 5.0 * 1024.0);
+        let mut panel = panel(ChartKind::Bars, vec![vec![Some(4500.0)]]);
+        panel.unit = ValueUnit::Bytes;
+        assert_eq!(AxisScale::for_panel(&panel).to, 5.0 * 1024.0);
     }
 
     #[test]
     fn a_logarithmic_axis_has_a_line_for_each_decade() {
         // From 3 to 2000 the ticks are 1, 10, 100, 1000, 10000. A chart without values renders too.
-        let scale = Scale::of(&panel(Shape::Lines, vec![vec![Some(3.0), Some(2000.0)]]));
+        let scale =
+            AxisScale::for_panel(&panel(ChartKind::Lines, vec![vec![Some(3.0), Some(2000.0)]]));
         let ticks: Vec<u32> = scale.ticks().iter().map(|tick| tick.round() as u32).collect();
         assert_eq!(ticks, [1, 10, 100, 1000, 10_000]);
         let middle = f64::midpoint(scale.y(10.0), scale.y(1000.0));
         assert!((scale.y(100.0) - middle).abs() < 1e-6);
-        let svg = draw(&panel(Shape::Lines, vec![vec![None, None]]), &["EagleDB".to_owned()]);
+        let svg = draw(&panel(ChartKind::Lines, vec![vec![None, None]]), &["EagleDB".to_owned()]);
         assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
     }
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 use anyhow::Result;
 use fastrand::Rng;
 
-use super::figure::{Glance, Panel, Section, Shape, Unit};
-use super::{Run, page::Page};
-use crate::generator::{Generator, Goal};
-use crate::measure::{Measure, measure};
-use crate::report::{Table, median};
-use crate::requests::{Requests, Workload};
-use crate::server::Server;
+use super::section::{ChartKind, ChartPanel, OverviewRow, PageSection, ValueUnit};
+use super::{SummaryRun, page::ReportPage};
+use crate::generator::{LoadGenerator, StopCondition};
+use crate::measure::{LoadMeasurement, measure};
+use crate::report::{ReportTable, median};
+use crate::requests::{RequestList, WorkloadKind};
+use crate::server::BenchServer;
 
-const WORKLOADS: [Workload; 2] = [Workload::Set, Workload::Get];
+const WORKLOADS: [WorkloadKind; 2] = [WorkloadKind::Set, WorkloadKind::Get];
 const PIPELINES: [usize; 3] = [1, 16, 64];
 const SIZES: [(usize, &str); 4] =
     [(16, "16 B"), (1 << 10, "1 KiB"), (16 << 10, "16 KiB"), (1 << 20, "1 MiB")];
@@ -32,18 +32,18 @@ const LOAD_MAX: f64 = 0.95;
 const ROUNDS: u32 = 3;
 
 /// Selects the metric that a chart shows.
-type Figure = fn(&Measure) -> f64;
+type MetricFn = fn(&LoadMeasurement) -> f64;
 
 /// A workload with a value size and pipeline depth, and each server's result.
-struct Case {
-    workload: Workload,
+struct ThroughputCase {
+    workload: WorkloadKind,
     size: usize,
     pipeline: usize,
     /// By server.
-    medians: Vec<Measure>,
+    medians: Vec<LoadMeasurement>,
 }
 
-pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
+pub(super) fn measure_all(run: &SummaryRun<'_>, page: &mut ReportPage) -> Result<()> {
     let mut cases = Vec::new();
     for (bytes, name) in SIZES {
         eprintln!("  values of {name}");
@@ -55,18 +55,22 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
             .iter()
             .map(|program| run.setup.start(program))
             .collect::<Result<Vec<_>>>()?;
-        let fill = Workload::Set.requests(keys, bytes, &mut rng);
+        let fill = WorkloadKind::Set.requests(keys, bytes, &mut rng);
         for server in &servers {
             let pipeline = 64.min(IN_FLIGHT_MAX / bytes / 4);
-            Generator::connect(server.address, 4)?.run(&[&fill], pipeline, Goal::Once)?;
+            LoadGenerator::connect(server.address, 4)?.run(
+                &[&fill],
+                pipeline,
+                StopCondition::Once,
+            )?;
         }
         drop(fill);
         for workload in WORKLOADS {
             let requests = workload.requests(keys, bytes, &mut rng);
             for pipeline in PIPELINES {
-                run.go_on()?;
-                let medians = take_turns(run, &servers, &requests, pipeline, bytes)?;
-                cases.push(Case { workload, size: bytes, pipeline, medians });
+                run.check_interrupted()?;
+                let medians = measure_in_turn(run, &servers, &requests, pipeline, bytes)?;
+                cases.push(ThroughputCase { workload, size: bytes, pipeline, medians });
             }
         }
         page.put(section(run, &cases))?;
@@ -74,28 +78,29 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
     Ok(())
 }
 
-fn take_turns(
-    run: &Run<'_>,
-    servers: &[Server],
-    requests: &Requests,
+fn measure_in_turn(
+    run: &SummaryRun<'_>,
+    servers: &[BenchServer],
+    requests: &RequestList,
     pipeline: usize,
     bytes: usize,
-) -> Result<Vec<Measure>> {
+) -> Result<Vec<LoadMeasurement>> {
     let connections = (IN_FLIGHT_MAX / bytes / pipeline).clamp(1, CONNECTIONS);
     let time = run.time / ROUNDS;
     let mut rounds = vec![Vec::new(); servers.len()];
     for _ in 0..ROUNDS {
         for (server, rounds) in servers.iter().zip(&mut rounds) {
-            let mut generator = Generator::connect(server.address, connections)?;
-            let mut load = |time: Duration| generator.run(&[requests], pipeline, Goal::For(time));
+            let mut generator = LoadGenerator::connect(server.address, connections)?;
+            let mut load =
+                |time: Duration| generator.run(&[requests], pipeline, StopCondition::For(time));
             load(time / 5)?;
             rounds.push(measure(server, || load(time))?);
         }
     }
-    let middle = |rounds: &Vec<Measure>| {
-        let of = |figure: fn(&Measure) -> f64| median(rounds.iter().map(figure));
+    let middle = |rounds: &Vec<LoadMeasurement>| {
+        let of = |metric: fn(&LoadMeasurement) -> f64| median(rounds.iter().map(metric));
         let cpu_us = rounds.iter().map(|round| round.cpu_us).sum::<f64>();
-        Measure {
+        LoadMeasurement {
             rate: of(|round| round.rate),
             // The kernel counts in steps of 10 ms, which the mean evens out.
             cpu_us: cpu_us / f64::from(ROUNDS),
@@ -105,37 +110,38 @@ fn take_turns(
     Ok(rounds.iter().map(middle).collect())
 }
 
-fn section(run: &Run<'_>, cases: &[Case]) -> Section {
+fn section(run: &SummaryRun<'_>, cases: &[ThroughputCase]) -> PageSection {
     let mut panels = Vec::new();
-    let figures: [(&str, Unit, Figure); 2] = [
-        ("throughput", Unit::Rate, |measure| measure.rate),
-        ("CPU time of a request", Unit::Time, |measure| measure.cpu_us),
+    let metrics: [(&str, ValueUnit, MetricFn); 2] = [
+        ("throughput", ValueUnit::Rate, |measure| measure.rate),
+        ("CPU time of a request", ValueUnit::Time, |measure| measure.cpu_us),
     ];
     for workload in WORKLOADS {
-        for (what, unit, figure) in figures {
+        for (metric_name, unit, metric) in metrics {
             for (bytes, size) in SIZES {
-                let of_panel = |case: &&Case| case.workload == workload && case.size == bytes;
-                let cases: Vec<&Case> = cases.iter().filter(of_panel).collect();
+                let of_panel =
+                    |case: &&ThroughputCase| case.workload == workload && case.size == bytes;
+                let cases: Vec<&ThroughputCase> = cases.iter().filter(of_panel).collect();
                 if cases.is_empty() {
                     continue;
                 }
                 let values = |server: usize| {
-                    cases.iter().map(|case| Some(figure(&case.medians[server]))).collect()
+                    cases.iter().map(|case| Some(metric(&case.medians[server]))).collect()
                 };
-                panels.push(Panel {
-                    title: format!("{} {size}, {what}", workload.name()),
+                panels.push(ChartPanel {
+                    title: format!("{} {size}, {metric_name}", workload.name()),
                     unit,
-                    shape: Shape::Bars,
+                    shape: ChartKind::Bars,
                     axis: "pipeline",
-                    places: cases.iter().map(|case| case.pipeline.to_string()).collect(),
+                    labels: cases.iter().map(|case| case.pipeline.to_string()).collect(),
                     values: (0..run.programs.len()).map(values).collect(),
                     spans: Vec::new(),
                 });
             }
         }
     }
-    let glance = cases.iter().filter(|case| case.size == 1 << 10 && case.pipeline != 64);
-    Section {
+    let overview = cases.iter().filter(|case| case.size == 1 << 10 && case.pipeline != 64);
+    PageSection {
         title: "Throughput and CPU time",
         method: format!(
             "{CONNECTIONS} connections, fewer where more than {} MiB of values would be in flight. \
@@ -149,29 +155,29 @@ fn section(run: &Run<'_>, cases: &[Case]) -> Section {
         ),
         panels,
         table: table(run, cases),
-        glance: glance
-            .map(|case| Glance {
-                what: format!("{} of 1 KiB, pipeline {}", case.workload.name(), case.pipeline),
-                unit: Unit::Rate,
+        overview: overview
+            .map(|case| OverviewRow {
+                label: format!("{} of 1 KiB, pipeline {}", case.workload.name(), case.pipeline),
+                unit: ValueUnit::Rate,
                 values: case.medians.iter().map(|measure| Some(measure.rate)).collect(),
             })
             .collect(),
     }
 }
 
-fn table(run: &Run<'_>, cases: &[Case]) -> Table {
-    let mut heads: Vec<String> = ["command", "value", "pipeline"].map(String::from).into();
+fn table(run: &SummaryRun<'_>, cases: &[ThroughputCase]) -> ReportTable {
+    let mut headers: Vec<String> = ["command", "value", "pipeline"].map(String::from).into();
     for program in run.programs {
-        heads.extend([program.name.clone(), format!("{}, CPU", program.name)]);
+        headers.extend([program.name.clone(), format!("{}, CPU", program.name)]);
     }
-    let mut table = Table::new(&heads);
+    let mut table = ReportTable::new(&headers);
     for case in cases {
         let size = SIZES.iter().find(|(bytes, _)| *bytes == case.size).map_or("", |(_, name)| name);
         let mut row = vec![case.workload.name().into(), size.into(), case.pipeline.to_string()];
         for measure in &case.medians {
             let limit = if measure.load_share >= LOAD_MAX { " *" } else { "" };
-            row.push(format!("{}{limit}", Unit::Rate.text(measure.rate)));
-            row.push(Unit::Time.text(measure.cpu_us));
+            row.push(format!("{}{limit}", ValueUnit::Rate.text(measure.rate)));
+            row.push(ValueUnit::Time.text(measure.cpu_us));
         }
         table.row(row);
     }

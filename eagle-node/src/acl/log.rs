@@ -8,16 +8,16 @@
 use std::collections::VecDeque;
 
 /// Identical denials within this many milliseconds share one entry.
-const SAME_MS: u64 = 60_000;
+const GROUPING_WINDOW_MS: u64 = 60_000;
 /// How many of the newest entries are searched for a match.
-const LOOKED_AT_MAX: usize = 10;
+const GROUPING_SCAN_MAX: usize = 10;
 
 /// The number of denial reasons.
-pub const REASONS: usize = 5;
+pub const REASON_COUNT: usize = 5;
 
 /// Why something was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum DenialReason {
     /// No permission for the command.
     Command,
     /// No permission for a key.
@@ -30,7 +30,7 @@ pub enum Reason {
     Database,
 }
 
-impl Reason {
+impl DenialReason {
     /// The name in the `ACL LOG` reply.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -46,7 +46,7 @@ impl Reason {
 
 /// The context in which the denied command was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Context {
+pub enum DenialContext {
     /// Outside transactions and scripts.
     TopLevel,
     /// Between `MULTI` and `EXEC`.
@@ -55,7 +55,7 @@ pub enum Context {
     Script,
 }
 
-impl Context {
+impl DenialContext {
     /// The name in the `ACL LOG` reply.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -69,13 +69,13 @@ impl Context {
 
 /// One denial, or a group of identical ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct AclLogEntry {
     /// The number of occurrences.
     pub count: u64,
     /// Why it was denied.
-    pub reason: Reason,
+    pub reason: DenialReason,
     /// The context of the command.
-    pub context: Context,
+    pub context: DenialContext,
     /// The command, key or channel.
     pub object: Vec<u8>,
     /// The name of the user.
@@ -90,16 +90,16 @@ pub struct Entry {
     pub updated_ms: u64,
 }
 
-impl Entry {
+impl AclLogEntry {
     fn is_same(&self, other: &Self) -> bool {
         (self.reason, self.context) == (other.reason, other.context)
-            && self.updated_ms.abs_diff(other.updated_ms) <= SAME_MS
+            && self.updated_ms.abs_diff(other.updated_ms) <= GROUPING_WINDOW_MS
             && self.object == other.object
             && self.user == other.user
     }
 
     /// Merges a matching entry into this one.
-    fn absorb(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.count += other.count;
         if other.updated_ms >= self.updated_ms {
             (self.updated_ms, self.client) = (other.updated_ms, other.client);
@@ -116,21 +116,25 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 /// A core's entries, newest first.
 #[derive(Clone, Debug, Default)]
 pub struct AclLog {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<AclLogEntry>,
 }
 
 impl AclLog {
     /// Records a denial, retaining at most `len_max` entries.
-    pub fn note(&mut self, mut entry: Entry, len_max: usize) {
+    pub fn record(&mut self, mut entry: AclLogEntry, len_max: usize) {
         for text in [&mut entry.object, &mut entry.user, &mut entry.client] {
             text.truncate(TEXT_BYTES_MAX);
             text.shrink_to_fit();
         }
-        let same = self.entries.iter().take(LOOKED_AT_MAX).position(|known| known.is_same(&entry));
+        let same = self
+            .entries
+            .iter()
+            .take(GROUPING_SCAN_MAX)
+            .position(|existing| existing.is_same(&entry));
         match same.and_then(|at| self.entries.remove(at)) {
-            Some(mut known) => {
-                known.absorb(entry);
-                self.entries.push_front(known);
+            Some(mut existing) => {
+                existing.merge(entry);
+                self.entries.push_front(existing);
             }
             None => {
                 self.entries.push_front(entry);
@@ -146,20 +150,20 @@ impl AclLog {
 
     /// Its entries, newest first.
     #[must_use]
-    pub fn entries(&self) -> Vec<Entry> {
+    pub fn entries(&self) -> Vec<AclLogEntry> {
         self.entries.iter().cloned().collect()
     }
 }
 
 /// Merges the logs of all cores into at most `count` entries, newest first.
 #[must_use]
-pub fn merged(logs: Vec<Vec<Entry>>, count: usize) -> Vec<Entry> {
-    let mut all: Vec<Entry> = Vec::new();
+pub fn merge_logs(logs: Vec<Vec<AclLogEntry>>, count: usize) -> Vec<AclLogEntry> {
+    let mut all: Vec<AclLogEntry> = Vec::new();
     for (nth, log) in logs.into_iter().enumerate() {
         for entry in log {
             // The entries of a single core are already grouped.
-            match all.iter_mut().find(|known| nth > 0 && known.is_same(&entry)) {
-                Some(known) => known.absorb(entry),
+            match all.iter_mut().find(|existing| nth > 0 && existing.is_same(&entry)) {
+                Some(existing) => existing.merge(entry),
                 None => all.push(entry),
             }
         }
@@ -173,12 +177,13 @@ pub fn merged(logs: Vec<Vec<Entry>>, count: usize) -> Vec<Entry> {
 mod tests {
     use super::*;
 
-    fn entry(id: u64, object: &str, at_ms: u64) -> Entry {
-        let (reason, user, client) = (Reason::Key, b"a".to_vec(), format!("id={id}").into_bytes());
-        Entry {
+    fn entry(id: u64, object: &str, at_ms: u64) -> AclLogEntry {
+        let (reason, user, client) =
+            (DenialReason::Key, b"a".to_vec(), format!("id={id}").into_bytes());
+        AclLogEntry {
             count: 1,
             reason,
-            context: Context::TopLevel,
+            context: DenialContext::TopLevel,
             object: object.into(),
             user,
             client,
@@ -188,7 +193,7 @@ mod tests {
         }
     }
 
-    fn shown(entries: &[Entry]) -> Vec<(u64, u64, String)> {
+    fn summarize(entries: &[AclLogEntry]) -> Vec<(u64, u64, String)> {
         entries
             .iter()
             .map(|entry| (entry.id, entry.count, String::from_utf8_lossy(&entry.object).into()))
@@ -196,31 +201,31 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_again_soon_is_counted() {
+    fn repeated_denials_share_one_entry() {
         // A group keeps its first ID and moves to the front. After a minute a repeat gets a new
         // entry. The length limit holds.
         let mut log = AclLog::default();
         for (id, object, at_ms) in
             [(0, "x", 0), (1, "y", 5), (2, "x", 10), (3, "y", 70_000), (4, "z", 70_001)]
         {
-            log.note(entry(id, object, at_ms), 3);
+            log.record(entry(id, object, at_ms), 3);
         }
         assert_eq!(
-            shown(&log.entries()),
+            summarize(&log.entries()),
             [(4, 1, "z".into()), (3, 1, "y".into()), (0, 2, "x".into())]
         );
         assert_eq!(log.entries()[2].client, b"id=2");
     }
 
     #[test]
-    fn the_same_of_several_cores_is_one() {
+    fn matching_entries_of_several_cores_are_merged() {
         // The counts are added, and the timestamps span all occurrences.
         let logs = vec![
             vec![entry(1, "x", 5), entry(0, "y", 1)],
             vec![entry(3, "x", 9), entry(2, "z", 7)],
         ];
-        let all = merged(logs, 2);
-        assert_eq!(shown(&all), [(1, 2, "x".into()), (2, 1, "z".into())]);
+        let all = merge_logs(logs, 2);
+        assert_eq!(summarize(&all), [(1, 2, "x".into()), (2, 1, "z".into())]);
         assert_eq!(
             (all[0].created_ms, all[0].updated_ms, &all[0].client[..]),
             (5, 9, &b"id=3"[..])

@@ -9,8 +9,8 @@
 //! An [`Acl`] is immutable: a change builds a new one, which is published as part of the
 //! configuration. When a core loads it, the core updates each session's user and closes sessions
 //! whose user was deleted. So a change is in effect on all cores by the time its reply is sent, and
-//! a check ([`User::check`]) only reads immutable memory and allocates nothing. A session with an
-//! unrestricted user is not checked at all.
+//! a check ([`AclUser::check`]) only reads immutable memory and allocates nothing. A session with
+//! an unrestricted user is not checked at all.
 //!
 //! Rule syntax and error messages follow Redis 7.2 (`src/acl.c`).
 
@@ -23,8 +23,8 @@ pub mod user;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub use self::{
-    selector::{Channels, Denied},
-    user::User,
+    selector::{AclDenial, ChannelDefault},
+    user::AclUser,
 };
 
 /// The user of a connection until it authenticates as another.
@@ -34,7 +34,7 @@ pub const DEFAULT_USER: &[u8] = b"default";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
     /// No command or category of this name.
-    Unknown,
+    UnknownCommand,
     /// The rule is malformed.
     Syntax,
     /// A key pattern after `allkeys`.
@@ -44,7 +44,7 @@ pub enum RuleError {
     /// The password to remove does not exist.
     NoPassword,
     /// The password hash is malformed.
-    Hash,
+    InvalidHash,
     /// A first-argument rule on a subcommand.
     FirstArgument,
 }
@@ -52,7 +52,7 @@ pub enum RuleError {
 impl fmt::Display for RuleError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Unknown => "Unknown command or category name in ACL",
+            Self::UnknownCommand => "Unknown command or category name in ACL",
             Self::Syntax => "Syntax error",
             Self::AllKeys => {
                 "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and \
@@ -66,7 +66,7 @@ impl fmt::Display for RuleError {
             Self::NoPassword => {
                 "The password you are trying to remove from the user does not exist"
             }
-            Self::Hash => {
+            Self::InvalidHash => {
                 "The password hash must be exactly 64 characters and contain only lowercase \
                  hexadecimal characters"
             }
@@ -77,11 +77,11 @@ impl fmt::Display for RuleError {
 
 /// Why a user cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SetError {
+pub enum SetUserError {
     /// The name contains whitespace or NUL bytes.
-    Name,
+    InvalidName,
     /// The parenthesis opened by this argument is never closed.
-    Parenthesis(Vec<u8>),
+    UnmatchedParenthesis(Vec<u8>),
     /// This rule is invalid.
     Rule(Vec<u8>, RuleError),
 }
@@ -89,42 +89,42 @@ pub enum SetError {
 /// All users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
-    users: BTreeMap<Vec<u8>, Arc<User>>,
+    users: BTreeMap<Vec<u8>, Arc<AclUser>>,
     /// The ID of the next new user.
-    next: u64,
+    next_user_id: u64,
 }
 
 impl Default for Acl {
     /// Only the default user, unrestricted and without a password.
     fn default() -> Self {
-        let default = Arc::new(User::unrestricted(DEFAULT_USER, 0));
-        Self { users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]), next: 1 }
+        let default = Arc::new(AclUser::unrestricted(DEFAULT_USER, 0));
+        Self { users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]), next_user_id: 1 }
     }
 }
 
 impl Acl {
     /// Looks up a user by name.
     #[must_use]
-    pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
+    pub fn user(&self, name: &[u8]) -> Option<&Arc<AclUser>> {
         self.users.get(name)
     }
 
     /// The default user, which always exists.
     #[must_use]
-    pub fn default_user(&self) -> &Arc<User> {
+    pub fn default_user(&self) -> &Arc<AclUser> {
         self.users.get(DEFAULT_USER).expect("the default user is never removed")
     }
 
     /// All users, sorted by name.
-    pub fn users(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
+    pub fn users(&self) -> impl ExactSizeIterator<Item = &Arc<AclUser>> {
         self.users.values()
     }
 
     /// This ACL's version of `user`. `None` if the user was deleted, even if a new one has the same
     /// name.
     #[must_use]
-    pub fn again(&self, user: &User) -> Option<&Arc<User>> {
-        self.user(user.name()).filter(|found| found.number() == user.number())
+    pub fn find_same_user(&self, user: &AclUser) -> Option<&Arc<AclUser>> {
+        self.user(user.name()).filter(|found| found.id() == user.id())
     }
 
     /// Returns a copy with the rules applied to a user, which is created if needed. Applies all
@@ -136,23 +136,23 @@ impl Acl {
         &self,
         name: &[u8],
         rules: &[&[u8]],
-        channels: Channels,
-    ) -> Result<Self, SetError> {
-        if selector::has_blanks(name) {
-            return Err(SetError::Name);
+        channels: ChannelDefault,
+    ) -> Result<Self, SetUserError> {
+        if selector::has_whitespace(name) {
+            return Err(SetUserError::InvalidName);
         }
-        let rules = user::merged(rules).map_err(SetError::Parenthesis)?;
+        let rules = user::join_selector_args(rules).map_err(SetUserError::UnmatchedParenthesis)?;
         let mut changed = self.clone();
         let mut user = match self.user(name) {
             Some(user) => (**user).clone(),
             None => {
-                changed.next += 1;
-                User::new(name, self.next, channels)
+                changed.next_user_id += 1;
+                AclUser::new(name, self.next_user_id, channels)
             }
         };
         for rule in rules {
             if let Err(error) = user.apply(&rule, channels) {
-                return Err(SetError::Rule(rule, error));
+                return Err(SetUserError::Rule(rule, error));
             }
         }
         changed.users.insert(name.to_vec(), Arc::new(user));
@@ -162,10 +162,11 @@ impl Acl {
     /// Returns a copy without these users, and how many were removed. The default user is never
     /// removed.
     #[must_use]
-    pub fn without(&self, names: &[&[u8]]) -> (Self, usize) {
+    pub fn without_users(&self, names: &[&[u8]]) -> (Self, usize) {
         let mut changed = self.clone();
-        let gone = |name: &&&[u8]| **name != DEFAULT_USER && changed.users.remove(**name).is_some();
-        let count = names.iter().filter(gone).count();
+        let removed =
+            |name: &&&[u8]| **name != DEFAULT_USER && changed.users.remove(**name).is_some();
+        let count = names.iter().filter(removed).count();
         (changed, count)
     }
 
@@ -183,26 +184,26 @@ impl Acl {
     /// Returns a copy with the `reset` rule applied to the default user, so that it can be
     /// redefined.
     #[must_use]
-    pub fn with_default_reset(&self, channels: Channels) -> Self {
+    pub fn with_default_reset(&self, channels: ChannelDefault) -> Self {
         self.with_user(DEFAULT_USER, &[b"reset"], channels).expect("the rule is valid")
     }
 
-    /// Prepares this ACL to replace `present`: adds the default user if it is missing, and
+    /// Prepares this ACL to replace `current`: adds the default user if it is missing, and
     /// preserves the IDs of users that exist in both.
-    pub(crate) fn replacing(mut self, present: &Self) -> Self {
-        self.next = present.next;
+    pub(crate) fn inherit_user_ids(mut self, current: &Self) -> Self {
+        self.next_user_id = current.next_user_id;
         for (name, user) in &mut self.users {
-            let number = present.user(name).map_or_else(
+            let user_id = current.user(name).map_or_else(
                 || {
-                    self.next += 1;
-                    self.next - 1
+                    self.next_user_id += 1;
+                    self.next_user_id - 1
                 },
-                |old| old.number(),
+                |old| old.id(),
             );
-            Arc::make_mut(user).renumber(number);
+            Arc::make_mut(user).set_id(user_id);
         }
-        let number = present.default_user().number();
-        let default = || Arc::new(User::unrestricted(DEFAULT_USER, number));
+        let user_id = current.default_user().id();
+        let default = || Arc::new(AclUser::unrestricted(DEFAULT_USER, user_id));
         self.users.entry(DEFAULT_USER.to_vec()).or_insert_with(default);
         self
     }
@@ -220,35 +221,45 @@ mod tests {
 
     fn set(acl: &Acl, name: &str, rules: &str) -> Acl {
         let rules: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
-        acl.with_user(name.as_bytes(), &rules, Channels::None).unwrap()
+        acl.with_user(name.as_bytes(), &rules, ChannelDefault::None).unwrap()
     }
 
     #[test]
-    fn a_user_is_another_after_it_was_gone() {
+    fn recreated_user_gets_a_new_identity() {
         // A modified user keeps its identity. A deleted and recreated user does not, nor does one
         // that an ACL file omits.
         let first = set(&Acl::default(), "a", "on");
         let a = first.user(b"a").unwrap().clone();
         let changed = set(&first, "a", "off");
-        assert!(changed.again(&a).is_some());
-        let (gone, count) = changed.without(&[b"a", b"nobody", b"default"]);
-        assert_eq!((count, gone.again(&a)), (1, None));
-        assert_eq!(set(&gone, "a", "on").again(&a), None);
-        let loaded = file::parse(b"user a on +get\n", "users.acl", Channels::None).unwrap();
-        let loaded = loaded.replacing(&changed);
-        assert!(loaded.again(&a).is_some() && loaded.default_user().is_open());
+        assert!(changed.find_same_user(&a).is_some());
+        let (removed, count) = changed.without_users(&[b"a", b"nobody", b"default"]);
+        assert_eq!((count, removed.find_same_user(&a)), (1, None));
+        assert_eq!(set(&removed, "a", "on").find_same_user(&a), None);
+        let loaded = file::parse(b"user a on +get\n", "users.acl", ChannelDefault::None).unwrap();
+        let loaded = loaded.inherit_user_ids(&changed);
+        assert!(
+            loaded.find_same_user(&a).is_some()
+                && loaded.default_user().allows_passwordless_login()
+        );
     }
 
     #[test]
-    fn nothing_is_changed_by_a_list_of_rules_with_a_mistake() {
+    fn invalid_rule_leaves_the_acl_unchanged() {
         // The error names the first invalid argument, and no new ACL is built.
         let acl = Acl::default();
-        let refused = |rules: &[&[u8]]| acl.with_user(b"a", rules, Channels::None).unwrap_err();
+        let refused =
+            |rules: &[&[u8]]| acl.with_user(b"a", rules, ChannelDefault::None).unwrap_err();
         assert_eq!(
             refused(&[b"on", b"+nosuch"]),
-            SetError::Rule(b"+nosuch".to_vec(), RuleError::Unknown)
+            SetUserError::Rule(b"+nosuch".to_vec(), RuleError::UnknownCommand)
         );
-        assert_eq!(refused(&[b"(+get", b"~x"]), SetError::Parenthesis(b"(+get".to_vec()));
-        assert_eq!(acl.with_user(b"a b", &[], Channels::None).unwrap_err(), SetError::Name);
+        assert_eq!(
+            refused(&[b"(+get", b"~x"]),
+            SetUserError::UnmatchedParenthesis(b"(+get".to_vec())
+        );
+        assert_eq!(
+            acl.with_user(b"a b", &[], ChannelDefault::None).unwrap_err(),
+            SetUserError::InvalidName
+        );
     }
 }

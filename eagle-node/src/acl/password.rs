@@ -7,12 +7,12 @@ use sha2::{Digest, Sha256};
 
 /// The hash of a password. Printed in full only where Redis prints it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Hash([u8; 32]);
+pub struct PasswordHash([u8; 32]);
 
-impl Hash {
+impl PasswordHash {
     /// Hashes a plaintext password.
     #[must_use]
-    pub fn of(password: &[u8]) -> Self {
+    pub fn from_password(password: &[u8]) -> Self {
         Self(Sha256::digest(password).into())
     }
 
@@ -42,13 +42,13 @@ impl Hash {
     }
 }
 
-impl fmt::Display for Hash {
+impl fmt::Display for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for Hash {
+impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("secret")
     }
@@ -59,17 +59,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_read_as_they_are_written() {
+    fn hashes_round_trip_through_hex() {
         // The hash of "pw" as redis-server 7.0.15 prints it. Only 64 lowercase hex digits are
         // accepted.
         const PW: &str = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4";
-        let hash = Hash::of(b"pw");
+        let hash = PasswordHash::from_password(b"pw");
         assert_eq!(hash.to_string(), PW);
         assert!(
-            Hash::parse(PW.as_bytes()).unwrap().matches(&hash) && !Hash::of(b"pW").matches(&hash)
+            PasswordHash::parse(PW.as_bytes()).unwrap().matches(&hash)
+                && !PasswordHash::from_password(b"pW").matches(&hash)
         );
         for wrong in [&PW[1..], &PW.to_uppercase(), &PW.replace('3', "g")] {
-            assert_eq!(Hash::parse(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(PasswordHash::parse(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

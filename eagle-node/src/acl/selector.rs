@@ -11,12 +11,12 @@ use eagle_shard::{
     call::DbId,
     command::describe,
     glob,
-    search::IndexReach,
-    spec::{ChannelArgs, Databases, Flags, KeyFlags, Spec},
+    search::IndexKeyAccess,
+    spec::{ChannelArgs, CommandFlags, CommandSpec, DatabaseAccess, KeyFlags},
 };
 
 use super::RuleError;
-use crate::table::{self, Row};
+use crate::table::{self, CommandRow};
 
 /// The categories of commands, in Redis' order.
 pub const CATEGORIES: [&str; 24] = [
@@ -54,14 +54,14 @@ pub fn category(name: &[u8]) -> Option<&'static str> {
 
 /// Whether a command belongs to a category.
 #[must_use]
-pub fn is_in(spec: &Spec, category: &str) -> bool {
+pub fn is_in_category(spec: &CommandSpec, category: &str) -> bool {
     describe::categories(spec).contains(&category)
 }
 
 /// The part of a request that was denied. If several selectors deny it, the later variant is
 /// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Denied {
+pub enum AclDenial {
     /// The command.
     Command,
     /// The database with this number. `None`: the command uses all databases.
@@ -78,7 +78,7 @@ pub enum Denied {
 
 /// The channel permissions of a new selector (`acl-pubsub-default`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Channels {
+pub enum ChannelDefault {
     /// No channels.
     #[default]
     None,
@@ -89,14 +89,14 @@ pub enum Channels {
 bitflags::bitflags! {
     /// How a command accesses a key.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    struct Access: u8 {
+    struct KeyAccess: u8 {
         const READ = 1;
         const WRITE = 2;
     }
 }
 
-impl Access {
-    fn of(flags: KeyFlags) -> Self {
+impl KeyAccess {
+    fn from_key_flags(flags: KeyFlags) -> Self {
         let mut access = Self::empty();
         access.set(Self::READ, flags.contains(KeyFlags::ACCESS));
         let changes = KeyFlags::INSERT.union(KeyFlags::DELETE).union(KeyFlags::UPDATE);
@@ -107,13 +107,13 @@ impl Access {
 
 /// A glob pattern, with a fast path for plain prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Pattern {
+struct GlobPattern {
     text: Vec<u8>,
     /// Set if `text` is this many literal bytes followed by one `*`.
     prefix_len: Option<usize>,
 }
 
-impl Pattern {
+impl GlobPattern {
     fn new(text: &[u8]) -> Self {
         let prefix_len = text
             .strip_suffix(b"*")
@@ -126,22 +126,22 @@ impl Pattern {
     fn matches(&self, key: &[u8]) -> bool {
         match self.prefix_len {
             Some(len) => key.starts_with(&self.text[..len]),
-            None => glob::matches(&self.text, key, glob::Case::Sensitive),
+            None => glob::matches(&self.text, key, glob::MatchCase::Sensitive),
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
-    access: Access,
-    pattern: Pattern,
+    access: KeyAccess,
+    pattern: GlobPattern,
 }
 
 impl KeyPattern {
     fn write(&self, text: &mut Vec<u8>) {
         match self.access {
-            access if access == Access::READ => text.extend(b"%R~"),
-            access if access == Access::WRITE => text.extend(b"%W~"),
+            access if access == KeyAccess::READ => text.extend(b"%R~"),
+            access if access == KeyAccess::WRITE => text.extend(b"%W~"),
             _ => text.push(b'~'),
         }
         text.extend_from_slice(&self.pattern.text);
@@ -158,7 +158,7 @@ struct CommandRule {
 
 /// One set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Selector {
+pub struct AclSelector {
     /// Bitmap of allowed commands, indexed by [`Row::index`].
     commands: Vec<u64>,
     /// All commands are allowed, so the bitmap is not consulted.
@@ -176,10 +176,10 @@ pub struct Selector {
     databases: Option<Vec<u16>>,
 }
 
-impl Selector {
+impl AclSelector {
     /// A selector that allows nothing, except channels if `channels` allows them.
     #[must_use]
-    pub fn new(channels: Channels) -> Self {
+    pub fn new(channels: ChannelDefault) -> Self {
         Self {
             commands: vec![0; table::row_count().div_ceil(64)],
             all_commands: false,
@@ -188,7 +188,7 @@ impl Selector {
             first_args: Vec::new(),
             all_keys: false,
             keys: Vec::new(),
-            all_channels: channels == Channels::All,
+            all_channels: channels == ChannelDefault::All,
             channels: Vec::new(),
             databases: None,
         }
@@ -198,7 +198,7 @@ impl Selector {
     ///
     /// # Errors
     /// Reports the first invalid rule.
-    pub fn parse(inner: &[u8], channels: Channels) -> Result<Self, RuleError> {
+    pub fn parse(inner: &[u8], channels: ChannelDefault) -> Result<Self, RuleError> {
         let mut selector = Self::new(channels);
         // As in Redis, unbalanced quotes yield no rules at all.
         for word in split(inner).unwrap_or_default() {
@@ -231,26 +231,26 @@ impl Selector {
             [b'd' | b'D', b'b' | b'B', b'=', numbers @ ..] => {
                 self.databases = Some(databases(numbers)?);
             }
-            _ if is("allcommands") || is("+@all") => self.all(true),
-            _ if is("nocommands") || is("-@all") => self.all(false),
+            _ if is("allcommands") || is("+@all") => self.set_all_commands(true),
+            _ if is("nocommands") || is("-@all") => self.set_all_commands(false),
             [b'~' | b'%', ..] => self.add_keys(rule)?,
             [b'&', pattern @ ..] => self.add_channels(pattern)?,
             [sign @ (b'+' | b'-'), b'@', name @ ..] => {
-                let category = category(name).ok_or(RuleError::Unknown)?;
-                self.change_category(category, *sign == b'+');
+                let category = category(name).ok_or(RuleError::UnknownCommand)?;
+                self.set_category(category, *sign == b'+');
             }
-            [b'+', name @ ..] if name.contains(&b'|') => self.allow_part(name)?,
+            [b'+', name @ ..] if name.contains(&b'|') => self.allow_subcommand(name)?,
             [sign @ (b'+' | b'-'), name @ ..] => {
-                let row = table::find_named(name).ok_or(RuleError::Unknown)?;
-                self.change(row, *sign == b'+');
-                self.said(row.spec.name.as_bytes(), *sign == b'+');
+                let row = table::find_named(name).ok_or(RuleError::UnknownCommand)?;
+                self.set_command(row, *sign == b'+');
+                self.record_rule(row.spec.name.as_bytes(), *sign == b'+');
             }
             _ => return Err(RuleError::Syntax),
         }
         Ok(())
     }
 
-    fn all(&mut self, allows: bool) {
+    fn set_all_commands(&mut self, allows: bool) {
         self.commands.fill(if allows { u64::MAX } else { 0 });
         (self.all_commands, self.from_all) = (allows, allows);
         self.rules.clear();
@@ -261,13 +261,13 @@ impl Selector {
         if self.all_keys {
             return Err(RuleError::AllKeys);
         }
-        let (access, pattern) = key_rule(rule)?;
-        if has_blanks(pattern) {
+        let (access, pattern) = parse_key_rule(rule)?;
+        if has_whitespace(pattern) {
             return Err(RuleError::Syntax);
         }
-        match self.keys.iter_mut().find(|known| known.pattern.text == pattern) {
-            Some(known) => known.access |= access,
-            None => self.keys.push(KeyPattern { access, pattern: Pattern::new(pattern) }),
+        match self.keys.iter_mut().find(|existing| existing.pattern.text == pattern) {
+            Some(existing) => existing.access |= access,
+            None => self.keys.push(KeyPattern { access, pattern: GlobPattern::new(pattern) }),
         }
         Ok(())
     }
@@ -276,48 +276,48 @@ impl Selector {
         if self.all_channels {
             return Err(RuleError::AllChannels);
         }
-        if has_blanks(pattern) {
+        if has_whitespace(pattern) {
             return Err(RuleError::Syntax);
         }
-        if !self.channels.iter().any(|known| known == pattern) {
+        if !self.channels.iter().any(|existing| existing == pattern) {
             self.channels.push(pattern.to_vec());
         }
         Ok(())
     }
 
     /// Allows a subcommand, or a command with one first argument.
-    fn allow_part(&mut self, name: &[u8]) -> Result<(), RuleError> {
+    fn allow_subcommand(&mut self, name: &[u8]) -> Result<(), RuleError> {
         let bar =
             name.iter().rposition(|byte| *byte == b'|').expect("the caller checked for a bar");
         let (container, part) = (&name[..bar], &name[bar + 1..]);
-        let row = table::find_named(container).ok_or(RuleError::Unknown)?;
+        let row = table::find_named(container).ok_or(RuleError::UnknownCommand)?;
         if container.contains(&b'|') {
             return Err(RuleError::FirstArgument);
         }
         if part.is_empty() {
             return Err(RuleError::Syntax);
         }
-        if row.rows.is_empty() {
-            let known = |(index, word): &(u16, Vec<u8>)| {
+        if row.subcommands.is_empty() {
+            let existing = |(index, word): &(u16, Vec<u8>)| {
                 *index == row.index && word.eq_ignore_ascii_case(part)
             };
-            if !self.first_args.iter().any(known) {
+            if !self.first_args.iter().any(existing) {
                 self.first_args.push((row.index, part.to_vec()));
             }
-            self.said(name, true);
+            self.record_rule(name, true);
         } else {
-            let row = table::find_named(name).ok_or(RuleError::Unknown)?;
-            self.change(row, true);
-            self.said(row.spec.name.as_bytes(), true);
+            let row = table::find_named(name).ok_or(RuleError::UnknownCommand)?;
+            self.set_command(row, true);
+            self.record_rule(row.spec.name.as_bytes(), true);
         }
         Ok(())
     }
 
     /// Allows or denies a command. For a container, this includes all its subcommands.
-    fn change(&mut self, row: &Row, allows: bool) {
+    fn set_command(&mut self, row: &CommandRow, allows: bool) {
         self.first_args.retain(|(index, _)| *index != row.index);
-        for row in std::iter::once(row).chain(&row.rows) {
-            let (word, bit) = place(row);
+        for row in std::iter::once(row).chain(&row.subcommands) {
+            let (word, bit) = bit_position(row);
             if allows {
                 self.commands[word] |= bit;
             } else {
@@ -327,21 +327,21 @@ impl Selector {
         self.all_commands &= allows;
     }
 
-    fn change_category(&mut self, category: &str, allows: bool) {
+    fn set_category(&mut self, category: &str, allows: bool) {
         for row in table::rows() {
-            if is_in(row.spec, category) {
-                self.change(row, allows);
+            if is_in_category(row.spec, category) {
+                self.set_command(row, allows);
             }
-            for sub in row.rows.iter().filter(|sub| is_in(sub.spec, category)) {
-                self.change(sub, allows);
+            for sub in row.subcommands.iter().filter(|sub| is_in_category(sub.spec, category)) {
+                self.set_command(sub, allows);
             }
         }
-        self.said(format!("@{category}").as_bytes(), allows);
+        self.record_rule(format!("@{category}").as_bytes(), allows);
     }
 
     /// Records a rule and drops those that it overrides: rules for the same name and, for a
     /// container, for its subcommands and first arguments.
-    fn said(&mut self, name: &[u8], allows: bool) {
+    fn record_rule(&mut self, name: &[u8], allows: bool) {
         let name = name.to_ascii_lowercase();
         let overrides = |rule: &CommandRule| {
             let rest = rule.name.strip_prefix(name.as_slice());
@@ -355,12 +355,12 @@ impl Selector {
     ///
     /// # Errors
     /// The part of the request that is denied.
-    pub fn check(&self, row: &Row, args: Args<'_>, db: DbId) -> Result<(), Denied> {
+    pub fn check(&self, row: &CommandRow, args: Args<'_>, db: DbId) -> Result<(), AclDenial> {
         if !self.all_commands
-            && !row.spec.flags.contains(Flags::NO_AUTH)
+            && !row.spec.flags.contains(CommandFlags::NO_AUTH)
             && !self.allows_command(row, args)
         {
-            return Err(Denied::Command);
+            return Err(AclDenial::Command);
         }
         if let Some(allowed) = &self.databases {
             check_databases(allowed, row.spec, args, db)?;
@@ -374,65 +374,66 @@ impl Selector {
         if let Some(index) =
             channels.into_iter().find(|index| !self.allows_channel(&args[*index], is_pattern))
         {
-            return Err(Denied::Channel(index));
+            return Err(AclDenial::Channel(index));
         }
         if !self.all_keys {
             for keys in row.spec.keys {
-                let access = Access::of(table::access(row.spec, keys, args));
+                let access = KeyAccess::from_key_flags(table::key_access(row.spec, keys, args));
                 let denied = |index: &usize| !self.allows_key(&args[*index], access);
                 if let Some(index) = keys.indices(args).find(denied) {
-                    return Err(Denied::Key(index));
+                    return Err(AclDenial::Key(index));
                 }
             }
             if let Some(option) = row.spec.deriving_option(args)
-                && !self
-                    .keys
-                    .iter()
-                    .any(|known| known.access.contains(Access::READ) && known.pattern.text == b"*")
+                && !self.keys.iter().any(|existing| {
+                    existing.access.contains(KeyAccess::READ) && existing.pattern.text == b"*"
+                })
             {
-                return Err(Denied::Option(option));
+                return Err(AclDenial::Option(option));
             }
         }
         Ok(())
     }
 
-    fn allows_command(&self, row: &Row, args: Args<'_>) -> bool {
-        let (word, bit) = place(row);
+    fn allows_command(&self, row: &CommandRow, args: Args<'_>) -> bool {
+        let (word, bit) = bit_position(row);
         if self.commands[word] & bit != 0 {
             return true;
         }
-        let is_it = |(index, word): &(u16, Vec<u8>)| {
+        let is_match = |(index, word): &(u16, Vec<u8>)| {
             *index == row.index && args.get(1).is_some_and(|first| first.eq_ignore_ascii_case(word))
         };
-        !self.first_args.is_empty() && self.first_args.iter().any(is_it)
+        !self.first_args.is_empty() && self.first_args.iter().any(is_match)
     }
 
-    fn allows_key(&self, key: &[u8], access: Access) -> bool {
-        self.keys.iter().any(|known| known.access.contains(access) && known.pattern.matches(key))
+    fn allows_key(&self, key: &[u8], access: KeyAccess) -> bool {
+        self.keys
+            .iter()
+            .any(|existing| existing.access.contains(access) && existing.pattern.matches(key))
     }
 
     /// Checks the keys that a request accesses through search indexes.
-    pub(super) fn check_reach(&self, reach: &IndexReach) -> Result<(), Denied> {
+    pub(super) fn check_index_keys(&self, reach: &IndexKeyAccess) -> Result<(), AclDenial> {
         if reach.prefixes.is_empty() {
             return Ok(());
         }
         // Indexes cover database 0, regardless of the selected database.
         if self.databases.as_ref().is_some_and(|allowed| !allowed.contains(&0)) {
-            return Err(Denied::Database(Some(0)));
+            return Err(AclDenial::Database(Some(0)));
         }
-        let allows = |access| reach.prefixes.iter().all(|prefix| self.allows_all(prefix, access));
-        let is_allowed = allows(Access::READ) && (!reach.deletes || allows(Access::WRITE));
-        if is_allowed { Ok(()) } else { Err(Denied::Index) }
+        let allows =
+            |access| reach.prefixes.iter().all(|prefix| self.allows_prefix(prefix, access));
+        let is_allowed = allows(KeyAccess::READ) && (!reach.deletes || allows(KeyAccess::WRITE));
+        if is_allowed { Ok(()) } else { Err(AclDenial::Index) }
     }
 
     /// Whether it allows this access to every key with this prefix.
-    fn allows_all(&self, prefix: &[u8], access: Access) -> bool {
-        let covers = |known: &KeyPattern| {
-            let plain =
-                known.pattern.text.strip_suffix(b"*").filter(|plain| {
-                    plain.is_empty() || known.pattern.prefix_len == Some(plain.len())
-                });
-            known.access.contains(access) && plain.is_some_and(|plain| prefix.starts_with(plain))
+    fn allows_prefix(&self, prefix: &[u8], access: KeyAccess) -> bool {
+        let covers = |existing: &KeyPattern| {
+            let plain = existing.pattern.text.strip_suffix(b"*").filter(|plain| {
+                plain.is_empty() || existing.pattern.prefix_len == Some(plain.len())
+            });
+            existing.access.contains(access) && plain.is_some_and(|plain| prefix.starts_with(plain))
         };
         self.all_keys || self.keys.iter().any(covers)
     }
@@ -440,9 +441,9 @@ impl Selector {
     /// Whether it allows a channel. A subscription pattern must equal an allowed pattern exactly.
     #[must_use]
     pub fn allows_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        let matches = |known: &Vec<u8>| match is_pattern {
-            true => known == channel,
-            false => glob::matches(known, channel, glob::Case::Sensitive),
+        let matches = |existing: &Vec<u8>| match is_pattern {
+            true => existing == channel,
+            false => glob::matches(existing, channel, glob::MatchCase::Sensitive),
         };
         self.all_channels || self.channels.iter().any(matches)
     }
@@ -534,46 +535,52 @@ fn databases(numbers: &[u8]) -> Result<Vec<u16>, RuleError> {
 }
 
 /// Checks that a command uses only the allowed databases.
-fn check_databases(allowed: &[u16], spec: &Spec, args: Args<'_>, own: DbId) -> Result<(), Denied> {
+fn check_databases(
+    allowed: &[u16],
+    spec: &CommandSpec,
+    args: Args<'_>,
+    selected: DbId,
+) -> Result<(), AclDenial> {
     let check = |word: &[u8]| match number::parse_i64(word).map(u16::try_from) {
-        Some(Ok(db)) if !allowed.contains(&db) => Err(Denied::Database(Some(db))),
+        Some(Ok(db)) if !allowed.contains(&db) => Err(AclDenial::Database(Some(db))),
         // The command itself reports an invalid number.
         _ => Ok(()),
     };
-    let uses_keys = !spec.keys.is_empty() || spec.flags.intersects(Flags::READONLY | Flags::WRITE);
+    let uses_keys = !spec.keys.is_empty()
+        || spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE);
     match spec.databases {
-        Databases::Own => {}
-        Databases::Named(places) => {
-            places.iter().filter_map(|at| args.get(*at)).try_for_each(check)?;
+        DatabaseAccess::Own => {}
+        DatabaseAccess::Named(positions) => {
+            positions.iter().filter_map(|at| args.get(*at)).try_for_each(check)?;
         }
-        Databases::Option(name) => {
+        DatabaseAccess::Option(name) => {
             let at = (0..args.len()).rfind(|at| args[*at].eq_ignore_ascii_case(name.as_bytes()));
             at.and_then(|at| args.get(at + 1)).map_or(Ok(()), check)?;
         }
-        Databases::All => return Err(Denied::Database(None)),
+        DatabaseAccess::All => return Err(AclDenial::Database(None)),
     }
     // SWAPDB does not use the selected database.
-    if uses_keys && !(spec.keys.is_empty() && matches!(spec.databases, Databases::Named(_))) {
-        check(own.0.to_string().as_bytes())?;
+    if uses_keys && !(spec.keys.is_empty() && matches!(spec.databases, DatabaseAccess::Named(_))) {
+        check(selected.0.to_string().as_bytes())?;
     }
     Ok(())
 }
 
 /// The word index and mask of a command in the bitmap.
-fn place(row: &Row) -> (usize, u64) {
+fn bit_position(row: &CommandRow) -> (usize, u64) {
     (usize::from(row.index) / 64, 1 << (row.index % 64))
 }
 
 /// Parses `~pattern` or `%RW~pattern`.
-fn key_rule(rule: &[u8]) -> Result<(Access, &[u8]), RuleError> {
+fn parse_key_rule(rule: &[u8]) -> Result<(KeyAccess, &[u8]), RuleError> {
     if let [b'~', pattern @ ..] = rule {
-        return Ok((Access::all(), pattern));
+        return Ok((KeyAccess::all(), pattern));
     }
-    let mut access = Access::empty();
+    let mut access = KeyAccess::empty();
     for (at, byte) in rule.iter().enumerate().skip(1) {
         let granted = match byte.to_ascii_uppercase() {
-            b'R' => Access::READ,
-            b'W' => Access::WRITE,
+            b'R' => KeyAccess::READ,
+            b'W' => KeyAccess::WRITE,
             b'~' if !access.is_empty() => return Ok((access, &rule[at + 1..])),
             _ => return Err(RuleError::Syntax),
         };
@@ -588,7 +595,7 @@ fn key_rule(rule: &[u8]) -> Result<(Access, &[u8]), RuleError> {
 
 /// Whether a name or pattern contains whitespace or NUL bytes, which the ACL file cannot represent.
 #[must_use]
-pub fn has_blanks(text: &[u8]) -> bool {
+pub fn has_whitespace(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
 }
 
@@ -598,20 +605,20 @@ mod tests {
 
     use super::*;
 
-    fn selector(rules: &str) -> Selector {
-        Selector::parse(rules.as_bytes(), Channels::None).unwrap()
+    fn selector(rules: &str) -> AclSelector {
+        AclSelector::parse(rules.as_bytes(), ChannelDefault::None).unwrap()
     }
 
-    fn check(selector: &Selector, request: &str) -> Result<(), Denied> {
+    fn check(selector: &AclSelector, request: &str) -> Result<(), AclDenial> {
         let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
-        let crate::table::Found::Row(row) = crate::table::find(args.as_args()) else {
+        let crate::table::FoundCommand::Command(row) = crate::table::find(args.as_args()) else {
             panic!("{request}")
         };
         selector.check(row, args.as_args(), DbId(5))
     }
 
     #[test]
-    fn what_is_described_is_what_was_said_last() {
+    fn description_omits_overridden_rules() {
         // Recorded from Valkey 8.1.8: an overridden rule is dropped, and a container's rule drops
         // those of its subcommands.
         for (rules, text) in [
@@ -645,12 +652,12 @@ mod tests {
             assert_eq!(check(&some, request), Ok(()), "{request}");
         }
         for request in ["MGET a", "SET a b", "CONFIG SET x y", "SELECT 1", "PING"] {
-            assert_eq!(check(&some, request), Err(Denied::Command), "{request}");
+            assert_eq!(check(&some, request), Err(AclDenial::Command), "{request}");
         }
     }
 
     #[test]
-    fn keys_are_allowed_by_what_is_done_with_them() {
+    fn keys_are_checked_by_access_type() {
         // SET reads only with GET; COPY reads its source and writes its destination.
         let some = selector("+@all %R~r* %W~w* ~x? ~*");
         assert_eq!(check(&some, "GET anything"), Ok(()));
@@ -674,7 +681,7 @@ mod tests {
             ("MSET w a r b", 3),
             ("GET x", 1),
         ] {
-            assert_eq!(check(&some, request), Err(Denied::Key(index)), "{request}");
+            assert_eq!(check(&some, request), Err(AclDenial::Key(index)), "{request}");
         }
     }
 
@@ -688,23 +695,23 @@ mod tests {
             assert_eq!(check(&some, request), Ok(()), "{request}");
         }
         for request in ["SELECT 1", "MOVE a 1", "COPY a db REPLACE DB 1", "SWAPDB 0 1"] {
-            assert_eq!(check(&some, request), Err(Denied::Database(Some(1))), "{request}");
+            assert_eq!(check(&some, request), Err(AclDenial::Database(Some(1))), "{request}");
         }
-        assert_eq!(check(&some, "FLUSHALL"), Err(Denied::Database(None)));
+        assert_eq!(check(&some, "FLUSHALL"), Err(AclDenial::Database(None)));
         let none = selector("+@all ~* &* db=1 resetdbs");
         assert_eq!(none.text(), b"~* &* resetdbs +@all");
         for request in ["GET a", "DBSIZE", "FLUSHDB"] {
-            assert_eq!(check(&none, request), Err(Denied::Database(Some(5))), "{request}");
+            assert_eq!(check(&none, request), Err(AclDenial::Database(Some(5))), "{request}");
         }
         assert_eq!([check(&none, "PING"), check(&none, "PUBLISH a b")], [Ok(()); 2]);
         assert!(selector("+@all ~* &* db=1 alldbs").is_unrestricted() && !none.is_unrestricted());
         for wrong in ["db=", "db=x", "db=1,", "db=-1", "db=70000", "db"] {
-            assert!(Selector::parse(wrong.as_bytes(), Channels::None).is_err(), "{wrong}");
+            assert!(AclSelector::parse(wrong.as_bytes(), ChannelDefault::None).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn channels_are_allowed_by_pattern_and_patterns_as_they_are() {
+    fn channels_match_by_glob_and_patterns_literally() {
         let some = selector("&news.* &exact");
         assert!(some.allows_channel(b"news.today", false) && some.allows_channel(b"exact", false));
         assert!(!some.allows_channel(b"old", false) && !some.allows_channel(b"news.today", true));
@@ -712,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_way_to_match_a_pattern_says_what_the_glob_says() {
+    fn prefix_fast_path_agrees_with_glob() {
         // Matches random short patterns, with stars and classes, against random keys.
         let mut rng = fastrand::Rng::with_seed(7);
         let mut word = |letters: &[u8]| -> Vec<u8> {
@@ -720,8 +727,8 @@ mod tests {
         };
         for _ in 0..20_000 {
             let (pattern, key) = (word(b"ab*?[\\"), word(b"ab*"));
-            let long = glob::matches(&pattern, &key, glob::Case::Sensitive);
-            assert_eq!(Pattern::new(&pattern).matches(&key), long, "{pattern:?} {key:?}");
+            let long = glob::matches(&pattern, &key, glob::MatchCase::Sensitive);
+            assert_eq!(GlobPattern::new(&pattern).matches(&key), long, "{pattern:?} {key:?}");
         }
     }
 }

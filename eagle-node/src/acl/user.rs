@@ -1,56 +1,56 @@
 //! An ACL user: its passwords, its enabled flag and its selectors.
 
 use eagle_resp::Args;
-use eagle_shard::{call::DbId, search::Catalog};
+use eagle_shard::{call::DbId, search::IndexCatalog};
 
 use super::{
     RuleError,
-    password::Hash,
-    selector::{Channels, Denied, Selector},
+    password::PasswordHash,
+    selector::{AclDenial, AclSelector, ChannelDefault},
 };
-use crate::table::Row;
+use crate::table::CommandRow;
 
 /// An ACL user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct User {
+pub struct AclUser {
     name: Vec<u8>,
     /// Unique for the life of the process: a deleted and recreated user gets a new ID.
-    number: u64,
-    is_on: bool,
+    id: u64,
+    is_enabled: bool,
     /// Any password is accepted.
     nopass: bool,
     /// The `sanitize-payload` flag. It has no effect, because `RESTORE` always validates its
     /// payload.
-    sanitizes: bool,
-    passwords: Vec<Hash>,
+    sanitizes_payload: bool,
+    passwords: Vec<PasswordHash>,
     /// The root selector.
-    root: Selector,
+    root: AclSelector,
     /// The additional selectors.
-    others: Vec<Selector>,
+    extra_selectors: Vec<AclSelector>,
 }
 
-impl User {
+impl AclUser {
     /// A disabled user without permissions.
     #[must_use]
-    pub fn new(name: &[u8], number: u64, channels: Channels) -> Self {
+    pub fn new(name: &[u8], id: u64, channels: ChannelDefault) -> Self {
         Self {
             name: name.to_vec(),
-            number,
-            is_on: false,
+            id,
+            is_enabled: false,
             nopass: false,
-            sanitizes: true,
+            sanitizes_payload: true,
             passwords: Vec::new(),
-            root: Selector::new(channels),
-            others: Vec::new(),
+            root: AclSelector::new(channels),
+            extra_selectors: Vec::new(),
         }
     }
 
     /// An unrestricted user that needs no password.
     #[must_use]
-    pub fn unrestricted(name: &[u8], number: u64) -> Self {
-        let mut user = Self::new(name, number, Channels::All);
+    pub fn unrestricted(name: &[u8], id: u64) -> Self {
+        let mut user = Self::new(name, id, ChannelDefault::All);
         for rule in ["+@all", "~*", "on", "nopass"] {
-            user.apply(rule.as_bytes(), Channels::All).expect("the rule is valid");
+            user.apply(rule.as_bytes(), ChannelDefault::All).expect("the rule is valid");
         }
         user
     }
@@ -63,19 +63,19 @@ impl User {
 
     /// Its unique ID.
     #[must_use]
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
-    pub(super) fn renumber(&mut self, number: u64) {
-        self.number = number;
+    pub(super) fn set_id(&mut self, id: u64) {
+        self.id = id;
     }
 
     /// Whether it is enabled and needs no password. If the default user is, new connections are
     /// authenticated automatically.
     #[must_use]
-    pub fn is_open(&self) -> bool {
-        self.is_on && self.nopass
+    pub fn allows_passwordless_login(&self) -> bool {
+        self.is_enabled && self.nopass
     }
 
     /// Whether any password is accepted.
@@ -86,25 +86,25 @@ impl User {
 
     /// Whether it is disabled.
     #[must_use]
-    pub fn is_off(&self) -> bool {
-        !self.is_on
+    pub fn is_disabled(&self) -> bool {
+        !self.is_enabled
     }
 
     /// Whether it can log in with this password.
     #[must_use]
-    pub fn admits(&self, password: &[u8]) -> bool {
-        if !self.is_on || self.nopass {
-            return self.is_on;
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
+        if !self.is_enabled || self.nopass {
+            return self.is_enabled;
         }
-        let given = Hash::of(password);
+        let given = PasswordHash::from_password(password);
         // Compare all hashes, without stopping at a match.
-        self.passwords.iter().fold(false, |right, known| right | known.matches(&given))
+        self.passwords.iter().fold(false, |is_match, stored| is_match | stored.matches(&given))
     }
 
     /// Whether it may do everything.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
-        self.selectors().any(Selector::is_unrestricted)
+        self.selectors().any(AclSelector::is_unrestricted)
     }
 
     /// Checks a request against the user's permissions, given the selected database and the search
@@ -115,15 +115,15 @@ impl User {
     /// denied.
     pub fn check(
         &self,
-        row: &Row,
+        row: &CommandRow,
         args: Args<'_>,
         db: DbId,
-        indexes: &Catalog,
-    ) -> Result<(), Denied> {
-        let reach = indexes.reach(row.spec.indexes, args);
-        let mut worst = Denied::Command;
+        indexes: &IndexCatalog,
+    ) -> Result<(), AclDenial> {
+        let reach = indexes.key_access(row.spec.indexes, args);
+        let mut worst = AclDenial::Command;
         for selector in self.selectors() {
-            match selector.check(row, args, db).and_then(|()| selector.check_reach(&reach)) {
+            match selector.check(row, args, db).and_then(|()| selector.check_index_keys(&reach)) {
                 Ok(()) => return Ok(()),
                 Err(denied) => worst = worst.max(denied),
             }
@@ -137,25 +137,25 @@ impl User {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
-    fn selectors(&self) -> impl Iterator<Item = &Selector> {
-        std::iter::once(&self.root).chain(&self.others)
+    fn selectors(&self) -> impl Iterator<Item = &AclSelector> {
+        std::iter::once(&self.root).chain(&self.extra_selectors)
     }
 
     /// The root selector.
     #[must_use]
-    pub fn root(&self) -> &Selector {
+    pub fn root(&self) -> &AclSelector {
         &self.root
     }
 
     /// The additional selectors.
     #[must_use]
-    pub fn others(&self) -> &[Selector] {
-        &self.others
+    pub fn extra_selectors(&self) -> &[AclSelector] {
+        &self.extra_selectors
     }
 
     /// Hashes of its passwords.
     #[must_use]
-    pub fn passwords(&self) -> &[Hash] {
+    pub fn passwords(&self) -> &[PasswordHash] {
         &self.passwords
     }
 
@@ -163,11 +163,11 @@ impl User {
     #[must_use]
     pub fn flags(&self) -> Vec<&'static str> {
         let all = [
-            (self.is_on, "on"),
-            (!self.is_on, "off"),
+            (self.is_enabled, "on"),
+            (!self.is_enabled, "off"),
             (self.nopass, "nopass"),
-            (!self.sanitizes, "skip-sanitize-payload"),
-            (self.sanitizes, "sanitize-payload"),
+            (!self.sanitizes_payload, "skip-sanitize-payload"),
+            (self.sanitizes_payload, "sanitize-payload"),
         ];
         all.into_iter().filter(|(is, _)| *is).map(|(_, flag)| flag).collect()
     }
@@ -183,7 +183,7 @@ impl User {
             line.extend(format!("#{password} ").into_bytes());
         }
         line.extend(self.root.text());
-        for other in &self.others {
+        for other in &self.extra_selectors {
             line.extend([b" (", &other.text()[..], b")"].concat());
         }
         line
@@ -194,7 +194,7 @@ impl User {
         self.passwords.clear();
         self.nopass = password.is_empty();
         if !password.is_empty() {
-            self.passwords.push(Hash::of(password));
+            self.passwords.push(PasswordHash::from_password(password));
         }
     }
 
@@ -202,40 +202,46 @@ impl User {
     ///
     /// # Errors
     /// The rule is malformed or cannot be applied. The user is then unchanged.
-    pub fn apply(&mut self, rule: &[u8], channels: Channels) -> Result<(), RuleError> {
-        let is = |word: &str| rule.eq_ignore_ascii_case(word.as_bytes());
+    pub fn apply(&mut self, rule: &[u8], channels: ChannelDefault) -> Result<(), RuleError> {
+        let is = |arg: &str| rule.eq_ignore_ascii_case(arg.as_bytes());
         match rule {
             [] => {}
-            _ if is("on") => self.is_on = true,
-            _ if is("off") => self.is_on = false,
-            _ if is("skip-sanitize-payload") => self.sanitizes = false,
-            _ if is("sanitize-payload") => self.sanitizes = true,
+            _ if is("on") => self.is_enabled = true,
+            _ if is("off") => self.is_enabled = false,
+            _ if is("skip-sanitize-payload") => self.sanitizes_payload = false,
+            _ if is("sanitize-payload") => self.sanitizes_payload = true,
             _ if is("nopass") => (self.nopass, self.passwords) = (true, Vec::new()),
             _ if is("resetpass") => (self.nopass, self.passwords) = (false, Vec::new()),
-            [b'>', password @ ..] => self.add_password(Hash::of(password)),
-            [b'#', hash @ ..] => self.add_password(Hash::parse(hash).ok_or(RuleError::Hash)?),
-            [b'<', password @ ..] => self.remove_password(&Hash::of(password))?,
-            [b'!', hash @ ..] => {
-                self.remove_password(&Hash::parse(hash).ok_or(RuleError::Hash)?)?;
+            [b'>', password @ ..] => self.add_password(PasswordHash::from_password(password)),
+            [b'#', hash @ ..] => {
+                self.add_password(PasswordHash::parse(hash).ok_or(RuleError::InvalidHash)?)
             }
-            [b'(', inner @ .., b')'] => self.others.push(Selector::parse(inner, channels)?),
-            _ if is("clearselectors") => self.others.clear(),
-            _ if is("reset") => *self = Self::new(&self.name, self.number, channels),
+            [b'<', password @ ..] => {
+                self.remove_password(&PasswordHash::from_password(password))?
+            }
+            [b'!', hash @ ..] => {
+                self.remove_password(&PasswordHash::parse(hash).ok_or(RuleError::InvalidHash)?)?;
+            }
+            [b'(', inner @ .., b')'] => {
+                self.extra_selectors.push(AclSelector::parse(inner, channels)?)
+            }
+            _ if is("clearselectors") => self.extra_selectors.clear(),
+            _ if is("reset") => *self = Self::new(&self.name, self.id, channels),
             _ => self.root.apply(rule)?,
         }
         Ok(())
     }
 
-    fn add_password(&mut self, hash: Hash) {
+    fn add_password(&mut self, hash: PasswordHash) {
         self.nopass = false;
         if !self.passwords.contains(&hash) {
             self.passwords.push(hash);
         }
     }
 
-    fn remove_password(&mut self, hash: &Hash) -> Result<(), RuleError> {
+    fn remove_password(&mut self, hash: &PasswordHash) -> Result<(), RuleError> {
         let at =
-            self.passwords.iter().position(|known| known == hash).ok_or(RuleError::NoPassword)?;
+            self.passwords.iter().position(|stored| stored == hash).ok_or(RuleError::NoPassword)?;
         self.passwords.remove(at);
         Ok(())
     }
@@ -243,26 +249,26 @@ impl User {
 
 /// Joins the arguments of each parenthesized selector into one rule. Fails with the argument whose
 /// parenthesis is never closed.
-pub(super) fn merged(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, Vec<u8>> {
+pub(super) fn join_selector_args(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     let mut all = Vec::new();
     let mut open: Option<(&[u8], Vec<u8>)> = None;
-    for word in words {
+    for arg in args {
         match &mut open {
-            _ if word.first() == Some(&b'(') && word.last() != Some(&b')') => {
-                open = Some((word, word.to_vec()));
+            _ if arg.first() == Some(&b'(') && arg.last() != Some(&b')') => {
+                open = Some((arg, arg.to_vec()));
             }
             Some((_, selector)) => {
                 selector.push(b' ');
-                selector.extend_from_slice(word);
-                if word.last() == Some(&b')') {
+                selector.extend_from_slice(arg);
+                if arg.last() == Some(&b')') {
                     all.extend(open.take().map(|(_, selector)| selector));
                 }
             }
-            None => all.push(word.to_vec()),
+            None => all.push(arg.to_vec()),
         }
     }
     match open {
-        Some((word, _)) => Err(word.to_vec()),
+        Some((arg, _)) => Err(arg.to_vec()),
         None => Ok(all),
     }
 }

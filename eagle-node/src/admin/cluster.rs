@@ -5,22 +5,22 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 
-use super::{View, exposition::Exposition};
+use super::{AdminView, exposition::MetricsWriter};
 use crate::{shared::cluster, topology::NodeId};
 
 /// Seconds since the last message from a node, or `None` if there was none.
-fn silence_s(view: &View, link: &cluster::NodeLink) -> Option<f64> {
-    let silence_ms = view.now.unix.0.saturating_sub(link.heard_unix_ms);
-    (link.heard_unix_ms > 0).then_some(silence_ms as f64 / 1000.0)
+fn silence_s(view: &AdminView, link: &cluster::NodeLink) -> Option<f64> {
+    let silence_ms = view.now.unix.0.saturating_sub(link.last_seen_unix_ms);
+    (link.last_seen_unix_ms > 0).then_some(silence_ms as f64 / 1000.0)
 }
 
-fn flag(is_so: bool) -> f64 {
-    f64::from(u8::from(is_so))
+fn flag(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
 }
 
-pub(super) fn write(view: &View, exposition: &mut Exposition) {
+pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
     let Some(cluster) = view.shared.cluster.view() else { return };
-    let cluster::View { me, topology, raft, .. } = &*cluster;
+    let cluster::ClusterView { me, topology, raft, .. } = &*cluster;
     for (name, help, number) in [
         ("eagle_cluster_nodes", "Nodes of the cluster.", topology.nodes().count() as f64),
         ("eagle_cluster_voters", "Of them, nodes that vote.", raft.voters.len() as f64),
@@ -29,7 +29,11 @@ pub(super) fn write(view: &View, exposition: &mut Exposition) {
             "1 while one host or zone has a majority of the voters.",
             flag(topology.voter_concentration(&raft.voters).is_some()),
         ),
-        ("eagle_cluster_slots_assigned", "Slots that have an owner.", topology.assigned() as f64),
+        (
+            "eagle_cluster_slots_assigned",
+            "Slots that have an owner.",
+            topology.assigned_slots() as f64,
+        ),
         (
             "eagle_cluster_has_leader",
             "1 while the node hears a leader.",
@@ -67,19 +71,19 @@ pub(super) fn write(view: &View, exposition: &mut Exposition) {
     write_links(view, &cluster, exposition);
 }
 
-fn write_links(view: &View, cluster: &cluster::View, exposition: &mut Exposition) {
+fn write_links(view: &AdminView, cluster: &cluster::ClusterView, exposition: &mut MetricsWriter) {
     let (traffic, links) = (&view.shared.cluster.traffic, &cluster.links);
     let mut messages =
         exposition.counters("eagle_cluster_messages_total", "Messages between nodes, by kind.");
-    for (way, counts) in [("sent", &traffic.sent), ("received", &traffic.received)] {
+    for (direction, counts) in [("sent", &traffic.sent), ("received", &traffic.received)] {
         for (kind, count) in counts.all() {
-            messages.add(&[("way", way), ("kind", kind.name())], count as f64);
+            messages.add(&[("way", direction), ("kind", kind.name())], count as f64);
         }
     }
     exposition.counter(
         "eagle_cluster_messages_lost_total",
         "Messages that were lost, because a node did not read.",
-        traffic.lost.load(Ordering::Relaxed) as f64,
+        traffic.dropped.load(Ordering::Relaxed) as f64,
     );
     let mut up = exposition.gauges("eagle_cluster_link_up", "1 while the link to a node is open.");
     for (node, link) in links {
@@ -95,9 +99,9 @@ fn write_links(view: &View, cluster: &cluster::View, exposition: &mut Exposition
 }
 
 /// The `cluster` object of `/health`.
-pub(super) fn health(view: &View) -> Option<Value> {
+pub(super) fn health(view: &AdminView) -> Option<Value> {
     let cluster = view.shared.cluster.view()?;
-    let cluster::View { me, topology, raft, links } = &*cluster;
+    let cluster::ClusterView { me, topology, raft, links } = &*cluster;
     let node = |id: NodeId| {
         let addresses = topology.node(id).map(|node| &node.addresses);
         let (link, group) = (links.get(&id), topology.group_of(id));
@@ -124,7 +128,7 @@ pub(super) fn health(view: &View) -> Option<Value> {
         "term": raft.term,
         "committed": raft.committed,
         "applied": raft.applied,
-        "slots_assigned": topology.assigned(),
+        "slots_assigned": topology.assigned_slots(),
         "warnings": concentration.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "nodes": topology.nodes().map(|known| node(known.id)).collect::<Vec<_>>(),
     }))
@@ -135,8 +139,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::{
-        admin::{respond, tests::trial},
-        cluster::{Home, Plane, Tuning, found},
+        admin::{respond, tests::test_view},
+        cluster::{ControlPlane, LocalNode, RaftTuning, bootstrap},
         shared::cluster::{NodeLink, traffic::TrafficKind},
         topology::NodeId,
     };
@@ -145,20 +149,23 @@ mod tests {
     fn a_node_of_a_cluster_shows_it() {
         // A standalone node has no cluster metrics. The node of a single-node cluster is its
         // leader.
-        let view = trial(1);
+        let view = test_view(1);
         let page = |path| String::from_utf8_lossy(&respond(path, Some(&view)).body).into_owned();
         assert!(
             !page("/metrics").contains("eagle_cluster") && !page("/health").contains("\"cluster\"")
         );
-        let home = Home::default();
-        let (identity, kept) = found(None, &home, &mut fastrand::Rng::with_seed(1));
-        let tuning = Tuning { election: 10..20, gone: 300, entries_max: 100 };
-        let mut plane = Plane::new(identity, kept, home, tuning, &[], 1).expect("a control plane");
-        while plane.turn().is_some() {
-            plane.written();
+        let home = LocalNode::default();
+        let (identity, persisted) = bootstrap(None, &home, &mut fastrand::Rng::with_seed(1));
+        let tuning =
+            RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 100 };
+        let mut control_plane =
+            ControlPlane::new(identity, persisted, home, tuning, &[], 1).expect("a control plane");
+        while control_plane.next_ready().is_some() {
+            control_plane.on_persisted();
         }
-        let mut cluster = plane.view();
-        let link = NodeLink { is_up: true, heard_unix_ms: view.now.unix.0, ..NodeLink::default() };
+        let mut cluster = control_plane.view();
+        let link =
+            NodeLink { is_up: true, last_seen_unix_ms: view.now.unix.0, ..NodeLink::default() };
         cluster.links = BTreeMap::from([(NodeId::new([7; 20]), link)]);
         view.shared.cluster.publish(cluster);
         view.shared.cluster.traffic.sent.add(TrafficKind::Publish);

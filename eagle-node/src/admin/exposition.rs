@@ -17,15 +17,15 @@ use crate::core::metrics::histogram;
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Label names and values.
-pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
+pub(super) type MetricLabels<'a> = &'a [(&'a str, &'a str)];
 
 /// Metric families, in insertion order.
 #[derive(Default)]
-pub(super) struct Exposition {
+pub(super) struct MetricsWriter {
     families: Vec<MetricFamily>,
 }
 
-impl Exposition {
+impl MetricsWriter {
     /// Encodes the families as text, omitting empty ones.
     pub(super) fn into_text(self) -> String {
         let families: Vec<MetricFamily> =
@@ -35,32 +35,32 @@ impl Exposition {
             .expect("families that have metrics of their type")
     }
 
-    fn family(&mut self, kind: MetricType, name: &str, help: &str) -> Family<'_> {
+    fn family(&mut self, kind: MetricType, name: &str, help: &str) -> FamilyWriter<'_> {
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
         family.set_help(help.to_owned());
         family.set_field_type(kind);
         self.families.push(family);
-        Family { family: self.families.last_mut().expect("just pushed") }
+        FamilyWriter { family: self.families.last_mut().expect("just pushed") }
     }
 
     /// Starts a family of counters.
-    pub(super) fn counters(&mut self, name: &str, help: &str) -> Family<'_> {
+    pub(super) fn counters(&mut self, name: &str, help: &str) -> FamilyWriter<'_> {
         self.family(MetricType::COUNTER, name, help)
     }
 
     /// Starts a family of gauges.
-    pub(super) fn gauges(&mut self, name: &str, help: &str) -> Family<'_> {
+    pub(super) fn gauges(&mut self, name: &str, help: &str) -> FamilyWriter<'_> {
         self.family(MetricType::GAUGE, name, help)
     }
 
     /// Starts a family of histograms.
-    pub(super) fn histograms(&mut self, name: &str, help: &str) -> Family<'_> {
+    pub(super) fn histograms(&mut self, name: &str, help: &str) -> FamilyWriter<'_> {
         self.family(MetricType::HISTOGRAM, name, help)
     }
 
     /// Starts a family of summaries.
-    pub(super) fn summaries(&mut self, name: &str, help: &str) -> Family<'_> {
+    pub(super) fn summaries(&mut self, name: &str, help: &str) -> FamilyWriter<'_> {
         self.family(MetricType::SUMMARY, name, help)
     }
 
@@ -76,12 +76,12 @@ impl Exposition {
 }
 
 /// Adds metrics to one family.
-pub(super) struct Family<'a> {
+pub(super) struct FamilyWriter<'a> {
     family: &'a mut MetricFamily,
 }
 
-impl Family<'_> {
-    fn push(&mut self, labels: Labels<'_>, metric: impl FnOnce(&mut Metric)) {
+impl FamilyWriter<'_> {
+    fn push(&mut self, labels: MetricLabels<'_>, metric: impl FnOnce(&mut Metric)) {
         let pair = |(name, value): &(&str, &str)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());
@@ -94,7 +94,7 @@ impl Family<'_> {
     }
 
     /// Adds a counter or gauge value.
-    pub(super) fn add(&mut self, labels: Labels<'_>, value: f64) {
+    pub(super) fn add(&mut self, labels: MetricLabels<'_>, value: f64) {
         let is_counter = self.family.get_field_type() == MetricType::COUNTER;
         self.push(labels, |metric| {
             if is_counter {
@@ -113,8 +113,8 @@ impl Family<'_> {
     /// nanoseconds, up to 17 s.
     pub(super) fn add_histogram(
         &mut self,
-        labels: Labels<'_>,
-        counted: &histogram::Histogram,
+        labels: MetricLabels<'_>,
+        samples: &histogram::Histogram,
         unit_ns: f64,
     ) {
         const BOUND_NS_MAX: u64 = 1 << 34;
@@ -125,11 +125,11 @@ impl Family<'_> {
             bucket
         };
         let mut histogram = Histogram::default();
-        histogram.set_sample_count(counted.total());
-        histogram.set_sample_sum(counted.sum_ns() as f64 / unit_ns);
+        histogram.set_sample_count(samples.total());
+        histogram.set_sample_sum(samples.sum_ns() as f64 / unit_ns);
         histogram.set_bucket(
-            counted
-                .below()
+            samples
+                .cumulative_buckets()
                 .take_while(|(bound_ns, _)| *bound_ns <= BOUND_NS_MAX)
                 .map(bucket)
                 .collect(),
@@ -141,20 +141,20 @@ impl Family<'_> {
     /// in redis_exporter.
     pub(super) fn add_summary(
         &mut self,
-        labels: Labels<'_>,
-        counted: &histogram::Histogram,
+        labels: MetricLabels<'_>,
+        samples: &histogram::Histogram,
         percents: &[f64],
         unit_ns: f64,
     ) {
         let quantile = |percent: &f64| {
             let mut quantile = Quantile::default();
             quantile.set_quantile(*percent);
-            quantile.set_value(counted.percentile_ns(*percent) as f64 / unit_ns);
+            quantile.set_value(samples.percentile_ns(*percent) as f64 / unit_ns);
             quantile
         };
         let mut summary = Summary::default();
-        summary.set_sample_count(counted.total());
-        summary.set_sample_sum(counted.sum_ns() as f64 / unit_ns);
+        summary.set_sample_count(samples.total());
+        summary.set_sample_sum(samples.sum_ns() as f64 / unit_ns);
         summary.set_quantile(percents.iter().map(quantile).collect());
         self.push(labels, |metric| metric.set_summary(summary));
     }
@@ -168,13 +168,13 @@ mod tests {
     fn families_are_written_as_prometheus_reads_them() {
         // Covers a counter, label escaping, cumulative histogram buckets and the omission of empty
         // families.
-        let mut exposition = Exposition::default();
+        let mut exposition = MetricsWriter::default();
         exposition.counter("a_total", "A thing.", 3.0);
         exposition.gauges("nothing", "None.");
         exposition.gauges("b", "B.").add(&[("db", "a\"b\\c")], 0.5);
         let mut histogram = histogram::Histogram::default();
-        histogram.count_us(1);
-        histogram.count_us(3);
+        histogram.record_us(1);
+        histogram.record_us(3);
         exposition.histograms("c_seconds", "C.").add_histogram(&[], &histogram, 1e9);
         let text = exposition.into_text();
         assert!(

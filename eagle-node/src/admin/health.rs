@@ -9,19 +9,19 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Map, Value, json};
 
-use super::{CoreView, View, cluster, state};
+use super::{AdminView, CoreView, cluster, state};
 use crate::{
     REDIS_VERSION,
     core::metrics::{
         histogram::Histogram,
-        stats::{DatabaseFigures, Figures, RecoveryFigures},
+        stats::{DatabaseStats, RecoveryStats, StatsSnapshot},
     },
     origin::seconds_since,
     table::all_rows,
 };
 
 /// Builds the full status.
-pub(super) fn health(view: Option<&View>) -> Value {
+pub(super) fn health(view: Option<&AdminView>) -> Value {
     let (state, reasons) = state::state(view);
     let mut health = json!({
         "state": state.name(),
@@ -31,12 +31,12 @@ pub(super) fn health(view: Option<&View>) -> Value {
         "pid": std::process::id(),
     });
     if let Some(view) = view {
-        append(&mut health, about_the_node(view));
+        append(&mut health, node_json(view));
         if let Some(cluster) = cluster::health(view) {
             append(&mut health, json!({ "cluster": cluster }));
         }
-        if let Some(whole) = view.whole() {
-            append(&mut health, about_the_data(view, &whole));
+        if let Some(total) = view.total_metrics() {
+            append(&mut health, data_json(view, &total));
         }
     }
     health
@@ -48,11 +48,12 @@ fn append(to: &mut Value, from: Value) {
     }
 }
 
-fn about_the_node(view: &View) -> Value {
+fn node_json(view: &AdminView) -> Value {
     let (shared, config) = (&view.shared, &view.config);
     let loading = shared.loading.bytes();
     let cores = view.cores.iter().enumerate();
-    let cores: Vec<Value> = cores.map(|(core, seen)| self::core(view, core, seen)).collect();
+    let cores: Vec<Value> =
+        cores.map(|(core, core_view)| self::core(view, core, core_view)).collect();
     json!({
         "run_id": shared.run_id,
         "started_unix_ms": shared.started_unix_ms,
@@ -62,59 +63,60 @@ fn about_the_node(view: &View) -> Value {
         "sync": config.sync().name(),
         "advice": view.advice.text(),
         "loading": {
-            "is_on": shared.loading.is_on(),
+            "is_on": shared.loading.is_loading(),
             "loaded_bytes": loading.bytes_done,
             "total_bytes": loading.bytes_total,
-            "took_ms": shared.loading.took_ms(),
+            "took_ms": shared.loading.duration_ms(),
         },
         "cores": cores,
     })
 }
 
-fn core(view: &View, core: usize, seen: &CoreView) -> Value {
-    let mut json = json!({ "core": core, "silent_ms": seen.silent.as_millis() as u64 });
-    let Some(figures) = &seen.figures else { return json };
-    let [commands, bytes_in, bytes_out, turns, turns_ns] = figures.rates;
+fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
+    let mut json =
+        json!({ "core": core, "silent_ms": core_view.unresponsive_for.as_millis() as u64 });
+    let Some(metrics) = &core_view.metrics else { return json };
+    let [commands, bytes_in, bytes_out, turns, turns_ns] = metrics.rates;
     append(
         &mut json,
         json!({
-            "age_ms": view.now.mono_us.saturating_sub(seen.taken_us) / 1000,
+            "age_ms": view.now.mono_us.saturating_sub(core_view.taken_us) / 1000,
             "commands_per_s": commands.round(),
             "in_bytes_per_s": bytes_in.round(),
             "out_bytes_per_s": bytes_out.round(),
             "turns_per_s": turns.round(),
-            "busy_percent": tenths(100.0 * turns_ns / 1e9),
-            "connections": figures.clients,
-            "keys": figures.usage.keys,
-            "memory_bytes": figures.usage.memory,
-            "log_bytes": figures.usage.log_bytes,
-            "log_live_bytes": figures.usage.log_live_bytes,
-            "log_dead_bytes": figures.usage.log_dead_bytes,
-            "pool_bytes": figures.pool_bytes,
-            "compacted_bytes": figures.shard.moved_bytes,
-            "questions_served": figures.stats.served,
-            "questions_in_flight": figures.requests,
-            "request_wait_us": percentiles(&figures.stats.request_waits),
-            "message_wait_us": percentiles(&figures.stats.waits),
-            "commit_us": percentiles(&figures.storage.latency),
-            "has_failed": figures.has_failed,
-            "lacks_space": figures.lacks_space,
+            "busy_percent": round_to_tenths(100.0 * turns_ns / 1e9),
+            "connections": metrics.clients,
+            "keys": metrics.usage.keys,
+            "memory_bytes": metrics.usage.memory,
+            "log_bytes": metrics.usage.log_bytes,
+            "log_live_bytes": metrics.usage.log_live_bytes,
+            "log_dead_bytes": metrics.usage.log_dead_bytes,
+            "pool_bytes": metrics.pool_bytes,
+            "compacted_bytes": metrics.shard.moved_bytes,
+            "questions_served": metrics.stats.served,
+            "questions_in_flight": metrics.requests_in_flight,
+            "request_wait_us": percentiles(&metrics.stats.request_waits),
+            "message_wait_us": percentiles(&metrics.stats.message_waits),
+            "commit_us": percentiles(&metrics.storage.latency),
+            "has_failed": metrics.has_failed,
+            "lacks_space": metrics.lacks_space,
         }),
     );
     json
 }
 
-fn about_the_data(view: &View, whole: &Figures) -> Value {
-    let [commands, bytes_in, bytes_out, _, _] = whole.rates;
+fn data_json(view: &AdminView, total: &StatsSnapshot) -> Value {
+    let [commands, bytes_in, bytes_out, _, _] = total.rates;
     let mut latency = Histogram::default();
-    all_rows().filter_map(|row| whole.latency(row)).for_each(|one| latency.add(one));
-    let databases = whole.databases.iter().enumerate().filter(|(_, figures)| figures.keys > 0);
-    let database = |(db, figures): (usize, &DatabaseFigures)| {
-        json!({ "db": db, "keys": figures.keys,
-        "expiring_keys": figures.expires })
+    all_rows().filter_map(|row| total.latency(row)).for_each(|histogram| latency.add(histogram));
+    let databases = total.databases.iter().enumerate().filter(|(_, metrics)| metrics.keys > 0);
+    let database = |(db, metrics): (usize, &DatabaseStats)| {
+        json!({ "db": db, "keys": metrics.keys,
+        "expiring_keys": metrics.expires })
     };
     let errors: Map<String, Value> =
-        whole.errors().map(|(code, count)| (code.to_owned(), count.into())).collect();
+        total.errors().map(|(code, count)| (code.to_owned(), count.into())).collect();
     json!({
         "throughput": {
             "commands_per_s": commands.round(),
@@ -122,14 +124,14 @@ fn about_the_data(view: &View, whole: &Figures) -> Value {
             "out_bytes_per_s": bytes_out.round(),
         },
         "totals": {
-            "commands": whole.commands_processed(),
-            "connections": whole.stats.connections,
-            "in_bytes": whole.stats.bytes_in,
-            "out_bytes": whole.stats.bytes_out,
-            "keyspace_hits": whole.shard.hits,
-            "keyspace_misses": whole.shard.misses,
-            "expired_keys": whole.shard.expired,
-            "evicted_keys": whole.shard.evicted,
+            "commands": total.commands_processed(),
+            "connections": total.stats.connections,
+            "in_bytes": total.stats.bytes_in,
+            "out_bytes": total.stats.bytes_out,
+            "keyspace_hits": total.shard.hits,
+            "keyspace_misses": total.shard.misses,
+            "expired_keys": total.shard.expired,
+            "evicted_keys": total.shard.evicted,
             "errors": errors,
         },
         "latency_us": percentiles(&latency),
@@ -137,62 +139,62 @@ fn about_the_data(view: &View, whole: &Figures) -> Value {
         // client can compute the percentiles of the interval.
         "latency_ns_buckets": latency.buckets().collect::<Vec<_>>(),
         // How long requests wait before their core reads them; buckets as above.
-        "request_wait_us": percentiles(&whole.stats.request_waits),
-        "request_wait_ns_buckets": whole.stats.request_waits.buckets().collect::<Vec<_>>(),
-        "memory": memory(view, whole),
+        "request_wait_us": percentiles(&total.stats.request_waits),
+        "request_wait_ns_buckets": total.stats.request_waits.buckets().collect::<Vec<_>>(),
+        "memory": memory(view, total),
         "clients": {
-            "connected": whole.clients,
+            "connected": total.clients,
             "max": view.config.maxclients,
-            "bytes": whole.clients_memory,
-            "rejected": whole.stats.rejected,
-            "evicted": whole.stats.evicted_clients,
+            "bytes": total.clients_memory,
+            "rejected": total.stats.rejected,
+            "evicted": total.stats.evicted_clients,
         },
-        "keys": whole.usage.keys,
+        "keys": total.usage.keys,
         "databases": databases.map(database).collect::<Vec<_>>(),
-        "pool": pool(whole),
-        "recovery": recovery(&whole.recovery, view.shared.loading.took_ms()),
-        "commands": commands_by_name(whole),
+        "pool": pool(total),
+        "recovery": recovery(&total.recovery, view.shared.loading.duration_ms()),
+        "commands": command_stats_json(total),
     })
 }
 
-fn memory(view: &View, whole: &Figures) -> Value {
+fn memory(view: &AdminView, total: &StatsSnapshot) -> Value {
     let shared = &view.shared;
     json!({
-        "used_bytes": whole.used_memory(),
-        "peak_bytes": shared.note_used_memory(whole.used_memory()),
+        "used_bytes": total.used_memory(),
+        "peak_bytes": shared.update_memory_peak(total.used_memory()),
         "rss_bytes": shared.rss_bytes.load(Ordering::Relaxed),
         "max_bytes": view.config.maxmemory,
         "policy": view.config.maxmemory_policy.name(),
         "system_bytes": shared.host.memory_bytes,
-        "index_bytes": whole.usage.index_bytes,
-        "tables_bytes": whole.usage.other_bytes,
-        "clients_bytes": whole.clients_memory,
+        "index_bytes": total.usage.index_bytes,
+        "tables_bytes": total.usage.other_bytes,
+        "clients_bytes": total.clients_memory,
     })
 }
 
-fn pool(whole: &Figures) -> Value {
+fn pool(total: &StatsSnapshot) -> Value {
     json!({
-        "mode": whole.pool_mode,
-        "bytes": whole.pool_bytes,
-        "extent_bytes": whole.extent_bytes,
-        "log_bytes": whole.usage.log_bytes,
-        "log_live_bytes": whole.usage.log_live_bytes,
-        "log_dead_bytes": whole.usage.log_dead_bytes,
-        "log_free_bytes": whole.usage.log_free_bytes,
-        "compacted_records": whole.shard.moved,
-        "compacted_bytes": whole.shard.moved_bytes,
-        "commits": whole.storage.commits,
-        "committed_bytes": whole.storage.bytes,
-        "commit_us": percentiles(&whole.storage.latency),
-        "syncs": whole.storage.syncs,
-        "syncs_delayed": whole.storage.syncs_delayed,
-        "growths_failed": whole.storage.growths_failed,
-        "scrub_passes": whole.scrub.passes,
-        "scrub_damaged": whole.scrub.damaged,
+        "mode": total.pool_mode,
+        "bytes": total.pool_bytes,
+        "extent_bytes": total.extent_bytes,
+        "log_bytes": total.usage.log_bytes,
+        "log_live_bytes": total.usage.log_live_bytes,
+        "log_dead_bytes": total.usage.log_dead_bytes,
+        "log_free_bytes": total.usage.log_free_bytes,
+        "compacted_records": total.shard.moved,
+        "compacted_bytes": total.shard.moved_bytes,
+        "commits": total.storage.commits,
+        "committed_bytes": total.storage.bytes,
+        "commit_us": percentiles(&total.storage.latency),
+        "syncs": total.storage.syncs,
+        "syncs_delayed": total.storage.syncs_delayed,
+        "growths_failed": total.storage.growths_failed,
+        "scrub_passes": total.scrub.passes,
+        "scrub_damaged": total.scrub.damaged,
     })
 }
 
-fn recovery(recovery: &RecoveryFigures, took_ms: u64) -> Value {
+fn recovery(recovery: &RecoveryStats, took_ms: u64) -> Value {
     json!({
         "records": recovery.records,
         "bytes": recovery.bytes,
@@ -205,20 +207,20 @@ fn recovery(recovery: &RecoveryFigures, took_ms: u64) -> Value {
 }
 
 /// Stats of the commands that were called, by descending p99 latency.
-fn commands_by_name(whole: &Figures) -> Vec<Value> {
+fn command_stats_json(total: &StatsSnapshot) -> Vec<Value> {
     let called =
-        all_rows().map(|row| (row, whole.command(row))).filter(|(_, counted)| !counted.is_empty());
+        all_rows().map(|row| (row, total.command(row))).filter(|(_, stats)| !stats.is_empty());
     let mut all: Vec<(u64, Value)> = called
-        .map(|(row, counted)| {
-            let latency = whole.latency(row);
+        .map(|(row, stats)| {
+            let latency = total.latency(row);
             let slowest = latency.map_or(0, |latency| latency.percentile_ns(99.0));
             let json = json!({
                 "name": row.spec.name,
-                "calls": counted.calls,
-                "rejected": counted.rejected,
-                "failed": counted.failed,
-                "total_ms": counted.ns / 1_000_000,
-                "mean_us": tenths(counted.ns as f64 / 1e3 / counted.calls.max(1) as f64),
+                "calls": stats.calls,
+                "rejected": stats.rejected,
+                "failed": stats.failed,
+                "total_ms": stats.ns / 1_000_000,
+                "mean_us": round_to_tenths(stats.ns as f64 / 1e3 / stats.calls.max(1) as f64),
                 "latency_us": latency.map(percentiles),
             });
             (slowest, json)
@@ -229,30 +231,30 @@ fn commands_by_name(whole: &Figures) -> Vec<Value> {
 }
 
 fn percentiles(latency: &Histogram) -> Value {
-    let us = |percent| tenths(latency.percentile_ns(percent) as f64 / 1e3);
+    let us = |percent| round_to_tenths(latency.percentile_ns(percent) as f64 / 1e3);
     json!({ "count": latency.total(), "p50": us(50.0), "p99": us(99.0), "p999": us(99.9),
         "max": us(100.0) })
 }
 
 /// Rounds to one decimal place.
-pub(super) fn tenths(number: f64) -> f64 {
+pub(super) fn round_to_tenths(number: f64) -> f64 {
     (10.0 * number).round() / 10.0
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::tests::trial;
+    use crate::admin::tests::test_view;
 
     #[test]
-    fn health_says_what_is_known() {
+    fn health_gains_fields_as_cores_report() {
         // Each startup step only adds fields: no view, some cores have reported, all have.
         let names = |health: &Value| {
             health.as_object().expect("an object").keys().cloned().collect::<Vec<_>>()
         };
-        let mut view = trial(2);
+        let mut view = test_view(2);
         let all = health(Some(&view));
-        view.cores[0].figures = None;
+        view.cores[0].metrics = None;
         let (starting, some) = (health(None), health(Some(&view)));
         assert_eq!(starting["state"], "starting");
         for (less, more) in [(&starting, &some), (&some, &all)] {

@@ -3,63 +3,63 @@
 
 use serde_json::{Value, json};
 
-use super::View;
-use crate::core::metrics::hot_keys::{KeyFigures, LargeKey, top};
+use super::AdminView;
+use crate::core::metrics::hot_keys::{KeyStats, LargeKey, top_keys};
 
 /// How long the cores keep collecting after a request, in microseconds.
-pub(super) const SHOWN_US: u64 = 10_000_000;
+pub(super) const TRACKING_US: u64 = 10_000_000;
 /// The maximum length of each list.
-const SHOWN: usize = 10;
+const LIST_LEN_MAX: usize = 10;
 /// Keys are truncated to this many characters.
 const KEY_CHARS_MAX: usize = 80;
 
-fn text(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let mut shown: String = text.chars().take(KEY_CHARS_MAX).collect();
-    if shown.len() < text.len() {
+fn truncated_text(bytes: &[u8]) -> String {
+    let full = String::from_utf8_lossy(bytes);
+    let mut shown: String = full.chars().take(KEY_CHARS_MAX).collect();
+    if shown.len() < full.len() {
         shown.push('…');
     }
     shown
 }
 
 /// Keys with their cost, in time or bytes.
-type Keys = Vec<(Vec<u8>, u64)>;
+type KeyCosts = Vec<(Vec<u8>, u64)>;
 
 /// Builds the lists. They are empty until a core starts collecting.
-pub(super) fn keys(view: Option<&View>) -> Value {
+pub(super) fn keys(view: Option<&AdminView>) -> Value {
     let cores = view.into_iter().flat_map(|view| &view.cores);
-    let figures = cores.filter_map(|core| core.figures.as_ref()?.keys.as_deref());
-    let figures: Vec<&KeyFigures> = figures.collect();
-    let together = |of: &dyn Fn(&KeyFigures) -> Keys| {
-        top(figures.iter().flat_map(|figures| of(figures)).collect(), SHOWN)
+    let stats = cores.filter_map(|core| core.metrics.as_ref()?.keys.as_deref());
+    let stats: Vec<&KeyStats> = stats.collect();
+    let merge_top = |of: &dyn Fn(&KeyStats) -> KeyCosts| {
+        top_keys(stats.iter().flat_map(|stats| of(stats)).collect(), LIST_LEN_MAX)
     };
-    let by_time = together(&|figures| figures.hot.by_time.clone());
-    let by_bytes = together(&|figures| figures.hot.by_bytes.clone());
-    let all_ns: u64 = figures.iter().map(|figures| figures.hot.all.ns).sum();
-    let mut largest: Vec<&LargeKey> = figures.iter().flat_map(|figures| &figures.largest).collect();
+    let by_time = merge_top(&|stats| stats.hot.by_time.clone());
+    let by_bytes = merge_top(&|stats| stats.hot.by_bytes.clone());
+    let all_ns: u64 = stats.iter().map(|stats| stats.hot.all.ns).sum();
+    let mut largest: Vec<&LargeKey> = stats.iter().flat_map(|stats| &stats.largest).collect();
     largest.sort_by_key(|key| std::cmp::Reverse(key.bytes));
-    let mut slow: Vec<_> = figures.iter().flat_map(|figures| &figures.slow).collect();
+    let mut slow: Vec<_> = stats.iter().flat_map(|stats| &stats.slow).collect();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
     let large = |key: &&LargeKey| {
         json!({
-            "key": text(&key.key), "db": key.db.0, "type": key.kind, "bytes": key.bytes,
+            "key": truncated_text(&key.key), "db": key.db.0, "type": key.kind, "bytes": key.bytes,
         })
     };
     json!({
-        "counted_ms": figures.iter().map(|figures| figures.hot.took_us / 1000).max(),
+        "counted_ms": stats.iter().map(|stats| stats.hot.duration_us / 1000).max(),
         "by_time": by_time.iter().map(|(key, ns)| json!({
-            "key": text(key),
+            "key": truncated_text(key),
             "us": ns / 1000,
             "percent": (1000 * ns / all_ns.max(1)) as f64 / 10.0,
         })).collect::<Vec<_>>(),
         "by_traffic": by_bytes.iter().map(|(key, bytes)| json!({
-            "key": text(key),
+            "key": truncated_text(key),
             "bytes": bytes,
         })).collect::<Vec<_>>(),
-        "largest": largest.iter().take(SHOWN).map(large).collect::<Vec<_>>(),
+        "largest": largest.iter().take(LIST_LEN_MAX).map(large).collect::<Vec<_>>(),
         // Only the first two arguments are shown, so that values are not exposed.
-        "slowest": slow.iter().take(SHOWN).map(|entry| json!({
-            "command": text(&entry.words.iter().take(2).cloned().collect::<Vec<_>>().join(&b' ')),
+        "slowest": slow.iter().take(LIST_LEN_MAX).map(|entry| json!({
+            "command": truncated_text(&entry.args.iter().take(2).cloned().collect::<Vec<_>>().join(&b' ')),
             "us": entry.amount,
             "unix_s": entry.unix_s,
         })).collect::<Vec<_>>(),

@@ -13,10 +13,10 @@
 //!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
 //!
-//! This module does no I/O: it maps a path and a [`View`] to an [`Answer`]. Sockets, threads and
-//! polling the cores are in `server::http`. Every number is shown by `INFO` or is one of its inputs
-//! ([`crate::core::metrics::stats::Figures`]); nothing is counted here. `/healthz`, `/readyz` and
-//! `/livez` are aliases with the names that Kubernetes' own components use.
+//! This module does no I/O: it maps a path and a [`AdminView`] to an [`AdminResponse`]. Sockets,
+//! threads and polling the cores are in `server::http`. Every number is shown by `INFO` or is one
+//! of its inputs ([`crate::core::metrics::stats::Figures`]); nothing is counted here. `/healthz`,
+//! `/readyz` and `/livez` are aliases with the names that Kubernetes' own components use.
 
 mod advice;
 mod cluster;
@@ -31,11 +31,11 @@ mod view;
 
 use bytes::Bytes;
 
-use crate::origin::Now;
+use crate::origin::TurnTime;
 
-pub use advice::Advice;
-pub use history::{EVERY, History};
-pub use view::{CoreView, View};
+pub use advice::ShardCountAdvisor;
+pub use history::{MetricsHistory, SAMPLE_INTERVAL};
+pub use view::{AdminView, CoreView};
 
 /// Restricts the browser to loading the status page and its data.
 pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; \
@@ -62,7 +62,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// The response to an HTTP request.
 #[derive(Debug)]
-pub struct Answer {
+pub struct AdminResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The media type of the body.
@@ -71,32 +71,32 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl AdminResponse {
     fn new(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Self {
         Self { status, content_type, body: body.into() }
     }
 
     /// The response to any method other than GET and HEAD.
     #[must_use]
-    pub fn not_allowed() -> Self {
+    pub fn method_not_allowed() -> Self {
         Self::new(405, TEXT, "Only GET and HEAD are answered here.\n")
     }
 }
 
 /// How long the cores must collect key statistics for this path, in microseconds, if at all.
 #[must_use]
-pub fn keys_wanted_us(path: &str) -> Option<u64> {
-    (what(path) == Some(What::Keys)).then_some(keys::SHOWN_US)
+pub fn key_tracking_us(path: &str) -> Option<u64> {
+    (route(path) == Some(AdminRoute::Keys)).then_some(keys::TRACKING_US)
 }
 
 /// Whether the response depends on the node's state, so that the caller must poll the cores first.
 #[must_use]
-pub fn is_about_the_node(path: &str) -> bool {
-    !matches!(path, "/") && what(path).is_some()
+pub fn needs_core_metrics(path: &str) -> bool {
+    !matches!(path, "/") && route(path).is_some()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum What {
+enum AdminRoute {
     Page,
     Metrics,
     Health,
@@ -108,72 +108,81 @@ enum What {
     Live,
 }
 
-fn what(path: &str) -> Option<What> {
+fn route(path: &str) -> Option<AdminRoute> {
     Some(match path {
-        "/" => What::Page,
-        "/metrics" => What::Metrics,
-        "/health" | "/healthz" => What::Health,
-        "/history" => What::History,
-        "/keys" => What::Keys,
-        "/ready" | "/readyz" => What::Ready,
-        "/serving" => What::Serving,
-        "/started" => What::Started,
-        "/live" | "/livez" => What::Live,
+        "/" => AdminRoute::Page,
+        "/metrics" => AdminRoute::Metrics,
+        "/health" | "/healthz" => AdminRoute::Health,
+        "/history" => AdminRoute::History,
+        "/keys" => AdminRoute::Keys,
+        "/ready" | "/readyz" => AdminRoute::Ready,
+        "/serving" => AdminRoute::Serving,
+        "/started" => AdminRoute::Started,
+        "/live" | "/livez" => AdminRoute::Live,
         _ => return None,
     })
 }
 
 /// Handles a GET of `path`. `view` is `None` early in startup.
 #[must_use]
-pub fn respond(path: &str, view: Option<&View>) -> Answer {
-    let Some(what) = what(path) else {
-        return Answer::new(
+pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
+    let Some(endpoint) = route(path) else {
+        return AdminResponse::new(
             404,
             TEXT,
             "Here are /, /metrics, /health, /history, /keys, /ready, /serving, /started and /live.\n",
         );
     };
-    match what {
-        What::Page => Answer::new(200, "text/html; charset=utf-8", PAGE),
-        What::Metrics => metrics(view),
-        What::Health => Answer::new(200, JSON, pretty(&health::health(view))),
-        What::History => {
+    match endpoint {
+        AdminRoute::Page => AdminResponse::new(200, "text/html; charset=utf-8", PAGE),
+        AdminRoute::Metrics => metrics(view),
+        AdminRoute::Health => AdminResponse::new(200, JSON, pretty_json(&health::health(view))),
+        AdminRoute::History => {
             let history = view.map_or_else(
-                || History::default().json(Now::default()),
+                || MetricsHistory::default().json(TurnTime::default()),
                 |view| view.history.json(view.now),
             );
-            Answer::new(200, JSON, format!("{history}\n"))
+            AdminResponse::new(200, JSON, format!("{history}\n"))
         }
-        What::Keys => Answer::new(200, JSON, pretty(&keys::keys(view))),
-        What::Ready | What::Serving | What::Started => {
+        AdminRoute::Keys => AdminResponse::new(200, JSON, pretty_json(&keys::keys(view))),
+        AdminRoute::Ready | AdminRoute::Serving | AdminRoute::Started => {
             let (state, reasons) = state::state(view);
             let body = serde_json::json!({ "state": state.name(), "reasons": reasons });
-            let is_so = state == state::State::Ready
-                || what != What::Ready && state == state::State::RefusingWrites
-                || what == What::Started && view.is_some_and(state::is_kept_by_cluster);
-            Answer::new(if is_so { 200 } else { 503 }, JSON, pretty(&body))
+            let is_ok = state == state::ReadinessState::Ready
+                || endpoint != AdminRoute::Ready && state == state::ReadinessState::RefusingWrites
+                || endpoint == AdminRoute::Started
+                    && view.is_some_and(state::is_waiting_for_cluster);
+            AdminResponse::new(if is_ok { 200 } else { 503 }, JSON, pretty_json(&body))
         }
-        What::Live => {
-            let silent = view.map(state::silent_cores).unwrap_or_default();
-            let body = serde_json::json!({ "live": silent.is_empty(), "silent_cores": silent });
-            Answer::new(if silent.is_empty() { 200 } else { 503 }, JSON, pretty(&body))
+        AdminRoute::Live => {
+            let unresponsive = view.map(state::hung_cores).unwrap_or_default();
+            let body = serde_json::json!({ "live": unresponsive.is_empty(), "silent_cores": unresponsive });
+            AdminResponse::new(
+                if unresponsive.is_empty() { 200 } else { 503 },
+                JSON,
+                pretty_json(&body),
+            )
         }
     }
 }
 
-fn pretty(value: &serde_json::Value) -> String {
+fn pretty_json(value: &serde_json::Value) -> String {
     format!("{value:#}\n")
 }
 
-fn metrics(view: Option<&View>) -> Answer {
-    let Some((view, whole)) = view.and_then(|view| Some((view, view.whole()?))) else {
-        return Answer::new(503, TEXT, "The cores do not say yet how they are: the node starts.\n");
+fn metrics(view: Option<&AdminView>) -> AdminResponse {
+    let Some((view, total)) = view.and_then(|view| Some((view, view.total_metrics()?))) else {
+        return AdminResponse::new(
+            503,
+            TEXT,
+            "The cores do not say yet how they are: the node starts.\n",
+        );
     };
-    let mut exposition = exposition::Exposition::default();
-    eagle_metrics::write(view, &whole, &mut exposition);
+    let mut exposition = exposition::MetricsWriter::default();
+    eagle_metrics::write(view, &total, &mut exposition);
     cluster::write(view, &mut exposition);
-    redis_metrics::write(view, whole, &mut exposition);
-    Answer::new(200, exposition::CONTENT_TYPE, exposition.into_text())
+    redis_metrics::write(view, total, &mut exposition);
+    AdminResponse::new(200, exposition::CONTENT_TYPE, exposition.into_text())
 }
 
 #[cfg(test)]
@@ -187,25 +196,25 @@ mod tests {
         config::Config,
         core::{CoreConfig, metrics::stats::ClusterAvailability},
         origin::CoreId,
-        shared::{Shared, heartbeat::Heartbeat},
+        shared::{SharedState, heartbeat::CoreHeartbeats},
     };
 
     /// A view of a node with `cores` empty cores, all of which have reported their metrics.
-    pub(super) fn trial(cores: u16) -> View {
-        let shared = Arc::new(Shared::new(Config::default(), 1, 1_700_000_000_000, 1));
-        let mut view = View::new(Arc::clone(&shared), cores);
+    pub(super) fn test_view(cores: u16) -> AdminView {
+        let shared = Arc::new(SharedState::new(Config::default(), 1, 1_700_000_000_000, 1));
+        let mut view = AdminView::new(Arc::clone(&shared), cores);
         for (index, core) in (0..cores).zip(&mut view.cores) {
             let config = CoreConfig::small(index, cores);
             let shard = Shard::new(config.shard.clone()).expect("memory for a shard");
-            core.figures = Some(
+            core.metrics = Some(
                 crate::core::Core::with_shard(&config, Arc::clone(&shared), shard)
-                    .figures(view.now),
+                    .stats_snapshot(view.now),
             );
         }
         view
     }
 
-    fn status(path: &str, view: &View) -> u16 {
+    fn status(path: &str, view: &AdminView) -> u16 {
         respond(path, Some(view)).status
     }
 
@@ -217,13 +226,13 @@ mod tests {
             [200; 5]
         );
         assert_eq!(["/ready", "/metrics"].map(|path| respond(path, None).status), [503; 2]);
-        let mut view = trial(2);
+        let mut view = test_view(2);
         assert_eq!(
             ["/livez", "/healthz", "/readyz", "/metrics", "/history"]
                 .map(|path| status(path, &view)),
             [200; 5]
         );
-        view.cores[1].figures = None;
+        view.cores[1].metrics = None;
         assert_eq!(
             ["/ready", "/metrics", "/health"].map(|path| status(path, &view)),
             [503, 503, 200]
@@ -232,9 +241,9 @@ mod tests {
             ["/metrics/", "/healthzz", "", "/page.html"].map(|path| status(path, &view)),
             [404; 4]
         );
-        let mut loading = trial(1);
-        let mut shared = Shared::new(Config::default(), 1, 1_700_000_000_000, 1);
-        shared.loading = crate::shared::loading::Loading::begin(&[true], 1_700_000_000_000);
+        let mut loading = test_view(1);
+        let mut shared = SharedState::new(Config::default(), 1, 1_700_000_000_000, 1);
+        shared.loading = crate::shared::loading::LoadingProgress::begin(&[true], 1_700_000_000_000);
         loading.shared = Arc::new(shared);
         let paths = ["/live", "/ready", "/serving", "/metrics"];
         assert_eq!(paths.map(|path| status(path, &loading)), [200, 503, 503, 200]);
@@ -246,28 +255,28 @@ mod tests {
     fn ready_says_why_it_is_not() {
         // The body gives the reason for refused writes and for shutdown. An unresponsive core does
         // not affect readiness, but fails the liveness check after a minute.
-        let reasons = |view: &View| {
-            let answer = respond("/ready", Some(view));
-            let body: serde_json::Value = serde_json::from_slice(&answer.body).expect("JSON");
+        let reasons = |view: &AdminView| {
+            let response = respond("/ready", Some(view));
+            let body: serde_json::Value = serde_json::from_slice(&response.body).expect("JSON");
             (
-                answer.status,
+                response.status,
                 body["state"].as_str().expect("a text").to_owned(),
                 body["reasons"].to_string(),
             )
         };
-        let mut view = trial(2);
+        let mut view = test_view(2);
         assert_eq!(reasons(&view).0, 200);
-        view.cores[1].silent = Duration::from_secs(59);
+        view.cores[1].unresponsive_for = Duration::from_secs(59);
         assert_eq!((reasons(&view).0, status("/live", &view)), (200, 200));
-        view.cores[1].silent = Duration::from_secs(61);
+        view.cores[1].unresponsive_for = Duration::from_secs(61);
         assert_eq!(status("/live", &view), 503);
-        view.cores[1].figures.as_mut().expect("the core has reported").lacks_space = true;
-        let (code, state, why) = reasons(&view);
+        view.cores[1].metrics.as_mut().expect("the core has reported").lacks_space = true;
+        let (code, state, reason) = reasons(&view);
         assert_eq!((code, state.as_str()), (503, "refusing_writes"));
-        assert!(why.contains("core 1") && why.contains("space"), "{why}");
-        view.cores[0].figures.as_mut().expect("the core has reported").has_failed = true;
-        let (_, _, why) = reasons(&view);
-        assert!(why.contains("core 0") && why.contains("restart"), "{why}");
+        assert!(reason.contains("core 1") && reason.contains("space"), "{reason}");
+        view.cores[0].metrics.as_mut().expect("the core has reported").has_failed = true;
+        let (_, _, reason) = reasons(&view);
+        assert!(reason.contains("core 0") && reason.contains("restart"), "{reason}");
         view.is_draining = true;
         assert_eq!(reasons(&view).1, "draining");
         assert_eq!(status("/live", &view), 200, "who ends is not to be killed for it");
@@ -277,25 +286,25 @@ mod tests {
     fn a_node_that_does_not_serve_its_keys_is_alive_and_not_ready() {
         // The cause is a stuck core or a cluster that is down. If reads are still allowed,
         // `/serving` succeeds.
-        let probes = |view: &View| {
+        let probes = |view: &AdminView| {
             ["/ready", "/serving", "/started", "/live"].map(|path| status(path, view))
         };
-        let mut view = trial(2);
-        let mut shared = Shared::new(Config::default(), 1, 1_700_000_000_000, 1);
-        shared.pulse = Heartbeat::of(2);
-        shared.pulse.set_stuck(CoreId(1), true);
+        let mut view = test_view(2);
+        let mut shared = SharedState::new(Config::default(), 1, 1_700_000_000_000, 1);
+        shared.heartbeat = CoreHeartbeats::new(2);
+        shared.heartbeat.set_stuck(CoreId(1), true);
         view.shared = Arc::new(shared);
         assert_eq!(probes(&view), [503, 503, 503, 200]);
         let body = respond("/ready", Some(&view)).body;
         let body = String::from_utf8_lossy(&body);
         assert!(body.contains("not_serving") && body.contains("core 1 is stuck"), "{body}");
-        view.shared.pulse.set_stuck(CoreId(1), false);
+        view.shared.heartbeat.set_stuck(CoreId(1), false);
         assert_eq!(probes(&view), [200; 4]);
         for (serves, expected) in [
             (ClusterAvailability::Nothing, [503, 503, 200, 200]),
             (ClusterAvailability::Reads, [503, 200, 200, 200]),
         ] {
-            view.cores[0].figures.as_mut().expect("the core has reported").serves = serves;
+            view.cores[0].metrics.as_mut().expect("the core has reported").availability = serves;
             assert_eq!(probes(&view), expected, "{serves:?}");
             let body = respond("/ready", Some(&view)).body;
             assert!(String::from_utf8_lossy(&body).contains("0 of 16384 slots"), "{body:?}");
@@ -306,10 +315,10 @@ mod tests {
     fn memory_that_cannot_be_freed_refuses_writes() {
         // A core has no memory for writes and nothing can be evicted. Once something can, the node
         // is ready.
-        use crate::shared::budget::MemoryPart;
-        let view = trial(1);
+        use crate::shared::budget::CoreUsage;
+        let view = test_view(1);
         let (before, part) =
-            (MemoryPart::default(), MemoryPart { bytes: 2000, ..MemoryPart::default() });
+            (CoreUsage::default(), CoreUsage { bytes: 2000, ..CoreUsage::default() });
         view.shared.budget.replace(before, part);
         assert_eq!(status("/ready", &view), 200);
         let mut view = view;
@@ -319,17 +328,17 @@ mod tests {
             200,
             "the excess may be dead records, which do not block writes"
         );
-        view.cores[0].figures.as_mut().expect("the core has reported").lacks_memory = true;
-        let answer = respond("/ready", Some(&view));
+        view.cores[0].metrics.as_mut().expect("the core has reported").lacks_memory = true;
+        let response = respond("/ready", Some(&view));
         assert!(
-            answer.status == 503 && String::from_utf8_lossy(&answer.body).contains("maxmemory")
+            response.status == 503 && String::from_utf8_lossy(&response.body).contains("maxmemory")
         );
         assert_eq!(
             status("/serving", &view),
             200,
             "clients must be able to connect to delete keys"
         );
-        view.shared.budget.replace(part, MemoryPart { can_make_room: true, ..part });
+        view.shared.budget.replace(part, CoreUsage { can_free: true, ..part });
         assert_eq!(status("/ready", &view), 200);
     }
 

@@ -7,13 +7,13 @@
 
 use std::collections::HashMap;
 
-use super::{View, exposition::Exposition, state};
+use super::{AdminView, exposition::MetricsWriter, state};
 use crate::{
     REDIS_VERSION,
-    command::{cluster::info_text, info::NodeFigures},
+    command::{cluster::info_text, info::InfoContext},
     core::metrics::{
-        latency_events::Event,
-        stats::{ClusterAvailability, Figures},
+        latency_events::LatencyEvent,
+        stats::{ClusterAvailability, StatsSnapshot},
     },
     table::all_rows,
 };
@@ -184,17 +184,17 @@ const FIELDS: &[(&str, &str, MetricKind)] = &[
     ("acl_access_denied_channel", "acl_access_denied_channel_total", Counter),
 ];
 
-/// Writes all Redis-compatible metrics. `whole` is the sum over all cores.
-pub(super) fn write(view: &View, whole: Figures, exposition: &mut Exposition) {
+/// Writes all Redis-compatible metrics. `total` is the sum over all cores.
+pub(super) fn write(view: &AdminView, total: StatsSnapshot, exposition: &mut MetricsWriter) {
     let cores = view.cores.len();
-    let node = NodeFigures {
+    let node = InfoContext {
         shared: &view.shared,
         config: &view.config,
-        figures: whole,
+        metrics: total,
         cores,
         now: view.now,
     };
-    let text = node.everything();
+    let text = node.all_sections_text();
     let info: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
     exposition.gauge(
         "redis_up",
@@ -209,12 +209,12 @@ pub(super) fn write(view: &View, whole: Figures, exposition: &mut Exposition) {
             Gauge => exposition.gauge(&name, &help, value),
         }
     }
-    about_the_instance(view, &info, exposition);
-    replication(&info, exposition);
+    write_instance_metrics(view, &info, exposition);
+    write_replication_metrics(&info, exposition);
     cluster(view, exposition);
-    commands(&node, exposition);
-    slow(&node, exposition);
-    databases(&node.figures, exposition);
+    write_command_metrics(&node, exposition);
+    write_slowlog_metrics(&node, exposition);
+    write_database_metrics(&node.metrics, exposition);
 }
 
 /// Parses the value of an `INFO` field as a number.
@@ -226,19 +226,23 @@ fn number(value: &str) -> Option<f64> {
     }
 }
 
-fn about_the_instance(view: &View, info: &HashMap<&str, &str>, exposition: &mut Exposition) {
-    let of = |field: &'static str| (field, info.get(field).copied().unwrap_or_default());
+fn write_instance_metrics(
+    view: &AdminView,
+    info: &HashMap<&str, &str>,
+    exposition: &mut MetricsWriter,
+) {
+    let info_field = |field: &'static str| (field, info.get(field).copied().unwrap_or_default());
     let labels = [
-        of("role"),
+        info_field("role"),
         ("redis_version", REDIS_VERSION),
-        of("redis_build_id"),
-        of("redis_mode"),
-        of("os"),
-        of("maxmemory_policy"),
-        of("tcp_port"),
-        of("run_id"),
-        of("process_id"),
-        of("master_replid"),
+        info_field("redis_build_id"),
+        info_field("redis_mode"),
+        info_field("os"),
+        info_field("maxmemory_policy"),
+        info_field("tcp_port"),
+        info_field("run_id"),
+        info_field("process_id"),
+        info_field("master_replid"),
     ];
     exposition
         .gauges("redis_instance_info", "What the node is, in its labels; always 1.")
@@ -268,13 +272,13 @@ fn about_the_instance(view: &View, info: &HashMap<&str, &str>, exposition: &mut 
         f64::from(config.maxclients),
     );
     // The exporter's metrics about itself. Here a scrape is the admin thread polling the cores.
-    let looks = view.collected as f64;
+    let scrapes = view.poll_count as f64;
     exposition.counter(
         "redis_exporter_scrapes_total",
         "How often the admin port has asked how the node is.",
-        looks,
+        scrapes,
     );
-    let took_s = view.collecting.as_secs_f64();
+    let took_s = view.poll_duration.as_secs_f64();
     let help = "How long the cores took to say how they are, in seconds.";
     exposition.gauge("redis_exporter_last_scrape_duration_seconds", help, took_s);
     let help = "Whether the last look failed, always 0: if it had, this would not be here.";
@@ -282,17 +286,22 @@ fn about_the_instance(view: &View, info: &HashMap<&str, &str>, exposition: &mut 
 }
 
 /// Writes the metrics of the link to this node's primary, and of its replicas.
-fn replication(info: &HashMap<&str, &str>, exposition: &mut Exposition) {
-    let of = |field| info.get(field).copied().unwrap_or_default();
+fn write_replication_metrics(info: &HashMap<&str, &str>, exposition: &mut MetricsWriter) {
+    let info_field = |field| info.get(field).copied().unwrap_or_default();
     if info.contains_key("master_host") {
-        let server = [("master_host", of("master_host")), ("master_port", of("master_port"))];
-        let is_up = f64::from(u8::from(of("master_link_status") == "up"));
+        let server = [
+            ("master_host", info_field("master_host")),
+            ("master_port", info_field("master_port")),
+        ];
+        let is_up = f64::from(u8::from(info_field("master_link_status") == "up"));
         let help = "1 while the link to the server that this one follows is up.";
         exposition.gauges("redis_master_link_up", help).add(&server, is_up);
         for field in ["master_last_io_seconds_ago", "master_sync_in_progress", "slave_repl_offset"]
         {
             let (name, help) = (format!("redis_{field}"), format!("The field {field} of INFO."));
-            exposition.gauges(&name, &help).add(&server, number(of(field)).unwrap_or_default());
+            exposition
+                .gauges(&name, &help)
+                .add(&server, number(info_field(field)).unwrap_or_default());
         }
         let [host, port] = server;
         exposition
@@ -300,7 +309,7 @@ fn replication(info: &HashMap<&str, &str>, exposition: &mut Exposition) {
                 "redis_slave_info",
                 "The server that this one follows, in its labels; always 1.",
             )
-            .add(&[host, port, ("read_only", of("slave_read_only"))], 1.0);
+            .add(&[host, port, ("read_only", info_field("slave_read_only"))], 1.0);
     }
     let replicas: Vec<HashMap<&str, &str>> = (0..)
         .map_while(|index| info.get(&*format!("slave{index}")))
@@ -316,19 +325,22 @@ fn replication(info: &HashMap<&str, &str>, exposition: &mut Exposition) {
     ] {
         let mut family = exposition.gauges(name, help);
         for replica in &replicas {
-            let of = |field| replica.get(field).copied().unwrap_or_default();
-            let labels =
-                [("slave_ip", of("ip")), ("slave_port", of("port")), ("slave_state", of("state"))];
-            family.add(&labels, number(of(field)).unwrap_or_default());
+            let info_field = |field| replica.get(field).copied().unwrap_or_default();
+            let labels = [
+                ("slave_ip", info_field("ip")),
+                ("slave_port", info_field("port")),
+                ("slave_state", info_field("state")),
+            ];
+            family.add(&labels, number(info_field(field)).unwrap_or_default());
         }
     }
 }
 
 /// Writes the fields of `CLUSTER INFO`, in cluster mode.
-fn cluster(view: &View, exposition: &mut Exposition) {
-    let Some(cluster) = view.shared.cluster.view() else { return };
-    let serves = state::cores_serve(view) == ClusterAvailability::Everything;
-    let text = info_text(&view.shared, (&cluster, serves), &view.config, view.now.unix.0);
+fn cluster(view: &AdminView, exposition: &mut MetricsWriter) {
+    let Some(cluster_view) = view.shared.cluster.view() else { return };
+    let serves = state::cluster_availability(view) == ClusterAvailability::Everything;
+    let text = info_text(&view.shared, (&cluster_view, serves), &view.config, view.now.unix.0);
     for (field, value) in text.lines().filter_map(|line| line.split_once(':')) {
         let metric = match field {
             "cluster_stats_messages_sent" => "cluster_messages_sent_total",
@@ -342,16 +354,20 @@ fn cluster(view: &View, exposition: &mut Exposition) {
 }
 
 /// The slow log and the latency monitor, as `SLOWLOG` and `LATENCY LATEST` show them.
-fn slow(node: &NodeFigures<'_>, exposition: &mut Exposition) {
-    let (id, us) = node.figures.last_slow.unwrap_or_default();
-    exposition.gauge("redis_slowlog_length", "Commands in the slow log.", node.figures.slow as f64);
+fn write_slowlog_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter) {
+    let (id, us) = node.metrics.last_slow.unwrap_or_default();
+    exposition.gauge(
+        "redis_slowlog_length",
+        "Commands in the slow log.",
+        node.metrics.slowlog_len as f64,
+    );
     exposition.gauge("redis_slowlog_last_id", "The number of the newest of them.", id as f64);
     let help = "How long that took, in seconds.";
     exposition.gauge("redis_last_slow_execution_duration_seconds", help, us as f64 / 1e6);
     let latency_events = || {
-        Event::ALL
+        LatencyEvent::ALL
             .into_iter()
-            .zip(node.figures.latency_events)
+            .zip(node.metrics.latency_events)
             .filter_map(|(event, spike)| Some((event, spike?)))
     };
     let help = "When the latency monitor last saw a spike of this event, in seconds since 1970.";
@@ -365,25 +381,25 @@ fn slow(node: &NodeFigures<'_>, exposition: &mut Exposition) {
     });
 }
 
-fn commands(node: &NodeFigures<'_>, exposition: &mut Exposition) {
+fn write_command_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter) {
     const US: f64 = 1e3;
-    let counted = || {
+    let called = || {
         all_rows()
-            .map(|row| (row.spec.name, node.figures.command(row)))
-            .filter(|(_, one)| !one.is_empty())
+            .map(|row| (row.spec.name, node.metrics.command(row)))
+            .filter(|(_, stats)| !stats.is_empty())
     };
     let mut calls = exposition.counters("redis_commands_total", "Calls of each command.");
-    counted().for_each(|(cmd, one)| calls.add(&[("cmd", cmd)], one.calls as f64));
+    called().for_each(|(cmd, stats)| calls.add(&[("cmd", cmd)], stats.calls as f64));
     let help = "Time of each command, in seconds.";
     let mut seconds = exposition.counters("redis_commands_duration_seconds_total", help);
-    counted().for_each(|(cmd, one)| seconds.add(&[("cmd", cmd)], one.ns as f64 / 1e9));
+    called().for_each(|(cmd, stats)| seconds.add(&[("cmd", cmd)], stats.ns as f64 / 1e9));
     let help = "Requests that were refused before they were executed, by command.";
     let mut rejected = exposition.counters("redis_commands_rejected_calls_total", help);
-    counted().for_each(|(cmd, one)| rejected.add(&[("cmd", cmd)], one.rejected as f64));
+    called().for_each(|(cmd, stats)| rejected.add(&[("cmd", cmd)], stats.rejected as f64));
     let help = "Calls that ended in an error, by command.";
     let mut failed = exposition.counters("redis_commands_failed_calls_total", help);
-    counted().for_each(|(cmd, one)| failed.add(&[("cmd", cmd)], one.failed as f64));
-    let timed = || all_rows().filter_map(|row| Some((row.spec.name, node.figures.latency(row)?)));
+    called().for_each(|(cmd, stats)| failed.add(&[("cmd", cmd)], stats.failed as f64));
+    let timed = || all_rows().filter_map(|row| Some((row.spec.name, node.metrics.latency(row)?)));
     let help = "How long the calls of each command took, in microseconds.";
     let mut latencies = exposition.histograms("redis_commands_latencies_usec", help);
     timed().for_each(|(cmd, latency)| latencies.add_histogram(&[("cmd", cmd)], latency, US));
@@ -395,46 +411,46 @@ fn commands(node: &NodeFigures<'_>, exposition: &mut Exposition) {
         percentiles.add_summary(&[("cmd", cmd)], latency, &percents, US);
     });
     let mut errors = exposition.counters("redis_errors_total", "Error replies by their code.");
-    node.figures.errors().for_each(|(code, count)| errors.add(&[("err", code)], count as f64));
+    node.metrics.errors().for_each(|(code, count)| errors.add(&[("err", code)], count as f64));
 }
 
 /// Covers every database that may have keys, so that the graph of an emptied one drops to zero.
-fn databases(figures: &Figures, exposition: &mut Exposition) {
-    let names: Vec<String> = (0..figures.databases.len()).map(|db| format!("db{db}")).collect();
-    let all = || names.iter().zip(&figures.databases);
+fn write_database_metrics(metrics: &StatsSnapshot, exposition: &mut MetricsWriter) {
+    let names: Vec<String> = (0..metrics.databases.len()).map(|db| format!("db{db}")).collect();
+    let all = || names.iter().zip(&metrics.databases);
     let mut keys = exposition.gauges("redis_db_keys", "Keys of each database.");
-    all().for_each(|(db, figures)| keys.add(&[("db", db)], figures.keys as f64));
+    all().for_each(|(db, metrics)| keys.add(&[("db", db)], metrics.keys as f64));
     let mut expiring =
         exposition.gauges("redis_db_keys_expiring", "Keys with an expiry of each database.");
-    all().for_each(|(db, figures)| expiring.add(&[("db", db)], figures.expires as f64));
+    all().for_each(|(db, metrics)| expiring.add(&[("db", db)], metrics.expires as f64));
     let help = "Time to live of the keys with an expiry on average, in seconds, by database.";
     let mut ttl = exposition.gauges("redis_db_avg_ttl_seconds", help);
-    for (db, figures) in all().filter(|(_, figures)| figures.expires > 0) {
-        ttl.add(&[("db", db)], figures.ttl_ms_total as f64 / figures.expires as f64 / 1000.0);
+    for (db, metrics) in all().filter(|(_, metrics)| metrics.expires > 0) {
+        ttl.add(&[("db", db)], metrics.ttl_ms_total as f64 / metrics.expires as f64 / 1000.0);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::{respond, tests::trial};
+    use crate::admin::{respond, tests::test_view};
 
     #[test]
     fn numbers_are_those_of_info() {
         // Every mapped field that INFO has appears as a metric with the same value. Names are
         // unique and have the exporter's form.
-        let view = trial(2);
+        let view = test_view(2);
         let text = respond("/metrics", Some(&view)).body;
         let text = String::from_utf8(text.to_vec()).expect("text");
-        let figures = view.whole().expect("all cores have reported");
-        let node = NodeFigures {
+        let metrics = view.total_metrics().expect("all cores have reported");
+        let node = InfoContext {
             shared: &view.shared,
             config: &view.config,
-            figures,
+            metrics,
             cores: 2,
             now: view.now,
         };
-        let info = node.everything();
+        let info = node.all_sections_text();
         let mut names: Vec<&str> = FIELDS.iter().map(|(_, metric, _)| *metric).collect();
         for (field, metric, _) in FIELDS {
             let Some(value) =
@@ -442,11 +458,11 @@ mod tests {
             else {
                 continue;
             };
-            let wanted = number(value).unwrap_or_else(|| panic!("{field}:{value}"));
+            let expected = number(value).unwrap_or_else(|| panic!("{field}:{value}"));
             let found = text
                 .lines()
                 .find_map(|line| line.strip_prefix(&format!("redis_{metric} "))?.parse().ok());
-            assert_eq!(found, Some(wanted), "{metric}");
+            assert_eq!(found, Some(expected), "{metric}");
         }
         names.sort_unstable();
         let count = names.len();

@@ -5,14 +5,16 @@ use std::{
     time::Duration,
 };
 
-use super::{advice::Advice, history::History};
-use crate::{config::Config, core::metrics::stats::Figures, origin::Now, shared::Shared};
+use super::{advice::ShardCountAdvisor, history::MetricsHistory};
+use crate::{
+    config::Config, core::metrics::stats::StatsSnapshot, origin::TurnTime, shared::SharedState,
+};
 
 /// A node's state, as last reported by its cores.
 #[derive(Debug)]
-pub struct View {
+pub struct AdminView {
     /// State shared by all cores.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// The current configuration.
     pub config: Arc<Config>,
     /// One entry per core, by index.
@@ -22,35 +24,35 @@ pub struct View {
     /// How often a stuck core was woken.
     pub rescues: u64,
     /// The current time.
-    pub now: Now,
+    pub now: TurnTime,
     /// The samples of the last ten minutes.
-    pub history: History,
+    pub history: MetricsHistory,
     /// Advice on the shard count.
-    pub advice: Advice,
+    pub advice: ShardCountAdvisor,
     /// How often the cores were polled.
-    pub collected: u64,
+    pub poll_count: u64,
     /// How long the last poll of the cores took.
-    pub collecting: Duration,
+    pub poll_duration: Duration,
 }
 
 /// The latest report of one core.
 #[derive(Debug, Default)]
 pub struct CoreView {
     /// Its latest metrics, or `None` if it has never reported.
-    pub figures: Option<Figures>,
+    pub metrics: Option<StatsSnapshot>,
     /// When the metrics were taken, in monotonic microseconds.
     pub taken_us: u64,
     /// How long a poll of this core has been unanswered.
-    pub silent: Duration,
+    pub unresponsive_for: Duration,
 }
 
-impl View {
+impl AdminView {
     /// Creates a view in which no core has reported yet.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, cores: u16) -> Self {
+    pub fn new(shared: Arc<SharedState>, cores: u16) -> Self {
         let config = shared.config().1;
         let cores = (0..cores).map(|_| CoreView::default()).collect();
-        let (now, collecting) = (Now::default(), Duration::ZERO);
+        let (now, poll_duration) = (TurnTime::default(), Duration::ZERO);
         Self {
             shared,
             config,
@@ -58,19 +60,19 @@ impl View {
             is_draining: false,
             rescues: 0,
             now,
-            history: History::default(),
-            advice: Advice::default(),
-            collected: 0,
-            collecting,
+            history: MetricsHistory::default(),
+            advice: ShardCountAdvisor::default(),
+            poll_count: 0,
+            poll_duration,
         }
     }
 
     /// Takes a sample for the history and the shard count advice. Call it once per
-    /// [`super::EVERY`].
-    pub fn remember(&mut self) {
+    /// [`super::SAMPLE_INTERVAL`].
+    pub fn record_sample(&mut self) {
         let rss_bytes = self.shared.rss_bytes.load(Ordering::Relaxed);
-        self.history.note(self.now, &self.cores, rss_bytes);
-        if self.advice.note(self.now.mono_us, &self.cores)
+        self.history.record_sample(self.now, &self.cores, rss_bytes);
+        if self.advice.record_sample(self.now.mono_us, &self.cores)
             && let Some(text) = self.advice.text()
         {
             tracing::warn!("{text}");
@@ -79,12 +81,12 @@ impl View {
 
     /// The sum of all cores' metrics, or `None` until every core has reported.
     #[must_use]
-    pub fn whole(&self) -> Option<Figures> {
-        let mut cores = self.cores.iter().map(|core| core.figures.as_ref());
-        let mut whole = cores.next()??.clone();
-        for figures in cores {
-            whole.add(figures?);
+    pub fn total_metrics(&self) -> Option<StatsSnapshot> {
+        let mut cores = self.cores.iter().map(|core| core.metrics.as_ref());
+        let mut total = cores.next()??.clone();
+        for metrics in cores {
+            total.add(metrics?);
         }
-        Some(whole)
+        Some(total)
     }
 }

@@ -13,83 +13,85 @@ use std::{
 
 use socket2::Socket;
 
-use super::{Purpose, Secure};
-use crate::{config::Config, origin::Peer};
+use super::{ConnectionPurpose, TlsConnectFn};
+use crate::{config::Config, origin::PeerAddr};
 use eagle_resp::encode;
 
 /// The connect timeout.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the thread checks whether it should stop.
-pub(crate) const LOOK: Duration = Duration::from_millis(100);
+pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum size of a reply to `INFO`.
-const INFO_MAX: usize = 1 << 20;
+const INFO_BYTES_MAX: usize = 1 << 20;
 
 /// The reason why a link ends.
 #[derive(Debug)]
-pub(crate) enum Broken {
+pub(crate) enum LinkError {
     /// The link broke. The node reconnects.
-    Again(String),
+    Transient(String),
     /// This node cannot apply something that the other server sent. Continuing would lose it.
-    ForGood(String),
+    Permanent(String),
     /// The link was stopped.
     Stopped,
 }
 
-impl Broken {
+impl LinkError {
     /// Why the link has ended, for the log.
     pub(crate) fn into_reason(self) -> String {
         match self {
-            Self::Again(why) | Self::ForGood(why) => why,
+            Self::Transient(reason) | Self::Permanent(reason) => reason,
             Self::Stopped => "it was ended".to_owned(),
         }
     }
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for LinkError {
     fn from(error: io::Error) -> Self {
-        Self::Again(error.to_string())
+        Self::Transient(error.to_string())
     }
 }
 
 /// A blocking connection that checks a stop flag between reads.
-pub(crate) struct Wire {
+pub(crate) struct ServerConnection {
     pub(crate) stream: Socket,
     /// The local and the remote address of the underlying connection, outside any TLS.
-    pub(crate) peer: Peer,
-    stops: Arc<AtomicBool>,
+    pub(crate) peer: PeerAddr,
+    stop_flag: Arc<AtomicBool>,
     /// Bytes that were read ahead, after a line.
-    pub(crate) ahead: Vec<u8>,
-    pub(crate) silence_max: Duration,
+    pub(crate) read_ahead: Vec<u8>,
+    pub(crate) timeout: Duration,
 }
 
-impl Wire {
-    /// Connects to a host and port. The connection ends when `stops` is set.
+impl ServerConnection {
+    /// Connects to a host and port. The connection ends when `stop_flag` is set.
     pub(crate) fn connect(
-        of: &str,
+        server: &str,
         config: &Config,
-        secure: Secure,
-        stops: Arc<AtomicBool>,
-    ) -> Result<Self, Broken> {
-        let (host, port) = of.split_once(' ').unwrap_or((of, "6379"));
+        tls_connect: TlsConnectFn,
+        stop_flag: Arc<AtomicBool>,
+    ) -> Result<Self, LinkError> {
+        let (host, port) = server.split_once(' ').unwrap_or((server, "6379"));
         let port = port.parse().unwrap_or(6379);
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in (host, port).to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, CONNECT_MAX) {
+            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
-                    let peer = Peer::Tcp { remote: address, local: stream.local_addr()? };
-                    let stream = if config.replica.speaks_tls {
-                        let secured = secure(config, Purpose::Follow, stream, host);
-                        let why =
-                            |error| Broken::Again(format!("no TLS (tls-replication): {error}"));
-                        Socket::from(OwnedFd::from(secured.map_err(why)?))
+                    let peer = PeerAddr::Tcp { remote: address, local: stream.local_addr()? };
+                    let stream = if config.replica.uses_tls {
+                        let secured =
+                            tls_connect(config, ConnectionPurpose::Replicate, stream, host);
+                        let tls_error = |error| {
+                            LinkError::Transient(format!("no TLS (tls-replication): {error}"))
+                        };
+                        Socket::from(OwnedFd::from(secured.map_err(tls_error)?))
                     } else {
                         Socket::from(stream)
                     };
-                    stream.set_read_timeout(Some(LOOK))?;
-                    let silence_max = Duration::from_secs(u64::from(config.replica.timeout_s));
-                    stream.set_write_timeout(Some(silence_max))?;
-                    return Ok(Self { stream, peer, stops, ahead: Vec::new(), silence_max });
+                    stream.set_read_timeout(Some(STOP_POLL_INTERVAL))?;
+                    let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
+                    stream.set_write_timeout(Some(timeout))?;
+                    return Ok(Self { stream, peer, stop_flag, read_ahead: Vec::new(), timeout });
                 }
                 Err(error) => last = error,
             }
@@ -98,53 +100,53 @@ impl Wire {
     }
 
     /// Wraps a loopback connection to this node.
-    pub(crate) fn own(stream: Socket, stops: Arc<AtomicBool>) -> io::Result<Self> {
-        stream.set_read_timeout(Some(LOOK))?;
-        let peer = Peer::Node { holds: false };
-        Ok(Self { stream, peer, stops, ahead: Vec::new(), silence_max: CONNECT_MAX })
+    pub(crate) fn loopback(stream: Socket, stop_flag: Arc<AtomicBool>) -> io::Result<Self> {
+        stream.set_read_timeout(Some(STOP_POLL_INTERVAL))?;
+        let peer = PeerAddr::Node { holds_locks: false };
+        Ok(Self { stream, peer, stop_flag, read_ahead: Vec::new(), timeout: CONNECT_TIMEOUT })
     }
 
     /// Authenticates as a replica does.
-    pub(crate) fn log_in(&mut self, config: &Config) -> Result<(), Broken> {
+    pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), LinkError> {
         let [user, password] = config.node_login();
         if !password.is_empty() {
             let reply = if user.is_empty() {
-                self.ask(&[b"AUTH", password])?
+                self.call(&[b"AUTH", password])?
             } else {
-                self.ask(&[b"AUTH", user, password])?
+                self.call(&[b"AUTH", user, password])?
             };
             // A node that has no password yet rejects `requirepass`, but admits everyone.
             if !reply.starts_with('+') && !config.replica.password.is_empty() {
-                return Err(Broken::Again(format!(
+                return Err(LinkError::Transient(format!(
                     "it says '{reply}' to the password of masterauth"
                 )));
             }
         }
-        let reply = self.ask(&[b"PING"])?;
+        let reply = self.call(&[b"PING"])?;
         if !reply.starts_with('+') {
             let hint = if reply.starts_with("-NOAUTH") { ": set masterauth" } else { "" };
-            return Err(Broken::Again(format!("it says '{reply}'{hint}")));
+            return Err(LinkError::Transient(format!("it says '{reply}'{hint}")));
         }
         Ok(())
     }
 
     /// Reads some bytes. Returns 0 at the end of the stream.
-    pub(crate) fn read(&mut self, into: &mut [u8]) -> Result<usize, Broken> {
-        if !self.ahead.is_empty() {
-            let len = self.ahead.len().min(into.len());
-            into[..len].copy_from_slice(&self.ahead[..len]);
-            self.ahead.drain(..len);
+    pub(crate) fn read(&mut self, into: &mut [u8]) -> Result<usize, LinkError> {
+        if !self.read_ahead.is_empty() {
+            let len = self.read_ahead.len().min(into.len());
+            into[..len].copy_from_slice(&self.read_ahead[..len]);
+            self.read_ahead.drain(..len);
             return Ok(len);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            if self.stops.load(Ordering::Acquire) {
-                return Err(Broken::Stopped);
+            if self.stop_flag.load(Ordering::Acquire) {
+                return Err(LinkError::Stopped);
             }
             match self.stream.read(into) {
-                Err(error) if is_silence(&error) && begun.elapsed() < self.silence_max => {}
-                Err(error) if is_silence(&error) => {
-                    return Err(Broken::Again("it says nothing".to_owned()));
+                Err(error) if is_timeout(&error) && started.elapsed() < self.timeout => {}
+                Err(error) if is_timeout(&error) => {
+                    return Err(LinkError::Transient("it says nothing".to_owned()));
                 }
                 read => return Ok(read?),
             }
@@ -152,18 +154,18 @@ impl Wire {
     }
 
     /// Reads the next non-empty line.
-    pub(crate) fn line(&mut self) -> Result<String, Broken> {
+    pub(crate) fn read_line(&mut self) -> Result<String, LinkError> {
         let mut line = Vec::new();
         loop {
             let mut byte = [0];
             if self.read(&mut byte)? == 0 {
-                return Err(Broken::Again("it closed the connection".to_owned()));
+                return Err(LinkError::Transient("it closed the connection".to_owned()));
             }
             match byte[0] {
                 b'\n' if line.is_empty() => {}
                 b'\n' => return Ok(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()),
                 _ if line.len() > 4096 => {
-                    return Err(Broken::Again("its reply is no line".to_owned()));
+                    return Err(LinkError::Transient("its reply is no line".to_owned()));
                 }
                 byte => line.push(byte),
             }
@@ -171,25 +173,25 @@ impl Wire {
     }
 
     /// Sends a request and returns the first line of the reply.
-    pub(crate) fn ask(&mut self, words: &[&[u8]]) -> Result<String, Broken> {
-        self.stream.write_all(&encode(words))?;
-        self.line()
+    pub(crate) fn call(&mut self, argv: &[&[u8]]) -> Result<String, LinkError> {
+        self.stream.write_all(&encode(argv))?;
+        self.read_line()
     }
 
     /// Requests a section of `INFO`. It is empty if the server refuses, as for a user without the
     /// permission.
-    pub(crate) fn request_info(&mut self, section: &str) -> Result<InfoReply, Broken> {
-        let head = self.ask(&[b"INFO", section.as_bytes()])?;
-        let Some(len) = head.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()) else {
+    pub(crate) fn request_info(&mut self, section: &str) -> Result<InfoReply, LinkError> {
+        let header = self.call(&[b"INFO", section.as_bytes()])?;
+        let Some(len) = header.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()) else {
             return Ok(InfoReply::default());
         };
-        if len > INFO_MAX {
-            return Err(Broken::Again(format!("its reply to INFO has {len} bytes")));
+        if len > INFO_BYTES_MAX {
+            return Err(LinkError::Transient(format!("its reply to INFO has {len} bytes")));
         }
         let (mut text, mut filled) = (vec![0; len + 2], 0);
         while filled < text.len() {
             match self.read(&mut text[filled..])? {
-                0 => return Err(Broken::Again("it closed the connection".to_owned())),
+                0 => return Err(LinkError::Transient("it closed the connection".to_owned())),
                 read => filled += read,
             }
         }
@@ -219,7 +221,7 @@ impl InfoReply {
 }
 
 /// Whether the error only means that there is nothing to read yet.
-pub(crate) fn is_silence(error: &io::Error) -> bool {
+pub(crate) fn is_timeout(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted

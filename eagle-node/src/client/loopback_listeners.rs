@@ -12,22 +12,25 @@ use std::{
 
 /// A core's queue of new loopback connections, each with a flag for whether it acts for a command
 /// that has locked its keys.
-pub type Door = Receiver<(OwnedFd, bool)>;
+pub type LoopbackListener = Receiver<(OwnedFd, bool)>;
 
 /// The loopback listeners of all cores.
-pub struct Doors {
+pub struct LoopbackListeners {
     cores: Vec<Sender<(OwnedFd, bool)>>,
     /// Wakes all cores.
-    ring: Box<dyn Fn() + Send + Sync>,
-    are_shut: AtomicBool,
+    wake_cores: Box<dyn Fn() + Send + Sync>,
+    is_closed: AtomicBool,
 }
 
-impl Doors {
+impl LoopbackListeners {
     /// Creates listeners for this many cores.
     #[must_use]
-    pub fn new(cores: u16, ring: Box<dyn Fn() + Send + Sync>) -> (Self, Vec<Door>) {
-        let (cores, doors) = (0..cores).map(|_| mpsc::channel()).unzip();
-        (Self { cores, ring, are_shut: AtomicBool::new(false) }, doors)
+    pub fn new(
+        cores: u16,
+        wake_cores: Box<dyn Fn() + Send + Sync>,
+    ) -> (Self, Vec<LoopbackListener>) {
+        let (cores, listeners) = (0..cores).map(|_| mpsc::channel()).unzip();
+        (Self { cores, wake_cores, is_closed: AtomicBool::new(false) }, listeners)
     }
 
     /// The number of cores.
@@ -38,49 +41,50 @@ impl Doors {
 
     /// Wakes all cores, so that they notice changes to shared state.
     pub(crate) fn wake(&self) {
-        (self.ring)();
+        (self.wake_cores)();
     }
 
     /// Connects to a core.
     ///
     /// # Errors
     /// The system is out of sockets, or the node is shutting down.
-    pub fn enter(&self, core: usize) -> io::Result<UnixStream> {
-        self.connect(core, false)
+    pub fn connect(&self, core: usize) -> io::Result<UnixStream> {
+        self.connect_with(core, false)
     }
 
     /// Connects to a core on behalf of a command that has locked its keys and is waiting for this
     /// thread.
     ///
     /// # Errors
-    /// As [`Self::enter`].
-    pub fn enter_holding(&self, core: usize) -> io::Result<UnixStream> {
-        self.connect(core, true)
+    /// As [`Self::connect`].
+    pub fn connect_holding_locks(&self, core: usize) -> io::Result<UnixStream> {
+        self.connect_with(core, true)
     }
 
-    fn connect(&self, core: usize, holds: bool) -> io::Result<UnixStream> {
-        let (own, other) = UnixStream::pair()?;
-        let is_gone = self.are_shut() || self.cores[core].send((other.into(), holds)).is_err();
+    fn connect_with(&self, core: usize, holds_locks: bool) -> io::Result<UnixStream> {
+        let (client_end, core_end) = UnixStream::pair()?;
+        let is_gone =
+            self.is_closed() || self.cores[core].send((core_end.into(), holds_locks)).is_err();
         if is_gone {
             return Err(io::Error::other("the node ends"));
         }
-        (self.ring)();
-        Ok(own)
+        (self.wake_cores)();
+        Ok(client_end)
     }
 
     /// Rejects further connections, because the node is shutting down.
-    pub fn shut(&self) {
-        self.are_shut.store(true, Ordering::Release);
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
     }
 
     /// Whether the node is shutting down.
     #[must_use]
-    pub fn are_shut(&self) -> bool {
-        self.are_shut.load(Ordering::Acquire)
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 }
 
-impl std::fmt::Debug for Doors {
+impl std::fmt::Debug for LoopbackListeners {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Doors").field("cores", &self.cores.len()).finish_non_exhaustive()
     }

@@ -9,7 +9,7 @@
 //!
 //! - A busy core stops reading from its pipeline, which blocks the loading thread.
 //! - The commands are never rejected
-//!   ([`Session::is_of_node`](crate::core::connection::Session::is_of_node)).
+//!   ([`Session::is_internal`](crate::core::connection::Session::is_internal)).
 //! - An error reply to any of them aborts the load: nothing is skipped silently.
 //! - Slots that move to another node go the same way (`cluster::migration`): its lanes lead there.
 
@@ -22,18 +22,18 @@ pub(crate) mod tls_proxy;
 
 use std::{io, net::TcpStream, os::unix::net::UnixStream};
 
-pub use self::loopback_listeners::{Door, Doors};
+pub use self::loopback_listeners::{LoopbackListener, LoopbackListeners};
 
 use crate::config::Config;
 
 /// The purpose of a connection to another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ConnectionPurpose {
     /// Replicating the other server.
-    Follow,
+    Replicate,
     /// Migrating keys to it.
     Migrate,
 }
 
 /// Starts TLS on a connection to the named server. Returns the plaintext end.
-pub type Secure = fn(&Config, Purpose, TcpStream, &str) -> io::Result<UnixStream>;
+pub type TlsConnectFn = fn(&Config, ConnectionPurpose, TcpStream, &str) -> io::Result<UnixStream>;

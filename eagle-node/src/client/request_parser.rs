@@ -10,27 +10,27 @@ pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
 /// A buffer of received bytes, and the parse position in it.
 #[derive(Debug, Default)]
-pub(crate) struct Requests {
+pub(crate) struct RequestParser {
     bytes: Vec<u8>,
-    done: usize,
+    consumed: usize,
 }
 
-impl Requests {
+impl RequestParser {
     /// Appends received bytes.
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
-        self.bytes.drain(..self.done);
-        self.done = 0;
+        self.bytes.drain(..self.consumed);
+        self.consumed = 0;
         self.bytes.extend_from_slice(bytes);
     }
 
     /// The number of bytes that do not form a complete request yet.
-    pub(crate) fn rest(&self) -> usize {
-        self.bytes.len() - self.done
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.bytes.len() - self.consumed
     }
 
     /// The next request, if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, &'static str> {
-        let rest = &self.bytes[self.done..];
+        let rest = &self.bytes[self.consumed..];
         let len = match rest.first() {
             None => return Ok(None),
             Some(b'*') => skip(rest).map_err(|_| "what is there is no command")?,
@@ -41,23 +41,23 @@ impl Requests {
             Some(_) => return Err("what is there is no command"),
         };
         let Some(len) = len else { return Ok(None) };
-        self.done += len;
-        Ok(Some(&self.bytes[self.done - len..self.done]))
+        self.consumed += len;
+        Ok(Some(&self.bytes[self.consumed - len..self.consumed]))
     }
 }
 
 /// The arguments of a request. Empty for a comment.
-pub(crate) fn words(request: &[u8]) -> Vec<&[u8]> {
+pub(crate) fn split_args(request: &[u8]) -> Vec<&[u8]> {
     let Ok(Some((count, mut at))) = array_header(request) else { return Vec::new() };
-    let mut words = Vec::with_capacity(count.min(64));
+    let mut args = Vec::with_capacity(count.min(64));
     for _ in 0..count {
         let Ok(Some(len)) = skip(&request[at..]) else { break };
-        let word = &request[at..at + len];
-        let head = word.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
-        words.push(word[head..].strip_suffix(b"\r\n").unwrap_or_default());
+        let bulk = &request[at..at + len];
+        let header_len = bulk.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
+        args.push(bulk[header_len..].strip_suffix(b"\r\n").unwrap_or_default());
         at += len;
     }
-    words
+    args
 }
 
 #[cfg(test)]
@@ -65,21 +65,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_found_as_they_come() {
+    fn requests_are_parsed_as_bytes_arrive() {
         // Byte by byte, with a comment before and a partial request after.
-        let mut requests = Requests::default();
+        let mut requests = RequestParser::default();
         let mut found = Vec::new();
         for byte in b"#TS:1\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPI" {
             requests.extend(&[*byte]);
             found.extend(requests.next().expect("requests").map(<[u8]>::to_vec));
         }
         assert_eq!(
-            found.iter().map(|request| words(request)).collect::<Vec<_>>(),
+            found.iter().map(|request| split_args(request)).collect::<Vec<_>>(),
             [vec![], vec![&b"GET"[..], b"a"]]
         );
-        assert_eq!(requests.rest(), 10);
+        assert_eq!(requests.pending_bytes(), 10);
         requests.extend(b"x");
         assert_eq!(requests.next(), Ok(None));
-        assert!(Requests { bytes: b"hello".to_vec(), done: 0 }.next().is_err());
+        assert!(RequestParser { bytes: b"hello".to_vec(), consumed: 0 }.next().is_err());
     }
 }

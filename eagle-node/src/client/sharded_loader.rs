@@ -1,5 +1,5 @@
-//! [`Feed`] sends each command over the [pipeline](crate::client::pipeline) of the core that owns
-//! its keys, and checks that all succeed.
+//! [`ShardedLoader`] sends each command over the [pipeline](crate::client::pipeline) of the core
+//! that owns its keys, and checks that all succeed.
 //!
 //! ```text
 //!   thread ─▶ batcher: one batch per core ─┐
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Commands from one thread to one core are applied in order. Other commands are only ordered by a
-//! [`Feed::settle`] between them.
+//! [`ShardedLoader::wait_for_replies`] between them.
 
 use std::{
     collections::BTreeMap,
@@ -18,42 +18,49 @@ use std::{
 use eagle_shard::slot::SlotId;
 
 use super::{
-    Doors,
-    pipeline::{BATCH, Batch, Lane},
+    LoopbackListeners,
+    pipeline::{BATCH_BYTES, CommandBatch, CommandPipeline},
 };
 use eagle_resp::{encode, encode_into};
 
 /// One pipeline per core.
 #[derive(Debug)]
-pub(crate) struct Feed {
-    lanes: Vec<Mutex<Lane>>,
+pub(crate) struct ShardedLoader {
+    pipelines: Vec<Mutex<CommandPipeline>>,
 }
 
-impl Feed {
+impl ShardedLoader {
     /// Opens a pipeline to each core.
-    pub(crate) fn open(doors: &Doors, skips_unknown: bool) -> Result<Self, String> {
-        let lanes = (0..doors.cores()).map(|core| Lane::open(doors, core, skips_unknown));
-        Ok(Self { lanes: lanes.map(|lane| lane.map(Mutex::new)).collect::<Result<_, _>>()? })
+    pub(crate) fn open(listeners: &LoopbackListeners, skips_unknown: bool) -> Result<Self, String> {
+        let pipelines = (0..listeners.cores())
+            .map(|core| CommandPipeline::open(listeners, core, skips_unknown));
+        Ok(Self {
+            pipelines: pipelines
+                .map(|pipeline| pipeline.map(Mutex::new))
+                .collect::<Result<_, _>>()?,
+        })
     }
 
     /// Creates a loader for another node from these pipelines.
-    pub(crate) fn over(lanes: Vec<Lane>) -> Self {
-        Self { lanes: lanes.into_iter().map(Mutex::new).collect() }
+    pub(crate) fn from_pipelines(pipelines: Vec<CommandPipeline>) -> Self {
+        Self { pipelines: pipelines.into_iter().map(Mutex::new).collect() }
     }
 
     /// The number of pipelines.
     pub(crate) fn cores(&self) -> usize {
-        self.lanes.len()
+        self.pipelines.len()
     }
 
-    fn lanes(&mut self) -> impl Iterator<Item = &mut Lane> {
-        self.lanes.iter_mut().map(|lane| lane.get_mut().unwrap_or_else(PoisonError::into_inner))
+    fn pipelines(&mut self) -> impl Iterator<Item = &mut CommandPipeline> {
+        self.pipelines
+            .iter_mut()
+            .map(|pipeline| pipeline.get_mut().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Counts of skipped commands, by name.
     pub(crate) fn skipped(&mut self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();
-        for (name, count) in self.lanes().flat_map(|lane| lane.skipped()) {
+        for (name, count) in self.pipelines().flat_map(|pipeline| pipeline.skipped()) {
             *all.entry(name).or_insert(0) += count;
         }
         all
@@ -61,106 +68,109 @@ impl Feed {
 
     /// Removes all data.
     pub(crate) fn clear(&mut self) -> Result<(), String> {
-        self.first().send(&encode(&[b"FLUSHALL"]))?;
-        self.first().send(&encode(&[b"FUNCTION", b"FLUSH"]))?;
-        self.settle()
+        self.ordered_pipeline().send(&encode(&[b"FLUSHALL"]))?;
+        self.ordered_pipeline().send(&encode(&[b"FUNCTION", b"FLUSH"]))?;
+        self.wait_for_replies()
     }
 
     /// Waits until everything that was sent is durable.
-    pub(crate) fn keep(&mut self) -> Result<(), String> {
-        self.settle()?;
-        self.first().send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
-        self.settle()
+    pub(crate) fn wait_until_durable(&mut self) -> Result<(), String> {
+        self.wait_for_replies()?;
+        self.ordered_pipeline().send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
+        self.wait_for_replies()
     }
 
     /// The pipeline for commands that must be applied in a single order.
-    pub(crate) fn first(&mut self) -> &mut Lane {
-        self.lanes().next().expect("a node has a core")
+    pub(crate) fn ordered_pipeline(&mut self) -> &mut CommandPipeline {
+        self.pipelines().next().expect("a node has a core")
     }
 
     /// Sends a PING to each core, and waits until all have finished a turn after it.
-    pub(crate) fn meet(&mut self) -> Result<(), String> {
-        self.lanes().try_for_each(|lane| lane.send(&encode(&[b"PING"])))?;
-        self.settle()
+    pub(crate) fn ping_all_cores(&mut self) -> Result<(), String> {
+        self.pipelines().try_for_each(|pipeline| pipeline.send(&encode(&[b"PING"])))?;
+        self.wait_for_replies()
     }
 
     /// Waits until all client writes in progress have finished. A transaction with a keyless read
     /// locks all keys, so on each core it runs after those writes.
-    pub(crate) fn pass_all(&mut self) -> Result<(), String> {
-        self.begin_to_pass()?;
-        self.settle()
+    pub(crate) fn write_barrier(&mut self) -> Result<(), String> {
+        self.start_write_barrier()?;
+        self.wait_for_replies()
     }
 
     /// Sends the barrier transaction without waiting for it.
-    pub(crate) fn begin_to_pass(&mut self) -> Result<(), String> {
-        for word in [&b"MULTI"[..], b"DBSIZE", b"EXEC"] {
-            self.lanes().try_for_each(|lane| lane.send(&encode(&[word])))?;
+    pub(crate) fn start_write_barrier(&mut self) -> Result<(), String> {
+        for command in [&b"MULTI"[..], b"DBSIZE", b"EXEC"] {
+            self.pipelines().try_for_each(|pipeline| pipeline.send(&encode(&[command])))?;
         }
-        self.lanes().try_for_each(Lane::flush)
+        self.pipelines().try_for_each(CommandPipeline::flush)
     }
 
     /// The number of commands that have not been applied yet.
-    pub(crate) fn awaited(&mut self) -> Result<u64, String> {
-        self.lanes().try_fold(0, |sum, lane| Ok(sum + lane.awaited()?))
+    pub(crate) fn in_flight(&mut self) -> Result<u64, String> {
+        self.pipelines().try_fold(0, |sum, pipeline| Ok(sum + pipeline.in_flight()?))
     }
 
     /// Waits until everything that was sent has been applied.
-    pub(crate) fn settle(&mut self) -> Result<(), String> {
-        self.lanes().try_for_each(Lane::flush)?;
-        self.lanes().try_for_each(Lane::settle)
+    pub(crate) fn wait_for_replies(&mut self) -> Result<(), String> {
+        self.pipelines().try_for_each(CommandPipeline::flush)?;
+        self.pipelines().try_for_each(CommandPipeline::wait_for_replies)
     }
 
     /// Creates a batcher for one thread. There may be several.
-    pub(crate) fn sorter(&self) -> Sorter<'_> {
-        Sorter { feed: self, batches: self.lanes.iter().map(|_| Batch::default()).collect() }
+    pub(crate) fn batcher(&self) -> CoreBatcher<'_> {
+        CoreBatcher {
+            loader: self,
+            batches: self.pipelines.iter().map(|_| CommandBatch::default()).collect(),
+        }
     }
 }
 
 /// Groups one thread's commands by core, and sends them in batches.
 #[derive(Debug)]
-pub(crate) struct Sorter<'f> {
-    feed: &'f Feed,
-    batches: Vec<Batch>,
+pub(crate) struct CoreBatcher<'f> {
+    loader: &'f ShardedLoader,
+    batches: Vec<CommandBatch>,
 }
 
-impl Sorter<'_> {
+impl CoreBatcher<'_> {
     /// Sends a request for a key of this database.
-    pub(crate) fn request(
+    pub(crate) fn send_keyed(
         &mut self,
         database: u64,
         key: &[u8],
-        words: &[&[u8]],
+        argv: &[&[u8]],
     ) -> Result<(), String> {
-        self.add(usize::from(SlotId::of(key).get()) % self.batches.len(), database, words)
+        self.add(usize::from(SlotId::of(key).get()) % self.batches.len(), database, argv)
     }
 
     /// Sends a request that has no key.
-    pub(crate) fn request_anywhere(&mut self, words: &[&[u8]]) -> Result<(), String> {
-        self.add(0, 0, words)
+    pub(crate) fn send_keyless(&mut self, argv: &[&[u8]]) -> Result<(), String> {
+        self.add(0, 0, argv)
     }
 
-    fn add(&mut self, core: usize, database: u64, words: &[&[u8]]) -> Result<(), String> {
+    fn add(&mut self, core: usize, database: u64, argv: &[&[u8]]) -> Result<(), String> {
         if self.batches[core].database != database {
-            self.send(core)?;
+            self.send_batch(core)?;
             self.batches[core].database = database;
         }
         let batch = &mut self.batches[core];
-        encode_into(&mut batch.bytes, words.iter().copied());
+        encode_into(&mut batch.bytes, argv.iter().copied());
         batch.count += 1;
-        if batch.bytes.len() >= BATCH { self.send(core) } else { Ok(()) }
+        if batch.bytes.len() >= BATCH_BYTES { self.send_batch(core) } else { Ok(()) }
     }
 
     /// Sends a core's batch. Blocks while that core is busy.
-    fn send(&mut self, core: usize) -> Result<(), String> {
+    fn send_batch(&mut self, core: usize) -> Result<(), String> {
         if self.batches[core].count == 0 {
             return Ok(());
         }
-        let lane = &self.feed.lanes[core];
-        lane.lock().unwrap_or_else(PoisonError::into_inner).send_batch(&mut self.batches[core])
+        let pipeline = &self.loader.pipelines[core];
+        pipeline.lock().unwrap_or_else(PoisonError::into_inner).send_batch(&mut self.batches[core])
     }
 
     /// Sends all batches.
     pub(crate) fn flush(&mut self) -> Result<(), String> {
-        (0..self.batches.len()).try_for_each(|core| self.send(core))
+        (0..self.batches.len()).try_for_each(|core| self.send_batch(core))
     }
 }

@@ -21,63 +21,64 @@ use std::{
 
 use rustls::{ClientConnection, Connection, pki_types::ServerName};
 
-use super::Purpose;
+use super::ConnectionPurpose;
 use crate::{config::Config, os::tls::certificates};
 
 /// The handshake timeout.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes that are encrypted or decrypted at once.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Starts TLS on a connection to the named server. Returns the plaintext end.
 ///
 /// # Errors
 /// The handshake fails, or a certificate is missing.
-pub(crate) fn open(
+pub(crate) fn connect(
     config: &Config,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     mut socket: TcpStream,
     host: &str,
 ) -> io::Result<UnixStream> {
-    let wants = match purpose {
-        Purpose::Follow => certificates::REPLICATION,
-        Purpose::Migrate => certificates::CLUSTER,
+    let directive = match purpose {
+        ConnectionPurpose::Replicate => certificates::REPLICATION,
+        ConnectionPurpose::Migrate => certificates::CLUSTER,
     };
-    let terms = certificates::opening(&config.tls, wants)
+    let client_config = certificates::client_config(&config.tls, directive)
         .map_err(|error| io::Error::other(error.to_string()))?;
     let name = match ServerName::try_from(host.to_owned()) {
         Ok(name) => name,
         Err(_) => ServerName::from(socket.peer_addr()?.ip()),
     };
-    let mut connection = ClientConnection::new(terms, name).map_err(io::Error::other)?;
+    let mut connection = ClientConnection::new(client_config, name).map_err(io::Error::other)?;
     connection.set_buffer_limit(None);
-    socket.set_read_timeout(Some(HANDSHAKE_MAX))?;
-    socket.set_write_timeout(Some(HANDSHAKE_MAX))?;
+    socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
     while connection.is_handshaking() {
         connection.complete_io(&mut socket)?;
     }
-    lay(connection.into(), socket)
+    spawn_proxy(connection.into(), socket)
 }
 
 /// Starts a proxy for a connection that has completed its handshake. Returns the plaintext end.
 ///
 /// # Errors
 /// A socket or a thread cannot be created.
-pub(crate) fn lay(tls: Connection, socket: TcpStream) -> io::Result<UnixStream> {
-    let (own, other) = UnixStream::pair()?;
-    own.set_nonblocking(true)?;
+pub(crate) fn spawn_proxy(tls: Connection, socket: TcpStream) -> io::Result<UnixStream> {
+    let (proxy_end, caller_end) = UnixStream::pair()?;
+    proxy_end.set_nonblocking(true)?;
     socket.set_nonblocking(true)?;
-    let mut tunnel = Tunnel { tls, socket, plain: own, decrypted: Vec::new(), has_ended: false };
+    let mut proxy =
+        TlsProxy { tls, socket, plain: proxy_end, decrypted: Vec::new(), has_ended: false };
     thread::Builder::new().name("tls".to_owned()).spawn(move || {
         // Both sides see the connection close, and know whether data is missing.
-        let _ = tunnel.run();
-        let _ = tunnel.plain.shutdown(Shutdown::Both);
-        let _ = tunnel.socket.shutdown(Shutdown::Both);
+        let _ = proxy.run();
+        let _ = proxy.plain.shutdown(Shutdown::Both);
+        let _ = proxy.socket.shutdown(Shutdown::Both);
     })?;
-    Ok(other)
+    Ok(caller_end)
 }
 
-struct Tunnel {
+struct TlsProxy {
     tls: Connection,
     socket: TcpStream,
     plain: UnixStream,
@@ -88,7 +89,7 @@ struct Tunnel {
 }
 
 /// The result of a non-blocking operation. `None` if it would block.
-fn at_once(result: io::Result<usize>) -> io::Result<Option<usize>> {
+fn unless_would_block(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
@@ -98,61 +99,61 @@ fn at_once(result: io::Result<usize>) -> io::Result<Option<usize>> {
     }
 }
 
-impl Tunnel {
+impl TlsProxy {
     /// Forwards bytes until one side closes.
     fn run(&mut self) -> io::Result<()> {
-        let mut piece = vec![0; PIECE];
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             if self.decrypted.is_empty() && !self.decrypt()? {
                 return Ok(());
             }
-            if let Some(sent) = at_once(self.plain.write(&self.decrypted))? {
+            if let Some(sent) = unless_would_block(self.plain.write(&self.decrypted))? {
                 self.decrypted.drain(..sent);
             }
             if !self.tls.wants_write()
                 && !self.has_ended
-                && let Some(read) = at_once(self.plain.read(&mut piece))?
+                && let Some(read) = unless_would_block(self.plain.read(&mut chunk))?
             {
-                self.tls.writer().write_all(&piece[..read])?;
+                self.tls.writer().write_all(&chunk[..read])?;
                 if read == 0 {
                     self.tls.send_close_notify();
                     self.has_ended = true;
                 }
             }
-            while self.tls.wants_write() && at_once(self.tls.write_tls(&mut self.socket))?.is_some()
-            {
-            }
+            while self.tls.wants_write()
+                && unless_would_block(self.tls.write_tls(&mut self.socket))?.is_some()
+            {}
             let (reads, writes) = (self.decrypted.is_empty(), self.tls.wants_write());
             if self.has_ended && !writes {
                 return Ok(());
             }
-            let takes = !writes && !self.has_ended;
-            wait([
+            let reads_plain = !writes && !self.has_ended;
+            poll_sockets([
                 (self.socket.as_raw_fd(), reads, writes),
-                (self.plain.as_raw_fd(), takes, !reads),
+                (self.plain.as_raw_fd(), reads_plain, !reads),
             ])?;
         }
     }
 
     /// Decrypts received data. Returns false at the end of the stream.
     fn decrypt(&mut self) -> io::Result<bool> {
-        let read = at_once(self.tls.read_tls(&mut self.socket))?;
+        let read = unless_would_block(self.tls.read_tls(&mut self.socket))?;
         let state = self.tls.process_new_packets().map_err(io::Error::other)?;
         self.decrypted.resize(state.plaintext_bytes_to_read(), 0);
         self.tls.reader().read_exact(&mut self.decrypted)?;
-        let is_over = read == Some(0) || state.peer_has_closed();
-        if is_over {
+        let is_closed = read == Some(0) || state.peer_has_closed();
+        if is_closed {
             // Delivers the last bytes. A reader that does not take them in time is long gone.
             self.plain.set_nonblocking(false)?;
-            self.plain.set_write_timeout(Some(HANDSHAKE_MAX))?;
+            self.plain.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
             self.plain.write_all(&self.decrypted)?;
         }
-        Ok(!is_over)
+        Ok(!is_closed)
     }
 }
 
 /// Waits until one of two sockets is readable or writable, as requested.
-fn wait(sockets: [(RawFd, bool, bool); 2]) -> io::Result<()> {
+fn poll_sockets(sockets: [(RawFd, bool, bool); 2]) -> io::Result<()> {
     let mut polled = sockets.map(|(fd, reads, writes)| libc::pollfd {
         // poll ignores negative descriptors. Otherwise it would report a hang-up continuously.
         fd: if reads || writes { fd } else { -1 },

@@ -17,31 +17,34 @@ use std::{
 };
 
 use super::{
-    failover::{election::Elections, pool_check::PoolCheck},
+    failover::{election::ElectionState, pool_check::PoolCheck},
     raft::{
-        log::{Kept, LogWrite},
-        member::{Member, Tuning},
-        message::{self, Letter},
-        routing::Ways,
+        log::{LogWrite, PersistedLog},
+        member::{RaftMember, RaftTuning},
+        message::{self, RaftMessage},
+        routing::RouteTable,
     },
-    replacement::Replacement,
+    replacement::ReplacementState,
 };
 use crate::{
     cluster::{
-        membership::{Course, Purpose},
-        messages::{Answer, Identity, NodeAddress, Question, Status},
+        membership::{JoinState, RequestPurpose},
+        messages::{ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress, NodeIdentity},
     },
     core::jobs::ClusterChange,
-    shared::cluster::{PoolState, Raft, View},
-    topology::{Addresses, Entry, GroupId, Node, NodeId, Proposal, Refusal, SlotSet, Topology},
+    shared::cluster::{ClusterView, PoolState, RaftStatus},
+    topology::{
+        GroupId, NodeEndpoints, NodeId, SlotSet, Topology, TopologyEntry, TopologyError,
+        TopologyNode, TopologyProposal,
+    },
 };
 
 /// Ticks until a proposal is retried.
-const AGAIN: u64 = 5;
+const RETRY_TICKS: u64 = 5;
 /// Maximum number of Raft messages remembered per tick for deduplication.
-const LETTERS_MAX: usize = 4096;
+const SEEN_MESSAGES_MAX: usize = 4096;
 /// Ticks after which an undecided proposal times out.
-pub(super) const PATIENCE: u64 = 80;
+pub(super) const PROPOSAL_TIMEOUT_TICKS: u64 = 80;
 /// The error reply for that timeout.
 pub(super) const UNDECIDED: &str =
     "ERR The cluster has not decided in time. The change may still come";
@@ -51,220 +54,232 @@ const OLD_LOG: &str = "its log is an old copy, and is of a node at another addre
      is gone, run 'eagle-node cluster transfer' at another node, and start this one again";
 
 /// Identifies a waiting client or node. The host chooses it.
-pub type Ticket = u64;
+pub type WaiterId = u64;
 
 /// A client or another node that waits for the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Waiter {
+pub(super) enum ProposalWaiter {
     /// A client.
-    Client(Ticket),
+    Client(WaiterId),
     /// Another node, or `eagle-node cluster`.
-    Asker(Ticket),
+    Peer(WaiterId),
     /// Another node that is joining.
-    Joiner(Ticket),
+    JoiningPeer(WaiterId),
     /// Nobody waits: the node made the proposal itself.
     Nobody,
 }
 
 /// An action for the host, in addition to the ready batches.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Act {
-    /// Send a request to another node. The host calls [`Plane::answered`] with its ID.
-    Ask {
+pub enum ControlAction {
+    /// Send a request to another node. The host calls [`ControlPlane::on_response`] with its ID.
+    SendRequest {
         /// The request ID.
-        number: u64,
+        request_id: u64,
         /// The receiver.
         at: NodeAddress,
         /// The request.
-        question: Question,
+        request: ClusterRequest,
     },
     /// Respond to a request.
-    Reply(Ticket, Answer),
+    Respond(WaiterId, ClusterResponse),
     /// Hand the node's group over to this replica, and respond with the result.
-    HandOver(Ticket, NodeId),
+    HandOver(WaiterId, NodeId),
     /// Forward another member's Raft message to its receiver.
-    PassOn(NodeAddress, Vec<u8>),
+    Forward(NodeAddress, Vec<u8>),
     /// Reply to a client: its change was applied, or failed with this error.
-    Tell(Ticket, Result<(), String>),
+    ReplyToClient(WaiterId, Result<(), String>),
 }
 
 /// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Silence {
+pub struct RpcError {
     /// The request may have arrived.
     pub may_have_arrived: bool,
     /// A human-readable reason.
-    pub why: String,
+    pub reason: String,
 }
 
 /// A change to the node's persistent state.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Write {
+pub struct StateWrite {
     /// Replaces the node's identity.
-    pub identity: Option<Identity>,
+    pub identity: Option<NodeIdentity>,
     /// Replaces the whole log, because the node starts in another cluster.
-    pub begins: Option<Kept>,
+    pub new_log: Option<PersistedLog>,
     /// A change to the log.
     pub log: LogWrite,
 }
 
 /// The I/O that the host must perform before the control plane continues.
 #[derive(Debug, Default, PartialEq)]
-pub struct Turn {
+pub struct ControlReady {
     /// Encoded Raft messages for other nodes.
     pub send: Vec<(NodeAddress, Vec<u8>)>,
-    /// Must be on disk before [`Plane::written`] is called.
-    pub write: Write,
+    /// Must be on disk before [`ControlPlane::on_persisted`] is called.
+    pub write: StateWrite,
 }
 
 /// The local node's addresses and incarnation, as far as it knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Home {
-    /// See [`Node::incarnation`].
+pub struct LocalNode {
+    /// See [`TopologyNode::incarnation`].
     pub incarnation: u64,
     /// The node's addresses.
-    pub addresses: Addresses,
+    pub addresses: NodeEndpoints,
     /// No host is configured: the node learns it from connections with other nodes.
     pub learns_host: bool,
 }
 
 #[derive(Debug)]
-struct Request {
-    waiter: Waiter,
-    proposal: Proposal,
-    again: u64,
-    until: u64,
+struct PendingProposal {
+    waiter: ProposalWaiter,
+    proposal: TopologyProposal,
+    retry_at: u64,
+    deadline: u64,
 }
 
 /// A pending write that comes from the control plane itself, not from Raft.
 #[derive(Debug)]
-pub(super) struct Own {
-    pub(super) write: Write,
+pub(super) struct LocalWrite {
+    pub(super) write: StateWrite,
     /// Notified once the write is durable.
-    pub(super) granted: Option<Waiter>,
+    pub(super) waiter: Option<ProposalWaiter>,
 }
 
 /// The control plane of a node, as a state machine.
 #[derive(Debug)]
-pub struct Plane {
-    pub(super) identity: Identity,
-    pub(super) home: Home,
-    pub(super) member: Member,
-    pub(super) tuning: Tuning,
+pub struct ControlPlane {
+    pub(super) identity: NodeIdentity,
+    pub(super) local_node: LocalNode,
+    pub(super) member: RaftMember,
+    pub(super) tuning: RaftTuning,
     /// The last known address of each member. Includes members that were forgotten and do not know
     /// it yet, and members that joined or moved after the last entry applied here.
-    places: BTreeMap<u64, NodeAddress>,
+    addresses: BTreeMap<u64, NodeAddress>,
     /// The addresses last seen in the topology.
-    placed: BTreeMap<u64, NodeAddress>,
-    ways: Ways,
+    topology_addresses: BTreeMap<u64, NodeAddress>,
+    routes: RouteTable,
     /// Checksums of the Raft messages received since the last tick.
-    letters: BTreeSet<u32>,
-    requests: Vec<Request>,
-    pub(super) own: VecDeque<Own>,
-    is_own_turn: bool,
-    pub(super) course: Course,
-    pub(super) asked: BTreeMap<u64, Purpose>,
+    seen_messages: BTreeSet<u32>,
+    pending: Vec<PendingProposal>,
+    pub(super) local_writes: VecDeque<LocalWrite>,
+    is_local_write_in_flight: bool,
+    pub(super) join_state: JoinState,
+    pub(super) outstanding: BTreeMap<u64, RequestPurpose>,
     /// Nodes that a client has invited into the cluster.
-    pub(super) invited: Vec<(Waiter, NodeId, u64)>,
-    pub(super) seeks: Vec<NodeAddress>,
+    pub(super) invited: Vec<(ProposalWaiter, NodeId, u64)>,
+    pub(super) seed_nodes: Vec<NodeAddress>,
     /// Request IDs of other nodes' join proposals: those proposed here since startup, and those
     /// that never will be.
-    pub(super) taken: VecDeque<u128>,
-    pub(super) refused: VecDeque<u128>,
+    pub(super) accepted_joins: VecDeque<u128>,
+    pub(super) rejected_joins: VecDeque<u128>,
     pub(super) now: u64,
     /// The last tick at which there was a leader.
-    led: u64,
+    last_leader_tick: u64,
     /// The host at which other nodes reach this one, and whether it was learned since startup.
-    pub(super) learned: String,
-    has_learned: bool,
+    pub(super) learned_host: String,
+    has_learned_host: bool,
     /// A write has failed, so the state on disk is unknown until a restart.
     is_stopped: bool,
     pub(super) rng: fastrand::Rng,
-    pub(super) elections: Elections,
+    pub(super) elections: ElectionState,
     pub(super) pools: PoolCheck,
-    pub(super) replacement: Replacement,
-    pub(super) acts: Vec<Act>,
-    asks: u64,
+    pub(super) replacement: ReplacementState,
+    pub(super) actions: Vec<ControlAction>,
+    last_request_id: u64,
 }
 
 /// Bootstraps a new node: returns its identity and the log of its single-node cluster.
 #[must_use]
-pub fn found(id: Option<NodeId>, home: &Home, rng: &mut fastrand::Rng) -> (Identity, Kept) {
+pub fn bootstrap(
+    id: Option<NodeId>,
+    local: &LocalNode,
+    rng: &mut fastrand::Rng,
+) -> (NodeIdentity, PersistedLog) {
     let id = id.unwrap_or_else(|| NodeId::new(std::array::from_fn(|_| rng.u8(..))));
-    let node = Node { id, incarnation: home.incarnation, addresses: home.addresses.clone() };
+    let node =
+        TopologyNode { id, incarnation: local.incarnation, addresses: local.addresses.clone() };
     let group = GroupId::new(std::array::from_fn(|_| rng.u8(..)));
-    let entry = Entry::NodeJoin { node, group, slots: SlotSet::default() };
+    let entry = TopologyEntry::NodeJoin { node, group, slots: SlotSet::default() };
     let mut topology = Topology::default();
-    topology.apply(&Proposal { request: rng.u128(..), entry }).expect("the first node joins");
-    let identity = Identity { id, cluster: rng.u64(1..), since: 1, joining: None, has_left: false };
-    (identity, Kept::founded(id.raft(), &topology))
+    topology
+        .apply(&TopologyProposal { request: rng.u128(..), entry })
+        .expect("the first node joins");
+    let identity =
+        NodeIdentity { id, cluster: rng.u64(1..), since: 1, joining: None, has_left: false };
+    (identity, PersistedLog::bootstrapped(id.raft_id(), &topology))
 }
 
-pub(super) fn place_of(node: &Node) -> NodeAddress {
+pub(super) fn bus_address_of(node: &TopologyNode) -> NodeAddress {
     NodeAddress { host: node.addresses.host.clone(), port: node.addresses.bus_port }
 }
 
 /// The node's host as recorded in the topology. Empty if the node does not learn its host.
-pub(super) fn learned_from(topology: &Topology, me: NodeId, home: &Home) -> String {
-    let known = topology.node(me).filter(|_| home.learns_host);
+pub(super) fn learned_host_of(topology: &Topology, me: NodeId, local: &LocalNode) -> String {
+    let known = topology.node(me).filter(|_| local.learns_host);
     known.map(|node| node.addresses.host.clone()).unwrap_or_default()
 }
 
-impl Plane {
+impl ControlPlane {
     /// Resumes a node from its persistent state. If it is alone, it looks for its cluster at the
-    /// `seeks` addresses. `seed` must differ at each start, because request IDs are derived from
-    /// it.
+    /// `seed_nodes` addresses. `seed` must differ at each start, because request IDs are derived
+    /// from it.
     ///
     /// # Errors
     /// The persistent state is unusable.
     pub fn new(
-        identity: Identity,
-        kept: Kept,
-        home: Home,
-        tuning: Tuning,
-        seeks: &[NodeAddress],
+        identity: NodeIdentity,
+        persisted: PersistedLog,
+        local: LocalNode,
+        tuning: RaftTuning,
+        seed_nodes: &[NodeAddress],
         seed: u64,
     ) -> Result<Self, String> {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let member = Member::new(identity.id.raft(), kept, tuning.clone(), rng.u64(..))?;
-        let course = match identity.joining {
-            Some(_) => {
-                Course::Joining { waiter: Waiter::Nobody, since: 0, again: 0, may_be_known: true }
-            }
-            None => Course::Settled,
+        let member =
+            RaftMember::new(identity.id.raft_id(), persisted, tuning.clone(), rng.u64(..))?;
+        let join_state = match identity.joining {
+            Some(_) => JoinState::Joining {
+                waiter: ProposalWaiter::Nobody,
+                since: 0,
+                retry_at: 0,
+                may_be_known: true,
+            },
+            None => JoinState::Settled,
         };
         let is_alone = member.topology().nodes().count() == 1;
-        let learned = learned_from(member.topology(), identity.id, &home);
-        let asks = rng.u64(..) >> 1;
+        let learned_host = learned_host_of(member.topology(), identity.id, &local);
+        let last_request_id = rng.u64(..) >> 1;
         Ok(Self {
             identity,
-            home,
+            local_node: local,
             member,
             tuning,
-            places: BTreeMap::new(),
-            placed: BTreeMap::new(),
-            ways: Ways::default(),
-            letters: BTreeSet::new(),
-            requests: Vec::new(),
-            own: VecDeque::new(),
-            is_own_turn: false,
-            taken: VecDeque::new(),
-            refused: VecDeque::new(),
-            course,
-            asked: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            topology_addresses: BTreeMap::new(),
+            routes: RouteTable::default(),
+            seen_messages: BTreeSet::new(),
+            pending: Vec::new(),
+            local_writes: VecDeque::new(),
+            is_local_write_in_flight: false,
+            accepted_joins: VecDeque::new(),
+            rejected_joins: VecDeque::new(),
+            join_state,
+            outstanding: BTreeMap::new(),
             invited: Vec::new(),
-            seeks: if is_alone { seeks.to_vec() } else { Vec::new() },
+            seed_nodes: if is_alone { seed_nodes.to_vec() } else { Vec::new() },
             now: 0,
-            led: 0,
-            learned,
-            has_learned: false,
+            last_leader_tick: 0,
+            learned_host,
+            has_learned_host: false,
             is_stopped: false,
             rng,
-            elections: Elections::default(),
+            elections: ElectionState::default(),
             pools: PoolCheck::default(),
-            replacement: Replacement::default(),
-            acts: Vec::new(),
-            asks,
+            replacement: ReplacementState::default(),
+            actions: Vec::new(),
+            last_request_id,
         })
     }
 
@@ -274,180 +289,194 @@ impl Plane {
             return;
         }
         self.now += 1;
-        self.letters.clear();
+        self.seen_messages.clear();
         self.member.tick();
         if self.member.leader().is_some() {
-            self.led = self.now;
+            self.last_leader_tick = self.now;
         }
         let now = self.now;
-        let (late, waiting) = std::mem::take(&mut self.requests)
+        let (expired, waiting) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition(|request| request.until <= now);
-        self.requests = waiting;
-        let late: Vec<Request> = late;
-        for request in late {
-            self.tell(request.waiter, Err(UNDECIDED.to_owned()));
+            .partition(|request| request.deadline <= now);
+        self.pending = waiting;
+        let expired: Vec<PendingProposal> = expired;
+        for request in expired {
+            self.notify_waiter(request.waiter, Err(UNDECIDED.to_owned()));
         }
-        self.tend_groups();
-        self.propose();
-        self.tend_home();
+        self.run_elections();
+        self.retry_proposals();
+        self.announce_changes();
         self.replace_predecessor();
-        self.tend_course();
+        self.advance_join_state();
     }
 
     /// Drops the matching proposals, so that they are not retried.
-    pub(super) fn forget_requests(&mut self, is_it: impl Fn(u128) -> bool) {
-        self.requests.retain(|known| !is_it(known.proposal.request));
+    pub(super) fn cancel_proposals(&mut self, matches_id: impl Fn(u128) -> bool) {
+        self.pending.retain(|known| !matches_id(known.proposal.request));
     }
 
     /// Handles a Raft message received from `node`, which is reachable at `from`. Its author or its
     /// receiver may be another member.
-    pub fn hear(&mut self, cluster: u64, node: NodeId, from: NodeAddress, bytes: &[u8]) {
+    pub fn on_raft_message(&mut self, cluster: u64, node: NodeId, from: NodeAddress, bytes: &[u8]) {
         if cluster != self.identity.cluster {
             return;
         }
-        let Some(message) = message::read(bytes) else { return };
-        let (author, sender) = (message.from, node.raft());
-        self.look_up_places();
+        let Some(message) = message::decode(bytes) else { return };
+        let (author, sender) = (message.from, node.raft_id());
+        self.refresh_addresses();
         if message.to != self.member.id() {
             if author == sender
-                && let Some(to) = self.places.get(&message.to)
+                && let Some(to) = self.addresses.get(&message.to)
             {
-                self.acts.push(Act::PassOn(to.clone(), bytes.to_vec()));
+                self.actions.push(ControlAction::Forward(to.clone(), bytes.to_vec()));
             }
             return;
         }
         let by = (author != sender).then_some(sender);
         if by.is_none() {
             // A forwarded message comes from the forwarder's address.
-            self.places.insert(author, from);
+            self.addresses.insert(author, from);
         }
-        let name = self.topology().nodes().map(|node| node.id).find(|id| id.raft() == author);
+        let name = self.topology().nodes().map(|node| node.id).find(|id| id.raft_id() == author);
         if let Some(name) = name {
-            self.elections.hear(name, self.now);
+            self.elections.mark_heard(name, self.now);
         }
-        self.ways.hear(author, by, message::is_answer(&message), self.now);
+        self.routes.record_message(author, by, message::is_response(&message), self.now);
         // A message sent over two routes arrives twice. If both copies were answered over two
         // routes, and the leader reacted to each response, a busy cluster would do nothing else.
-        if self.letters.len() < LETTERS_MAX && !self.letters.insert(crc32fast::hash(bytes)) {
+        if self.seen_messages.len() < SEEN_MESSAGES_MAX
+            && !self.seen_messages.insert(crc32fast::hash(bytes))
+        {
             return;
         }
         if self.member.has_lost_entries(&message) && !self.is_at_known_address() {
-            return self.member.halt(OLD_LOG);
+            return self.member.stop(OLD_LOG);
         }
-        self.member.hear(message);
+        self.member.step(message);
     }
 
     /// Whether the node is at the address in its log. If not, it may be a clone of a live node.
     fn is_at_known_address(&self) -> bool {
-        let here = self.me().addresses;
-        self.topology().node(self.identity.id).is_some_and(|Node { addresses: known, .. }| {
-            known.bus_port == here.bus_port
-                && (known.host == here.host
-                    || !here.hostname.is_empty() && known.hostname == here.hostname)
-        })
+        let here = self.own_node().addresses;
+        self.topology().node(self.identity.id).is_some_and(
+            |TopologyNode { addresses: known, .. }| {
+                known.bus_port == here.bus_port
+                    && (known.host == here.host
+                        || !here.hostname.is_empty() && known.hostname == here.hostname)
+            },
+        )
     }
 
     /// Records that `node` is alive at this address. A learner sends no Raft message until it hears
     /// from the leader, so this is how it is found after a move.
-    pub fn lives_at(&mut self, cluster: u64, node: NodeId, place: NodeAddress) {
-        self.notice_heartbeat(cluster, node, &place);
+    pub fn on_peer_alive(&mut self, cluster: u64, node: NodeId, address: NodeAddress) {
+        self.check_for_predecessor(cluster, node, &address);
         if cluster == self.identity.cluster {
-            self.look_up_places();
-            self.places.insert(node.raft(), place);
+            self.refresh_addresses();
+            self.addresses.insert(node.raft_id(), address);
         }
     }
 
     /// Submits a client's change.
-    pub fn wish(&mut self, ticket: Ticket, wish: ClusterChange) {
-        let waiter = Waiter::Client(ticket);
+    pub fn submit_change(&mut self, waiter_id: WaiterId, change: ClusterChange) {
+        let waiter = ProposalWaiter::Client(waiter_id);
         if self.is_stopped {
-            return self.tell(waiter, Err(self.why_stopped()));
+            return self.notify_waiter(waiter, Err(self.stopped_error()));
         }
-        match wish {
+        match change {
             ClusterChange::Change(entry) => {
-                if matches!(entry, Entry::Lead { is_forced: true, .. }) {
+                if matches!(entry, TopologyEntry::Lead { is_forced: true, .. }) {
                     self.accept_stale_pools();
                 }
-                let proposal = self.proposal(entry);
-                self.request(waiter, proposal);
+                let proposal = self.new_proposal(entry);
+                self.submit_proposal(waiter, proposal);
             }
             ClusterChange::Meet { host, bus_port, .. } => {
                 self.meet(waiter, NodeAddress { host, port: bus_port });
             }
             ClusterChange::Reset { is_hard } => self.leave(waiter, is_hard),
-            ClusterChange::Succeed => self.succeed(waiter),
+            ClusterChange::Handover => self.request_handover(waiter),
         }
     }
 
     /// Proposes a change on the node's own behalf, unless it is pending or decided.
-    pub fn want(&mut self, proposal: &Proposal) {
+    pub fn propose_once(&mut self, proposal: &TopologyProposal) {
         let request = proposal.request;
-        let is_asked = self.requests.iter().any(|known| known.proposal.request == request);
-        if !self.is_stopped && !is_asked && !self.topology().has_decided(request) {
-            self.request(Waiter::Nobody, proposal.clone());
+        let is_pending = self.pending.iter().any(|known| known.proposal.request == request);
+        if !self.is_stopped && !is_pending && !self.topology().has_decided(request) {
+            self.submit_proposal(ProposalWaiter::Nobody, proposal.clone());
         }
     }
 
     /// The next ready batch, if there is anything to do.
-    pub fn turn(&mut self) -> Option<Turn> {
+    pub fn next_ready(&mut self) -> Option<ControlReady> {
         if self.is_stopped {
             return None;
         }
-        if let Some(own) = self.own.front() {
-            self.is_own_turn = true;
-            return Some(Turn { write: own.write.clone(), ..Turn::default() });
+        if let Some(local_write) = self.local_writes.front() {
+            self.is_local_write_in_flight = true;
+            return Some(ControlReady {
+                write: local_write.write.clone(),
+                ..ControlReady::default()
+            });
         }
-        let turn = self.member.turn()?;
-        let write = Write { log: turn.write, ..Write::default() };
-        Some(Turn { send: self.addressed(turn.send), write })
+        let ready = self.member.next_ready()?;
+        let write = StateWrite { log: ready.write, ..StateWrite::default() };
+        Some(ControlReady { send: self.route_messages(ready.send), write })
     }
 
     /// Called when the last batch's write is durable. Returns the messages to send.
-    pub fn written(&mut self) -> Vec<(NodeAddress, Vec<u8>)> {
-        if std::mem::take(&mut self.is_own_turn) {
-            let own = self.own.pop_front().expect("it was written");
-            self.begin(own);
+    pub fn on_persisted(&mut self) -> Vec<(NodeAddress, Vec<u8>)> {
+        if std::mem::take(&mut self.is_local_write_in_flight) {
+            let local_write = self.local_writes.pop_front().expect("it was written");
+            self.on_local_write_persisted(local_write);
             return Vec::new();
         }
-        let led = self.led_since();
-        let outcome = self.member.written();
-        if self.led_since().is_some_and(|since| Some(since) != led) {
+        let elected_at = self.elected_epoch();
+        let outcome = self.member.on_persisted();
+        if self.elected_epoch().is_some_and(|since| Some(since) != elected_at) {
             // A new primary serves only once it has a lease.
-            self.member.ask();
+            self.member.request_lease();
         }
         for (request, result) in outcome.applied {
-            let place =
-                self.requests.iter().position(|waiting| waiting.proposal.request == request);
-            if let Some(place) = place {
-                let waiter = self.requests.remove(place).waiter;
-                self.tell(waiter, result.map_err(|refusal: Refusal| refusal.to_string()));
+            let index = self.pending.iter().position(|waiting| waiting.proposal.request == request);
+            if let Some(index) = index {
+                let waiter = self.pending.remove(index).waiter;
+                self.notify_waiter(
+                    waiter,
+                    result.map_err(|rejection: TopologyError| rejection.to_string()),
+                );
             }
         }
-        self.tend_invited();
-        self.addressed(outcome.send)
+        self.resolve_invitations();
+        self.route_messages(outcome.send)
     }
 
     /// Called when the last batch's write has failed, so the state on disk is unknown until a
     /// restart. The node stops taking part in Raft. Pending changes may still be applied.
-    pub fn stop(&mut self, why: &str) {
+    pub fn stop(&mut self, reason: &str) {
         self.is_stopped = true;
-        self.member.halt(why);
-        let own = std::mem::take(&mut self.own).into_iter().filter_map(|own| own.granted);
-        let requests = std::mem::take(&mut self.requests).into_iter().map(|request| request.waiter);
+        self.member.stop(reason);
+        let local_write = std::mem::take(&mut self.local_writes)
+            .into_iter()
+            .filter_map(|local_write| local_write.waiter);
+        let requests = std::mem::take(&mut self.pending).into_iter().map(|request| request.waiter);
         let invited = std::mem::take(&mut self.invited).into_iter().map(|(waiter, ..)| waiter);
-        let waiters: Vec<Waiter> =
-            own.chain(requests).chain(invited).chain(self.course.take_waiter()).collect();
+        let waiters: Vec<ProposalWaiter> = local_write
+            .chain(requests)
+            .chain(invited)
+            .chain(self.join_state.take_waiter())
+            .collect();
         for waiter in waiters {
-            self.tell(waiter, Err(UNDECIDED.to_owned()));
+            self.notify_waiter(waiter, Err(UNDECIDED.to_owned()));
         }
     }
 
     /// The error reply for requests to a stopped node.
-    pub(super) fn why_stopped(&self) -> String {
+    pub(super) fn stopped_error(&self) -> String {
         format!(
             "ERR This node takes no part in its cluster: {}",
-            self.member.halted().unwrap_or_default()
+            self.member.stop_reason().unwrap_or_default()
         )
     }
 
@@ -456,19 +485,19 @@ impl Plane {
     }
 
     /// Takes the pending actions.
-    pub fn take_acts(&mut self) -> Vec<Act> {
-        std::mem::take(&mut self.acts)
+    pub fn take_actions(&mut self) -> Vec<ControlAction> {
+        std::mem::take(&mut self.actions)
     }
 
     /// The cluster as this node sees it, without link states.
     #[must_use]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> ClusterView {
         let topology = Arc::clone(self.topology());
         let names: BTreeMap<u64, NodeId> =
-            topology.nodes().map(|node| (node.id.raft(), node.id)).collect();
+            topology.nodes().map(|node| (node.id.raft_id(), node.id)).collect();
         let named = |id: &u64| names.get(id).copied();
         let pools = self.pool_state();
-        let raft = Raft {
+        let raft = RaftStatus {
             term: self.member.term(),
             leader: self
                 .member
@@ -483,31 +512,33 @@ impl Plane {
             lease_ms: self.lease_ms(),
             pools,
         };
-        View { me: self.identity.id, topology, raft, links: BTreeMap::new() }
+        ClusterView { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
 
     /// Records a local address seen on an incoming or outgoing connection with another node.
-    pub fn seen_at(&mut self, address: IpAddr) {
-        let known: Option<IpAddr> = self.learned.parse().ok();
+    pub fn observe_local_address(&mut self, address: IpAddr) {
+        let known: Option<IpAddr> = self.learned_host.parse().ok();
         let is_better = match known {
             None => true,
-            Some(known) => !address.is_loopback() && (known.is_loopback() || !self.has_learned),
+            Some(known) => {
+                !address.is_loopback() && (known.is_loopback() || !self.has_learned_host)
+            }
         };
         if is_better {
-            self.learned = address.to_string();
-            self.has_learned = true;
+            self.learned_host = address.to_string();
+            self.has_learned_host = true;
         }
     }
 
     /// Updates the node's addresses after a configuration change. The incarnation is kept.
-    pub fn set_home(&mut self, home: Home) {
-        self.home = Home { incarnation: self.home.incarnation, ..home };
+    pub fn set_local_node(&mut self, local: LocalNode) {
+        self.local_node = LocalNode { incarnation: self.local_node.incarnation, ..local };
     }
 
     /// The node's cluster bus address. The host is empty until the node knows it.
     #[must_use]
-    pub fn here(&self) -> NodeAddress {
-        place_of(&self.me())
+    pub fn bus_address(&self) -> NodeAddress {
+        bus_address_of(&self.own_node())
     }
 
     /// The node's ID.
@@ -524,14 +555,14 @@ impl Plane {
 
     /// The node's Raft member.
     #[must_use]
-    pub fn member(&self) -> &Member {
+    pub fn member(&self) -> &RaftMember {
         &self.member
     }
 
     /// Transfers Raft leadership, if this node is the leader. Returns false if no other node could
     /// lead.
-    pub fn hand_over(&mut self, to: Option<NodeId>) -> bool {
-        self.member.hand_over(to.map(NodeId::raft))
+    pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> bool {
+        self.member.transfer_leadership(to.map(NodeId::raft_id))
     }
 
     /// The current topology.
@@ -540,13 +571,13 @@ impl Plane {
         self.member.topology()
     }
 
-    pub(super) fn status(&self) -> Status {
-        let View { me, topology, raft, .. } = self.view();
-        let Raft { term, leader, voters, committed, applied, .. } = raft;
-        let halted = self.member.halted().map(str::to_owned);
+    pub(super) fn status(&self) -> ClusterStatus {
+        let ClusterView { me, topology, raft, .. } = self.view();
+        let RaftStatus { term, leader, voters, committed, applied, .. } = raft;
+        let halted = self.member.stop_reason().map(str::to_owned);
         // The host fills in the link states.
-        let (node, unreached, stale) = (me, BTreeMap::new(), self.why_stale());
-        Status {
+        let (node, unreached, stale) = (me, BTreeMap::new(), self.stale_reason());
+        ClusterStatus {
             node,
             leader,
             term,
@@ -564,123 +595,145 @@ impl Plane {
     pub(crate) fn is_alone(&self) -> bool {
         let conf = self.member.conf();
         let others = [&conf.learners, &conf.voters_outgoing].iter().any(|ids| !ids.is_empty());
-        self.topology().nodes().count() == 1 && conf.voters == [self.identity.id.raft()] && !others
+        self.topology().nodes().count() == 1
+            && conf.voters == [self.identity.id.raft_id()]
+            && !others
     }
 
     /// Ticks since there last was a leader.
-    pub(super) fn leaderless(&self) -> u64 {
-        self.now - self.led
+    pub(super) fn leaderless_ticks(&self) -> u64 {
+        self.now - self.last_leader_tick
     }
 
     /// The node's addresses, including the learned host.
-    pub(super) fn home(&self) -> Home {
-        let mut home = self.home.clone();
-        if home.learns_host {
-            home.addresses.host.clone_from(&self.learned);
+    pub(super) fn local_node(&self) -> LocalNode {
+        let mut local = self.local_node.clone();
+        if local.learns_host {
+            local.addresses.host.clone_from(&self.learned_host);
         }
-        home
+        local
     }
 
-    pub(crate) fn me(&self) -> Node {
-        let Home { incarnation, addresses, .. } = self.home();
-        Node { id: self.identity.id, incarnation, addresses }
+    pub(crate) fn own_node(&self) -> TopologyNode {
+        let LocalNode { incarnation, addresses, .. } = self.local_node();
+        TopologyNode { id: self.identity.id, incarnation, addresses }
     }
 
-    pub(super) fn proposal(&mut self, entry: Entry) -> Proposal {
-        Proposal { request: self.rng.u128(..), entry }
+    pub(super) fn new_proposal(&mut self, entry: TopologyEntry) -> TopologyProposal {
+        TopologyProposal { request: self.rng.u128(..), entry }
     }
 
     /// Proposes a change repeatedly until it is applied or times out.
-    pub(super) fn request(&mut self, waiter: Waiter, proposal: Proposal) {
-        let until = self.now + PATIENCE;
-        self.requests.push(Request { waiter, proposal, again: 0, until });
-        self.propose();
+    pub(super) fn submit_proposal(&mut self, waiter: ProposalWaiter, proposal: TopologyProposal) {
+        let deadline = self.now + PROPOSAL_TIMEOUT_TICKS;
+        self.pending.push(PendingProposal { waiter, proposal, retry_at: 0, deadline });
+        self.retry_proposals();
     }
 
     /// While the node is joining another cluster, nothing is proposed in the old one.
-    fn propose(&mut self) {
-        if matches!(self.course, Course::Joining { .. })
-            || !self.own.is_empty()
+    fn retry_proposals(&mut self) {
+        if matches!(self.join_state, JoinState::Joining { .. })
+            || !self.local_writes.is_empty()
             || self.member.leader().is_none()
         {
             return;
         }
-        for request in self.requests.iter_mut().filter(|request| request.again <= self.now) {
-            request.again = self.now + AGAIN;
+        for request in self.pending.iter_mut().filter(|request| request.retry_at <= self.now) {
+            request.retry_at = self.now + RETRY_TICKS;
             self.member.propose(&request.proposal);
         }
     }
 
     /// Announces a change of this node's addresses or incarnation to the cluster.
-    pub(super) fn tend_home(&mut self) {
+    pub(super) fn announce_changes(&mut self) {
         let Some(known) = self.topology().node(self.identity.id) else { return };
         let Some(entry) = self.announcement(known) else { return };
-        let is_lost = self.me().addresses.host.is_empty() && !self.is_alone();
-        let is_asked = |request: &Request| match &request.proposal.entry {
-            Entry::IfSame { entry, .. } => matches!(**entry, Entry::NodeAddress { .. }),
-            entry => matches!(entry, Entry::NodeAddress { .. }),
+        let lacks_host = self.own_node().addresses.host.is_empty() && !self.is_alone();
+        let is_pending = |request: &PendingProposal| match &request.proposal.entry {
+            TopologyEntry::IfSame { entry, .. } => {
+                matches!(**entry, TopologyEntry::NodeAddress { .. })
+            }
+            entry => matches!(entry, TopologyEntry::NodeAddress { .. }),
         };
-        if !is_lost && self.member.leader().is_some() && !self.requests.iter().any(is_asked) {
-            let proposal = self.proposal(entry);
-            self.request(Waiter::Nobody, proposal);
+        if !lacks_host && self.member.leader().is_some() && !self.pending.iter().any(is_pending) {
+            let proposal = self.new_proposal(entry);
+            self.submit_proposal(ProposalWaiter::Nobody, proposal);
         }
     }
 
-    pub(super) fn tell(&mut self, waiter: Waiter, result: Result<(), String>) {
-        let act = match (waiter, result) {
-            (Waiter::Nobody, _) => return,
-            (Waiter::Client(ticket), result) => Act::Tell(ticket, result),
-            (Waiter::Joiner(ticket), Ok(())) => {
+    pub(super) fn notify_waiter(&mut self, waiter: ProposalWaiter, result: Result<(), String>) {
+        let action = match (waiter, result) {
+            (ProposalWaiter::Nobody, _) => return,
+            (ProposalWaiter::Client(waiter_id), result) => {
+                ControlAction::ReplyToClient(waiter_id, result)
+            }
+            (ProposalWaiter::JoiningPeer(waiter_id), Ok(())) => {
                 let (cluster, index) = (self.identity.cluster, self.member.applied());
-                Act::Reply(
-                    ticket,
-                    Answer::Joined { cluster, index, topology: Arc::clone(self.topology()) },
+                ControlAction::Respond(
+                    waiter_id,
+                    ClusterResponse::Joined {
+                        cluster,
+                        index,
+                        topology: Arc::clone(self.topology()),
+                    },
                 )
             }
-            (Waiter::Joiner(ticket), Err(why)) if why == UNDECIDED => {
-                Act::Reply(ticket, Answer::Undecided)
+            (ProposalWaiter::JoiningPeer(waiter_id), Err(reason)) if reason == UNDECIDED => {
+                ControlAction::Respond(waiter_id, ClusterResponse::Undecided)
             }
-            (Waiter::Asker(ticket), Ok(())) => Act::Reply(ticket, Answer::Done),
-            (Waiter::Asker(ticket) | Waiter::Joiner(ticket), Err(why)) => {
-                Act::Reply(ticket, Answer::Refused(why))
+            (ProposalWaiter::Peer(waiter_id), Ok(())) => {
+                ControlAction::Respond(waiter_id, ClusterResponse::Done)
             }
+            (
+                ProposalWaiter::Peer(waiter_id) | ProposalWaiter::JoiningPeer(waiter_id),
+                Err(reason),
+            ) => ControlAction::Respond(waiter_id, ClusterResponse::Refused(reason)),
         };
-        self.acts.push(act);
+        self.actions.push(action);
     }
 
-    pub(super) fn ask(&mut self, at: NodeAddress, question: Question, purpose: Purpose) {
-        self.asks += 1;
-        self.asked.insert(self.asks, purpose);
-        self.acts.push(Act::Ask { number: self.asks, at, question });
+    pub(super) fn send_request(
+        &mut self,
+        at: NodeAddress,
+        request: ClusterRequest,
+        purpose: RequestPurpose,
+    ) {
+        self.last_request_id += 1;
+        self.outstanding.insert(self.last_request_id, purpose);
+        self.actions.push(ControlAction::SendRequest {
+            request_id: self.last_request_id,
+            at,
+            request,
+        });
     }
 
     /// Updates the addresses of members that have changed in the topology.
-    fn look_up_places(&mut self) {
+    fn refresh_addresses(&mut self) {
         let topology = Arc::clone(self.topology());
         for node in topology.nodes() {
-            let (member, place) = (node.id.raft(), place_of(node));
-            if self.placed.get(&member) != Some(&place) {
-                self.placed.insert(member, place.clone());
-                self.places.insert(member, place);
+            let (member, address) = (node.id.raft_id(), bus_address_of(node));
+            if self.topology_addresses.get(&member) != Some(&address) {
+                self.topology_addresses.insert(member, address.clone());
+                self.addresses.insert(member, address);
             }
         }
     }
 
     /// Routes messages. Messages to members with an unknown address are dropped.
-    fn addressed(&mut self, letters: Vec<Letter>) -> Vec<(NodeAddress, Vec<u8>)> {
-        if letters.is_empty() {
+    fn route_messages(&mut self, messages: Vec<RaftMessage>) -> Vec<(NodeAddress, Vec<u8>)> {
+        if messages.is_empty() {
             return Vec::new();
         }
-        self.look_up_places();
+        self.refresh_addresses();
         let me = self.member.id();
-        let members = self.topology().nodes().map(|node| node.id.raft());
+        let members = self.topology().nodes().map(|node| node.id.raft_id());
         let others: Vec<u64> = members.filter(|member| *member != me).collect();
         let mut addressed = Vec::new();
-        for Letter { to, bytes, is_answer } in letters {
-            let choice = self.ways.choose(to, is_answer, &others, self.now, &mut self.rng);
-            let ways = choice.is_straight.then_some(to).into_iter().chain(choice.by);
-            let places = ways.filter_map(|way| self.places.get(&way));
-            addressed.extend(places.map(|place| (place.clone(), bytes.clone())));
+        for RaftMessage { to, bytes, is_response } in messages {
+            let choice = self.routes.choose(to, is_response, &others, self.now, &mut self.rng);
+            let hops = choice.is_direct.then_some(to).into_iter().chain(choice.via);
+            let addresses = hops.filter_map(|hop| self.addresses.get(&hop));
+            addressed.extend(addresses.map(|address| (address.clone(), bytes.clone())));
         }
         addressed
     }

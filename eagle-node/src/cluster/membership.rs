@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Each node bootstraps a single-node cluster at its first start. It joins another cluster by
-//! asking one of its nodes to propose [`Entry::NodeJoin`] with the slots that it owns. It persists
-//! the request before sending it, and retries until it knows the result, so a crash leaves it in
-//! one cluster, not two.
+//! asking one of its nodes to propose [`TopologyEntry::NodeJoin`] with the slots that it owns. It
+//! persists the request before sending it, and retries until it knows the result, so a crash leaves
+//! it in one cluster, not two.
 //!
 //! A joining node admits no other node. Two nodes that try to join each other both get a busy
 //! response, and retry after a random delay. A node that does not know whether it was admitted
@@ -21,59 +21,59 @@
 
 use std::{collections::VecDeque, net::IpAddr};
 
-use super::raft::{log::Kept, member::Member};
+use super::raft::{log::PersistedLog, member::RaftMember};
 use crate::{
     cluster::{
         control_plane::{
-            Act, Own, PATIENCE, Plane, Silence, Ticket, UNDECIDED, Waiter, Write, found,
-            learned_from,
+            ControlAction, ControlPlane, LocalWrite, PROPOSAL_TIMEOUT_TICKS, ProposalWaiter,
+            RpcError, StateWrite, UNDECIDED, WaiterId, bootstrap, learned_host_of,
         },
-        messages::{Answer, Identity, Joining, NodeAddress, Question},
+        messages::{ClusterRequest, ClusterResponse, NodeAddress, NodeIdentity, PendingJoin},
     },
-    topology::{Entry, NodeId, Proposal, Refusal},
+    topology::{NodeId, TopologyEntry, TopologyError, TopologyProposal},
 };
 
 /// Ticks between attempts to leave, and between membership checks.
-const AGAIN: u64 = 5;
+const RETRY_TICKS: u64 = 5;
 /// Ticks without a leader after which a node asks whether it was forgotten.
-const LEADERLESS: u64 = 30;
+const LEADERLESS_TICKS: u64 = 30;
 /// Ticks after which a forgotten node leaves without confirmation.
-const LEAVING_MAX: u64 = 600;
+const LEAVE_TIMEOUT_TICKS: u64 = 600;
 /// How many join proposals of other nodes are remembered.
 const REMEMBERED_MAX: usize = 64;
 /// Ticks between attempts to contact the seed nodes.
-const SEEK: u64 = 10;
+const DISCOVERY_TICKS: u64 = 10;
 
 const BUSY: &str = "ERR The node is joining or leaving a cluster";
-const BOTH: &str = "ERR Both nodes belong to clusters of several nodes. CLUSTER RESET lets a node \
+const BOTH_IN_CLUSTERS: &str = "ERR Both nodes belong to clusters of several nodes. CLUSTER RESET lets a node \
                     leave its cluster first";
 const NO_MAJORITY: &str = "ERR The node does not reach a majority of its cluster. CLUSTER RESET \
                            HARD makes it leave all the same";
 
 /// Whether the node is joining, leaving or a settled member.
 #[derive(Clone, Debug)]
-pub(super) enum Course {
+pub(super) enum JoinState {
     /// It is a member, perhaps the only one.
     Settled,
-    /// It is asking to join another cluster, as recorded in [`Identity::joining`].
+    /// It is asking to join another cluster, as recorded in [`NodeIdentity::joining`].
     Joining {
-        waiter: Waiter,
+        waiter: ProposalWaiter,
         since: u64,
         /// The tick of the next attempt.
-        again: u64,
+        retry_at: u64,
         /// The other cluster may know the node already.
         may_be_known: bool,
     },
     /// It is leaving its cluster.
-    Leaving { waiter: Waiter, is_hard: bool, since: u64 },
+    Leaving { waiter: ProposalWaiter, is_hard: bool, since: u64 },
 }
 
-impl Course {
+impl JoinState {
     /// Takes the client or node that waits for the join or leave to finish, if any.
-    pub(super) fn take_waiter(&mut self) -> Option<Waiter> {
+    pub(super) fn take_waiter(&mut self) -> Option<ProposalWaiter> {
         match self {
             Self::Joining { waiter, .. } | Self::Leaving { waiter, .. } => {
-                Some(std::mem::replace(waiter, Waiter::Nobody))
+                Some(std::mem::replace(waiter, ProposalWaiter::Nobody))
             }
             Self::Settled => None,
         }
@@ -82,17 +82,17 @@ impl Course {
 
 /// The purpose of a request to another node.
 #[derive(Clone, Debug)]
-pub(super) enum Purpose {
-    Meet(Waiter, NodeAddress),
+pub(super) enum RequestPurpose {
+    Meet(ProposalWaiter, NodeAddress),
     Join,
-    Invite(Waiter, NodeId),
+    Invite(ProposalWaiter, NodeId),
     Membership,
-    Seek {
+    Discover {
         at: NodeAddress,
         is_first: bool,
     },
     /// Asks the primary elected at this epoch to hand over to this node.
-    Succeed(Waiter, u64),
+    Handover(ProposalWaiter, u64),
     /// Asks another node for its watermark of this node's data directory.
     Watermark(NodeId),
     /// Whether the cluster of the node at this address has a member at this node's address.
@@ -100,344 +100,400 @@ pub(super) enum Purpose {
 }
 
 /// Remembers the request ID of a proposal.
-fn remember(numbers: &mut VecDeque<u128>, request: u128) {
-    if !numbers.contains(&request) {
-        numbers.push_back(request);
+fn remember(request_ids: &mut VecDeque<u128>, request: u128) {
+    if !request_ids.contains(&request) {
+        request_ids.push_back(request);
     }
-    if numbers.len() > REMEMBERED_MAX {
-        numbers.pop_front();
+    if request_ids.len() > REMEMBERED_MAX {
+        request_ids.pop_front();
     }
 }
 
-impl Plane {
+impl ControlPlane {
     /// Handles a request from another node or from `eagle-node cluster`. `from` is the sender's
     /// address.
-    pub fn asked(&mut self, ticket: Ticket, question: Question, from: IpAddr) {
-        let waiter = Waiter::Asker(ticket);
-        let is_settled =
-            matches!(self.course, Course::Settled) && self.own.is_empty() && !self.is_stopped();
-        let answer = match question {
-            Question::Introduce => Answer::Introduction {
+    pub fn on_request(&mut self, waiter_id: WaiterId, request: ClusterRequest, from: IpAddr) {
+        let waiter = ProposalWaiter::Peer(waiter_id);
+        let is_settled = matches!(self.join_state, JoinState::Settled)
+            && self.local_writes.is_empty()
+            && !self.is_stopped();
+        let response = match request {
+            ClusterRequest::Introduce => ClusterResponse::Introduction {
                 node: self.identity.id,
                 cluster: self.identity.cluster,
                 nodes: self.topology().nodes().count(),
             },
-            Question::Join(proposal)
-                if self.refused.contains(&proposal.request) || self.may_refuse(&proposal) =>
+            ClusterRequest::Join(proposal)
+                if self.rejected_joins.contains(&proposal.request)
+                    || self.may_reject_join(&proposal) =>
             {
-                remember(&mut self.refused, proposal.request);
-                Answer::Refused(BUSY.to_owned())
+                remember(&mut self.rejected_joins, proposal.request);
+                ClusterResponse::Refused(BUSY.to_owned())
             }
-            Question::Join(_) | Question::Invite(_) if !is_settled => Answer::Busy,
-            Question::Join(mut proposal) => {
-                if let Entry::NodeJoin { node, .. } = &mut proposal.entry
+            ClusterRequest::Join(_) | ClusterRequest::Invite(_) if !is_settled => {
+                ClusterResponse::Busy
+            }
+            ClusterRequest::Join(mut proposal) => {
+                if let TopologyEntry::NodeJoin { node, .. } = &mut proposal.entry
                     && node.addresses.host.is_empty()
                 {
                     node.addresses.host = from.to_string();
                 }
-                remember(&mut self.taken, proposal.request);
+                remember(&mut self.accepted_joins, proposal.request);
                 // The new node needs this node's address to respond to it.
-                self.tend_home();
-                return self.request(Waiter::Joiner(ticket), proposal);
+                self.announce_changes();
+                return self.submit_proposal(ProposalWaiter::JoiningPeer(waiter_id), proposal);
             }
-            Question::Invite(_) if !self.is_alone() => Answer::Refused(BOTH.to_owned()),
-            Question::Invite(mut at) => {
+            ClusterRequest::Invite(_) if !self.is_alone() => {
+                ClusterResponse::Refused(BOTH_IN_CLUSTERS.to_owned())
+            }
+            ClusterRequest::Invite(mut at) => {
                 if at.host.is_empty() {
                     at.host = from.to_string();
                 }
                 return self.join(waiter, at);
             }
-            Question::IsMember { cluster, .. } if cluster != self.identity.cluster => Answer::Busy,
-            Question::IsMember { node, .. } => {
-                let (conf, id) = (self.member.conf(), node.raft());
+            ClusterRequest::IsMember { cluster, .. } if cluster != self.identity.cluster => {
+                ClusterResponse::Busy
+            }
+            ClusterRequest::IsMember { node, .. } => {
+                let (conf, id) = (self.member.conf(), node.raft_id());
                 let votes = [&conf.voters, &conf.learners, &conf.voters_outgoing]
                     .iter()
                     .any(|ids| ids.contains(&id));
                 let is_member = votes || self.topology().node(node).is_some();
                 let watermark = self.watermarks().get(&node).copied();
-                Answer::Membership { is_member, index: self.member.applied(), watermark }
+                ClusterResponse::Membership { is_member, index: self.member.applied(), watermark }
             }
-            Question::Status => Answer::Status(self.status()),
-            Question::Leave if self.is_stopped() => Answer::Refused(self.why_stopped()),
-            Question::Leave => return self.leave(waiter, false),
-            Question::Move(_) if !is_settled => Answer::Busy,
-            Question::Move(moves) => {
-                let proposal = self.proposal(Entry::MoveBegin { moves });
-                return self.request(waiter, proposal);
+            ClusterRequest::Status => ClusterResponse::Status(self.status()),
+            ClusterRequest::Leave if self.is_stopped() => {
+                ClusterResponse::Refused(self.stopped_error())
             }
-            Question::HandOver { to } => {
-                self.hand_over(to);
-                Answer::Done
+            ClusterRequest::Leave => return self.leave(waiter, false),
+            ClusterRequest::Move(_) if !is_settled => ClusterResponse::Busy,
+            ClusterRequest::Move(moves) => {
+                let proposal = self.new_proposal(TopologyEntry::MoveBegin { moves });
+                return self.submit_proposal(waiter, proposal);
             }
-            Question::Succeed { node, since } => {
+            ClusterRequest::HandOver { to } => {
+                self.transfer_leadership(to);
+                ClusterResponse::Done
+            }
+            ClusterRequest::Succeed { node, since } => {
                 let group = self.topology().group_of(self.identity.id);
-                let is_led =
+                let is_primary =
                     group.is_some_and(|of| of.primary == self.identity.id && of.since == since);
-                if is_led {
-                    return self.acts.push(Act::HandOver(ticket, node));
+                if is_primary {
+                    return self.actions.push(ControlAction::HandOver(waiter_id, node));
                 }
-                Answer::Refused(Refusal::Outdated.to_string())
+                ClusterResponse::Refused(TopologyError::Outdated.to_string())
             }
         };
-        self.acts.push(Act::Reply(ticket, answer));
+        self.actions.push(ControlAction::Respond(waiter_id, response));
     }
 
     /// Whether this node has been joining another cluster for long, and has certainly not admitted
     /// the node in the proposal.
-    fn may_refuse(&self, proposal: &Proposal) -> bool {
-        let is_late = matches!(self.course, Course::Joining { since, .. }
-            if self.now - since > PATIENCE);
-        let Entry::NodeJoin { node, .. } = &proposal.entry else { return false };
+    fn may_reject_join(&self, proposal: &TopologyProposal) -> bool {
+        let is_late = matches!(self.join_state, JoinState::Joining { since, .. }
+            if self.now - since > PROPOSAL_TIMEOUT_TICKS);
+        let TopologyEntry::NodeJoin { node, .. } = &proposal.entry else { return false };
         is_late
-            && self.own.is_empty()
+            && self.local_writes.is_empty()
             && self.is_alone()
             && self.member.has_applied_all()
             && self.topology().node(node.id).is_none()
-            && !self.taken.contains(&proposal.request)
+            && !self.accepted_joins.contains(&proposal.request)
     }
 
     /// Handles the response to one of this node's requests, or its failure.
-    pub fn answered(&mut self, number: u64, result: Result<Answer, Silence>) {
-        let Some(purpose) = self.asked.remove(&number) else { return };
+    pub fn on_response(&mut self, request_id: u64, result: Result<ClusterResponse, RpcError>) {
+        let Some(purpose) = self.outstanding.remove(&request_id) else { return };
         match (purpose, result) {
-            (Purpose::Join, result) => self.heard_of_joining(result),
-            (Purpose::Meet(waiter, at), Ok(Answer::Introduction { node, cluster, nodes })) => {
+            (RequestPurpose::Join, result) => self.on_join_response(result),
+            (
+                RequestPurpose::Meet(waiter, at),
+                Ok(ClusterResponse::Introduction { node, cluster, nodes }),
+            ) => {
                 if cluster == self.identity.cluster {
-                    self.tell(waiter, Ok(()));
+                    self.notify_waiter(waiter, Ok(()));
                 } else if self.is_alone() {
                     self.join(waiter, at);
                 } else if nodes == 1 {
-                    let here = self.here();
-                    self.ask(at, Question::Invite(here), Purpose::Invite(waiter, node));
+                    let here = self.bus_address();
+                    self.send_request(
+                        at,
+                        ClusterRequest::Invite(here),
+                        RequestPurpose::Invite(waiter, node),
+                    );
                 } else {
-                    self.tell(waiter, Err(BOTH.to_owned()));
+                    self.notify_waiter(waiter, Err(BOTH_IN_CLUSTERS.to_owned()));
                 }
             }
-            (Purpose::Invite(waiter, node), Ok(Answer::Done)) => {
-                self.invited.push((waiter, node, self.now + PATIENCE));
-                self.tend_invited();
+            (RequestPurpose::Invite(waiter, node), Ok(ClusterResponse::Done)) => {
+                self.invited.push((waiter, node, self.now + PROPOSAL_TIMEOUT_TICKS));
+                self.resolve_invitations();
             }
-            (Purpose::Meet(waiter, _) | Purpose::Invite(waiter, _), result) => {
-                let why = match result {
-                    Ok(Answer::Refused(why)) => why,
+            (RequestPurpose::Meet(waiter, _) | RequestPurpose::Invite(waiter, _), result) => {
+                let reason = match result {
+                    Ok(ClusterResponse::Refused(reason)) => reason,
                     Ok(_) => BUSY.to_owned(),
-                    Err(silence) => format!("ERR {}", silence.why),
+                    Err(error) => format!("ERR {}", error.reason),
                 };
-                self.tell(waiter, Err(why));
+                self.notify_waiter(waiter, Err(reason));
             }
-            (Purpose::Membership, Ok(Answer::Membership { is_member: false, index, .. }))
-                if index >= self.identity.since.max(self.member.applied()) =>
-            {
-                self.found_anew();
+            (
+                RequestPurpose::Membership,
+                Ok(ClusterResponse::Membership { is_member: false, index, .. }),
+            ) if index >= self.identity.since.max(self.member.applied()) => {
+                self.bootstrap_new_cluster();
             }
-            (Purpose::Seek { at, is_first }, Ok(Answer::Introduction { cluster, nodes, .. })) => {
+            (
+                RequestPurpose::Discover { at, is_first },
+                Ok(ClusterResponse::Introduction { cluster, nodes, .. }),
+            ) => {
                 // All nodes have the same seed list. Only its first node admits others while it is
                 // alone.
                 if cluster != self.identity.cluster && (is_first || nodes > 1) && self.is_alone() {
-                    self.join(Waiter::Nobody, at);
+                    self.join(ProposalWaiter::Nobody, at);
                 }
             }
-            (Purpose::Succeed(waiter, since), result) => self.heard_of_heir(waiter, since, result),
-            (Purpose::Watermark(from), Ok(Answer::Membership { watermark, .. })) => {
+            (RequestPurpose::Handover(waiter, since), result) => {
+                self.on_handover_response(waiter, since, result)
+            }
+            (
+                RequestPurpose::Watermark(from),
+                Ok(ClusterResponse::Membership { watermark, .. }),
+            ) => {
                 self.receive_watermark(from, watermark);
             }
-            (Purpose::FindPredecessor(at), Ok(Answer::Status(status))) => {
+            (RequestPurpose::FindPredecessor(at), Ok(ClusterResponse::Status(status))) => {
                 self.join_for_predecessor(at, &status);
             }
-            (Purpose::Membership | Purpose::Seek { .. }, _) => {}
-            (Purpose::Watermark(_) | Purpose::FindPredecessor(_), _) => {}
+            (RequestPurpose::Membership | RequestPurpose::Discover { .. }, _) => {}
+            (RequestPurpose::Watermark(_) | RequestPurpose::FindPredecessor(_), _) => {}
         }
     }
 
     /// Merges this node's cluster with the cluster of the node at an address.
-    pub(super) fn meet(&mut self, waiter: Waiter, at: NodeAddress) {
-        self.ask(at.clone(), Question::Introduce, Purpose::Meet(waiter, at));
+    pub(super) fn meet(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
+        self.send_request(at.clone(), ClusterRequest::Introduce, RequestPurpose::Meet(waiter, at));
     }
 
     /// Starts joining the cluster of the node at an address, with the slots that this node owns.
-    pub(super) fn join(&mut self, waiter: Waiter, at: NodeAddress) {
-        if !matches!(self.course, Course::Settled) || !self.own.is_empty() || !self.is_alone() {
-            return self.tell(waiter, Err(BUSY.to_owned()));
+    pub(super) fn join(&mut self, waiter: ProposalWaiter, at: NodeAddress) {
+        if !matches!(self.join_state, JoinState::Settled)
+            || !self.local_writes.is_empty()
+            || !self.is_alone()
+        {
+            return self.notify_waiter(waiter, Err(BUSY.to_owned()));
         }
-        let node = self.me();
+        let node = self.own_node();
         let (slots, group) = (self.topology().slots_of(node.id), self.topology().group_of(node.id));
         let group = group.expect("each node has a group").id;
-        let proposal = self.proposal(Entry::NodeJoin { node, group, slots });
-        self.identity.joining = Some(Joining { at, proposal });
-        self.write(Write { identity: Some(self.identity.clone()), ..Write::default() }, None);
-        self.course =
-            Course::Joining { waiter, since: self.now, again: self.now, may_be_known: false };
+        let proposal = self.new_proposal(TopologyEntry::NodeJoin { node, group, slots });
+        self.identity.joining = Some(PendingJoin { at, proposal });
+        self.queue_local_write(
+            StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
+            None,
+        );
+        self.join_state =
+            JoinState::Joining { waiter, since: self.now, retry_at: self.now, may_be_known: false };
     }
 
-    fn heard_of_joining(&mut self, result: Result<Answer, Silence>) {
-        let Course::Joining { waiter, again, may_be_known, .. } = &mut self.course else { return };
+    fn on_join_response(&mut self, result: Result<ClusterResponse, RpcError>) {
+        let JoinState::Joining { waiter, retry_at, may_be_known, .. } = &mut self.join_state else {
+            return;
+        };
         let waiter = *waiter;
-        *again = self.now + self.rng.u64(1..=AGAIN);
+        *retry_at = self.now + self.rng.u64(1..=RETRY_TICKS);
         match result {
-            Ok(Answer::Joined { cluster, index, topology }) => {
+            Ok(ClusterResponse::Joined { cluster, index, topology }) => {
                 let identity =
-                    Identity { cluster, since: index, joining: None, ..self.identity.clone() };
+                    NodeIdentity { cluster, since: index, joining: None, ..self.identity.clone() };
                 self.identity = identity.clone();
-                let begins = Some(Kept::told(&topology));
-                self.write(
-                    Write { identity: Some(identity), begins, ..Write::default() },
+                let new_log = Some(PersistedLog::joined(&topology));
+                self.queue_local_write(
+                    StateWrite { identity: Some(identity), new_log, ..StateWrite::default() },
                     Some(waiter),
                 );
             }
-            Ok(Answer::Refused(why)) => self.give_up_joining(waiter, why),
-            Err(silence) if !*may_be_known && !silence.may_have_arrived => {
-                self.give_up_joining(waiter, format!("ERR {}", silence.why));
+            Ok(ClusterResponse::Refused(reason)) => self.abort_join(waiter, reason),
+            Err(error) if !*may_be_known && !error.may_have_arrived => {
+                self.abort_join(waiter, format!("ERR {}", error.reason));
             }
-            Err(_) | Ok(Answer::Undecided) => *may_be_known = true,
+            Err(_) | Ok(ClusterResponse::Undecided) => *may_be_known = true,
             Ok(_) => {}
         }
     }
 
-    fn give_up_joining(&mut self, waiter: Waiter, why: String) {
+    fn abort_join(&mut self, waiter: ProposalWaiter, reason: String) {
         self.identity.joining = None;
-        self.write(Write { identity: Some(self.identity.clone()), ..Write::default() }, None);
-        self.course = Course::Settled;
-        self.tell(waiter, Err(why));
+        self.queue_local_write(
+            StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
+            None,
+        );
+        self.join_state = JoinState::Settled;
+        self.notify_waiter(waiter, Err(reason));
     }
 
     /// Leaves the cluster, or drops the slots of a single-node cluster.
-    pub(super) fn leave(&mut self, waiter: Waiter, is_hard: bool) {
-        let is_cut_off = self.member.halted().is_some() || self.leaderless() > LEADERLESS;
-        let is_joining = matches!(self.course, Course::Joining { .. });
+    pub(super) fn leave(&mut self, waiter: ProposalWaiter, is_hard: bool) {
+        let is_cut_off =
+            self.member.stop_reason().is_some() || self.leaderless_ticks() > LEADERLESS_TICKS;
+        let is_joining = matches!(self.join_state, JoinState::Joining { .. });
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary == me);
         if !is_cut_off && !is_joining && group.is_some_and(|group| !group.replicas.is_empty()) {
-            return self.tell(waiter, Err(Refusal::HasReplicas(me).to_string()));
+            return self.notify_waiter(waiter, Err(TopologyError::HasReplicas(me).to_string()));
         }
         if !is_cut_off && !is_joining && !self.is_alone() {
-            self.course = Course::Leaving { waiter, is_hard, since: self.now };
-            self.tend_course();
+            self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
+            self.advance_join_state();
         } else if is_hard || !is_cut_off && !is_joining {
-            self.course = Course::Leaving { waiter, is_hard, since: self.now };
-            self.found_anew();
+            self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
+            self.bootstrap_new_cluster();
         } else {
-            let why = if is_joining { BUSY } else { NO_MAJORITY };
-            self.tell(waiter, Err(why.to_owned()));
+            let reason = if is_joining { BUSY } else { NO_MAJORITY };
+            self.notify_waiter(waiter, Err(reason.to_owned()));
         }
     }
 
     /// Bootstraps a new single-node cluster.
-    fn found_anew(&mut self) {
-        let (waiter, is_hard) = match self.course {
-            Course::Leaving { waiter, is_hard, .. } => (waiter, is_hard),
-            _ => (Waiter::Nobody, false),
+    fn bootstrap_new_cluster(&mut self) {
+        let (waiter, is_hard) = match self.join_state {
+            JoinState::Leaving { waiter, is_hard, .. } => (waiter, is_hard),
+            _ => (ProposalWaiter::Nobody, false),
         };
         let id = (!is_hard).then_some(self.identity.id);
-        let (mut identity, kept) = found(id, &self.home(), &mut self.rng);
+        let (mut identity, persisted) = bootstrap(id, &self.local_node(), &mut self.rng);
         identity.has_left = true;
         self.identity = identity.clone();
-        self.write(
-            Write { identity: Some(identity), begins: Some(kept), ..Write::default() },
+        self.queue_local_write(
+            StateWrite {
+                identity: Some(identity),
+                new_log: Some(persisted),
+                ..StateWrite::default()
+            },
             Some(waiter),
         );
     }
 
-    fn write(&mut self, write: Write, granted: Option<Waiter>) {
-        self.own.push_back(Own { write, granted });
+    fn queue_local_write(&mut self, write: StateWrite, waiter: Option<ProposalWaiter>) {
+        self.local_writes.push_back(LocalWrite { write, waiter });
     }
 
     /// Called when a write of the control plane's own is durable.
-    pub(super) fn begin(&mut self, own: Own) {
-        if let Some(kept) = own.write.begins {
+    pub(super) fn on_local_write_persisted(&mut self, local_write: LocalWrite) {
+        if let Some(persisted) = local_write.write.new_log {
             let (id, tuning, start) =
-                (self.identity.id.raft(), self.tuning.clone(), self.rng.u64(..));
-            self.member = Member::new(id, kept, tuning, start).expect("it was written just now");
-            self.course = Course::Settled;
-            if self.learned.is_empty() {
-                self.learned = learned_from(self.topology(), self.identity.id, &self.home);
+                (self.identity.id.raft_id(), self.tuning.clone(), self.rng.u64(..));
+            self.member =
+                RaftMember::new(id, persisted, tuning, start).expect("it was written just now");
+            self.join_state = JoinState::Settled;
+            if self.learned_host.is_empty() {
+                self.learned_host =
+                    learned_host_of(self.topology(), self.identity.id, &self.local_node);
             }
             let nodes = self.topology().nodes().count();
             tracing::info!("The node {} is one of {nodes} in its cluster now", self.identity.id);
         }
-        if let Some(waiter) = own.granted {
-            self.tell(waiter, Ok(()));
+        if let Some(waiter) = local_write.waiter {
+            self.notify_waiter(waiter, Ok(()));
         }
-        self.tend_course();
+        self.advance_join_state();
     }
 
     /// Performs the next step of joining or leaving.
-    pub(super) fn tend_course(&mut self) {
-        if !self.own.is_empty() {
+    pub(super) fn advance_join_state(&mut self) {
+        if !self.local_writes.is_empty() {
             return;
         }
-        self.tend_patience();
+        self.check_join_timeout();
         let me = self.identity.id;
-        let is_due = self.now.is_multiple_of(AGAIN);
-        match &self.course {
-            Course::Joining { again, .. } => {
-                let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Join));
-                if *again <= self.now
-                    && !is_asked
-                    && let Some(Joining { at, proposal }) = self.identity.joining.clone()
+        let is_due = self.now.is_multiple_of(RETRY_TICKS);
+        match &self.join_state {
+            JoinState::Joining { retry_at, .. } => {
+                let is_outstanding = self
+                    .outstanding
+                    .values()
+                    .any(|purpose| matches!(purpose, RequestPurpose::Join));
+                if *retry_at <= self.now
+                    && !is_outstanding
+                    && let Some(PendingJoin { at, proposal }) = self.identity.joining.clone()
                 {
-                    self.ask(at, Question::Join(proposal), Purpose::Join);
+                    self.send_request(at, ClusterRequest::Join(proposal), RequestPurpose::Join);
                 }
             }
-            Course::Leaving { since, .. } if self.member.topology().node(me).is_none() => {
+            JoinState::Leaving { since, .. } if self.member.topology().node(me).is_none() => {
                 let conf = self.member.conf();
                 let is_removed =
-                    !conf.voters.contains(&me.raft()) && !conf.learners.contains(&me.raft());
-                if is_removed || self.now - *since > LEAVING_MAX {
-                    self.found_anew();
+                    !conf.voters.contains(&me.raft_id()) && !conf.learners.contains(&me.raft_id());
+                if is_removed || self.now - *since > LEAVE_TIMEOUT_TICKS {
+                    self.bootstrap_new_cluster();
                 } else if is_due {
-                    self.ask_for_membership();
+                    self.check_membership();
                 }
             }
-            Course::Leaving { .. } if is_due => {
+            JoinState::Leaving { .. } if is_due => {
                 let slots = self.topology().slots_of(me);
                 let entry = match slots.is_empty() {
-                    true => Entry::NodeForget { node: me },
-                    false => Entry::SlotAssign { slots, from: Some(me), to: None },
+                    true => TopologyEntry::NodeForget { node: me },
+                    false => TopologyEntry::SlotAssign { slots, from: Some(me), to: None },
                 };
-                let proposal = self.proposal(entry);
-                self.request(Waiter::Nobody, proposal);
+                let proposal = self.new_proposal(entry);
+                self.submit_proposal(ProposalWaiter::Nobody, proposal);
             }
-            Course::Leaving { .. } => {}
-            Course::Settled if self.topology().node(me).is_none() => {
+            JoinState::Leaving { .. } => {}
+            JoinState::Settled if self.topology().node(me).is_none() => {
                 tracing::warn!("The cluster has removed this node. It is a cluster of its own now");
-                self.course =
-                    Course::Leaving { waiter: Waiter::Nobody, is_hard: false, since: self.now };
+                self.join_state = JoinState::Leaving {
+                    waiter: ProposalWaiter::Nobody,
+                    is_hard: false,
+                    since: self.now,
+                };
             }
-            Course::Settled if self.leaderless() > LEADERLESS && is_due && !self.is_alone() => {
-                self.ask_for_membership();
+            JoinState::Settled
+                if self.leaderless_ticks() > LEADERLESS_TICKS && is_due && !self.is_alone() =>
+            {
+                self.check_membership();
             }
-            Course::Settled => self.seek(),
+            JoinState::Settled => self.contact_seed_nodes(),
         }
     }
 
     /// Replies with an error when joining or leaving takes too long.
-    fn tend_patience(&mut self) {
-        let (waiter, since) = match &mut self.course {
-            Course::Joining { waiter, since, .. } | Course::Leaving { waiter, since, .. } => {
+    fn check_join_timeout(&mut self) {
+        let (waiter, since) = match &mut self.join_state {
+            JoinState::Joining { waiter, since, .. } | JoinState::Leaving { waiter, since, .. } => {
                 (waiter, *since)
             }
-            Course::Settled => return,
+            JoinState::Settled => return,
         };
         // The response to an outstanding request may still make the node a member.
-        let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Join));
-        if self.now - since < PATIENCE || *waiter == Waiter::Nobody || is_asked {
+        let is_outstanding =
+            self.outstanding.values().any(|purpose| matches!(purpose, RequestPurpose::Join));
+        if self.now - since < PROPOSAL_TIMEOUT_TICKS
+            || *waiter == ProposalWaiter::Nobody
+            || is_outstanding
+        {
             return;
         }
-        let waiter = std::mem::replace(waiter, Waiter::Nobody);
-        match self.course {
-            Course::Joining { may_be_known: false, .. } => {
-                return self.give_up_joining(waiter, BUSY.to_owned());
+        let waiter = std::mem::replace(waiter, ProposalWaiter::Nobody);
+        match self.join_state {
+            JoinState::Joining { may_be_known: false, .. } => {
+                return self.abort_join(waiter, BUSY.to_owned());
             }
-            Course::Leaving { .. } if self.topology().node(self.identity.id).is_some() => {
-                self.course = Course::Settled;
+            JoinState::Leaving { .. } if self.topology().node(self.identity.id).is_some() => {
+                self.join_state = JoinState::Settled;
             }
             _ => {}
         }
-        self.tell(waiter, Err(UNDECIDED.to_owned()));
+        self.notify_waiter(waiter, Err(UNDECIDED.to_owned()));
     }
 
     /// Asks another node whether this one is still a member.
-    fn ask_for_membership(&mut self) {
+    fn check_membership(&mut self) {
         let me = self.identity.id;
         let others: Vec<_> =
             self.topology().nodes().filter(|node| node.id != me).cloned().collect();
@@ -446,41 +502,45 @@ impl Plane {
         }
         let addresses = &others[self.rng.usize(..others.len())].addresses;
         let at = NodeAddress { host: addresses.host.clone(), port: addresses.bus_port };
-        let question = Question::IsMember { cluster: self.identity.cluster, node: me };
-        self.ask(at, question, Purpose::Membership);
+        let request = ClusterRequest::IsMember { cluster: self.identity.cluster, node: me };
+        self.send_request(at, request, RequestPurpose::Membership);
     }
 
     /// A node that is alone looks for its cluster at the configured seed nodes.
-    fn seek(&mut self) {
-        let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Seek { .. }));
-        if self.seeks.is_empty() || is_asked || !self.now.is_multiple_of(SEEK) {
+    fn contact_seed_nodes(&mut self) {
+        let is_outstanding = self
+            .outstanding
+            .values()
+            .any(|purpose| matches!(purpose, RequestPurpose::Discover { .. }));
+        if self.seed_nodes.is_empty() || is_outstanding || !self.now.is_multiple_of(DISCOVERY_TICKS)
+        {
             return;
         }
         if !self.is_alone() {
-            self.seeks.clear();
+            self.seed_nodes.clear();
             return;
         }
-        for (index, at) in self.seeks.clone().into_iter().enumerate() {
-            let purpose = Purpose::Seek { at: at.clone(), is_first: index == 0 };
-            self.ask(at, Question::Introduce, purpose);
+        for (index, at) in self.seed_nodes.clone().into_iter().enumerate() {
+            let purpose = RequestPurpose::Discover { at: at.clone(), is_first: index == 0 };
+            self.send_request(at, ClusterRequest::Introduce, purpose);
         }
     }
 
     /// Replies to clients whose invited node has appeared in the topology.
-    pub(super) fn tend_invited(&mut self) {
+    pub(super) fn resolve_invitations(&mut self) {
         let invited = std::mem::take(&mut self.invited);
-        for (waiter, node, until) in invited {
+        for (waiter, node, deadline) in invited {
             if self.topology().node(node).is_some() {
-                self.tell(waiter, Ok(()));
-            } else if until <= self.now {
-                self.tell(
+                self.notify_waiter(waiter, Ok(()));
+            } else if deadline <= self.now {
+                self.notify_waiter(
                     waiter,
                     Err(format!(
                         "ERR The node {node} has joined, and this node has not heard of it yet"
                     )),
                 );
             } else {
-                self.invited.push((waiter, node, until));
+                self.invited.push((waiter, node, deadline));
             }
         }
     }

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::failover::pool_check::Watermark;
-use crate::topology::{NodeId, Proposal, SlotMove, Topology};
+use super::failover::pool_check::GenerationWatermark;
+use crate::topology::{NodeId, SlotMigration, Topology, TopologyProposal};
 
 /// A node's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The node ID.
     pub id: NodeId,
     /// The cluster ID: random, chosen by the node that bootstrapped the cluster.
@@ -21,7 +21,7 @@ pub struct Identity {
     pub since: u64,
     /// The node has asked to join another cluster and does not know the result yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joining: Option<Joining>,
+    pub joining: Option<PendingJoin>,
     /// The node bootstrapped this cluster, or the one that it came from, after leaving another. If
     /// it was a replica there, it holds data that is not its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -30,11 +30,11 @@ pub struct Identity {
 
 /// A join in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joining {
+pub struct PendingJoin {
     /// The cluster bus address of a node in that cluster.
     pub at: NodeAddress,
     /// The entry that makes this node a member. It is the same for all attempts.
-    pub proposal: Proposal,
+    pub proposal: TopologyProposal,
 }
 
 /// A node's cluster bus address.
@@ -60,11 +60,11 @@ impl std::fmt::Display for NodeAddress {
 /// A request from another node or from `eagle-node cluster`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "requests are rare, and none is stored")]
-pub enum Question {
+pub enum ClusterRequest {
     /// Which node is this, and in which cluster?
     Introduce,
     /// Admit a node to the cluster.
-    Join(Proposal),
+    Join(TopologyProposal),
     /// Join the cluster of the node at this address.
     Invite(NodeAddress),
     /// Is this node still a member of the cluster?
@@ -79,7 +79,7 @@ pub enum Question {
     /// Leave the cluster.
     Leave,
     /// Migrate whole slots.
-    Move(Vec<SlotMove>),
+    Move(Vec<SlotMigration>),
     /// Transfer Raft leadership.
     HandOver {
         /// The new leader, or `None` for any.
@@ -94,10 +94,10 @@ pub enum Question {
     },
 }
 
-/// The response to a [`Question`].
+/// The response to a [`ClusterRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// To [`Question::Introduce`].
+pub enum ClusterResponse {
+    /// To [`ClusterRequest::Introduce`].
     Introduction {
         /// The node.
         node: NodeId,
@@ -115,7 +115,7 @@ pub enum Answer {
         /// The topology at that index.
         topology: Arc<Topology>,
     },
-    /// To [`Question::IsMember`].
+    /// To [`ClusterRequest::IsMember`].
     Membership {
         /// Whether the node is a member.
         is_member: bool,
@@ -123,10 +123,10 @@ pub enum Answer {
         index: u64,
         /// The responder's watermark of that node's data directory.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        watermark: Option<Watermark>,
+        watermark: Option<GenerationWatermark>,
     },
-    /// To [`Question::Status`].
-    Status(Status),
+    /// To [`ClusterRequest::Status`].
+    Status(ClusterStatus),
     /// The request succeeded.
     Done,
     /// Nothing was done, because the node is joining or leaving a cluster. Retry.
@@ -139,7 +139,7 @@ pub enum Answer {
 
 /// The cluster's status as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct ClusterStatus {
     /// The node.
     pub node: NodeId,
     /// The leader, if the node has heard from it recently.

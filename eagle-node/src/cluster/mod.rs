@@ -29,18 +29,23 @@ mod recovery;
 mod replacement;
 
 pub use self::{
-    control_plane::{Act, Home, Plane, Silence, Ticket, Turn, Write, found},
+    control_plane::{
+        ControlAction, ControlPlane, ControlReady, LocalNode, RpcError, StateWrite, WaiterId,
+        bootstrap,
+    },
     failover::{
-        election::Standing,
-        health::{Health, HealthMonitor},
-        lease::Lease,
-        pool_check::{PoolReport, Watermark},
+        election::NodeStatus,
+        health::{HealthMonitor, ServiceHealth},
+        lease::PrimaryLease,
+        pool_check::{GenerationWatermark, PoolReport},
     },
-    messages::{Answer, Identity, Joining, NodeAddress, Question, Status},
+    messages::{
+        ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress, NodeIdentity, PendingJoin,
+    },
     raft::{
-        log::{Kept, LogWrite},
-        member::{Member, Tuning},
-        message::Letter,
+        log::{LogWrite, PersistedLog},
+        member::{RaftMember, RaftTuning},
+        message::RaftMessage,
     },
-    recovery::Remains,
+    recovery::StoredClusterState,
 };

@@ -10,11 +10,11 @@
 //! mounted.
 
 use super::{
-    control_plane::{Plane, Waiter},
-    membership::{Course, Purpose},
-    messages::{NodeAddress, Question, Status},
+    control_plane::{ControlPlane, ProposalWaiter},
+    membership::{JoinState, RequestPurpose},
+    messages::{ClusterRequest, ClusterStatus, NodeAddress},
 };
-use crate::topology::{Entry, NodeId, Topology};
+use crate::topology::{NodeId, Topology, TopologyEntry};
 
 /// Ticks between topology requests, and between proposals.
 const RETRY_TICKS: u64 = 5;
@@ -23,7 +23,7 @@ const SILENT_TICKS: u64 = 25;
 
 /// The progress of a replacement.
 #[derive(Debug, Default)]
-pub(super) struct Replacement {
+pub(super) struct ReplacementState {
     /// The earliest tick for the next request or proposal.
     retry_at: u64,
     /// The predecessor in this node's cluster, and since when it has been silent.
@@ -43,7 +43,7 @@ fn is_replaceable(topology: &Topology, node: NodeId) -> bool {
     })
 }
 
-impl Plane {
+impl ControlPlane {
     /// Whether the node has never had keys, slots, replicas or another cluster.
     fn is_unused(&self) -> bool {
         let group = self.topology().group_of(self.identity.id);
@@ -54,23 +54,27 @@ impl Plane {
     }
 
     /// Handles a heartbeat. One from another cluster is meant for an earlier node at this address.
-    pub(super) fn notice_heartbeat(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
+    pub(super) fn check_for_predecessor(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
         if cluster == self.identity.cluster {
             self.replacement.silent.take_if(|(predecessor, _)| *predecessor == node);
         } else if self.now >= self.replacement.retry_at && self.is_alone() && self.is_unused() {
             self.replacement.retry_at = self.now + RETRY_TICKS;
-            self.ask(from.clone(), Question::Status, Purpose::FindPredecessor(from.clone()));
+            self.send_request(
+                from.clone(),
+                ClusterRequest::Status,
+                RequestPurpose::FindPredecessor(from.clone()),
+            );
         }
     }
 
     /// Joins the cluster of a node that has sent its status, if this node can replace a member.
-    pub(super) fn join_for_predecessor(&mut self, at: NodeAddress, status: &Status) {
-        let predecessor = status.topology.predecessor_of(&self.me());
+    pub(super) fn join_for_predecessor(&mut self, at: NodeAddress, status: &ClusterStatus) {
+        let predecessor = status.topology.predecessor_of(&self.own_node());
         let Some(lost) = predecessor.filter(|_| status.leader.is_some() && self.is_unused()) else {
             return;
         };
         if is_replaceable(&status.topology, lost) {
-            self.join(Waiter::Nobody, at);
+            self.join(ProposalWaiter::Nobody, at);
         } else if !std::mem::replace(&mut self.replacement.has_warned, true) {
             tracing::warn!(
                 "This node is empty, and has the address of node {lost} of a cluster. It takes \
@@ -93,20 +97,20 @@ impl Plane {
         let (_, since) = *self.replacement.silent.get_or_insert((lost, self.now));
         let topology = self.topology();
         let is_due = self.now >= self.replacement.retry_at.max(since + SILENT_TICKS)
-            && matches!(self.course, Course::Settled)
+            && matches!(self.join_state, JoinState::Settled)
             && is_replaceable(topology, lost);
         let Some(group) = topology.group_of(lost).filter(|_| is_due) else { return };
-        let entry = if group.has(me) || self.is_unused() && group.primary == lost {
+        let entry = if group.contains(me) || self.is_unused() && group.primary == lost {
             tracing::info!("This node takes the place of node {lost}, which had its address");
-            Entry::NodeForget { node: lost }
+            TopologyEntry::NodeForget { node: lost }
         } else if self.is_unused() {
-            Entry::Replicate { node: me, of: group.primary }
+            TopologyEntry::Replicate { node: me, of: group.primary }
         } else {
             return;
         };
-        let entry = Entry::IfSame { version: topology.version(), entry: Box::new(entry) };
+        let entry = TopologyEntry::IfSame { version: topology.version(), entry: Box::new(entry) };
         self.replacement.retry_at = self.now + RETRY_TICKS;
-        let proposal = self.proposal(entry);
-        self.request(Waiter::Nobody, proposal);
+        let proposal = self.new_proposal(entry);
+        self.submit_proposal(ProposalWaiter::Nobody, proposal);
     }
 }

@@ -12,36 +12,65 @@ use eagle_shard::{
 
 use crate::{
     acl::{
-        DEFAULT_USER, Denied, SetError, User,
-        log::{Entry, merged},
-        selector::{self, Selector},
+        AclDenial, AclUser, DEFAULT_USER, SetUserError,
+        log::{AclLogEntry, merge_logs},
+        selector::{self, AclSelector},
     },
     config::Config,
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, follow,
-            help as write_help, merge_ok, refuse, refuse_count,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            merge_ok, reload_config_on_core, reply_error, reply_help as write_help,
+            reply_subcommand_arity_error,
         },
-        jobs::Task,
+        jobs::JobTask,
     },
-    table::{Found, find, rows},
+    table::{FoundCommand, find, rows},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("acl|cat", NodeRun::Here(cat)),
-    ("acl|deluser", NodeRun::Every { begin: deluser_begin, each: follow, merge: deluser_merge }),
-    ("acl|dryrun", NodeRun::Here(dryrun)),
-    ("acl|genpass", NodeRun::Here(genpass)),
-    ("acl|getuser", NodeRun::Here(getuser)),
-    ("acl|help", NodeRun::Here(help)),
-    ("acl|list", NodeRun::Here(list)),
-    ("acl|load", NodeRun::Every { begin: load_begin, each: follow, merge: merge_ok }),
-    ("acl|log", NodeRun::Every { begin: log_begin, each: log_each, merge: log_merge }),
-    ("acl|save", NodeRun::Every { begin: save_begin, each: follow, merge: merge_ok }),
-    ("acl|setuser", NodeRun::Every { begin: setuser_begin, each: follow, merge: merge_ok }),
-    ("acl|users", NodeRun::Here(users)),
-    ("acl|whoami", NodeRun::Here(whoami)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("acl|cat", NodeHandler::Local(cat)),
+    (
+        "acl|deluser",
+        NodeHandler::AllCores {
+            begin: deluser_begin,
+            per_core: reload_config_on_core,
+            merge: deluser_merge,
+        },
+    ),
+    ("acl|dryrun", NodeHandler::Local(dryrun)),
+    ("acl|genpass", NodeHandler::Local(genpass)),
+    ("acl|getuser", NodeHandler::Local(getuser)),
+    ("acl|help", NodeHandler::Local(help)),
+    ("acl|list", NodeHandler::Local(list)),
+    (
+        "acl|load",
+        NodeHandler::AllCores {
+            begin: load_begin,
+            per_core: reload_config_on_core,
+            merge: merge_ok,
+        },
+    ),
+    ("acl|log", NodeHandler::AllCores { begin: log_begin, per_core: log_each, merge: log_merge }),
+    (
+        "acl|save",
+        NodeHandler::AllCores {
+            begin: save_begin,
+            per_core: reload_config_on_core,
+            merge: merge_ok,
+        },
+    ),
+    (
+        "acl|setuser",
+        NodeHandler::AllCores {
+            begin: setuser_begin,
+            per_core: reload_config_on_core,
+            merge: merge_ok,
+        },
+    ),
+    ("acl|users", NodeHandler::Local(users)),
+    ("acl|whoami", NodeHandler::Local(whoami)),
 ];
 
 const HELP: &[&str] = &[
@@ -74,7 +103,7 @@ const HELP: &[&str] = &[
 ];
 
 /// The default number of entries that `ACL LOG` shows.
-const LOG_COUNT: i64 = 10;
+const DEFAULT_LOG_COUNT: i64 = 10;
 
 const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. You may want \
                        to specify users via the ACL SETUSER command and then issue a CONFIG \
@@ -112,16 +141,17 @@ fn cat(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         return Ok(());
     };
     if call.args.len() > 3 {
-        refuse_count(core, call, "ACL");
+        reply_subcommand_arity_error(core, call, "ACL");
         return Ok(());
     }
     let Some(category) = selector::category(name) else {
         let line = [b"ERR Unknown category '", &name[..name.len().min(128)], b"'"].concat();
-        refuse(core, call, &line);
+        reply_error(core, call, &line);
         return Ok(());
     };
-    let all = rows().flat_map(|row| std::iter::once(row).chain(&row.rows));
-    let found: Vec<_> = all.filter(|row| selector::is_in(row.spec, category)).collect();
+    let all_commands = rows().flat_map(|row| std::iter::once(row).chain(&row.subcommands));
+    let found: Vec<_> =
+        all_commands.filter(|row| selector::is_in_category(row.spec, category)).collect();
     call.reply.array(found.len());
     found.iter().for_each(|row| call.reply.bulk(row.spec.name.as_bytes()));
     Ok(())
@@ -129,14 +159,14 @@ fn cat(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn getuser(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     match core.config().acl.user(&call.args[2]) {
-        Some(user) => describe(user, &mut call.reply),
+        Some(user) => describe_user(user, &mut call.reply),
         None => call.reply.null(),
     }
     Ok(())
 }
 
-fn describe(user: &User, reply: &mut Reply<'_>) {
-    reply.map(3 + facts(user.root()));
+fn describe_user(user: &AclUser, reply: &mut Reply<'_>) {
+    reply.map(3 + selector_field_count(user.root()));
     reply.bulk(b"flags");
     let flags = user.flags();
     reply.set(flags.len());
@@ -146,21 +176,21 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     user.passwords().iter().for_each(|hash| reply.bulk(hash.to_string().as_bytes()));
     describe_selector(user.root(), reply);
     reply.bulk(b"selectors");
-    reply.array(user.others().len());
-    for other in user.others() {
-        reply.map(facts(other));
+    reply.array(user.extra_selectors().len());
+    for other in user.extra_selectors() {
+        reply.map(selector_field_count(other));
         describe_selector(other, reply);
     }
 }
 
 /// The number of map entries that describe a selector. Databases are listed only if they are
 /// restricted, because Redis clients do not know that field.
-fn facts(selector: &Selector) -> usize {
+fn selector_field_count(selector: &AclSelector) -> usize {
     if selector.databases_text().is_some() { 4 } else { 3 }
 }
 
 /// Writes the map entries of a selector.
-fn describe_selector(selector: &Selector, reply: &mut Reply<'_>) {
+fn describe_selector(selector: &AclSelector, reply: &mut Reply<'_>) {
     let texts = [selector.commands_text(), selector.keys_text(), selector.channels_text()];
     for (name, text) in ["commands", "keys", "channels"].into_iter().zip(texts) {
         reply.bulk(name.as_bytes());
@@ -175,15 +205,15 @@ fn describe_selector(selector: &Selector, reply: &mut Reply<'_>) {
 fn genpass(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const BITS: i64 = 256;
     const BITS_MAX: i64 = 4096;
-    const WRONG: &str = "ERR ACL GENPASS argument must be the number of bits for the output \
+    const INVALID_BITS: &str = "ERR ACL GENPASS argument must be the number of bits for the output \
                          password, a positive number up to 4096";
     if call.args.len() > 3 {
-        refuse_count(core, call, "ACL");
+        reply_subcommand_arity_error(core, call, "ACL");
         return Ok(());
     }
     let bits = call.args.get(2).map_or(Ok(BITS), args::integer)?;
     if !(1..=BITS_MAX).contains(&bits) {
-        return Err(Error::Line(WRONG));
+        return Err(Error::Line(INVALID_BITS));
     }
     let digits = (bits as usize).div_ceil(4);
     let mut bytes = vec![0; digits.div_ceil(2)];
@@ -198,23 +228,23 @@ fn genpass(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let Some(user) = core.config().acl.user(&call.args[2]).cloned() else {
         let line = [b"ERR User '", &call.args[2], b"' not found"].concat();
-        refuse(core, call, &line);
+        reply_error(core, call, &line);
         return Ok(());
     };
     let args = call.args.from(3);
-    let Found::Row(row) = find(args) else {
+    let FoundCommand::Command(row) = find(args) else {
         let line = [b"ERR Command '", &args[0], b"' not found"].concat();
-        refuse(core, call, &line);
+        reply_error(core, call, &line);
         return Ok(());
     };
-    if !row.spec.takes(args.len()) {
+    if !row.spec.accepts_argc(args.len()) {
         return Err(Error::Arity(row.spec.name));
     }
     let user_has_no = [b"User ", user.name(), b" has no permissions to "].concat();
     match user.check(row, args, call.session.db, core.shard().catalog()) {
         // Redis checks options only when the command runs.
-        Ok(()) | Err(Denied::Option(_)) => call.reply.ok(),
-        Err(Denied::Command) => {
+        Ok(()) | Err(AclDenial::Option(_)) => call.reply.ok(),
+        Err(AclDenial::Command) => {
             call.reply.bulk_parts(&[
                 &user_has_no,
                 b"run the '",
@@ -222,37 +252,39 @@ fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 b"' command",
             ]);
         }
-        Err(Denied::Database(db)) => {
+        Err(AclDenial::Database(db)) => {
             let db = db.map_or_else(|| "all databases".to_owned(), |db| format!("database {db}"));
             call.reply.bulk_parts(&[&user_has_no, b"access ", db.as_bytes()]);
         }
-        Err(Denied::Key(index)) => {
+        Err(AclDenial::Key(index)) => {
             call.reply.bulk_parts(&[&user_has_no, b"access the '", &args[index], b"' key"]);
         }
-        Err(Denied::Index) => {
+        Err(AclDenial::Index) => {
             call.reply.bulk_parts(&[&user_has_no, b"access the keys of the index"]);
         }
-        Err(Denied::Channel(index)) => {
+        Err(AclDenial::Channel(index)) => {
             call.reply.bulk_parts(&[&user_has_no, b"access the '", &args[index], b"' channel"]);
         }
     }
     Ok(())
 }
 
-fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let rules: Vec<&[u8]> = call.args.iter().skip(3).collect();
     let name = &call.args[2];
-    let changed = core.shared().change_config(|present| {
-        let acl = present.acl.with_user(name, &rules, present.new_channels())?;
-        Ok(Config { acl: acl.into(), ..present.clone() })
+    let changed = core.shared().change_config(|current| {
+        let acl = current.acl.with_user(name, &rules, current.default_channels())?;
+        Ok(Config { acl: acl.into(), ..current.clone() })
     });
     let line = match changed {
-        Ok(()) => return Ok(Begin::FanOut),
-        Err(SetError::Name) => b"ERR Usernames can't contain spaces or null characters".to_vec(),
-        Err(SetError::Parenthesis(word)) => {
-            [b"ERR Unmatched parenthesis in acl selector starting at '", &word[..], b"'."].concat()
+        Ok(()) => return Ok(StartOutcome::FanOut),
+        Err(SetUserError::InvalidName) => {
+            b"ERR Usernames can't contain spaces or null characters".to_vec()
         }
-        Err(SetError::Rule(rule, error)) => [
+        Err(SetUserError::UnmatchedParenthesis(arg)) => {
+            [b"ERR Unmatched parenthesis in acl selector starting at '", &arg[..], b"'."].concat()
+        }
+        Err(SetUserError::Rule(rule, error)) => [
             b"ERR Error in ACL SETUSER modifier '",
             &rule[..],
             b"': ",
@@ -260,77 +292,77 @@ fn setuser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Erro
         ]
         .concat(),
     };
-    refuse(core, call, &line);
-    Ok(Begin::Replied)
+    reply_error(core, call, &line);
+    Ok(StartOutcome::Replied)
 }
 
-fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn deluser_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let names: Vec<&[u8]> = call.args.iter().skip(2).collect();
     if names.contains(&DEFAULT_USER) {
         return Err(Error::Line("ERR The 'default' user cannot be removed"));
     }
     let deleted = std::cell::Cell::new(0);
-    let changed = core.shared().change_config(|present| {
-        let (acl, count) = present.acl.without(&names);
+    let changed = core.shared().change_config(|current| {
+        let (acl, count) = current.acl.without_users(&names);
         deleted.set(count);
-        Ok::<_, std::convert::Infallible>(Config { acl: acl.into(), ..present.clone() })
+        Ok::<_, std::convert::Infallible>(Config { acl: acl.into(), ..current.clone() })
     });
     match changed {
-        Ok(()) => Ok(Begin::Noted(deleted.get() as i64)),
+        Ok(()) => Ok(StartOutcome::FanOutWith(deleted.get() as i64)),
         Err(never) => match never {},
     }
 }
 
 fn deluser_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    reply.integer(call.note);
+    reply.integer(call.merge_arg);
 }
 
-fn load_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn load_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
         return Err(Error::Line(NO_FILE));
     }
-    Ok(Begin::BackgroundJob(Task::LoadUsers, log_loaded))
+    Ok(StartOutcome::BackgroundJob(JobTask::LoadUsers, log_loaded))
 }
 
 fn log_loaded(config: &Config, _: Args<'_>) {
     tracing::info!("a client reloaded the users from {}", config.aclfile);
 }
 
-fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn save_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if core.config().aclfile.is_empty() {
         return Err(Error::Line(NO_FILE));
     }
-    Ok(Begin::BackgroundJob(Task::SaveUsers, log_saved))
+    Ok(StartOutcome::BackgroundJob(JobTask::SaveUsers, log_saved))
 }
 
 fn log_saved(config: &Config, _: Args<'_>) {
     tracing::info!("a client saved the users to {}", config.aclfile);
 }
 
-fn log_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn log_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
-        refuse_count(core, call, "ACL");
-        return Ok(Begin::Replied);
+        reply_subcommand_arity_error(core, call, "ACL");
+        return Ok(StartOutcome::Replied);
     }
     match call.args.get(2) {
-        None => Ok(Begin::Noted(LOG_COUNT)),
-        Some(word) if is(word, "RESET") => Ok(Begin::FanOut),
-        Some(word) => Ok(Begin::Noted(args::integer(word)?)),
+        None => Ok(StartOutcome::FanOutWith(DEFAULT_LOG_COUNT)),
+        Some(arg) if is(arg, "RESET") => Ok(StartOutcome::FanOut),
+        Some(arg) => Ok(StartOutcome::FanOutWith(args::integer(arg)?)),
     }
 }
 
-fn resets(args: eagle_resp::Args<'_>) -> bool {
-    args.get(2).is_some_and(|word| is(word, "RESET"))
+fn is_log_reset(args: eagle_resp::Args<'_>) -> bool {
+    args.get(2).is_some_and(|arg| is(arg, "RESET"))
 }
 
 fn log_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let id = core.id();
-    let log = core.denials_mut();
-    if resets(call.args) {
+    let log = core.acl_log_mut();
+    if is_log_reset(call.args) {
         log.clear();
-        return CoreReport { core: id, part: Report::Done };
+        return CoreReport { core: id, payload: ReportPayload::Done };
     }
-    CoreReport { core: id, part: Report::Denials(log.entries()) }
+    CoreReport { core: id, payload: ReportPayload::AclLog(log.entries()) }
 }
 
 fn log_merge(
@@ -339,23 +371,23 @@ fn log_merge(
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
-    if resets(call.args) {
+    if is_log_reset(call.args) {
         return reply.ok();
     }
-    let entries = |report: CoreReport| match report.part {
-        Report::Denials(entries) => entries,
+    let entries = |report: CoreReport| match report.payload {
+        ReportPayload::AclLog(entries) => entries,
         other => unreachable!("expected ACL denials, got {other:?}"),
     };
     let len_max = usize::try_from(core.config().acllog_max_len).unwrap_or(usize::MAX);
-    let count = usize::try_from(call.note).unwrap_or(0).min(len_max);
-    let entries = merged(reports.into_iter().map(entries).collect(), count);
+    let count = usize::try_from(call.merge_arg).unwrap_or(0).min(len_max);
+    let entries = merge_logs(reports.into_iter().map(entries).collect(), count);
     reply.array(entries.len());
     for entry in &entries {
         describe_entry(entry, call.now.unix.0, reply);
     }
 }
 
-fn describe_entry(entry: &Entry, now_ms: u64, reply: &mut Reply<'_>) {
+fn describe_entry(entry: &AclLogEntry, now_ms: u64, reply: &mut Reply<'_>) {
     let text = |name: &str, value: &[u8], reply: &mut Reply<'_>| {
         reply.bulk(name.as_bytes());
         reply.bulk(value);
@@ -382,14 +414,14 @@ fn describe_entry(entry: &Entry, now_ms: u64, reply: &mut Reply<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::{Client, Trial};
+    use super::super::test_node::{TestClient, TestNode};
     use crate::config::Config;
 
     const DENIED: &str = "-NOPERM User u has no permissions to run the 'get' command\r\n";
 
-    fn all(trial: &mut Trial, client: Client, requests: &[(&str, &str)]) {
+    fn assert_replies(fixture: &mut TestNode, client: TestClient, requests: &[(&str, &str)]) {
         for (request, reply) in requests {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
     }
 
@@ -397,40 +429,44 @@ mod tests {
     fn a_user_is_the_same_on_all_cores() {
         // The user is created on one core, authenticates on the other, and is changed and deleted
         // while connected. It is counted and listed by name.
-        let mut trial = Trial::new(2, Config::default());
-        let (admin, user) = (trial.connect(0), trial.connect(1));
-        all(&mut trial, admin, &[("ACL SETUSER u on >pw ~x +get +acl|whoami", "+OK")]);
-        all(&mut trial, user, &[("AUTH u pw", "+OK"), ("ACL WHOAMI", "$1\r\nu"), ("GET x", "$-1")]);
-        all(
-            &mut trial,
+        let mut fixture = TestNode::new(2, Config::default());
+        let (admin, user) = (fixture.connect(0), fixture.connect(1));
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER u on >pw ~x +get +acl|whoami", "+OK")]);
+        assert_replies(
+            &mut fixture,
+            user,
+            &[("AUTH u pw", "+OK"), ("ACL WHOAMI", "$1\r\nu"), ("GET x", "$-1")],
+        );
+        assert_replies(
+            &mut fixture,
             user,
             &[("GET y", "-NOPERM No permissions to access a key"), ("NOSUCH", NOSUCH)],
         );
-        all(&mut trial, admin, &[("ACL SETUSER u -get", "+OK")]);
-        assert_eq!(trial.ask(user, "GET x"), DENIED);
-        assert!(trial.ask(admin, "CLIENT LIST").contains(" user=u "));
-        all(
-            &mut trial,
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER u -get", "+OK")]);
+        assert_eq!(fixture.call(user, "GET x"), DENIED);
+        assert!(fixture.call(admin, "CLIENT LIST").contains(" user=u "));
+        assert_replies(
+            &mut fixture,
             admin,
             &[("CLIENT KILL USER nobody", "-ERR No such user 'nobody'"), ("ACL DELUSER u", ":1")],
         );
-        assert!(trial.is_closed(user) && !trial.is_closed(admin));
+        assert!(fixture.is_closed(user) && !fixture.is_closed(admin));
     }
 
     const NOSUCH: &str = "-ERR unknown command 'NOSUCH', with args beginning with: ";
 
     #[test]
-    fn what_two_cores_deny_is_one_entry() {
+    fn denials_on_two_cores_merge_into_one_entry() {
         // The denials are counted together and show the latest client. RESET clears all cores.
-        let mut trial = Trial::new(2, Config::default());
-        let (admin, one, other) = (trial.connect(0), trial.connect(0), trial.connect(1));
-        all(&mut trial, admin, &[("ACL SETUSER u on nopass", "+OK")]);
+        let mut fixture = TestNode::new(2, Config::default());
+        let (admin, one, other) = (fixture.connect(0), fixture.connect(0), fixture.connect(1));
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER u on nopass", "+OK")]);
         for client in [one, other, other] {
-            all(&mut trial, client, &[("AUTH u x", "+OK")]);
-            assert_eq!(trial.ask(client, "GET x"), DENIED);
-            trial.advance(10);
+            assert_replies(&mut fixture, client, &[("AUTH u x", "+OK")]);
+            assert_eq!(fixture.call(client, "GET x"), DENIED);
+            fixture.advance(10);
         }
-        let log = trial.ask(admin, "ACL LOG");
+        let log = fixture.call(admin, "ACL LOG");
         assert!(
             log.starts_with("*1\r\n*20\r\n$5\r\ncount\r\n:3\r\n$6\r\nreason\r\n$7\r\ncommand\r\n"),
             "{log}"
@@ -441,68 +477,76 @@ mod tests {
                 && log.contains("$4\r\n0.01\r\n"),
             "{log}"
         );
-        all(&mut trial, admin, &[("ACL LOG RESET", "+OK"), ("ACL LOG", "*0"), ("ACL LOG 0", "*0")]);
+        assert_replies(
+            &mut fixture,
+            admin,
+            &[("ACL LOG RESET", "+OK"), ("ACL LOG", "*0"), ("ACL LOG 0", "*0")],
+        );
     }
 
     #[test]
-    fn who_guesses_is_not_listened_to() {
+    fn repeated_auth_failures_are_rate_limited() {
         // With a limit of three failures per minute per user and address, even the right password
         // is then rejected, on any core or connection. Authenticated clients and other users are
         // unaffected. The stats count all failures, including repeats of the same wrong password.
         let config = Config { auth_failures_per_minute: 3, ..Config::default() };
-        let config = config.with(&[(b"requirepass", b"secret")], true).unwrap();
-        let mut trial = Trial::new(2, config);
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let config = config.with_changes(&[(b"requirepass", b"secret")], true).unwrap();
+        let mut fixture = TestNode::new(2, config);
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         let wrong = "-WRONGPASS invalid username-password pair or user is disabled.";
         let too_often = "-ERR too many failed authentications from this address, try again later";
-        all(&mut trial, one, &[("AUTH secret", "+OK")]);
-        all(&mut trial, other, &[("AUTH a", wrong), ("AUTH a", wrong), ("AUTH default b", wrong)]);
-        all(&mut trial, one, &[("ACL SETUSER app on nopass", "+OK")]);
-        all(
-            &mut trial,
+        assert_replies(&mut fixture, one, &[("AUTH secret", "+OK")]);
+        assert_replies(
+            &mut fixture,
+            other,
+            &[("AUTH a", wrong), ("AUTH a", wrong), ("AUTH default b", wrong)],
+        );
+        assert_replies(&mut fixture, one, &[("ACL SETUSER app on nopass", "+OK")]);
+        assert_replies(
+            &mut fixture,
             other,
             &[("AUTH a", wrong), ("HELLO 3 AUTH default c", wrong), ("AUTH app x", "+OK")],
         );
-        let next = trial.connect(0);
+        let next = fixture.connect(0);
         for client in [other, next] {
-            all(&mut trial, client, &[("AUTH secret", too_often)]);
+            assert_replies(&mut fixture, client, &[("AUTH secret", too_often)]);
         }
-        all(&mut trial, one, &[("PING", "+PONG")]);
-        let counted = trial.ask(one, "INFO stats");
+        assert_replies(&mut fixture, one, &[("PING", "+PONG")]);
+        let stats = fixture.call(one, "INFO stats");
         assert!(
-            counted.contains("\r\nacl_access_denied_auth:7\r\n"),
-            "rate-limited attempts count: {counted}"
+            stats.contains("\r\nacl_access_denied_auth:7\r\n"),
+            "rate-limited attempts count: {stats}"
         );
-        trial.advance(20_001);
-        all(&mut trial, next, &[("AUTH secret", "+OK"), ("PING", "+PONG")]);
+        fixture.advance(20_001);
+        assert_replies(&mut fixture, next, &[("AUTH secret", "+OK"), ("PING", "+PONG")]);
     }
 
     #[test]
     fn the_password_of_the_default_user_is_that_of_requirepass() {
         // Either command sets it. If the default user has `nopass`, clients need not authenticate.
         // If it is off, no client can.
-        let mut trial = Trial::new(2, Config::default());
-        let admin = trial.connect(0);
-        all(&mut trial, admin, &[("CONFIG SET requirepass one", "+OK")]);
-        let late = trial.connect(1);
+        let mut fixture = TestNode::new(2, Config::default());
+        let admin = fixture.connect(0);
+        assert_replies(&mut fixture, admin, &[("CONFIG SET requirepass one", "+OK")]);
+        let late = fixture.connect(1);
         let (noauth, ok) = ("-NOAUTH Authentication required.", "+OK");
-        all(
-            &mut trial,
+        assert_replies(
+            &mut fixture,
             late,
             &[("PING", noauth), ("AUTH one", ok), ("RESET", "+RESET"), ("PING", noauth)],
         );
-        all(&mut trial, admin, &[("ACL SETUSER default >two", ok)]);
-        all(
-            &mut trial,
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER default >two", ok)]);
+        assert_replies(
+            &mut fixture,
             late,
             &[("AUTH two", ok), ("RESET", "+RESET"), ("AUTH one", ok), ("RESET", "+RESET")],
         );
-        all(&mut trial, admin, &[("ACL SETUSER default nopass", ok)]);
-        all(&mut trial, late, &[("PING", "+PONG")]);
-        all(&mut trial, admin, &[("ACL SETUSER default off", ok)]);
-        all(&mut trial, late, &[("PING", noauth)]);
-        all(
-            &mut trial,
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER default nopass", ok)]);
+        assert_replies(&mut fixture, late, &[("PING", "+PONG")]);
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER default off", ok)]);
+        assert_replies(&mut fixture, late, &[("PING", noauth)]);
+        assert_replies(
+            &mut fixture,
             admin,
             &[
                 ("PING", "+PONG"),
@@ -512,43 +556,47 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_were_renamed_are_called_so() {
+    fn renamed_commands_are_called_by_their_new_names() {
         // Clients use the new names; ACL rules and errors use the original ones.
         let renamed =
             vec![(b"get".to_vec(), b"fetch".to_vec()), (b"FLUSHALL".to_vec(), Vec::new())];
-        let mut trial = Trial::new(2, Config { renamed, ..Config::default() });
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config { renamed, ..Config::default() });
+        let client = fixture.connect(0);
         let unknown =
             |name: &str| format!("-ERR unknown command '{name}', with args beginning with: ");
-        all(
-            &mut trial,
+        assert_replies(
+            &mut fixture,
             client,
             &[("SET x 1", "+OK"), ("Fetch x", "$1\r\n1"), ("FLUSHALL", &unknown("FLUSHALL"))],
         );
-        all(&mut trial, client, &[("ACL SETUSER u on nopass", "+OK"), ("AUTH u x", "+OK")]);
-        assert_eq!(trial.ask(client, "fetch x"), DENIED);
+        assert_replies(
+            &mut fixture,
+            client,
+            &[("ACL SETUSER u on nopass", "+OK"), ("AUTH u x", "+OK")],
+        );
+        assert_eq!(fixture.call(client, "fetch x"), DENIED);
     }
 
     #[test]
-    fn without_a_file_there_is_nothing_to_load() {
+    fn users_are_loaded_from_and_saved_to_the_acl_file() {
         // Loading an invalid file changes nothing.
         let path = std::env::temp_dir().join(format!("eagle-users-{}.acl", std::process::id()));
-        let mut trial =
-            Trial::new(2, Config { aclfile: path.display().to_string(), ..Config::default() });
-        let admin = trial.connect(0);
+        let mut fixture =
+            TestNode::new(2, Config { aclfile: path.display().to_string(), ..Config::default() });
+        let admin = fixture.connect(0);
         std::fs::write(&path, "user a on nopass ~* +@all\nuser b off\n").unwrap();
-        let user = trial.connect(1);
-        all(&mut trial, admin, &[("ACL SETUSER c on nopass", "+OK")]);
-        all(&mut trial, user, &[("AUTH c x", "+OK")]);
-        all(
-            &mut trial,
+        let user = fixture.connect(1);
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER c on nopass", "+OK")]);
+        assert_replies(&mut fixture, user, &[("AUTH c x", "+OK")]);
+        assert_replies(
+            &mut fixture,
             admin,
             &[("ACL LOAD", "+OK"), ("ACL USERS", "*3\r\n$1\r\na\r\n$1\r\nb\r\n$7\r\ndefault")],
         );
-        assert!(trial.is_closed(user), "its user is not in the file");
+        assert!(fixture.is_closed(user), "its user is not in the file");
         std::fs::write(&path, "user a foo\n").unwrap();
-        assert!(trial.ask(admin, "ACL LOAD").starts_with("-ERR "));
-        all(&mut trial, admin, &[("ACL SETUSER b +get", "+OK"), ("ACL SAVE", "+OK")]);
+        assert!(fixture.call(admin, "ACL LOAD").starts_with("-ERR "));
+        assert_replies(&mut fixture, admin, &[("ACL SETUSER b +get", "+OK"), ("ACL SAVE", "+OK")]);
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         let b = "user b off sanitize-payload resetchannels -@all +get\n";

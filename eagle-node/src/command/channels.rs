@@ -9,30 +9,39 @@ use eagle_shard::{error::Error, glob};
 use crate::core::{
     Core,
     call::{
-        Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
-        refuse_count,
+        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        reply_help as write_help, reply_subcommand_arity_error,
     },
-    notify::pubsub::Family,
+    notify::pubsub::SubscriptionKind,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("psubscribe", NodeRun::Here(psubscribe)),
-    ("publish", NodeRun::Every { begin: publish, each: publish_each, merge: sum }),
-    ("pubsub|channels", NodeRun::Every { begin: begin_names, each: channels_each, merge: names }),
-    ("pubsub|help", NodeRun::Here(help)),
-    ("pubsub|numpat", NodeRun::Every { begin, each: patterns_each, merge: count_names }),
-    ("pubsub|numsub", NodeRun::Every { begin, each: counts_each, merge: counts }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("psubscribe", NodeHandler::Local(psubscribe)),
+    ("publish", NodeHandler::AllCores { begin: publish, per_core: publish_each, merge: merge_sum }),
+    (
+        "pubsub|channels",
+        NodeHandler::AllCores { begin: begin_names, per_core: channels_each, merge: names },
+    ),
+    ("pubsub|help", NodeHandler::Local(help)),
+    ("pubsub|numpat", NodeHandler::AllCores { begin, per_core: patterns_each, merge: count_names }),
+    ("pubsub|numsub", NodeHandler::AllCores { begin, per_core: counts_each, merge: counts }),
     (
         "pubsub|shardchannels",
-        NodeRun::Every { begin: begin_names, each: shard_channels_each, merge: names },
+        NodeHandler::AllCores { begin: begin_names, per_core: shard_channels_each, merge: names },
     ),
-    ("pubsub|shardnumsub", NodeRun::Every { begin, each: shard_counts_each, merge: counts }),
-    ("punsubscribe", NodeRun::Here(punsubscribe)),
-    ("spublish", NodeRun::Every { begin: spublish, each: spublish_each, merge: sum }),
-    ("ssubscribe", NodeRun::Here(ssubscribe)),
-    ("subscribe", NodeRun::Here(subscribe)),
-    ("sunsubscribe", NodeRun::Here(sunsubscribe)),
-    ("unsubscribe", NodeRun::Here(unsubscribe)),
+    (
+        "pubsub|shardnumsub",
+        NodeHandler::AllCores { begin, per_core: shard_counts_each, merge: counts },
+    ),
+    ("punsubscribe", NodeHandler::Local(punsubscribe)),
+    (
+        "spublish",
+        NodeHandler::AllCores { begin: spublish, per_core: spublish_each, merge: merge_sum },
+    ),
+    ("ssubscribe", NodeHandler::Local(ssubscribe)),
+    ("subscribe", NodeHandler::Local(subscribe)),
+    ("sunsubscribe", NodeHandler::Local(sunsubscribe)),
+    ("unsubscribe", NodeHandler::Local(unsubscribe)),
 ];
 
 const HELP: &[&str] = &[
@@ -54,62 +63,72 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
 /// The subcommands that list channels take at most one pattern.
-fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 3 {
-        refuse_count(core, call, "PUBSUB");
-        return Ok(Begin::Replied);
+        reply_subcommand_arity_error(core, call, "PUBSUB");
+        return Ok(StartOutcome::Replied);
     }
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
 /// Sends a message only to cores with subscribers. If all subscribers are on this core, it is
 /// delivered at once, unless it would overtake earlier requests of the client that are still in
 /// flight.
-fn pass_on(core: &mut Core, call: &mut NodeCall<'_>, family: Family) -> Result<Begin, Error> {
-    let cores = core.listening_cores().to_vec();
-    let is_next = !call.session.awaits_replies() && !call.session.listens();
-    let is_local = cores.is_empty() || is_next && cores == [core.id()];
+fn publish_message(
+    core: &mut Core,
+    call: &mut NodeCall<'_>,
+    family: SubscriptionKind,
+) -> Result<StartOutcome, Error> {
+    let cores = core.subscriber_cores().to_vec();
+    let is_in_order = !call.session.awaits_replies() && !call.session.is_subscriber();
+    let is_local = cores.is_empty() || is_in_order && cores == [core.id()];
     if !is_local && !cores.iter().all(|to| core.has_credit(*to, call.session)) {
-        return Ok(Begin::Wait);
+        return Ok(StartOutcome::Retry);
     }
     let (channel, message) = (&call.args[1], &call.args[2]);
     if !core.config().cluster.is_enabled {
         // In a cluster, other nodes receive the message by a different path.
-        let words = [call.spec.name.as_bytes(), channel, message];
+        let args = [call.spec.name.as_bytes(), channel, message];
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);
-        core.propagate_command(transaction, &words);
+        core.propagate_command(transaction, &args);
     }
-    if family == Family::Channel {
-        core.broadcast(call.session, channel, message);
+    if family == SubscriptionKind::Channel {
+        core.broadcast_to_cluster(call.session, channel, message);
     }
     if is_local {
-        let count =
-            if cores.is_empty() { 0 } else { core.deliver(family, &call.args[1], &call.args[2]) };
+        let count = if cores.is_empty() {
+            0
+        } else {
+            core.deliver_message(family, &call.args[1], &call.args[2])
+        };
         call.reply.integer(count as i64);
-        return Ok(Begin::Replied);
+        return Ok(StartOutcome::Replied);
     }
-    Ok(Begin::Request(cores))
+    Ok(StartOutcome::FanOutTo(cores))
 }
 
-fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    pass_on(core, call, Family::Channel)
+fn publish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    publish_message(core, call, SubscriptionKind::Channel)
 }
 
-fn spublish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    pass_on(core, call, Family::Shard)
+fn spublish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    publish_message(core, call, SubscriptionKind::Shard)
 }
 
 /// Confirms a subscribe or unsubscribe with the client's subscription count. Shard channels are
 /// counted separately. Like messages, this is sent even if replies are off (`CLIENT REPLY`).
-fn tell(call: &mut NodeCall<'_>, family: Family, name: Option<&[u8]>) {
+fn confirm_subscription(call: &mut NodeCall<'_>, family: SubscriptionKind, name: Option<&[u8]>) {
     let count = match family {
-        Family::Shard => call.session.subscribed(family),
-        _ => call.session.subscribed(Family::Channel) + call.session.subscribed(Family::Pattern),
+        SubscriptionKind::Shard => call.session.subscription_count(family),
+        _ => {
+            call.session.subscription_count(SubscriptionKind::Channel)
+                + call.session.subscription_count(SubscriptionKind::Pattern)
+        }
     };
     let kind = call.spec.name.as_bytes();
     let write = |reply: &mut Reply<'_>| {
@@ -122,25 +141,25 @@ fn tell(call: &mut NodeCall<'_>, family: Family, name: Option<&[u8]>) {
         reply.integer(count as i64);
     };
     if call.session.wants_no_reply() {
-        let mut unasked = Vec::new();
-        write(&mut Reply::new(&mut unasked, call.reply.protocol));
-        call.session.tell(&unasked);
+        let mut push_message = Vec::new();
+        write(&mut Reply::new(&mut push_message, call.reply.protocol));
+        call.session.send_push(&push_message);
     } else {
         write(&mut call.reply);
     }
 }
 
-fn begin_to_listen(core: &mut Core, call: &mut NodeCall<'_>, family: Family) {
+fn subscribe_all(core: &mut Core, call: &mut NodeCall<'_>, family: SubscriptionKind) {
     for name in call.args.from(1) {
         core.subscribe(call.session, family, name);
-        tell(call, family, Some(name));
+        confirm_subscription(call, family, Some(name));
     }
 }
 
-fn end_to_listen(core: &mut Core, call: &mut NodeCall<'_>, family: Family) {
+fn unsubscribe_all(core: &mut Core, call: &mut NodeCall<'_>, family: SubscriptionKind) {
     for name in call.args.from(1) {
         core.unsubscribe(call.session, family, name);
-        tell(call, family, Some(name));
+        confirm_subscription(call, family, Some(name));
     }
     if call.args.len() > 1 {
         return;
@@ -149,20 +168,20 @@ fn end_to_listen(core: &mut Core, call: &mut NodeCall<'_>, family: Family) {
     let all: Vec<_> = all.map_or_else(Vec::new, |own| own.names(family).cloned().collect());
     for name in &all {
         core.unsubscribe(call.session, family, name);
-        tell(call, family, Some(name));
+        confirm_subscription(call, family, Some(name));
     }
     if all.is_empty() {
-        tell(call, family, None);
+        confirm_subscription(call, family, None);
     }
 }
 
 fn subscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    begin_to_listen(core, call, Family::Channel);
+    subscribe_all(core, call, SubscriptionKind::Channel);
     Ok(())
 }
 
 fn psubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    begin_to_listen(core, call, Family::Pattern);
+    subscribe_all(core, call, SubscriptionKind::Pattern);
     Ok(())
 }
 
@@ -170,93 +189,95 @@ fn ssubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.keys_are_locked() {
         return Err(Error::Line("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
     }
-    begin_to_listen(core, call, Family::Shard);
+    subscribe_all(core, call, SubscriptionKind::Shard);
     Ok(())
 }
 
 fn unsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    end_to_listen(core, call, Family::Channel);
+    unsubscribe_all(core, call, SubscriptionKind::Channel);
     Ok(())
 }
 
 fn punsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    end_to_listen(core, call, Family::Pattern);
+    unsubscribe_all(core, call, SubscriptionKind::Pattern);
     Ok(())
 }
 
 fn sunsubscribe(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    end_to_listen(core, call, Family::Shard);
+    unsubscribe_all(core, call, SubscriptionKind::Shard);
     Ok(())
 }
 
-fn report(core: &Core, part: Report) -> CoreReport {
-    CoreReport { core: core.id(), part }
+fn report(core: &Core, payload: ReportPayload) -> CoreReport {
+    CoreReport { core: core.id(), payload }
 }
 
 fn publish_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let count = core.deliver(Family::Channel, &call.args[1], &call.args[2]);
-    report(core, Report::Counts(vec![count]))
+    let count = core.deliver_message(SubscriptionKind::Channel, &call.args[1], &call.args[2]);
+    report(core, ReportPayload::Counts(vec![count]))
 }
 
 fn spublish_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let count = core.deliver(Family::Shard, &call.args[1], &call.args[2]);
-    report(core, Report::Counts(vec![count]))
+    let count = core.deliver_message(SubscriptionKind::Shard, &call.args[1], &call.args[2]);
+    report(core, ReportPayload::Counts(vec![count]))
 }
 
-fn names_of(core: &Core, call: &CoreCall<'_>, family: Family) -> CoreReport {
+fn names_of(core: &Core, call: &CoreCall<'_>, family: SubscriptionKind) -> CoreReport {
     let is_wanted = |name: &[u8]| {
-        call.args.get(2).is_none_or(|pattern| glob::matches(pattern, name, glob::Case::Sensitive))
+        call.args
+            .get(2)
+            .is_none_or(|pattern| glob::matches(pattern, name, glob::MatchCase::Sensitive))
     };
     let names =
         core.channels().names(family).filter(|name| is_wanted(name)).map(|name| name.to_vec());
-    report(core, Report::Names(names.collect()))
+    report(core, ReportPayload::Names(names.collect()))
 }
 
 fn channels_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    names_of(core, call, Family::Channel)
+    names_of(core, call, SubscriptionKind::Channel)
 }
 
 fn shard_channels_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    names_of(core, call, Family::Shard)
+    names_of(core, call, SubscriptionKind::Shard)
 }
 
 fn patterns_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    names_of(core, call, Family::Pattern)
+    names_of(core, call, SubscriptionKind::Pattern)
 }
 
-fn counts_of(core: &Core, call: &CoreCall<'_>, family: Family) -> CoreReport {
+fn counts_of(core: &Core, call: &CoreCall<'_>, family: SubscriptionKind) -> CoreReport {
     let counts = call.args.from(2).iter().map(|name| core.channels().count(family, name));
-    report(core, Report::Counts(counts.collect()))
+    report(core, ReportPayload::Counts(counts.collect()))
 }
 
 fn counts_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    counts_of(core, call, Family::Channel)
+    counts_of(core, call, SubscriptionKind::Channel)
 }
 
 fn shard_counts_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    counts_of(core, call, Family::Shard)
+    counts_of(core, call, SubscriptionKind::Shard)
 }
 
 /// Sums the counts of all cores, element by element.
 fn sums(reports: Vec<CoreReport>, len: usize) -> Vec<u64> {
     let mut sums = vec![0; len];
     for report in reports {
-        let Report::Counts(counts) = report.part else { unreachable!("expected counts") };
-        sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        let ReportPayload::Counts(counts) = report.payload else { unreachable!("expected counts") };
+        sums.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
     }
     sums
 }
 
 /// The union of the names that the cores reported.
 fn all_names(reports: Vec<CoreReport>) -> BTreeSet<Vec<u8>> {
-    let names = |report: CoreReport| match report.part {
-        Report::Names(names) => names,
+    let names = |report: CoreReport| match report.payload {
+        ReportPayload::Names(names) => names,
         _ => unreachable!("expected names"),
     };
     reports.into_iter().flat_map(names).collect()
 }
 
-fn sum(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_sum(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     reply.integer(sums(reports, 1)[0] as i64);
 }
 
@@ -274,27 +295,27 @@ fn counts(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &
     let names = call.args.from(2);
     let sums = sums(reports, names.len());
     reply.array(2 * names.len());
-    for (name, sum) in names.iter().zip(sums) {
+    for (name, total) in names.iter().zip(sums) {
         reply.bulk(name);
-        reply.integer(sum as i64);
+        reply.integer(total as i64);
     }
 }
 
 /// Replies to PING from a subscribed RESP2 client, which could not otherwise distinguish the reply
 /// from a message.
-pub(super) fn pong(call: &mut NodeCall<'_>) -> bool {
-    let is_listening = call.session.listens() && call.session.protocol == Protocol::Resp2;
-    if is_listening {
+pub(super) fn write_subscriber_pong(call: &mut NodeCall<'_>) -> bool {
+    let is_subscribed = call.session.is_subscriber() && call.session.protocol == Protocol::Resp2;
+    if is_subscribed {
         call.reply.array(2);
         call.reply.bulk(b"pong");
         call.reply.bulk(call.args.get(1).unwrap_or_default());
     }
-    is_listening
+    is_subscribed
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
@@ -302,8 +323,8 @@ mod tests {
         // Recorded from Valkey 8.1.8. Messages that the client published itself arrive after the
         // reply.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let client = trial.connect(0);
+            let mut fixture = TestNode::new(cores, Config::default());
+            let client = fixture.connect(0);
             for (request, reply) in [
                 ("UNSUBSCRIBE", "*3 $11 unsubscribe $-1 :0"),
                 ("SUNSUBSCRIBE", "*3 $12 sunsubscribe $-1 :0"),
@@ -331,10 +352,10 @@ mod tests {
                 ("RESET", "+RESET"),
                 ("PUBSUB NUMSUB a", "*2 $1 a :0"),
             ] {
-                let said = trial.ask(client, request).replace("\r\n", " ");
-                assert_eq!(said, format!("{reply} "), "{request} on {cores}");
+                let actual = fixture.call(client, request).replace("\r\n", " ");
+                assert_eq!(actual, format!("{reply} "), "{request} on {cores}");
             }
-            trial.ask(client, "HELLO 3");
+            fixture.call(client, "HELLO 3");
             for (request, reply) in [
                 ("SUBSCRIBE a", ">3 $9 subscribe $1 a :1"),
                 ("PSUBSCRIBE a*", ">3 $10 psubscribe $2 a* :2"),
@@ -353,8 +374,8 @@ mod tests {
                 ("PUBSUB SHARDNUMSUB a", "*2 $1 a :1"),
                 ("PUBSUB FOO", "-ERR unknown subcommand 'FOO'. Try PUBSUB HELP."),
             ] {
-                let said = trial.ask(client, request).replace("\r\n", " ");
-                assert_eq!(said, format!("{reply} "), "{request} on {cores}");
+                let actual = fixture.call(client, request).replace("\r\n", " ");
+                assert_eq!(actual, format!("{reply} "), "{request} on {cores}");
             }
         }
     }
@@ -363,69 +384,71 @@ mod tests {
     fn messages_reach_clients_of_all_cores_in_order() {
         // Each core has two subscribers, and one disconnects. A pattern counts as a separate
         // receiver.
-        let mut trial = Trial::new(3, Config::default());
-        let listeners: Vec<_> = (0..6).map(|number| trial.connect(number % 3)).collect();
-        for client in &listeners {
-            trial.ask(*client, "SUBSCRIBE news");
+        let mut fixture = TestNode::new(3, Config::default());
+        let subscribers: Vec<_> = (0..6).map(|number| fixture.connect(number % 3)).collect();
+        for client in &subscribers {
+            fixture.call(*client, "SUBSCRIBE news");
         }
-        trial.ask(listeners[0], "PSUBSCRIBE n?ws");
-        trial.vanish(listeners[5]);
-        let publisher = trial.connect(1);
+        fixture.call(subscribers[0], "PSUBSCRIBE n?ws");
+        fixture.break_connection(subscribers[5]);
+        let publisher = fixture.connect(1);
         for number in 0..3 {
-            assert_eq!(trial.ask(publisher, &format!("PUBLISH news {number}")), ":6\r\n");
+            assert_eq!(fixture.call(publisher, &format!("PUBLISH news {number}")), ":6\r\n");
         }
         let expected: String = (0..3)
             .map(|number| format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\n{number}\r\n"))
             .collect();
-        for client in &listeners[1..5] {
-            assert_eq!(trial.read(*client), expected);
+        for client in &subscribers[1..5] {
+            assert_eq!(fixture.read(*client), expected);
         }
-        assert_eq!(trial.read(listeners[0]).matches("pmessage").count(), 3);
-        assert!(trial.ask(publisher, "CLIENT LIST TYPE pubsub").matches("flags=P ").count() == 5);
-        assert!(trial.ask(publisher, "INFO stats").contains("pubsub_patterns:1\r\n"));
+        assert_eq!(fixture.read(subscribers[0]).matches("pmessage").count(), 3);
+        assert!(
+            fixture.call(publisher, "CLIENT LIST TYPE pubsub").matches("flags=P ").count() == 5
+        );
+        assert!(fixture.call(publisher, "INFO stats").contains("pubsub_patterns:1\r\n"));
     }
 
     #[test]
-    fn clients_without_replies_hear_of_channels() {
+    fn pubsub_messages_ignore_client_reply_off() {
         // Subscription confirmations and messages arrive in both protocols, as in Redis.
         for (protocol, kind) in [(2, '*'), (3, '>')] {
-            let mut trial = Trial::new(2, Config::default());
-            let (client, other) = (trial.connect(0), trial.connect(1));
-            trial.ask(client, &format!("HELLO {protocol}"));
-            assert_eq!(trial.ask(client, "CLIENT REPLY OFF"), "");
-            let heard = |word: &str, count| {
+            let mut fixture = TestNode::new(2, Config::default());
+            let (client, other) = (fixture.connect(0), fixture.connect(1));
+            fixture.call(client, &format!("HELLO {protocol}"));
+            assert_eq!(fixture.call(client, "CLIENT REPLY OFF"), "");
+            let confirmation = |word: &str, count| {
                 format!("{kind}3\r\n${}\r\n{word}\r\n$1\r\nc\r\n:{count}\r\n", word.len())
             };
-            assert_eq!(trial.ask(client, "SUBSCRIBE c"), heard("subscribe", 1));
-            trial.ask(other, "PUBLISH c m");
+            assert_eq!(fixture.call(client, "SUBSCRIBE c"), confirmation("subscribe", 1));
+            fixture.call(other, "PUBLISH c m");
             let message = format!("{kind}3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nm\r\n");
-            assert_eq!(trial.read(client), message);
-            assert_eq!(trial.ask(client, "PING"), "");
-            assert_eq!(trial.ask(client, "UNSUBSCRIBE c"), heard("unsubscribe", 0));
-            trial.ask(client, "CLIENT REPLY ON");
-            assert_eq!(trial.ask(client, "CLIENT REPLY SKIP"), "");
-            assert_eq!(trial.ask(client, "SUBSCRIBE c"), heard("subscribe", 1));
+            assert_eq!(fixture.read(client), message);
+            assert_eq!(fixture.call(client, "PING"), "");
+            assert_eq!(fixture.call(client, "UNSUBSCRIBE c"), confirmation("unsubscribe", 0));
+            fixture.call(client, "CLIENT REPLY ON");
+            assert_eq!(fixture.call(client, "CLIENT REPLY SKIP"), "");
+            assert_eq!(fixture.call(client, "SUBSCRIBE c"), confirmation("subscribe", 1));
         }
     }
 
     #[test]
-    fn channels_are_for_users_who_may_use_them() {
+    fn channel_permissions_of_users_are_enforced() {
         // The errors match Redis. A client whose user loses access to its channel is closed.
-        let mut trial = Trial::new(2, Config::default());
-        let (client, admin) = (trial.connect(0), trial.connect(1));
-        trial.ask(admin, "ACL SETUSER ann on nopass +@all ~* resetchannels &news &p*");
-        trial.ask(client, "AUTH ann x");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (client, admin) = (fixture.connect(0), fixture.connect(1));
+        fixture.call(admin, "ACL SETUSER ann on nopass +@all ~* resetchannels &news &p*");
+        fixture.call(client, "AUTH ann x");
         let denied = "-NOPERM No permissions to access a channel\r\n";
-        assert_eq!(trial.ask(client, "SUBSCRIBE other"), denied);
-        assert_eq!(trial.ask(client, "PUBLISH other 1"), denied);
-        assert_eq!(trial.ask(client, "PSUBSCRIBE n*"), denied);
-        assert_eq!(trial.ask(client, "PUBLISH paper 1"), ":0\r\n");
+        assert_eq!(fixture.call(client, "SUBSCRIBE other"), denied);
+        assert_eq!(fixture.call(client, "PUBLISH other 1"), denied);
+        assert_eq!(fixture.call(client, "PSUBSCRIBE n*"), denied);
+        assert_eq!(fixture.call(client, "PUBLISH paper 1"), ":0\r\n");
         assert_eq!(
-            trial.ask(client, "PSUBSCRIBE p*"),
+            fixture.call(client, "PSUBSCRIBE p*"),
             "*3\r\n$10\r\npsubscribe\r\n$2\r\np*\r\n:1\r\n"
         );
-        trial.ask(admin, "ACL SETUSER ann resetchannels &news");
-        trial.tick();
-        assert!(trial.is_closed(client));
+        fixture.call(admin, "ACL SETUSER ann resetchannels &news");
+        fixture.tick();
+        assert!(fixture.is_closed(client));
     }
 }

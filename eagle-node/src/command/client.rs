@@ -5,40 +5,40 @@ use eagle_shard::{command::args::is, error::Error};
 
 use super::{
     clients,
-    connection::{checked_name, is_word},
-    pausing, tracking,
+    connection::{checked_name, is_printable_token},
+    pause, tracking,
 };
 use crate::{
     config::SyncMode,
     core::{
         Core,
-        call::{NodeCall, NodeRun, help as write_help, refuse},
-        connection::{line, replies::Mute},
+        call::{NodeCall, NodeHandler, reply_error, reply_help as write_help},
+        connection::{client_info, replies::MuteMode},
     },
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("client|caching", NodeRun::Here(tracking::caching)),
-    ("client|capa", NodeRun::Here(capa)),
-    ("client|durability", NodeRun::Here(durability)),
-    ("client|getredir", NodeRun::Here(getredir)),
-    ("client|getname", NodeRun::Here(getname)),
-    ("client|help", NodeRun::Here(help)),
-    ("client|id", NodeRun::Here(id)),
-    ("client|import-source", NodeRun::Here(import_source)),
-    ("client|info", NodeRun::Here(info)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("client|caching", NodeHandler::Local(tracking::caching)),
+    ("client|capa", NodeHandler::Local(capa)),
+    ("client|durability", NodeHandler::Local(durability)),
+    ("client|getredir", NodeHandler::Local(getredir)),
+    ("client|getname", NodeHandler::Local(getname)),
+    ("client|help", NodeHandler::Local(help)),
+    ("client|id", NodeHandler::Local(id)),
+    ("client|import-source", NodeHandler::Local(import_source)),
+    ("client|info", NodeHandler::Local(info)),
     ("client|kill", clients::KILL),
     ("client|list", clients::LIST),
-    ("client|no-evict", NodeRun::Here(no_evict)),
-    ("client|no-touch", NodeRun::Here(no_touch)),
-    ("client|pause", pausing::PAUSE),
-    ("client|reply", NodeRun::Here(reply)),
-    ("client|setinfo", NodeRun::Here(setinfo)),
-    ("client|setname", NodeRun::Here(setname)),
+    ("client|no-evict", NodeHandler::Local(no_evict)),
+    ("client|no-touch", NodeHandler::Local(no_touch)),
+    ("client|pause", pause::PAUSE),
+    ("client|reply", NodeHandler::Local(reply)),
+    ("client|setinfo", NodeHandler::Local(setinfo)),
+    ("client|setname", NodeHandler::Local(setname)),
     ("client|tracking", tracking::TRACKING),
-    ("client|trackinginfo", NodeRun::Here(tracking::info)),
+    ("client|trackinginfo", NodeHandler::Local(tracking::info)),
     ("client|unblock", clients::UNBLOCK),
-    ("client|unpause", pausing::UNPAUSE),
+    ("client|unpause", pause::UNPAUSE),
 ];
 
 const HELP: &[&str] = &[
@@ -113,15 +113,15 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const NO_POOL: &str = "ERR nothing is kept without a pool, so no reply can promise it";
-    let word = &call.args[2];
-    let named = SyncMode::ALL.into_iter().find(|mode| is(word, mode.name()));
-    if named.is_none() && !is(word, "DEFAULT") {
+    let arg = &call.args[2];
+    let requested = SyncMode::ALL.into_iter().find(|mode| is(arg, mode.name()));
+    if requested.is_none() && !is(arg, "DEFAULT") {
         return Err(Error::Syntax);
     }
-    if !core.keeps() && named.is_some_and(|mode| mode != SyncMode::No) {
+    if !core.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
         return Err(Error::Line(NO_POOL));
     }
-    call.session.durability = named;
+    call.session.durability = requested;
     call.reply.ok();
     Ok(())
 }
@@ -159,13 +159,13 @@ fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         &mut call.session.lib_ver
     } else {
         let line = [b"ERR Unrecognized option '", option, b"'"].concat();
-        refuse(core, call, &line);
+        reply_error(core, call, &line);
         return Ok(());
     };
-    if !is_word(value) {
+    if !is_printable_token(value) {
         let line =
             [option, &b" cannot contain spaces, newlines or special characters."[..]].concat();
-        refuse(core, call, &[b"ERR ", &line[..]].concat());
+        reply_error(core, call, &[b"ERR ", &line[..]].concat());
         return Ok(());
     }
     *field = value.to_vec();
@@ -174,13 +174,13 @@ fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let line = line::line(call.session, call.spec, call.now);
+    let line = client_info::client_info_during(call.session, call.spec, call.now);
     call.reply.verbatim("txt", line.as_bytes());
     Ok(())
 }
 
 fn no_evict(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.session.no_evict = on_or_off(&call.args[2])?;
+    call.session.no_evict = parse_on_off(&call.args[2])?;
     call.reply.ok();
     Ok(())
 }
@@ -188,32 +188,32 @@ fn no_evict(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 /// Unknown capabilities are ignored.
 fn capa(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.args.from(2).iter().any(|capability| is(capability, "REDIRECT")) {
-        call.session.take_redirects();
+        call.session.enable_redirects();
     }
     call.reply.ok();
     Ok(())
 }
 
 fn no_touch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.session.no_touch = on_or_off(&call.args[2])?;
+    call.session.no_touch = parse_on_off(&call.args[2])?;
     call.reply.ok();
     Ok(())
 }
 
 fn import_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let is_on = on_or_off(&call.args[2])?;
+    let is_on = parse_on_off(&call.args[2])?;
     if is_on && !core.config().is_importing {
         return Err(Error::Line("ERR Server is not in import mode"));
     }
-    call.session.import(is_on);
+    call.session.set_import_source(is_on);
     call.reply.ok();
     Ok(())
 }
 
-fn on_or_off(word: &[u8]) -> Result<bool, Error> {
-    match word {
-        word if is(word, "ON") => Ok(true),
-        word if is(word, "OFF") => Ok(false),
+fn parse_on_off(arg: &[u8]) -> Result<bool, Error> {
+    match arg {
+        arg if is(arg, "ON") => Ok(true),
+        arg if is(arg, "OFF") => Ok(false),
         _ => Err(Error::Syntax),
     }
 }
@@ -221,12 +221,12 @@ fn on_or_off(word: &[u8]) -> Result<bool, Error> {
 /// Only ON gets a reply.
 fn reply(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     match &call.args[2] {
-        word if is(word, "ON") => {
-            call.session.mute(Mute::Off);
+        arg if is(arg, "ON") => {
+            call.session.set_reply_mode(MuteMode::Off);
             call.reply.ok();
         }
-        word if is(word, "OFF") => call.session.mute(Mute::On),
-        word if is(word, "SKIP") => call.session.mute(Mute::ThisAndNext),
+        arg if is(arg, "OFF") => call.session.set_reply_mode(MuteMode::On),
+        arg if is(arg, "SKIP") => call.session.set_reply_mode(MuteMode::ThisAndNext),
         _ => return Err(Error::Syntax),
     }
     Ok(())
@@ -234,14 +234,14 @@ fn reply(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
     fn replies_are_those_of_redis() {
         // Recorded from redis-server 7.0.15, or from Valkey 8.1.8 for commands that Redis lacks.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
         let arity = |name: &str| format!("-ERR wrong number of arguments for '{name}' command");
         for (request, reply) in [
             ("CLIENT", arity("client").as_str()),
@@ -270,17 +270,17 @@ mod tests {
             ("CLIENT REPLY ON", "+OK"),
             ("CLIENT REPLY x", "-ERR syntax error"),
         ] {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
-        assert!(trial.ask(client, "CLIENT HELP").contains("+    Prints this help.\r\n"));
+        assert!(fixture.call(client, "CLIENT HELP").contains("+    Prints this help.\r\n"));
     }
 
     #[test]
     fn replies_are_left_out_on_request() {
         // SKIP suppresses the next reply, OFF all until ON or RESET. This includes errors and
         // replies from other shards.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         for (request, reply) in [
             ("CLIENT REPLY SKIP", ""),
             ("PING", ""),
@@ -297,76 +297,76 @@ mod tests {
             ("CLIENT REPLY OFF", ""),
             ("RESET", "+RESET\r\n"),
         ] {
-            assert_eq!(trial.ask(client, request), reply, "{request}");
+            assert_eq!(fixture.call(client, request), reply, "{request}");
         }
     }
 
     #[test]
-    fn a_client_that_does_not_touch_leaves_keys_as_idle_as_they_were() {
+    fn no_touch_preserves_the_idle_time() {
         // This holds on both shards, for reads and in-place updates. TOUCH and other clients still
         // reset the idle time.
-        let mut trial = Trial::new(2, Config::default());
-        let (quiet, other) = (trial.connect(0), trial.connect(0));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (quiet, other) = (fixture.connect(0), fixture.connect(0));
         for key in ["a", "b", "c", "d"] {
-            trial.ask(other, &format!("SET {key} 1"));
+            fixture.call(other, &format!("SET {key} 1"));
         }
-        assert_eq!(trial.ask(quiet, "CLIENT NO-TOUCH on"), "+OK\r\n");
-        trial.advance(10_000);
+        assert_eq!(fixture.call(quiet, "CLIENT NO-TOUCH on"), "+OK\r\n");
+        fixture.advance(10_000);
         for key in ["a", "b", "c", "d"] {
-            trial.ask(quiet, &format!("GET {key}"));
-            trial.ask(quiet, &format!("INCR {key}"));
-            trial.ask(quiet, "MGET a b c d");
+            fixture.call(quiet, &format!("GET {key}"));
+            fixture.call(quiet, &format!("INCR {key}"));
+            fixture.call(quiet, "MGET a b c d");
             let idle = format!("OBJECT IDLETIME {key}");
-            assert_eq!(trial.ask(quiet, &idle), ":10\r\n", "{key}");
-            trial.ask(quiet, &format!("TOUCH {key}"));
-            assert_eq!(trial.ask(quiet, &idle), ":0\r\n", "{key}");
+            assert_eq!(fixture.call(quiet, &idle), ":10\r\n", "{key}");
+            fixture.call(quiet, &format!("TOUCH {key}"));
+            assert_eq!(fixture.call(quiet, &idle), ":0\r\n", "{key}");
         }
-        trial.advance(10_000);
-        trial.ask(other, "MGET a b c d");
-        assert_eq!(trial.ask(quiet, "OBJECT IDLETIME a"), ":0\r\n");
-        trial.ask(quiet, "CLIENT NO-TOUCH off");
-        trial.advance(10_000);
-        trial.ask(quiet, "GET b");
-        assert_eq!(trial.ask(quiet, "OBJECT IDLETIME b"), ":0\r\n");
+        fixture.advance(10_000);
+        fixture.call(other, "MGET a b c d");
+        assert_eq!(fixture.call(quiet, "OBJECT IDLETIME a"), ":0\r\n");
+        fixture.call(quiet, "CLIENT NO-TOUCH off");
+        fixture.advance(10_000);
+        fixture.call(quiet, "GET b");
+        assert_eq!(fixture.call(quiet, "OBJECT IDLETIME b"), ":0\r\n");
     }
 
     #[test]
-    fn reads_leave_keys_as_idle_as_they_were_if_only_changes_count() {
+    fn reads_preserve_the_idle_time_under_lrm_policies() {
         // Applies to the least-recently-modified eviction policies. TOUCH has no effect under them.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         for (policy, idle) in
             [("allkeys-lrm", ":10\r\n"), ("volatile-lrm", ":10\r\n"), ("allkeys-lru", ":0\r\n")]
         {
-            trial.ask(client, &format!("CONFIG SET maxmemory-policy {policy}"));
-            trial.ask(client, "MSET a 1 b 1 c 1 d 1");
-            trial.advance(10_000);
-            trial.ask(client, "MGET a b c d");
-            trial.ask(client, "TOUCH a b c d");
+            fixture.call(client, &format!("CONFIG SET maxmemory-policy {policy}"));
+            fixture.call(client, "MSET a 1 b 1 c 1 d 1");
+            fixture.advance(10_000);
+            fixture.call(client, "MGET a b c d");
+            fixture.call(client, "TOUCH a b c d");
             for key in ["a", "b", "c", "d"] {
-                trial.ask(client, &format!("GET {key}"));
-                let question = format!("OBJECT IDLETIME {key}");
-                assert_eq!(trial.ask(client, &question), idle, "{policy} {key}");
-                trial.ask(client, &format!("INCR {key}"));
-                assert_eq!(trial.ask(client, &question), ":0\r\n", "{policy} {key}");
+                fixture.call(client, &format!("GET {key}"));
+                let request = format!("OBJECT IDLETIME {key}");
+                assert_eq!(fixture.call(client, &request), idle, "{policy} {key}");
+                fixture.call(client, &format!("INCR {key}"));
+                assert_eq!(fixture.call(client, &request), ":0\r\n", "{policy} {key}");
             }
         }
     }
 
     #[test]
-    fn info_is_the_connections_line() {
+    fn client_info_describes_the_calling_connection() {
         // All fields of Redis 7.2, in the same order, including those that the client set.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        trial.ask(client, "CLIENT SETINFO lib-name eagle");
-        trial.ask(client, "SELECT 3");
-        trial.advance(2500);
-        let reply = trial.ask(client, "CLIENT INFO");
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        fixture.call(client, "CLIENT SETINFO lib-name eagle");
+        fixture.call(client, "SELECT 3");
+        fixture.advance(2500);
+        let reply = fixture.call(client, "CLIENT INFO");
         let (_, line) = reply.split_once("\r\n").unwrap();
-        let begin = "id=1 addr=127.0.0.1:50000 laddr=127.0.0.1:6379 fd=8 name= age=2 idle=0 \
+        let prefix = "id=1 addr=127.0.0.1:50000 laddr=127.0.0.1:6379 fd=8 name= age=2 idle=0 \
                      flags=N db=3 sub=0 psub=0 ssub=0 multi=-1 watch=0 qbuf=0 qbuf-free=0 \
                      argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=";
-        assert!(line.starts_with(begin), "{line}");
+        assert!(line.starts_with(prefix), "{line}");
         let end = " events=r cmd=client|info user=default redir=-1 resp=2 lib-name=eagle lib-ver=";
         assert!(line.contains(end) && line.ends_with("\n\r\n"), "{line}");
     }

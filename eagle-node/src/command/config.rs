@@ -3,30 +3,30 @@
 use std::sync::Arc;
 
 use eagle_resp::Args;
-use eagle_shard::{error::Error, shard::Stats};
+use eagle_shard::{error::Error, shard::ShardStats};
 
 use crate::{
     config::Config,
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, NodeCall, NodeRun, Report, follow, help as write_help,
-            merge_ok, refuse,
+            CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok,
+            reload_config_on_core, reply_error, reply_help as write_help,
         },
-        jobs::{Configure, Task},
+        jobs::{ConfigSetArgs, JobTask},
     },
     log,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("config|get", NodeRun::Here(get)),
-    ("config|help", NodeRun::Here(help)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("config|get", NodeHandler::Local(get)),
+    ("config|help", NodeHandler::Local(help)),
     (
         "config|resetstat",
-        NodeRun::Every { begin: resetstat_begin, each: resetstat_each, merge: merge_ok },
+        NodeHandler::AllCores { begin: resetstat_begin, per_core: resetstat_each, merge: merge_ok },
     ),
     ("config|rewrite", REWRITE),
-    ("config|set", NodeRun::Every { begin: set_begin, each: set_each, merge: merge_ok }),
+    ("config|set", NodeHandler::AllCores { begin: set_begin, per_core: set_each, merge: merge_ok }),
 ];
 
 const HELP: &[&str] = &[
@@ -47,7 +47,7 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let patterns: Vec<&[u8]> = call.args.iter().skip(2).collect();
-    let found = core.config().matching(&patterns);
+    let found = core.config().get_matching(&patterns);
     call.reply.map(found.len());
     for (name, value) in found {
         call.reply.bulk(&name);
@@ -56,58 +56,65 @@ fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    let words: Vec<&[u8]> = call.args.iter().skip(2).collect();
-    if !words.len().is_multiple_of(2) {
+fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let args: Vec<&[u8]> = call.args.iter().skip(2).collect();
+    if !args.len().is_multiple_of(2) {
         return Err(Error::Syntax);
     }
-    let pairs: Vec<(&[u8], &[u8])> = words.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-    if Config::concerns_runtime(&pairs) {
+    let pairs: Vec<(&[u8], &[u8])> = args.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+    if Config::needs_runtime(&pairs) {
         let pairs = call.args.iter().skip(2).collect();
-        let configure = Configure { pairs, is_local: call.session.peer.is_local() };
-        return Ok(Begin::BackgroundJob(Task::Configure(configure), log_change));
+        let configure = ConfigSetArgs { pairs, is_local: call.session.peer.is_local() };
+        return Ok(StartOutcome::BackgroundJob(JobTask::ConfigSet(configure), log_change));
     }
     // Other clients may change the configuration concurrently, so the change is applied to the
     // latest version.
     let is_local = call.session.peer.is_local();
-    let changed = core.shared().change_config(|present| present.with(&pairs, is_local));
+    let changed = core.shared().change_config(|current| current.with_changes(&pairs, is_local));
     if let Err(error) = changed {
-        refuse(core, call, format!("ERR {error}").as_bytes());
-        return Ok(Begin::Replied);
+        reply_error(core, call, format!("ERR {error}").as_bytes());
+        return Ok(StartOutcome::Replied);
     }
     log_change(core.config(), call.args);
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
 fn set_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
     log::set_level(Arc::clone(core.config()).loglevel);
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn resetstat_begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn resetstat_begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
 fn resetstat_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.stats_mut().reset();
-    core.shard_mut().stats = Stats::default();
-    CoreReport { core: core.id(), part: Report::Done }
+    core.shard_mut().stats = ShardStats::default();
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 /// CONFIG REWRITE.
-const REWRITE: NodeRun = NodeRun::Every { begin: rewrite_begin, each: follow, merge: merge_ok };
+const REWRITE: NodeHandler = NodeHandler::AllCores {
+    begin: rewrite_begin,
+    per_core: reload_config_on_core,
+    merge: merge_ok,
+};
 
-fn rewrite_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn rewrite_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     rewrite(core, false)
 }
 
 /// Starts a rewrite of the configuration file. With `is_whole`, it includes every directive.
-pub(super) fn rewrite(core: &Core, is_whole: bool) -> Result<Begin, Error> {
+pub(super) fn rewrite(core: &Core, include_defaults: bool) -> Result<StartOutcome, Error> {
     if core.config().config_file.is_empty() {
         return Err(Error::Line("ERR The server is running without a config file"));
     }
-    Ok(Begin::BackgroundJob(Task::RewriteFile { is_whole }, log_rewritten))
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::RewriteFile { is_exhaustive: include_defaults },
+        log_rewritten,
+    ))
 }
 
 fn log_rewritten(config: &Config, _: Args<'_>) {
@@ -120,53 +127,53 @@ fn log_change(_: &Config, args: Args<'_>) {
     let names: Vec<_> =
         named.iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
     tracing::info!("a client changed the configuration: {}", names.join(", "));
-    for name in Config::without_effect(&named) {
+    for name in Config::inert_directives(&named) {
         tracing::warn!("directive '{name}' is accepted but has no effect");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::PoolMode;
 
     #[test]
-    fn a_change_is_seen_by_every_core_before_the_answer() {
+    fn every_core_sees_a_change_before_the_reply() {
         // The value is set on one core and read on the other. A new password applies only to new
         // clients.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert_eq!(trial.ask(one, "CONFIG SET maxclients 77 timeout 5"), "+OK\r\n");
-        assert_eq!(trial.ask(other, "CONFIG GET maxclients timeou?"), {
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(fixture.call(one, "CONFIG SET maxclients 77 timeout 5"), "+OK\r\n");
+        assert_eq!(fixture.call(other, "CONFIG GET maxclients timeou?"), {
             "*4\r\n$10\r\nmaxclients\r\n$2\r\n77\r\n$7\r\ntimeout\r\n$1\r\n5\r\n"
         });
-        assert_eq!(trial.ask(one, "CONFIG SET requirepass secret"), "+OK\r\n");
-        let late = trial.connect(1);
-        assert_eq!(trial.ask(late, "PING"), "-NOAUTH Authentication required.\r\n");
-        assert_eq!(trial.ask(other, "PING"), "+PONG\r\n");
+        assert_eq!(fixture.call(one, "CONFIG SET requirepass secret"), "+OK\r\n");
+        let late = fixture.connect(1);
+        assert_eq!(fixture.call(late, "PING"), "-NOAUTH Authentication required.\r\n");
+        assert_eq!(fixture.call(other, "PING"), "+PONG\r\n");
     }
 
     #[test]
     fn a_longer_string_needs_a_higher_limit() {
         // Lowering and raising proto-max-bulk-len takes effect on every shard.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         let too_long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n";
         for key in ["a", "b", "c", "d"] {
             let longer = format!("SETRANGE {key} 1048576 x");
-            assert_eq!(trial.ask(client, "CONFIG SET proto-max-bulk-len 1mb"), "+OK\r\n");
-            assert_eq!(trial.ask(client, &longer), too_long);
-            assert_eq!(trial.ask(client, "CONFIG SET proto-max-bulk-len 2mb"), "+OK\r\n");
-            assert_eq!(trial.ask(client, &longer), ":1048577\r\n");
+            assert_eq!(fixture.call(client, "CONFIG SET proto-max-bulk-len 1mb"), "+OK\r\n");
+            assert_eq!(fixture.call(client, &longer), too_long);
+            assert_eq!(fixture.call(client, "CONFIG SET proto-max-bulk-len 2mb"), "+OK\r\n");
+            assert_eq!(fixture.call(client, &longer), ":1048577\r\n");
         }
     }
 
     #[test]
-    fn what_cannot_be_set_changes_nothing() {
+    fn a_failed_config_set_changes_nothing() {
         // One of two pairs is invalid. Errors are recorded from redis-server 7.0.15, except those
         // about pools.
-        let mut trial = Trial::new(2, Config { pool: PoolMode::None, ..Config::default() });
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config { pool: PoolMode::None, ..Config::default() });
+        let client = fixture.connect(0);
         for (request, line) in [
             (
                 "CONFIG SET timeout 5 maxclients 0",
@@ -186,46 +193,49 @@ mod tests {
             ("CONFIG SET timeout", "wrong number of arguments for 'config|set' command"),
             ("CONFIG REWRITE", "The server is running without a config file"),
         ] {
-            assert_eq!(trial.ask(client, request), format!("-ERR {line}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("-ERR {line}\r\n"), "{request}");
         }
-        assert_eq!(trial.ask(client, "CONFIG GET timeout"), "*2\r\n$7\r\ntimeout\r\n$3\r\n300\r\n");
+        assert_eq!(
+            fixture.call(client, "CONFIG GET timeout"),
+            "*2\r\n$7\r\ntimeout\r\n$3\r\n300\r\n"
+        );
     }
 
     #[test]
-    fn the_file_is_rewritten_as_the_configuration_is() {
+    fn config_rewrite_saves_the_current_configuration() {
         // The file has the new values and keeps its comments. An unwritable path gives Redis'
         // error.
         let path =
             std::env::temp_dir().join(format!("eagle-config-rewrite-{}.conf", std::process::id()));
         std::fs::write(&path, "# ours\ntimeout 300\n").unwrap();
         let named = |path: String| Config { config_file: path, ..Config::default() };
-        let mut trial = Trial::new(2, named(path.display().to_string()));
-        let client = trial.connect(1);
-        assert_eq!(trial.ask(client, "CONFIG SET timeout 7 maxclients 50 hz 20"), "+OK\r\n");
-        assert_eq!(trial.ask(client, "CONFIG REWRITE"), "+OK\r\n");
+        let mut fixture = TestNode::new(2, named(path.display().to_string()));
+        let client = fixture.connect(1);
+        assert_eq!(fixture.call(client, "CONFIG SET timeout 7 maxclients 50 hz 20"), "+OK\r\n");
+        assert_eq!(fixture.call(client, "CONFIG REWRITE"), "+OK\r\n");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         assert_eq!(
             text,
             "# ours\ntimeout 7\n\n# Generated by CONFIG REWRITE\nmaxclients 50\nhz 20\n"
         );
-        let mut trial = Trial::new(1, named("/proc/nowhere/eagle.conf".to_owned()));
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(1, named("/proc/nowhere/eagle.conf".to_owned()));
+        let client = fixture.connect(0);
         let line = "-ERR Rewriting config file: No such file or directory\r\n";
-        assert_eq!(trial.ask(client, "CONFIG REWRITE"), line);
+        assert_eq!(fixture.call(client, "CONFIG REWRITE"), line);
     }
 
     #[test]
-    fn resetstat_begins_counting_anew_on_all_cores() {
+    fn resetstat_clears_the_counters_of_all_cores() {
         // Afterwards INFO counts only the reset itself and later commands.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         for key in 0..20 {
-            trial.ask(other, &format!("GET key{key}"));
+            fixture.call(other, &format!("GET key{key}"));
         }
-        assert!(trial.ask(one, "INFO stats").contains("keyspace_misses:20\r\n"));
-        assert_eq!(trial.ask(one, "CONFIG RESETSTAT"), "+OK\r\n");
-        let stats = trial.ask(one, "INFO all");
+        assert!(fixture.call(one, "INFO stats").contains("keyspace_misses:20\r\n"));
+        assert_eq!(fixture.call(one, "CONFIG RESETSTAT"), "+OK\r\n");
+        let stats = fixture.call(one, "INFO all");
         for line in ["keyspace_misses:0", "total_connections_received:0"] {
             assert!(stats.contains(&format!("{line}\r\n")), "{line} of {stats}");
         }

@@ -1,6 +1,6 @@
 //! Connection commands: authentication, protocol version, database selection, PING and QUIT.
 
-use super::channels::pong;
+use super::channels::write_subscriber_pong;
 use eagle_resp::{Protocol, number};
 use eagle_shard::{
     call::DbId,
@@ -10,27 +10,27 @@ use eagle_shard::{
 
 use crate::{
     REDIS_VERSION,
-    acl::{DEFAULT_USER, log::Reason},
+    acl::{DEFAULT_USER, log::DenialReason},
     core::{
         Core,
-        call::{NodeCall, NodeRun, refuse},
-        connection::replies::Mute,
+        call::{NodeCall, NodeHandler, reply_error},
+        connection::replies::MuteMode,
     },
-    origin::Peer,
+    origin::PeerAddr,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("auth", NodeRun::Here(auth)),
-    ("echo", NodeRun::Here(echo)),
-    ("hello", NodeRun::Here(hello)),
-    ("ping", NodeRun::Here(ping)),
-    ("quit", NodeRun::AtOnce(quit)),
-    ("reset", NodeRun::AtOnce(reset)),
-    ("select", NodeRun::Here(select)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("auth", NodeHandler::Local(auth)),
+    ("echo", NodeHandler::Local(echo)),
+    ("hello", NodeHandler::Local(hello)),
+    ("ping", NodeHandler::Local(ping)),
+    ("quit", NodeHandler::Immediate(quit)),
+    ("reset", NodeHandler::Immediate(reset)),
+    ("select", NodeHandler::Local(select)),
 ];
 
 fn ping(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    if call.args.len() < 3 && pong(call) {
+    if call.args.len() < 3 && write_subscriber_pong(call) {
         return Ok(());
     }
     match call.args.len() {
@@ -61,8 +61,8 @@ fn quit(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let session = &mut *call.session;
     core.discard_transaction(session);
-    core.forget_subscriptions(session);
-    core.untrack(session);
+    core.unsubscribe_all(session);
+    core.disable_tracking(session);
     session.db = DbId(0);
     session.name.clear();
     session.protocol = Protocol::Resp2;
@@ -70,11 +70,11 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     session.no_evict = false;
     session.no_touch = false;
     session.reads_replicas = false;
-    session.import(false);
+    session.set_import_source(false);
     session.fieldsets.clear();
-    core.unwatch(session);
+    core.remove_monitor(session);
     session.durability = None;
-    session.mute(Mute::Off);
+    session.set_reply_mode(MuteMode::Off);
     call.reply.protocol = Protocol::Resp2;
     call.reply.simple("RESET");
     Ok(())
@@ -104,24 +104,28 @@ fn authenticate(
     user: &[u8],
     password: &[u8],
 ) -> Result<(), Error> {
-    const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+    const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
     const TOO_OFTEN: &str =
         "ERR too many failed authentications from this address, try again later";
     let config = core.config().clone();
     let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
-    if core.shared().attempts.are_too_many(&call.session.peer, user, limit, now_us) {
+    if core.shared().login_limiter.is_locked_out(&call.session.peer, user, limit, now_us) {
         // These attempts are not logged individually, but the counter shows that they continue.
-        core.count_denied(Reason::Auth);
+        core.count_denied(DenialReason::Auth);
         return Err(Error::Line(TOO_OFTEN));
     }
     match config.acl.user(user) {
-        Some(known) if known.admits(password) => {
+        Some(known) if known.accepts_password(password) => {
             call.session.log_in(known);
             Ok(())
         }
         _ => {
-            if core.shared().attempts.failed(&call.session.peer, [user, password], limit, now_us)
-                && let Peer::Tcp { remote, .. } = call.session.peer
+            if core.shared().login_limiter.record_failure(
+                &call.session.peer,
+                [user, password],
+                limit,
+                now_us,
+            ) && let PeerAddr::Tcp { remote, .. } = call.session.peer
             {
                 let ip = remote.ip().to_canonical();
                 tracing::warn!(
@@ -129,14 +133,14 @@ fn authenticate(
                      refused for a while"
                 );
             }
-            core.note_denied(
+            core.log_denial(
                 call.session,
                 call.spec,
-                Reason::Auth,
+                DenialReason::Auth,
                 [&call.args[0], user],
                 call.now,
             );
-            Err(Error::Line(WRONG))
+            Err(Error::Line(WRONG_PASSWORD))
         }
     }
 }
@@ -170,7 +174,7 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             }
             _ => {
                 let quoted = [b"ERR Syntax error in HELLO option '", option, b"'"].concat();
-                refuse(core, call, &quoted);
+                reply_error(core, call, &quoted);
                 return Ok(());
             }
         }
@@ -186,11 +190,11 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     call.session.protocol = protocol;
     call.reply.protocol = protocol;
-    describe(call, core.config().cluster.is_enabled);
+    write_hello_reply(call, core.config().cluster.is_enabled);
     Ok(())
 }
 
-fn describe(call: &mut NodeCall<'_>, is_clustered: bool) {
+fn write_hello_reply(call: &mut NodeCall<'_>, is_clustered: bool) {
     let reply = &mut call.reply;
     reply.map(7);
     reply.bulk(b"server");
@@ -215,7 +219,7 @@ fn describe(call: &mut NodeCall<'_>, is_clustered: bool) {
 /// Validates a client name. It must be printable and without spaces, so that `CLIENT LIST` stays
 /// parsable.
 pub(super) fn checked_name(name: &[u8]) -> Result<&[u8], Error> {
-    if is_word(name) {
+    if is_printable_token(name) {
         Ok(name)
     } else {
         Err(Error::Line("ERR Client names cannot contain spaces, newlines or special characters."))
@@ -223,20 +227,20 @@ pub(super) fn checked_name(name: &[u8]) -> Result<&[u8], Error> {
 }
 
 /// Whether the text is printable ASCII without spaces.
-pub(super) fn is_word(text: &[u8]) -> bool {
+pub(super) fn is_printable_token(text: &[u8]) -> bool {
     text.iter().all(u8::is_ascii_graphic)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     fn check(requests: &[(&str, &str)], config: Config) {
-        let mut trial = Trial::new(1, config);
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(1, config);
+        let client = fixture.connect(0);
         for (request, reply) in requests {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
     }
 
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_opens_and_reset_closes() {
+    fn auth_logs_in_and_reset_logs_out() {
         // Before authentication only AUTH, HELLO, QUIT and RESET are allowed, and HELLO explains
         // how to authenticate. RESET logs out.
         let noauth = "-NOAUTH Authentication required.";
@@ -307,16 +311,16 @@ mod tests {
                 ("AUTH default secret", "+OK"),
                 ("PING", "+PONG"),
             ],
-            Config::default().with(&[(b"requirepass", b"secret")], true).unwrap(),
+            Config::default().with_changes(&[(b"requirepass", b"secret")], true).unwrap(),
         );
     }
 
     #[test]
-    fn quit_answers_and_closes() {
+    fn quit_replies_and_closes() {
         // Commands pipelined after QUIT are not executed.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        assert_eq!(trial.ask(client, "QUIT"), "+OK\r\n");
-        assert!(trial.is_closed(client));
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        assert_eq!(fixture.call(client, "QUIT"), "+OK\r\n");
+        assert!(fixture.is_closed(client));
     }
 }

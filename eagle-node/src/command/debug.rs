@@ -9,7 +9,7 @@
 
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
-    Digest,
+    DataDigest,
     call::DbId,
     command::args::{self, is},
     error::Error,
@@ -19,30 +19,30 @@ use eagle_shard::{
 mod populate;
 mod samples;
 
-use self::populate::Population;
+use self::populate::PopulateArgs;
 use super::config;
 use crate::{
     core::{
         Core,
         blocked::{
-            pause::{Paused, Purpose},
-            timers::Delay,
+            pause::{PauseMode, PausePurpose},
+            timers::ReplyDelay,
         },
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
-            refuse, refuse_count,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            reply_error, reply_help as write_help, reply_subcommand_arity_error,
         },
         connection::Session,
     },
     origin::CoreId,
-    shared::faults::Fault,
+    shared::faults::StorageFault,
 };
 
 /// The longest sleep, in milliseconds: about 30 years.
 const SLEEP_MS_MAX: f64 = 1e12;
 
-pub(super) const RUNS: &[(&str, NodeRun)] =
-    &[("debug", NodeRun::EveryLater { begin, each, merge })];
+pub(super) const HANDLERS: &[(&str, NodeHandler)] =
+    &[("debug", NodeHandler::AllCoresDelayed { begin, per_core, merge })];
 
 const HELP: &[&str] = &[
     "CHANGE-REPL-ID",
@@ -94,7 +94,7 @@ const HELP: &[&str] = &[
 ];
 
 /// A subcommand that fans out to all cores.
-enum Task<'a> {
+enum DebugTask<'a> {
     /// Computes the digest of all databases.
     Digest,
     /// Computes the digests of the given keys' values.
@@ -108,14 +108,14 @@ enum Task<'a> {
     /// Enables or disables active expiry.
     ActiveExpire(bool),
     /// Pauses or resumes periodic tasks.
-    Rest(bool),
+    PauseCron(bool),
     /// Creates keys.
-    Populate(Population<'a>),
+    Populate(PopulateArgs<'a>),
     /// Sleeps for this many milliseconds.
     Sleep(u64),
 }
 
-impl<'a> Task<'a> {
+impl<'a> DebugTask<'a> {
     /// Parses the subcommand. `None` if it does not fan out.
     fn parse(args: Args<'a>) -> Result<Option<Self>, Error> {
         let name = &args[1];
@@ -127,8 +127,8 @@ impl<'a> Task<'a> {
             3 if is(name, "SET-ACTIVE-EXPIRE") => {
                 Some(Self::ActiveExpire(leading_integer(&args[2]) != 0))
             }
-            3 if is(name, "PAUSE-CRON") => Some(Self::Rest(leading_integer(&args[2]) != 0)),
-            3..=5 if is(name, "POPULATE") => Some(Self::Populate(Population::parse(args)?)),
+            3 if is(name, "PAUSE-CRON") => Some(Self::PauseCron(leading_integer(&args[2]) != 0)),
+            3..=5 if is(name, "POPULATE") => Some(Self::Populate(PopulateArgs::parse(args)?)),
             2 if is(name, "CONFIG-REWRITE-FORCE-ALL") => Some(Self::RewriteFile),
             3 if is(name, "SLEEP") => {
                 let seconds = str::from_utf8(&args[2])
@@ -143,7 +143,7 @@ impl<'a> Task<'a> {
     }
 
     /// Parses arguments that were validated before the fan-out.
-    fn asked(args: Args<'a>) -> Self {
+    fn parse_validated(args: Args<'a>) -> Self {
         Self::parse(args).ok().flatten().expect("validated before the fan-out")
     }
 }
@@ -154,23 +154,25 @@ fn leading_integer(text: &[u8]) -> i64 {
     number::parse_i64(&text[..len]).unwrap_or(0)
 }
 
-fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option \
                                is set to \"local\", you can run it from a local connection, \
                                otherwise you need to set this option in the configuration file, \
                                and then restart the server.";
     const OPTIONS: &str = "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.";
     const NO_FILE: &str = "ERR Error trying to load the RDB dump, check server logs.";
-    if !core.config().enable_debug_command.to(call.session.peer.is_local()) {
+    if !core.config().enable_debug_command.allows(call.session.peer.is_local()) {
         return Err(Error::Line(NOT_ALLOWED));
     }
-    match Task::parse(call.args)? {
-        Some(Task::Populate(keys)) if keys.has_values_beyond(core.config().proto_max_bulk_len) => {
+    match DebugTask::parse(call.args)? {
+        Some(DebugTask::Populate(keys))
+            if keys.has_values_longer_than(core.config().proto_max_bulk_len) =>
+        {
             Err(Error::StringTooLong)
         }
-        Some(Task::Reload) => {
+        Some(DebugTask::Reload) => {
             let known =
-                |option: &[u8]| ["MERGE", "NOFLUSH", "NOSAVE"].iter().any(|word| is(option, word));
+                |option: &[u8]| ["MERGE", "NOFLUSH", "NOSAVE"].iter().any(|arg| is(option, arg));
             if !call.args.iter().skip(2).all(known) {
                 return Err(Error::Line(OPTIONS));
             }
@@ -178,28 +180,28 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
             if call.args.iter().skip(2).any(|option| is(option, "NOSAVE")) {
                 return Err(Error::Line(NO_FILE));
             }
-            Ok(at_once(call.session))
+            Ok(fan_out_atomically(call.session))
         }
-        Some(Task::Digest) => Ok(at_once(call.session)),
-        Some(Task::RewriteFile) => config::rewrite(core, true),
-        Some(_) => Ok(Begin::FanOut),
-        None => here(core, call).map(|()| Begin::Replied),
+        Some(DebugTask::Digest) => Ok(fan_out_atomically(call.session)),
+        Some(DebugTask::RewriteFile) => config::rewrite(core, true),
+        Some(_) => Ok(StartOutcome::FanOut),
+        None => run_locally(core, call).map(|()| StartOutcome::Replied),
     }
 }
 
 /// Fans out at a point where no transaction or script is in progress.
-fn at_once(session: &Session) -> Begin {
-    if session.keys_are_locked() { Begin::FanOut } else { Begin::LockAll }
+fn fan_out_atomically(session: &Session) -> StartOutcome {
+    if session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAll }
 }
 
 /// Runs the subcommands that need only the client's core.
-fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn run_locally(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     match (args.len(), &args[1]) {
         (2, name) if is(name, "HELP") => write_help("DEBUG", HELP, &mut call.reply),
         (2, name) if is(name, "CHANGE-REPL-ID") => {
             tracing::warn!("a client changed the replication ID");
-            core.shared().history.begin();
+            core.shared().replication_id.reset();
             call.reply.ok();
         }
         (3, name) if is(name, "LOG") => {
@@ -211,15 +213,16 @@ fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 .iter()
                 .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte })
                 .collect();
-            refuse(core, call, &line);
+            reply_error(core, call, &line);
         }
         (3, name) if is(name, "QUICKLIST-PACKED-THRESHOLD") => {
-            const WRONG: &str =
+            const INVALID_THRESHOLD: &str =
                 "ERR argument must be a memory value bigger than 1 and smaller than 4gb";
-            const MOST: u64 = 4 << 30;
-            let bytes = crate::config::form::bytes(&args[2]).ok_or(Error::Line(WRONG))?;
-            if bytes >= MOST {
-                return Err(Error::Line(WRONG));
+            const THRESHOLD_MAX: u64 = 4 << 30;
+            let bytes = crate::config::format::parse_size(&args[2])
+                .ok_or(Error::Line(INVALID_THRESHOLD))?;
+            if bytes >= THRESHOLD_MAX {
+                return Err(Error::Line(INVALID_THRESHOLD));
             }
             call.reply.ok();
         }
@@ -236,7 +239,7 @@ fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         {
             call.reply.ok();
         }
-        (3..=5, name) if is(name, "STORAGE") => storage(core, call)?,
+        (3..=5, name) if is(name, "STORAGE") => inject_storage_fault(core, call)?,
         (4, name) if is(name, "STRINGMATCH-LEN") => {
             const LEN_MAX: i64 = 1 << 20;
             let len = args::integer(&args[2])?;
@@ -246,116 +249,128 @@ fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 ));
             }
             let text = vec![b'a'; len as usize];
-            let matches = glob::matches(&args[3], &text, glob::Case::Sensitive);
+            let matches = glob::matches(&args[3], &text, glob::MatchCase::Sensitive);
             call.reply.integer(i64::from(matches));
         }
-        _ => refuse_count(core, call, "DEBUG"),
+        _ => reply_subcommand_arity_error(core, call, "DEBUG"),
     }
     Ok(())
 }
 
 /// Injects storage faults into the pools, or clears them.
-fn storage(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+fn inject_storage_fault(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
-    let word = &args[2];
+    let arg = &args[2];
     let number = |at: usize| args.get(at).ok_or(Error::Syntax).and_then(args::integer);
     let code =
         |at| i32::try_from(number(at)?).ok().filter(|code| *code > 0).ok_or(Error::NotInteger);
-    let (fault, next) = match word {
-        word if is(word, "OFF") => {
+    let (fault, next) = match arg {
+        arg if is(arg, "OFF") => {
             core.shared().faults.clear();
             call.reply.ok();
             return Ok(());
         }
-        word if is(word, "DELAY-SYNC") => {
+        arg if is(arg, "DELAY-SYNC") => {
             let ms = u64::try_from(number(3)?).map_err(|_| Error::NotInteger)?;
-            (Fault::DelaySync(ms), 4)
+            (StorageFault::DelaySync(ms), 4)
         }
-        word if is(word, "FAIL-WRITE") => (Fault::FailWrite(code(3)?), 4),
-        word if is(word, "FAIL-SYNC") => (Fault::FailSync(code(3)?), 4),
-        word if is(word, "SHORT-WRITE") => (Fault::ShortWrite, 3),
-        word if is(word, "ENOSPC-GROWTH") => (Fault::NoSpace, 3),
+        arg if is(arg, "FAIL-WRITE") => (StorageFault::FailWrite(code(3)?), 4),
+        arg if is(arg, "FAIL-SYNC") => (StorageFault::FailSync(code(3)?), 4),
+        arg if is(arg, "SHORT-WRITE") => (StorageFault::ShortWrite, 3),
+        arg if is(arg, "ENOSPC-GROWTH") => (StorageFault::NoSpace, 3),
         _ => return Err(Error::Syntax),
     };
-    let only = match args.len() - next {
+    let only_core = match args.len() - next {
         0 => None,
         1 => Some(CoreId(u16::try_from(number(next)?).map_err(|_| Error::NotInteger)?)),
         _ => return Err(Error::Syntax),
     };
     tracing::warn!(
         "a client injected the storage fault {fault:?} on {}",
-        only.map_or("all cores".to_owned(), |core| format!("core {}", core.0))
+        only_core.map_or("all cores".to_owned(), |core| format!("core {}", core.0))
     );
-    core.shared().faults.set(fault, only);
+    core.shared().faults.set(fault, only_core);
     call.reply.ok();
     Ok(())
 }
 
-fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let now = call.now;
-    let part = match Task::asked(call.args) {
-        Task::Digest => {
+    let payload = match DebugTask::parse_validated(call.args) {
+        DebugTask::Digest => {
             let databases =
                 (0..core.config().databases).map(DbId).filter(|db| core.shard().len(*db) > 0);
-            Report::Digests(databases.map(|db| (db, core.shard().digest(db, now.unix))).collect())
+            ReportPayload::Digests(
+                databases.map(|db| (db, core.shard().digest(db, now.unix))).collect(),
+            )
         }
-        Task::ValueDigests => Report::Texts(texts(core, call, |core, found| {
-            core.shard().value_digest(found).to_string()
-        })),
-        Task::Object => Report::Texts(texts(core, call, |core, found| object(core, found, call))),
-        Task::Reload => {
+        DebugTask::ValueDigests => {
+            ReportPayload::KeyDescriptions(describe_keys(core, call, |core, found| {
+                core.shard().value_digest(found).to_string()
+            }))
+        }
+        DebugTask::Object => {
+            ReportPayload::KeyDescriptions(describe_keys(core, call, |core, found| {
+                describe_object(core, found, call)
+            }))
+        }
+        DebugTask::Reload => {
             core.shard_mut().reload();
-            Report::Done
+            ReportPayload::Done
         }
-        Task::RewriteFile => Report::Done,
-        Task::ActiveExpire(on) => {
+        DebugTask::RewriteFile => ReportPayload::Done,
+        DebugTask::ActiveExpire(on) => {
             core.set_active_expiry(on);
-            Report::Done
+            ReportPayload::Done
         }
-        Task::Rest(rests) => {
-            core.pause_cron(rests);
-            Report::Done
+        DebugTask::PauseCron(is_paused) => {
+            core.pause_cron(is_paused);
+            ReportPayload::Done
         }
-        Task::Populate(keys) => match keys.make(core, call) {
+        DebugTask::Populate(keys) => match keys.create_keys(core, call) {
             // The reply promises the same durability as a reply to SET.
             Ok(()) => core.report_synced(0..u64::MAX),
             Err(error) => {
                 let mut line = String::new();
                 error.write(&mut line);
-                Report::Texts(vec![(0, line)])
+                ReportPayload::KeyDescriptions(vec![(0, line)])
             }
         },
-        Task::Sleep(ms) => {
-            core.pause(Purpose::Sleep, Paused::All, ms, now);
-            Report::Done
+        DebugTask::Sleep(ms) => {
+            core.pause(PausePurpose::Sleep, PauseMode::All, ms, now);
+            ReportPayload::Done
         }
     };
-    CoreReport { core: core.id(), part }
+    CoreReport { core: core.id(), payload }
 }
 
 /// Describes each key argument that this core owns. Returns the descriptions with their argument
 /// indexes.
-fn texts(
+fn describe_keys(
     core: &mut Core,
     call: &CoreCall<'_>,
-    say: impl Fn(&Core, eagle_shard::keyspace::Found) -> String,
+    describe: impl Fn(&Core, eagle_shard::keyspace::FoundKey) -> String,
 ) -> Vec<(usize, String)> {
-    let mut texts = Vec::new();
-    for (place, bytes) in call.args.iter().enumerate().skip(2) {
+    let mut descriptions = Vec::new();
+    for (index, bytes) in call.args.iter().enumerate().skip(2) {
         if !core.owns(bytes) {
             continue;
         }
         let key = core.shard().key(bytes);
         if let Some(found) = core.shard_mut().find(call.db, key, call.now.unix) {
-            texts.push((place, say(core, found)));
+            descriptions.push((index, describe(core, found)));
         }
     }
-    texts
+    descriptions
 }
 
 /// The line of `DEBUG OBJECT`. The address is the record's offset in its log, and the length is the
 /// value's size in bytes.
-fn object(core: &Core, found: eagle_shard::keyspace::Found, call: &CoreCall<'_>) -> String {
+fn describe_object(
+    core: &Core,
+    found: eagle_shard::keyspace::FoundKey,
+    call: &CoreCall<'_>,
+) -> String {
     let shard = core.shard();
     // The idle time is unknown under an LFU policy.
     let idle_s = shard.idle_ms(found).unwrap_or(0) / 1000;
@@ -365,7 +380,7 @@ fn object(core: &Core, found: eagle_shard::keyspace::Found, call: &CoreCall<'_>)
     format!(
         "Value at:{:#x} refcount:1 encoding:{} serializedlength:{} lru:{} \
          lru_seconds_idle:{idle_s}",
-        shard.place(found),
+        shard.record_offset(found),
         shard.encoding_name(found),
         shard.serialized_bytes(found),
         used_s & LRU_MASK,
@@ -377,61 +392,66 @@ fn merge(
     call: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
-) -> Option<Delay> {
-    match Task::asked(call.args) {
-        Task::Digest => reply.simple(&whole_digest(reports).to_string()),
-        Task::ValueDigests => {
-            let texts = gathered(reports);
+) -> Option<ReplyDelay> {
+    match DebugTask::parse_validated(call.args) {
+        DebugTask::Digest => reply.simple(&merge_digests(reports).to_string()),
+        DebugTask::ValueDigests => {
+            let descriptions = collect_descriptions(reports);
             reply.array(call.args.len() - 2);
-            for place in 2..call.args.len() {
-                let text = texts.iter().find(|(at, _)| *at == place).map(|(_, text)| text.clone());
-                reply.simple(&text.unwrap_or_else(|| Digest::default().to_string()));
+            for index in 2..call.args.len() {
+                let text =
+                    descriptions.iter().find(|(at, _)| *at == index).map(|(_, text)| text.clone());
+                reply.simple(&text.unwrap_or_else(|| DataDigest::default().to_string()));
             }
         }
-        Task::Object => match gathered(reports).first() {
+        DebugTask::Object => match collect_descriptions(reports).first() {
             Some((_, text)) => reply.simple(text),
-            None => fail(core, call, "ERR no such key", reply),
+            None => reply_merge_error(core, call, "ERR no such key", reply),
         },
-        Task::Populate(_) => {
-            let refusal = reports.into_iter().find_map(|report| match report.part {
-                Report::Texts(mut texts) => texts.pop(),
+        DebugTask::Populate(_) => {
+            let error = reports.into_iter().find_map(|report| match report.payload {
+                ReportPayload::KeyDescriptions(mut descriptions) => descriptions.pop(),
                 _ => None,
             });
-            match refusal {
-                Some((_, line)) => fail(core, call, &line, reply),
+            match error {
+                Some((_, line)) => reply_merge_error(core, call, &line, reply),
                 None => reply.ok(),
             }
         }
-        Task::Reload | Task::RewriteFile | Task::ActiveExpire(_) | Task::Rest(_) => reply.ok(),
-        Task::Sleep(ms) => {
+        DebugTask::Reload
+        | DebugTask::RewriteFile
+        | DebugTask::ActiveExpire(_)
+        | DebugTask::PauseCron(_) => reply.ok(),
+        DebugTask::Sleep(ms) => {
             reply.ok();
-            return Some(Delay::sleep(ms.saturating_mul(1000), call.now));
+            return Some(ReplyDelay::sleep(ms.saturating_mul(1000), call.now));
         }
     }
     None
 }
 
 /// Replies with an error and counts the call as failed.
-fn fail(core: &mut Core, call: &MergeCall<'_>, line: &str, reply: &mut Reply<'_>) {
+fn reply_merge_error(core: &mut Core, call: &MergeCall<'_>, line: &str, reply: &mut Reply<'_>) {
     let row = crate::table::row(call.spec);
-    core.stats_mut().failed_call(row);
-    core.stats_mut().error(Some(row), line);
+    core.stats_mut().count_failed(row);
+    core.stats_mut().count_error(Some(row), line);
     reply.error_line(line);
 }
 
-fn gathered(reports: Vec<CoreReport>) -> Vec<(usize, String)> {
-    let texts = |report: CoreReport| match report.part {
-        Report::Texts(texts) => texts,
+fn collect_descriptions(reports: Vec<CoreReport>) -> Vec<(usize, String)> {
+    let descriptions = |report: CoreReport| match report.payload {
+        ReportPayload::KeyDescriptions(descriptions) => descriptions,
         other => unreachable!("expected key descriptions, got {other:?}"),
     };
-    reports.into_iter().flat_map(texts).collect()
+    reports.into_iter().flat_map(descriptions).collect()
 }
 
-fn whole_digest(reports: Vec<CoreReport>) -> Digest {
-    let mut databases: std::collections::BTreeMap<DbId, Digest> = std::collections::BTreeMap::new();
+fn merge_digests(reports: Vec<CoreReport>) -> DataDigest {
+    let mut databases: std::collections::BTreeMap<DbId, DataDigest> =
+        std::collections::BTreeMap::new();
     for report in reports {
-        match report.part {
-            Report::Digests(digests) => {
+        match report.payload {
+            ReportPayload::Digests(digests) => {
                 digests
                     .into_iter()
                     .for_each(|(db, digest)| databases.entry(db).or_default().merge(digest));
@@ -439,37 +459,37 @@ fn whole_digest(reports: Vec<CoreReport>) -> Digest {
             other => unreachable!("expected digests, got {other:?}"),
         }
     }
-    Digest::of_databases(databases)
+    DataDigest::from_databases(databases)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
-    use crate::config::{Allowed, Config};
+    use super::super::test_node::TestNode;
+    use crate::config::{AllowedClients, Config};
 
     fn allowed() -> Config {
-        Config { enable_debug_command: Allowed::Local, ..Config::default() }
+        Config { enable_debug_command: AllowedClients::Local, ..Config::default() }
     }
 
     #[test]
-    fn it_is_for_those_who_may() {
+    fn debug_requires_enable_debug_command() {
         // Disabled by default; `local` allows clients on this host, and `yes` all. The error is
         // that of redis-server 7.0.15.
-        let refusal = "-ERR DEBUG command not allowed. If the enable-debug-command option is set \
+        let denied = "-ERR DEBUG command not allowed. If the enable-debug-command option is set \
                        to \"local\", you can run it from a local connection, otherwise you need to \
                        set this option in the configuration file, and then restart the server.\r\n";
         for (enable, local, remote) in [
-            (Allowed::No, refusal, refusal),
-            (Allowed::Local, "+OK\r\n", refusal),
-            (Allowed::Yes, "+OK\r\n", "+OK\r\n"),
+            (AllowedClients::No, denied, denied),
+            (AllowedClients::Local, "+OK\r\n", denied),
+            (AllowedClients::Yes, "+OK\r\n", "+OK\r\n"),
         ] {
             let config =
                 Config { enable_debug_command: enable, protected_mode: false, ..Config::default() };
-            let mut trial = Trial::new(1, config);
-            let near = trial.connect(0);
-            let far = trial.connect_from(0, "192.0.2.1:5000".parse().unwrap());
-            assert_eq!(trial.ask(near, "DEBUG SLEEP 0"), local);
-            assert_eq!(trial.ask(far, "DEBUG RELOAD"), remote);
+            let mut fixture = TestNode::new(1, config);
+            let local_client = fixture.connect(0);
+            let remote_client = fixture.connect_from(0, "192.0.2.1:5000".parse().unwrap());
+            assert_eq!(fixture.call(local_client, "DEBUG SLEEP 0"), local);
+            assert_eq!(fixture.call(remote_client, "DEBUG RELOAD"), remote);
         }
     }
 
@@ -477,15 +497,15 @@ mod tests {
     fn replies_are_those_of_redis() {
         // Recorded from redis-server 7.0.15 and run on two shards. STRINGMATCH-LEN is from other
         // versions.
-        let mut trial = Trial::new(2, allowed());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, allowed());
+        let client = fixture.connect(0);
         let unknown = |name: &str| {
             format!(
                 "-ERR unknown subcommand or wrong number of arguments for '{name}'. Try DEBUG HELP."
             )
         };
-        trial.ask(client, "SET k hello");
-        trial.ask(client, "SET n 12");
+        fixture.call(client, "SET k hello");
+        fixture.call(client, "SET n 12");
         for (request, reply) in [
             ("DEBUG", "-ERR wrong number of arguments for 'debug' command"),
             ("DEBUG FOO", unknown("FOO").as_str()),
@@ -521,52 +541,52 @@ mod tests {
             ("DEBUG ERROR x", "-x"),
             ("MGET k n", "*2\r\n$5\r\nhello\r\n$2\r\n12"),
         ] {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
-        let object = trial.ask(client, "DEBUG OBJECT k");
+        let object_line = fixture.call(client, "DEBUG OBJECT k");
         assert!(
-            object.starts_with("+Value at:0x") && object.contains(" encoding:embstr "),
-            "{object}"
+            object_line.starts_with("+Value at:0x") && object_line.contains(" encoding:embstr "),
+            "{object_line}"
         );
-        assert!(object.ends_with(" lru_seconds_idle:0\r\n"), "{object}");
+        assert!(object_line.ends_with(" lru_seconds_idle:0\r\n"), "{object_line}");
     }
 
     #[test]
-    fn a_sleeping_server_answers_nobody_until_it_wakes() {
+    fn debug_sleep_delays_all_replies() {
         // The reply is sent after the sleep, as are the replies to all requests that arrived
         // meanwhile, on any core.
-        let mut trial = Trial::new(2, allowed());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert_eq!(trial.ask(one, "DEBUG SLEEP 0.5"), "");
-        assert_eq!(trial.ask(other, "PING"), "");
-        trial.advance(400);
-        trial.tick();
-        assert_eq!((trial.read(one), trial.read(other)), (String::new(), String::new()));
-        trial.advance(100);
-        trial.tick();
+        let mut fixture = TestNode::new(2, allowed());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(fixture.call(one, "DEBUG SLEEP 0.5"), "");
+        assert_eq!(fixture.call(other, "PING"), "");
+        fixture.advance(400);
+        fixture.tick();
+        assert_eq!((fixture.read(one), fixture.read(other)), (String::new(), String::new()));
+        fixture.advance(100);
+        fixture.tick();
         assert_eq!(
-            (trial.read(one).as_str(), trial.read(other).as_str()),
+            (fixture.read(one).as_str(), fixture.read(other).as_str()),
             ("+OK\r\n", "+PONG\r\n")
         );
     }
 
     #[test]
-    fn expired_keys_stay_until_somebody_asks_if_told_so() {
+    fn expired_keys_remain_while_active_expiry_is_off() {
         // With SET-ACTIVE-EXPIRE 0, expired keys remain but are invisible to reads. With 1 they are
         // removed.
-        let mut trial = Trial::new(2, allowed());
-        let client = trial.connect(0);
-        assert_eq!(trial.ask(client, "DEBUG SET-ACTIVE-EXPIRE 0"), "+OK\r\n");
+        let mut fixture = TestNode::new(2, allowed());
+        let client = fixture.connect(0);
+        assert_eq!(fixture.call(client, "DEBUG SET-ACTIVE-EXPIRE 0"), "+OK\r\n");
         for key in ["a", "b", "c"] {
-            trial.ask(client, &format!("SET {key} v PX 10"));
+            fixture.call(client, &format!("SET {key} v PX 10"));
         }
-        trial.advance(1000);
-        trial.tick();
-        assert_eq!(trial.ask(client, "DBSIZE"), ":3\r\n");
-        assert_eq!(trial.ask(client, "GET a"), "$-1\r\n");
-        assert_eq!(trial.ask(client, "DBSIZE"), ":2\r\n");
-        assert_eq!(trial.ask(client, "DEBUG SET-ACTIVE-EXPIRE 1"), "+OK\r\n");
-        trial.tick();
-        assert_eq!(trial.ask(client, "DBSIZE"), ":0\r\n");
+        fixture.advance(1000);
+        fixture.tick();
+        assert_eq!(fixture.call(client, "DBSIZE"), ":3\r\n");
+        assert_eq!(fixture.call(client, "GET a"), "$-1\r\n");
+        assert_eq!(fixture.call(client, "DBSIZE"), ":2\r\n");
+        assert_eq!(fixture.call(client, "DEBUG SET-ACTIVE-EXPIRE 1"), "+OK\r\n");
+        fixture.tick();
+        assert_eq!(fixture.call(client, "DBSIZE"), ":0\r\n");
     }
 }

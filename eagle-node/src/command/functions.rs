@@ -12,7 +12,7 @@ use eagle_resp::{Args, Reply};
 use eagle_shard::{
     command::args::is,
     error::Error,
-    glob::{self, Case},
+    glob::{self, MatchCase},
 };
 
 use crate::{
@@ -20,31 +20,50 @@ use crate::{
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
-            merge_ok, refuse, refuse_count, refuse_merged,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            merge_ok, reply_error, reply_help as write_help, reply_merge_error,
+            reply_subcommand_arity_error,
         },
         connection::Session,
-        jobs::Task,
+        jobs::JobTask,
         transaction::{
             busy_script::BUSY_SCRIPT, script::ScriptSource, script_cache::RunningScript,
         },
     },
     origin::CoreId,
-    script::library::{Change, Library, Policy, name_of},
+    script::library::{FunctionLibrary, LibraryChange, RestorePolicy, parse_library_name},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("fcall", NodeRun::Script { source: ScriptSource::Function, is_read_only: false }),
-    ("fcall_ro", NodeRun::Script { source: ScriptSource::Function, is_read_only: true }),
-    ("function|delete", NodeRun::Every { begin: delete, each: follow, merge: merge_ok }),
-    ("function|dump", NodeRun::Here(dump)),
-    ("function|flush", NodeRun::Every { begin: flush, each: follow, merge: merge_ok }),
-    ("function|help", NodeRun::Here(help)),
-    ("function|kill", NodeRun::Every { begin: gather, each: kill_each, merge: killed }),
-    ("function|list", NodeRun::Here(list)),
-    ("function|load", NodeRun::Every { begin: load, each: follow, merge: loaded }),
-    ("function|restore", NodeRun::Every { begin: restore, each: follow, merge: merge_ok }),
-    ("function|stats", NodeRun::Every { begin: gather, each: stats_each, merge: stats }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("fcall", NodeHandler::Script { source: ScriptSource::Function, is_read_only: false }),
+    ("fcall_ro", NodeHandler::Script { source: ScriptSource::Function, is_read_only: true }),
+    (
+        "function|delete",
+        NodeHandler::AllCores { begin: delete, per_core: reload_libraries, merge: merge_ok },
+    ),
+    ("function|dump", NodeHandler::Local(dump)),
+    (
+        "function|flush",
+        NodeHandler::AllCores { begin: flush, per_core: reload_libraries, merge: merge_ok },
+    ),
+    ("function|help", NodeHandler::Local(help)),
+    (
+        "function|kill",
+        NodeHandler::AllCores { begin: begin_fan_out, per_core: kill_each, merge: kill_merge },
+    ),
+    ("function|list", NodeHandler::Local(list)),
+    (
+        "function|load",
+        NodeHandler::AllCores { begin: load, per_core: reload_libraries, merge: load_merge },
+    ),
+    (
+        "function|restore",
+        NodeHandler::AllCores { begin: restore, per_core: reload_libraries, merge: merge_ok },
+    ),
+    (
+        "function|stats",
+        NodeHandler::AllCores { begin: begin_fan_out, per_core: stats_each, merge: stats },
+    ),
 ];
 
 const HELP: &[&str] = &[
@@ -96,65 +115,71 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut replaces, last) = (false, call.args.len() - 1);
     for option in call.args.iter().take(last).skip(2) {
         if !is(option, "REPLACE") {
             let line = [b"ERR Unknown option given: ", option].concat();
-            refuse(core, call, &line);
-            return Ok(Begin::Replied);
+            reply_error(core, call, &line);
+            return Ok(StartOutcome::Replied);
         }
         replaces = true;
     }
-    Ok(change(call.session, || Change::Load { source: call.args[last].to_vec(), replaces }))
+    Ok(begin_change(call.session, || LibraryChange::Load {
+        source: call.args[last].to_vec(),
+        replaces,
+    }))
 }
 
-fn loaded(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    reply.bulk(name_of(&call.args[call.args.len() - 1]).unwrap_or_default().as_bytes());
+fn load_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    reply.bulk(parse_library_name(&call.args[call.args.len() - 1]).unwrap_or_default().as_bytes());
 }
 
-fn delete(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(change(call.session, || Change::Delete { name: call.args[2].to_vec() }))
+fn delete(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(begin_change(call.session, || LibraryChange::Delete { name: call.args[2].to_vec() }))
 }
 
-fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn flush(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
-        (3, Some(word)) if is(word, "ASYNC") || is(word, "SYNC") => {}
+        (3, Some(arg)) if is(arg, "ASYNC") || is(arg, "SYNC") => {}
         (3, _) => return Err(Error::Line("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         _ => {
-            refuse_count(core, call, "FUNCTION");
-            return Ok(Begin::Replied);
+            reply_subcommand_arity_error(core, call, "FUNCTION");
+            return Ok(StartOutcome::Replied);
         }
     }
-    Ok(change(call.session, || Change::Flush))
+    Ok(begin_change(call.session, || LibraryChange::Flush))
 }
 
-fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.args.len() > 4 {
-        refuse_count(core, call, "FUNCTION");
-        return Ok(Begin::Replied);
+        reply_subcommand_arity_error(core, call, "FUNCTION");
+        return Ok(StartOutcome::Replied);
     }
     let policy = match call.args.get(3) {
-        None => Policy::Append,
-        Some(word) if is(word, "APPEND") => Policy::Append,
-        Some(word) if is(word, "REPLACE") => Policy::Replace,
-        Some(word) if is(word, "FLUSH") => Policy::Flush,
+        None => RestorePolicy::Append,
+        Some(arg) if is(arg, "APPEND") => RestorePolicy::Append,
+        Some(arg) if is(arg, "REPLACE") => RestorePolicy::Replace,
+        Some(arg) if is(arg, "FLUSH") => RestorePolicy::Flush,
         Some(_) => {
-            const WRONG: &str =
+            const INVALID_POLICY: &str =
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
-            return Err(Error::Line(WRONG));
+            return Err(Error::Line(INVALID_POLICY));
         }
     };
-    Ok(change(call.session, || Change::Restore { payload: call.args[2].to_vec(), policy }))
+    Ok(begin_change(call.session, || LibraryChange::Restore {
+        payload: call.args[2].to_vec(),
+        policy,
+    }))
 }
 
 /// Changes and persists the libraries in a background job; all cores then reload them.
-fn change(session: &Session, change: impl FnOnce() -> Change) -> Begin {
+fn begin_change(session: &Session, make_change: impl FnOnce() -> LibraryChange) -> StartOutcome {
     if session.keys_are_locked() {
-        Begin::BackgroundJob(Task::ChangeLibraries(change()), log_changed)
+        StartOutcome::BackgroundJob(JobTask::ChangeLibraries(make_change()), log_changed)
     } else {
-        Begin::LockAll
+        StartOutcome::LockAll
     }
 }
 
@@ -165,13 +190,13 @@ fn log_changed(_: &Config, args: Args<'_>) {
     );
 }
 
-fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.follow_libraries();
+fn reload_libraries(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    core.refresh_libraries();
     if core.id() == CoreId(0) {
-        let all = core.scripts().libraries.dump();
-        core.propagate_command(None, &[b"FUNCTION", b"RESTORE", &all, b"FLUSH"]);
+        let payload = core.scripts().libraries.dump();
+        core.propagate_command(None, &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
     }
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 fn dump(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -181,40 +206,42 @@ fn dump(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn list(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (mut pattern, mut has_code) = (None, false);
-    let mut words = call.args.iter().skip(2);
-    while let Some(word) = words.next() {
-        if !has_code && is(word, "WITHCODE") {
+    let mut args = call.args.iter().skip(2);
+    while let Some(arg) = args.next() {
+        if !has_code && is(arg, "WITHCODE") {
             has_code = true;
-        } else if pattern.is_none() && is(word, "LIBRARYNAME") {
+        } else if pattern.is_none() && is(arg, "LIBRARYNAME") {
             pattern =
-                Some(words.next().ok_or(Error::Line("ERR library name argument was not given"))?);
+                Some(args.next().ok_or(Error::Line("ERR library name argument was not given"))?);
         } else {
-            let line = [b"ERR Unknown argument ", word].concat();
-            refuse(core, call, &line);
+            let line = [b"ERR Unknown argument ", arg].concat();
+            reply_error(core, call, &line);
             return Ok(());
         }
     }
-    let is_asked = |library: &&std::sync::Arc<Library>| {
-        pattern.is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes(), Case::Ignore))
+    let is_match = |library: &&std::sync::Arc<FunctionLibrary>| {
+        pattern.is_none_or(|pattern| {
+            glob::matches(pattern, library.name.as_bytes(), MatchCase::Ignore)
+        })
     };
     let libraries = core.scripts().libraries.clone();
-    let wanted: Vec<_> = libraries.iter().filter(is_asked).collect();
-    call.reply.array(wanted.len());
-    for library in wanted {
-        describe(library, has_code, &mut call.reply);
+    let matching: Vec<_> = libraries.iter().filter(is_match).collect();
+    call.reply.array(matching.len());
+    for library in matching {
+        describe_library(library, has_code, &mut call.reply);
     }
     Ok(())
 }
 
-fn describe(library: &Library, has_code: bool, reply: &mut Reply<'_>) {
+fn describe_library(library: &FunctionLibrary, has_code: bool, reply: &mut Reply<'_>) {
     reply.map(if has_code { 4 } else { 3 });
     reply.bulk(b"library_name");
     reply.bulk(library.name.as_bytes());
     reply.bulk(b"engine");
     reply.bulk(b"LUA");
     reply.bulk(b"functions");
-    reply.array(library.members.len());
-    for member in &library.members {
+    reply.array(library.functions.len());
+    for member in &library.functions {
         reply.map(3);
         reply.bulk(b"name");
         reply.bulk(member.name.as_bytes());
@@ -233,48 +260,52 @@ fn describe(library: &Library, has_code: bool, reply: &mut Reply<'_>) {
     }
 }
 
-pub(super) fn gather(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+pub(super) fn begin_fan_out(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
 /// Kills this core's busy scripts or functions, unless they have written.
 pub(super) fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let part = Report::Ended(core.end_busy_scripts(is(&call.args[0], "FUNCTION")));
-    CoreReport { core: core.id(), part }
+    let payload =
+        ReportPayload::ScriptKilled(core.kill_busy_scripts(is(&call.args[0], "FUNCTION")));
+    CoreReport { core: core.id(), payload }
 }
 
-pub(super) fn killed(
+pub(super) fn kill_merge(
     core: &mut Core,
     call: &MergeCall<'_>,
     reports: Vec<CoreReport>,
     reply: &mut Reply<'_>,
 ) {
-    let found = reports.into_iter().filter_map(|report| match report.part {
-        Report::Ended(found) => found,
+    let found = reports.into_iter().filter_map(|report| match report.payload {
+        ReportPayload::ScriptKilled(found) => found,
         _ => None,
     });
     // The command succeeds if any core killed a script.
     match found.min() {
-        Some(ended) => match ended.line() {
+        Some(ended) => match ended.error_line() {
             None => reply.ok(),
-            Some(line) => refuse_merged(core, call, line, reply),
+            Some(line) => reply_merge_error(core, call, line, reply),
         },
-        None => refuse_merged(core, call, "NOTBUSY No scripts in execution right now.", reply),
+        None => reply_merge_error(core, call, "NOTBUSY No scripts in execution right now.", reply),
     }
 }
 
 fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    CoreReport { core: core.id(), part: Report::Running(core.longest_run(call.now)) }
+    CoreReport {
+        core: core.id(),
+        payload: ReportPayload::Running(core.longest_running_script(call.now)),
+    }
 }
 
 fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let runs = reports.into_iter().filter_map(|report| match report.part {
-        Report::Running(run) => run,
+    let runs = reports.into_iter().filter_map(|report| match report.payload {
+        ReportPayload::Running(run) => run,
         _ => None,
     });
     let longest: Option<RunningScript> = runs.max_by_key(|run| run.ms);
     if longest.as_ref().is_some_and(|run| run.is_busy && !run.is_function) {
-        return refuse_merged(core, call, BUSY_SCRIPT, reply);
+        return reply_merge_error(core, call, BUSY_SCRIPT, reply);
     }
     reply.map(2);
     reply.bulk(b"running_script");
@@ -286,7 +317,7 @@ fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
             reply.bulk(run.name.as_bytes());
             reply.bulk(b"command");
             reply.array(run.command.as_args().len());
-            run.command.as_args().iter().for_each(|word| reply.bulk(word));
+            run.command.as_args().iter().for_each(|arg| reply.bulk(arg));
             reply.bulk(b"duration_ms");
             reply.integer(run.ms as i64);
         }
@@ -299,19 +330,19 @@ fn stats(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
     reply.bulk(b"libraries_count");
     reply.integer(libraries.iter().len() as i64);
     reply.bulk(b"functions_count");
-    reply.integer(libraries.iter().map(|library| library.members.len() as i64).sum());
+    reply.integer(libraries.iter().map(|library| library.functions.len() as i64).sum());
 }
 
 #[cfg(test)]
 mod tests {
     use eagle_resp::OwnedArgs;
 
-    use super::super::trial::{Client, Trial};
+    use super::super::test_node::{TestClient, TestNode};
     use crate::config::Config;
 
-    fn request(trial: &mut Trial, client: Client, words: &[&str]) -> String {
-        let args: OwnedArgs = words.iter().map(|word| word.as_bytes()).collect();
-        trial.request(client, args.as_args()).replace("\r\n", " ")
+    fn request(fixture: &mut TestNode, client: TestClient, args: &[&str]) -> String {
+        let args: OwnedArgs = args.iter().map(|arg| arg.as_bytes()).collect();
+        fixture.request(client, args.as_args()).replace("\r\n", " ")
     }
 
     #[test]
@@ -321,26 +352,26 @@ mod tests {
         const LIBRARY: &str = "#!lua name=lib\nredis.register_function('sum', function(keys, args) \
                                local sum = 0 for _, key in ipairs(keys) do sum = sum + \
                                redis.call('incrby', key, args[1]) end return sum end)";
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert_eq!(request(&mut trial, one, &["FUNCTION", "LOAD", LIBRARY]), "$3 lib ");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(request(&mut fixture, one, &["FUNCTION", "LOAD", LIBRARY]), "$3 lib ");
         for (sum, client) in [(":6 ", one), (":12 ", other)] {
             assert_eq!(
-                request(&mut trial, client, &["FCALL", "sum", "3", "a", "b", "c", "2"]),
+                request(&mut fixture, client, &["FCALL", "sum", "3", "a", "b", "c", "2"]),
                 sum
             );
         }
         let replaced = LIBRARY.replace("incrby", "decrby");
         assert_eq!(
-            request(&mut trial, one, &["FUNCTION", "LOAD", "REPLACE", &replaced]),
+            request(&mut fixture, one, &["FUNCTION", "LOAD", "REPLACE", &replaced]),
             "$3 lib "
         );
-        assert_eq!(request(&mut trial, other, &["FCALL", "sum", "3", "a", "b", "c", "4"]), ":0 ");
-        assert_eq!(request(&mut trial, other, &["FUNCTION", "DELETE", "lib"]), "+OK ");
+        assert_eq!(request(&mut fixture, other, &["FCALL", "sum", "3", "a", "b", "c", "4"]), ":0 ");
+        assert_eq!(request(&mut fixture, other, &["FUNCTION", "DELETE", "lib"]), "+OK ");
         assert_eq!(
-            request(&mut trial, one, &["FCALL", "sum", "0", "1"]),
+            request(&mut fixture, one, &["FCALL", "sum", "0", "1"]),
             "-ERR Function not found "
         );
-        assert_eq!(trial.questions(), 0);
+        assert_eq!(fixture.requests_in_flight(), 0);
     }
 }

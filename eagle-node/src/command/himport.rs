@@ -9,14 +9,14 @@ use eagle_shard::error::Error;
 
 use crate::core::{
     Core,
-    call::{NodeCall, NodeRun},
+    call::{NodeCall, NodeHandler},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("himport|discard", NodeRun::Here(discard)),
-    ("himport|discardall", NodeRun::Here(discard_all)),
-    ("himport|prepare", NodeRun::Here(prepare)),
-    ("himport|set", NodeRun::Fields),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("himport|discard", NodeHandler::Local(discard)),
+    ("himport|discardall", NodeHandler::Local(discard_all)),
+    ("himport|prepare", NodeHandler::Local(prepare)),
+    ("himport|set", NodeHandler::HashImport),
 ];
 
 fn prepare(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -43,28 +43,28 @@ fn discard_all(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
-    fn a_hash_gets_the_fields_that_its_connection_has_named() {
+    fn himport_uses_the_fieldset_of_its_connection() {
         // Covers keys on both cores, inside and outside a transaction. Other connections do not see
         // the fieldset.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert_eq!(trial.ask(one, "HIMPORT PREPARE u name age"), "+OK\r\n");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(fixture.call(one, "HIMPORT PREPARE u name age"), "+OK\r\n");
         for key in ["a", "b", "c"] {
-            assert_eq!(trial.ask(one, &format!("HIMPORT SET {key} u {key}{key} 7")), "+OK\r\n");
-            let hash = trial.ask(other, &format!("HMGET {key} name age"));
+            assert_eq!(fixture.call(one, &format!("HIMPORT SET {key} u {key}{key} 7")), "+OK\r\n");
+            let hash = fixture.call(other, &format!("HMGET {key} name age"));
             assert_eq!(hash, format!("*2\r\n$2\r\n{key}{key}\r\n$1\r\n7\r\n"));
-            assert!(trial.ask(other, &format!("HIMPORT SET {key} u x 7")).starts_with("-ERR"));
+            assert!(fixture.call(other, &format!("HIMPORT SET {key} u x 7")).starts_with("-ERR"));
         }
         for request in ["MULTI", "HIMPORT SET a u new 8", "HIMPORT SET b u new"] {
-            trial.ask(one, request);
+            fixture.call(one, request);
         }
-        assert!(trial.ask(one, "EXEC").starts_with("*2\r\n+OK\r\n-ERR"));
-        assert_eq!(trial.ask(other, "HGET a name"), "$3\r\nnew\r\n");
-        assert_eq!(trial.ask(one, "RESET"), "+RESET\r\n");
-        assert!(trial.ask(one, "HIMPORT SET a u x 7").starts_with("-ERR"));
+        assert!(fixture.call(one, "EXEC").starts_with("*2\r\n+OK\r\n-ERR"));
+        assert_eq!(fixture.call(other, "HGET a name"), "$3\r\nnew\r\n");
+        assert_eq!(fixture.call(one, "RESET"), "+RESET\r\n");
+        assert!(fixture.call(one, "HIMPORT SET a u x 7").starts_with("-ERR"));
     }
 }

@@ -2,7 +2,7 @@
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
-    command::args::{self, Options, is},
+    command::args::{self, OptionParser, is},
     error::Error,
     slot::SlotId,
 };
@@ -10,22 +10,28 @@ use eagle_shard::{
 use crate::core::{
     Core,
     call::{
-        Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
-        merge_ok,
+        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        merge_ok, reply_help as write_help,
     },
-    metrics::hot_keys::{Found, Sum, Wish, top},
+    metrics::hot_keys::{CostTotal, HotKeyOptions, HotKeyReport, top_keys},
 };
 
 /// The default number of keys to report.
-const SHOWN: usize = 10;
-const SHOWN_MAX: i64 = 1000;
+const DEFAULT_COUNT: usize = 10;
+const COUNT_MAX: i64 = 1000;
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("hotkeys|get", NodeRun::Every { begin, each, merge: get }),
-    ("hotkeys|help", NodeRun::Here(help)),
-    ("hotkeys|reset", NodeRun::Every { begin: begin_reset, each: reset, merge: merge_ok }),
-    ("hotkeys|start", NodeRun::Every { begin: begin_start, each: start, merge: merge_ok }),
-    ("hotkeys|stop", NodeRun::Every { begin: begin_stop, each: stop, merge: merge_ok }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("hotkeys|get", NodeHandler::AllCores { begin, per_core, merge: get }),
+    ("hotkeys|help", NodeHandler::Local(help)),
+    (
+        "hotkeys|reset",
+        NodeHandler::AllCores { begin: begin_reset, per_core: reset, merge: merge_ok },
+    ),
+    (
+        "hotkeys|start",
+        NodeHandler::AllCores { begin: begin_start, per_core: start, merge: merge_ok },
+    ),
+    ("hotkeys|stop", NodeHandler::AllCores { begin: begin_stop, per_core: stop, merge: merge_ok }),
 ];
 
 const HELP: &[&str] = &[
@@ -47,168 +53,175 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 /// Parses the next argument as an integer within the bounds.
-fn number(options: &mut Options<'_>, least: i64, most: i64) -> Result<u64, Error> {
-    let number = args::integer(options.value()?)?;
-    if (least..=most).contains(&number) { Ok(number as u64) } else { Err(Error::OutOfRange) }
+fn parse_bounded(options: &mut OptionParser<'_>, min: i64, max: i64) -> Result<u64, Error> {
+    let value = args::integer(options.value()?)?;
+    if (min..=max).contains(&value) { Ok(value as u64) } else { Err(Error::OutOfRange) }
 }
 
-fn wish(args: Args<'_>) -> Result<Wish, Error> {
+fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
     const METRICS: Error =
         Error::Line("ERR METRICS must be followed by their number, and by CPU, NET or both");
-    let mut options = Options::new(args, 2);
-    if !options.next().is_some_and(|word| is(word, "METRICS")) {
+    let mut options = OptionParser::new(args, 2);
+    if !options.next().is_some_and(|arg| is(arg, "METRICS")) {
         return Err(METRICS);
     }
-    let metrics = number(&mut options, 1, 2).map_err(|_| METRICS)?;
-    let (count, duration_s, one_of, slots) = (SHOWN, 0, 1, Vec::new());
-    let mut wish = Wish { by_time: false, by_bytes: false, count, duration_s, one_of, slots };
+    let metrics = parse_bounded(&mut options, 1, 2).map_err(|_| METRICS)?;
+    let (count, duration_s, sample_ratio, slots) = (DEFAULT_COUNT, 0, 1, Vec::new());
+    let mut settings =
+        HotKeyOptions { by_time: false, by_bytes: false, count, duration_s, sample_ratio, slots };
     for _ in 0..metrics {
         let metric = match options.value().map_err(|_| METRICS)? {
-            word if is(word, "CPU") => &mut wish.by_time,
-            word if is(word, "NET") => &mut wish.by_bytes,
+            arg if is(arg, "CPU") => &mut settings.by_time,
+            arg if is(arg, "NET") => &mut settings.by_bytes,
             _ => return Err(METRICS),
         };
         if std::mem::replace(metric, true) {
             return Err(METRICS);
         }
     }
-    while let Some(word) = options.next() {
-        match word {
-            _ if is(word, "COUNT") => wish.count = number(&mut options, 1, SHOWN_MAX)? as usize,
-            _ if is(word, "DURATION") => wish.duration_s = number(&mut options, 1, i64::MAX)?,
-            _ if is(word, "SAMPLE") => wish.one_of = number(&mut options, 1, i64::MAX)?,
-            _ if is(word, "SLOTS") => {
-                for _ in 0..number(&mut options, 1, i64::from(u16::MAX))? {
-                    let slot = number(&mut options, 0, i64::from(u16::MAX))?;
-                    wish.slots.push(SlotId::new(slot as u16).ok_or(Error::OutOfRange)?);
+    while let Some(arg) = options.next() {
+        match arg {
+            _ if is(arg, "COUNT") => {
+                settings.count = parse_bounded(&mut options, 1, COUNT_MAX)? as usize
+            }
+            _ if is(arg, "DURATION") => {
+                settings.duration_s = parse_bounded(&mut options, 1, i64::MAX)?
+            }
+            _ if is(arg, "SAMPLE") => {
+                settings.sample_ratio = parse_bounded(&mut options, 1, i64::MAX)?
+            }
+            _ if is(arg, "SLOTS") => {
+                for _ in 0..parse_bounded(&mut options, 1, i64::from(u16::MAX))? {
+                    let slot = parse_bounded(&mut options, 0, i64::from(u16::MAX))?;
+                    settings.slots.push(SlotId::new(slot as u16).ok_or(Error::OutOfRange)?);
                 }
             }
             _ => return Err(Error::Syntax),
         }
     }
-    wish.slots.sort_unstable();
-    wish.slots.dedup();
-    Ok(wish)
+    settings.slots.sort_unstable();
+    settings.slots.dedup();
+    Ok(settings)
 }
 
-fn begin_start(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    let wish = wish(call.args)?;
-    if !wish.slots.is_empty() && !core.config().cluster.is_enabled {
+fn begin_start(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let settings = parse_start(call.args)?;
+    if !settings.slots.is_empty() && !core.config().cluster.is_enabled {
         return Err(Error::Line("ERR SLOTS can only be used in cluster mode"));
     }
-    if core.counts_keys(call.now) {
+    if core.is_tracking_hot_keys(call.now) {
         return Err(Error::Line("ERR hotkeys are being tracked already: stop that first"));
     }
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
-fn done(core: &Core) -> CoreReport {
-    CoreReport { core: core.id(), part: Report::Done }
+fn report_done(core: &Core) -> CoreReport {
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 fn start(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    if let Ok(wish) = wish(call.args) {
-        core.begin_counting_keys(wish, call.now);
+    if let Ok(settings) = parse_start(call.args) {
+        core.start_hot_key_tracking(settings, call.now);
     }
-    done(core)
+    report_done(core)
 }
 
-fn begin_stop(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin_stop(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
 fn stop(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.end_counting_keys(call.now);
-    done(core)
+    core.stop_hot_key_tracking(call.now);
+    report_done(core)
 }
 
-fn begin_reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    if core.counts_keys(call.now) {
+fn begin_reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if core.is_tracking_hot_keys(call.now) {
         return Err(Error::Line("ERR hotkeys are being tracked: stop that first"));
     }
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
 fn reset(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.forget_hot_keys();
-    done(core)
+    core.reset_hot_keys();
+    report_done(core)
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
-fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let found = core.hot_keys(call.now).map(Box::new);
-    CoreReport { core: core.id(), part: Report::HotKeys(found) }
+    CoreReport { core: core.id(), payload: ReportPayload::HotKeys(found) }
 }
 
 /// Merges the results of all cores.
-fn together(reports: Vec<CoreReport>) -> Option<Found> {
-    let mut parts = reports.into_iter().filter_map(|report| match report.part {
-        Report::HotKeys(found) => found,
+fn merge_reports(reports: Vec<CoreReport>) -> Option<HotKeyReport> {
+    let mut parts = reports.into_iter().filter_map(|report| match report.payload {
+        ReportPayload::HotKeys(found) => found,
         other => unreachable!("expected hot keys, got {other:?}"),
     });
-    let mut all = *parts.next()?;
+    let mut merged = *parts.next()?;
     for part in parts {
-        all.all.add(part.all);
-        all.chosen.add(part.chosen);
-        all.sampled.add(part.sampled);
-        all.by_time.extend(part.by_time);
-        all.by_bytes.extend(part.by_bytes);
+        merged.all.add(part.all);
+        merged.selected.add(part.selected);
+        merged.sampled.add(part.sampled);
+        merged.by_time.extend(part.by_time);
+        merged.by_bytes.extend(part.by_bytes);
     }
-    let count = all.wish.count;
-    all.by_time = top(all.by_time, count);
-    all.by_bytes = top(all.by_bytes, count);
-    Some(all)
+    let count = merged.options.count;
+    merged.by_time = top_keys(merged.by_time, count);
+    merged.by_bytes = top_keys(merged.by_bytes, count);
+    Some(merged)
 }
 
 fn get(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let Some(found) = together(reports) else { return reply.null() };
-    let (wish, is_chosen) = (&found.wish, !found.wish.slots.is_empty());
+    let Some(found) = merge_reports(reports) else { return reply.null() };
+    let (settings, has_slot_filter) = (&found.options, !found.options.slots.is_empty());
     let mut numbers: Vec<(&str, u64)> = Vec::new();
-    let us = |sum: Sum| sum.ns / 1000;
-    if is_chosen {
-        if wish.one_of > 1 {
+    let us = |sum: CostTotal| sum.ns / 1000;
+    if has_slot_filter {
+        if settings.sample_ratio > 1 {
             numbers.push(("sampled-commands-selected-slots-us", us(found.sampled)));
         }
-        numbers.push(("all-commands-selected-slots-us", us(found.chosen)));
+        numbers.push(("all-commands-selected-slots-us", us(found.selected)));
     }
     numbers.push(("all-commands-all-slots-us", us(found.all)));
-    if is_chosen {
-        if wish.one_of > 1 {
+    if has_slot_filter {
+        if settings.sample_ratio > 1 {
             numbers.push(("net-bytes-sampled-commands-selected-slots", found.sampled.bytes));
         }
-        numbers.push(("net-bytes-all-commands-selected-slots", found.chosen.bytes));
+        numbers.push(("net-bytes-all-commands-selected-slots", found.selected.bytes));
     }
     numbers.push(("net-bytes-all-commands-all-slots", found.all.bytes));
-    numbers.push(("collection-start-time-unix-ms", found.begun_unix_ms));
-    numbers.push(("collection-duration-ms", found.took_us / 1000));
-    if wish.by_time {
-        let [user_us, system_us] = found.processor_us;
+    numbers.push(("collection-start-time-unix-ms", found.start_unix_ms));
+    numbers.push(("collection-duration-ms", found.duration_us / 1000));
+    if settings.by_time {
+        let [user_us, system_us] = found.cpu_us;
         numbers.push(("total-cpu-time-user-ms", user_us / 1000));
         numbers.push(("total-cpu-time-sys-ms", system_us / 1000));
     }
-    if wish.by_bytes {
+    if settings.by_bytes {
         numbers.push(("total-net-bytes", found.sampled.bytes));
     }
-    let lists = usize::from(wish.by_time) + usize::from(wish.by_bytes);
+    let lists = usize::from(settings.by_time) + usize::from(settings.by_bytes);
     reply.array(1);
     reply.map(3 + numbers.len() + lists);
     reply.bulk(b"tracking-active");
     reply.integer(i64::from(found.is_active));
     reply.bulk(b"sample-ratio");
-    reply.integer(wish.one_of as i64);
+    reply.integer(settings.sample_ratio as i64);
     reply.bulk(b"selected-slots");
-    write_slots(&wish.slots, reply);
-    for (name, number) in numbers {
+    write_slots(&settings.slots, reply);
+    for (name, value) in numbers {
         reply.bulk(name.as_bytes());
-        reply.integer(number as i64);
+        reply.integer(value as i64);
     }
-    if wish.by_time {
+    if settings.by_time {
         write_keys(b"by-cpu-time-us", &found.by_time, 1000, reply);
     }
-    if wish.by_bytes {
+    if settings.by_bytes {
         write_keys(b"by-net-bytes", &found.by_bytes, 1, reply);
     }
 }
@@ -247,7 +260,7 @@ fn write_keys(name: &[u8], keys: &[(Vec<u8>, u64)], unit: u64, reply: &mut Reply
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
@@ -255,24 +268,24 @@ mod tests {
         // Keys on both cores are used from both, also in multi-key commands. The hottest key is
         // listed first, and one used before START is absent. Tracking stops after DURATION, and the
         // results remain until RESET.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert_eq!(trial.ask(one, "HOTKEYS GET"), "$-1\r\n");
-        trial.ask(one, "SET before 1");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(fixture.call(one, "HOTKEYS GET"), "$-1\r\n");
+        fixture.call(one, "SET before 1");
         let start = "HOTKEYS START METRICS 2 NET CPU COUNT 3 DURATION 5";
-        assert_eq!(trial.ask(one, start), "+OK\r\n");
-        assert!(trial.ask(other, start).starts_with("-ERR hotkeys are being tracked already"));
-        assert!(trial.ask(other, "HOTKEYS RESET").starts_with("-ERR hotkeys are being tracked"));
-        trial.laps_take(10);
+        assert_eq!(fixture.call(one, start), "+OK\r\n");
+        assert!(fixture.call(other, start).starts_with("-ERR hotkeys are being tracked already"));
+        assert!(fixture.call(other, "HOTKEYS RESET").starts_with("-ERR hotkeys are being tracked"));
+        fixture.set_lap_us(10);
         for (nth, key) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
             for _ in 0..10 * nth {
-                trial.ask(one, &format!("SET {key} 12345"));
-                trial.ask(other, &format!("GET {key}"));
+                fixture.call(one, &format!("SET {key} 12345"));
+                fixture.call(other, &format!("GET {key}"));
             }
         }
-        trial.ask(one, "MGET a b c d e");
-        trial.laps_take(0);
-        let found = trial.ask(other, "HOTKEYS GET");
+        fixture.call(one, "MGET a b c d e");
+        fixture.set_lap_us(0);
+        let found = fixture.call(other, "HOTKEYS GET");
         assert!(found.starts_with("*1\r\n*"), "{found}");
         assert!(found.contains("$15\r\ntracking-active\r\n:1\r\n"), "{found}");
         let (_, by_time) =
@@ -283,13 +296,13 @@ mod tests {
             let keys: Vec<&str> = list.split("$1\r\n").skip(1).map(|rest| &rest[..1]).collect();
             assert_eq!(keys, ["e", "d", "c"], "{found}");
         }
-        trial.advance(5000);
-        trial.tick();
-        let ended = trial.ask(one, "HOTKEYS GET");
+        fixture.advance(5000);
+        fixture.tick();
+        let ended = fixture.call(one, "HOTKEYS GET");
         assert!(ended.contains("$15\r\ntracking-active\r\n:0\r\n"), "{ended}");
-        trial.ask(one, "SET late 1");
-        assert!(!trial.ask(one, "HOTKEYS GET").contains("late"));
-        assert_eq!(trial.ask(one, "HOTKEYS RESET"), "+OK\r\n");
-        assert_eq!(trial.ask(other, "HOTKEYS GET"), "$-1\r\n");
+        fixture.call(one, "SET late 1");
+        assert!(!fixture.call(one, "HOTKEYS GET").contains("late"));
+        assert_eq!(fixture.call(one, "HOTKEYS RESET"), "+OK\r\n");
+        assert_eq!(fixture.call(other, "HOTKEYS GET"), "$-1\r\n");
     }
 }

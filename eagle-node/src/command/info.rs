@@ -13,76 +13,83 @@ use crate::{
     config::Config,
     core::{
         Core,
-        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
-        metrics::stats::Figures,
+        call::{
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        },
+        metrics::stats::StatsSnapshot,
     },
-    origin::Now,
-    shared::Shared,
+    origin::TurnTime,
+    shared::SharedState,
 };
 
-pub(super) const RUN: NodeRun = NodeRun::Every { begin, each, merge };
+pub(super) const HANDLER: NodeHandler = NodeHandler::AllCores { begin, per_core, merge };
 
 /// The input of the INFO sections: the current state of the whole node.
 #[derive(Debug)]
-pub struct NodeFigures<'a> {
+pub struct InfoContext<'a> {
     /// State shared by all cores.
-    pub shared: &'a Shared,
+    pub shared: &'a SharedState,
     /// The current configuration.
     pub config: &'a Config,
     /// The sum of all cores' metrics.
-    pub figures: Figures,
+    pub metrics: StatsSnapshot,
     /// The number of cores.
     pub cores: usize,
     /// The current time.
-    pub now: Now,
+    pub now: TurnTime,
 }
 
 /// An INFO section: its name, whether it is in the default set, and the function that writes it.
-pub(super) struct Section {
+pub(super) struct InfoSection {
     pub(super) name: &'static str,
     pub(super) title: &'static str,
-    pub(super) by_default: bool,
-    pub(super) write: fn(&NodeFigures<'_>, &mut String),
+    pub(super) is_default: bool,
+    pub(super) write: fn(&InfoContext<'_>, &mut String),
 }
 
 /// The requested sections, in table order.
-fn selected(args: Args<'_>) -> impl Iterator<Item = &'static Section> {
-    let asked: Vec<&[u8]> = args.iter().skip(1).collect();
-    let all = asked.iter().any(|name| is(name, "all") || is(name, "everything"));
-    let default = asked.is_empty() || asked.iter().any(|name| is(name, "default"));
-    let named: Vec<bool> =
-        SECTIONS.iter().map(|section| asked.iter().any(|name| is(name, section.name))).collect();
-    let chosen = move |(index, section): &(usize, &Section)| {
-        all || default && section.by_default || named[*index]
+fn selected_sections(args: Args<'_>) -> impl Iterator<Item = &'static InfoSection> {
+    let requested: Vec<&[u8]> = args.iter().skip(1).collect();
+    let all = requested.iter().any(|name| is(name, "all") || is(name, "everything"));
+    let default = requested.is_empty() || requested.iter().any(|name| is(name, "default"));
+    let named: Vec<bool> = SECTIONS
+        .iter()
+        .map(|section| requested.iter().any(|name| is(name, section.name)))
+        .collect();
+    let chosen = move |(index, section): &(usize, &InfoSection)| {
+        all || default && section.is_default || named[*index]
     };
     SECTIONS.iter().enumerate().filter(chosen).map(|(_, section)| section)
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
-pub(super) fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.count_writes();
-    CoreReport { core: core.id(), part: Report::Figures(Box::new(core.figures(call.now))) }
+pub(super) fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    core.publish_write_count();
+    CoreReport {
+        core: core.id(),
+        payload: ReportPayload::Stats(Box::new(core.stats_snapshot(call.now))),
+    }
 }
 
 fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let cores = reports.len();
-    let figures = Figures::together(reports);
+    let metrics = StatsSnapshot::merge_reports(reports);
     let node =
-        NodeFigures { shared: core.shared(), config: core.config(), figures, cores, now: call.now };
-    reply.verbatim("txt", node.text(selected(call.args)).as_bytes());
+        InfoContext { shared: core.shared(), config: core.config(), metrics, cores, now: call.now };
+    reply.verbatim("txt", node.text(selected_sections(call.args)).as_bytes());
 }
 
-impl NodeFigures<'_> {
+impl InfoContext<'_> {
     /// The text of all sections.
     #[must_use]
-    pub fn everything(&self) -> String {
+    pub fn all_sections_text(&self) -> String {
         self.text(SECTIONS.iter())
     }
 
-    fn text(&self, sections: impl Iterator<Item = &'static Section>) -> String {
+    fn text(&self, sections: impl Iterator<Item = &'static InfoSection>) -> String {
         let mut text = String::with_capacity(4096);
         for section in sections {
             if !text.is_empty() {
@@ -99,28 +106,28 @@ impl NodeFigures<'_> {
 mod tests {
     use eagle_resp::OwnedArgs;
 
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::Config;
 
     #[test]
-    fn figures_of_all_cores_are_added_up() {
+    fn metrics_of_all_cores_are_summed() {
         // Covers keys, hits, clients, calls and errors, with commands from both cores to keys on
         // both shards.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         for key in 0..20 {
-            assert_eq!(trial.ask(one, &format!("SET key{key} value")), "+OK\r\n");
-            assert_eq!(trial.ask(other, &format!("GET key{key}")), "$5\r\nvalue\r\n");
+            assert_eq!(fixture.call(one, &format!("SET key{key} value")), "+OK\r\n");
+            assert_eq!(fixture.call(other, &format!("GET key{key}")), "$5\r\nvalue\r\n");
         }
-        trial.ask(one, "GET nothing");
-        trial.ask(one, "GET");
-        trial.ask(other, "NOSUCH");
-        trial.ask(other, "SELECT x");
+        fixture.call(one, "GET nothing");
+        fixture.call(one, "GET");
+        fixture.call(other, "NOSUCH");
+        fixture.call(other, "SELECT x");
         for key in 0..4 {
-            trial.ask(other, &format!("INCR key{key}"));
+            fixture.call(other, &format!("INCR key{key}"));
         }
-        trial.ask(other, "SET key0 value EX 100");
-        let info = trial.ask(one, "INFO everything");
+        fixture.call(other, "SET key0 value EX 100");
+        let info = fixture.call(one, "INFO everything");
         for line in [
             "redis_version:7.4.0",
             "connected_clients:2",
@@ -150,18 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn refused_commands_are_no_calls() {
+    fn rejected_commands_do_not_count_as_calls() {
         // Commands are rejected for lack of memory on the client's core, on the other one and on
         // both. Matches redis-server 7.0.15 with 'maxmemory 1'.
-        let mut trial =
-            Trial::new(2, Config::default().with(&[(b"maxmemory", b"1")], true).unwrap());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(
+            2,
+            Config::default().with_changes(&[(b"maxmemory", b"1")], true).unwrap(),
+        );
+        let client = fixture.connect(0);
         for request in
             ["SET a 1", "SET b 1", "SET c 1", "SET d 1", "MSET a 1 b 1 c 1 d 1", "COPY a b"]
         {
-            assert!(trial.ask(client, request).starts_with("-OOM "), "{request}");
+            assert!(fixture.call(client, request).starts_with("-OOM "), "{request}");
         }
-        let info = trial.ask(client, "INFO commandstats");
+        let info = fixture.call(client, "INFO commandstats");
         for (name, count) in [("set", 4), ("mset", 1), ("copy", 1)] {
             let line = info
                 .lines()
@@ -180,7 +189,7 @@ mod tests {
         // Covers no argument (the defaults), several sections, all, and an unknown name (nothing).
         let names = |request: &str| {
             let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
-            selected(args.as_args()).map(|section| section.name).collect::<Vec<_>>()
+            selected_sections(args.as_args()).map(|section| section.name).collect::<Vec<_>>()
         };
         assert!(names("INFO").len() > 8 && !names("INFO").contains(&"commandstats"));
         assert_eq!(names("INFO"), names("INFO DEFAULT"));

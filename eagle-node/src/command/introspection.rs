@@ -4,27 +4,27 @@ use eagle_shard::{
     command::{args::is, describe},
     error::Error,
     glob,
-    spec::{Flags, KeySpec},
+    spec::{CommandFlags, KeySpec},
 };
 
 use super::modules;
 use crate::{
     core::{
         Core,
-        call::{NodeCall, NodeRun, help as write_help},
+        call::{NodeCall, NodeHandler, reply_help as write_help},
     },
-    table::{Found, Row, access, all_rows, find, find_named, rows},
+    table::{CommandRow, FoundCommand, all_rows, find, find_named, key_access, rows},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("command", NodeRun::Here(info)),
-    ("command|count", NodeRun::Here(count)),
-    ("command|docs", NodeRun::Here(docs)),
-    ("command|getkeys", NodeRun::Here(getkeys)),
-    ("command|getkeysandflags", NodeRun::Here(getkeysandflags)),
-    ("command|help", NodeRun::Here(help)),
-    ("command|info", NodeRun::Here(info)),
-    ("command|list", NodeRun::Here(list)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("command", NodeHandler::Local(info)),
+    ("command|count", NodeHandler::Local(count)),
+    ("command|docs", NodeHandler::Local(docs)),
+    ("command|getkeys", NodeHandler::Local(getkeys)),
+    ("command|getkeysandflags", NodeHandler::Local(getkeysandflags)),
+    ("command|help", NodeHandler::Local(help)),
+    ("command|info", NodeHandler::Local(info)),
+    ("command|list", NodeHandler::Local(list)),
 ];
 
 const HELP: &[&str] = &[
@@ -62,16 +62,16 @@ fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let reply = &mut call.reply;
     if call.args.len() <= 2 {
         reply.array(rows().count());
-        rows().for_each(|row| describe::info(row.spec, reply));
+        rows().for_each(|row| describe::write_info(row.spec, reply));
         return Ok(());
     }
     reply.array(call.args.len() - 2);
     for name in call.args.iter().skip(2) {
-        if reply.is_cut() {
+        if reply.is_truncated() {
             break;
         }
         match find_named(name) {
-            Some(row) => describe::info(row.spec, reply),
+            Some(row) => describe::write_info(row.spec, reply),
             None => reply.null(),
         }
     }
@@ -80,31 +80,31 @@ fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 fn docs(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let reply = &mut call.reply;
-    let named: Vec<&Row> = if call.args.len() == 2 {
+    let named: Vec<&CommandRow> = if call.args.len() == 2 {
         rows().collect()
     } else {
         call.args.iter().skip(2).filter_map(find_named).collect()
     };
     reply.map(named.len());
     for row in named {
-        if reply.is_cut() {
+        if reply.is_truncated() {
             break;
         }
-        describe::docs(row.spec, reply);
+        describe::write_docs(row.spec, reply);
     }
     Ok(())
 }
 
 fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
-    let listed: Vec<&Row> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
+    let listed: Vec<&CommandRow> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
         (2, ..) => all_rows().collect(),
         (5, Some(filter), Some(by), Some(value)) if is(filter, "FILTERBY") => match by {
             by if is(by, "MODULE") => {
                 let group = modules::group_of(value);
                 all_rows().filter(|row| group == Some(row.spec.group)).collect()
             }
-            by if is(by, "ACLCAT") => all_rows().filter(|row| is_in(row, value)).collect(),
+            by if is(by, "ACLCAT") => all_rows().filter(|row| is_in_category(row, value)).collect(),
             by if is(by, "PATTERN") => all_rows().filter(|row| matches(value, row)).collect(),
             _ => return Err(Error::Syntax),
         },
@@ -117,30 +117,30 @@ fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn is_in(row: &Row, category: &[u8]) -> bool {
+fn is_in_category(row: &CommandRow, category: &[u8]) -> bool {
     describe::categories(row.spec).iter().any(|own| is(category, own))
 }
 
-fn matches(pattern: &[u8], row: &Row) -> bool {
-    glob::matches(pattern, row.spec.name.as_bytes(), glob::Case::Ignore)
+fn matches(pattern: &[u8], row: &CommandRow) -> bool {
+    glob::matches(pattern, row.spec.name.as_bytes(), glob::MatchCase::Ignore)
 }
 
 /// Looks up the command that starts at the third argument. Fails unless it has keys and a valid
 /// argument count.
-fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static Row, Error> {
+fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static CommandRow, Error> {
     let args = call.args.from(2);
     match find(args) {
-        Found::Unknown | Found::UnknownSubcommand(_) => {
+        FoundCommand::Unknown | FoundCommand::UnknownSubcommand(_) => {
             Err(Error::Line("ERR Invalid command specified"))
         }
-        Found::Row(row) if row.spec.keys.is_empty() => {
+        FoundCommand::Command(row) if row.spec.keys.is_empty() => {
             Err(Error::Line("ERR The command has no key arguments"))
         }
-        Found::Row(row) if !row.spec.takes(args.len()) => {
+        FoundCommand::Command(row) if !row.spec.accepts_argc(args.len()) => {
             Err(Error::Line("ERR Invalid number of arguments specified for command"))
         }
-        Found::Row(row)
-            if !row.spec.flags.contains(Flags::NO_MANDATORY_KEYS)
+        FoundCommand::Command(row)
+            if !row.spec.flags.contains(CommandFlags::NO_MANDATORY_KEYS)
                 && (row.spec.key_indices(args).next().is_none()
                     || row.spec.keys.iter().any(|keys| {
                         keys.last == KeySpec::COUNTED && keys.indices(args).next().is_none()
@@ -148,7 +148,7 @@ fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static Row, Error> {
         {
             Err(Error::Line("ERR Invalid arguments specified for command"))
         }
-        Found::Row(row) => Ok(row),
+        FoundCommand::Command(row) => Ok(row),
     }
 }
 
@@ -167,11 +167,11 @@ fn getkeysandflags(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args.from(2);
     call.reply.array(row.spec.key_indices(args).count());
     for keys in row.spec.keys {
-        let access = access(row.spec, keys, args);
+        let access = key_access(row.spec, keys, args);
         for index in keys.indices(args) {
             call.reply.array(2);
             call.reply.bulk(&args[index]);
-            describe::access(access, &mut call.reply);
+            describe::write_key_flags(access, &mut call.reply);
         }
     }
     Ok(())
@@ -179,14 +179,14 @@ fn getkeysandflags(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::Config;
 
     #[test]
     fn keys_are_found_in_any_command() {
         // Recorded from Valkey 8.1.8.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
         for (request, reply) in [
             ("COMMAND GETKEYS get a", "*1\r\n$1\r\na"),
             ("COMMAND GETKEYS mset a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb"),
@@ -214,7 +214,7 @@ mod tests {
                  +update",
             ),
         ] {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
     }
 
@@ -222,28 +222,29 @@ mod tests {
     fn the_table_is_counted_listed_and_described() {
         // COUNT is the number of table rows. Filters match by name and category. Unknown commands
         // are null or omitted.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        let mut ask = |request: &str| trial.ask(client, request);
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        let mut send = |request: &str| fixture.call(client, request);
         let count = rows().count();
-        assert_eq!(ask("COMMAND COUNT"), format!(":{count}\r\n"));
+        assert_eq!(send("COMMAND COUNT"), format!(":{count}\r\n"));
         for request in ["COMMAND", "COMMAND INFO"] {
-            assert!(ask(request).starts_with(&format!("*{count}\r\n*10\r\n")), "{request}");
+            assert!(send(request).starts_with(&format!("*{count}\r\n*10\r\n")), "{request}");
         }
-        assert!(ask("COMMAND DOCS").starts_with(&format!("*{}\r\n", 2 * count)));
-        assert!(ask("COMMAND LIST").starts_with(&format!("*{}\r\n", all_rows().count())));
-        assert_eq!(ask("COMMAND LIST FILTERBY PATTERN config|S*"), "*1\r\n$10\r\nconfig|set\r\n");
-        assert!(ask("COMMAND LIST FILTERBY ACLCAT String").contains("$6\r\nappend\r\n"));
-        assert_eq!(ask("COMMAND LIST FILTERBY ACLCAT nosuch"), "*0\r\n");
-        assert_eq!(ask("COMMAND LIST FILTERBY MODULE x"), "*0\r\n");
-        assert_eq!(ask("COMMAND LIST FILTERBY FOO bar"), "-ERR syntax error\r\n");
-        assert_eq!(ask("COMMAND LIST FOO"), "-ERR syntax error\r\n");
-        assert_eq!(ask("COMMAND INFO nosuch config|nosuch"), "*2\r\n$-1\r\n$-1\r\n");
+        assert!(send("COMMAND DOCS").starts_with(&format!("*{}\r\n", 2 * count)));
+        assert!(send("COMMAND LIST").starts_with(&format!("*{}\r\n", all_rows().count())));
+        assert_eq!(send("COMMAND LIST FILTERBY PATTERN config|S*"), "*1\r\n$10\r\nconfig|set\r\n");
+        assert!(send("COMMAND LIST FILTERBY ACLCAT String").contains("$6\r\nappend\r\n"));
+        assert_eq!(send("COMMAND LIST FILTERBY ACLCAT nosuch"), "*0\r\n");
+        assert_eq!(send("COMMAND LIST FILTERBY MODULE x"), "*0\r\n");
+        assert_eq!(send("COMMAND LIST FILTERBY FOO bar"), "-ERR syntax error\r\n");
+        assert_eq!(send("COMMAND LIST FOO"), "-ERR syntax error\r\n");
+        assert_eq!(send("COMMAND INFO nosuch config|nosuch"), "*2\r\n$-1\r\n$-1\r\n");
         assert!(
-            ask("COMMAND INFO config|get").starts_with("*1\r\n*10\r\n$10\r\nconfig|get\r\n:-3\r\n")
+            send("COMMAND INFO config|get")
+                .starts_with("*1\r\n*10\r\n$10\r\nconfig|get\r\n:-3\r\n")
         );
-        assert_eq!(ask("COMMAND DOCS nosuch"), "*0\r\n");
-        assert!(ask("COMMAND DOCS nosuch time").starts_with("*2\r\n$4\r\ntime\r\n"));
-        assert_eq!(ask("COMMAND FOO"), "-ERR unknown subcommand 'FOO'. Try COMMAND HELP.\r\n");
+        assert_eq!(send("COMMAND DOCS nosuch"), "*0\r\n");
+        assert!(send("COMMAND DOCS nosuch time").starts_with("*2\r\n$4\r\ntime\r\n"));
+        assert_eq!(send("COMMAND FOO"), "-ERR unknown subcommand 'FOO'. Try COMMAND HELP.\r\n");
     }
 }

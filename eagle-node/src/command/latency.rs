@@ -14,29 +14,33 @@ use crate::{
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            reply_help as write_help,
         },
         metrics::{
             histogram::Histogram,
-            latency_events::{Event, LatencyEvents, Sample, Series},
-            stats::Figures,
+            latency_events::{LatencyEvent, LatencyEvents, LatencySample, LatencySeries},
+            stats::StatsSnapshot,
         },
     },
-    table::{Row, all_rows, find_named},
+    table::{CommandRow, all_rows, find_named},
 };
 
 /// The width of a graph, and the height of its bars in lines.
 const COLUMNS: usize = 80;
 const LINES: usize = 4;
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("latency|doctor", NodeRun::Every { begin, each, merge: doctor }),
-    ("latency|graph", NodeRun::Every { begin, each, merge: graph }),
-    ("latency|help", NodeRun::Here(help)),
-    ("latency|histogram", NodeRun::Every { begin, each: info::each, merge: histogram }),
-    ("latency|history", NodeRun::Every { begin, each, merge: history }),
-    ("latency|latest", NodeRun::Every { begin, each, merge: latest }),
-    ("latency|reset", NodeRun::Every { begin, each: reset_each, merge: reset }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("latency|doctor", NodeHandler::AllCores { begin, per_core, merge: doctor }),
+    ("latency|graph", NodeHandler::AllCores { begin, per_core, merge: graph }),
+    ("latency|help", NodeHandler::Local(help)),
+    (
+        "latency|histogram",
+        NodeHandler::AllCores { begin, per_core: info::per_core, merge: histogram },
+    ),
+    ("latency|history", NodeHandler::AllCores { begin, per_core, merge: history }),
+    ("latency|latest", NodeHandler::AllCores { begin, per_core, merge: latest }),
+    ("latency|reset", NodeHandler::AllCores { begin, per_core: reset_each, merge: reset }),
 ];
 
 const HELP: &[&str] = &[
@@ -62,42 +66,42 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
-fn each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     CoreReport {
         core: core.id(),
-        part: Report::LatencyEvents(Box::new(core.latency_events().clone())),
+        payload: ReportPayload::LatencyEvents(Box::new(core.latency_events().clone())),
     }
 }
 
 /// Merges the series of all cores, for each event that has samples.
-fn together(reports: Vec<CoreReport>) -> Vec<(Event, Series)> {
-    let latency_events = reports.into_iter().map(|report| match report.part {
-        Report::LatencyEvents(latency_events) => *latency_events,
+fn merge_series(reports: Vec<CoreReport>) -> Vec<(LatencyEvent, LatencySeries)> {
+    let latency_events = reports.into_iter().map(|report| match report.payload {
+        ReportPayload::LatencyEvents(latency_events) => *latency_events,
         other => unreachable!("expected latency events, got {other:?}"),
     });
     let latency_events: Vec<LatencyEvents> = latency_events.collect();
-    let of = |event: Event| {
-        let all: Vec<Series> = latency_events
+    let merge_event = |event: LatencyEvent| {
+        let all: Vec<LatencySeries> = latency_events
             .iter()
-            .filter_map(|latency_events| latency_events.of(event).cloned())
+            .filter_map(|latency_events| latency_events.series_of(event).cloned())
             .collect();
-        (!all.is_empty()).then(|| (event, Series::together(&all)))
+        (!all.is_empty()).then(|| (event, LatencySeries::merged(&all)))
     };
-    Event::ALL.into_iter().filter_map(of).collect()
+    LatencyEvent::ALL.into_iter().filter_map(merge_event).collect()
 }
 
 /// The merged series of the event that the command names.
-fn asked_for(call: &MergeCall<'_>, reports: Vec<CoreReport>) -> Option<Series> {
-    let wanted = Event::named(&call.args[2])?;
-    together(reports).into_iter().find(|(event, _)| *event == wanted).map(|(_, series)| series)
+fn requested_series(call: &MergeCall<'_>, reports: Vec<CoreReport>) -> Option<LatencySeries> {
+    let wanted = LatencyEvent::from_name(&call.args[2])?;
+    merge_series(reports).into_iter().find(|(event, _)| *event == wanted).map(|(_, series)| series)
 }
 
 fn latest(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let all = together(reports);
+    let all = merge_series(reports);
     reply.array(all.len());
     for (event, series) in all {
         let last = series.samples.back().expect("a series has samples");
@@ -110,7 +114,7 @@ fn latest(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut
 }
 
 fn history(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let series = asked_for(call, reports).unwrap_or_default();
+    let series = requested_series(call, reports).unwrap_or_default();
     reply.array(series.samples.len());
     for sample in series.samples {
         reply.array(2);
@@ -120,44 +124,44 @@ fn history(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: 
 }
 
 /// The events that the command names, or all if it names none.
-fn named(call: &CoreCall<'_>) -> Vec<Event> {
+fn requested_events(call: &CoreCall<'_>) -> Vec<LatencyEvent> {
     match call.args.len() {
-        2 => Event::ALL.to_vec(),
-        _ => call.args.iter().skip(2).filter_map(Event::named).collect(),
+        2 => LatencyEvent::ALL.to_vec(),
+        _ => call.args.iter().skip(2).filter_map(LatencyEvent::from_name).collect(),
     }
 }
 
 fn reset_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let mut gone = LatencyEvents::default();
-    for event in named(call) {
+    let mut cleared = LatencyEvents::default();
+    for event in requested_events(call) {
         if core.latency_events_mut().reset(event).is_some() {
-            gone.note(event, 0, 0);
+            cleared.record(event, 0, 0);
         }
     }
-    CoreReport { core: core.id(), part: Report::LatencyEvents(Box::new(gone)) }
+    CoreReport { core: core.id(), payload: ReportPayload::LatencyEvents(Box::new(cleared)) }
 }
 
 fn reset(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    reply.integer(together(reports).len() as i64);
+    reply.integer(merge_series(reports).len() as i64);
 }
 
 fn graph(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    match asked_for(call, reports) {
+    match requested_series(call, reports) {
         Some(series) => {
-            let text = drawn(&call.args[2], &series, call.now.unix.0 / 1000);
+            let text = draw_graph(&call.args[2], &series, call.now.unix.0 / 1000);
             reply.verbatim("txt", &text);
         }
         None => {
             let line = [b"ERR No samples available for event '", &call.args[2], b"'"].concat();
-            core.stats_mut().failed_call(crate::table::row(call.spec));
-            core.stats_mut().error(Some(crate::table::row(call.spec)), &line);
+            core.stats_mut().count_failed(crate::table::row(call.spec));
+            core.stats_mut().count_error(Some(crate::table::row(call.spec)), &line);
             reply.error_bytes(&line);
         }
     }
 }
 
 /// Draws bars scaled between the lowest and highest sample, each with its age below it.
-fn drawn(event: &[u8], series: &Series, now_s: u64) -> Vec<u8> {
+fn draw_graph(event: &[u8], series: &LatencySeries, now_s: u64) -> Vec<u8> {
     let times = || series.samples.iter().map(|sample| sample.ms);
     let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
     let mut text = format!(
@@ -166,7 +170,7 @@ fn drawn(event: &[u8], series: &Series, now_s: u64) -> Vec<u8> {
         series.max_ms,
         "-".repeat(COLUMNS)
     );
-    let samples: Vec<Sample> = series.samples.iter().copied().collect();
+    let samples: Vec<LatencySample> = series.samples.iter().copied().collect();
     for (at, row) in samples.chunks(COLUMNS).enumerate() {
         if at > 0 {
             text.push('\n');
@@ -177,11 +181,11 @@ fn drawn(event: &[u8], series: &Series, now_s: u64) -> Vec<u8> {
 }
 
 /// Draws one row of bars and their labels.
-fn draw_row(samples: &[Sample], (low, high): (u64, u64), now_s: u64, text: &mut String) {
+fn draw_row(samples: &[LatencySample], (low, high): (u64, u64), now_s: u64, text: &mut String) {
     const LEVELS: [char; 3] = ['_', 'o', '#'];
     let steps = (LEVELS.len() * LINES) as u64;
     let span = (high - low).max(1);
-    let step = |sample: &Sample| ((sample.ms - low) * steps / span).min(steps - 1) as usize;
+    let step = |sample: &LatencySample| ((sample.ms - low) * steps / span).min(steps - 1) as usize;
     for line in 0..LINES {
         let below = (LINES - line - 1) * LEVELS.len();
         text.extend(samples.iter().map(|sample| match step(sample).checked_sub(below) {
@@ -191,7 +195,7 @@ fn draw_row(samples: &[Sample], (low, high): (u64, u64), now_s: u64, text: &mut 
         text.push('\n');
     }
     let labels: Vec<String> =
-        samples.iter().map(|sample| age(now_s.saturating_sub(sample.unix_s))).collect();
+        samples.iter().map(|sample| format_age(now_s.saturating_sub(sample.unix_s))).collect();
     text.extend(std::iter::repeat_n(' ', samples.len()));
     text.push('\n');
     let longest = labels.iter().map(String::len).max().unwrap_or(0);
@@ -206,7 +210,7 @@ fn draw_row(samples: &[Sample], (low, high): (u64, u64), now_s: u64, text: &mut 
 }
 
 /// Formats an age compactly, such as `5m`.
-fn age(seconds: u64) -> String {
+fn format_age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3600 => format!("{}m", seconds / 60),
@@ -217,19 +221,19 @@ fn age(seconds: u64) -> String {
 
 /// Replies with each command's call count and its cumulative latency distribution in microseconds.
 fn histogram(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let figures = Figures::together(reports);
-    let rows: Vec<&Row> = match call.args.len() {
+    let metrics = StatsSnapshot::merge_reports(reports);
+    let rows: Vec<&CommandRow> = match call.args.len() {
         2 => all_rows().collect(),
         _ => call
             .args
             .iter()
             .skip(2)
             .filter_map(find_named)
-            .flat_map(|row| std::iter::once(row).chain(&row.rows))
+            .flat_map(|row| std::iter::once(row).chain(&row.subcommands))
             .collect(),
     };
-    let found: Vec<(&Row, &Histogram)> =
-        rows.into_iter().filter_map(|row| Some((row, figures.latency(row)?))).collect();
+    let found: Vec<(&CommandRow, &Histogram)> =
+        rows.into_iter().filter_map(|row| Some((row, metrics.latency(row)?))).collect();
     reply.map(found.len());
     for (row, latency) in found {
         reply.bulk(row.spec.name.as_bytes());
@@ -239,7 +243,7 @@ fn histogram(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply
         reply.bulk(b"histogram_usec");
         let mut before = 0;
         let steps: Vec<(u64, u64)> = latency
-            .below()
+            .cumulative_buckets()
             .filter(|(_, count)| std::mem::replace(&mut before, *count) < *count)
             .collect();
         reply.map(steps.len());
@@ -252,14 +256,14 @@ fn histogram(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply
 }
 
 /// The statistics that DOCTOR reports for a series.
-struct Finding {
+struct SeriesSummary {
     average_ms: u64,
     mean_deviation_ms: u64,
     period_s: f64,
 }
 
-impl Finding {
-    fn of(series: &Series, now_s: u64) -> Self {
+impl SeriesSummary {
+    fn from_series(series: &LatencySeries, now_s: u64) -> Self {
         let count = series.samples.len() as u64;
         let times = || series.samples.iter().map(|sample| sample.ms);
         let average_ms = times().sum::<u64>() / count;
@@ -284,62 +288,62 @@ fn doctor(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply
                         calmly, take a stress pill, and think things over.\n";
     const SOME: &str = "Dave, I have observed latency spikes in this Redis instance. You don't \
                         mind talking about it, do you Dave?\n\n";
-    let all = together(reports);
+    let all = merge_series(reports);
     if all.is_empty() {
         let text = if core.config().latency_threshold_ms == 0 { OFF } else { NONE };
         return reply.verbatim("txt", text.as_bytes());
     }
     let mut text = SOME.to_owned();
     for (number, (event, series)) in (1..).zip(&all) {
-        let finding = Finding::of(series, call.now.unix.0 / 1000);
+        let summary = SeriesSummary::from_series(series, call.now.unix.0 / 1000);
         let _ = writeln!(
             text,
             "{number}. {}: {} latency spikes (average {}ms, mean deviation {}ms, period {:.2} \
              sec). Worst all time event {}ms.",
             event.name(),
             series.samples.len(),
-            finding.average_ms,
-            finding.mean_deviation_ms,
-            finding.period_s,
+            summary.average_ms,
+            summary.mean_deviation_ms,
+            summary.period_s,
             series.max_ms
         );
     }
     text.push_str("\nI have a few advices for you:\n\n");
-    for advice in advices(core, &all) {
+    for advice in collect_advice(core, &all) {
         let _ = writeln!(text, "- {advice}");
     }
     reply.verbatim("txt", text.as_bytes());
 }
 
 /// Advice for the events that occurred.
-fn advices(core: &Core, all: &[(Event, Series)]) -> Vec<String> {
+fn collect_advice(core: &Core, all: &[(LatencyEvent, LatencySeries)]) -> Vec<String> {
     let config = core.config();
-    let had = |events: &[Event]| all.iter().any(|(event, _)| events.contains(event));
-    let mut advices = Vec::new();
-    if had(&[Event::Command]) {
+    let has_any = |events: &[LatencyEvent]| all.iter().any(|(event, _)| events.contains(event));
+    let mut advice = Vec::new();
+    if has_any(&[LatencyEvent::Command]) {
         let wanted_us = config.latency_threshold_ms.saturating_mul(1000);
         match u64::try_from(config.slowlog_slower_than_us) {
-            Err(_) => advices.push(format!(
+            Err(_) => advice.push(format!(
                 "There are latency issues with potentially slow commands you are using. Try to \
                  enable the Slow Log Redis feature using the command 'CONFIG SET \
                  slowlog-log-slower-than {wanted_us}'. If the Slow log is disabled Redis is not \
                  able to log slow commands execution for you."
             )),
-            Ok(logged_us) if logged_us > wanted_us => advices.push(format!(
+            Ok(logged_us) if logged_us > wanted_us => advice.push(format!(
                 "Your current Slow Log configuration only logs events that are slower than your \
                  configured latency monitor threshold. Please use 'CONFIG SET \
                  slowlog-log-slower-than {wanted_us}'."
             )),
             Ok(_) => {}
         }
-        advices.push(
+        advice.push(
             "Check your Slow Log to understand what are the commands you are running which are too \
              slow to execute. Please check https://redis.io/commands/slowlog for more information."
                 .to_owned(),
         );
     }
-    if had(&[Event::FastCommand, Event::ExpireCycle, Event::Background]) {
-        advices.push(
+    if has_any(&[LatencyEvent::FastCommand, LatencyEvent::ExpireCycle, LatencyEvent::Background]) {
+        advice.push(
             "What is fast by its nature took long: other processes may take the processors that \
              the cores are pinned to (see 'steal' of vmstat), or memory is short and pages are \
              read back from the disk. Give every shard a processor of its own, and do not let the \
@@ -347,28 +351,28 @@ fn advices(core: &Core, all: &[(Event, Series)]) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if had(&[Event::EvictionCycle]) {
-        advices.push(
+    if has_any(&[LatencyEvent::EvictionCycle]) {
+        advice.push(
             "Sudden changes of 'maxmemory' via 'CONFIG SET', or large values, make commands wait \
              until enough keys are evicted for them. Lower 'maxmemory' in steps, and split large \
              values."
                 .to_owned(),
         );
     }
-    if had(&[Event::Commit, Event::Sync]) {
-        advices.push(
+    if has_any(&[LatencyEvent::Commit, LatencyEvent::Sync]) {
+        advice.push(
             "The disk of the pools takes long. Replies wait for a sync with 'sync always' only: \
              'CONFIG SET sync everysec' if the last second may be lost with the power, or put the \
              pools on a device of their own ('pool-dirs')."
                 .to_owned(),
         );
     }
-    advices
+    advice
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::Config;
 
     #[test]
@@ -377,29 +381,32 @@ mod tests {
         // event once across cores.
         let config =
             Config { latency_threshold_ms: 5, slowlog_slower_than_us: -1, ..Config::default() };
-        let mut trial = Trial::new(2, config);
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        assert!(trial.ask(one, "LATENCY DOCTOR").contains("no latency spike was observed"));
-        trial.laps_take(7000);
-        trial.ask(one, "CLIENT GETNAME");
-        trial.laps_take(9000);
-        trial.ask(other, "CLIENT GETNAME");
-        trial.ask(other, "PING");
-        trial.laps_take(0);
+        let mut fixture = TestNode::new(2, config);
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        assert!(fixture.call(one, "LATENCY DOCTOR").contains("no latency spike was observed"));
+        fixture.set_lap_us(7000);
+        fixture.call(one, "CLIENT GETNAME");
+        fixture.set_lap_us(9000);
+        fixture.call(other, "CLIENT GETNAME");
+        fixture.call(other, "PING");
+        fixture.set_lap_us(0);
         assert_eq!(
-            trial.ask(other, "LATENCY LATEST"),
+            fixture.call(other, "LATENCY LATEST"),
             "*2\r\n*4\r\n$7\r\ncommand\r\n:1700000000\r\n:9\r\n:9\r\n*4\r\n$12\r\nfast-command\r\n\
              :1700000000\r\n:9\r\n:9\r\n"
         );
-        assert_eq!(trial.ask(one, "LATENCY HISTORY command"), "*1\r\n*2\r\n:1700000000\r\n:9\r\n");
-        assert_eq!(trial.ask(one, "LATENCY HISTORY Command"), "*0\r\n");
-        trial.advance(61_000);
-        let graph = trial.ask(one, "LATENCY GRAPH command");
+        assert_eq!(
+            fixture.call(one, "LATENCY HISTORY command"),
+            "*1\r\n*2\r\n:1700000000\r\n:9\r\n"
+        );
+        assert_eq!(fixture.call(one, "LATENCY HISTORY Command"), "*0\r\n");
+        fixture.advance(61_000);
+        let graph = fixture.call(one, "LATENCY GRAPH command");
         assert!(
             graph.contains("command - high 9 ms, low 9 ms (all time high 9 ms)\n----")
                 && graph.contains("\n_\n \n1\nm\n")
         );
-        let report = trial.ask(other, "LATENCY DOCTOR");
+        let report = fixture.call(other, "LATENCY DOCTOR");
         assert!(
             report.contains(
                 "1. command: 1 latency spikes (average 9ms, mean deviation 0ms, period 61.00 sec)."
@@ -407,11 +414,11 @@ mod tests {
             "{report}"
         );
         assert!(report.contains("CONFIG SET slowlog-log-slower-than 5000"), "{report}");
-        assert_eq!(trial.ask(one, "LATENCY RESET command nothing"), ":1\r\n");
-        assert_eq!(trial.ask(one, "LATENCY RESET"), ":1\r\n");
-        assert_eq!(trial.ask(one, "LATENCY LATEST"), "*0\r\n");
+        assert_eq!(fixture.call(one, "LATENCY RESET command nothing"), ":1\r\n");
+        assert_eq!(fixture.call(one, "LATENCY RESET"), ":1\r\n");
+        assert_eq!(fixture.call(one, "LATENCY LATEST"), "*0\r\n");
         assert_eq!(
-            trial.ask(one, "LATENCY GRAPH command"),
+            fixture.call(one, "LATENCY GRAPH command"),
             "-ERR No samples available for event 'command'\r\n"
         );
     }
@@ -421,9 +428,10 @@ mod tests {
         // Bars have twelve levels and are filled below the top. Each has a label.
         let times = [(1, 10), (2, 22), (3, 16), (65, 34)];
         let samples =
-            times.iter().map(|(unix_s, ms)| Sample { unix_s: *unix_s, ms: *ms }).collect();
+            times.iter().map(|(unix_s, ms)| LatencySample { unix_s: *unix_s, ms: *ms }).collect();
         let text =
-            String::from_utf8(drawn(b"command", &Series { samples, max_ms: 99 }, 70)).unwrap();
+            String::from_utf8(draw_graph(b"command", &LatencySeries { samples, max_ms: 99 }, 70))
+                .unwrap();
         let lines: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(lines, ["   #", " _ |", " |_|", "_|||", "    ", "1115", "mmms"]);
         assert!(text.starts_with("command - high 34 ms, low 10 ms (all time high 99 ms)\n"));
@@ -433,18 +441,18 @@ mod tests {
     fn histograms_are_those_of_all_cores() {
         // Commands are selected by name. A container selects its subcommands, and an unknown name
         // nothing.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         for client in [one, other] {
-            trial.ask(client, "PING");
-            trial.ask(client, "CLIENT ID");
+            fixture.call(client, "PING");
+            fixture.call(client, "CLIENT ID");
         }
         let pings =
             "$4\r\nping\r\n*4\r\n$5\r\ncalls\r\n:2\r\n$14\r\nhistogram_usec\r\n*2\r\n:2\r\n:2\r\n";
-        assert_eq!(trial.ask(one, "LATENCY HISTOGRAM ping nosuch"), format!("*2\r\n{pings}"));
+        assert_eq!(fixture.call(one, "LATENCY HISTOGRAM ping nosuch"), format!("*2\r\n{pings}"));
         assert!(
-            trial.ask(one, "LATENCY HISTOGRAM client").starts_with("*2\r\n$9\r\nclient|id\r\n")
+            fixture.call(one, "LATENCY HISTOGRAM client").starts_with("*2\r\n$9\r\nclient|id\r\n")
         );
-        assert!(trial.ask(one, "LATENCY HISTOGRAM").contains(pings));
+        assert!(fixture.call(one, "LATENCY HISTOGRAM").contains(pings));
     }
 }

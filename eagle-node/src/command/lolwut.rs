@@ -10,10 +10,10 @@ use eagle_shard::{
     error::Error,
 };
 
-use crate::core::call::NodeRun;
+use crate::core::call::NodeHandler;
 use crate::core::{Core, call::NodeCall};
 
-pub(super) const RUN: NodeRun = NodeRun::Here(lolwut);
+pub(super) const HANDLER: NodeHandler = NodeHandler::Local(lolwut);
 
 /// Characters per line, squares per row and squares per column: for the small drawing, and for
 /// Redis' default.
@@ -29,10 +29,10 @@ fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         && args::integer(version)? == 5
     {
         size = LARGE;
-        for (index, most) in [(0, COLUMNS_MAX), (1, SQUARES_MAX), (2, SQUARES_MAX)] {
+        for (index, max) in [(0, COLUMNS_MAX), (1, SQUARES_MAX), (2, SQUARES_MAX)] {
             if let Some(given) = call.args.get(3 + index) {
                 let given = number::parse_i64(given).ok_or(Error::NotInteger)?;
-                size[index] = given.clamp(1, most) as usize;
+                size[index] = given.clamp(1, max) as usize;
             }
         }
     }
@@ -48,17 +48,17 @@ fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 /// A bitmap with 2 by 4 dots per character.
-struct Canvas {
+struct BrailleCanvas {
     columns: usize,
     cells: Vec<u8>,
 }
 
-impl Canvas {
+impl BrailleCanvas {
     fn new(columns: usize, lines: usize) -> Self {
         Self { columns, cells: vec![0; columns * lines] }
     }
 
-    fn dot(&mut self, x: f64, y: f64) {
+    fn set_dot(&mut self, x: f64, y: f64) {
         // Bits of the Braille block, by row and column of the dot.
         const BITS: [[u8; 2]; 4] = [[0x01, 0x08], [0x02, 0x10], [0x04, 0x20], [0x40, 0x80]];
         if x < -0.5 || y < -0.5 {
@@ -72,18 +72,21 @@ impl Canvas {
     }
 
     /// Draws a rotated square around a center point.
-    fn square(&mut self, (x, y): (f64, f64), side: f64, angle: f64) {
+    fn draw_square(&mut self, (x, y): (f64, f64), side: f64, angle: f64) {
         let corner = |nth: f64| {
             let at = angle + (nth + 0.5) * std::f64::consts::FRAC_PI_2;
-            let reach = side / std::f64::consts::SQRT_2;
-            (x + reach * at.cos(), y + reach * at.sin())
+            let radius = side / std::f64::consts::SQRT_2;
+            (x + radius * at.cos(), y + radius * at.sin())
         };
         let steps = side.ceil().max(1.0) as usize * 2;
         for nth in 0..4 {
             let (from, to) = (corner(f64::from(nth)), corner(f64::from(nth + 1)));
             for step in 0..=steps {
-                let part = step as f64 / steps as f64;
-                self.dot(from.0 + (to.0 - from.0) * part, from.1 + (to.1 - from.1) * part);
+                let fraction = step as f64 / steps as f64;
+                self.set_dot(
+                    from.0 + (to.0 - from.0) * fraction,
+                    from.1 + (to.1 - from.1) * fraction,
+                );
             }
         }
     }
@@ -99,21 +102,21 @@ impl Canvas {
     }
 }
 
-fn schotter([columns, a_row, a_column]: [usize; 3], rng: &mut fastrand::Rng) -> String {
+fn schotter([columns, per_row, per_column]: [usize; 3], rng: &mut fastrand::Rng) -> String {
     let width = columns as f64 * 2.0;
     let padding = if columns > 4 { 2.0 } else { 0.0 };
-    let side = (width - 2.0 * padding) / a_row as f64;
-    let height = side * a_column as f64 + 2.0 * padding;
-    let mut canvas = Canvas::new(columns, (height / 4.0).ceil() as usize);
-    for row in 0..a_column {
-        for column in 0..a_row {
+    let side = (width - 2.0 * padding) / per_row as f64;
+    let height = side * per_column as f64 + 2.0 * padding;
+    let mut canvas = BrailleCanvas::new(columns, (height / 4.0).ceil() as usize);
+    for row in 0..per_column {
+        for column in 0..per_row {
             let centre = |at: usize| padding + side * (at as f64 + 0.5);
             // The first row is straight, and the disorder grows with each row.
-            let disorder = row as f64 / a_column as f64;
-            let mut chance =
-                |most: f64| if row == 0 { 0.0 } else { (rng.f64() * 2.0 - 1.0) * most * disorder };
-            let (angle, x, y) = (chance(1.0), chance(side / 3.0), chance(side / 3.0));
-            canvas.square((centre(column) + x, centre(row) + y), side, angle);
+            let disorder = row as f64 / per_column as f64;
+            let mut jitter =
+                |max: f64| if row == 0 { 0.0 } else { (rng.f64() * 2.0 - 1.0) * max * disorder };
+            let (angle, x, y) = (jitter(1.0), jitter(side / 3.0), jitter(side / 3.0));
+            canvas.draw_square((centre(column) + x, centre(row) + y), side, angle);
         }
     }
     canvas.text()
@@ -121,7 +124,7 @@ fn schotter([columns, a_row, a_column]: [usize; 3], rng: &mut fastrand::Rng) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::Config;
 
     #[test]
@@ -132,15 +135,15 @@ mod tests {
         let lines: Vec<&str> = drawing.lines().collect();
         assert!(lines.iter().all(|line| line.chars().count() == 10));
         assert_eq!(lines[0], "⠀⡤⠤⠤⠤⠤⠤⠤⠤⡄", "{drawing}");
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        assert!(trial.ask(client, "LOLWUT").contains(" (as Redis 7.4.0)\n"));
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        assert!(fixture.call(client, "LOLWUT").contains(" (as Redis 7.4.0)\n"));
         assert!(
-            trial.ask(client, "LOLWUT VERSION 5 8 1 1").len()
-                < trial.ask(client, "LOLWUT VERSION 5").len()
+            fixture.call(client, "LOLWUT VERSION 5 8 1 1").len()
+                < fixture.call(client, "LOLWUT VERSION 5").len()
         );
         assert_eq!(
-            trial.ask(client, "LOLWUT VERSION x"),
+            fixture.call(client, "LOLWUT VERSION x"),
             "-ERR value is not an integer or out of range\r\n"
         );
     }

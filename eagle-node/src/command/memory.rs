@@ -12,16 +12,19 @@ use eagle_shard::{call::DbId, error::Error, shard::ShardUsage};
 
 use crate::core::{
     Core,
-    call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help},
-    metrics::stats::MemoryFigures,
+    call::{
+        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        reply_help as write_help,
+    },
+    metrics::stats::MemoryStats,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("memory|doctor", NodeRun::Every { begin, each, merge: doctor }),
-    ("memory|help", NodeRun::Here(help)),
-    ("memory|malloc-stats", NodeRun::Every { begin, each, merge: malloc_stats }),
-    ("memory|purge", NodeRun::Every { begin, each: purge_each, merge: purge }),
-    ("memory|stats", NodeRun::Every { begin, each, merge: stats }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("memory|doctor", NodeHandler::AllCores { begin, per_core, merge: doctor }),
+    ("memory|help", NodeHandler::Local(help)),
+    ("memory|malloc-stats", NodeHandler::AllCores { begin, per_core, merge: malloc_stats }),
+    ("memory|purge", NodeHandler::AllCores { begin, per_core: purge_each, merge: purge }),
+    ("memory|stats", NodeHandler::AllCores { begin, per_core, merge: stats }),
 ];
 
 const HELP: &[&str] = &[
@@ -43,27 +46,27 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    Ok(Begin::FanOut)
+fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    Ok(StartOutcome::FanOut)
 }
 
-fn each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     let shard = core.shard();
     let databases = (0..core.config().databases).map(DbId);
-    let figures = MemoryFigures {
+    let stats = MemoryStats {
         usage: shard.usage(),
         databases: databases
-            .map(|db| (shard.len(db) as u64, shard.index_bytes_of(db) as u64))
+            .map(|db| (shard.len(db) as u64, shard.db_index_bytes(db) as u64))
             .collect(),
         clients: core.open_connections() as u64,
         clients_bytes: core.clients_bytes(),
     };
-    CoreReport { core: core.id(), part: Report::Memory(Box::new(figures)) }
+    CoreReport { core: core.id(), payload: ReportPayload::Memory(Box::new(stats)) }
 }
 
 fn purge_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.shard_mut().purge();
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 fn purge(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -71,7 +74,7 @@ fn purge(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<
 }
 
 /// The memory breakdown in bytes, as reported by `INFO memory` and `MEMORY STATS`.
-pub(super) struct Footprint {
+pub(super) struct MemoryFootprint {
     /// The memory that counts towards `maxmemory`.
     pub(super) allocated: u64,
     /// The part of `allocated` that is not records.
@@ -82,7 +85,7 @@ pub(super) struct Footprint {
     pub(super) resident: u64,
 }
 
-impl Footprint {
+impl MemoryFootprint {
     /// Computes the breakdown from the shards' usage and the memory of connections.
     pub(super) fn new(usage: &ShardUsage, clients_bytes: u64) -> Self {
         let overhead = (usage.index_bytes + usage.other_bytes) as u64 + clients_bytes;
@@ -115,20 +118,20 @@ struct NodeMemory {
 
 impl NodeMemory {
     fn new(core: &Core, reports: Vec<CoreReport>) -> Self {
-        let mut parts = reports.into_iter().map(|report| match report.part {
-            Report::Memory(figures) => *figures,
+        let mut parts = reports.into_iter().map(|report| match report.payload {
+            ReportPayload::Memory(stats) => *stats,
             other => unreachable!("expected memory stats, got {other:?}"),
         });
         let mut all = parts.next().expect("at least the home core reports");
         parts.for_each(|part| all.add(&part));
-        let used = Footprint::new(&all.usage, all.clients_bytes).allocated;
+        let used = MemoryFootprint::new(&all.usage, all.clients_bytes).allocated;
         Self {
             usage: all.usage,
             databases: all.databases,
             clients: all.clients,
             clients_bytes: all.clients_bytes,
             used,
-            peak: core.shared().note_used_memory(used),
+            peak: core.shared().update_memory_peak(used),
             resident: core.shared().rss_bytes.load(Ordering::Relaxed),
         }
     }
@@ -144,10 +147,10 @@ fn ratio(a: u64, b: u64) -> f64 {
 
 fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let node = NodeMemory::new(core, reports);
-    let parts = Footprint::new(&node.usage, node.clients_bytes);
-    let filled: Vec<_> =
+    let parts = MemoryFootprint::new(&node.usage, node.clients_bytes);
+    let non_empty: Vec<_> =
         node.databases.iter().enumerate().filter(|(_, (keys, _))| *keys > 0).collect();
-    reply.map(27 + filled.len());
+    reply.map(27 + non_empty.len());
     let bytes = |reply: &mut Reply<'_>, name: &str, bytes: u64| {
         reply.bulk(name.as_bytes());
         reply.integer(bytes as i64);
@@ -166,7 +169,7 @@ fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &m
     bytes(reply, "aof.buffer", 0);
     bytes(reply, "lua.caches", 0);
     bytes(reply, "functions.caches", 0);
-    for (db, (_, index_bytes)) in filled {
+    for (db, (_, index_bytes)) in non_empty {
         reply.bulk(format!("db.{db}").as_bytes());
         reply.map(3);
         bytes(reply, "overhead.hashtable.main", *index_bytes);
@@ -180,7 +183,7 @@ fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &m
     bytes(reply, "dataset.bytes", parts.dataset());
     double(reply, "dataset.percentage", 100.0 * ratio(parts.dataset(), node.used));
     double(reply, "peak.percentage", 100.0 * ratio(node.used, node.peak));
-    let Footprint { active, resident, .. } = parts;
+    let MemoryFootprint { active, resident, .. } = parts;
     let difference = |reply: &mut Reply<'_>, name: &str, more: u64, less: u64| {
         reply.bulk(name.as_bytes());
         reply.integer(more as i64 - less as i64);
@@ -220,78 +223,79 @@ fn malloc_stats(
 }
 
 /// DOCTOR gives no diagnosis below this usage.
-const LITTLE_BYTES: u64 = 5 << 20;
+const DOCTOR_USED_BYTES_MIN: u64 = 5 << 20;
 /// DOCTOR reports wasted memory only above this size.
-const REMARKABLE_BYTES: u64 = 10 << 20;
+const DOCTOR_WASTE_BYTES_MIN: u64 = 10 << 20;
 /// DOCTOR reports client buffers whose average size exceeds this.
-const CLIENT_BYTES: u64 = 200 << 10;
+const DOCTOR_CLIENT_BYTES_MAX: u64 = 200 << 10;
 
 fn doctor(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let node = NodeMemory::new(core, reports);
-    reply.verbatim("txt", diagnosis(&node, core.config().maxmemory).as_bytes());
+    reply.verbatim("txt", diagnose(&node, core.config().maxmemory).as_bytes());
 }
 
-fn diagnosis(node: &NodeMemory, maxmemory: u64) -> String {
-    if node.used < LITTLE_BYTES {
+fn diagnose(node: &NodeMemory, maxmemory: u64) -> String {
+    if node.used < DOCTOR_USED_BYTES_MIN {
         return "Hi Sam, this instance is empty or is using very little memory, my issues detector \
                 can't be used in these conditions. Please, leave for your mission on Earth and \
                 fill it with some data. The new Sam and I will be back to our programming as soon \
                 as I finished rebooting.\n"
             .to_owned();
     }
-    let mut found = String::new();
+    let mut issues = String::new();
     if node.peak * 2 > node.used * 3 {
-        found += " * Peak memory: In the past this instance used more than 150% the memory that is \
+        issues += " * Peak memory: In the past this instance used more than 150% the memory that is \
                   currently using. Memory of free extents is given back by itself; MEMORY PURGE \
                   gives back the last of it.\n\n";
     }
     let unused = node.resident.saturating_sub(node.used);
-    if node.resident * 10 > node.used * 14 && unused > REMARKABLE_BYTES {
-        found += " * High total RSS: This instance has a memory fragmentation and RSS overhead \
+    if node.resident * 10 > node.used * 14 && unused > DOCTOR_WASTE_BYTES_MIN {
+        issues += " * High total RSS: This instance has a memory fragmentation and RSS overhead \
                   greater than 1.4 (this means that the Resident Set Size of the process is much \
                   larger than the sum of the memory that its data takes). Try MEMORY PURGE; what \
                   is left is the heap of the C library.\n\n";
     }
     let (dead, live) = (node.usage.log_dead_bytes, node.usage.log_live_bytes);
-    if dead * 2 > live + dead && dead > REMARKABLE_BYTES {
-        found += " * Many dead records: More than half of the log is records that were overwritten \
+    if dead * 2 > live + dead && dead > DOCTOR_WASTE_BYTES_MIN {
+        issues += " * Many dead records: More than half of the log is records that were overwritten \
                   or deleted and are not compacted yet. A core that has time does so; if this \
                   lasts, the cores have none.\n\n";
     }
     if maxmemory > 0 && node.used > maxmemory {
-        found += " * Above maxmemory: This instance uses more memory than maxmemory allows. Keys \
+        issues += " * Above maxmemory: This instance uses more memory than maxmemory allows. Keys \
                   are evicted if maxmemory-policy allows it; otherwise commands that need memory \
                   are refused.\n\n";
     }
-    if node.clients > 0 && node.clients_bytes / node.clients > CLIENT_BYTES {
-        found += " * Big client buffers: The clients output buffers in this instance are greater \
+    if node.clients > 0 && node.clients_bytes / node.clients > DOCTOR_CLIENT_BYTES_MAX {
+        issues += " * Big client buffers: The clients output buffers in this instance are greater \
                   than 200K per client (on average). This may result from different causes, like \
                   clients reading slowly or not at all, or bugs in the client implementation. \
                   Please use the CLIENT LIST command in order to find them.\n\n";
     }
-    if found.is_empty() {
+    if issues.is_empty() {
         return "Hi Sam, I can't find any memory issue in your instance. I can only account for \
                 what occurs on this base.\n"
             .to_owned();
     }
     format!(
-        "Sam, I detected a few issues in this EagleDB instance memory implants:\n\n{found}I'm here \
+        "Sam, I detected a few issues in this EagleDB instance memory implants:\n\n{issues}I'm here \
          to keep you safe, Sam. I want to help you.\n"
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use eagle_resp::Value;
+    use eagle_resp::RespValue;
 
-    use super::{super::trial::Trial, *};
+    use super::{super::test_node::TestNode, *};
     use crate::config::Config;
 
-    fn figure(stats: &Value, name: &str) -> i64 {
-        let Value::Map(fields) = stats else { panic!("a map") };
-        let is_it = |field: &&(Value, Value)| field.0 == Value::Bulk(name.as_bytes().to_vec());
-        match fields.iter().find(is_it) {
-            Some((_, Value::Integer(value))) => *value,
+    fn integer_field(stats: &RespValue, name: &str) -> i64 {
+        let RespValue::Map(fields) = stats else { panic!("a map") };
+        let is_match =
+            |field: &&(RespValue, RespValue)| field.0 == RespValue::Bulk(name.as_bytes().to_vec());
+        match fields.iter().find(is_match) {
+            Some((_, RespValue::Integer(value))) => *value,
             other => panic!("{name}: {other:?}"),
         }
     }
@@ -300,33 +304,36 @@ mod tests {
     fn stats_are_those_of_the_whole_node() {
         // Keys are on two shards and in two databases. Each key's usage is at least its size, and
         // their sum is below the total.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         let value = "v".repeat(200);
         let mut usages = 0;
         for key in 0..100 {
-            trial.ask(one, &format!("SET key{key} {value}"));
-            let reply = trial.ask(other, &format!("MEMORY USAGE key{key} SAMPLES 0"));
+            fixture.call(one, &format!("SET key{key} {value}"));
+            let reply = fixture.call(other, &format!("MEMORY USAGE key{key} SAMPLES 0"));
             let usage: i64 = reply.trim_start_matches(':').trim().parse().expect("an integer");
             assert!((204..260).contains(&usage), "{usage}");
             usages += usage;
         }
-        trial.ask(one, "SELECT 3");
-        trial.ask(one, "SET key value");
-        trial.ask(one, "HELLO 3");
-        let reply = trial.ask(one, "MEMORY STATS");
-        let (stats, len) = Value::parse(reply.as_bytes()).expect("well-formed").expect("whole");
+        fixture.call(one, "SELECT 3");
+        fixture.call(one, "SET key value");
+        fixture.call(one, "HELLO 3");
+        let reply = fixture.call(one, "MEMORY STATS");
+        let (stats, len) = RespValue::parse(reply.as_bytes()).expect("well-formed").expect("whole");
         assert_eq!(len, reply.len(), "exactly one reply");
-        assert_eq!(figure(&stats, "keys.count"), 101);
+        assert_eq!(integer_field(&stats, "keys.count"), 101);
         let (used, overhead) =
-            (figure(&stats, "total.allocated"), figure(&stats, "overhead.total"));
-        assert_eq!(used - overhead, figure(&stats, "dataset.bytes"));
-        assert!(usages < used && used <= figure(&stats, "peak.allocated"), "{usages} of {used}");
-        let Value::Map(fields) = &stats else { panic!("a map") };
+            (integer_field(&stats, "total.allocated"), integer_field(&stats, "overhead.total"));
+        assert_eq!(used - overhead, integer_field(&stats, "dataset.bytes"));
+        assert!(
+            usages < used && used <= integer_field(&stats, "peak.allocated"),
+            "{usages} of {used}"
+        );
+        let RespValue::Map(fields) = &stats else { panic!("a map") };
         let databases: Vec<String> = fields
             .iter()
             .filter_map(|(name, _)| match name {
-                Value::Bulk(name) => {
+                RespValue::Bulk(name) => {
                     String::from_utf8(name.clone()).ok().filter(|name| name.starts_with("db."))
                 }
                 _ => None,
@@ -339,20 +346,22 @@ mod tests {
     #[test]
     fn purge_is_done_by_all_cores() {
         // Also checks that MALLOC-STATS returns text.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
-        assert_eq!(trial.ask(client, "MEMORY PURGE"), "+OK\r\n");
-        assert!(trial.ask(client, "MEMORY MALLOC-STATS").contains("\nheap: index="));
-        assert_eq!(trial.ask(client, "MEMORY USAGE nothing"), "$-1\r\n");
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
+        assert_eq!(fixture.call(client, "MEMORY PURGE"), "+OK\r\n");
+        assert!(fixture.call(client, "MEMORY MALLOC-STATS").contains("\nheap: index="));
+        assert_eq!(fixture.call(client, "MEMORY USAGE nothing"), "$-1\r\n");
     }
 
     #[test]
     fn the_doctor_names_what_is_wrong() {
         // Each issue is reported exactly when it applies.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
         assert!(
-            trial.ask(client, "MEMORY DOCTOR").contains("is empty or is using very little memory")
+            fixture
+                .call(client, "MEMORY DOCTOR")
+                .contains("is empty or is using very little memory")
         );
         let mut shard = eagle_shard::shard::Shard::new(eagle_shard::shard::ShardConfig::default())
             .expect("a shard");
@@ -367,8 +376,8 @@ mod tests {
             peak: 110 << 20,
             resident: 110 << 20,
         };
-        assert!(diagnosis(&healthy(), 0).starts_with("Hi Sam, I can't find any memory issue"));
-        for (node, maxmemory, words) in [
+        assert!(diagnose(&healthy(), 0).starts_with("Hi Sam, I can't find any memory issue"));
+        for (node, maxmemory, issue) in [
             (NodeMemory { peak: 151 << 20, ..healthy() }, 0, "Peak memory"),
             (NodeMemory { resident: 141 << 20, ..healthy() }, 0, "High total RSS"),
             (
@@ -379,8 +388,8 @@ mod tests {
             (healthy(), 99 << 20, "Above maxmemory"),
             (NodeMemory { clients_bytes: 11 * (200 << 10), ..healthy() }, 0, "Big client buffers"),
         ] {
-            let text = diagnosis(&node, maxmemory);
-            assert!(text.contains(words) && text.matches(" * ").count() == 1, "{words}: {text}");
+            let text = diagnose(&node, maxmemory);
+            assert!(text.contains(issue) && text.matches(" * ").count() == 1, "{issue}: {text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handlers of the node-level commands (PING, CLIENT, CONFIG, ...), one file per command family.
 //!
 //! Command metadata is in [`crate::table`]. A core receives the handlers as a list indexed by table
-//! row ([`runs`]), so lower layers do not depend on this module.
+//! row ([`handlers`]), so lower layers do not depend on this module.
 
 pub mod acl;
 pub mod channels;
@@ -22,60 +22,60 @@ pub mod lolwut;
 pub mod memory;
 pub mod modules;
 pub mod monitor;
-pub mod pausing;
+pub mod pause;
+pub mod persistence;
 pub mod replicas;
 pub mod replication;
-pub mod saving;
 pub mod scripting;
 mod search;
 pub mod server;
 pub mod slowlog;
 pub mod tracking;
 mod transactions;
-pub mod waiting;
+pub mod wait;
 
 #[cfg(test)]
 mod blocking;
 #[cfg(test)]
-mod later;
+mod redis8_tests;
+#[cfg(test)]
+mod test_node;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod trial;
 
-use crate::core::call::NodeRun;
+use crate::core::call::NodeHandler;
 use std::sync::LazyLock;
 
-use eagle_shard::spec::Run;
+use eagle_shard::spec::CommandRunner;
 
 use crate::table;
 
 /// The handlers of the node-level commands, one slice per family.
-const RUNS: [&[(&str, NodeRun)]; 24] = [
-    acl::RUNS,
-    connection::RUNS,
-    client::RUNS,
-    cluster::RUNS,
-    introspection::RUNS,
-    latency::RUNS,
-    config::RUNS,
-    debug::RUNS,
-    himport::RUNS,
-    hotkeys::RUNS,
-    memory::RUNS,
-    modules::RUNS,
-    monitor::RUNS,
-    saving::RUNS,
-    server::RUNS,
-    slowlog::RUNS,
-    transactions::RUNS,
-    channels::RUNS,
-    replicas::RUNS,
-    replication::RUNS,
-    scripting::RUNS,
-    search::RUNS,
-    functions::RUNS,
-    waiting::RUNS,
+const HANDLERS: [&[(&str, NodeHandler)]; 24] = [
+    acl::HANDLERS,
+    connection::HANDLERS,
+    client::HANDLERS,
+    cluster::HANDLERS,
+    introspection::HANDLERS,
+    latency::HANDLERS,
+    config::HANDLERS,
+    debug::HANDLERS,
+    himport::HANDLERS,
+    hotkeys::HANDLERS,
+    memory::HANDLERS,
+    modules::HANDLERS,
+    monitor::HANDLERS,
+    persistence::HANDLERS,
+    server::HANDLERS,
+    slowlog::HANDLERS,
+    transactions::HANDLERS,
+    channels::HANDLERS,
+    replicas::HANDLERS,
+    replication::HANDLERS,
+    scripting::HANDLERS,
+    search::HANDLERS,
+    functions::HANDLERS,
+    wait::HANDLERS,
 ];
 
 /// The handler of each command, by [`table::Row::index`]. `None` for commands that only shards
@@ -84,16 +84,17 @@ const RUNS: [&[(&str, NodeRun)]; 24] = [
 /// # Panics
 /// If a node-level command has no handler.
 #[must_use]
-pub fn runs() -> &'static [Option<NodeRun>] {
-    static ALL: LazyLock<Vec<Option<NodeRun>>> = LazyLock::new(|| {
+pub fn handlers() -> &'static [Option<NodeHandler>] {
+    static ALL: LazyLock<Vec<Option<NodeHandler>>> = LazyLock::new(|| {
         let run = |name: &str| {
-            RUNS.into_iter().flatten().find(|(known, _)| *known == name).map(|(_, run)| *run)
+            HANDLERS.into_iter().flatten().find(|(known, _)| *known == name).map(|(_, run)| *run)
         };
         let mut all = vec![None; table::row_count()];
         for row in table::all_rows() {
             let found = run(row.spec.name);
             assert_eq!(
-                matches!(row.spec.run, Run::Node) || matches!(found, Some(NodeRun::Fields)),
+                matches!(row.spec.run, CommandRunner::Node)
+                    || matches!(found, Some(NodeHandler::HashImport)),
                 found.is_some(),
                 "handler mismatch for {}",
                 row.spec.name

@@ -3,41 +3,41 @@
 
 use std::fmt::Write as _;
 
-use eagle_shard::{command::args::is, error::Error, spec::Group};
+use eagle_shard::{command::args::is, error::Error, spec::CommandGroup};
 
-use super::info::NodeFigures;
+use super::info::InfoContext;
 use crate::core::{
     Core,
-    call::{NodeCall, NodeRun, help as write_help},
+    call::{NodeCall, NodeHandler, reply_help as write_help},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] =
-    &[("module|help", NodeRun::Here(help)), ("module|list", NodeRun::Here(list))];
+pub(super) const HANDLERS: &[(&str, NodeHandler)] =
+    &[("module|help", NodeHandler::Local(help)), ("module|list", NodeHandler::Local(list))];
 
 const HELP: &[&str] = &["LIST", "    Return a list of loaded modules."];
 
 /// A Redis module whose commands are built in.
-struct Module {
+struct BuiltinModule {
     name: &'static str,
     /// The module version whose replies the built-in commands match.
     version: u32,
-    group: Group,
+    group: CommandGroup,
 }
 
-const MODULES: &[Module] = &[
-    Module { name: "ReJSON", version: 80_200, group: Group::Json },
-    Module { name: "bf", version: 80_200, group: Group::Bloom },
-    Module { name: "search", version: 21_005, group: Group::Search },
+const MODULES: &[BuiltinModule] = &[
+    BuiltinModule { name: "ReJSON", version: 80_200, group: CommandGroup::Json },
+    BuiltinModule { name: "bf", version: 80_200, group: CommandGroup::Bloom },
+    BuiltinModule { name: "search", version: 21_005, group: CommandGroup::Search },
 ];
 
 /// The command group of the module with this name.
-pub(super) fn group_of(name: &[u8]) -> Option<Group> {
+pub(super) fn group_of(name: &[u8]) -> Option<CommandGroup> {
     MODULES.iter().find(|module| is(name, module.name)).map(|module| module.group)
 }
 
 /// Writes the `INFO modules` section.
-pub(super) fn describe(_: &NodeFigures<'_>, text: &mut String) {
-    for Module { name, version, .. } in MODULES {
+pub(super) fn write_info(_: &InfoContext<'_>, text: &mut String) {
+    for BuiltinModule { name, version, .. } in MODULES {
         let _ = write!(
             text,
             "module:name={name},ver={version},api=1,filters=0,usedby=[],using=[],\
@@ -54,7 +54,7 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let reply = &mut call.reply;
     reply.array(MODULES.len());
-    for Module { name, version, .. } in MODULES {
+    for BuiltinModule { name, version, .. } in MODULES {
         reply.map(4);
         reply.bulk(b"name");
         reply.bulk(name.as_bytes());
@@ -70,20 +70,20 @@ fn list(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
-    fn what_is_built_in_is_told_as_modules() {
+    fn builtin_features_are_listed_as_modules() {
         // Clients query the modules before they use their commands.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        let mut ask = |request: &str| trial.ask(client, request);
-        assert!(ask("MODULE LIST").starts_with(
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        let mut send = |request: &str| fixture.call(client, request);
+        assert!(send("MODULE LIST").starts_with(
             "*3\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80200\r\n$4\r\npath\r\n$0\r\n\r\n\
              $4\r\nargs\r\n*0\r\n"
         ));
-        assert!(ask("INFO modules").contains("module:name=bf,ver=80200,api=1,"));
-        assert!(ask("COMMAND LIST FILTERBY MODULE rejson").contains("$9\r\njson.mget\r\n"));
+        assert!(send("INFO modules").contains("module:name=bf,ver=80200,api=1,"));
+        assert!(send("COMMAND LIST FILTERBY MODULE rejson").contains("$9\r\njson.mget\r\n"));
     }
 }

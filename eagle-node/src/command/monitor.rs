@@ -6,22 +6,23 @@ use eagle_shard::error::Error;
 
 use crate::core::{
     Core,
-    call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
+    call::{CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[("monitor", NodeRun::Every { begin, each, merge })];
+pub(super) const HANDLERS: &[(&str, NodeHandler)] =
+    &[("monitor", NodeHandler::AllCores { begin, per_core, merge })];
 
 /// A client that is already monitoring gets no reply, as in Redis.
-fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.session.keys_are_locked() {
         return Err(Error::Line("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
-    Ok(if core.watch(call.session) { Begin::FanOut } else { Begin::Replied })
+    Ok(if core.add_monitor(call.session) { StartOutcome::FanOut } else { StartOutcome::Replied })
 }
 
-fn each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.look_for_watchers();
-    CoreReport { core: core.id(), part: Report::Done }
+fn per_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    core.refresh_monitor_cores();
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 fn merge(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -30,21 +31,21 @@ fn merge(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
-    use crate::config::{Allowed, Config};
+    use super::super::test_node::TestNode;
+    use crate::config::{AllowedClients, Config};
 
     #[test]
     fn commands_of_all_cores_are_shown() {
         // Each core has a monitor, and clients of both cores use keys of both. A monitor sees its
         // own commands, but no admin commands, rejected commands or passwords. Monitoring ends on
         // RESET or disconnect.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
-        let (near, far) = (trial.connect(0), trial.connect(1));
-        trial.ask(one, "SET unseen v");
-        assert_eq!(trial.ask(near, "MONITOR"), "+OK\r\n");
-        assert_eq!(trial.ask(far, "MONITOR"), "+OK\r\n");
-        assert_eq!(trial.ask(near, "MONITOR"), "");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
+        let (local_monitor, remote_monitor) = (fixture.connect(0), fixture.connect(1));
+        fixture.call(one, "SET unseen v");
+        assert_eq!(fixture.call(local_monitor, "MONITOR"), "+OK\r\n");
+        assert_eq!(fixture.call(remote_monitor, "MONITOR"), "+OK\r\n");
+        assert_eq!(fixture.call(local_monitor, "MONITOR"), "");
         for request in [
             "SET a 1",
             "SET b 2",
@@ -55,12 +56,12 @@ mod tests {
             "INCR nonumber\"",
             "SELECT 3",
         ] {
-            trial.ask(one, request);
+            fixture.call(one, request);
         }
-        trial.ask(other, "AUTH default secret");
-        trial.ask(far, "PING");
-        let line = |db: u16, port: u16, words: &str| {
-            format!("+1700000000.123456 [{db} 127.0.0.1:{port}] {words}\r\n")
+        fixture.call(other, "AUTH default secret");
+        fixture.call(remote_monitor, "PING");
+        let line = |db: u16, port: u16, args: &str| {
+            format!("+1700000000.123456 [{db} 127.0.0.1:{port}] {args}\r\n")
         };
         let expected = [
             line(0, 50000, r#""SET" "a" "1""#),
@@ -71,54 +72,60 @@ mod tests {
             line(0, 50001, r#""AUTH" "(redacted)" "(redacted)""#),
             line(0, 50003, r#""PING""#),
         ];
-        assert_eq!(trial.read(near), expected.concat());
+        assert_eq!(fixture.read(local_monitor), expected.concat());
         // The reply to its own command was already read, along with the earlier lines.
-        assert_eq!(trial.ask(far, "PING"), "+PONG\r\n".to_owned() + &line(0, 50003, r#""PING""#));
-        trial.read(near);
-        assert!(trial.ask(one, "CLIENT LIST").matches(" flags=O ").count() == 2);
-        assert_eq!(trial.ask(near, "RESET"), "+RESET\r\n");
-        trial.ask(other, "PING");
-        assert_eq!(trial.read(near), "");
-        assert_eq!(trial.read(far).lines().count(), 2, "the reset, then the ping");
-        trial.ask(far, "QUIT");
-        trial.ask(one, "PING");
-        assert!(trial.is_closed(far) && !trial.ask(one, "CLIENT LIST").contains(" flags=O "));
+        assert_eq!(
+            fixture.call(remote_monitor, "PING"),
+            "+PONG\r\n".to_owned() + &line(0, 50003, r#""PING""#)
+        );
+        fixture.read(local_monitor);
+        assert!(fixture.call(one, "CLIENT LIST").matches(" flags=O ").count() == 2);
+        assert_eq!(fixture.call(local_monitor, "RESET"), "+RESET\r\n");
+        fixture.call(other, "PING");
+        assert_eq!(fixture.read(local_monitor), "");
+        assert_eq!(fixture.read(remote_monitor).lines().count(), 2, "the reset, then the ping");
+        fixture.call(remote_monitor, "QUIT");
+        fixture.call(one, "PING");
+        assert!(
+            fixture.is_closed(remote_monitor)
+                && !fixture.call(one, "CLIENT LIST").contains(" flags=O ")
+        );
     }
 
     #[test]
-    fn what_a_command_does_step_by_step_is_not_shown() {
+    fn internal_steps_of_a_command_are_not_shown() {
         // MIGRATE reads keys through an internal thread. A primary is shown with an address and a
         // port, like a client, because redis-py splits the two.
-        let mut trial = Trial::new(2, Config::default());
-        let watcher = trial.connect(0);
-        assert_eq!(trial.ask(watcher, "MONITOR"), "+OK\r\n");
-        let (follower, helper) = (trial.enter(1), trial.help(1));
-        trial.ask(follower, "SET a 1");
-        trial.ask(helper, "DEL a");
+        let mut fixture = TestNode::new(2, Config::default());
+        let monitor = fixture.connect(0);
+        assert_eq!(fixture.call(monitor, "MONITOR"), "+OK\r\n");
+        let (primary, helper) = (fixture.connect_internal(1), fixture.connect_helper(1));
+        fixture.call(primary, "SET a 1");
+        fixture.call(helper, "DEL a");
         let shown = "+1700000000.123456 [0 node:0] \"SET\" \"a\" \"1\"\r\n";
-        assert_eq!(trial.read(watcher), shown);
+        assert_eq!(fixture.read(monitor), shown);
     }
 
     #[test]
-    fn a_script_that_begins_again_is_shown_once() {
+    fn a_restarted_script_is_shown_once() {
         // The script reads declared and undeclared keys, both standalone and in a transaction.
         let script = "redis.call('get', KEYS[1]) redis.call('get', 'b') return redis.call('get', \
                       'undeclared')";
-        let words = ["EVAL", script, "1", "a"];
-        let eval: eagle_resp::OwnedArgs = words.iter().map(|word| word.as_bytes()).collect();
+        let args = ["EVAL", script, "1", "a"];
+        let eval: eagle_resp::OwnedArgs = args.iter().map(|arg| arg.as_bytes()).collect();
         for cores in 1..4 {
             for is_transaction in [false, true] {
-                let mut trial = Trial::new(cores, Config::default());
-                let (client, watcher) = (trial.connect(0), trial.connect(0));
-                trial.ask(watcher, "MONITOR");
+                let mut fixture = TestNode::new(cores, Config::default());
+                let (client, monitor) = (fixture.connect(0), fixture.connect(0));
+                fixture.call(monitor, "MONITOR");
                 if is_transaction {
-                    trial.ask(client, "MULTI");
+                    fixture.call(client, "MULTI");
                 }
-                trial.request(client, eval.as_args());
+                fixture.request(client, eval.as_args());
                 if is_transaction {
-                    trial.ask(client, "EXEC");
+                    fixture.call(client, "EXEC");
                 }
-                let shown = trial.read(watcher);
+                let shown = fixture.read(monitor);
                 let calls: Vec<&str> =
                     shown.lines().filter_map(|line| line.split("lua] ").nth(1)).collect();
                 let expected = [r#""get" "a""#, r#""get" "b""#, r#""get" "undeclared""#];
@@ -129,59 +136,62 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_no_replies_is_shown_nothing() {
+    fn a_monitor_with_replies_off_sees_nothing() {
         // Matches redis-server 7.0.15 and Valkey 8.1.
-        let mut trial = Trial::new(2, Config::default());
-        let (client, watcher) = (trial.connect(0), trial.connect(1));
-        trial.ask(watcher, "MONITOR");
-        trial.ask(watcher, "CLIENT REPLY OFF");
-        trial.ask(client, "SET a 1");
-        assert_eq!(trial.read(watcher), "");
-        assert!(trial.ask(watcher, "CLIENT REPLY ON").starts_with("+OK\r\n"));
-        trial.read(watcher);
-        trial.ask(client, "SET a 2");
-        assert!(trial.read(watcher).contains(r#""SET" "a" "2""#));
-        trial.ask(watcher, "CLIENT REPLY SKIP");
-        trial.ask(client, "SET a 3");
-        assert!(!trial.read(watcher).contains(r#""SET" "a" "3""#));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (client, monitor) = (fixture.connect(0), fixture.connect(1));
+        fixture.call(monitor, "MONITOR");
+        fixture.call(monitor, "CLIENT REPLY OFF");
+        fixture.call(client, "SET a 1");
+        assert_eq!(fixture.read(monitor), "");
+        assert!(fixture.call(monitor, "CLIENT REPLY ON").starts_with("+OK\r\n"));
+        fixture.read(monitor);
+        fixture.call(client, "SET a 2");
+        assert!(fixture.read(monitor).contains(r#""SET" "a" "2""#));
+        fixture.call(monitor, "CLIENT REPLY SKIP");
+        fixture.call(client, "SET a 3");
+        assert!(!fixture.read(monitor).contains(r#""SET" "a" "3""#));
     }
 
     #[test]
-    fn a_watcher_is_never_idle() {
+    fn a_monitor_never_times_out() {
         // Other clients are closed after `timeout` seconds, except during `DEBUG PAUSE-CRON`.
-        let config = Config { enable_debug_command: Allowed::Local, ..Config::default() };
-        let mut trial = Trial::new(2, config.with(&[(b"timeout", b"5")], true).unwrap());
-        let (watcher, idle, active) = (trial.connect(0), trial.connect(1), trial.connect(0));
-        assert_eq!(trial.ask(watcher, "MONITOR"), "+OK\r\n");
-        let pass = |trial: &mut Trial| {
+        let config = Config { enable_debug_command: AllowedClients::Local, ..Config::default() };
+        let mut fixture =
+            TestNode::new(2, config.with_changes(&[(b"timeout", b"5")], true).unwrap());
+        let (monitor, idle, active) = (fixture.connect(0), fixture.connect(1), fixture.connect(0));
+        assert_eq!(fixture.call(monitor, "MONITOR"), "+OK\r\n");
+        let pass = |fixture: &mut TestNode| {
             for _ in 0..20 {
-                trial.advance(1000);
-                trial.tick();
-                trial.ask(active, "PING");
+                fixture.advance(1000);
+                fixture.tick();
+                fixture.call(active, "PING");
             }
         };
-        trial.ask(active, "DEBUG PAUSE-CRON 1");
-        pass(&mut trial);
-        assert!(!trial.is_closed(idle));
-        trial.ask(active, "DEBUG PAUSE-CRON 0");
-        pass(&mut trial);
-        assert!(trial.is_closed(idle) && !trial.is_closed(watcher) && !trial.is_closed(active));
+        fixture.call(active, "DEBUG PAUSE-CRON 1");
+        pass(&mut fixture);
+        assert!(!fixture.is_closed(idle));
+        fixture.call(active, "DEBUG PAUSE-CRON 0");
+        pass(&mut fixture);
+        assert!(
+            fixture.is_closed(idle) && !fixture.is_closed(monitor) && !fixture.is_closed(active)
+        );
     }
 
     #[test]
-    fn who_does_not_read_is_cut_off() {
+    fn a_slow_monitor_is_disconnected() {
         // The pub/sub output buffer limit applies, and the monitored client is unaffected. (The
         // test node drains all output at once, so the test needs a single line above the limit.)
         let config = Config::default()
-            .with(&[(b"client-output-buffer-limit", b"pubsub 1000 0 0")], true)
+            .with_changes(&[(b"client-output-buffer-limit", b"pubsub 1000 0 0")], true)
             .unwrap();
-        let mut trial = Trial::new(2, config);
-        let (client, watcher) = (trial.connect(0), trial.connect(1));
-        assert_eq!(trial.ask(watcher, "MONITOR"), "+OK\r\n");
-        assert_eq!(trial.ask(client, &format!("SET a {}", "x".repeat(900))), "+OK\r\n");
-        assert!(!trial.is_closed(watcher));
-        assert_eq!(trial.ask(client, &format!("SET a {}", "x".repeat(1000))), "+OK\r\n");
-        assert!(trial.is_closed(watcher));
-        assert_eq!(trial.ask(client, "PING"), "+PONG\r\n");
+        let mut fixture = TestNode::new(2, config);
+        let (client, monitor) = (fixture.connect(0), fixture.connect(1));
+        assert_eq!(fixture.call(monitor, "MONITOR"), "+OK\r\n");
+        assert_eq!(fixture.call(client, &format!("SET a {}", "x".repeat(900))), "+OK\r\n");
+        assert!(!fixture.is_closed(monitor));
+        assert_eq!(fixture.call(client, &format!("SET a {}", "x".repeat(1000))), "+OK\r\n");
+        assert!(fixture.is_closed(monitor));
+        assert_eq!(fixture.call(client, "PING"), "+PONG\r\n");
     }
 }

@@ -13,44 +13,57 @@ use crate::{
     config::Config,
     core::{
         Core,
-        call::{Begin, NodeCall, NodeRun, follow, merge_ok},
-        jobs::Task,
+        call::{NodeCall, NodeHandler, StartOutcome, merge_ok, reload_config_on_core},
+        jobs::JobTask,
     },
-    shared::replication::{failover::FailoverRequest, replicas::Replica},
+    shared::replication::{failover::FailoverRequest, replicas::ReplicaStatus},
 };
 
-const REPLICAOF: NodeRun = NodeRun::Every { begin: replicaof, each: follow, merge: merge_ok };
+const REPLICAOF: NodeHandler =
+    NodeHandler::AllCores { begin: replicaof, per_core: reload_config_on_core, merge: merge_ok };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("failover", NodeRun::Every { begin: failover, each: follow, merge: merge_ok }),
-    ("migrate", NodeRun::Every { begin: migrate, each: follow, merge: merge_ok }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    (
+        "failover",
+        NodeHandler::AllCores { begin: failover, per_core: reload_config_on_core, merge: merge_ok },
+    ),
+    (
+        "migrate",
+        NodeHandler::AllCores { begin: migrate, per_core: reload_config_on_core, merge: merge_ok },
+    ),
     ("replicaof", REPLICAOF),
-    ("role", NodeRun::Here(role)),
+    ("role", NodeHandler::Local(role)),
     ("slaveof", REPLICAOF),
 ];
 
-fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    if core.shared().following.failover.is_active() {
+fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if core.shared().primary_link.failover.is_active() {
         return Err(Error::Line("ERR REPLICAOF not allowed while failing over."));
     }
-    let is_later = call.session.has_locked_keys();
+    let is_deferred = call.session.has_locked_keys();
     let (host, port) = (&call.args[1], &call.args[2]);
     if is(host, "NO") && is(port, "ONE") {
-        let task = Task::Follow { of: String::new(), is_later };
-        return Ok(Begin::BackgroundJob(task, log_followed));
+        let task = JobTask::ReplicaOf { primary: String::new(), is_deferred };
+        return Ok(StartOutcome::BackgroundJob(task, log_replicaof));
     }
     let port =
         number::parse_i64(port).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
-    let of = std::str::from_utf8(host).ok().zip(port).map(|(host, port)| format!("{host} {port}"));
-    let of = of.ok_or(Error::Line("ERR Invalid master port"))?;
-    if core.config().replica.of == of && !core.shared().following.is_backing_off() {
+    let primary_address =
+        std::str::from_utf8(host).ok().zip(port).map(|(host, port)| format!("{host} {port}"));
+    let primary_address = primary_address.ok_or(Error::Line("ERR Invalid master port"))?;
+    if core.config().replica.primary == primary_address
+        && !core.shared().primary_link.is_backing_off()
+    {
         call.reply.simple("OK Already connected to specified master");
-        return Ok(Begin::Replied);
+        return Ok(StartOutcome::Replied);
     }
-    Ok(Begin::BackgroundJob(Task::Follow { of, is_later }, log_followed))
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::ReplicaOf { primary: primary_address, is_deferred },
+        log_replicaof,
+    ))
 }
 
-fn log_followed(_: &Config, args: Args<'_>) {
+fn log_replicaof(_: &Config, args: Args<'_>) {
     let [host, port] = [1, 2].map(|at| String::from_utf8_lossy(&args[at]).into_owned());
     if host.eq_ignore_ascii_case("no") && port.eq_ignore_ascii_case("one") {
         tracing::info!("a client stopped replication: this server is now a primary");
@@ -62,38 +75,41 @@ fn log_followed(_: &Config, args: Args<'_>) {
     }
 }
 
-fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    let is_active = core.shared().following.failover.is_active();
-    let is_later = call.session.has_locked_keys();
+fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let is_active = core.shared().primary_link.failover.is_active();
+    let is_deferred = call.session.has_locked_keys();
     if call.args.len() == 2 && is(&call.args[1], "ABORT") {
         if !is_active {
             return Err(Error::Line("ERR No failover in progress."));
         }
-        return Ok(Begin::BackgroundJob(Task::Failover { request: None, is_later }, |_, _| {}));
+        return Ok(StartOutcome::BackgroundJob(
+            JobTask::Failover { request: None, is_deferred },
+            |_, _| {},
+        ));
     }
     let request = parse_failover(call.args)?;
-    let all = core.shared().replicas.all();
-    let is_target = |replica: &&Replica| {
+    let replicas = core.shared().replicas.status();
+    let is_target = |replica: &&ReplicaStatus| {
         let target = request.target.as_ref();
         target
             .is_some_and(|(ip, port)| replica.ip.eq_ignore_ascii_case(ip) && replica.port == *port)
     };
-    let line = match all.1.iter().rfind(is_target) {
+    let line = match replicas.1.iter().rfind(is_target) {
         _ if is_active => "ERR FAILOVER already in progress.",
-        _ if !core.config().replica.of.is_empty() => {
+        _ if !core.config().replica.primary.is_empty() => {
             "ERR FAILOVER is not valid when server is a replica."
         }
-        _ if all.1.is_empty() => "ERR FAILOVER requires connected replicas.",
+        _ if replicas.1.is_empty() => "ERR FAILOVER requires connected replicas.",
         _ if request.is_forced && (request.timeout.is_none() || request.target.is_none()) => {
             "ERR FAILOVER with force option requires both a timeout and target HOST and IP."
         }
-        None | Some(Replica { port: 0, .. }) if request.target.is_some() => {
+        None | Some(ReplicaStatus { port: 0, .. }) if request.target.is_some() => {
             "ERR FAILOVER target HOST and PORT is not a replica."
         }
         Some(target) if target.state != "online" => "ERR FAILOVER target replica is not online.",
         _ => {
-            let task = Task::Failover { request: Some(request), is_later };
-            return Ok(Begin::BackgroundJob(task, |_, _| {
+            let task = JobTask::Failover { request: Some(request), is_deferred };
+            return Ok(StartOutcome::BackgroundJob(task, |_, _| {
                 tracing::info!("a client started a FAILOVER");
             }));
         }
@@ -102,15 +118,15 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
 }
 
 fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
-    let (mut request, mut words) = (FailoverRequest::default(), args.iter().skip(1));
-    while let Some(option) = words.next() {
+    let (mut request, mut args) = (FailoverRequest::default(), args.iter().skip(1));
+    while let Some(option) = args.next() {
         if is(option, "TIMEOUT") && request.timeout.is_none() {
-            let ms = integer(words.next().ok_or(Error::Syntax)?)?;
+            let ms = integer(args.next().ok_or(Error::Syntax)?)?;
             let ms = u64::try_from(ms).ok().filter(|ms| *ms > 0);
             let ms = ms.ok_or(Error::Line("ERR FAILOVER timeout must be greater than 0"))?;
             request.timeout = Some(Duration::from_millis(ms));
         } else if is(option, "TO") && request.target.is_none() {
-            let (host, port) = words.next().zip(words.next()).ok_or(Error::Syntax)?;
+            let (host, port) = args.next().zip(args.next()).ok_or(Error::Syntax)?;
             // No replica that can be promoted has port 0.
             let port = u16::try_from(integer(port)?).unwrap_or(0);
             request.target = Some((String::from_utf8_lossy(host).into_owned(), port));
@@ -126,9 +142,10 @@ fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
 fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let config = core.config().clone();
     let reply = &mut call.reply;
-    let Some((host, port)) = config.replica.of.split_once(' ') else {
-        let all = core.shared().replicas.all();
-        let online: Vec<_> = all.1.iter().filter(|replica| replica.state == "online").collect();
+    let Some((host, port)) = config.replica.primary.split_once(' ') else {
+        let replicas = core.shared().replicas.status();
+        let online: Vec<_> =
+            replicas.1.iter().filter(|replica| replica.state == "online").collect();
         reply.array(3);
         reply.bulk(b"master");
         reply.integer(core.shared().replicas.offset() as i64);
@@ -141,8 +158,8 @@ fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         }
         return Ok(());
     };
-    let link = core.shared().following.link();
-    let state = match (link.is_up, link.is_copying) {
+    let link = core.shared().primary_link.status();
+    let state = match (link.is_up, link.is_syncing) {
         (true, _) => "connected",
         (false, true) => "sync",
         (false, false) => "connect",
@@ -156,120 +173,120 @@ fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if !call.session.keys_are_locked() {
-        return Ok(Begin::Lock);
+        return Ok(StartOutcome::Lock);
     }
-    let words: OwnedArgs = call.args.iter().collect();
-    let task = Task::Migrate { words, database: call.session.db, moved: Default::default() };
-    Ok(Begin::BackgroundJob(task, |_, _| {}))
+    let args: OwnedArgs = call.args.iter().collect();
+    let task = JobTask::Migrate { args, database: call.session.db, migrated: Default::default() };
+    Ok(StartOutcome::BackgroundJob(task, |_, _| {}))
 }
 
 #[cfg(test)]
 mod tests {
     use eagle_resp::OwnedArgs;
 
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
-    fn a_writable_replica_removes_what_its_clients_have_written() {
+    fn a_writable_replica_expires_keys_written_by_its_clients() {
         // Such keys are deleted when they expire. Keys from the primary remain until the primary
         // deletes them.
-        let mut trial = Trial::new(2, Config::default());
-        let (client, primary) = (trial.connect(0), trial.enter(0));
-        trial.ask(client, "CONFIG SET replica-read-only no");
-        trial.ask(client, "REPLICAOF 127.0.0.1 1");
+        let mut fixture = TestNode::new(2, Config::default());
+        let (client, primary) = (fixture.connect(0), fixture.connect_internal(0));
+        fixture.call(client, "CONFIG SET replica-read-only no");
+        fixture.call(client, "REPLICAOF 127.0.0.1 1");
         for key in ["a", "b"] {
-            trial.ask(client, &format!("SET {key} 1 PX 100"));
-            trial.ask(primary, &format!("SET {key}{key} 1 PX 100"));
-            trial.ask(client, &format!("SET {key}1 1 PX 100"));
-            trial.ask(client, &format!("PERSIST {key}1"));
-            trial.ask(client, &format!("SET {key}2 1 PX 100"));
-            trial.ask(client, &format!("PEXPIRE {key}2 100000"));
+            fixture.call(client, &format!("SET {key} 1 PX 100"));
+            fixture.call(primary, &format!("SET {key}{key} 1 PX 100"));
+            fixture.call(client, &format!("SET {key}1 1 PX 100"));
+            fixture.call(client, &format!("PERSIST {key}1"));
+            fixture.call(client, &format!("SET {key}2 1 PX 100"));
+            fixture.call(client, &format!("PEXPIRE {key}2 100000"));
         }
-        trial.advance(200);
-        trial.tick();
-        assert_eq!(trial.ask(client, "DBSIZE"), ":6\r\n");
-        assert_eq!(trial.ask(client, "EXISTS a b aa bb a1 b1 a2 b2"), ":4\r\n");
-        assert_eq!(trial.ask(primary, "DEL aa bb"), ":2\r\n");
-        trial.ask(client, "REPLICAOF NO ONE");
-        trial.advance(100_000);
-        trial.tick();
-        assert_eq!(trial.ask(client, "DBSIZE"), ":2\r\n");
+        fixture.advance(200);
+        fixture.tick();
+        assert_eq!(fixture.call(client, "DBSIZE"), ":6\r\n");
+        assert_eq!(fixture.call(client, "EXISTS a b aa bb a1 b1 a2 b2"), ":4\r\n");
+        assert_eq!(fixture.call(primary, "DEL aa bb"), ":2\r\n");
+        fixture.call(client, "REPLICAOF NO ONE");
+        fixture.advance(100_000);
+        fixture.tick();
+        assert_eq!(fixture.call(client, "DBSIZE"), ":2\r\n");
     }
 
     #[test]
-    fn a_replica_names_its_primary_to_clients_that_want_that() {
+    fn a_replica_redirects_clients_with_capa_redirect() {
         // Recorded from Valkey 8.1.8: writes are redirected, and reads too until READONLY. Other
         // clients are served as usual.
-        const TO: &str = "-REDIRECT 127.0.0.1:1\r\n";
+        const REDIRECT: &str = "-REDIRECT 127.0.0.1:1\r\n";
         const OK: &str = "+OK\r\n";
-        const SPOILT: &str = "-EXECABORT Transaction discarded because of previous errors.\r\n";
+        const ABORTED: &str = "-EXECABORT Transaction discarded because of previous errors.\r\n";
         for cores in 1..3 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (client, other) = (trial.connect(0), trial.connect(0));
-            assert_eq!(trial.ask(client, "CLIENT CAPA other redirect"), OK);
-            assert_eq!(trial.ask(client, "SET a 1"), OK);
-            trial.ask(client, "MULTI");
-            trial.ask(client, "SET a 2");
-            trial.ask(other, "REPLICAOF 127.0.0.1 1");
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (client, other) = (fixture.connect(0), fixture.connect(0));
+            assert_eq!(fixture.call(client, "CLIENT CAPA other redirect"), OK);
+            assert_eq!(fixture.call(client, "SET a 1"), OK);
+            fixture.call(client, "MULTI");
+            fixture.call(client, "SET a 2");
+            fixture.call(other, "REPLICAOF 127.0.0.1 1");
             for (request, reply) in [
-                ("EXEC", TO),
+                ("EXEC", REDIRECT),
                 ("EXEC", "-ERR EXEC without MULTI\r\n"),
-                ("GET a", TO),
-                ("SET a 1", TO),
+                ("GET a", REDIRECT),
+                ("SET a 1", REDIRECT),
                 ("PING", "+PONG\r\n"),
                 ("MULTI", OK),
-                ("GET a", TO),
-                ("EXEC", SPOILT),
+                ("GET a", REDIRECT),
+                ("EXEC", ABORTED),
                 ("READONLY", OK),
                 ("GET a", "$1\r\n1\r\n"),
-                ("SET a 1", TO),
+                ("SET a 1", REDIRECT),
                 ("READWRITE", OK),
-                ("GET a", TO),
+                ("GET a", REDIRECT),
                 ("READONLY", OK),
                 ("RESET", "+RESET\r\n"),
-                ("DBSIZE", TO),
+                ("DBSIZE", REDIRECT),
             ] {
-                assert_eq!(trial.ask(client, request), reply, "{request} on {cores}");
+                assert_eq!(fixture.call(client, request), reply, "{request} on {cores}");
             }
-            assert_eq!(trial.ask(other, "GET a"), "$1\r\n1\r\n");
-            assert!(trial.ask(other, "SET a 1").starts_with("-READONLY "));
-            assert!(trial.ask(other, "READONLY").contains("cluster support disabled"));
-            trial.ask(other, "REPLICAOF NO ONE");
-            assert_eq!(trial.ask(client, "GET a"), "$1\r\n1\r\n", "it is a primary again");
+            assert_eq!(fixture.call(other, "GET a"), "$1\r\n1\r\n");
+            assert!(fixture.call(other, "SET a 1").starts_with("-READONLY "));
+            assert!(fixture.call(other, "READONLY").contains("cluster support disabled"));
+            fixture.call(other, "REPLICAOF NO ONE");
+            assert_eq!(fixture.call(client, "GET a"), "$1\r\n1\r\n", "it is a primary again");
         }
     }
 
     #[test]
-    fn what_began_on_a_primary_ends_as_on_a_primary() {
+    fn a_running_script_keeps_writing_after_demotion() {
         // A script that has written may keep writing when its server becomes a replica; otherwise
         // it would be half applied. Later transactions and scripts are rejected.
         const READONLY: &str = "READONLY You can't write against a read only replica.";
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (runner, operator) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
-            let queued = trial.connect(0);
-            trial.ask(queued, "MULTI");
-            trial.ask(queued, "SET other 1");
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (runner, operator) = (fixture.connect(0), fixture.connect(usize::from(cores - 1)));
+            let queued = fixture.connect(0);
+            fixture.call(queued, "MULTI");
+            fixture.call(queued, "SET other 1");
             let source = "redis.call('set', KEYS[1], 1) for i = 1, 5000000 do end \
                           return redis.call('del', KEYS[1])";
             let script: OwnedArgs =
                 [b"EVAL", source.as_bytes(), b"1", b"mark"].into_iter().collect();
-            assert_eq!(trial.request(runner, script.as_args()), "", "it pauses");
-            trial.ask(operator, "REPLICAOF 127.0.0.1 1");
+            assert_eq!(fixture.request(runner, script.as_args()), "", "it pauses");
+            fixture.call(operator, "REPLICAOF 127.0.0.1 1");
             let mut reply = String::new();
             while reply.is_empty() {
-                trial.tick();
-                reply = trial.read(runner);
+                fixture.tick();
+                reply = fixture.read(runner);
             }
             assert_eq!(reply, ":1\r\n", "on {cores}");
-            assert_eq!(trial.ask(operator, "EXISTS mark"), ":0\r\n", "on {cores}");
-            let reply = trial.ask(queued, "EXEC");
-            let refusal = format!("-EXECABORT Transaction discarded because of: {READONLY}\r\n");
-            assert_eq!(reply, refusal, "on {cores}");
-            assert!(trial.request(runner, script.as_args()).starts_with("-READONLY "));
+            assert_eq!(fixture.call(operator, "EXISTS mark"), ":0\r\n", "on {cores}");
+            let reply = fixture.call(queued, "EXEC");
+            let rejection = format!("-EXECABORT Transaction discarded because of: {READONLY}\r\n");
+            assert_eq!(reply, rejection, "on {cores}");
+            assert!(fixture.request(runner, script.as_args()).starts_with("-READONLY "));
         }
     }
 }

@@ -4,30 +4,33 @@
 use eagle_resp::Reply;
 use eagle_shard::{command::args::is, error::Error};
 
-use super::functions::{gather, kill_each, killed};
+use super::functions::{begin_fan_out, kill_each, kill_merge};
 use crate::{
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, help as write_help,
-            merge_ok, refuse,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            merge_ok, reply_error, reply_help as write_help,
         },
         transaction::script::ScriptSource,
     },
     script::sha1_hex,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("eval", NodeRun::Script { source: ScriptSource::Text, is_read_only: false }),
-    ("eval_ro", NodeRun::Script { source: ScriptSource::Text, is_read_only: true }),
-    ("evalsha", NodeRun::Script { source: ScriptSource::Name, is_read_only: false }),
-    ("evalsha_ro", NodeRun::Script { source: ScriptSource::Name, is_read_only: true }),
-    ("script|exists", NodeRun::Here(exists)),
-    ("script|flush", NodeRun::Every { begin: flush, each: flush_each, merge: merge_ok }),
-    ("script|help", NodeRun::Here(help)),
-    ("script|kill", NodeRun::Every { begin: gather, each: kill_each, merge: killed }),
-    ("script|load", NodeRun::Every { begin: load, each: load_each, merge: loaded }),
-    ("script|show", NodeRun::Here(show)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("eval", NodeHandler::Script { source: ScriptSource::Text, is_read_only: false }),
+    ("eval_ro", NodeHandler::Script { source: ScriptSource::Text, is_read_only: true }),
+    ("evalsha", NodeHandler::Script { source: ScriptSource::Sha1, is_read_only: false }),
+    ("evalsha_ro", NodeHandler::Script { source: ScriptSource::Sha1, is_read_only: true }),
+    ("script|exists", NodeHandler::Local(exists)),
+    ("script|flush", NodeHandler::AllCores { begin: flush, per_core: flush_each, merge: merge_ok }),
+    ("script|help", NodeHandler::Local(help)),
+    (
+        "script|kill",
+        NodeHandler::AllCores { begin: begin_fan_out, per_core: kill_each, merge: kill_merge },
+    ),
+    ("script|load", NodeHandler::AllCores { begin: load, per_core: load_each, merge: load_merge }),
+    ("script|show", NodeHandler::Local(show)),
 ];
 
 const HELP: &[&str] = &[
@@ -52,7 +55,7 @@ fn exists(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     call.reply.array(call.args.len() - 2);
     for name in call.args.from(2) {
         let name = String::from_utf8_lossy(name).to_lowercase();
-        call.reply.integer(i64::from(core.scripts().knows(&name)));
+        call.reply.integer(i64::from(core.scripts().contains(&name)));
     }
     Ok(())
 }
@@ -64,42 +67,42 @@ fn show(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     match (call.args.len(), call.args.get(2)) {
         (2, _) => {}
-        (3, Some(word)) if is(word, "ASYNC") || is(word, "SYNC") => {}
+        (3, Some(arg)) if is(arg, "ASYNC") || is(arg, "SYNC") => {}
         _ => return Err(Error::Line("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
     }
     // Locks all keys, so that no script disappears in the middle of a transaction.
-    Ok(if call.session.keys_are_locked() { Begin::FanOut } else { Begin::LockAll })
+    Ok(if call.session.keys_are_locked() { StartOutcome::FanOut } else { StartOutcome::LockAll })
 }
 
 fn flush_each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.scripts().clear();
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    if let Err(error) = core.scripts().check(&call.args[2]) {
-        refuse(core, call, format!("ERR {error}").as_bytes());
-        return Ok(Begin::Replied);
+fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    if let Err(error) = core.scripts().check_syntax(&call.args[2]) {
+        reply_error(core, call, format!("ERR {error}").as_bytes());
+        return Ok(StartOutcome::Replied);
     }
-    if !call.session.is_of_node() && !core.scripts().can_load(&call.args[2]) {
+    if !call.session.is_internal() && !core.scripts().can_load(&call.args[2]) {
         return Err(Error::Line(
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
     }
     // Cached at once, so that it counts towards the limit for the next client in this turn.
-    core.scripts().learn(&call.args[2], true);
-    Ok(Begin::FanOut)
+    core.scripts().insert(&call.args[2], true);
+    Ok(StartOutcome::FanOut)
 }
 
 fn load_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.scripts().learn(&call.args[2], true);
-    CoreReport { core: core.id(), part: Report::Done }
+    core.scripts().insert(&call.args[2], true);
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn loaded(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn load_merge(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
     reply.bulk(sha1_hex(&call.args[2]).as_bytes());
 }
 
@@ -107,7 +110,7 @@ fn loaded(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Re
 mod tests {
     use eagle_resp::OwnedArgs;
 
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
@@ -116,13 +119,13 @@ mod tests {
         // script became busy. EXEC discards its transaction, as in Redis. Commands on other keys
         // proceed, and all do once the script has ended.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (runner, operator) = (trial.connect(0), trial.connect(0));
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (runner, operator) = (fixture.connect(0), fixture.connect(0));
             let source = "redis.call('get', KEYS[1]) while true do end";
             let endless: OwnedArgs =
                 [b"EVAL", source.as_bytes(), b"1", b"held"].into_iter().collect();
-            trial.ask(operator, "SET held v");
-            assert_eq!(trial.request(runner, endless.as_args()), "");
+            fixture.call(operator, "SET held v");
+            assert_eq!(fixture.request(runner, endless.as_args()), "");
             let requests = [
                 "GET held",
                 "MGET a held b c",
@@ -142,34 +145,34 @@ mod tests {
                 "CLIENT PAUSE 100000 WRITE",
             ];
             let waiting = requests.map(|request| {
-                let client = trial.connect(usize::from(cores - 1));
+                let client = fixture.connect(usize::from(cores - 1));
                 if request == "EXEC" {
-                    trial.ask(client, "MULTI");
-                    trial.ask(client, "GET held");
+                    fixture.call(client, "MULTI");
+                    fixture.call(client, "GET held");
                 }
-                (client, request, trial.ask(client, request))
+                (client, request, fixture.call(client, request))
             });
-            trial.advance(5_000);
-            trial.tick();
-            let is_told = |reply: &str, request: &str| {
-                let begin = match request {
+            fixture.advance(5_000);
+            fixture.tick();
+            let assert_busy = |reply: &str, request: &str| {
+                let prefix = match request {
                     "EXEC" => "-EXECABORT Transaction discarded because of: BUSY ",
                     _ => "-BUSY ",
                 };
-                assert!(reply.starts_with(begin), "{request} on {cores}: {reply}");
+                assert!(reply.starts_with(prefix), "{request} on {cores}: {reply}");
             };
             for (client, request, before) in waiting {
                 assert_eq!(before, "", "{request} on {cores}");
-                is_told(&trial.read(client), request);
+                assert_busy(&fixture.read(client), request);
                 if request != "EXEC" {
-                    is_told(&trial.ask(client, request), request);
+                    assert_busy(&fixture.call(client, request), request);
                 }
-                assert_eq!(trial.ask(client, "GET free"), "$-1\r\n", "{request} on {cores}");
+                assert_eq!(fixture.call(client, "GET free"), "$-1\r\n", "{request} on {cores}");
             }
-            assert_eq!(trial.ask(operator, "SCRIPT KILL"), "+OK\r\n");
-            assert!(trial.read(runner).starts_with("-ERR Script killed by user"));
-            assert_eq!(trial.ask(operator, "MGET held a"), "*2\r\n$1\r\nv\r\n$-1\r\n");
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(fixture.call(operator, "SCRIPT KILL"), "+OK\r\n");
+            assert!(fixture.read(runner).starts_with("-ERR Script killed by user"));
+            assert_eq!(fixture.call(operator, "MGET held a"), "*2\r\n$1\r\nv\r\n$-1\r\n");
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
@@ -178,36 +181,36 @@ mod tests {
         // One of its keys receives an item while a busy script has locked another. The client stays
         // blocked, is served when the script ends, and can still be unblocked.
         for is_unblocked in [false, true] {
-            let mut trial = Trial::new(3, Config::default());
-            let (runner, operator) = (trial.connect(0), trial.connect(0));
-            let blocked = trial.connect(2);
-            assert_eq!(trial.ask(blocked, "BLPOP a b c held d e f 0"), "");
+            let mut fixture = TestNode::new(3, Config::default());
+            let (runner, operator) = (fixture.connect(0), fixture.connect(0));
+            let blocked = fixture.connect(2);
+            assert_eq!(fixture.call(blocked, "BLPOP a b c held d e f 0"), "");
             let source = "redis.call('get', KEYS[1]) while true do end";
             let endless: OwnedArgs =
                 [b"EVAL", source.as_bytes(), b"1", b"held"].into_iter().collect();
-            assert_eq!(trial.request(runner, endless.as_args()), "");
-            trial.advance(5_000);
-            trial.tick();
+            assert_eq!(fixture.request(runner, endless.as_args()), "");
+            fixture.advance(5_000);
+            fixture.tick();
             for key in ["a", "b", "c", "d", "e", "f"] {
-                assert_eq!(trial.ask(operator, &format!("RPUSH {key} x")), ":1\r\n");
-                trial.tick();
+                assert_eq!(fixture.call(operator, &format!("RPUSH {key} x")), ":1\r\n");
+                fixture.tick();
             }
-            assert_eq!(trial.read(blocked), "");
-            assert!(trial.ask(operator, "INFO clients").contains("blocked_clients:1\r\n"));
+            assert_eq!(fixture.read(blocked), "");
+            assert!(fixture.call(operator, "INFO clients").contains("blocked_clients:1\r\n"));
             if is_unblocked {
-                let id = trial.ask(operator, "CLIENT LIST").lines().find_map(|line| {
+                let id = fixture.call(operator, "CLIENT LIST").lines().find_map(|line| {
                     let (id, rest) = line.split_once(' ')?;
                     rest.contains("cmd=blpop").then(|| id.replace("id=", ""))
                 });
                 let id = id.expect("it is listed");
-                assert_eq!(trial.ask(operator, &format!("CLIENT UNBLOCK {id}")), ":1\r\n");
-                trial.tick();
-                assert_eq!(trial.read(blocked), "*-1\r\n");
+                assert_eq!(fixture.call(operator, &format!("CLIENT UNBLOCK {id}")), ":1\r\n");
+                fixture.tick();
+                assert_eq!(fixture.read(blocked), "*-1\r\n");
             }
-            assert_eq!(trial.ask(operator, "SCRIPT KILL"), "+OK\r\n");
-            trial.tick();
-            let taken = if is_unblocked { "" } else { "*2\r\n$1\r\na\r\n$1\r\nx\r\n" };
-            assert_eq!(trial.read(blocked), taken);
+            assert_eq!(fixture.call(operator, "SCRIPT KILL"), "+OK\r\n");
+            fixture.tick();
+            let popped = if is_unblocked { "" } else { "*2\r\n$1\r\na\r\n$1\r\nx\r\n" };
+            assert_eq!(fixture.read(blocked), popped);
         }
     }
 
@@ -217,59 +220,62 @@ mod tests {
         for (tag, core) in [("{q}", 0), ("{q}", 1), ("{q}", 2), ("bull:q:", 0), ("bull:q:", 1)] {
             let together = vec!["bull:*:".to_owned()];
             let config = Config { script_keys_share_tag: true, together, ..Config::default() };
-            let mut trial = Trial::new(3, config);
-            let (runner, operator) = (trial.connect(core), trial.connect(0));
-            let eval = |trial: &mut Trial, source: &str| {
+            let mut fixture = TestNode::new(3, config);
+            let (runner, operator) = (fixture.connect(core), fixture.connect(0));
+            let eval = |fixture: &mut TestNode, source: &str| {
                 let key = format!("{tag}a");
-                let words = ["EVAL", source, "1", &key, tag];
-                trial.request(
+                let arguments = ["EVAL", source, "1", &key, tag];
+                fixture.request(
                     runner,
-                    words.map(str::as_bytes).into_iter().collect::<OwnedArgs>().as_args(),
+                    arguments.map(str::as_bytes).into_iter().collect::<OwnedArgs>().as_args(),
                 )
             };
             let own =
                 "redis.call('set', ARGV[1] .. 'b', 1) return redis.call('incr', ARGV[1] .. 'b')";
-            assert_eq!(eval(&mut trial, own), ":2\r\n");
+            assert_eq!(eval(&mut fixture, own), ":2\r\n");
             // Before its first write, a script can be restarted with all shards locked.
             let before =
                 "redis.call('get', 'x') redis.call('set', 'y', 7) return redis.call('dbsize')";
-            assert_eq!(eval(&mut trial, before), ":2\r\n");
+            assert_eq!(eval(&mut fixture, before), ":2\r\n");
             for stray in ["redis.call('set', 'y', 8)", "redis.call('flushall')"] {
-                let reply = eval(&mut trial, &format!("redis.call('del', KEYS[1]) {stray}"));
+                let reply = eval(&mut fixture, &format!("redis.call('del', KEYS[1]) {stray}"));
                 assert!(reply.contains("a key without the tag of its keys"), "{reply}");
             }
-            assert_eq!(trial.ask(operator, "GET y"), "$1\r\n7\r\n");
-            assert_eq!(eval(&mut trial, "redis.call('get', ARGV[1] .. 'b') while true do end"), "");
-            trial.advance(5_000);
-            trial.tick();
-            assert!(trial.ask(operator, &format!("GET {tag}c")).starts_with("-BUSY"));
-            let is_served = |key: &u8| trial.ask(operator, &format!("GET k{key}")) == "$-1\r\n";
+            assert_eq!(fixture.call(operator, "GET y"), "$1\r\n7\r\n");
+            assert_eq!(
+                eval(&mut fixture, "redis.call('get', ARGV[1] .. 'b') while true do end"),
+                ""
+            );
+            fixture.advance(5_000);
+            fixture.tick();
+            assert!(fixture.call(operator, &format!("GET {tag}c")).starts_with("-BUSY"));
+            let is_served = |key: &u8| fixture.call(operator, &format!("GET k{key}")) == "$-1\r\n";
             let served = (0..60).filter(is_served).count();
             assert!((30..50).contains(&served), "two shards of three serve: {served}");
-            assert_eq!(trial.ask(operator, "SCRIPT KILL"), "+OK\r\n");
-            assert!(trial.read(runner).starts_with("-ERR Script killed by user"));
-            assert_eq!(trial.ask(operator, &format!("GET {tag}b")), "$1\r\n2\r\n");
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(fixture.call(operator, "SCRIPT KILL"), "+OK\r\n");
+            assert!(fixture.read(runner).starts_with("-ERR Script killed by user"));
+            assert_eq!(fixture.call(operator, &format!("GET {tag}b")), "$1\r\n2\r\n");
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
     #[test]
-    fn a_busy_function_is_called_one() {
+    fn the_busy_error_of_a_function_names_function_kill() {
         // The BUSY error names FUNCTION KILL.
-        let mut trial = Trial::new(2, Config::default());
-        let (runner, operator) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (runner, operator) = (fixture.connect(0), fixture.connect(1));
         let source = "#!lua name=lib\nredis.register_function('endless', function() while true do \
                       end end)";
         let load: OwnedArgs = [b"FUNCTION", &b"LOAD"[..], source.as_bytes()].into_iter().collect();
-        trial.request(operator, load.as_args());
-        assert_eq!(trial.ask(runner, "FCALL endless 1 held"), "");
-        trial.advance(5_000);
-        trial.tick();
+        fixture.request(operator, load.as_args());
+        assert_eq!(fixture.call(runner, "FCALL endless 1 held"), "");
+        fixture.advance(5_000);
+        fixture.tick();
         let line = "-BUSY Redis is busy running a script. You can only call FUNCTION KILL or \
                     SHUTDOWN NOSAVE.\r\n";
-        assert_eq!(trial.ask(operator, "GET held"), line);
-        assert_eq!(trial.ask(operator, "SCRIPT KILL"), line);
-        assert_eq!(trial.ask(operator, "FUNCTION KILL"), "+OK\r\n");
+        assert_eq!(fixture.call(operator, "GET held"), line);
+        assert_eq!(fixture.call(operator, "SCRIPT KILL"), line);
+        assert_eq!(fixture.call(operator, "FUNCTION KILL"), "+OK\r\n");
     }
 
     #[test]
@@ -278,14 +284,14 @@ mod tests {
         // end with it.
         const NAME: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let client = trial.connect(0);
+            let mut fixture = TestNode::new(cores, Config::default());
+            let client = fixture.connect(0);
             let mut eval = |script: &str, rest: &str| {
                 let args: OwnedArgs = [b"EVAL", script.as_bytes()]
                     .into_iter()
                     .chain(rest.split(' ').map(str::as_bytes))
                     .collect();
-                trial.request(client, args.as_args()).replace("\r\n", " ")
+                fixture.request(client, args.as_args()).replace("\r\n", " ")
             };
             for (script, rest, reply) in [
                 ("return 1", "0", ":1 "),
@@ -335,16 +341,20 @@ mod tests {
                 error.starts_with("-ERR value is not an integer or out of range script: "),
                 "{error}"
             );
-            assert_eq!(trial.ask(client, &format!("EVALSHA {NAME} 0")), ":1\r\n");
-            let others: Vec<_> = (0..usize::from(cores)).map(|core| trial.connect(core)).collect();
+            assert_eq!(fixture.call(client, &format!("EVALSHA {NAME} 0")), ":1\r\n");
+            let others: Vec<_> =
+                (0..usize::from(cores)).map(|core| fixture.connect(core)).collect();
             for other in others {
                 assert_eq!(
-                    trial.ask(other, &format!("EVALSHA {NAME} 0")),
+                    fixture.call(other, &format!("EVALSHA {NAME} 0")),
                     ":1\r\n",
                     "every core knows it"
                 );
             }
-            assert_eq!(trial.ask(client, &format!("SCRIPT EXISTS {NAME} x")), "*2\r\n:1\r\n:0\r\n");
+            assert_eq!(
+                fixture.call(client, &format!("SCRIPT EXISTS {NAME} x")),
+                "*2\r\n:1\r\n:0\r\n"
+            );
             for (request, reply) in [
                 ("MULTI", "+OK"),
                 ("SET a 5", "+QUEUED"),
@@ -352,43 +362,42 @@ mod tests {
                 ("GET a", "+QUEUED"),
                 ("EXEC", "*3\r\n+OK\r\n:1\r\n$1\r\n5"),
             ] {
-                assert_eq!(trial.ask(client, request), format!("{reply}\r\n"));
+                assert_eq!(fixture.call(client, request), format!("{reply}\r\n"));
             }
-            assert_eq!(trial.ask(client, "SCRIPT FLUSH"), "+OK\r\n");
+            assert_eq!(fixture.call(client, "SCRIPT FLUSH"), "+OK\r\n");
             let none = "-NOSCRIPT No matching script. Please use EVAL.\r\n";
-            assert_eq!(trial.ask(client, &format!("EVALSHA {NAME} 0")), none);
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(fixture.call(client, &format!("EVALSHA {NAME} 0")), none);
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
     #[test]
-    fn scripts_ask_what_their_user_may_do() {
+    fn acl_check_cmd_reports_the_users_permissions() {
         // Checks commands, keys and arguments as a real call would, and an unknown command.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
-        trial.ask(client, "ACL SETUSER app on nopass ~app:* +@all -get");
-        trial.ask(client, "AUTH app any");
-        for (words, reply) in [
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
+        fixture.call(client, "ACL SETUSER app on nopass ~app:* +@all -get");
+        fixture.call(client, "AUTH app any");
+        for (arguments, reply) in [
             ("'set', 'app:a', 1", ":1\r\n"),
             ("'set', 'other', 1", "$-1\r\n"),
             ("'get', 'app:a'", "$-1\r\n"),
             ("'nosuch'", "-ERR Invalid command passed to redis.acl_check_cmd() script: "),
             ("", "-ERR Please specify at least one argument for this redis lib call"),
         ] {
-            let script = format!("return redis.acl_check_cmd({words})");
-            let args: OwnedArgs =
-                ["EVAL", &script, "0"].iter().map(|word| word.as_bytes()).collect();
-            let found = trial.request(client, args.as_args());
-            assert!(found.starts_with(reply), "{words}: {found}");
+            let script = format!("return redis.acl_check_cmd({arguments})");
+            let args: OwnedArgs = ["EVAL", &script, "0"].iter().map(|arg| arg.as_bytes()).collect();
+            let found = fixture.request(client, args.as_args());
+            assert!(found.starts_with(reply), "{arguments}: {found}");
         }
     }
 
     #[test]
-    fn nobody_takes_a_part_of_a_script() {
+    fn blocked_clients_do_not_see_intermediate_script_state() {
         // A client blocked on a list gets only what remains when the script ends.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let client = trial.connect(0);
+            let mut fixture = TestNode::new(cores, Config::default());
+            let client = fixture.connect(0);
             for (script, left) in [
                 ("redis.call('rpush',KEYS[1],'a') return redis.call('del',KEYS[1])", ""),
                 (
@@ -396,14 +405,14 @@ mod tests {
                     "*2\r\n$4\r\nlist\r\n$1\r\nb\r\n",
                 ),
             ] {
-                let waits = trial.connect(usize::from(cores - 1));
-                assert_eq!(trial.ask(waits, "BLPOP list 0"), "");
+                let blocked = fixture.connect(usize::from(cores - 1));
+                assert_eq!(fixture.call(blocked, "BLPOP list 0"), "");
                 let args: OwnedArgs =
-                    ["EVAL", script, "1", "list"].iter().map(|word| word.as_bytes()).collect();
-                assert_eq!(trial.request(client, args.as_args()), ":1\r\n", "on {cores}");
-                assert_eq!(trial.read(waits), left, "on {cores}");
-                assert_eq!(trial.ask(client, "EXISTS list"), ":0\r\n", "on {cores}");
-                trial.vanish(waits);
+                    ["EVAL", script, "1", "list"].iter().map(|arg| arg.as_bytes()).collect();
+                assert_eq!(fixture.request(client, args.as_args()), ":1\r\n", "on {cores}");
+                assert_eq!(fixture.read(blocked), left, "on {cores}");
+                assert_eq!(fixture.call(client, "EXISTS list"), ":0\r\n", "on {cores}");
+                fixture.break_connection(blocked);
             }
         }
     }

@@ -12,85 +12,92 @@
 //! including one that joins later. That path locks no keys.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{command::args::is, error::Error, spec::Indexes};
+use eagle_shard::{command::args::is, error::Error, spec::IndexAccess};
 
 use crate::{
     config::Config,
     core::{
         Core,
-        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
-        jobs::Task,
-        transaction::snapshot::NOBODY,
+        call::{
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        },
+        jobs::JobTask,
+        transaction::snapshot::NO_CLIENT,
     },
 };
 
-const CHANGE: NodeRun = NodeRun::Every { begin: change, each: follow, merge: reply_ok };
-const COUNT: NodeRun = NodeRun::Every { begin: change, each: follow, merge: count };
+const CHANGE: NodeHandler =
+    NodeHandler::AllCores { begin: begin_change, per_core: reload_definitions, merge: reply_ok };
+const COUNT: NodeHandler =
+    NodeHandler::AllCores { begin: begin_change, per_core: reload_definitions, merge: reply_count };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("ft.create", CHANGE),
     ("ft._createifnx", CHANGE),
     ("ft.alter", CHANGE),
-    ("ft.dropindex", NodeRun::Every { begin: begin_drop, each: drop_index, merge: reply_ok }),
+    (
+        "ft.dropindex",
+        NodeHandler::AllCores { begin: begin_drop, per_core: drop_index, merge: reply_ok },
+    ),
     ("ft.aliasadd", CHANGE),
     ("ft.aliasupdate", CHANGE),
     ("ft.aliasdel", CHANGE),
     ("ft.dictadd", COUNT),
     ("ft.dictdel", COUNT),
     ("ft.synupdate", CHANGE),
-    ("ft.config|get", NodeRun::Here(settings)),
+    ("ft.config|get", NodeHandler::Local(settings)),
     ("ft.config|set", CHANGE),
 ];
 
 /// Changes and persists the definitions in a background job; all cores then reload them.
-fn change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn begin_change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     if call.session.db.0 != 0 {
         return Err(Error::Line("ERR Cannot create index on db != 0"));
     }
-    let is_within = call.session.keys_are_locked();
-    if !is_within && !call.session.is_of_node() {
-        core.admit_whole(call.spec)?;
+    let is_locked = call.session.keys_are_locked();
+    if !is_locked && !call.session.is_internal() {
+        core.admit_command(call.spec)?;
     }
     match core.cluster().is_some() {
         // The nodes that this one replicates from have agreed on the same definitions.
-        true if call.session.is_of_node() => {
+        true if call.session.is_internal() => {
             call.reply.ok();
-            return Ok(Begin::Replied);
+            return Ok(StartOutcome::Replied);
         }
-        true if is_within => {
+        true if is_locked => {
             return Err(Error::Line("ERR In a cluster, no transaction changes indexes"));
         }
-        false if !is_within => return Ok(Begin::LockAll),
+        false if !is_locked => return Ok(StartOutcome::LockAll),
         _ => {}
     }
     // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());
-    let words = name.chain(call.args.iter().skip(1)).collect();
-    Ok(Begin::BackgroundJob(Task::ChangeDefinitions(words), log_changed))
+    let parts = name.chain(call.args.iter().skip(1)).collect();
+    Ok(StartOutcome::BackgroundJob(JobTask::ChangeDefinitions(parts), log_changed))
 }
 
 /// Documents that are dropped with an index are first deleted in batches. In a cluster, the node
 /// that drops the index asks each primary to delete them.
-fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    let (is_of_node, is_locked) = (call.session.is_of_node(), call.session.keys_are_locked());
+fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    let (is_internal, is_locked) = (call.session.is_internal(), call.session.keys_are_locked());
     // Outside database 0 the command is rejected before anything is deleted.
-    let has_keys = core.cluster().is_some() == is_of_node && call.session.db.0 == 0;
+    let has_keys = core.cluster().is_some() == is_internal && call.session.db.0 == 0;
     if has_keys
         && !is_locked
         && deletes_documents(call.args)
         && !core.has_dropped_documents(call.session, &call.args[1])
     {
-        return Ok(Begin::Wait);
+        return Ok(StartOutcome::Retry);
     }
-    if core.cluster().is_none() || !is_of_node {
-        return change(core, call);
+    if core.cluster().is_none() || !is_internal {
+        return begin_change(core, call);
     }
-    Ok(if is_locked { Begin::FanOut } else { Begin::LockAll })
+    Ok(if is_locked { StartOutcome::FanOut } else { StartOutcome::LockAll })
 }
 
 /// Whether the option `DD` is given.
 fn deletes_documents(args: Args<'_>) -> bool {
-    args.get(2).is_some_and(|word| is(word, "DD"))
+    args.get(2).is_some_and(|part| is(part, "DD"))
 }
 
 fn log_changed(_: &Config, args: Args<'_>) {
@@ -98,24 +105,24 @@ fn log_changed(_: &Config, args: Args<'_>) {
     tracing::debug!("the definitions of indexes were changed by {name}");
 }
 
-fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
-    core.follow_definitions(false);
-    CoreReport { core: core.id(), part: Report::Done }
+fn reload_definitions(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+    core.refresh_index_definitions(false);
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 /// With the option `DD`, also deletes the documents of the index.
 fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    if let Some(part) = core.part_of_drop(call) {
-        return CoreReport { core: core.id(), part };
+    if let Some(payload) = core.run_drop_slice(call) {
+        return CoreReport { core: core.id(), payload };
     }
     if deletes_documents(call.args) {
         // Without a client, no keys are locked.
-        let transaction = (call.conn != NOBODY).then_some((call.from, call.conn));
+        let transaction = (call.conn != NO_CLIENT).then_some((call.from, call.conn));
         core.propagate_within(transaction, |core| {
             while core.drop_documents(&call.args[1], usize::MAX, transaction.is_none(), call.now) {}
         });
     }
-    follow(core, call)
+    reload_definitions(core, call)
 }
 
 /// Propagates a change at its position in the client's transaction. Replicas get a `DEL` for each
@@ -125,10 +132,10 @@ fn propagate(core: &mut Core, call: &MergeCall<'_>) {
         return;
     }
     let name = call.spec.name.split('|').next().unwrap_or_default();
-    let len = if matches!(call.spec.indexes, Indexes::Dropped) { 2 } else { call.args.len() };
-    let words = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
-    let transaction = Some(call.conn).filter(|conn| *conn != NOBODY);
-    core.propagate_definition(transaction, &words.collect::<Vec<_>>());
+    let len = if matches!(call.spec.indexes, IndexAccess::Dropped) { 2 } else { call.args.len() };
+    let parts = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
+    let transaction = Some(call.conn).filter(|conn| *conn != NO_CLIENT);
+    core.propagate_definition(transaction, &parts.collect::<Vec<_>>());
 }
 
 fn reply_ok(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -136,9 +143,9 @@ fn reply_ok(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &m
     reply.ok();
 }
 
-fn count(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn reply_count(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
     propagate(core, call);
-    reply.integer(call.note);
+    reply.integer(call.merge_arg);
 }
 
 fn settings(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -162,30 +169,30 @@ fn settings(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 mod tests {
     use eagle_resp::OwnedArgs;
 
-    use super::super::trial::{Client, Trial};
+    use super::super::test_node::{TestClient, TestNode};
     use crate::config::Config;
 
     /// Sends a command line and returns the reply. `^` stands for a space within an argument.
-    fn request(trial: &mut Trial, client: Client, line: &str) -> String {
-        let words: Vec<String> = line.split(' ').map(|word| word.replace('^', " ")).collect();
-        let args: OwnedArgs = words.iter().map(|word| word.as_bytes()).collect();
-        trial.request(client, args.as_args()).replace("\r\n", " ").trim_end().to_owned()
+    fn request(fixture: &mut TestNode, client: TestClient, line: &str) -> String {
+        let parts: Vec<String> = line.split(' ').map(|part| part.replace('^', " ")).collect();
+        let args: OwnedArgs = parts.iter().map(|part| part.as_bytes()).collect();
+        fixture.request(client, args.as_args()).replace("\r\n", " ").trim_end().to_owned()
     }
 
     #[test]
-    fn a_search_is_about_all_shards() {
+    fn a_search_covers_all_shards() {
         // Results and scores do not depend on the number of shards or on the client's core, also in
         // MULTI.
         let mut replies = Vec::new();
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (one, other) = (trial.connect(0), trial.connect(usize::from(cores) - 1));
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (one, other) = (fixture.connect(0), fixture.connect(usize::from(cores) - 1));
             let created =
-                request(&mut trial, one, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT n NUMERIC");
+                request(&mut fixture, one, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT n NUMERIC");
             assert_eq!(created, "+OK");
             for number in 0..20 {
-                let words = ["sea", "sea^eagle", "eagle^eagle^of^the^sea"][number % 3];
-                request(&mut trial, one, &format!("HSET b:{number} t {words} n {number}"));
+                let parts = ["sea", "sea^eagle", "eagle^eagle^of^the^sea"][number % 3];
+                request(&mut fixture, one, &format!("HSET b:{number} t {parts} n {number}"));
             }
             let mut found = String::new();
             for line in [
@@ -199,7 +206,7 @@ mod tests {
                 "FT.SEARCH i hawk NOCONTENT",
                 "EXEC",
             ] {
-                found += &request(&mut trial, other, line);
+                found += &request(&mut fixture, other, line);
                 found.push('\n');
             }
             assert!(
@@ -207,9 +214,9 @@ mod tests {
                     || found.ends_with("*2 :1 *2 :1 $4 b:99\n"),
                 "{found}"
             );
-            assert_eq!(request(&mut trial, other, "FT.DROPINDEX i DD"), "+OK");
-            assert_eq!(request(&mut trial, one, "DBSIZE"), ":0");
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(request(&mut fixture, other, "FT.DROPINDEX i DD"), "+OK");
+            assert_eq!(request(&mut fixture, one, "DBSIZE"), ":0");
+            assert_eq!(fixture.requests_in_flight(), 0);
             replies.push(found);
         }
         assert_eq!(replies[0], replies[1]);
@@ -217,30 +224,30 @@ mod tests {
     }
 
     #[test]
-    fn documents_go_with_their_index() {
+    fn dropindex_dd_deletes_the_documents() {
         // Documents are deleted in batches. Other clients are served in between, and documents that
         // they add are deleted too. If the client disconnects early, the index remains.
         for cores in 1..3 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (one, other) = (trial.connect(0), trial.connect(usize::from(cores) - 1));
-            let fill = |trial: &mut Trial| {
-                request(trial, one, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT");
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (one, other) = (fixture.connect(0), fixture.connect(usize::from(cores) - 1));
+            let fill = |fixture: &mut TestNode| {
+                request(fixture, one, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT");
                 for number in 0..500 {
-                    request(trial, one, &format!("HSET b:{number} t sea"));
+                    request(fixture, one, &format!("HSET b:{number} t sea"));
                 }
             };
-            fill(&mut trial);
-            request(&mut trial, one, "SET kept value");
-            assert_eq!(request(&mut trial, other, "FT.DROPINDEX i DD"), "+OK", "{cores} cores");
-            assert_eq!(request(&mut trial, one, "DBSIZE"), ":1");
-            assert_eq!(request(&mut trial, one, "FT._LIST"), "*0");
-            fill(&mut trial);
+            fill(&mut fixture);
+            request(&mut fixture, one, "SET kept value");
+            assert_eq!(request(&mut fixture, other, "FT.DROPINDEX i DD"), "+OK", "{cores} cores");
+            assert_eq!(request(&mut fixture, one, "DBSIZE"), ":1");
+            assert_eq!(request(&mut fixture, one, "FT._LIST"), "*0");
+            fill(&mut fixture);
             for line in ["MULTI", "FT.DROPINDEX i DD", "DBSIZE"] {
-                request(&mut trial, other, line);
+                request(&mut fixture, other, line);
             }
-            assert_eq!(request(&mut trial, other, "EXEC"), "*2 +OK :1");
-            assert_eq!(request(&mut trial, other, "FT.DROPINDEX i DD"), "-Unknown index name");
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(request(&mut fixture, other, "EXEC"), "*2 +OK :1");
+            assert_eq!(request(&mut fixture, other, "FT.DROPINDEX i DD"), "-Unknown index name");
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
@@ -248,8 +255,8 @@ mod tests {
     fn a_refused_drop_deletes_nothing() {
         // The drop is sent outside database 0, from any core.
         for cores in 1..3 {
-            let mut trial = Trial::new(cores, Config::default());
-            let client = trial.connect(usize::from(cores) - 1);
+            let mut fixture = TestNode::new(cores, Config::default());
+            let client = fixture.connect(usize::from(cores) - 1);
             for (line, reply) in [
                 ("FT.CREATE i PREFIX 1 b: SCHEMA t TEXT", "+OK"),
                 ("HSET b:1 t sea", ":1"),
@@ -260,41 +267,41 @@ mod tests {
                 ("DBSIZE", ":2"),
                 ("FT._LIST", "*1 $1 i"),
             ] {
-                assert_eq!(request(&mut trial, client, line), reply, "{line}, {cores} cores");
+                assert_eq!(request(&mut fixture, client, line), reply, "{line}, {cores} cores");
             }
         }
     }
 
     #[test]
-    fn temporary_indexes_go_when_nobody_uses_them() {
+    fn temporary_indexes_expire_when_unused() {
         // Their documents are deleted too. A search on any core counts as a use, and so does a new
         // document.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         let created =
-            request(&mut trial, one, "FT.CREATE i TEMPORARY 10 PREFIX 1 b: SCHEMA t TEXT");
+            request(&mut fixture, one, "FT.CREATE i TEMPORARY 10 PREFIX 1 b: SCHEMA t TEXT");
         assert_eq!(created, "+OK");
-        request(&mut trial, one, "HSET other t sea");
-        trial.tick();
+        request(&mut fixture, one, "HSET other t sea");
+        fixture.tick();
         for number in 0..6 {
-            trial.advance(6_000);
+            fixture.advance(6_000);
             let line = format!("HSET b:{number} t sea");
-            request(&mut trial, other, if number % 2 == 0 { &line } else { "FT.SEARCH i sea" });
-            trial.tick();
+            request(&mut fixture, other, if number % 2 == 0 { &line } else { "FT.SEARCH i sea" });
+            fixture.tick();
         }
-        assert_eq!(request(&mut trial, one, "FT._LIST"), "*1 $1 i");
-        trial.advance(11_000);
-        trial.tick();
-        assert_eq!(request(&mut trial, one, "FT._LIST"), "*0");
-        assert_eq!(request(&mut trial, other, "KEYS *"), "*1 $5 other");
-        assert_eq!(trial.questions(), 0);
+        assert_eq!(request(&mut fixture, one, "FT._LIST"), "*1 $1 i");
+        fixture.advance(11_000);
+        fixture.tick();
+        assert_eq!(request(&mut fixture, one, "FT._LIST"), "*0");
+        assert_eq!(request(&mut fixture, other, "KEYS *"), "*1 $5 other");
+        assert_eq!(fixture.requests_in_flight(), 0);
     }
 
     #[test]
     fn definitions_are_the_same_on_all_cores() {
         // Definitions are created on one core, changed on the other, and removed by FLUSHALL.
-        let mut trial = Trial::new(2, Config::default());
-        let (one, other) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (one, other) = (fixture.connect(0), fixture.connect(1));
         for (client, line, reply) in [
             (one, "FT.CREATE i SCHEMA t TEXT", "+OK"),
             (other, "FT.CREATE i SCHEMA t TEXT", "-Index already exists"),
@@ -310,50 +317,53 @@ mod tests {
             (one, "FT.CREATE i SCHEMA t TEXT", "+OK"),
             (other, "FT._LIST", "*1 $1 i"),
         ] {
-            assert_eq!(request(&mut trial, client, line), reply, "{line}");
+            assert_eq!(request(&mut fixture, client, line), reply, "{line}");
         }
-        assert_eq!(trial.questions(), 0);
+        assert_eq!(fixture.requests_in_flight(), 0);
     }
 
     #[test]
     fn a_user_needs_all_keys_of_an_index() {
         // Read permission for only some of the keys is not enough.
-        let mut trial = Trial::new(1, Config::default());
-        let (admin, user) = (trial.connect(0), trial.connect(0));
-        request(&mut trial, admin, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT");
-        request(&mut trial, admin, "ACL SETUSER u on nopass +@search %R~b:1*");
-        request(&mut trial, user, "AUTH u x");
-        assert!(request(&mut trial, user, "FT.SEARCH i *").starts_with("-NOPERM"));
-        request(&mut trial, admin, "ACL SETUSER u %R~b*");
-        assert_eq!(request(&mut trial, user, "FT.SEARCH i *"), "*1 :0");
-        assert!(request(&mut trial, user, "GET b:1").starts_with("-NOPERM"));
+        let mut fixture = TestNode::new(1, Config::default());
+        let (admin, user) = (fixture.connect(0), fixture.connect(0));
+        request(&mut fixture, admin, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT");
+        request(&mut fixture, admin, "ACL SETUSER u on nopass +@search %R~b:1*");
+        request(&mut fixture, user, "AUTH u x");
+        assert!(request(&mut fixture, user, "FT.SEARCH i *").starts_with("-NOPERM"));
+        request(&mut fixture, admin, "ACL SETUSER u %R~b*");
+        assert_eq!(request(&mut fixture, user, "FT.SEARCH i *"), "*1 :0");
+        assert!(request(&mut fixture, user, "GET b:1").starts_with("-NOPERM"));
     }
 
     /// Two cores with the indexes `own` and `other`, each over keys with its name as prefix and
     /// each with an alias. Returns an unrestricted client, and one whose user has these rules.
-    fn with_user(rules: &str) -> (Trial, Client, Client) {
+    fn with_user(rules: &str) -> (TestNode, TestClient, TestClient) {
         const SCHEMA: &str =
             "SCHEMA t TEXT g TAG v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2";
-        let mut trial = Trial::new(2, Config::default());
-        let (admin, user) = (trial.connect(0), trial.connect(1));
+        let mut fixture = TestNode::new(2, Config::default());
+        let (admin, user) = (fixture.connect(0), fixture.connect(1));
         for name in ["own", "other"] {
-            request(&mut trial, admin, &format!("FT.CREATE {name} PREFIX 1 {name}: {SCHEMA}"));
-            request(&mut trial, admin, &format!("FT.ALIASADD {name}-alias {name}"));
-            request(&mut trial, admin, &format!("FT.SUGADD {name}:hints secret 1"));
+            request(&mut fixture, admin, &format!("FT.CREATE {name} PREFIX 1 {name}: {SCHEMA}"));
+            request(&mut fixture, admin, &format!("FT.ALIASADD {name}-alias {name}"));
+            request(&mut fixture, admin, &format!("FT.SUGADD {name}:hints secret 1"));
             for number in 0..3 {
-                request(&mut trial, admin, &format!("HSET {name}:{number} t secret g x v aa"));
+                request(&mut fixture, admin, &format!("HSET {name}:{number} t secret g x v aa"));
             }
         }
-        assert_eq!(request(&mut trial, admin, &format!("ACL SETUSER u on nopass {rules}")), "+OK");
-        assert_eq!(request(&mut trial, user, "AUTH u x"), "+OK");
-        (trial, admin, user)
+        assert_eq!(
+            request(&mut fixture, admin, &format!("ACL SETUSER u on nopass {rules}")),
+            "+OK"
+        );
+        assert_eq!(request(&mut fixture, user, "AUTH u x"), "+OK");
+        (fixture, admin, user)
     }
 
     #[test]
     fn no_command_uses_the_index_of_other_keys() {
         // The index is denied both by name and by alias. The same commands work on the user's own
         // index.
-        let (mut trial, admin, user) = with_user("+@all ~own:*");
+        let (mut fixture, admin, user) = with_user("+@all ~own:*");
         for line in [
             "FT.SEARCH NAME *",
             "FT.SEARCH NAME-alias *",
@@ -380,18 +390,19 @@ mod tests {
             "FT.DROPINDEX NAME DD",
         ] {
             let (other, own) = (line.replace("NAME", "other"), line.replace("NAME", "own"));
-            let reply = request(&mut trial, user, &other);
+            let reply = request(&mut fixture, user, &other);
             assert!(reply.starts_with("-NOPERM"), "{other}: {reply}");
-            let reply = request(&mut trial, admin, &format!("ACL DRYRUN u {other}"));
+            let reply = request(&mut fixture, admin, &format!("ACL DRYRUN u {other}"));
             assert!(reply.contains("has no permissions"), "{other}: {reply}");
-            let reply = request(&mut trial, user, &own);
+            let reply = request(&mut fixture, user, &own);
             assert!(!reply.starts_with('-'), "{own}: {reply}");
         }
-        assert!(request(&mut trial, user, "FT.CREATE all SCHEMA t TEXT").starts_with("-NOPERM"));
-        let reply = request(&mut trial, user, "EVAL return^redis.call('FT.SEARCH','other','*') 0");
+        assert!(request(&mut fixture, user, "FT.CREATE all SCHEMA t TEXT").starts_with("-NOPERM"));
+        let reply =
+            request(&mut fixture, user, "EVAL return^redis.call('FT.SEARCH','other','*') 0");
         assert!(reply.starts_with('-') && reply.contains("permissions"), "{reply}");
-        assert_eq!(request(&mut trial, admin, "FT.SEARCH other * LIMIT 0 0"), "*1 :3");
-        assert!(request(&mut trial, admin, "ACL LOG").contains("object $5 other"));
+        assert_eq!(request(&mut fixture, admin, "FT.SEARCH other * LIMIT 0 0"), "*1 :3");
+        assert!(request(&mut fixture, admin, "ACL LOG").contains("object $5 other"));
     }
 
     #[test]
@@ -410,131 +421,132 @@ mod tests {
             ("+@all %R~own:*", "FT.CREATE i PREFIX 1 own: SCHEMA t TEXT", true),
             ("+@all %R~own:*", "FT.CREATE i TEMPORARY 1 PREFIX 1 own: SCHEMA t TEXT", false),
         ] {
-            let (mut trial, _, user) = with_user(rules);
-            let reply = request(&mut trial, user, line);
+            let (mut fixture, _, user) = with_user(rules);
+            let reply = request(&mut fixture, user, line);
             assert!(
                 reply.starts_with(if is_allowed { &['*', '+'][..] } else { &['-'] }),
                 "{rules}: {reply}"
             );
             assert_eq!(reply.starts_with("-NOPERM"), !is_allowed, "{rules}: {line}: {reply}");
         }
-        let (mut trial, _, user) = with_user("+@all ~* db=1");
-        assert_eq!(request(&mut trial, user, "SELECT 1"), "+OK");
+        let (mut fixture, _, user) = with_user("+@all ~* db=1");
+        assert_eq!(request(&mut fixture, user, "SELECT 1"), "+OK");
         assert_eq!(
-            request(&mut trial, user, SEARCH),
+            request(&mut fixture, user, SEARCH),
             "-NOPERM No permissions to access a database"
         );
     }
 
     #[test]
-    fn a_cursor_is_read_only_by_way_of_its_index() {
+    fn reading_a_cursor_needs_access_to_its_index() {
         // A cursor ID is easy to guess, so it grants no access to the rows.
-        let (mut trial, admin, user) = with_user("+@all ~own:*");
-        let reply = request(&mut trial, admin, "FT.AGGREGATE other * LOAD 1 @t WITHCURSOR COUNT 1");
+        let (mut fixture, admin, user) = with_user("+@all ~own:*");
+        let reply =
+            request(&mut fixture, admin, "FT.AGGREGATE other * LOAD 1 @t WITHCURSOR COUNT 1");
         let cursor = reply.rsplit(':').next().expect("a number");
         for verb in ["READ", "DEL"] {
             for (index, error) in
                 [("other", "-NOPERM"), ("own", "-ERR Cursor"), ("no", "-ERR Cursor")]
             {
                 let reply =
-                    request(&mut trial, user, &format!("FT.CURSOR {verb} {index} {cursor}"));
+                    request(&mut fixture, user, &format!("FT.CURSOR {verb} {index} {cursor}"));
                 assert!(reply.starts_with(error), "{verb} {index}: {reply}");
             }
         }
-        let reply = request(&mut trial, admin, &format!("FT.CURSOR READ other-alias {cursor}"));
+        let reply = request(&mut fixture, admin, &format!("FT.CURSOR READ other-alias {cursor}"));
         assert!(reply.contains("secret"), "{reply}");
     }
 
     #[test]
-    fn rights_hold_when_an_alias_changes_during_a_command() {
+    fn permissions_hold_when_an_alias_changes_during_a_command() {
         // The commands take many turns, because an index is still being built.
         for line in ["FT.SEARCH own-alias *", "FT.TAGVALS own-alias g", "FT.DROPINDEX own-alias DD"]
         {
-            let (mut trial, admin, user) = with_user("+@all ~own:*");
+            let (mut fixture, admin, user) = with_user("+@all ~own:*");
             for number in 0..3000 {
-                request(&mut trial, admin, &format!("HSET many:{number} t sea"));
+                request(&mut fixture, admin, &format!("HSET many:{number} t sea"));
             }
-            request(&mut trial, admin, "FT.CREATE many PREFIX 1 many: SCHEMA t TEXT");
-            trial.begin(user, line);
-            assert_eq!(request(&mut trial, admin, "FT.ALIASUPDATE own-alias other"), "+OK");
-            let reply = trial.read(user);
+            request(&mut fixture, admin, "FT.CREATE many PREFIX 1 many: SCHEMA t TEXT");
+            fixture.call_nowait(user, line);
+            assert_eq!(request(&mut fixture, admin, "FT.ALIASUPDATE own-alias other"), "+OK");
+            let reply = fixture.read(user);
             assert!(reply.starts_with("-NOPERM"), "{line}: {reply}");
-            assert_eq!(request(&mut trial, admin, "FT.SEARCH other * LIMIT 0 0"), "*1 :3");
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(request(&mut fixture, admin, "FT.SEARCH other * LIMIT 0 0"), "*1 :3");
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
     /// Reads a numeric `INFO` field.
-    fn figure(trial: &mut Trial, client: Client, name: &str) -> u64 {
-        trial.tick();
-        let info = trial.ask(client, "INFO");
+    fn info_field(fixture: &mut TestNode, client: TestClient, name: &str) -> u64 {
+        fixture.tick();
+        let info = fixture.call(client, "INFO");
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         value.expect("the INFO field exists").parse().expect("a number")
     }
 
     /// Writes a document with 20 unique terms and a unique tag.
-    fn write_rare(trial: &mut Trial, client: Client, number: usize) -> String {
-        let words: Vec<String> = (0..20).map(|word| format!("w{number}x{word}")).collect();
-        request(trial, client, &format!("HSET b:{number} t {} g {number}", words.join("^")))
+    fn write_unique_document(fixture: &mut TestNode, client: TestClient, number: usize) -> String {
+        let parts: Vec<String> = (0..20).map(|part| format!("w{number}x{part}")).collect();
+        request(fixture, client, &format!("HSET b:{number} t {} g {number}", parts.join("^")))
     }
 
     #[test]
     fn indexes_count_for_the_limit_of_memory_and_cursors_for_used_memory() {
         // The keys alone fit. Above the limit, searches work but nothing may grow. A cursor's
         // memory is freed when it times out, and an index's when it is dropped.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         for number in 0..1000 {
-            write_rare(&mut trial, client, number);
+            write_unique_document(&mut fixture, client, number);
         }
-        let keys = figure(&mut trial, client, "used_memory");
-        request(&mut trial, client, "FT.CREATE i SCHEMA t TEXT g TAG");
-        request(&mut trial, client, "FT.SEARCH i *");
-        let indexed = figure(&mut trial, client, "used_memory");
+        let keys = info_field(&mut fixture, client, "used_memory");
+        request(&mut fixture, client, "FT.CREATE i SCHEMA t TEXT g TAG");
+        request(&mut fixture, client, "FT.SEARCH i *");
+        let indexed = info_field(&mut fixture, client, "used_memory");
         assert!(indexed > keys + 20_000 * 200, "{keys}, {indexed}");
-        request(&mut trial, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1 MAXIDLE 1000");
-        assert!(figure(&mut trial, client, "used_memory") > indexed + 100_000);
-        trial.advance(2000);
-        assert!(figure(&mut trial, client, "used_memory") < indexed + 50_000);
-        request(&mut trial, client, &format!("CONFIG SET maxmemory {}", keys + 2_000_000));
-        trial.tick();
+        request(&mut fixture, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1 MAXIDLE 1000");
+        assert!(info_field(&mut fixture, client, "used_memory") > indexed + 100_000);
+        fixture.advance(2000);
+        assert!(info_field(&mut fixture, client, "used_memory") < indexed + 50_000);
+        request(&mut fixture, client, &format!("CONFIG SET maxmemory {}", keys + 2_000_000));
+        fixture.tick();
         for line in ["HSET b:0 t sea", "FT.CREATE j SCHEMA t TEXT", "FT.ALTER i SCHEMA ADD u TAG"] {
-            assert!(request(&mut trial, client, line).starts_with("-OOM"), "{line}");
+            assert!(request(&mut fixture, client, line).starts_with("-OOM"), "{line}");
         }
-        assert_eq!(request(&mut trial, client, "FT.SEARCH i * LIMIT 0 0"), "*1 :1000");
-        request(&mut trial, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1");
-        assert_eq!(request(&mut trial, client, "FT.DROPINDEX i"), "+OK");
-        assert!(figure(&mut trial, client, "used_memory") < keys + 50_000);
-        assert_eq!(request(&mut trial, client, "HSET b:0 t sea"), ":0");
+        assert_eq!(request(&mut fixture, client, "FT.SEARCH i * LIMIT 0 0"), "*1 :1000");
+        request(&mut fixture, client, "FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1");
+        assert_eq!(request(&mut fixture, client, "FT.DROPINDEX i"), "+OK");
+        assert!(info_field(&mut fixture, client, "used_memory") < keys + 50_000);
+        assert_eq!(request(&mut fixture, client, "HSET b:0 t sea"), ":0");
     }
 
     #[test]
     fn evicted_and_expired_keys_leave_the_index() {
         // Their terms and tags are removed too. The index needs far more memory than the keys.
         const LIMIT: u64 = 6_000_000;
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         let limit = format!("CONFIG SET maxmemory {LIMIT} maxmemory-policy allkeys-lru");
-        assert_eq!(request(&mut trial, client, &limit), "+OK");
-        let empty = figure(&mut trial, client, "used_memory");
-        request(&mut trial, client, "FT.CREATE i SCHEMA t TEXT g TAG");
+        assert_eq!(request(&mut fixture, client, &limit), "+OK");
+        let empty = info_field(&mut fixture, client, "used_memory");
+        request(&mut fixture, client, "FT.CREATE i SCHEMA t TEXT g TAG");
         for number in 0..3000 {
-            assert_eq!(write_rare(&mut trial, client, number), ":2");
-            request(&mut trial, client, &format!("EXPIRE b:{number} 100"));
+            assert_eq!(write_unique_document(&mut fixture, client, number), ":2");
+            request(&mut fixture, client, &format!("EXPIRE b:{number} 100"));
             if number % 20 == 0 {
-                trial.advance(100);
-                trial.tick();
+                fixture.advance(100);
+                fixture.tick();
             }
         }
-        let used = figure(&mut trial, client, "used_memory");
+        let used = info_field(&mut fixture, client, "used_memory");
         assert!(used < LIMIT + LIMIT / 8, "{used}");
-        let keys: u64 = request(&mut trial, client, "DBSIZE")[1..].parse().expect("a number");
+        let keys: u64 = request(&mut fixture, client, "DBSIZE")[1..].parse().expect("a number");
         assert!((100..2000).contains(&keys), "{keys}");
-        assert_eq!(request(&mut trial, client, "FT.SEARCH i * LIMIT 0 0"), format!("*1 :{keys}"));
-        assert!(request(&mut trial, client, "FT.TAGVALS i g").starts_with(&format!("*{keys} ")));
-        trial.advance(101_000);
-        assert_eq!(request(&mut trial, client, "FT.SEARCH i * LIMIT 0 0"), "*1 :0");
-        assert_eq!(request(&mut trial, client, "FT.TAGVALS i g"), "*0");
-        assert!(figure(&mut trial, client, "used_memory") < empty + LIMIT / 4);
+        assert_eq!(request(&mut fixture, client, "FT.SEARCH i * LIMIT 0 0"), format!("*1 :{keys}"));
+        assert!(request(&mut fixture, client, "FT.TAGVALS i g").starts_with(&format!("*{keys} ")));
+        fixture.advance(101_000);
+        assert_eq!(request(&mut fixture, client, "FT.SEARCH i * LIMIT 0 0"), "*1 :0");
+        assert_eq!(request(&mut fixture, client, "FT.TAGVALS i g"), "*0");
+        assert!(info_field(&mut fixture, client, "used_memory") < empty + LIMIT / 4);
     }
 }

@@ -5,23 +5,23 @@ use eagle_shard::{command::args::is, error::Error};
 use super::{info, lolwut};
 use crate::core::{
     Core,
-    call::{Begin, CoreReport, NodeCall, NodeRun, Report},
-    event::End,
+    call::{CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome},
+    event::ShutdownMode,
     transaction::snapshot::AfterSnapshot,
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("info", info::RUN),
-    ("lolwut", lolwut::RUN),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("info", info::HANDLER),
+    ("lolwut", lolwut::HANDLER),
     (
         "shutdown",
-        NodeRun::Every {
+        NodeHandler::AllCores {
             begin: shutdown,
-            each: |core, _| CoreReport { core: core.id(), part: Report::Done },
+            per_core: |core, _| CoreReport { core: core.id(), payload: ReportPayload::Done },
             merge: |_, _, _, _| {},
         },
     ),
-    ("time", NodeRun::Here(time)),
+    ("time", NodeHandler::Local(time)),
 ];
 
 fn time(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -37,29 +37,29 @@ fn time(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 ///
 /// As in Redis, a snapshot is taken first with SAVE, or if save points are configured and NOSAVE is
 /// not given. The node then waits for its replicas, unless `NOW` is given.
-fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (mut save, mut no_save, mut force, mut abort) = (false, false, false, false);
-    let mut how = End::Orderly;
+    let mut mode = ShutdownMode::Orderly;
     for option in call.args.iter().skip(1) {
         match option {
             option if is(option, "SAVE") => save = true,
             option if is(option, "NOSAVE") => no_save = true,
-            option if is(option, "NOW") => how = End::Now,
+            option if is(option, "NOW") => mode = ShutdownMode::Immediate,
             option if is(option, "FORCE") => force = true,
             option if is(option, "ABORT") => abort = true,
             _ => return Err(Error::Syntax),
         }
     }
-    if save && no_save || abort && (save || no_save || force || how == End::Now) {
+    if save && no_save || abort && (save || no_save || force || mode == ShutdownMode::Immediate) {
         return Err(Error::Syntax);
     }
     if abort {
         if !core.waits_for_replicas() {
             return Err(Error::Line("ERR No shutdown in progress."));
         }
-        core.shut_down(End::Abort);
+        core.shut_down(ShutdownMode::Abort);
         call.reply.ok();
-        return Ok(Begin::Replied);
+        return Ok(StartOutcome::Replied);
     }
     if !no_save && core.has_busy_scripts() {
         return Err(core.busy_error());
@@ -68,43 +68,43 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         return Err(Error::Line("ERR Errors trying to SHUTDOWN. Check logs."));
     }
     if save || !no_save && !core.config().save.is_empty() {
-        return Ok(Begin::Snapshot(AfterSnapshot::ShutDown(how)));
+        return Ok(StartOutcome::Snapshot(AfterSnapshot::ShutDown(mode)));
     }
     // All acknowledged writes are in the pool, which is always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");
-    core.request_shutdown(call.session, how);
-    core.shut_down(how);
-    Ok(Begin::Replied)
+    core.request_shutdown(call.session, mode);
+    core.shut_down(mode);
+    Ok(StartOutcome::Replied)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
-    fn the_time_is_the_turns() {
+    fn time_returns_the_timestamp_of_the_turn() {
         // Returns the turn's timestamp, in seconds and microseconds.
-        let mut trial = Trial::new(1, Config::default());
-        let client = trial.connect(0);
-        assert_eq!(trial.ask(client, "TIME"), "*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n");
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        assert_eq!(fixture.call(client, "TIME"), "*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n");
     }
 
     #[test]
     fn shutdown_ends_the_node_unless_its_options_are_wrong() {
         // Errors are recorded from redis-server 7.0.15.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(1);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(1);
         for (request, reply) in [
             ("SHUTDOWN foo", "-ERR syntax error\r\n"),
             ("SHUTDOWN NOSAVE SAVE", "-ERR syntax error\r\n"),
             ("SHUTDOWN ABORT NOW", "-ERR syntax error\r\n"),
             ("SHUTDOWN ABORT", "-ERR No shutdown in progress.\r\n"),
         ] {
-            assert_eq!(trial.ask(client, request), reply, "{request}");
+            assert_eq!(fixture.call(client, request), reply, "{request}");
         }
-        assert!(!trial.shut_down);
-        assert_eq!(trial.ask(client, "SHUTDOWN NOSAVE NOW"), "");
-        assert!(trial.shut_down && trial.is_closed(client));
+        assert!(!fixture.shut_down);
+        assert_eq!(fixture.call(client, "SHUTDOWN NOSAVE NOW"), "");
+        assert!(fixture.shut_down && fixture.is_closed(client));
     }
 }

@@ -9,26 +9,26 @@ use std::{
     path::PathBuf,
 };
 
-use eagle_resp::{Protocol, Reply, Value};
+use eagle_resp::{Protocol, Reply, RespValue};
 use eagle_shard::{
     command::{
         describe,
-        syntax::{self, Argument},
+        syntax::{self, ArgSyntax},
     },
-    spec::{Flags, Group, Route, Run, Spec, Steps},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, MultiKeyPlan},
 };
 
-use crate::table::{Row, all_rows, find_named, row, row_count, rows};
+use crate::table::{CommandRow, all_rows, find_named, row, row_count, rows};
 
 /// For MIGRATE, one key specification covers both key positions.
-const MOVED: &str = "the key, or if it is empty those behind KEYS, are one specification";
+const MIGRATE_KEYS: &str = "the key, or if it is empty those behind KEYS, are one specification";
 
 /// Known differences from the reference server: the command, the prefix of the differing metadata
 /// line (on either side), and the reason.
 const DIFFERENCES: &[(&str, &str, &str)] = &[
     ("append", "complexity: ", OWN_NAME),
-    ("migrate", "key: (flags {RW, access, delete, incomplete}", MOVED),
-    ("migrate", "arguments: (name key", MOVED),
+    ("migrate", "key: (flags {RW, access, delete, incomplete}", MIGRATE_KEYS),
+    ("migrate", "arguments: (name key", MIGRATE_KEYS),
     ("swapdb", "summary: ", OWN_NAME),
     ("bgsave", "arguments: ", "CANCEL is of Valkey 8.1"),
     ("bgsave", "history: [8.", "CANCEL is of Valkey 8.1"),
@@ -97,10 +97,10 @@ const DIFFERENCES: &[(&str, &str, &str)] = &[
 ];
 
 /// Commands that Redis does not have.
-const OWN: &[&str] = &["cl.throttle", "client|durability"];
+const EAGLEDB_ONLY: &[&str] = &["cl.throttle", "client|durability"];
 
 /// Commands that Valkey 8.1.8 does not have yet.
-const LATER: &[&str] = &[
+const NOT_IN_VALKEY: &[&str] = &[
     "client|import-source",
     "cluster|cancelslotmigrations",
     "cluster|getslotmigrations",
@@ -158,52 +158,64 @@ const PRIMARY: &str = "the words are those of Redis 7.2; Valkey says primary for
 const OWN_NAME: &str =
     "the words are those of Redis 7.2; Valkey has taken the name Redis out of them";
 
-fn repository(path: &str) -> PathBuf {
+fn repository_path(path: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
 #[test]
-fn every_command_has_a_name_a_number_and_what_executes_it() {
+fn every_command_has_a_unique_name_index_and_handler() {
     // Names and indexes are unique, and exactly the node-level commands have a handler.
     let (mut names, mut numbers) = (HashSet::new(), HashSet::new());
     for row in all_rows() {
         assert!(names.insert(row.spec.name), "{} twice", row.spec.name);
         assert!(numbers.insert(row.index) && usize::from(row.index) < row_count());
         assert_eq!(
-            super::runs()[usize::from(row.index)].is_some(),
-            matches!(row.spec.run, Run::Node) || row.spec.name == "himport|set",
+            super::handlers()[usize::from(row.index)].is_some(),
+            matches!(row.spec.run, CommandRunner::Node) || row.spec.name == "himport|set",
             "{}",
             row.spec.name
         );
-        assert_eq!(row.rows.len(), row.spec.subcommands.len());
+        assert_eq!(row.subcommands.len(), row.spec.subcommands.len());
         assert!(std::ptr::eq(crate::table::row(row.spec), row));
     }
     assert_eq!(numbers.len(), row_count());
 }
 
 #[test]
-fn the_nodes_rows_are_whole() {
+fn node_commands_have_complete_metadata() {
     // The node's commands meet the same requirements as the shards': metadata, syntax and keys.
-    for row in all_rows().filter(|row| !matches!(row.spec.run, Run::Shard(_))) {
+    for row in all_rows().filter(|row| !matches!(row.spec.run, CommandRunner::Shard(_))) {
         let spec = row.spec;
         // Redis documents no complexity for LOLWUT (which it flags as read-only), MONITOR or PSYNC,
         // and no arguments for DEBUG.
         let is_lolwut = spec.name == "lolwut";
         let is_simple = is_lolwut || ["monitor", "psync", "sync"].contains(&spec.name);
-        let facts = [spec.since, spec.summary, if is_simple { "-" } else { spec.complexity }];
-        assert!(facts.iter().all(|fact| !fact.is_empty()), "{}: metadata is missing", spec.name);
-        assert!(matches!(spec.run, Run::Node) || !spec.subcommands.is_empty(), "{}", spec.name);
-        if matches!(spec.run, Run::Node) {
+        let properties = [spec.since, spec.summary, if is_simple { "-" } else { spec.complexity }];
+        assert!(
+            properties.iter().all(|property| !property.is_empty()),
+            "{}: metadata is missing",
+            spec.name
+        );
+        assert!(
+            matches!(spec.run, CommandRunner::Node) || !spec.subcommands.is_empty(),
+            "{}",
+            spec.name
+        );
+        if matches!(spec.run, CommandRunner::Node) {
             // WATCH needs read permission for its keys.
             let has_keys = ["watch", "eval", "fcall", "migrate"]
                 .iter()
                 .any(|name| spec.name.starts_with(name));
             let changes_functions =
-                spec.name.starts_with("function|") || spec.group == Group::Search;
-            assert!(spec.keys.is_empty() != has_keys && spec.route == Route::Home, "{}", spec.name);
+                spec.name.starts_with("function|") || spec.group == CommandGroup::Search;
+            assert!(
+                spec.keys.is_empty() != has_keys && spec.route == CommandRoute::Local,
+                "{}",
+                spec.name
+            );
             assert!(
                 (!spec.writes() || changes_functions || spec.name == "migrate")
-                    && (!spec.flags.contains(Flags::READONLY)
+                    && (!spec.flags.contains(CommandFlags::READONLY)
                         || is_lolwut
                         || has_keys
                         || !spec.sharded.is_empty()),
@@ -215,11 +227,11 @@ fn the_nodes_rows_are_whole() {
         // required.
         if spec.subcommands.is_empty() && spec.name != "client|kill" && !spec.is_internal {
             let arguments = syntax::parse(spec.syntax);
-            let fewest =
-                i8::try_from(syntax::least(&arguments) + spec.name.split('|').count()).unwrap();
-            let varies = arguments.iter().any(Argument::varies);
+            let args_min =
+                i8::try_from(syntax::min_args(&arguments) + spec.name.split('|').count()).unwrap();
+            let varies = arguments.iter().any(ArgSyntax::is_variadic);
             // As in Redis, PING and QUIT have arity -1 although their syntax is exact.
-            let arity = if varies || spec.arity == -fewest { -fewest } else { fewest };
+            let arity = if varies || spec.arity == -args_min { -args_min } else { args_min };
             assert_eq!(spec.arity, arity, "{}", spec.name);
         }
     }
@@ -227,81 +239,84 @@ fn the_nodes_rows_are_whole() {
 
 /// Flattens `COMMAND INFO` and `COMMAND DOCS` into one line per property. The display text of
 /// arguments is omitted.
-fn facts(info: &Value, docs: &Value) -> BTreeSet<String> {
-    let Value::Array(info) = info else { panic!("COMMAND INFO is an array, not {info:?}") };
-    let mut facts = BTreeSet::new();
-    facts.insert(format!("arity: {}", text(&info[1])));
-    facts.insert(format!("keys: {} {} {}", text(&info[3]), text(&info[4]), text(&info[5])));
+fn metadata_lines(info: &RespValue, docs: &RespValue) -> BTreeSet<String> {
+    let RespValue::Array(info) = info else { panic!("COMMAND INFO is an array, not {info:?}") };
+    let mut lines = BTreeSet::new();
+    lines.insert(format!("arity: {}", text(&info[1])));
+    lines.insert(format!("keys: {} {} {}", text(&info[3]), text(&info[4]), text(&info[5])));
     for (name, list) in
         [("flag", &info[2]), ("category", &info[6]), ("tip", &info[7]), ("key", &info[8])]
     {
-        facts.extend(items(list).iter().map(|item| format!("{name}: {}", text(item))));
+        lines.extend(items(list).iter().map(|item| format!("{name}: {}", text(item))));
     }
-    let Value::Map(docs) = docs else { panic!("COMMAND DOCS is a map, not {docs:?}") };
-    for (name, fact) in docs {
+    let RespValue::Map(docs) = docs else { panic!("COMMAND DOCS is a map, not {docs:?}") };
+    for (name, property) in docs {
         match text(name).as_str() {
             "subcommands" => {}
             name @ ("arguments" | "history" | "doc_flags") => {
-                facts.extend(items(fact).iter().map(|item| format!("{name}: {}", text(item))));
+                lines.extend(items(property).iter().map(|item| format!("{name}: {}", text(item))));
             }
             name => {
-                facts.insert(format!("{name}: {}", text(fact)));
+                lines.insert(format!("{name}: {}", text(property)));
             }
         }
     }
-    facts
+    lines
 }
 
-fn items(value: &Value) -> &[Value] {
+fn items(value: &RespValue) -> &[RespValue] {
     match value {
-        Value::Array(items) | Value::Set(items) => items,
+        RespValue::Array(items) | RespValue::Set(items) => items,
         other => panic!("a list, not {other:?}"),
     }
 }
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Simple(bytes) | Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        Value::Integer(number) => number.to_string(),
-        Value::Array(items) => {
+        RespValue::Simple(bytes) | RespValue::Bulk(bytes) => {
+            String::from_utf8_lossy(bytes).into_owned()
+        }
+        RespValue::Integer(number) => number.to_string(),
+        RespValue::Array(items) => {
             format!("[{}]", items.iter().map(text).collect::<Vec<_>>().join(", "))
         }
-        Value::Set(items) => {
+        RespValue::Set(items) => {
             let mut items: Vec<_> = items.iter().map(text).collect();
             items.sort();
             format!("{{{}}}", items.join(", "))
         }
-        Value::Map(pairs) => {
-            let shown = pairs.iter().filter(|(name, _)| text(name) != "display_text");
+        RespValue::Map(pairs) => {
+            let visible = pairs.iter().filter(|(name, _)| text(name) != "display_text");
             let pairs: Vec<_> =
-                shown.map(|(name, value)| format!("{} {}", text(name), text(value))).collect();
+                visible.map(|(name, value)| format!("{} {}", text(name), text(value))).collect();
             format!("({})", pairs.join(", "))
         }
         other => panic!("unexpected metadata value {other:?}"),
     }
 }
 
-fn parsed(bytes: &[u8]) -> Value {
-    let (value, len) = Value::parse(bytes).expect("well-formed").expect("whole");
+fn parse_reply(bytes: &[u8]) -> RespValue {
+    let (value, len) = RespValue::parse(bytes).expect("well-formed").expect("whole");
     assert_eq!(len, bytes.len());
     value
 }
 
-fn our_facts(spec: &Spec) -> BTreeSet<String> {
+fn actual_metadata(spec: &CommandSpec) -> BTreeSet<String> {
     let mut info = Vec::new();
-    describe::info(spec, &mut Reply::new(&mut info, Protocol::Resp3));
+    describe::write_info(spec, &mut Reply::new(&mut info, Protocol::Resp3));
     let mut docs = Vec::new();
     let mut reply = Reply::new(&mut docs, Protocol::Resp3);
     reply.array(2);
-    describe::docs(spec, &mut reply);
-    let Value::Array(mut pair) = parsed(&docs) else { panic!("two replies") };
-    facts(&parsed(&info), &pair.remove(1))
+    describe::write_docs(spec, &mut reply);
+    let RespValue::Array(mut pair) = parse_reply(&docs) else { panic!("two replies") };
+    metadata_lines(&parse_reply(&info), &pair.remove(1))
 }
 
 /// The recorded metadata, by command.
-fn recorded() -> BTreeMap<String, BTreeSet<String>> {
+fn recorded_metadata() -> BTreeMap<String, BTreeSet<String>> {
     let fixture =
-        std::fs::read_to_string(repository("tests/fixtures/commands-valkey-8.1.8.txt")).unwrap();
+        std::fs::read_to_string(repository_path("tests/fixtures/commands-valkey-8.1.8.txt"))
+            .unwrap();
     let mut commands: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut command = String::new();
     for line in fixture.lines().filter(|line| !line.is_empty() && !line.starts_with("##")) {
@@ -316,41 +331,41 @@ fn recorded() -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn facts_are_those_of_redis() {
+fn command_metadata_matches_redis() {
     // Compares all metadata with that of Valkey 8.1.8. Every difference must be listed, and no
     // listed one may be stale.
-    let recorded = recorded();
-    let mut excused = HashSet::new();
-    let mut complaints = String::new();
-    let is_theirs = |row: &&Row| {
-        ![Group::Json, Group::Bloom, Group::Search].contains(&row.spec.group)
-            && ![OWN, LATER].concat().contains(&row.spec.name)
+    let reference = recorded_metadata();
+    let mut matched = HashSet::new();
+    let mut mismatches = String::new();
+    let is_in_valkey = |row: &&CommandRow| {
+        ![CommandGroup::Json, CommandGroup::Bloom, CommandGroup::Search].contains(&row.spec.group)
+            && ![EAGLEDB_ONLY, NOT_IN_VALKEY].concat().contains(&row.spec.name)
     };
-    for row in all_rows().filter(is_theirs) {
+    for row in all_rows().filter(is_in_valkey) {
         let name = row.spec.name;
-        let ours = our_facts(row.spec);
-        let Some(theirs) = recorded.get(name) else {
-            let _ = writeln!(complaints, "{name}: not recorded; see record_facts");
+        let actual = actual_metadata(row.spec);
+        let Some(expected) = reference.get(name) else {
+            let _ = writeln!(mismatches, "{name}: not recorded; see record_facts");
             continue;
         };
-        for fact in ours.symmetric_difference(theirs) {
-            let excuse = DIFFERENCES
+        for property in actual.symmetric_difference(expected) {
+            let known_difference = DIFFERENCES
                 .iter()
-                .position(|(command, begin, _)| *command == name && fact.starts_with(begin));
-            match excuse {
+                .position(|(command, prefix, _)| *command == name && property.starts_with(prefix));
+            match known_difference {
                 Some(index) => {
-                    excused.insert(index);
+                    matched.insert(index);
                 }
                 None => {
-                    let whose = if ours.contains(fact) { "only ours" } else { "only theirs" };
-                    let _ = writeln!(complaints, "{name}: {whose}: {fact}");
+                    let side = if actual.contains(property) { "only ours" } else { "only theirs" };
+                    let _ = writeln!(mismatches, "{name}: {side}: {property}");
                 }
             }
         }
     }
-    assert!(complaints.is_empty(), "\n{complaints}");
-    for (index, (command, begin, _)) in DIFFERENCES.iter().enumerate() {
-        assert!(excused.contains(&index), "{command}, {begin}: no difference any more");
+    assert!(mismatches.is_empty(), "\n{mismatches}");
+    for (index, (command, prefix, _)) in DIFFERENCES.iter().enumerate() {
+        assert!(matched.contains(&index), "{command}, {prefix}: no difference any more");
     }
 }
 
@@ -361,15 +376,15 @@ fn facts_are_those_of_redis() {
 fn record_facts() {
     let mut oracle =
         TcpStream::connect(std::env::var("EAGLE_ORACLE").expect("EAGLE_ORACLE=host:port")).unwrap();
-    let mut ask = |request: &[&str]| {
+    let mut send = |request: &[&str]| {
         let mut bytes = format!("*{}\r\n", request.len());
-        for word in request {
-            let _ = write!(bytes, "${}\r\n{word}\r\n", word.len());
+        for arg in request {
+            let _ = write!(bytes, "${}\r\n{arg}\r\n", arg.len());
         }
         oracle.write_all(bytes.as_bytes()).unwrap();
         let (mut reply, mut chunk) = (Vec::new(), [0; 65536]);
         loop {
-            if let Some((value, _)) = Value::parse(&reply).unwrap() {
+            if let Some((value, _)) = RespValue::parse(&reply).unwrap() {
                 return value;
             }
             let len = oracle.read(&mut chunk).unwrap();
@@ -377,76 +392,80 @@ fn record_facts() {
             reply.extend_from_slice(&chunk[..len]);
         }
     };
-    ask(&["HELLO", "3"]);
+    send(&["HELLO", "3"]);
     let mut fixture = String::from(
         "## What Valkey 8.1.8 says of our commands; written by the test record_facts.\n",
     );
     for row in all_rows() {
         let name = row.spec.name;
-        let info = items(&ask(&["COMMAND", "INFO", name]))[0].clone();
-        if info == Value::Null {
+        let info = items(&send(&["COMMAND", "INFO", name]))[0].clone();
+        if info == RespValue::Null {
             continue;
         }
-        let Value::Map(docs) = ask(&["COMMAND", "DOCS", name]) else {
+        let RespValue::Map(docs) = send(&["COMMAND", "DOCS", name]) else {
             panic!("COMMAND DOCS is a map")
         };
         let _ = writeln!(fixture, "\n# {name}");
-        for fact in facts(&info, &docs[0].1) {
-            let _ = writeln!(fixture, "{fact}");
+        for property in metadata_lines(&info, &docs[0].1) {
+            let _ = writeln!(fixture, "{property}");
         }
     }
-    std::fs::write(repository("tests/fixtures/commands-valkey-8.1.8.txt"), fixture).unwrap();
+    std::fs::write(repository_path("tests/fixtures/commands-valkey-8.1.8.txt"), fixture).unwrap();
 }
 
-const GROUPS: [(Group, &str); 19] = [
-    (Group::String, "strings"),
-    (Group::Bitmap, "bitmaps"),
-    (Group::HyperLogLog, "HyperLogLog"),
-    (Group::Hash, "hashes"),
-    (Group::List, "lists"),
-    (Group::Set, "sets"),
-    (Group::SortedSet, "sorted sets"),
-    (Group::Geo, "places"),
-    (Group::Stream, "streams"),
-    (Group::Json, "JSON documents"),
-    (Group::Bloom, "Bloom filters"),
-    (Group::Search, "searches"),
-    (Group::Generic, "keys"),
-    (Group::Transactions, "transactions"),
-    (Group::PubSub, "channels"),
-    (Group::Scripting, "scripts"),
-    (Group::Connection, "connection"),
-    (Group::Cluster, "cluster (refused without `cluster-enabled`)"),
-    (Group::Server, "server"),
+const GROUPS: [(CommandGroup, &str); 19] = [
+    (CommandGroup::String, "strings"),
+    (CommandGroup::Bitmap, "bitmaps"),
+    (CommandGroup::HyperLogLog, "HyperLogLog"),
+    (CommandGroup::Hash, "hashes"),
+    (CommandGroup::List, "lists"),
+    (CommandGroup::Set, "sets"),
+    (CommandGroup::SortedSet, "sorted sets"),
+    (CommandGroup::Geo, "places"),
+    (CommandGroup::Stream, "streams"),
+    (CommandGroup::Json, "JSON documents"),
+    (CommandGroup::Bloom, "Bloom filters"),
+    (CommandGroup::Search, "searches"),
+    (CommandGroup::Generic, "keys"),
+    (CommandGroup::Transactions, "transactions"),
+    (CommandGroup::PubSub, "channels"),
+    (CommandGroup::Scripting, "scripts"),
+    (CommandGroup::Connection, "connection"),
+    (CommandGroup::Cluster, "cluster (refused without `cluster-enabled`)"),
+    (CommandGroup::Server, "server"),
 ];
 
 /// The table of commands in deploy/manual/commands.md, between its marks.
-fn compatibility() -> String {
+fn compatibility_table() -> String {
     let mut table = String::from(
         "\nEagleDB knows these commands. It replies as Redis 7.2 does, or as the later version that \
          added a command.\n\n| group | commands |\n| --- | --- |\n",
     );
     for (group, title) in GROUPS {
-        let mut rows: Vec<&Row> = rows().filter(|row| row.spec.group == group).collect();
+        let mut rows: Vec<&CommandRow> = rows().filter(|row| row.spec.group == group).collect();
         rows.sort_by_key(|row| row.spec.name);
-        let names: Vec<String> = rows.into_iter().map(shown).collect();
+        let names: Vec<String> = rows.into_iter().map(format_command).collect();
         let _ = writeln!(table, "| {title} | {} |", names.join(", "));
     }
     table.push_str("\nA star marks commands that may name keys of several shards.\n");
     table
 }
 
-fn shown(row: &Row) -> String {
+fn format_command(row: &CommandRow) -> String {
     let name = row.spec.name.to_uppercase();
-    if !row.rows.is_empty() {
+    if !row.subcommands.is_empty() {
         let start = name.len() + 1;
         let names: Vec<String> =
-            row.rows.iter().map(|sub| sub.spec.name[start..].to_uppercase()).collect();
+            row.subcommands.iter().map(|sub| sub.spec.name[start..].to_uppercase()).collect();
         return format!("{name} ({})", names.join(", "));
     }
     match row.spec.route {
-        Route::Split(_) => name + "\\*",
-        Route::Keys(steps) if !matches!(steps, Steps::Single | Steps::Pick) => name + "\\*",
+        CommandRoute::Split(_) => name + "\\*",
+        CommandRoute::Keys(steps)
+            if !matches!(steps, MultiKeyPlan::Single | MultiKeyPlan::RandomFields) =>
+        {
+            name + "\\*"
+        }
         _ => name,
     }
 }
@@ -456,11 +475,11 @@ fn the_readme_shows_the_table() {
     // Run with UPDATE=1 to update the README.
     const BEGIN: &str = "<!-- compatibility:begin -->\n";
     const END: &str = "<!-- compatibility:end -->";
-    let path = repository("deploy/manual/commands.md");
+    let path = repository_path("deploy/manual/commands.md");
     let readme = std::fs::read_to_string(&path).unwrap();
     let begin = readme.find(BEGIN).expect("the page has the mark") + BEGIN.len();
     let end = begin + readme[begin..].find(END).expect("the page has both marks");
-    let table = compatibility() + "\n";
+    let table = compatibility_table() + "\n";
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, [&readme[..begin], &table, &readme[end..]].concat()).unwrap();
     } else {

@@ -4,15 +4,15 @@ use eagle_shard::error::Error;
 
 use crate::core::{
     Core,
-    call::{Begin, CoreCall, CoreReport, NodeCall, NodeRun, Report, merge_ok},
+    call::{CoreCall, CoreReport, NodeCall, NodeHandler, ReportPayload, StartOutcome, merge_ok},
 };
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("discard", NodeRun::AtOnce(discard)),
-    ("exec", NodeRun::Transaction),
-    ("multi", NodeRun::Here(multi)),
-    ("unwatch", NodeRun::Every { begin: unwatch, each: unwatch_each, merge: merge_ok }),
-    ("watch", NodeRun::Every { begin: watch, each: watch_each, merge: merge_ok }),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("discard", NodeHandler::Immediate(discard)),
+    ("exec", NodeHandler::Transaction),
+    ("multi", NodeHandler::Local(multi)),
+    ("unwatch", NodeHandler::AllCores { begin: unwatch, per_core: unwatch_each, merge: merge_ok }),
+    ("watch", NodeHandler::AllCores { begin: watch, per_core: watch_each, merge: merge_ok }),
 ];
 
 fn multi(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -30,41 +30,41 @@ fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
-fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let db = call.session.db;
     call.args.from(1).iter().for_each(|key| call.session.watched.add(db, key));
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
 fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     for key in call.args.from(1) {
         core.watch_key((call.from, call.conn), call.db, key, call.now);
     }
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
-fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     call.session.watched.clear();
-    Ok(Begin::FanOut)
+    Ok(StartOutcome::FanOut)
 }
 
 fn unwatch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.forget_watches((call.from, call.conn));
-    CoreReport { core: core.id(), part: Report::Done }
+    core.unwatch_local((call.from, call.conn));
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::trial::Trial;
+    use super::super::test_node::TestNode;
     use crate::config::Config;
 
     #[test]
     fn replies_are_those_of_redis() {
         // Recorded from Valkey 8.1.8, on one, two and three shards.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let client = trial.connect(0);
+            let mut fixture = TestNode::new(cores, Config::default());
+            let client = fixture.connect(0);
             for (request, reply) in [
                 ("MULTI", "+OK"),
                 ("MULTI", "-ERR Command not allowed inside a transaction"),
@@ -146,35 +146,35 @@ mod tests {
                 ("EXEC", "-ERR EXEC without MULTI"),
             ] {
                 assert_eq!(
-                    trial.ask(client, request),
+                    fixture.call(client, request),
                     format!("{reply}\r\n"),
                     "{request} on {cores}"
                 );
             }
-            assert_eq!(trial.questions(), 0);
+            assert_eq!(fixture.requests_in_flight(), 0);
         }
     }
 
     #[test]
-    fn a_reply_is_skipped_behind_the_transaction_that_asks_for_it() {
+    fn reply_skip_in_a_transaction_applies_after_exec() {
         // As in Redis, the skipped reply is not that of the next command inside the transaction.
-        let mut trial = Trial::new(2, Config::default());
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(2, Config::default());
+        let client = fixture.connect(0);
         for request in ["MULTI", "CLIENT REPLY SKIP", "SET a 1"] {
-            trial.ask(client, request);
+            fixture.call(client, request);
         }
-        assert_eq!(trial.ask(client, "EXEC"), "*2\r\n+OK\r\n");
-        assert_eq!(trial.ask(client, "PING"), "");
-        assert_eq!(trial.ask(client, "PING"), "+PONG\r\n");
+        assert_eq!(fixture.call(client, "EXEC"), "*2\r\n+OK\r\n");
+        assert_eq!(fixture.call(client, "PING"), "");
+        assert_eq!(fixture.call(client, "PING"), "+PONG\r\n");
     }
 
     #[test]
     fn a_watched_key_that_changes_stops_a_transaction() {
         // Any kind of change by another client aborts it. Commands that change nothing do not.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (client, other) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
-            for (change, stops) in [
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (client, other) = (fixture.connect(0), fixture.connect(usize::from(cores - 1)));
+            for (change, aborts) in [
                 ("SET a 2", true),
                 ("SET a 1", true),
                 ("SET a 1 NX", false),
@@ -205,22 +205,22 @@ mod tests {
                     "XADD stream 1-0 a 1",
                     "XGROUP CREATE stream group 0",
                 ] {
-                    trial.ask(other, request);
+                    fixture.call(other, request);
                 }
-                assert_eq!(trial.ask(client, "WATCH a none set a stream"), "+OK\r\n");
-                trial.ask(other, change);
-                assert_eq!(trial.ask(client, "MULTI"), "+OK\r\n");
-                assert_eq!(trial.ask(client, "PING"), "+QUEUED\r\n");
-                let reply = if stops { "*-1\r\n" } else { "*1\r\n+PONG\r\n" };
-                assert_eq!(trial.ask(client, "EXEC"), reply, "{change} on {cores}");
-                assert_eq!(trial.ask(client, "MULTI"), "+OK\r\n");
-                assert_eq!(trial.ask(client, "EXEC"), "*0\r\n", "EXEC clears the watches");
+                assert_eq!(fixture.call(client, "WATCH a none set a stream"), "+OK\r\n");
+                fixture.call(other, change);
+                assert_eq!(fixture.call(client, "MULTI"), "+OK\r\n");
+                assert_eq!(fixture.call(client, "PING"), "+QUEUED\r\n");
+                let reply = if aborts { "*-1\r\n" } else { "*1\r\n+PONG\r\n" };
+                assert_eq!(fixture.call(client, "EXEC"), reply, "{change} on {cores}");
+                assert_eq!(fixture.call(client, "MULTI"), "+OK\r\n");
+                assert_eq!(fixture.call(client, "EXEC"), "*0\r\n", "EXEC clears the watches");
             }
-            assert_eq!(trial.ask(client, "WATCH a"), "+OK\r\n");
-            trial.ask(other, "SET a 3");
-            assert_eq!(trial.ask(client, "UNWATCH"), "+OK\r\n");
-            trial.ask(client, "MULTI");
-            assert_eq!(trial.ask(client, "EXEC"), "*0\r\n");
+            assert_eq!(fixture.call(client, "WATCH a"), "+OK\r\n");
+            fixture.call(other, "SET a 3");
+            assert_eq!(fixture.call(client, "UNWATCH"), "+OK\r\n");
+            fixture.call(client, "MULTI");
+            assert_eq!(fixture.call(client, "EXEC"), "*0\r\n");
         }
     }
 
@@ -228,65 +228,65 @@ mod tests {
     fn an_expired_key_is_a_changed_one() {
         // Unless it had already expired when it was watched. Neither notifications nor the time of
         // the actual deletion make a difference.
-        let mut trial = Trial::new(2, Config::default());
-        let (client, other) = (trial.connect(0), trial.connect(0));
-        for notices in ["\"\"", "KEA"] {
-            trial.ask(client, &format!("CONFIG SET notify-keyspace-events {notices}"));
-            for leaves in [false, true] {
+        let mut fixture = TestNode::new(2, Config::default());
+        let (client, other) = (fixture.connect(0), fixture.connect(0));
+        for event_flags in ["\"\"", "KEA"] {
+            fixture.call(client, &format!("CONFIG SET notify-keyspace-events {event_flags}"));
+            for is_deleted in [false, true] {
                 for (before, reply) in [(false, "*-1\r\n"), (true, "*0\r\n")] {
-                    trial.ask(client, "SET a 1 PX 100");
+                    fixture.call(client, "SET a 1 PX 100");
                     if before {
-                        trial.advance(200);
+                        fixture.advance(200);
                     }
-                    trial.ask(client, "WATCH a");
-                    trial.advance(200);
-                    if leaves {
-                        trial.ask(other, "GET a");
-                        trial.tick();
+                    fixture.call(client, "WATCH a");
+                    fixture.advance(200);
+                    if is_deleted {
+                        fixture.call(other, "GET a");
+                        fixture.tick();
                     }
-                    trial.ask(client, "MULTI");
-                    assert_eq!(trial.ask(client, "EXEC"), reply, "{notices} {leaves}");
+                    fixture.call(client, "MULTI");
+                    assert_eq!(fixture.call(client, "EXEC"), reply, "{event_flags} {is_deleted}");
                 }
             }
         }
     }
 
     #[test]
-    fn nobody_takes_a_part_of_a_transaction() {
+    fn blocked_clients_do_not_see_intermediate_transaction_state() {
         // A client blocked on a list gets only what remains when the transaction ends.
         for cores in 1..4 {
-            let mut trial = Trial::new(cores, Config::default());
-            let (client, waits) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
-            assert_eq!(trial.ask(waits, "BLPOP list 0"), "");
+            let mut fixture = TestNode::new(cores, Config::default());
+            let (client, blocked) = (fixture.connect(0), fixture.connect(usize::from(cores - 1)));
+            assert_eq!(fixture.call(blocked, "BLPOP list 0"), "");
             for request in ["MULTI", "RPUSH list a b", "LPOP list", "SET k v"] {
-                trial.ask(client, request);
+                fixture.call(client, request);
             }
-            assert_eq!(trial.ask(client, "EXEC"), "*3\r\n:2\r\n$1\r\na\r\n+OK\r\n");
-            assert_eq!(trial.read(waits), "*2\r\n$4\r\nlist\r\n$1\r\nb\r\n");
+            assert_eq!(fixture.call(client, "EXEC"), "*3\r\n:2\r\n$1\r\na\r\n+OK\r\n");
+            assert_eq!(fixture.read(blocked), "*2\r\n$4\r\nlist\r\n$1\r\nb\r\n");
             for request in ["MULTI", "RPUSH list a b", "DEL list"] {
-                trial.ask(client, request);
+                fixture.call(client, request);
             }
-            assert_eq!(trial.ask(waits, "BLPOP list 0"), "");
-            assert_eq!(trial.ask(client, "EXEC"), "*2\r\n:2\r\n:1\r\n");
-            assert_eq!(trial.read(waits), "");
+            assert_eq!(fixture.call(blocked, "BLPOP list 0"), "");
+            assert_eq!(fixture.call(client, "EXEC"), "*2\r\n:2\r\n:1\r\n");
+            assert_eq!(fixture.read(blocked), "");
         }
     }
 
     #[test]
-    fn nothing_is_left_of_a_client_that_goes() {
+    fn a_disconnect_discards_the_transaction_and_watches() {
         // Nothing is executed before EXEC. The client's keys are unlocked and its watches removed.
-        let mut trial = Trial::new(3, Config::default());
-        let other = trial.connect(1);
+        let mut fixture = TestNode::new(3, Config::default());
+        let other = fixture.connect(1);
         for requests in [&["WATCH a b c"][..], &["WATCH a", "MULTI", "SET a 1"]] {
-            let client = trial.connect(0);
+            let client = fixture.connect(0);
             for request in requests {
-                trial.ask(client, request);
+                fixture.call(client, request);
             }
-            trial.vanish(client);
-            assert_eq!(trial.ask(other, "MGET a b c"), "*3\r\n$-1\r\n$-1\r\n$-1\r\n");
-            assert_eq!(trial.ask(other, "MSET a 1 b 2 c 3"), "+OK\r\n");
-            trial.ask(other, "FLUSHALL");
+            fixture.break_connection(client);
+            assert_eq!(fixture.call(other, "MGET a b c"), "*3\r\n$-1\r\n$-1\r\n$-1\r\n");
+            assert_eq!(fixture.call(other, "MSET a 1 b 2 c 3"), "+OK\r\n");
+            fixture.call(other, "FLUSHALL");
         }
-        assert_eq!(trial.questions(), 0);
+        assert_eq!(fixture.requests_in_flight(), 0);
     }
 }

@@ -13,75 +13,75 @@
 use std::{collections::BTreeMap, io::Read};
 
 /// The prefix of environment variables that set directives.
-const VARIABLE: &str = "EAGLE_CONF_";
+const ENV_PREFIX: &str = "EAGLE_CONF_";
 /// The additional prefix of variables that the file overrides.
-const DEFAULT: &str = "DEFAULT_";
+const ENV_DEFAULT_PREFIX: &str = "DEFAULT_";
 
 use super::{
     Config, ConfigError,
-    file::{Settings, Source},
-    form::Form,
-    table::{Field, TABLE, find},
+    file::{ConfigBuilder, SettingSource},
+    format::ValueFormat,
+    table::{ConfigField, TABLE, find},
 };
 
 /// Where each directive was last set, by name.
-pub type Sources = BTreeMap<&'static str, Source>;
+pub type DirectiveSources = BTreeMap<&'static str, SettingSource>;
 
 /// A first argument that runs a tool instead of the server.
 #[derive(Clone, Copy, Debug)]
-pub struct Subcommand {
+pub struct CliSubcommand {
     /// Its name.
     pub name: &'static str,
     /// Its argument synopsis.
     pub arguments: &'static str,
     /// Its description in the help.
-    pub what: &'static str,
+    pub description: &'static str,
 }
 
 /// All subcommands.
-pub const SUBCOMMANDS: &[Subcommand] = &[
-    Subcommand {
+pub const SUBCOMMANDS: &[CliSubcommand] = &[
+    CliSubcommand {
         name: "topology",
         arguments: "[FILE] [--DIRECTIVE VALUE...]...",
-        what: "Shows the cores, NUMA nodes and directories that a server with these options would \
+        description: "Shows the cores, NUMA nodes and directories that a server with these options would \
                use, and why.",
     },
-    Subcommand {
+    CliSubcommand {
         name: "doctor",
         arguments: "[--json] [FILE] [--DIRECTIVE VALUE...]...",
-        what: "Checks whether this machine suits a server with these options, and says what to \
+        description: "Checks whether this machine suits a server with these options, and says what to \
                change. Exit code 0: nothing, 1: something, 2: the server would not start.",
     },
-    Subcommand {
+    CliSubcommand {
         name: "check",
         arguments: "--dir DIR [--json]",
-        what: "Checks the pools of a stopped server for damage, and changes nothing. Exit code 0: \
+        description: "Checks the pools of a stopped server for damage, and changes nothing. Exit code 0: \
                sound, 1: damaged, 2: unreadable.",
     },
-    Subcommand {
+    CliSubcommand {
         name: "cluster",
         arguments: "status|leave|transfer|recover [FILE] [--DIRECTIVE VALUE...]...",
-        what: "Shows the cluster of a running node, takes the node out of it, or lets another node \
+        description: "Shows the cluster of a running node, takes the node out of it, or lets another node \
                lead. 'recover' makes a stopped node a cluster of its own. Exit code 0: done, 1: \
                refused, 2: no answer.",
     },
-    Subcommand {
+    CliSubcommand {
         name: "snapshot",
         arguments: "verify|info [--json] FILE",
-        what: "Checks a snapshot of Redis, Valkey or EagleDB, or shows its contents. Exit code 0: \
+        description: "Checks a snapshot of Redis, Valkey or EagleDB, or shows its contents. Exit code 0: \
                sound, 1: damaged, 2: unreadable.",
     },
-    Subcommand {
+    CliSubcommand {
         name: "generate",
         arguments: "config|man|bash|zsh|fish",
-        what: "Prints the annotated default configuration, the man page, or the completions of a \
+        description: "Prints the annotated default configuration, the man page, or the completions of a \
                shell.",
     },
 ];
 
 /// The action that the command line selects.
 #[derive(Debug)]
-pub enum Start {
+pub enum StartupAction {
     /// Run the server.
     Serve {
         /// The configuration.
@@ -89,7 +89,7 @@ pub enum Start {
         /// Messages to log at startup.
         notes: Vec<String>,
         /// Where each directive was set.
-        sources: Sources,
+        sources: DirectiveSources,
     },
     /// Print the machine resources that a node with this configuration would use, and exit.
     Topology(Box<Config>),
@@ -107,31 +107,31 @@ impl Config {
     pub fn from_args(
         args: &[String],
         environment: &[(String, String)],
-    ) -> Result<Start, ConfigError> {
+    ) -> Result<StartupAction, ConfigError> {
         match args.first().map(String::as_str) {
-            Some("-v" | "--version") => return Ok(Start::Print(version())),
-            Some("-h" | "--help") => return Ok(Start::Print(help())),
+            Some("-v" | "--version") => return Ok(StartupAction::Print(version())),
+            Some("-h" | "--help") => return Ok(StartupAction::Print(help())),
             Some("topology") => {
                 return match Self::from_args(&args[1..], environment)? {
-                    Start::Serve { config, .. } => Ok(Start::Topology(config)),
+                    StartupAction::Serve { config, .. } => Ok(StartupAction::Topology(config)),
                     other => Ok(other),
                 };
             }
             _ => {}
         }
         let line = CommandLine::parse(args)?;
-        let mut settings = Settings::default();
+        let mut settings = ConfigBuilder::default();
         let variables = environment
             .iter()
-            .filter_map(|variable| Some((variable, variable.0.strip_prefix(VARIABLE)?)));
+            .filter_map(|variable| Some((variable, variable.0.strip_prefix(ENV_PREFIX)?)));
         let (defaults, variables): (Vec<_>, Vec<_>) =
-            variables.partition(|(_, name)| name.starts_with(DEFAULT));
+            variables.partition(|(_, name)| name.starts_with(ENV_DEFAULT_PREFIX));
         for (variable, name) in defaults {
-            settings.read_variable(variable, &name[DEFAULT.len()..])?;
+            settings.read_variable(variable, &name[ENV_DEFAULT_PREFIX.len()..])?;
         }
         if let Some(path) = line.file {
             settings.read_file(path)?;
-            settings.came_from(path);
+            settings.set_config_file(path);
         }
         if line.stdin {
             let mut text = Vec::new();
@@ -145,35 +145,34 @@ impl Config {
             settings.read_variable(variable, name)?;
         }
         for (name, values) in &line.flags {
-            settings.apply(name, values, Source::Flag, 0)?;
+            settings.apply(name, values, SettingSource::Flag, 0)?;
         }
         settings.check()?;
         let maxmemory = settings.config.maxmemory;
-        if (1..MAXMEMORY_ODD).contains(&maxmemory) {
+        if (1..MAXMEMORY_WARN_BELOW).contains(&maxmemory) {
             settings.notes.push(format!(
                 "WARNING: You specified a maxmemory value that is less than 1MB (current value is \
                  {maxmemory} bytes). Are you sure this is what you really want?"
             ));
         }
-        let Settings { mut config, notes, sources, .. } = settings;
-        let is_in_file =
-            |source: &Source| matches!(source, Source::Line { path, .. } if path != "-");
+        let ConfigBuilder { mut config, notes, sources, .. } = settings;
+        let is_in_file = |source: &SettingSource| matches!(source, SettingSource::Line { path, .. } if path != "-");
         config.replica.overrides_file = !sources.get("replicaof").is_none_or(is_in_file);
-        Ok(Start::Serve { config: Box::new(config), notes, sources })
+        Ok(StartupAction::Serve { config: Box::new(config), notes, sources })
     }
 }
 
 /// A smaller `maxmemory` is accepted, but is probably a mistake.
-const MAXMEMORY_ODD: u64 = 1 << 20;
+const MAXMEMORY_WARN_BELOW: u64 = 1 << 20;
 
-impl Settings {
+impl ConfigBuilder {
     /// Sets the directive that `name` maps to, from an environment variable.
     fn read_variable(
         &mut self,
         (variable, value): &(String, String),
         name: &str,
     ) -> Result<(), ConfigError> {
-        let source = Source::Variable(variable.clone());
+        let source = SettingSource::Variable(variable.clone());
         self.apply(directive_of(name).as_bytes(), &[value.clone().into_bytes()], source, 0)
     }
 }
@@ -185,33 +184,34 @@ fn directive_of(variable: &str) -> String {
 }
 
 /// A flag's name and its values.
-type Flag = (Vec<u8>, Vec<Vec<u8>>);
+type FlagArgs = (Vec<u8>, Vec<Vec<u8>>);
 
 /// The arguments, split into file, standard input and flags.
 #[derive(Debug, Default)]
 struct CommandLine<'a> {
     file: Option<&'a str>,
     stdin: bool,
-    flags: Vec<Flag>,
+    flags: Vec<FlagArgs>,
 }
 
 impl<'a> CommandLine<'a> {
     fn parse(args: &'a [String]) -> Result<Self, ConfigError> {
-        let wrong = |reason: String| ConfigError { source: Some(Source::Flag), reason };
+        let flag_error = |reason: String| ConfigError { source: Some(SettingSource::Flag), reason };
         let mut line = Self::default();
         for (index, arg) in args.iter().enumerate() {
             if arg == "-" && (index == 0 || index + 1 == args.len()) {
                 line.stdin = true;
             } else if let Some(flag) = arg.strip_prefix("--") {
                 line.flags.push(
-                    split_flag(flag).ok_or_else(|| wrong(format!("'{arg}': unbalanced quotes")))?,
+                    split_flag(flag)
+                        .ok_or_else(|| flag_error(format!("'{arg}': unbalanced quotes")))?,
                 );
             } else if let Some((_, words)) = line.flags.last_mut() {
                 words.push(arg.clone().into_bytes());
             } else if index == 0 && !arg.starts_with('-') {
                 line.file = Some(arg);
             } else {
-                return Err(wrong(format!(
+                return Err(flag_error(format!(
                     "'{arg}' is neither a file nor a flag; flags begin with --, see --help"
                 )));
             }
@@ -227,7 +227,7 @@ impl<'a> CommandLine<'a> {
 }
 
 /// Accepts `--port`, `--port=7000`, and `"--port 7000"` as one argument.
-fn split_flag(flag: &str) -> Option<Flag> {
+fn split_flag(flag: &str) -> Option<FlagArgs> {
     if let Some((name, value)) = flag.split_once('=')
         && !name.contains(' ')
     {
@@ -264,30 +264,31 @@ Other commands:
 
 fn help() -> String {
     let mut text = USAGE.to_owned();
-    for Subcommand { name, arguments, what } in SUBCOMMANDS {
+    for CliSubcommand { name, arguments, description } in SUBCOMMANDS {
         text.push_str(&format!("  eagle-node {name} {arguments}\n"));
-        text.push_str(&wrap(what.split(' '), 6));
+        text.push_str(&wrap(description.split(' '), 6));
     }
     text.push_str(
         "\nDirectives, with their defaults. A star: only at start. `eagle-node generate config` \
          explains them:\n\n",
     );
-    for row in TABLE.iter().filter(|row| row.acts()) {
-        let name = format!("{}{}", row.name, if row.live { "" } else { " *" });
+    for row in TABLE.iter().filter(|row| row.has_effect()) {
+        let name = format!("{}{}", row.name, if row.is_mutable { "" } else { " *" });
         let default = if row.default.is_empty() { "\"\"" } else { row.default };
         text.push_str(&format!("  {name:<34} {} [{default}]\n", row.doc));
-        if let Form::Choice(words) = row.form {
+        if let ValueFormat::Choice(words) = row.format {
             text.push_str(&format!("{:36} {}\n", "", words.join("|")));
         }
     }
     text.push_str("\nEagleDB does not have these features yet:\n\n");
     for row in TABLE {
-        if let Field::Only(why) = row.place {
-            text.push_str(&format!("  {:<34} {why}\n", row.name));
+        if let ConfigField::Unsupported(reason) = row.field {
+            text.push_str(&format!("  {:<34} {reason}\n", row.name));
         }
     }
     text.push_str("\nThese directives of Redis and Valkey are accepted and do nothing:\n\n");
-    let names = TABLE.iter().filter(|row| matches!(row.place, Field::Kept)).map(|row| row.name);
+    let names =
+        TABLE.iter().filter(|row| matches!(row.field, ConfigField::Inert)).map(|row| row.name);
     text.push_str(&wrap(names, 2));
     text
 }
@@ -316,11 +317,11 @@ fn wrap<'a>(words: impl Iterator<Item = &'a str>, indent: usize) -> String {
 mod tests {
     use super::*;
 
-    fn start(args: &[&str]) -> Result<Start, ConfigError> {
+    fn start(args: &[&str]) -> Result<StartupAction, ConfigError> {
         start_in(args, &[])
     }
 
-    fn start_in(args: &[&str], environment: &[(&str, &str)]) -> Result<Start, ConfigError> {
+    fn start_in(args: &[&str], environment: &[(&str, &str)]) -> Result<StartupAction, ConfigError> {
         let args: Vec<_> = args.iter().map(|&arg| arg.to_owned()).collect();
         let environment: Vec<_> =
             environment.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -329,7 +330,7 @@ mod tests {
 
     fn config(args: &[&str]) -> Config {
         match start(args).unwrap() {
-            Start::Serve { config, .. } => *config,
+            StartupAction::Serve { config, .. } => *config,
             other => panic!("expected Serve, got {other:?}"),
         }
     }
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_stands_between_file_and_flags() {
+    fn the_environment_ranks_between_file_and_flags() {
         // Variables override the file, and flags override variables. Unrelated variables are
         // ignored, and an unknown directive is an error.
         let file =
@@ -378,17 +379,21 @@ mod tests {
         let started = start_in(&[file.to_str().unwrap(), "--port", "3"], &environment);
         let flagged = start(&["--port", "9", "--include", file.to_str().unwrap()]);
         std::fs::remove_file(&file).unwrap();
-        let Ok(Start::Serve { config, .. }) = started else { panic!("{started:?}") };
+        let Ok(StartupAction::Serve { config, .. }) = started else { panic!("{started:?}") };
         assert_eq!((config.port, config.maxclients, config.timeout), (3, 8, 5));
         assert_eq!(config.bind, ["127.0.0.1", "::1"]);
         assert_eq!(config.requirepass.0, b"pass word");
         assert_eq!(
-            (config.kept["aof_rewrite_cpulist"].as_str(), config.kept["bio_cpulist"].as_str()),
+            (
+                config.inert_values["aof_rewrite_cpulist"].as_str(),
+                config.inert_values["bio_cpulist"].as_str()
+            ),
             ("1", "2")
         );
         let image =
             [("EAGLE_CONF_DEFAULT_TIMEOUT", "1"), ("EAGLE_CONF_DEFAULT_PROTECTED_MODE", "no")];
-        let Ok(Start::Serve { config, .. }) = start_in(&["--maxmemory", "1gb"], &image) else {
+        let Ok(StartupAction::Serve { config, .. }) = start_in(&["--maxmemory", "1gb"], &image)
+        else {
             panic!("it serves")
         };
         assert!(
@@ -399,27 +404,27 @@ mod tests {
         std::fs::write(&conf, "timeout 2\nprotected-mode yes\n").unwrap();
         let started = start_in(&[conf.to_str().unwrap()], &image);
         std::fs::remove_file(&conf).unwrap();
-        let Ok(Start::Serve { config, .. }) = started else { panic!("{started:?}") };
+        let Ok(StartupAction::Serve { config, .. }) = started else { panic!("{started:?}") };
         assert!(config.timeout == 2 && config.protected_mode, "the file wins over them");
-        let Ok(Start::Serve { config, .. }) = flagged else { panic!("{flagged:?}") };
+        let Ok(StartupAction::Serve { config, .. }) = flagged else { panic!("{flagged:?}") };
         assert_eq!(
             (config.port, config.maxclients),
             (1, 7),
             "a file is included where the flag stands"
         );
-        for (name, value, complaint) in [
+        for (name, value, message) in [
             ("EAGLE_CONF_PORTS", "1", "'ports': no such directive; --help lists all"),
             ("EAGLE_CONF_TIMEOUT", "x", "'timeout': argument couldn't be parsed into an integer"),
         ] {
             let error = start_in(&[], &[(name, value)]).unwrap_err();
-            assert_eq!(error.to_string(), format!("environment variable {name}: {complaint}"));
+            assert_eq!(error.to_string(), format!("environment variable {name}: {message}"));
         }
     }
 
     #[test]
     fn a_wrong_command_line_is_one_sentence() {
         // The error names the flag and the valid values.
-        for (args, complaint) in [
+        for (args, message) in [
             (
                 &["--port", "70000"][..],
                 "command line: 'port': argument must be between 0 and 65535 inclusive",
@@ -437,25 +442,27 @@ mod tests {
                  is 'no'",
             ),
         ] {
-            assert_eq!(start(args).unwrap_err().to_string(), complaint);
+            assert_eq!(start(args).unwrap_err().to_string(), message);
         }
     }
 
     #[test]
     fn help_and_version_are_printed() {
         // The help names every directive of the table.
-        let Ok(Start::Print(help)) = start(&["--help"]) else { panic!("no help") };
+        let Ok(StartupAction::Print(help)) = start(&["--help"]) else { panic!("no help") };
         for row in TABLE {
             assert!(help.contains(row.name), "{}", row.name);
         }
-        assert!(matches!(start(&["-v"]), Ok(Start::Print(text)) if text.contains(crate::VERSION)));
+        assert!(
+            matches!(start(&["-v"]), Ok(StartupAction::Print(text)) if text.contains(crate::VERSION))
+        );
     }
 
     #[test]
-    fn a_tiny_maxmemory_is_noted_as_odd() {
+    fn a_tiny_maxmemory_causes_a_warning() {
         // The warning matches Redis. There is none for 1 MB or for no limit.
         let notes = |text| match start(&["--maxmemory", text]) {
-            Ok(Start::Serve { notes, .. }) => notes,
+            Ok(StartupAction::Serve { notes, .. }) => notes,
             _ => panic!("does not start"),
         };
         assert!(notes("1mb").is_empty() && notes("0").is_empty());

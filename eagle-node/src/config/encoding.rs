@@ -15,14 +15,14 @@ pub struct ZeroByte {
     /// The line number, counted from 1.
     pub line: usize,
     /// Whether the rest of the file is all zeros.
-    pub is_to_the_end: bool,
+    pub extends_to_eof: bool,
 }
 
 impl std::error::Error for ZeroByte {}
 
 impl fmt::Display for ZeroByte {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_to_the_end {
+        f.write_str(if self.extends_to_eof {
             "zero bytes from here to the end of the file, as a power cut leaves them; what stood \
              there is lost: write the file anew"
         } else {
@@ -38,22 +38,22 @@ impl fmt::Display for ZeroByte {
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, text @ ..] => Cow::Borrowed(text),
-        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        text => match zeros(text) {
+        [0xff, 0xfe, text @ ..] => decode_utf16_text(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => decode_utf16_text(text, u16::from_be_bytes),
+        text => match count_zeros(text) {
             [0, 0] => Cow::Borrowed(text),
-            [first, second] if is_most(second, first, text.len()) => {
-                utf16(text, u16::from_le_bytes)
+            [first, second] if is_utf16_pattern(second, first, text.len()) => {
+                decode_utf16_text(text, u16::from_le_bytes)
             }
-            [first, second] if is_most(first, second, text.len()) => {
-                utf16(text, u16::from_be_bytes)
+            [first, second] if is_utf16_pattern(first, second, text.len()) => {
+                decode_utf16_text(text, u16::from_be_bytes)
             }
             _ => Cow::Borrowed(text),
         },
     };
     if let Some(at) = text.iter().position(|byte| *byte == 0) {
         let line = 1 + text[..at].iter().filter(|byte| **byte == b'\n').count();
-        return Err(ZeroByte { line, is_to_the_end: text[at..].iter().all(|byte| *byte == 0) });
+        return Err(ZeroByte { line, extends_to_eof: text[at..].iter().all(|byte| *byte == 0) });
     }
     if text.contains(&b'\r') && !text.contains(&b'\n') {
         return Ok(text
@@ -66,19 +66,19 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
 }
 
 /// Counts the zero bytes at even and at odd offsets.
-fn zeros(text: &[u8]) -> [usize; 2] {
-    let mut zeros = [0; 2];
-    text.iter().enumerate().filter(|(_, byte)| **byte == 0).for_each(|(at, _)| zeros[at % 2] += 1);
-    zeros
+fn count_zeros(text: &[u8]) -> [usize; 2] {
+    let mut counts = [0; 2];
+    text.iter().enumerate().filter(|(_, byte)| **byte == 0).for_each(|(at, _)| counts[at % 2] += 1);
+    counts
 }
 
 /// Whether the zeros at one parity indicate UTF-16 with mostly Latin letters. Zeros at the other
 /// parity come from characters such as U+4E00.
-fn is_most(here: usize, there: usize, len: usize) -> bool {
-    here > len / 4 && here > 4 * there
+fn is_utf16_pattern(zeros: usize, other_zeros: usize, len: usize) -> bool {
+    zeros > len / 4 && zeros > 4 * other_zeros
 }
 
-fn utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Cow<'static, [u8]> {
+fn decode_utf16_text(text: &[u8], unit: fn([u8; 2]) -> u16) -> Cow<'static, [u8]> {
     let (pairs, _) = text.as_chunks::<2>();
     let letters = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)));
     let text: String =
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_editors_save_is_the_same_text() {
+    fn all_encodings_decode_to_the_same_text() {
         // Covers UTF-8 and UTF-16 in both byte orders, each with and without a byte-order mark, and
         // all line endings.
         let marked = format!("\u{feff}{TEXT}");
@@ -125,13 +125,13 @@ mod tests {
     fn a_zero_byte_is_found_in_its_line() {
         // Covers a zero inside a word, trailing zeros as after a power failure (the whole file or
         // its tail), and the same in UTF-16.
-        let to_the_end = |line| Err(ZeroByte { line, is_to_the_end: true });
-        assert_eq!(decode(b"port 1\nma\0x 2\n"), Err(ZeroByte { line: 2, is_to_the_end: false }));
+        let to_the_end = |line| Err(ZeroByte { line, extends_to_eof: true });
+        assert_eq!(decode(b"port 1\nma\0x 2\n"), Err(ZeroByte { line: 2, extends_to_eof: false }));
         assert_eq!(decode(b"port 1\nmaxcl\0\0\0\0\0\0\0\0\0\0\0\0\0\0"), to_the_end(2));
         assert_eq!(decode(&[0; 4096]), to_the_end(1));
         assert_eq!(decode(&[b"port 1\n".as_slice(), &[0; 4096]].concat()), to_the_end(2));
-        let mut utf16 = utf16_of(&format!("\u{feff}{TEXT}"), u16::to_le_bytes);
-        utf16.extend([0; 100]);
-        assert_eq!(decode(&utf16), to_the_end(4));
+        let mut encoded = utf16_of(&format!("\u{feff}{TEXT}"), u16::to_le_bytes);
+        encoded.extend([0; 100]);
+        assert_eq!(decode(&encoded), to_the_end(4));
     }
 }

@@ -14,32 +14,32 @@ use eagle_shard::glob;
 
 use super::{
     Config,
-    form::Wrong,
-    table::{self, Field},
+    format::DirectiveError,
+    table::{self, ConfigField},
 };
 use crate::{
     acl,
     config::encoding,
-    table::names::{NameError, Names},
+    table::names::{RenameError, RenamedCommands},
 };
 
 /// The maximum include depth, which turns an include cycle into an error.
 const INCLUDE_DEPTH_MAX: u8 = 16;
 
 /// Redis directives that are rejected, because silently ignoring them would be unsafe.
-const REFUSED: [(&str, &str); 3] = [
+const UNSUPPORTED: [(&str, &str); 3] = [
     ("loadmodule", "modules are not available; remove the line"),
     ("sentinel", "this server is no sentinel; remove the line"),
     ("slave-of", "the directive is called replicaof"),
 ];
 
 /// Obsolete directives that Redis still accepts and ignores.
-const FORGOTTEN: [&str; 3] =
+const OBSOLETE: [&str; 3] =
     ["list-max-ziplist-entries", "list-max-ziplist-value", "lua-replicate-commands"];
 
 /// Where a setting was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum SettingSource {
     /// A line of this file (`-`: standard input), counted from 1.
     Line {
         /// The file's path, as given.
@@ -58,14 +58,14 @@ pub enum Source {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// Where the setting was written; `None` if the file itself is the problem.
-    pub source: Option<Source>,
+    pub source: Option<SettingSource>,
     /// The problem and its fix.
     pub reason: String,
 }
 
 impl std::error::Error for ConfigError {}
 
-impl fmt::Display for Source {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Line { path, number } if path == "-" => {
@@ -89,7 +89,7 @@ impl fmt::Display for ConfigError {
 
 /// Builds a [`Config`] from files, variables and flags.
 #[derive(Debug, Default)]
-pub struct Settings {
+pub struct ConfigBuilder {
     /// The settings so far.
     pub config: Config,
     /// Messages to log at startup.
@@ -100,20 +100,20 @@ pub struct Settings {
     /// value.
     save_depth: Option<u8>,
     /// Where each directive was last set.
-    pub sources: BTreeMap<&'static str, Source>,
+    pub sources: BTreeMap<&'static str, SettingSource>,
 }
 
 /// A `user` line.
 #[derive(Debug)]
 struct UserLine {
     /// The name, followed by the rules.
-    words: Vec<Vec<u8>>,
-    source: Source,
+    args: Vec<Vec<u8>>,
+    source: SettingSource,
     /// The include depth of the line's file.
     depth: u8,
 }
 
-impl Settings {
+impl ConfigBuilder {
     /// Reads the file at `path`.
     pub fn read_file(&mut self, path: &str) -> Result<(), ConfigError> {
         self.read_at_depth(path, 0)
@@ -132,24 +132,24 @@ impl Settings {
 
     /// Parses the lines of a file. `path` is used in errors.
     pub fn read_text(&mut self, text: &[u8], path: &str, depth: u8) -> Result<(), ConfigError> {
-        let text = encoding::decode(text).map_err(|wrong| ConfigError {
-            source: Some(Source::Line { path: path.to_owned(), number: wrong.line }),
-            reason: wrong.to_string(),
+        let text = encoding::decode(text).map_err(|error| ConfigError {
+            source: Some(SettingSource::Line { path: path.to_owned(), number: error.line }),
+            reason: error.to_string(),
         })?;
         for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
             let line = line.trim_ascii();
             if line.is_empty() || line.starts_with(b"#") {
                 continue;
             }
-            let source = Source::Line { path: path.to_owned(), number: index + 1 };
-            let Some(words) = words::split(line) else {
+            let source = SettingSource::Line { path: path.to_owned(), number: index + 1 };
+            let Some(args) = words::split(line) else {
                 return Err(ConfigError {
                     source: Some(source),
                     reason: "unbalanced quotes; close each quote, with a blank behind it"
                         .to_owned(),
                 });
             };
-            let [name, values @ ..] = words.as_slice() else {
+            let [name, values @ ..] = args.as_slice() else {
                 continue;
             };
             self.apply(name, values, source, depth)?;
@@ -162,7 +162,7 @@ impl Settings {
         &mut self,
         name: &[u8],
         values: &[Vec<u8>],
-        source: Source,
+        source: SettingSource,
         depth: u8,
     ) -> Result<(), ConfigError> {
         if name.eq_ignore_ascii_case(b"include") {
@@ -175,7 +175,7 @@ impl Settings {
     fn include(
         &mut self,
         values: &[Vec<u8>],
-        source: Source,
+        source: SettingSource,
         depth: u8,
     ) -> Result<(), ConfigError> {
         let path = match values {
@@ -197,7 +197,7 @@ impl Settings {
                 ),
             });
         }
-        included(path).iter().try_for_each(|path| {
+        expand_include(path).iter().try_for_each(|path| {
             // An error in the included file points to its own line; a missing file, to the
             // `include` line.
             self.read_at_depth(path, depth + 1).map_err(|error| ConfigError {
@@ -212,71 +212,76 @@ impl Settings {
         &mut self,
         name: &[u8],
         values: &[Vec<u8>],
-        source: Source,
+        source: SettingSource,
         depth: u8,
     ) -> Result<(), ConfigError> {
-        let shown = String::from_utf8_lossy(name).to_ascii_lowercase();
-        let wrong = |reason: String| ConfigError {
+        let display_name = String::from_utf8_lossy(name).to_ascii_lowercase();
+        let make_error = |reason: String| ConfigError {
             source: Some(source.clone()),
-            reason: format!("'{shown}': {reason}"),
+            reason: format!("'{display_name}': {reason}"),
         };
-        if let Some((_, reason)) = REFUSED.iter().find(|(refused, _)| *refused == shown) {
-            return Err(wrong((*reason).to_owned()));
+        if let Some((_, reason)) =
+            UNSUPPORTED.iter().find(|(rejected, _)| *rejected == display_name)
+        {
+            return Err(make_error((*reason).to_owned()));
         }
-        if shown == "rename-command" {
-            return self.rename(values).map_err(|reason| wrong(reason.to_owned()));
+        if display_name == "rename-command" {
+            return self.rename_command(values).map_err(|reason| make_error(reason.to_owned()));
         }
-        if shown == "user" {
-            return self.user(values, depth, wrong);
+        if display_name == "user" {
+            return self.add_user_line(values, depth, make_error);
         }
-        if FORGOTTEN.contains(&shown.as_str()) {
-            self.notes.push(format!("directive '{shown}' is of the past and has no effect"));
+        if OBSOLETE.contains(&display_name.as_str()) {
+            self.notes.push(format!("directive '{display_name}' is of the past and has no effect"));
             return Ok(());
         }
         let Some(row) = table::find(name) else {
-            return Err(wrong("no such directive; --help lists all".to_owned()));
+            return Err(make_error("no such directive; --help lists all".to_owned()));
         };
         let value = match values {
             [value] => Ok(value.clone()),
-            [] if row.form.takes_nothing() => Ok(Vec::new()),
-            [_, ..] if row.form.takes_words() => Ok(values.join(&b' ')),
-            _ => Err(Wrong::WordCount),
+            [] if row.format.allows_empty() => Ok(Vec::new()),
+            [_, ..] if row.format.takes_multiple_args() => Ok(values.join(&b' ')),
+            _ => Err(DirectiveError::ArgCount),
         };
         let set = value.and_then(|value| {
-            let forgets = values.iter().any(Vec::is_empty);
-            let adds = row.form.adds_up() && !forgets && self.add_to_save(&source, depth);
+            let resets = values.iter().any(Vec::is_empty);
+            let adds =
+                row.format.accumulates() && !resets && self.appends_save_point(&source, depth);
             let value = if adds { [row.get(&mut self.config), value].join(&b' ') } else { value };
             row.set(&mut self.config, &value)
         });
-        set.map_err(|refused| wrong(refused.to_string()))?;
+        set.map_err(|rejected| make_error(rejected.to_string()))?;
         self.sources.insert(row.name, source);
         if depth > 0 {
             self.config.included.insert(row.name.into());
         }
-        if matches!(row.place, Field::Kept) && self.config.kept.contains_key(row.name) {
-            self.notes.push(format!("directive '{shown}' is accepted but has no effect"));
+        if matches!(row.field, ConfigField::Inert)
+            && self.config.inert_values.contains_key(row.name)
+        {
+            self.notes.push(format!("directive '{display_name}' is accepted but has no effect"));
         }
         Ok(())
     }
 
     /// Whether this `save` line adds to the earlier ones. An environment variable holds the whole
     /// value.
-    fn add_to_save(&mut self, source: &Source, depth: u8) -> bool {
-        let is_whole = matches!(source, Source::Variable(_));
+    fn appends_save_point(&mut self, source: &SettingSource, depth: u8) -> bool {
+        let is_whole = matches!(source, SettingSource::Variable(_));
         let last = std::mem::replace(&mut self.save_depth, (!is_whole).then_some(depth));
         !is_whole && last.is_some_and(|last| last <= depth)
     }
 
     /// Renames or disables a command. An unknown command is not an error.
-    fn rename(&mut self, words: &[Vec<u8>]) -> Result<(), &'static str> {
-        let [old, new] = words else {
+    fn rename_command(&mut self, args: &[Vec<u8>]) -> Result<(), &'static str> {
+        let [old, new] = args else {
             return Err("wrong number of arguments");
         };
         self.config.renamed.push((old.clone(), new.clone()));
-        match Names::new(&self.config.renamed) {
+        match RenamedCommands::new(&self.config.renamed) {
             Ok(_) => {}
-            Err(NameError::Taken) => return Err("Target command name already exists"),
-            Err(NameError::Unknown) => {
+            Err(RenameError::Taken) => return Err("Target command name already exists"),
+            Err(RenameError::Unknown) => {
                 self.config.renamed.pop();
                 let old = String::from_utf8_lossy(old);
                 self.notes
@@ -286,62 +291,64 @@ impl Settings {
         Ok(())
     }
 
-    /// Records a `user` line. It redefines the default user or creates another. A definition after
-    /// an `include` overrides the included one, which `CONFIG REWRITE` relies on.
-    fn user(
+    /// Records a `add_user_line` line. It redefines the default user or creates another. A
+    /// definition after an `include` overrides the included one, which `CONFIG REWRITE` relies on.
+    fn add_user_line(
         &mut self,
-        words: &[Vec<u8>],
+        args: &[Vec<u8>],
         depth: u8,
-        wrong: impl Fn(String) -> ConfigError,
+        make_error: impl Fn(String) -> ConfigError,
     ) -> Result<(), ConfigError> {
-        let Some(name) = words.first() else {
-            return Err(wrong("wrong number of arguments".to_owned()));
+        let Some(name) = args.first() else {
+            return Err(make_error("wrong number of arguments".to_owned()));
         };
-        self.users.retain(|known| known.words[0] != *name || known.depth <= depth);
-        if self.users.iter().any(|known| known.words[0] == *name) {
-            return Err(wrong("a user can only be defined once".to_owned()));
+        self.users.retain(|known| known.args[0] != *name || known.depth <= depth);
+        if self.users.iter().any(|known| known.args[0] == *name) {
+            return Err(make_error("a user can only be defined once".to_owned()));
         }
         if depth > 0 {
             self.config.included.insert([b"user ", name.as_slice()].concat());
         }
-        let source = wrong(String::new()).source.expect("the error has a source");
-        self.users.push(UserLine { words: words.to_vec(), source, depth });
+        let source = make_error(String::new()).source.expect("the error has a source");
+        self.users.push(UserLine { args: args.to_vec(), source, depth });
         Ok(())
     }
 
     /// Creates the users, once the default channel permissions are known.
-    fn make_users(&mut self) -> Result<(), ConfigError> {
-        let channels = self.config.new_channels();
-        for UserLine { words, source, .. } in std::mem::take(&mut self.users) {
-            let name = String::from_utf8_lossy(&words[0]).into_owned();
-            let wrong = |why: String| ConfigError {
+    fn create_users(&mut self) -> Result<(), ConfigError> {
+        let channels = self.config.default_channels();
+        for UserLine { args, source, .. } in std::mem::take(&mut self.users) {
+            let name = String::from_utf8_lossy(&args[0]).into_owned();
+            let make_error = |reason: String| ConfigError {
                 source: Some(source),
-                reason: format!("'user' {name}: {why}"),
+                reason: format!("'user' {name}: {reason}"),
             };
             if !self.config.aclfile.is_empty() {
-                return Err(wrong(
+                return Err(make_error(
                     "users are described either in the aclfile or here, not in both".to_owned(),
                 ));
             }
             let mut acl = (*self.config.acl).clone();
-            if words[0] == acl::DEFAULT_USER {
+            if args[0] == acl::DEFAULT_USER {
                 acl = acl.with_default_reset(channels);
             }
-            let rules: Vec<&[u8]> = words[1..].iter().map(Vec::as_slice).collect();
-            let acl = acl.with_user(&words[0], &rules, channels).map_err(|error| {
-                wrong(match error {
-                    acl::SetError::Name => "a name has no blanks and no zero bytes".to_owned(),
-                    acl::SetError::Parenthesis(_) => {
+            let rules: Vec<&[u8]> = args[1..].iter().map(Vec::as_slice).collect();
+            let acl = acl.with_user(&args[0], &rules, channels).map_err(|error| {
+                make_error(match error {
+                    acl::SetUserError::InvalidName => {
+                        "a name has no blanks and no zero bytes".to_owned()
+                    }
+                    acl::SetUserError::UnmatchedParenthesis(_) => {
                         "unmatched parenthesis in a selector".to_owned()
                     }
                     // Other rules are not quoted, because they may be passwords.
-                    acl::SetError::Rule(rule, error @ acl::RuleError::Unknown) => {
+                    acl::SetUserError::Rule(rule, error @ acl::RuleError::UnknownCommand) => {
                         format!("{}: {error}", String::from_utf8_lossy(&rule))
                     }
-                    acl::SetError::Rule(_, error) => error.to_string(),
+                    acl::SetUserError::Rule(_, error) => error.to_string(),
                 })
             })?;
-            if acl.user(&words[0]).is_some_and(|user| user.is_off()) {
+            if acl.user(&args[0]).is_some_and(|user| user.is_disabled()) {
                 self.notes.push(format!(
                     "The user '{name}' is disabled (there is no 'on' modifier in the user \
                      description). Make sure this is not a configuration error."
@@ -354,15 +361,15 @@ impl Settings {
 
     /// Creates the users and checks for conflicting settings, after everything is read.
     pub fn check(&mut self) -> Result<(), ConfigError> {
-        self.make_users()?;
-        self.config.check().map_err(|(name, why)| {
+        self.create_users()?;
+        self.config.check().map_err(|(name, reason)| {
             let source = self.sources.get(name).cloned();
-            ConfigError { source, reason: format!("'{name}': {why}") }
+            ConfigError { source, reason: format!("'{name}': {reason}") }
         })
     }
 
     /// Stores the absolute path of the file in the configuration.
-    pub fn came_from(&mut self, path: &str) {
+    pub fn set_config_file(&mut self, path: &str) {
         let absolute = std::path::absolute(Path::new(path));
         self.config.config_file =
             absolute.map_or_else(|_| path.to_owned(), |path| path.to_string_lossy().into_owned());
@@ -371,7 +378,7 @@ impl Settings {
 
 /// Expands the path of an `include`: one file, or all that match a pattern (possibly none), sorted
 /// by name.
-fn included(path: &str) -> Vec<String> {
+fn expand_include(path: &str) -> Vec<String> {
     let (directory, pattern) =
         path.rsplit_once('/').map_or((".", path), |(directory, name)| (directory, name));
     if !pattern.contains(['*', '?', '[']) {
@@ -381,8 +388,9 @@ fn included(path: &str) -> Vec<String> {
         return Vec::new();
     };
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let matches =
-        |name: &String| glob::matches(pattern.as_bytes(), name.as_bytes(), glob::Case::Sensitive);
+    let matches = |name: &String| {
+        glob::matches(pattern.as_bytes(), name.as_bytes(), glob::MatchCase::Sensitive)
+    };
     // As in a shell, a pattern does not match names that start with a dot.
     let mut names: Vec<String> =
         names.filter(|name| !name.starts_with('.') && matches(name)).collect();
@@ -394,8 +402,8 @@ fn included(path: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Settings, ConfigError> {
-        let mut settings = Settings::default();
+    fn read(text: &str) -> Result<ConfigBuilder, ConfigError> {
+        let mut settings = ConfigBuilder::default();
         settings.read_text(text.as_bytes(), "eagle.conf", 0).map(|()| settings)
     }
 
@@ -426,9 +434,9 @@ mod tests {
         // `include`.
         let dir = std::env::temp_dir().join(format!("eagle-save-lines-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
-        let included = dir.join("included.conf");
-        std::fs::write(&included, "save 5 5\nsave 6 6\n").unwrap();
-        for (text, shown) in [
+        let included_path = dir.join("included.conf");
+        std::fs::write(&included_path, "save 5 5\nsave 6 6\n").unwrap();
+        for (text, expected) in [
             ("save 900 1\nsave 300 10", "900 1 300 10"),
             ("save 900 1\nsave", "900 1"),
             ("save", ""),
@@ -438,14 +446,14 @@ mod tests {
             ("save 1 1\nINCLUDE", "1 1 5 5 6 6"),
             ("INCLUDE\nsave 1 1\nsave 2 2", "1 1 2 2"),
         ] {
-            let text = text.replace("INCLUDE", &format!("include {}", included.display()));
-            assert_eq!(read(&text).unwrap().config.value("save"), shown, "{text}");
+            let text = text.replace("INCLUDE", &format!("include {}", included_path.display()));
+            assert_eq!(read(&text).unwrap().config.value("save"), expected, "{text}");
         }
         std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
-    fn a_line_may_say_nothing_where_redis_lets_it() {
+    fn empty_values_are_allowed_where_redis_allows_them() {
         // An empty value clears some directives and leaves others unchanged. For the rest it is an
         // error.
         let none = read(
@@ -468,7 +476,7 @@ mod tests {
     #[test]
     fn an_error_names_the_line_and_the_remedy() {
         // Each error is one sentence, and never quotes a password.
-        for (text, complaint) in [
+        for (text, message) in [
             (
                 "port 1\nmaxclients 0",
                 "line 2: 'maxclients': argument must be between 1 and 4294967295 inclusive",
@@ -495,7 +503,7 @@ mod tests {
                  UTF-8",
             ),
         ] {
-            assert_eq!(read(text).unwrap_err().to_string(), format!("eagle.conf, {complaint}"));
+            assert_eq!(read(text).unwrap_err().to_string(), format!("eagle.conf, {message}"));
         }
     }
 
@@ -516,7 +524,7 @@ mod tests {
         assert_eq!(a, ["user a on nopass sanitize-payload &* -@all (~x &* -@all +get)", open]);
         let default = users("user default on +get\nrequirepass x");
         assert_eq!(default, ["user default on sanitize-payload resetchannels -@all +get"]);
-        for (text, complaint) in [
+        for (text, message) in [
             (
                 "user a on\naclfile x",
                 "users are described either in the aclfile or here, not in both",
@@ -527,7 +535,7 @@ mod tests {
         ] {
             assert_eq!(
                 checked(text).unwrap_err(),
-                format!("eagle.conf, line 1: 'user' a: {complaint}")
+                format!("eagle.conf, line 1: 'user' a: {message}")
             );
         }
     }
@@ -538,14 +546,14 @@ mod tests {
         // an error.
         let dir = std::env::temp_dir().join(format!("eagle-config-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
-        let (inner, circle) = (dir.join("inner.conf"), dir.join("circle.conf"));
+        let (inner, cycle) = (dir.join("inner.conf"), dir.join("circle.conf"));
         std::fs::write(&inner, "port 7002\n").unwrap();
-        std::fs::write(&circle, format!("include {}\n", circle.display())).unwrap();
+        std::fs::write(&cycle, format!("include {}\n", cycle.display())).unwrap();
         assert_eq!(
             read(&format!("port 1\ninclude {}", inner.display())).unwrap().config.port,
             7002
         );
-        let circular = read(&format!("include {}", circle.display())).unwrap_err();
+        let circular = read(&format!("include {}", cycle.display())).unwrap_err();
         assert!(circular.reason.contains("does a file include itself?"), "{circular}");
         std::fs::write(dir.join("zz.conf"), "port 7003\n").unwrap();
         assert_eq!(
@@ -557,9 +565,8 @@ mod tests {
             1
         );
         let missing = read("include /nowhere/at.all").unwrap_err();
-        let complaint =
-            "eagle.conf, line 1: cannot read the configuration file '/nowhere/at.all': ";
-        assert!(missing.to_string().starts_with(complaint), "{missing}");
+        let message = "eagle.conf, line 1: cannot read the configuration file '/nowhere/at.all': ";
+        assert!(missing.to_string().starts_with(message), "{missing}");
         std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -1,13 +1,13 @@
 //! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
 //! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
-use eagle_shard::keyspace::change::Class;
+use eagle_shard::keyspace::change::EventClass;
 
-use super::form::Wrong;
+use super::format::DirectiveError;
 
 /// A directive-specific value syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grammar {
+pub enum CustomSyntax {
     /// `save`: pairs of seconds and changes.
     SavePoints,
     /// `notify-keyspace-events`: letters that stand for classes of events.
@@ -40,54 +40,55 @@ const ALL_EVENTS: usize = 10;
 
 /// The keyspace notifications to publish, and their channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Notices {
+pub struct NotifyFlags {
     /// The event classes.
-    pub classes: Class,
+    pub classes: EventClass,
     /// `K`: publish on the key's channel.
     pub by_key: bool,
     /// `E`: publish on the event's channel.
     pub by_event: bool,
     /// `S`, `T`, `I`, `V`: publish hash field events on the channel of the hash, the event, the
     /// field, and the event plus the hash.
-    pub of_fields: [bool; 4],
+    pub field_channels: [bool; 4],
 }
 
-impl Notices {
+impl NotifyFlags {
     /// Parses letters that have already been validated.
-    pub(super) fn of(letters: &str) -> Self {
-        const CLASSES: [Class; 14] = [
-            Class::GENERIC,
-            Class::STRING,
-            Class::LIST,
-            Class::SET,
-            Class::HASH,
-            Class::SORTED_SET,
-            Class::EXPIRED,
-            Class::EVICTED,
-            Class::STREAM,
-            Class::MODULE,
-            Class::NEW,
-            Class::MISS,
-            Class::OVERWRITTEN,
-            Class::TYPE_CHANGED,
+    pub(super) fn from_letters(letters: &str) -> Self {
+        const CLASSES: [EventClass; 14] = [
+            EventClass::GENERIC,
+            EventClass::STRING,
+            EventClass::LIST,
+            EventClass::SET,
+            EventClass::HASH,
+            EventClass::SORTED_SET,
+            EventClass::EXPIRED,
+            EventClass::EVICTED,
+            EventClass::STREAM,
+            EventClass::MODULE,
+            EventClass::NEW,
+            EventClass::MISS,
+            EventClass::OVERWRITTEN,
+            EventClass::TYPE_CHANGED,
         ];
         const LETTERS: [u8; 14] = *b"g$lshzxetdnmoc";
         let has = |letter: u8| letters.bytes().any(|one| one == letter);
-        let is_chosen = |place: usize| has(LETTERS[place]) || place < ALL_EVENTS && has(b'A');
+        let is_chosen = |index: usize| has(LETTERS[index]) || index < ALL_EVENTS && has(b'A');
         let classes = (0..CLASSES.len())
-            .filter(|place| is_chosen(*place))
-            .map(|place| CLASSES[place])
+            .filter(|index| is_chosen(*index))
+            .map(|index| CLASSES[index])
             .collect();
-        Self { classes, by_key: has(b'K'), by_event: has(b'E'), of_fields: b"STIV".map(has) }
+        Self { classes, by_key: has(b'K'), by_event: has(b'E'), field_channels: b"STIV".map(has) }
     }
 
     /// The event classes that are published on at least one channel.
     #[must_use]
-    pub fn classes(self) -> Class {
-        let mut classes = if self.by_key || self.by_event { self.classes } else { Class::empty() };
+    pub fn classes(self) -> EventClass {
+        let mut classes =
+            if self.by_key || self.by_event { self.classes } else { EventClass::empty() };
         classes.set(
-            Class::NAMED,
-            self.of_fields.contains(&true) && self.classes.contains(Class::HASH),
+            EventClass::SUBKEYS,
+            self.field_channels.contains(&true) && self.classes.contains(EventClass::HASH),
         );
         classes
     }
@@ -101,49 +102,49 @@ const SHUTDOWN_OPTIONS: &[&str] = &["default", "save", "nosave", "now", "force"]
 const TITLE_VARIABLES: [&str; 7] =
     ["title", "listen-addr", "server-mode", "port", "tls-port", "unixsocket", "config-file"];
 
-impl Grammar {
+impl CustomSyntax {
     /// Validates a value and returns its normalized text.
-    pub fn parse(self, text: &[u8]) -> Result<String, Wrong> {
-        let text = str::from_utf8(text).map_err(|_| Wrong::NotUtf8)?;
+    pub fn parse(self, text: &[u8]) -> Result<String, DirectiveError> {
+        let text = str::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
         let words: Vec<&str> = text.split_ascii_whitespace().collect();
         match self {
-            Self::SavePoints => save_points(&words),
-            Self::Events => events(text),
-            Self::Percentiles => percentiles(&words),
-            Self::OomScores => oom_scores(&words),
-            Self::ShutdownOptions => shutdown_options(&words),
-            Self::Title => title(text),
-            Self::Hostname => hostname(text),
-            Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => {
-                Err(Wrong::Grammar("Announced human node name contained invalid character"))
-            }
+            Self::SavePoints => parse_save_points(&words),
+            Self::Events => parse_events(text),
+            Self::Percentiles => parse_percentiles(&words),
+            Self::OomScores => parse_oom_scores(&words),
+            Self::ShutdownOptions => parse_shutdown_options(&words),
+            Self::Title => parse_title(text),
+            Self::Hostname => parse_hostname(text),
+            Self::NodeName if text.bytes().any(|byte| NOT_IN_NODE_NAMES.contains(&byte)) => Err(
+                DirectiveError::Grammar("Announced human node name contained invalid character"),
+            ),
             Self::NodeName => Ok(text.to_owned()),
             Self::Zone if text.len() < 256 && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 Ok(text.to_owned())
             }
             Self::Zone => {
-                Err(Wrong::Grammar("A zone has up to 255 ASCII characters, and no blank"))
+                Err(DirectiveError::Grammar("A zone has up to 255 ASCII characters, and no blank"))
             }
             Self::Ipv4 if text.is_empty() || text.parse::<std::net::Ipv4Addr>().is_ok() => {
                 Ok(text.to_owned())
             }
-            Self::Ipv4 => Err(Wrong::Grammar("Invalid IPv4 address")),
+            Self::Ipv4 => Err(DirectiveError::Grammar("Invalid IPv4 address")),
             Self::Ipv6 if text.is_empty() || text.parse::<std::net::Ipv6Addr>().is_ok() => {
                 Ok(text.to_owned())
             }
-            Self::Ipv6 => Err(Wrong::Grammar("Invalid IPv6 address")),
+            Self::Ipv6 => Err(DirectiveError::Grammar("Invalid IPv6 address")),
             Self::Primary if text.eq_ignore_ascii_case("no one") => Ok(String::new()),
             Self::Primary => match words[..] {
                 [] => Ok(String::new()),
                 [_, port] if port.parse::<u16>().is_ok_and(|port| port > 0) => Ok(words.join(" ")),
-                _ => Err(Wrong::Grammar("a host and its port are wanted, or 'no one'")),
+                _ => Err(DirectiveError::Grammar("a host and its port are wanted, or 'no one'")),
             },
         }
     }
 
     /// Whether a line may have several arguments.
     #[must_use]
-    pub fn takes_words(self) -> bool {
+    pub fn takes_multiple_args(self) -> bool {
         matches!(
             self,
             Self::SavePoints
@@ -192,27 +193,27 @@ impl Grammar {
     }
 }
 
-fn save_points(words: &[&str]) -> Result<String, Wrong> {
+fn parse_save_points(words: &[&str]) -> Result<String, DirectiveError> {
     let number = |word: &&str| word.parse::<i64>().ok();
-    let right = |pair: &[&str]| {
+    let is_valid = |pair: &[&str]| {
         number(&pair[0]).is_some_and(|seconds| seconds >= 1)
             && number(&pair[1]).is_some_and(|changes| changes >= 0)
     };
-    if words.len().is_multiple_of(2) && words.chunks_exact(2).all(right) {
+    if words.len().is_multiple_of(2) && words.chunks_exact(2).all(is_valid) {
         Ok(words.join(" "))
     } else {
-        Err(Wrong::Grammar("Invalid save parameters"))
+        Err(DirectiveError::Grammar("Invalid save parameters"))
     }
 }
 
-fn events(text: &str) -> Result<String, Wrong> {
+fn parse_events(text: &str) -> Result<String, DirectiveError> {
     let mut chosen = [false; EVENTS.len()];
     for letter in text.bytes() {
         match EVENTS.iter().position(|known| *known == letter) {
             Some(index) => chosen[index] = true,
             None if letter == b'A' => chosen[..ALL_EVENTS].fill(true),
             None => {
-                return Err(Wrong::Grammar(
+                return Err(DirectiveError::Grammar(
                     "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
                 ));
             }
@@ -229,49 +230,51 @@ fn events(text: &str) -> Result<String, Wrong> {
     Ok(all.then_some('A').into_iter().chain(letters).collect())
 }
 
-fn percentiles(words: &[&str]) -> Result<String, Wrong> {
+fn parse_percentiles(words: &[&str]) -> Result<String, DirectiveError> {
     for word in words {
         match word.parse::<f64>() {
             Ok(percentile) if (0.0..=100.0).contains(&percentile) => {}
             Ok(_) => {
-                return Err(Wrong::Grammar(
+                return Err(DirectiveError::Grammar(
                     "latency-tracking-info-percentiles parameters should sit between [0.0,100.0]",
                 ));
             }
             Err(_) => {
-                return Err(Wrong::Grammar("Invalid latency-tracking-info-percentiles parameters"));
+                return Err(DirectiveError::Grammar(
+                    "Invalid latency-tracking-info-percentiles parameters",
+                ));
             }
         }
     }
     Ok(words.join(" "))
 }
 
-fn oom_scores(words: &[&str]) -> Result<String, Wrong> {
+fn parse_oom_scores(words: &[&str]) -> Result<String, DirectiveError> {
     if words.len() != 3 {
-        return Err(Wrong::WordCount);
+        return Err(DirectiveError::ArgCount);
     }
-    let right =
+    let is_valid =
         |word: &&str| word.parse::<i64>().is_ok_and(|score| (-2000..=2000).contains(&score));
-    if words.iter().all(right) {
+    if words.iter().all(is_valid) {
         Ok(words.join(" "))
     } else {
-        Err(Wrong::Grammar(
+        Err(DirectiveError::Grammar(
             "Invalid oom-score-adj-values, elements must be between -2000 and 2000.",
         ))
     }
 }
 
-fn shutdown_options(words: &[&str]) -> Result<String, Wrong> {
+fn parse_shutdown_options(words: &[&str]) -> Result<String, DirectiveError> {
     let mut chosen = [false; SHUTDOWN_OPTIONS.len()];
     for word in words {
         let index = SHUTDOWN_OPTIONS.iter().position(|option| option.eq_ignore_ascii_case(word));
-        chosen[index.ok_or(Wrong::NoneOf(SHUTDOWN_OPTIONS))?] = true;
+        chosen[index.ok_or(DirectiveError::NoneOf(SHUTDOWN_OPTIONS))?] = true;
     }
     if words.is_empty() {
-        return Err(Wrong::NoneOf(SHUTDOWN_OPTIONS));
+        return Err(DirectiveError::NoneOf(SHUTDOWN_OPTIONS));
     }
     if chosen[1] && chosen[2] {
-        return Err(Wrong::Grammar(
+        return Err(DirectiveError::Grammar(
             "shutdown options SAVE and NOSAVE can't be used simultaneously",
         ));
     }
@@ -285,27 +288,30 @@ fn shutdown_options(words: &[&str]) -> Result<String, Wrong> {
     Ok(if options.is_empty() { "default".to_owned() } else { options.join(" ") })
 }
 
-fn title(text: &str) -> Result<String, Wrong> {
-    const WRONG: Wrong = Wrong::Grammar("template format is invalid or contains unknown variables");
+fn parse_title(text: &str) -> Result<String, DirectiveError> {
+    const INVALID_TEMPLATE: DirectiveError =
+        DirectiveError::Grammar("template format is invalid or contains unknown variables");
     let mut rest = text;
-    while let Some((_, behind)) = rest.split_once('{') {
-        let (variable, behind) = behind.split_once('}').ok_or(WRONG)?;
+    while let Some((_, after)) = rest.split_once('{') {
+        let (variable, after) = after.split_once('}').ok_or(INVALID_TEMPLATE)?;
         if !TITLE_VARIABLES.contains(&variable) {
-            return Err(WRONG);
+            return Err(INVALID_TEMPLATE);
         }
-        rest = behind;
+        rest = after;
     }
-    if text.is_empty() { Err(WRONG) } else { Ok(text.to_owned()) }
+    if text.is_empty() { Err(INVALID_TEMPLATE) } else { Ok(text.to_owned()) }
 }
 
-fn hostname(text: &str) -> Result<String, Wrong> {
+fn parse_hostname(text: &str) -> Result<String, DirectiveError> {
     if text.len() >= 256 {
-        return Err(Wrong::Grammar("Hostnames must be less than 256 characters"));
+        return Err(DirectiveError::Grammar("Hostnames must be less than 256 characters"));
     }
     if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) {
         Ok(text.to_owned())
     } else {
-        Err(Wrong::Grammar("Hostnames may only contain alphanumeric characters, hyphens or dots"))
+        Err(DirectiveError::Grammar(
+            "Hostnames may only contain alphanumeric characters, hyphens or dots",
+        ))
     }
 }
 
@@ -318,20 +324,20 @@ mod tests {
         // Recorded from redis-server 7.0.15: letters and options have a fixed order, and the full
         // set is abbreviated.
         for (grammar, written, shown) in [
-            (Grammar::Events, "KEA", "AKE"),
-            (Grammar::Events, "Kn", "nK"),
-            (Grammar::Events, "Agx", "A"),
-            (Grammar::Events, "m$", "$m"),
-            (Grammar::Events, "KE$lshzxetdn", "$lshzxetdnKE"),
-            (Grammar::Events, "$lshgzxetd", "A"),
-            (Grammar::Events, "", ""),
-            (Grammar::Percentiles, "50 50  1.123456", "50 50 1.123456"),
-            (Grammar::Percentiles, "", ""),
-            (Grammar::OomScores, "5 1 9", "5 1 9"),
-            (Grammar::ShutdownOptions, "now SAVE", "save now"),
-            (Grammar::ShutdownOptions, "default save", "save"),
-            (Grammar::SavePoints, "900 1", "900 1"),
-            (Grammar::Title, "{title} {port}", "{title} {port}"),
+            (CustomSyntax::Events, "KEA", "AKE"),
+            (CustomSyntax::Events, "Kn", "nK"),
+            (CustomSyntax::Events, "Agx", "A"),
+            (CustomSyntax::Events, "m$", "$m"),
+            (CustomSyntax::Events, "KE$lshzxetdn", "$lshzxetdnKE"),
+            (CustomSyntax::Events, "$lshgzxetd", "A"),
+            (CustomSyntax::Events, "", ""),
+            (CustomSyntax::Percentiles, "50 50  1.123456", "50 50 1.123456"),
+            (CustomSyntax::Percentiles, "", ""),
+            (CustomSyntax::OomScores, "5 1 9", "5 1 9"),
+            (CustomSyntax::ShutdownOptions, "now SAVE", "save now"),
+            (CustomSyntax::ShutdownOptions, "default save", "save"),
+            (CustomSyntax::SavePoints, "900 1", "900 1"),
+            (CustomSyntax::Title, "{title} {port}", "{title} {port}"),
         ] {
             assert_eq!(
                 grammar.parse(written.as_bytes()).as_deref(),
@@ -342,50 +348,66 @@ mod tests {
     }
 
     #[test]
-    fn complaints_read_as_those_of_redis() {
+    fn error_messages_match_redis() {
         // Recorded from redis-server 7.0.15 and Valkey 9.1.2.
-        for (grammar, text, complaint) in [
-            (Grammar::Events, "q", "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."),
-            (Grammar::Percentiles, "abc", "Invalid latency-tracking-info-percentiles parameters"),
+        for (grammar, text, message) in [
+            (CustomSyntax::Events, "q", "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."),
             (
-                Grammar::Percentiles,
+                CustomSyntax::Percentiles,
+                "abc",
+                "Invalid latency-tracking-info-percentiles parameters",
+            ),
+            (
+                CustomSyntax::Percentiles,
                 "101",
                 "latency-tracking-info-percentiles parameters should sit between [0.0,100.0]",
             ),
-            (Grammar::OomScores, "0 1", "wrong number of arguments"),
+            (CustomSyntax::OomScores, "0 1", "wrong number of arguments"),
             (
-                Grammar::OomScores,
+                CustomSyntax::OomScores,
                 "0 1 x",
                 "Invalid oom-score-adj-values, elements must be between -2000 and 2000.",
             ),
-            (Grammar::Title, "{foo}", "template format is invalid or contains unknown variables"),
-            (Grammar::Title, "{title", "template format is invalid or contains unknown variables"),
-            (Grammar::Title, "", "template format is invalid or contains unknown variables"),
             (
-                Grammar::ShutdownOptions,
+                CustomSyntax::Title,
+                "{foo}",
+                "template format is invalid or contains unknown variables",
+            ),
+            (
+                CustomSyntax::Title,
+                "{title",
+                "template format is invalid or contains unknown variables",
+            ),
+            (CustomSyntax::Title, "", "template format is invalid or contains unknown variables"),
+            (
+                CustomSyntax::ShutdownOptions,
                 "",
                 "argument(s) must be one of the following: default, save, nosave, now, force",
             ),
             (
-                Grammar::ShutdownOptions,
+                CustomSyntax::ShutdownOptions,
                 "save nosave",
                 "shutdown options SAVE and NOSAVE can't be used simultaneously",
             ),
-            (Grammar::SavePoints, "900", "Invalid save parameters"),
-            (Grammar::SavePoints, "0 1", "Invalid save parameters"),
-            (Grammar::SavePoints, "1 -1", "Invalid save parameters"),
-            (Grammar::NodeName, "50%", "Announced human node name contained invalid character"),
+            (CustomSyntax::SavePoints, "900", "Invalid save parameters"),
+            (CustomSyntax::SavePoints, "0 1", "Invalid save parameters"),
+            (CustomSyntax::SavePoints, "1 -1", "Invalid save parameters"),
             (
-                Grammar::Hostname,
+                CustomSyntax::NodeName,
+                "50%",
+                "Announced human node name contained invalid character",
+            ),
+            (
+                CustomSyntax::Hostname,
                 "a b",
                 "Hostnames may only contain alphanumeric characters, hyphens or dots",
             ),
-            (Grammar::Ipv4, "zzz", "Invalid IPv4 address"),
-            (Grammar::Ipv6, "127.0.0.1", "Invalid IPv6 address"),
+            (CustomSyntax::Ipv4, "zzz", "Invalid IPv4 address"),
+            (CustomSyntax::Ipv6, "127.0.0.1", "Invalid IPv6 address"),
         ] {
             assert_eq!(
                 grammar.parse(text.as_bytes()).unwrap_err().to_string(),
-                complaint,
+                message,
                 "{grammar:?} {text}"
             );
         }

@@ -20,7 +20,7 @@
 pub mod args;
 pub mod encoding;
 pub mod file;
-pub mod form;
+pub mod format;
 pub mod grammar;
 pub mod rewrite;
 pub mod sample;
@@ -35,22 +35,22 @@ use std::{
     sync::Arc,
 };
 
-pub use args::Start;
+pub use args::StartupAction;
 pub use file::ConfigError;
-pub use grammar::Notices;
+pub use grammar::NotifyFlags;
 pub use value::{
-    Allowed, Announced, ClusterSettings, Endpoint, EvictionPolicy, ImportSettings, LogLevel,
-    OomScoreAdj, OutputLimit, OutputLimits, PoolMode, ReplicaSettings, Secret, Supervision,
-    SyncMode, TlsSettings,
+    AllowedClients, AnnounceSettings, ClusterSettings, EndpointType, EvictionPolicy,
+    ImportSettings, LogLevel, OomScoreAdj, OutputLimit, OutputLimits, PoolMode, ReplicaSettings,
+    SecretBytes, SupervisorMode, SyncMode, TlsSettings,
 };
 
 use eagle_shard::{
-    Eviction,
-    value::{Limits, PackedLimits},
+    EvictionConfig,
+    value::{EncodingLimits, PackedLimits},
 };
 
 use crate::{
-    acl::{Acl, Channels},
+    acl::{Acl, ChannelDefault},
     config::table::TABLE,
 };
 
@@ -67,7 +67,7 @@ pub struct Config {
     /// TCP port of the status page, metrics and health checks, 0 for none.
     pub admin_port: u16,
     /// Whether that port was set explicitly. If not, another may be used.
-    pub admin_port_is_chosen: bool,
+    pub admin_port_is_explicit: bool,
     /// Addresses that the admin port listens on.
     pub admin_bind: Vec<String>,
     /// Path of the Unix socket, empty for none.
@@ -117,12 +117,12 @@ pub struct Config {
     pub disable_thp: bool,
     /// The default user's password as last set by this directive, empty for none. The effective one
     /// is in `acl`.
-    pub requirepass: Secret,
+    pub requirepass: SecretBytes,
     /// The users and their permissions.
     pub acl: Arc<Acl>,
     /// Path of the ACL file, empty for none.
     pub aclfile: String,
-    /// Channel permissions of new users: 0 for all, 1 for none. See [`Config::new_channels`].
+    /// Channel permissions of new users: 0 for all, 1 for none. See [`Config::default_channels`].
     pub acl_pubsub_default: u8,
     /// Failed logins allowed per address and minute, 0 for no limit.
     pub auth_failures_per_minute: u32,
@@ -135,7 +135,7 @@ pub struct Config {
     /// Whether the log is written as JSON lines.
     pub log_json: bool,
     /// The process supervisor.
-    pub supervised: Supervision,
+    pub supervised: SupervisorMode,
     /// Maximum size of a string or of one argument, in bytes.
     pub proto_max_bulk_len: u64,
     /// Maximum number of arguments of a request.
@@ -238,17 +238,18 @@ pub struct Config {
     /// The adjustments for a primary, a replica and a child, separated by spaces.
     pub oom_score_adj_values: String,
     /// Which clients may use `DEBUG`.
-    pub enable_debug_command: Allowed,
+    pub enable_debug_command: AllowedClients,
     /// Which clients may set the directives that would allow writing files anywhere.
-    pub enable_protected_configs: Allowed,
+    pub enable_protected_configs: AllowedClients,
     /// Non-default values of directives that are accepted but have no effect.
-    pub kept: BTreeMap<&'static str, String>,
+    pub inert_values: BTreeMap<&'static str, String>,
     /// Renamed or disabled commands (`rename-command`): old and new names, in file order.
     pub renamed: Vec<(Vec<u8>, Vec<u8>)>,
     /// Absolute path of the file that was read at startup; empty if there was none.
     pub config_file: String,
-    /// The configured values of directives that were auto-tuned at startup: see [`Config::decide`].
-    pub asked: BTreeMap<&'static str, Vec<u8>>,
+    /// The configured values of directives that were auto-tuned at startup: see
+    /// [`Config::set_auto_value`].
+    pub requested_values: BTreeMap<&'static str, Vec<u8>>,
     /// The directives that included files set, and their users with the prefix `user `. `CONFIG
     /// REWRITE` does not change those files.
     pub included: BTreeSet<Vec<u8>>,
@@ -257,14 +258,14 @@ pub struct Config {
 impl Default for Config {
     /// Every directive at its default.
     fn default() -> Self {
-        let mut config = blank();
+        let mut config = blank_config();
         for row in TABLE {
-            if let Err(wrong) = row.set(&mut config, row.default.as_bytes()) {
-                panic!("default of {}: {wrong}", row.name);
+            if let Err(error) = row.set(&mut config, row.default.as_bytes()) {
+                panic!("default of {}: {error}", row.name);
             }
         }
         // These have not been set explicitly.
-        (config.sync, config.appendonly, config.admin_port_is_chosen) = (None, None, false);
+        (config.sync, config.appendonly, config.admin_port_is_explicit) = (None, None, false);
         config
     }
 }
@@ -276,20 +277,20 @@ impl Config {
     ///
     /// # Panics
     /// If the directive does not exist or the value is invalid.
-    pub fn decide(&mut self, name: &'static str, value: impl fmt::Display) {
+    pub fn set_auto_value(&mut self, name: &'static str, value: impl fmt::Display) {
         let row = table::find(name.as_bytes()).expect("a directive of the table");
-        let asked = self.asked.get(name).cloned().unwrap_or_else(|| row.get(self));
+        let requested = self.requested_values.get(name).cloned().unwrap_or_else(|| row.get(self));
         let value = value.to_string().into_bytes();
-        row.set(self, &value).unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
-        if value != asked {
-            self.asked.insert(row.name, asked);
+        row.set(self, &value).unwrap_or_else(|error| panic!("{name}: {error}"));
+        if value != requested {
+            self.requested_values.insert(row.name, requested);
         }
     }
 
     /// Whether expired keys are retained, because another server decides when they expire.
     #[must_use]
     pub fn keeps_expired(&self) -> bool {
-        self.is_importing || !self.replica.of.is_empty()
+        self.is_importing || !self.replica.primary.is_empty()
     }
 
     /// The user and password with which this server logs in to its primary and to other nodes. In a
@@ -304,22 +305,23 @@ impl Config {
 
     /// The default channel permissions of new users and selectors.
     #[must_use]
-    pub fn new_channels(&self) -> Channels {
-        if self.acl_pubsub_default == 0 { Channels::All } else { Channels::None }
+    pub fn default_channels(&self) -> ChannelDefault {
+        if self.acl_pubsub_default == 0 { ChannelDefault::All } else { ChannelDefault::None }
     }
 
     /// The keyspace notifications to publish, and their channels.
     #[must_use]
-    pub fn notices(&self) -> Notices {
-        Notices::of(&self.notify_keyspace_events)
+    pub fn notify_flags(&self) -> NotifyFlags {
+        NotifyFlags::from_letters(&self.notify_keyspace_events)
     }
 
     /// The effective sync mode: the configured one, else `no` with `appendonly no`, else
     /// `everysec`.
     #[must_use]
     pub fn sync(&self) -> SyncMode {
-        let unsaid = if self.appendonly == Some(false) { SyncMode::No } else { SyncMode::EverySec };
-        self.sync.unwrap_or(unsaid)
+        let implied =
+            if self.appendonly == Some(false) { SyncMode::No } else { SyncMode::EverySec };
+        self.sync.unwrap_or(implied)
     }
 
     /// Whether `appendonly` is on and there is a pool.
@@ -348,7 +350,7 @@ impl Config {
                 "clients of a cluster choose the shard of a key; use hash tags, or no cluster",
             ));
         }
-        if self.cluster.is_enabled && !self.replica.of.is_empty() {
+        if self.cluster.is_enabled && !self.replica.primary.is_empty() {
             return Err((
                 "replicaof",
                 "a node of a cluster follows no other server; remove one of the two",
@@ -387,7 +389,7 @@ impl Config {
     /// to its primary, which has its own limit.
     #[must_use]
     pub fn memory_limit(&self) -> u64 {
-        if self.replica.ignores_maxmemory && !self.replica.of.is_empty() {
+        if self.replica.ignores_maxmemory && !self.replica.primary.is_empty() {
             0
         } else {
             self.maxmemory
@@ -396,9 +398,9 @@ impl Config {
 
     /// The eviction settings for a shard.
     #[must_use]
-    pub fn eviction(&self) -> Eviction {
-        Eviction {
-            policy: self.maxmemory_policy.order(),
+    pub fn eviction(&self) -> EvictionConfig {
+        EvictionConfig {
+            policy: self.maxmemory_policy.shard_policy(),
             samples: self.maxmemory_samples as usize,
             log_factor: self.lfu_log_factor,
             decay_minutes: self.lfu_decay_time,
@@ -407,7 +409,7 @@ impl Config {
 
     /// The size limits of packed collections.
     #[must_use]
-    pub fn packed(&self) -> Limits {
+    pub fn packed_limits(&self) -> EncodingLimits {
         let bound = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
         let hash = PackedLimits {
             entries_max: bound(self.hash_max_listpack_entries),
@@ -435,18 +437,18 @@ impl Config {
             item_bytes_max: bound(self.stream_node_max_bytes),
             integers_max: 0,
         };
-        Limits { hash, set, sorted_set, list, stream }
+        EncodingLimits { hash, set, sorted_set, list, stream }
     }
 }
 
 /// A configuration before any default is set. It never leaves this file.
-fn blank() -> Config {
+fn blank_config() -> Config {
     Config {
         port: 0,
         tls: TlsSettings::default(),
         bind: Vec::new(),
         admin_port: 0,
-        admin_port_is_chosen: false,
+        admin_port_is_explicit: false,
         admin_bind: Vec::new(),
         unixsocket: String::new(),
         unixsocketperm: 0,
@@ -470,7 +472,7 @@ fn blank() -> Config {
         tcp_keepalive_s: 0,
         protected_mode: true,
         disable_thp: true,
-        requirepass: Secret(Vec::new()),
+        requirepass: SecretBytes(Vec::new()),
         acl: Arc::default(),
         aclfile: String::new(),
         acl_pubsub_default: 0,
@@ -479,7 +481,7 @@ fn blank() -> Config {
         loglevel: LogLevel::Notice,
         logfile: String::new(),
         log_json: false,
-        supervised: Supervision::No,
+        supervised: SupervisorMode::No,
         proto_max_bulk_len: 0,
         proto_max_multibulk_len: 0,
         hash_max_listpack_entries: 0,
@@ -533,12 +535,12 @@ fn blank() -> Config {
         busy_reply_threshold_ms: 5000,
         oom_score_adj: OomScoreAdj::No,
         oom_score_adj_values: String::new(),
-        enable_debug_command: Allowed::No,
-        enable_protected_configs: Allowed::No,
-        kept: BTreeMap::new(),
+        enable_debug_command: AllowedClients::No,
+        enable_protected_configs: AllowedClients::No,
+        inert_values: BTreeMap::new(),
         renamed: Vec::new(),
         config_file: String::new(),
-        asked: BTreeMap::new(),
+        requested_values: BTreeMap::new(),
         included: BTreeSet::new(),
     }
 }
@@ -561,11 +563,15 @@ mod tests {
             config.client_output_buffer_limit.pubsub,
             OutputLimit { hard_bytes: 32 << 20, soft_bytes: 8 << 20, soft_seconds: 60 }
         );
-        assert!(config.protected_mode && config.requirepass.is_empty() && config.kept.is_empty());
+        assert!(
+            config.protected_mode
+                && config.requirepass.is_empty()
+                && config.inert_values.is_empty()
+        );
     }
 
     #[test]
-    fn durability_is_asked_for_by_two_names() {
+    fn durability_is_set_by_sync_and_appendonly() {
         // `appendfsync` is an alias of `sync`. `appendonly no` lowers `sync` unless that was set,
         // in either order. Without a pool, `appendonly` is off.
         let with = |pairs: &[(&str, &str)]| {
@@ -616,6 +622,6 @@ mod tests {
 
     #[test]
     fn a_secret_is_not_printed() {
-        assert_eq!(format!("{:?}", Secret(b"eagle".to_vec())), "secret");
+        assert_eq!(format!("{:?}", SecretBytes(b"eagle".to_vec())), "secret");
     }
 }

@@ -6,8 +6,8 @@
 //! gives the defaults again, which a test checks.
 
 use super::{
-    rewrite::quoted,
-    table::{Directive, Field, TABLE},
+    rewrite::quote,
+    table::{ConfigField, DirectiveSpec, TABLE},
 };
 
 /// The maximum length of a comment line, in bytes.
@@ -29,42 +29,46 @@ const HEAD: &str = "\
 
 /// Generates the whole file.
 #[must_use]
-pub fn annotated() -> String {
+pub fn annotated_config() -> String {
     let mut text = HEAD.to_owned();
-    for row in TABLE.iter().filter(|row| row.acts() && !row.hidden) {
-        let when = if row.live { "" } else { "; only at start" };
+    for row in TABLE.iter().filter(|row| row.has_effect() && !row.hidden) {
+        let when = if row.is_mutable { "" } else { "; only at start" };
         let alias = row.alias.map(|alias| format!("; also called {alias}")).unwrap_or_default();
         text.push('\n');
-        text.push_str(&commented(row.long_doc));
-        text.push_str(&commented(&format!("({}{when}{alias})", row.form.describe())));
-        text.push_str(&format!("#{} {}\n", row.name, value(row)));
+        text.push_str(&wrap_comment(row.long_doc));
+        text.push_str(&wrap_comment(&format!("({}{when}{alias})", row.format.describe())));
+        text.push_str(&format!("#{} {}\n", row.name, default_text(row)));
     }
-    let waiting =
-        TABLE.iter().filter(|row| matches!(row.place, Field::Only(_))).map(|row| row.name);
+    let unsupported = TABLE
+        .iter()
+        .filter(|row| matches!(row.field, ConfigField::Unsupported(_)))
+        .map(|row| row.name);
     text.push_str(
         "\n# EagleDB has no such feature yet. It refuses these, unless the value turns them off:\n",
     );
-    text.push_str(&commented(&waiting.collect::<Vec<_>>().join(" ")));
-    let kept = TABLE
+    text.push_str(&wrap_comment(&unsupported.collect::<Vec<_>>().join(" ")));
+    let inert = TABLE
         .iter()
-        .filter(|row| matches!(row.place, Field::Kept) && !row.hidden)
+        .filter(|row| matches!(row.field, ConfigField::Inert) && !row.hidden)
         .map(|row| row.name);
     text.push_str("\n# These directives of Redis and Valkey are accepted and do nothing:\n");
-    text.push_str(&commented(&kept.collect::<Vec<_>>().join(" ")));
+    text.push_str(&wrap_comment(&inert.collect::<Vec<_>>().join(" ")));
     text
 }
 
 /// The default value, quoted for a file if needed.
-fn value(row: &Directive) -> String {
+fn default_text(row: &DirectiveSpec) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
-    if !row.default.is_empty() && (row.form.takes_words() || row.default.bytes().all(is_plain)) {
+    if !row.default.is_empty()
+        && (row.format.takes_multiple_args() || row.default.bytes().all(is_plain))
+    {
         return row.default.to_owned();
     }
-    String::from_utf8(quoted(row.default.as_bytes())).expect("defaults are text")
+    String::from_utf8(quote(row.default.as_bytes())).expect("defaults are text")
 }
 
 /// Wraps text into comment lines.
-fn commented(text: &str) -> String {
+fn wrap_comment(text: &str) -> String {
     let mut lines = String::new();
     let mut line = String::from("#");
     for word in text.split(' ') {
@@ -82,14 +86,14 @@ fn commented(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, file::Settings};
+    use crate::config::{Config, file::ConfigBuilder};
 
     #[test]
-    fn its_lines_are_the_defaults() {
+    fn the_sample_matches_the_defaults() {
         // Checked as generated and with every directive enabled. Each effective directive appears
         // once.
-        let text = annotated();
-        let mut settings = Settings::default();
+        let text = annotated_config();
+        let mut settings = ConfigBuilder::default();
         settings.read_text(text.as_bytes(), "eagledb.conf", 0).unwrap();
         assert_eq!(settings.config, Config::default());
         let active = |line: &str| {
@@ -98,13 +102,13 @@ mod tests {
                 .map(str::to_owned)
         };
         let lines: Vec<String> = text.lines().filter_map(active).collect();
-        let wanted = TABLE.iter().filter(|row| row.acts() && !row.hidden).count();
-        assert_eq!(lines.len(), wanted);
+        let expected = TABLE.iter().filter(|row| row.has_effect() && !row.hidden).count();
+        assert_eq!(lines.len(), expected);
         settings.read_text(lines.join("\n").as_bytes(), "eagledb.conf", 0).unwrap();
         settings.check().unwrap();
         // Their values are the same whether or not they are set explicitly.
         (settings.config.sync, settings.config.appendonly) = (None, None);
-        settings.config.admin_port_is_chosen = false;
+        settings.config.admin_port_is_explicit = false;
         assert_eq!(settings.config, Config::default());
         assert!(settings.notes.is_empty(), "{:?}", settings.notes);
     }

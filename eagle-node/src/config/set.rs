@@ -10,22 +10,22 @@ use eagle_shard::glob;
 
 use super::{
     Config,
-    form::Wrong,
-    table::{self, Directive, Field, TABLE},
+    format::DirectiveError,
+    table::{self, ConfigField, DirectiveSpec, TABLE},
 };
 
 /// Why `CONFIG SET` failed. It displays as the error line after `ERR `.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SetError {
+pub enum ConfigSetError {
     /// No directive has this name.
     Unknown(Vec<u8>),
     /// The directive (named as given) rejected its value.
-    Refused(Vec<u8>, Refusal),
+    Rejected(Vec<u8>, SetFailure),
 }
 
 /// Why a directive rejected its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum SetFailure {
     /// It can only be set at startup.
     Immutable,
     /// This client may not set it.
@@ -33,7 +33,7 @@ pub enum Refusal {
     /// It is given twice.
     Duplicate,
     /// The value is invalid.
-    Wrong(Wrong),
+    InvalidValue(DirectiveError),
     /// Listening on this port failed.
     Port,
     /// Binding to these addresses failed.
@@ -41,47 +41,47 @@ pub enum Refusal {
     /// The TLS configuration is invalid.
     Tls,
     /// The TLS configuration for outgoing connections is invalid, with the reason.
-    TlsOut(String),
+    OutgoingTls(String),
     /// That many clients would exceed the open file limit. Holds the possible maximum.
-    Clients(u32),
+    MaxClients(u32),
     /// The system rejected the OOM score.
     OomScore,
     /// A system call failed with this error number.
     System(i32),
 }
 
-impl fmt::Display for SetError {
+impl fmt::Display for ConfigSetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown(name) => {
                 let name = String::from_utf8_lossy(name);
                 write!(f, "Unknown option or number of arguments for CONFIG SET - '{name}'")
             }
-            Self::Refused(name, refusal) => {
+            Self::Rejected(name, failure) => {
                 let name = String::from_utf8_lossy(name);
                 write!(f, "CONFIG SET failed (possibly related to argument '{name}') - ")?;
-                match refusal {
-                    Refusal::Immutable => f.write_str("can't set immutable config"),
-                    Refusal::Protected => f.write_str("can't set protected config"),
-                    Refusal::Duplicate => f.write_str("duplicate parameter"),
-                    Refusal::Wrong(wrong) => write!(f, "{wrong}"),
-                    Refusal::Port => {
+                match failure {
+                    SetFailure::Immutable => f.write_str("can't set immutable config"),
+                    SetFailure::Protected => f.write_str("can't set protected config"),
+                    SetFailure::Duplicate => f.write_str("duplicate parameter"),
+                    SetFailure::InvalidValue(error) => write!(f, "{error}"),
+                    SetFailure::Port => {
                         f.write_str("Unable to listen on this port. Check server logs.")
                     }
-                    Refusal::Bind => f.write_str("Failed to bind to specified addresses."),
-                    Refusal::Tls => {
+                    SetFailure::Bind => f.write_str("Failed to bind to specified addresses."),
+                    SetFailure::Tls => {
                         f.write_str("Unable to update TLS configuration. Check server logs.")
                     }
-                    Refusal::TlsOut(why) => f.write_str(why),
-                    Refusal::Clients(possible) => write!(
+                    SetFailure::OutgoingTls(reason) => f.write_str(reason),
+                    SetFailure::MaxClients(possible) => write!(
                         f,
                         "The operating system is not able to handle the specified number of \
                          clients, try with {possible}"
                     ),
-                    Refusal::OomScore => f.write_str(
+                    SetFailure::OomScore => f.write_str(
                         "Failed to apply new oom_score_adj configuration, check server logs.",
                     ),
-                    Refusal::System(code) => {
+                    SetFailure::System(code) => {
                         let text = io::Error::from_raw_os_error(*code).to_string();
                         f.write_str(text.split(" (os error").next().unwrap_or(&text))
                     }
@@ -99,54 +99,62 @@ impl Config {
     ///
     /// As in Redis, the error names the directive as the client wrote it, or in lower case if the
     /// value is invalid.
-    pub fn with(&self, pairs: &[(&[u8], &[u8])], is_local: bool) -> Result<Self, SetError> {
-        let mut rows: Vec<&'static Directive> = Vec::with_capacity(pairs.len());
+    pub fn with_changes(
+        &self,
+        pairs: &[(&[u8], &[u8])],
+        is_local: bool,
+    ) -> Result<Self, ConfigSetError> {
+        let mut rows: Vec<&'static DirectiveSpec> = Vec::with_capacity(pairs.len());
         for (at, (name, _)) in pairs.iter().enumerate() {
-            let refused = |refusal| Err(SetError::Refused(name.to_vec(), refusal));
+            let reject = |failure| Err(ConfigSetError::Rejected(name.to_vec(), failure));
             let Some(row) = table::find(name) else {
-                return Err(SetError::Unknown(name.to_vec()));
+                return Err(ConfigSetError::Unknown(name.to_vec()));
             };
-            if row.protected && !self.enable_protected_configs.to(is_local) {
-                return refused(Refusal::Protected);
+            if row.protected && !self.enable_protected_configs.allows(is_local) {
+                return reject(SetFailure::Protected);
             }
-            if !row.live {
-                return refused(Refusal::Immutable);
+            if !row.is_mutable {
+                return reject(SetFailure::Immutable);
             }
             // An alias counts as a different name, so both are set, in order.
             if pairs[..at].iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
-                return refused(Refusal::Duplicate);
+                return reject(SetFailure::Duplicate);
             }
             rows.push(row);
         }
         let mut changed = self.clone();
         for (row, (name, value)) in rows.iter().zip(pairs) {
-            let refused =
-                |wrong| SetError::Refused(name.to_ascii_lowercase(), Refusal::Wrong(wrong));
-            row.set(&mut changed, value).map_err(refused)?;
+            let reject = |error| {
+                ConfigSetError::Rejected(name.to_ascii_lowercase(), SetFailure::InvalidValue(error))
+            };
+            row.set(&mut changed, value).map_err(reject)?;
         }
         // In a cluster, the topology sets a node's primary, so that is not a client's conflicting
         // setting.
-        let mut asked = changed.clone();
-        asked.replica.of.clear();
-        asked.check().map_err(|(name, why)| {
-            SetError::Refused(name.as_bytes().to_vec(), Refusal::Wrong(Wrong::NotAvailable(why)))
+        let mut candidate = changed.clone();
+        candidate.replica.primary.clear();
+        candidate.check().map_err(|(name, reason)| {
+            ConfigSetError::Rejected(
+                name.as_bytes().to_vec(),
+                SetFailure::InvalidValue(DirectiveError::NotAvailable(reason)),
+            )
         })?;
         Ok(changed)
     }
 
     /// Whether the runtime must apply any of these directives before the change is published.
     #[must_use]
-    pub fn concerns_runtime(pairs: &[(&[u8], &[u8])]) -> bool {
+    pub fn needs_runtime(pairs: &[(&[u8], &[u8])]) -> bool {
         pairs.iter().any(|(name, _)| table::find(name).is_some_and(|row| row.by_runtime))
     }
 
     /// The names and values of the directives that match any pattern, each once. A literal name is
     /// echoed in the client's spelling. Matching is case-insensitive.
     #[must_use]
-    pub fn matching(&self, patterns: &[&[u8]]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub fn get_matching(&self, patterns: &[&[u8]]) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut config = self.clone();
         let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        let mut add = |name: &[u8], row: &Directive| {
+        let mut add = |name: &[u8], row: &DirectiveSpec| {
             if !found.iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
                 found.push((name.to_vec(), row.get(&mut config)));
             }
@@ -158,7 +166,8 @@ impl Config {
                 }
                 continue;
             }
-            let matches = |name: &&str| glob::matches(pattern, name.as_bytes(), glob::Case::Ignore);
+            let matches =
+                |name: &&str| glob::matches(pattern, name.as_bytes(), glob::MatchCase::Ignore);
             for row in TABLE.iter().filter(|row| !row.hidden) {
                 for name in std::iter::once(row.name).chain(row.alias).filter(matches) {
                     add(name.as_bytes(), row);
@@ -181,12 +190,12 @@ impl Config {
 
     /// The named directives that have no effect, for logging.
     #[must_use]
-    pub fn without_effect(names: &[&[u8]]) -> Vec<&'static str> {
-        let without = |row: &&Directive| matches!(row.place, Field::Kept);
+    pub fn inert_directives(names: &[&[u8]]) -> Vec<&'static str> {
+        let is_inert = |row: &&DirectiveSpec| matches!(row.field, ConfigField::Inert);
         names
             .iter()
             .filter_map(|name| table::find(name))
-            .filter(without)
+            .filter(is_inert)
             .map(|row| row.name)
             .collect()
     }
@@ -194,12 +203,12 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::Allowed, *};
+    use super::{super::AllowedClients, *};
 
     fn set(pairs: &[(&str, &str)]) -> Result<Config, String> {
         let pairs: Vec<(&[u8], &[u8])> =
             pairs.iter().map(|(a, b)| (a.as_bytes(), b.as_bytes())).collect();
-        Config::default().with(&pairs, true).map_err(|error| error.to_string())
+        Config::default().with_changes(&pairs, true).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -216,7 +225,7 @@ mod tests {
     #[test]
     fn errors_read_as_those_of_redis() {
         // Recorded from redis-server 7.0.15.
-        for (pairs, complaint) in [
+        for (pairs, message) in [
             (
                 &[("maxclients", "0")][..],
                 "CONFIG SET failed (possibly related to argument 'maxclients') - \
@@ -247,20 +256,22 @@ mod tests {
                 "CONFIG SET failed (possibly related to argument 'HZ') - duplicate parameter",
             ),
         ] {
-            assert_eq!(set(pairs).unwrap_err(), complaint);
+            assert_eq!(set(pairs).unwrap_err(), message);
         }
     }
 
     #[test]
-    fn protected_directives_are_set_by_those_who_may() {
+    fn protected_directives_need_permission() {
         // `local` allows clients on this host, `yes` all clients, and `no` none.
         let pair: &[(&[u8], &[u8])] = &[(b"dbfilename", b"other")];
-        for (allowed, remote, local) in
-            [(Allowed::No, false, false), (Allowed::Local, false, true), (Allowed::Yes, true, true)]
-        {
+        for (allowed, remote, local) in [
+            (AllowedClients::No, false, false),
+            (AllowedClients::Local, false, true),
+            (AllowedClients::Yes, true, true),
+        ] {
             let config = Config { enable_protected_configs: allowed, ..Config::default() };
-            assert_eq!(config.with(pair, false).is_ok(), remote);
-            assert_eq!(config.with(pair, true).is_ok(), local);
+            assert_eq!(config.with_changes(pair, false).is_ok(), remote);
+            assert_eq!(config.with_changes(pair, true).is_ok(), local);
         }
     }
 
@@ -268,7 +279,7 @@ mod tests {
     fn patterns_and_names_find_directives_once() {
         // A literal name keeps its case, an alias counts as a different name, and there are no
         // duplicates.
-        let found = Config::default().matching(&[
+        let found = Config::default().get_matching(&[
             b"HZ",
             b"hz",
             b"*-max-ziplist-VALUE",
@@ -279,7 +290,7 @@ mod tests {
         assert_eq!(names, ["HZ", "hash-max-ziplist-value", "zset-max-ziplist-value"]);
         assert_eq!(found[0].1, b"10");
         assert_eq!(
-            Config::default().matching(&[b"use-exit-on-panic"]).len(),
+            Config::default().get_matching(&[b"use-exit-on-panic"]).len(),
             1,
             "a hidden directive matches its exact name"
         );

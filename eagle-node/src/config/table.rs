@@ -9,21 +9,22 @@
 mod inert;
 mod rows;
 
-use self::{inert::INERT, rows::ACTING};
+use self::{inert::INERT, rows::EFFECTIVE};
 use super::{
-    Allowed, Config, Endpoint, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode, Secret,
-    Supervision, SyncMode,
-    form::{Form, OutputClass, Value, Wrong},
+    AllowedClients, Config, EndpointType, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode,
+    SecretBytes, SupervisorMode, SyncMode,
+    format::{DirectiveError, DirectiveValue, OutputClass, ValueFormat},
 };
 
 /// All directives, the effective ones first.
-pub const TABLE: &[Directive] = &joined();
+pub const TABLE: &[DirectiveSpec] = &concat_tables();
 
-const fn joined() -> [Directive; ACTING.len() + INERT.len()] {
-    let mut all = [ACTING[0]; ACTING.len() + INERT.len()];
+const fn concat_tables() -> [DirectiveSpec; EFFECTIVE.len() + INERT.len()] {
+    let mut all = [EFFECTIVE[0]; EFFECTIVE.len() + INERT.len()];
     let mut index = 1;
     while index < all.len() {
-        all[index] = if index < ACTING.len() { ACTING[index] } else { INERT[index - ACTING.len()] };
+        all[index] =
+            if index < EFFECTIVE.len() { EFFECTIVE[index] } else { INERT[index - EFFECTIVE.len()] };
         index += 1;
     }
     all
@@ -31,19 +32,19 @@ const fn joined() -> [Directive; ACTING.len() + INERT.len()] {
 
 /// The definition of one directive.
 #[derive(Clone, Copy, Debug)]
-pub struct Directive {
+pub struct DirectiveSpec {
     /// The name as in `redis.conf`, in lower case.
     pub name: &'static str,
     /// An older name that still works.
     pub alias: Option<&'static str>,
     /// The syntax of its value.
-    pub form: Form,
+    pub format: ValueFormat,
     /// Its default, as text.
     pub default: &'static str,
     /// Where the value is stored.
-    pub place: Field,
+    pub field: ConfigField,
     /// Whether `CONFIG SET` can change it.
-    pub live: bool,
+    pub is_mutable: bool,
     /// Whether setting it is restricted by `enable-protected-configs`.
     pub protected: bool,
     /// Whether `CONFIG GET` patterns skip it, as Redis does with its developer directives.
@@ -57,31 +58,31 @@ pub struct Directive {
     pub long_doc: &'static str,
 }
 
-type At<T> = fn(&mut Config) -> &mut T;
+type FieldAccessor<T> = fn(&mut Config) -> &mut T;
 
 /// Where a directive's value is stored.
 #[derive(Clone, Copy, Debug)]
-pub enum Field {
+pub enum ConfigField {
     /// A field of [`Config`].
-    Flag(At<bool>),
+    Flag(FieldAccessor<bool>),
     /// A field of [`Config`].
-    U16(At<u16>),
+    U16(FieldAccessor<u16>),
     /// A field of [`Config`].
-    U32(At<u32>),
+    U32(FieldAccessor<u32>),
     /// A field of [`Config`].
-    U64(At<u64>),
+    U64(FieldAccessor<u64>),
     /// A field of [`Config`].
-    I64(At<i64>),
+    I64(FieldAccessor<i64>),
     /// A field of [`Config`], UTF-8.
-    Text(At<String>),
+    Text(FieldAccessor<String>),
     /// The password.
     Secret,
     /// A field of [`Config`] that is never logged.
-    Hidden(At<Secret>),
+    Redacted(FieldAccessor<SecretBytes>),
     /// A field of [`Config`].
-    Words(At<Vec<String>>),
+    Words(FieldAccessor<Vec<String>>),
     /// A field of [`Config`] with the index of the chosen keyword.
-    Choice(At<u8>),
+    Choice(FieldAccessor<u8>),
     /// The log level.
     LogLevel,
     /// The eviction policy.
@@ -101,30 +102,30 @@ pub enum Field {
     /// Redis' switch for the append-only file.
     AppendOnly,
     /// A field of [`Config`].
-    Allowed(At<Allowed>),
+    Allowed(FieldAccessor<AllowedClients>),
     /// The output buffer limits.
     OutputLimits,
-    /// [`Config::kept`]: the value has no effect.
-    Kept,
+    /// [`Config::inert_values`]: the value has no effect.
+    Inert,
     /// Not stored: only the default is accepted. The text says why, and what to do.
-    Only(&'static str),
+    Unsupported(&'static str),
 }
 
 /// An effective directive that can be changed at runtime.
 const fn live(
     name: &'static str,
-    form: Form,
+    format: ValueFormat,
     default: &'static str,
-    place: Field,
+    field: ConfigField,
     doc: &'static str,
-) -> Directive {
-    Directive {
+) -> DirectiveSpec {
+    DirectiveSpec {
         name,
         alias: None,
-        form,
+        format,
         default,
-        place,
-        live: true,
+        field,
+        is_mutable: true,
         protected: false,
         hidden: false,
         by_runtime: false,
@@ -136,18 +137,18 @@ const fn live(
 /// An effective directive that is read only at startup.
 const fn fixed(
     name: &'static str,
-    form: Form,
+    format: ValueFormat,
     default: &'static str,
-    place: Field,
+    field: ConfigField,
     doc: &'static str,
-) -> Directive {
-    Directive {
+) -> DirectiveSpec {
+    DirectiveSpec {
         name,
         alias: None,
-        form,
+        format,
         default,
-        place,
-        live: false,
+        field,
+        is_mutable: false,
         protected: false,
         hidden: false,
         by_runtime: false,
@@ -157,14 +158,14 @@ const fn fixed(
 }
 
 /// A directive that is accepted but has no effect.
-const fn kept(name: &'static str, form: Form, default: &'static str) -> Directive {
-    Directive {
+const fn inert(name: &'static str, format: ValueFormat, default: &'static str) -> DirectiveSpec {
+    DirectiveSpec {
         name,
         alias: None,
-        form,
+        format,
         default,
-        place: Field::Kept,
-        live: true,
+        field: ConfigField::Inert,
+        is_mutable: true,
         protected: false,
         hidden: false,
         by_runtime: false,
@@ -174,19 +175,19 @@ const fn kept(name: &'static str, form: Form, default: &'static str) -> Directiv
 }
 
 /// A directive whose non-default values request an unsupported feature.
-const fn only(
+const fn unsupported(
     name: &'static str,
-    form: Form,
+    format: ValueFormat,
     default: &'static str,
-    why: &'static str,
-) -> Directive {
-    Directive {
+    reason: &'static str,
+) -> DirectiveSpec {
+    DirectiveSpec {
         name,
         alias: None,
-        form,
+        format,
         default,
-        place: Field::Only(why),
-        live: true,
+        field: ConfigField::Unsupported(reason),
+        is_mutable: true,
         protected: false,
         hidden: false,
         by_runtime: false,
@@ -195,14 +196,14 @@ const fn only(
     }
 }
 
-impl Directive {
-    const fn or(mut self, alias: &'static str) -> Self {
+impl DirectiveSpec {
+    const fn alias(mut self, alias: &'static str) -> Self {
         self.alias = Some(alias);
         self
     }
 
     const fn at_start(mut self) -> Self {
-        self.live = false;
+        self.is_mutable = false;
         self
     }
 
@@ -228,8 +229,8 @@ impl Directive {
 
     /// Whether the directive has any effect.
     #[must_use]
-    pub fn acts(&self) -> bool {
-        !matches!(self.place, Field::Kept | Field::Only(_))
+    pub fn has_effect(&self) -> bool {
+        !matches!(self.field, ConfigField::Inert | ConfigField::Unsupported(_))
     }
 
     /// Parses `text` and stores the value in `config`.
@@ -237,67 +238,94 @@ impl Directive {
     /// # Errors
     ///
     /// If the text is not a valid value. The configuration is then unchanged.
-    pub fn set(&self, config: &mut Config, text: &[u8]) -> Result<(), Wrong> {
-        let value = self.form.parse(text)?;
-        config.asked.remove(self.name);
-        match (self.place, value) {
-            (Field::Flag(at), Value::Flag(flag)) => *at(config) = flag,
-            (Field::U16(at), Value::Number(number)) => *at(config) = narrow(number),
-            (Field::U32(at), Value::Number(number)) => *at(config) = narrow(number),
-            (Field::U64(at), Value::Number(number)) => *at(config) = narrow(number),
-            (Field::I64(at), Value::Number(number)) => *at(config) = number,
-            (Field::Text(at), Value::Text(text)) => {
-                *at(config) = String::from_utf8(text).map_err(|_| Wrong::NotUtf8)?;
+    pub fn set(&self, config: &mut Config, text: &[u8]) -> Result<(), DirectiveError> {
+        let value = self.format.parse(text)?;
+        config.requested_values.remove(self.name);
+        match (self.field, value) {
+            (ConfigField::Flag(accessor), DirectiveValue::Flag(flag)) => *accessor(config) = flag,
+            (ConfigField::U16(accessor), DirectiveValue::Number(number)) => {
+                *accessor(config) = narrow(number)
             }
-            (Field::Secret, Value::Text(text)) => {
+            (ConfigField::U32(accessor), DirectiveValue::Number(number)) => {
+                *accessor(config) = narrow(number)
+            }
+            (ConfigField::U64(accessor), DirectiveValue::Number(number)) => {
+                *accessor(config) = narrow(number)
+            }
+            (ConfigField::I64(accessor), DirectiveValue::Number(number)) => {
+                *accessor(config) = number
+            }
+            (ConfigField::Text(accessor), DirectiveValue::Text(text)) => {
+                *accessor(config) = String::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
+            }
+            (ConfigField::Secret, DirectiveValue::Text(text)) => {
                 config.acl = config.acl.with_password(&text).into();
                 config.requirepass.0 = text;
             }
-            (Field::Hidden(at), Value::Text(text)) => at(config).0 = text,
-            (Field::Choice(at), Value::Choice(index)) => *at(config) = narrow(index),
-            (Field::Words(at), Value::Words(words)) => *at(config) = words,
-            (Field::LogLevel, Value::Choice(index)) => config.loglevel = LogLevel::ALL[index],
-            (Field::Policy, Value::Choice(index)) => {
+            (ConfigField::Redacted(accessor), DirectiveValue::Text(text)) => {
+                accessor(config).0 = text
+            }
+            (ConfigField::Choice(accessor), DirectiveValue::Choice(index)) => {
+                *accessor(config) = narrow(index)
+            }
+            (ConfigField::Words(accessor), DirectiveValue::Words(words)) => {
+                *accessor(config) = words
+            }
+            (ConfigField::LogLevel, DirectiveValue::Choice(index)) => {
+                config.loglevel = LogLevel::ALL[index]
+            }
+            (ConfigField::Policy, DirectiveValue::Choice(index)) => {
                 config.maxmemory_policy = EvictionPolicy::ALL[index];
             }
-            (Field::Pool, Value::Choice(index)) => config.pool = PoolMode::ALL[index],
-            (Field::Endpoint, Value::Choice(index)) => {
-                config.cluster.endpoint = Endpoint::ALL[index];
+            (ConfigField::Pool, DirectiveValue::Choice(index)) => {
+                config.pool = PoolMode::ALL[index]
             }
-            (Field::Supervision, Value::Choice(index)) => {
-                config.supervised = Supervision::ALL[index];
+            (ConfigField::Endpoint, DirectiveValue::Choice(index)) => {
+                config.cluster.endpoint = EndpointType::ALL[index];
             }
-            (Field::OomScoreAdj, Value::Choice(index)) => {
+            (ConfigField::Supervision, DirectiveValue::Choice(index)) => {
+                config.supervised = SupervisorMode::ALL[index];
+            }
+            (ConfigField::OomScoreAdj, DirectiveValue::Choice(index)) => {
                 config.oom_score_adj = OomScoreAdj::ALL[index];
             }
-            (Field::AdminPort, Value::Number(number)) => {
-                (config.admin_port, config.admin_port_is_chosen) = (narrow(number), true);
+            (ConfigField::AdminPort, DirectiveValue::Number(number)) => {
+                (config.admin_port, config.admin_port_is_explicit) = (narrow(number), true);
             }
-            (Field::Sync, Value::Choice(index)) => config.sync = Some(SyncMode::ALL[index]),
-            (Field::AppendOnly, Value::Flag(flag)) => config.appendonly = Some(flag),
-            (Field::Allowed(at), Value::Choice(index)) => *at(config) = Allowed::ALL[index],
-            (Field::OutputLimits, Value::OutputLimits(limits)) => {
+            (ConfigField::Sync, DirectiveValue::Choice(index)) => {
+                config.sync = Some(SyncMode::ALL[index])
+            }
+            (ConfigField::AppendOnly, DirectiveValue::Flag(flag)) => config.appendonly = Some(flag),
+            (ConfigField::Allowed(accessor), DirectiveValue::Choice(index)) => {
+                *accessor(config) = AllowedClients::ALL[index]
+            }
+            (ConfigField::OutputLimits, DirectiveValue::OutputLimits(limits)) => {
                 for (class, limit) in limits {
-                    *class.of(&mut config.client_output_buffer_limit) = limit;
+                    *class.limit_mut(&mut config.client_output_buffer_limit) = limit;
                 }
             }
-            (Field::Kept, value) => self.keep(config, &value)?,
-            (Field::Only(why), value) => {
-                if self.form.print(&value) != self.default.as_bytes() {
-                    return Err(Wrong::NotAvailable(why));
+            (ConfigField::Inert, value) => self.store_inert(config, &value)?,
+            (ConfigField::Unsupported(reason), value) => {
+                if self.format.print(&value) != self.default.as_bytes() {
+                    return Err(DirectiveError::NotAvailable(reason));
                 }
             }
-            (place, value) => unreachable!("{}: {place:?} cannot hold {value:?}", self.name),
+            (field, value) => unreachable!("{}: {field:?} cannot hold {value:?}", self.name),
         }
         Ok(())
     }
 
-    fn keep(&self, config: &mut Config, value: &Value) -> Result<(), Wrong> {
-        let text = String::from_utf8(self.form.print(value)).map_err(|_| Wrong::NotUtf8)?;
-        if self.form.parse(self.default.as_bytes()).as_ref() == Ok(value) {
-            config.kept.remove(self.name);
+    fn store_inert(
+        &self,
+        config: &mut Config,
+        value: &DirectiveValue,
+    ) -> Result<(), DirectiveError> {
+        let text =
+            String::from_utf8(self.format.print(value)).map_err(|_| DirectiveError::NotUtf8)?;
+        if self.format.parse(self.default.as_bytes()).as_ref() == Ok(value) {
+            config.inert_values.remove(self.name);
         } else {
-            config.kept.insert(self.name, text);
+            config.inert_values.insert(self.name, text);
         }
         Ok(())
     }
@@ -306,48 +334,52 @@ impl Directive {
     /// field has a single, mutable accessor.
     #[must_use]
     pub fn get(&self, config: &mut Config) -> Vec<u8> {
-        let value = match self.place {
-            Field::Flag(at) => Value::Flag(*at(config)),
-            Field::U16(at) => Value::Number(i64::from(*at(config))),
-            Field::U32(at) => Value::Number(i64::from(*at(config))),
-            Field::U64(at) => Value::Number(narrow(*at(config))),
-            Field::I64(at) => Value::Number(*at(config)),
-            Field::Text(at) => Value::Text(at(config).as_bytes().to_vec()),
-            Field::Secret => Value::Text(config.requirepass.0.clone()),
-            Field::Hidden(at) => Value::Text(at(config).0.clone()),
-            Field::Words(at) => Value::Words(at(config).clone()),
-            Field::Choice(at) => Value::Choice(usize::from(*at(config))),
-            Field::LogLevel => Value::Choice(config.loglevel as usize),
-            Field::Policy => Value::Choice(config.maxmemory_policy as usize),
-            Field::Pool => Value::Choice(config.pool as usize),
-            Field::Endpoint => Value::Choice(config.cluster.endpoint as usize),
-            Field::Supervision => Value::Choice(config.supervised as usize),
-            Field::OomScoreAdj => {
-                let named = OomScoreAdj::ALL.iter().position(|how| *how == config.oom_score_adj);
-                Value::Choice(named.expect("every mode has a name"))
+        let value = match self.field {
+            ConfigField::Flag(accessor) => DirectiveValue::Flag(*accessor(config)),
+            ConfigField::U16(accessor) => DirectiveValue::Number(i64::from(*accessor(config))),
+            ConfigField::U32(accessor) => DirectiveValue::Number(i64::from(*accessor(config))),
+            ConfigField::U64(accessor) => DirectiveValue::Number(narrow(*accessor(config))),
+            ConfigField::I64(accessor) => DirectiveValue::Number(*accessor(config)),
+            ConfigField::Text(accessor) => {
+                DirectiveValue::Text(accessor(config).as_bytes().to_vec())
             }
-            Field::AdminPort => Value::Number(i64::from(config.admin_port)),
-            Field::Sync => Value::Choice(config.sync() as usize),
-            Field::AppendOnly => Value::Flag(config.appendonly()),
-            Field::Allowed(at) => Value::Choice(*at(config) as usize),
-            Field::OutputLimits => {
+            ConfigField::Secret => DirectiveValue::Text(config.requirepass.0.clone()),
+            ConfigField::Redacted(accessor) => DirectiveValue::Text(accessor(config).0.clone()),
+            ConfigField::Words(accessor) => DirectiveValue::Words(accessor(config).clone()),
+            ConfigField::Choice(accessor) => DirectiveValue::Choice(usize::from(*accessor(config))),
+            ConfigField::LogLevel => DirectiveValue::Choice(config.loglevel as usize),
+            ConfigField::Policy => DirectiveValue::Choice(config.maxmemory_policy as usize),
+            ConfigField::Pool => DirectiveValue::Choice(config.pool as usize),
+            ConfigField::Endpoint => DirectiveValue::Choice(config.cluster.endpoint as usize),
+            ConfigField::Supervision => DirectiveValue::Choice(config.supervised as usize),
+            ConfigField::OomScoreAdj => {
+                let named = OomScoreAdj::ALL.iter().position(|mode| *mode == config.oom_score_adj);
+                DirectiveValue::Choice(named.expect("every mode has a name"))
+            }
+            ConfigField::AdminPort => DirectiveValue::Number(i64::from(config.admin_port)),
+            ConfigField::Sync => DirectiveValue::Choice(config.sync() as usize),
+            ConfigField::AppendOnly => DirectiveValue::Flag(config.appendonly()),
+            ConfigField::Allowed(accessor) => DirectiveValue::Choice(*accessor(config) as usize),
+            ConfigField::OutputLimits => {
                 let classes = [OutputClass::Normal, OutputClass::Replica, OutputClass::PubSub];
                 let limits = &mut config.client_output_buffer_limit;
-                Value::OutputLimits(classes.map(|class| (class, *class.of(limits))).to_vec())
+                DirectiveValue::OutputLimits(
+                    classes.map(|class| (class, *class.limit_mut(limits))).to_vec(),
+                )
             }
-            Field::Kept => match config.kept.get(self.name) {
+            ConfigField::Inert => match config.inert_values.get(self.name) {
                 Some(text) => return text.as_bytes().to_vec(),
                 None => self.default(),
             },
-            Field::Only(_) => self.default(),
+            ConfigField::Unsupported(_) => self.default(),
         };
-        self.form.print(&value)
+        self.format.print(&value)
     }
 
-    fn default(&self) -> Value {
-        self.form
+    fn default(&self) -> DirectiveValue {
+        self.format
             .parse(self.default.as_bytes())
-            .unwrap_or_else(|wrong| panic!("default of {}: {wrong}", self.name))
+            .unwrap_or_else(|error| panic!("default of {}: {error}", self.name))
     }
 }
 
@@ -361,7 +393,7 @@ where
 
 /// Finds a directive by name or alias, case-insensitively.
 #[must_use]
-pub fn find(name: &[u8]) -> Option<&'static Directive> {
+pub fn find(name: &[u8]) -> Option<&'static DirectiveSpec> {
     let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
     TABLE.iter().find(|row| is(row.name) || row.alias.is_some_and(is))
 }
@@ -385,12 +417,16 @@ mod tests {
     }
 
     #[test]
-    fn what_acts_has_a_short_and_a_full_text() {
+    fn effective_directives_have_a_short_and_a_full_text() {
         // The short text fits on a help line, and the full text has short sentences.
         const WORDS_MAX: usize = 25;
         for row in TABLE {
             let (name, short, full) = (row.name, row.doc, row.long_doc);
-            assert_eq!((short.is_empty(), full.is_empty()), (!row.acts(), !row.acts()), "{name}");
+            assert_eq!(
+                (short.is_empty(), full.is_empty()),
+                (!row.has_effect(), !row.has_effect()),
+                "{name}"
+            );
             assert!(short.len() <= 60 && !short.ends_with('.'), "{name}: {short}");
             assert!(full.is_empty() || full.ends_with('.'), "{name}: {full}");
             for sentence in full.split_inclusive(['.', ':']) {
@@ -401,26 +437,30 @@ mod tests {
     }
 
     #[test]
-    fn places_hold_what_their_forms_allow() {
+    fn fields_hold_every_valid_value() {
         // Both bounds of each number, every choice and both flag values round-trip.
         let mut config = Config::default();
-        for row in TABLE.iter().filter(|row| !matches!(row.place, Field::Only(_))) {
-            let values = match row.form {
-                Form::Flag => vec!["yes".to_owned(), "no".to_owned()],
-                Form::Integer(min, max) | Form::Clamped(min, max) | Form::Memory(min, max) => {
+        for row in TABLE.iter().filter(|row| !matches!(row.field, ConfigField::Unsupported(_))) {
+            let values = match row.format {
+                ValueFormat::Flag => vec!["yes".to_owned(), "no".to_owned()],
+                ValueFormat::Integer(min, max)
+                | ValueFormat::Clamped(min, max)
+                | ValueFormat::Memory(min, max) => {
                     vec![min.to_string(), max.to_string()]
                 }
-                Form::MemoryOrPercent => vec!["7%".to_owned(), "1024".to_owned()],
-                Form::Octal(max) => vec!["0".to_owned(), format!("{max:o}")],
-                Form::Choice(names) => names.iter().map(|&name| name.to_owned()).collect(),
-                Form::Text => vec!["some".to_owned()],
-                Form::Words | Form::Addresses => vec!["some words".to_owned()],
-                Form::OutputLimits => vec!["normal 1 2 3 slave 4 5 6 pubsub 7 8 9".to_owned()],
-                Form::Grammar(grammar) => vec![grammar.example().to_owned()],
+                ValueFormat::MemoryOrPercent => vec!["7%".to_owned(), "1024".to_owned()],
+                ValueFormat::Octal(max) => vec!["0".to_owned(), format!("{max:o}")],
+                ValueFormat::Choice(names) => names.iter().map(|&name| name.to_owned()).collect(),
+                ValueFormat::Text => vec!["some".to_owned()],
+                ValueFormat::Words | ValueFormat::Addresses => vec!["some words".to_owned()],
+                ValueFormat::OutputLimits => {
+                    vec!["normal 1 2 3 slave 4 5 6 pubsub 7 8 9".to_owned()]
+                }
+                ValueFormat::Grammar(grammar) => vec![grammar.example().to_owned()],
             };
             for value in values {
                 row.set(&mut config, value.as_bytes())
-                    .unwrap_or_else(|wrong| panic!("{}: {wrong}", row.name));
+                    .unwrap_or_else(|error| panic!("{}: {error}", row.name));
                 let shown = if value == "relative" { "yes" } else { &value };
                 assert_eq!(String::from_utf8(row.get(&mut config)).unwrap(), shown, "{}", row.name);
             }
@@ -428,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_promise_protection_is_refused() {
+    fn unsupported_security_settings_are_rejected() {
         // The value that turns the feature off is accepted. Any other gets an error that names the
         // missing feature.
         let mut config = Config::default();
@@ -440,7 +480,10 @@ mod tests {
             let row = find(name.as_bytes()).unwrap();
             row.set(&mut config, nothing.as_bytes()).unwrap();
             assert!(
-                matches!(row.set(&mut config, something.as_bytes()), Err(Wrong::NotAvailable(_))),
+                matches!(
+                    row.set(&mut config, something.as_bytes()),
+                    Err(DirectiveError::NotAvailable(_))
+                ),
                 "{name}"
             );
             assert_eq!(row.get(&mut config), row.default.as_bytes());
@@ -448,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_values_are_echoed_and_forgotten_at_their_default() {
+    fn inert_values_are_echoed_and_dropped_at_their_default() {
         // An alias refers to the same value. Nothing is stored for a default value.
         let mut config = Config::default();
         let row = find(b"HASH-MAX-ziplist-entries").unwrap();
@@ -456,6 +499,6 @@ mod tests {
         row.set(&mut config, b"7").unwrap();
         assert_eq!(row.get(&mut config), b"7");
         row.set(&mut config, b"512").unwrap();
-        assert!(config.kept.is_empty());
+        assert!(config.inert_values.is_empty());
     }
 }

@@ -4,7 +4,7 @@ use std::{fs, io, path::Path};
 
 use super::{Config, rewrite};
 use crate::{
-    acl::file::{self, NOTHING_DONE},
+    acl::file::{self, NO_CHANGE_WARNING},
     config::encoding,
 };
 
@@ -20,9 +20,9 @@ pub fn load(config: &Config) -> Result<Config, String> {
         format!("Error loading ACLs, opening file '{path}': {error}")
     })?;
     let text = encoding::decode(&bytes)
-        .map_err(|wrong| format!("{path}:{}: {wrong}. {NOTHING_DONE}", wrong.line))?;
-    let read = file::parse(&text, path, config.new_channels())?;
-    Ok(Config { acl: read.replacing(&config.acl).into(), ..config.clone() })
+        .map_err(|error| format!("{path}:{}: {error}. {NO_CHANGE_WARNING}", error.line))?;
+    let parsed = file::parse(&text, path, config.default_channels())?;
+    Ok(Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() })
 }
 
 /// Writes the users of a configuration to its ACL file.
@@ -32,7 +32,7 @@ pub fn load(config: &Config) -> Result<Config, String> {
 pub fn save(config: &Config) -> io::Result<()> {
     let text: Vec<u8> =
         config.acl.lines().into_iter().flat_map(|line| [line, vec![b'\n']].concat()).collect();
-    rewrite::replace(Path::new(&config.aclfile), &text)
+    rewrite::replace_file(Path::new(&config.aclfile), &text)
 }
 
 #[cfg(test)]
@@ -52,9 +52,9 @@ mod tests {
         let utf16: Vec<u8> =
             "\u{feff}user a on\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert!(load(&utf16).unwrap().acl.user(b"a").is_some());
-        let complaint = load(b"user a on\n\0\0\0").unwrap_err();
+        let message = load(b"user a on\n\0\0\0").unwrap_err();
         fs::remove_file(&path).unwrap();
         let zeros = format!("{}:2: zero bytes from here to the end of the file", path.display());
-        assert!(complaint.starts_with(&zeros), "{complaint}");
+        assert!(message.starts_with(&zeros), "{message}");
     }
 }

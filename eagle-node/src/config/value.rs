@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-use eagle_shard::{Order, Policy};
+use eagle_shard::{EvictPolicy, EvictionOrder};
 
 /// Replication settings, for both the replica's and the primary's role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaSettings {
     /// The primary's host and port, separated by a space; empty for none.
-    pub of: String,
-    /// The pending value of [`Self::of`], if a transaction has changed it.
-    pub next: Option<String>,
+    pub primary: String,
+    /// The pending value of [`Self::primary`], if a transaction has changed it.
+    pub pending_primary: Option<String>,
     /// The configured `replicaof`. A saved role stays valid as long as this is unchanged.
-    pub configured: String,
+    pub configured_primary: String,
     /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
     pub overrides_file: bool,
     /// The address that this replica announces to its primary. Empty: the connection's address.
@@ -26,7 +26,7 @@ pub struct ReplicaSettings {
     /// The user for the primary, empty for the default user.
     pub user: String,
     /// Whether the link to the primary uses TLS.
-    pub speaks_tls: bool,
+    pub uses_tls: bool,
     /// Whether a replica rejects writes from clients.
     pub is_read_only: bool,
     /// Whether clients may read while the link is down.
@@ -46,7 +46,7 @@ pub struct ReplicaSettings {
     /// Seconds between PINGs to replicas.
     pub ping_period_s: u32,
     /// Minimum number of replicas required for writes.
-    pub least: u32,
+    pub min_replicas: u32,
     /// A replica that was not heard from for longer than this many seconds does not count.
     pub lag_max_s: u32,
 }
@@ -59,11 +59,11 @@ pub struct ImportSettings {
     /// Whether data of unsupported types is skipped.
     pub skips_unknown: bool,
     /// The directory of Redis' append-only files.
-    pub log_folder: String,
+    pub aof_dir: String,
     /// The base name of Redis' append-only files.
-    pub log_name: String,
+    pub aof_name: String,
     /// Whether an append-only file may end in the middle of a command.
-    pub takes_truncated: bool,
+    pub allows_truncated: bool,
 }
 
 /// TLS settings, including the port.
@@ -101,7 +101,7 @@ pub struct ClusterSettings {
     /// Seed nodes that a new node joins, each as `host:port`.
     pub join: Vec<String>,
     /// The shared secret that authenticates nodes to each other, empty for none.
-    pub secret: Secret,
+    pub secret: SecretBytes,
     /// TCP port of the cluster bus; 0 for the client port plus 10000.
     pub port: u16,
     /// Name of the file that stores the node's cluster state.
@@ -115,11 +115,11 @@ pub struct ClusterSettings {
     /// The node's failure domain, empty for none.
     pub zone: String,
     /// Whether a new node takes its share of the slots automatically: 0 no, 1 yes.
-    pub takes_share: u8,
+    pub auto_rebalance: u8,
     /// The addresses that this node advertises to clients and other nodes.
-    pub announced: Announced,
+    pub announced: AnnounceSettings,
     /// The endpoint type that is advertised to clients.
-    pub endpoint: Endpoint,
+    pub endpoint: EndpointType,
     /// Whether no keys are served while a slot has no owner.
     pub needs_all_slots: bool,
     /// Whether clients may read while the cluster is down.
@@ -127,14 +127,14 @@ pub struct ClusterSettings {
     /// Whether clients may use shard channels while the cluster is down.
     pub publishes_when_down: bool,
     /// Whether nodes use TLS between each other.
-    pub speaks_tls: bool,
+    pub uses_tls: bool,
     /// The port of the first shard, 0 for none.
     pub shard_ports: u16,
 }
 
 /// Configured overrides for the addresses that a node advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Announced {
+pub struct AnnounceSettings {
     /// Its IP address; empty for the one that other nodes see.
     pub ip: String,
     /// Its client port, 0 for the listening port.
@@ -151,7 +151,7 @@ pub struct Announced {
 
 /// The endpoint type that is advertised to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Endpoint {
+pub enum EndpointType {
     /// The node's IP address.
     #[default]
     Ip,
@@ -161,16 +161,16 @@ pub enum Endpoint {
     Unknown,
 }
 
-impl Endpoint {
+impl EndpointType {
     pub(crate) const ALL: [Self; 3] = [Self::Ip, Self::Hostname, Self::Unknown];
     pub(crate) const NAMES: &[&str] = &["ip", "hostname", "unknown-endpoint"];
 }
 
 /// A password; never printed.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(pub Vec<u8>);
+pub struct SecretBytes(pub Vec<u8>);
 
-impl Secret {
+impl SecretBytes {
     /// Whether no password is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -178,7 +178,7 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SecretBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_empty() { "none" } else { "secret" })
     }
@@ -254,7 +254,7 @@ impl SyncMode {
 
 /// Which clients may use a dangerous feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowedClients {
     /// No client.
     No,
     /// All clients.
@@ -263,13 +263,13 @@ pub enum Allowed {
     Local,
 }
 
-impl Allowed {
+impl AllowedClients {
     pub(crate) const ALL: [Self; 3] = [Self::No, Self::Yes, Self::Local];
     pub(crate) const NAMES: &[&str] = &["no", "yes", "local"];
 
     /// Whether a client is allowed, given whether it is on this host.
     #[must_use]
-    pub fn to(self, is_local: bool) -> bool {
+    pub fn allows(self, is_local: bool) -> bool {
         match self {
             Self::No => false,
             Self::Yes => true,
@@ -319,7 +319,7 @@ impl LogLevel {
 
 /// The process supervisor that is notified of the server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Supervision {
+pub enum SupervisorMode {
     /// No supervisor.
     No,
     /// Detected from the environment.
@@ -330,7 +330,7 @@ pub enum Supervision {
     Systemd,
 }
 
-impl Supervision {
+impl SupervisorMode {
     pub(crate) const ALL: [Self; 4] = [Self::No, Self::Auto, Self::Upstart, Self::Systemd];
     pub(crate) const NAMES: &[&str] = &["no", "auto", "upstart", "systemd"];
 }
@@ -397,7 +397,7 @@ impl EvictionPolicy {
         matches!(self, Self::VolatileLrm | Self::AllKeysLrm)
     }
 
-    pub(super) fn order(self) -> Option<Policy> {
+    pub(super) fn shard_policy(self) -> Option<EvictPolicy> {
         let volatile = matches!(
             self,
             Self::VolatileLru
@@ -409,13 +409,13 @@ impl EvictionPolicy {
         let order = match self {
             // The LRM policies also order by recency, but do not count reads as uses.
             Self::VolatileLru | Self::AllKeysLru | Self::VolatileLrm | Self::AllKeysLrm => {
-                Order::Recency
+                EvictionOrder::Lru
             }
-            Self::VolatileLfu | Self::AllKeysLfu => Order::Frequency,
-            Self::VolatileRandom | Self::AllKeysRandom => Order::Chance,
-            Self::VolatileTtl => Order::Expiry,
+            Self::VolatileLfu | Self::AllKeysLfu => EvictionOrder::Lfu,
+            Self::VolatileRandom | Self::AllKeysRandom => EvictionOrder::Random,
+            Self::VolatileTtl => EvictionOrder::Ttl,
             Self::NoEviction => return None,
         };
-        Some(Policy { volatile, order })
+        Some(EvictPolicy { volatile, order })
     }
 }

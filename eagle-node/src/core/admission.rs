@@ -15,19 +15,19 @@
 //!   writers compensate for the excess.
 //! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync,
 //!   an unstable transaction, a snapshot and evictable keys on other shards make it wait instead
-//!   (`core::blocked::space`).
+//!   (`core::blocked::write_stall`).
 
 use eagle_resp::Args;
 use eagle_shard::{
     error::Error,
-    memory::free_space::PartBytes,
-    spec::{Flags, Spec},
+    memory::free_space::WriteSize,
+    spec::{CommandFlags, CommandSpec},
 };
 
 use crate::{
-    core::{Core, call::NodeRun},
-    origin::Now,
-    table::Row,
+    core::{Core, call::NodeHandler},
+    origin::TurnTime,
+    table::CommandRow,
 };
 
 impl Core {
@@ -42,52 +42,52 @@ impl Core {
     }
 
     fn admit_within_limit(&mut self, bytes: usize) -> Result<(), Error> {
-        self.look_for_room();
-        if self.shard.has_room() {
+        self.refresh_headroom();
+        if self.shard.can_admit_now() {
             return Ok(());
         }
-        self.guard_locked();
-        let admitted = self.shard.admit(bytes);
-        self.note_need_for_others();
+        self.protect_locked_keys();
+        let admitted = self.shard.admit_write(bytes);
+        self.request_remote_eviction();
         admitted
     }
 
     /// Checks `maxmemory` on the client's core, before the command is split across shards.
-    pub(crate) fn admit_whole(&mut self, spec: &Spec) -> Result<(), Error> {
-        if spec.flags.contains(Flags::DENYOOM) { self.admit(0) } else { Ok(()) }
+    pub(crate) fn admit_command(&mut self, spec: &CommandSpec) -> Result<(), Error> {
+        if spec.flags.contains(CommandFlags::DENYOOM) { self.admit(0) } else { Ok(()) }
     }
 
     /// Checks `maxmemory` for a command that is queued between `MULTI` and `EXEC`.
-    pub(crate) fn admit_queued(&mut self, row: &Row, args: Args<'_>) -> Result<(), Error> {
-        match self.run_of(row) {
-            Some(NodeRun::Script { source, .. }) => match self.admit(0) {
-                Err(error) if self.declares_growth(source, args) => Err(error),
+    pub(crate) fn admit_queued(&mut self, row: &CommandRow, args: Args<'_>) -> Result<(), Error> {
+        match self.handler_of(row) {
+            Some(NodeHandler::Script { source, .. }) => match self.admit(0) {
+                Err(error) if self.script_needs_memory(source, args) => Err(error),
                 _ => Ok(()),
             },
-            _ => self.admit_whole(row.spec),
+            _ => self.admit_command(row.spec),
         }
     }
 
     /// Whether lock requests must include the size of their transaction's writes.
-    pub(crate) fn admits_parts(&self) -> bool {
+    pub(crate) fn needs_write_estimates(&self) -> bool {
         !self.shard.config().in_place || self.config.memory_limit() > 0
     }
 
     /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
     /// it has to wait. A rejection is reported in the response to the lock request.
-    pub(crate) fn waits_for_admission(&mut self, part: PartBytes, now: Now) -> bool {
+    pub(crate) fn waits_for_admission(&mut self, part: WriteSize, now: TurnTime) -> bool {
         let mut is_refused = false;
         if part.grows {
             // A script that locks all shards may write its arguments to any of them.
-            let shards = if part.is_guess { usize::from(self.cores) } else { 1 };
+            let shards = if part.is_estimate { usize::from(self.cores) } else { 1 };
             is_refused = self.admit(part.bytes / shards).is_err();
             // `WATCH` and replicas must learn of evictions before the keys are locked.
-            self.pass_losses_on();
+            self.notify_removals();
             if !is_refused && self.waits_for_memory(now) {
                 return true;
             }
         }
-        self.ongoing.space.is_part_refused = is_refused && !part.is_guess;
-        !self.ongoing.space.is_part_refused && self.waits_for_pool(part, now)
+        self.ongoing.write_stall.is_part_refused = is_refused && !part.is_estimate;
+        !self.ongoing.write_stall.is_part_refused && self.waits_for_pool(part, now)
     }
 }

@@ -4,21 +4,21 @@
 use std::ops::Range;
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{Digest, call::DbId, error::Error, spec::Spec};
+use eagle_shard::{DataDigest, call::DbId, error::Error, spec::CommandSpec};
 
 use super::Core;
 use crate::{
     acl,
     core::{
-        blocked::timers::Delay,
+        blocked::timers::ReplyDelay,
         connection::Session,
         durability::commit_gate::DurablePosition,
-        jobs::{LogJob, Task},
+        jobs::{JobTask, LogJob},
         metrics::{
             hot_keys,
             latency_events::LatencyEvents,
             slowlog,
-            stats::{Figures, MemoryFigures},
+            stats::{MemoryStats, StatsSnapshot},
         },
         transaction::{
             script::ScriptSource,
@@ -26,18 +26,18 @@ use crate::{
             snapshot::AfterSnapshot,
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
     table::row,
 };
 
 /// The handler of a node command.
 #[derive(Clone, Copy, Debug)]
-pub enum NodeRun {
+pub enum NodeHandler {
     /// Runs on the client's core only. Writes one reply, unless it returns an error.
-    Here(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
-    /// Like [`Self::Here`], but runs immediately between `MULTI` and `EXEC` instead of being
+    Local(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
+    /// Like [`Self::Local`], but runs immediately between `MULTI` and `EXEC` instead of being
     /// queued.
-    AtOnce(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
+    Immediate(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
     /// `EXEC`: runs the client's queued transaction.
     Transaction,
     /// A script, or a function.
@@ -48,46 +48,46 @@ pub enum NodeRun {
         is_read_only: bool,
     },
     /// `HIMPORT SET`: the shard executes it with a fieldset that the client has prepared.
-    Fields,
+    HashImport,
     /// Runs on all cores. The client's core starts it, each core reports (including the client's,
     /// with all its sessions back in the table), and the client's core merges the reports, in core
     /// order, into one reply.
-    Every {
+    AllCores {
         /// Validates the arguments and does the work that is needed only once.
-        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<Begin, Error>,
+        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
         /// Runs on each core.
-        each: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
+        per_core: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
         /// Writes the reply.
         merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>),
     },
-    /// Like [`Self::Every`], but the reply may be delayed.
-    EveryLater {
+    /// Like [`Self::AllCores`], but the reply may be delayed.
+    AllCoresDelayed {
         /// Validates the arguments and does the work that is needed only once.
-        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<Begin, Error>,
+        begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
         /// Runs on each core.
-        each: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
+        per_core: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
         /// Writes the reply, and returns its delay.
-        merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<Delay>,
+        merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<ReplyDelay>,
     },
 }
 
 /// How an all-cores command proceeds after its `begin` handler.
 #[derive(Debug)]
-pub enum Begin {
+pub enum StartOutcome {
     /// All cores report.
     FanOut,
     /// All cores report, and the merge receives this value.
-    Noted(i64),
+    FanOutWith(i64),
     /// Only these cores report, and the connection continues meanwhile.
-    Request(Vec<CoreId>),
+    FanOutTo(Vec<CoreId>),
     /// Too many requests are in flight to one of the cores. The command is retried later.
-    Wait,
+    Retry,
     /// Locks the command's keys, and then restarts it as if in a transaction.
     Lock,
     /// Likewise with all keys, so that no other transaction or script is in progress.
     LockAll,
     /// Runs and logs this background job. Then all cores report.
-    BackgroundJob(Task, LogJob),
+    BackgroundJob(JobTask, LogJob),
     /// All shards take a snapshot.
     Snapshot(AfterSnapshot),
     /// The reply has already been written.
@@ -100,7 +100,7 @@ pub struct CoreCall<'a> {
     /// The command's arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The current time on this core.
-    pub now: Now,
+    pub now: TurnTime,
     /// The requesting core.
     pub from: CoreId,
     /// The connection that sent the command, on that core.
@@ -110,30 +110,30 @@ pub struct CoreCall<'a> {
 }
 
 /// Replies with a dynamically built error, and counts it.
-pub(crate) fn refuse(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) {
+pub(crate) fn reply_error(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) {
     let stats = core.stats_mut();
-    stats.failed_call(row(call.spec));
-    stats.error(Some(row(call.spec)), line);
+    stats.count_failed(row(call.spec));
+    stats.count_error(Some(row(call.spec)), line);
     call.reply.error_bytes(line);
 }
 
 /// Replies to an all-cores command with an error, and counts it.
-pub(crate) fn refuse_merged(
+pub(crate) fn reply_merge_error(
     core: &mut Core,
     call: &MergeCall<'_>,
     line: &str,
     reply: &mut Reply<'_>,
 ) {
     let stats = core.stats_mut();
-    stats.failed_call(row(call.spec));
-    stats.error(Some(row(call.spec)), line.as_bytes());
+    stats.count_failed(row(call.spec));
+    stats.count_error(Some(row(call.spec)), line.as_bytes());
     reply.error_line(line);
 }
 
 /// The per-core handler of a command that may have changed the configuration.
-pub(crate) fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
+pub(crate) fn reload_config_on_core(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
-    CoreReport { core: core.id(), part: Report::Done }
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
 /// The merge handler of a command that replies OK.
@@ -142,17 +142,21 @@ pub(crate) fn merge_ok(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, repl
 }
 
 /// Replies with Redis 7's error for a subcommand that checks its own argument count.
-pub(crate) fn refuse_count(core: &mut Core, call: &mut NodeCall<'_>, container: &str) {
+pub(crate) fn reply_subcommand_arity_error(
+    core: &mut Core,
+    call: &mut NodeCall<'_>,
+    container: &str,
+) {
     let name = &call.args[1];
-    let shown = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
+    let display_name = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
     let line = format!(
-        "ERR unknown subcommand or wrong number of arguments for '{shown}'. Try {container} HELP."
+        "ERR unknown subcommand or wrong number of arguments for '{display_name}'. Try {container} HELP."
     );
-    refuse(core, call, line.as_bytes());
+    reply_error(core, call, line.as_bytes());
 }
 
 /// Replies with a container command's help, in Redis' layout.
-pub(crate) fn help(container: &str, lines: &[&str], reply: &mut Reply<'_>) {
+pub(crate) fn reply_help(container: &str, lines: &[&str], reply: &mut Reply<'_>) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
     for line in lines {
@@ -166,13 +170,13 @@ pub(crate) fn help(container: &str, lines: &[&str], reply: &mut Reply<'_>) {
 #[derive(Debug)]
 pub struct NodeCall<'a> {
     /// The command's spec.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The connection that sent it.
     pub session: &'a mut Session,
     /// The current time.
-    pub now: Now,
+    pub now: TurnTime,
     /// The reply writer.
     pub reply: Reply<'a>,
 }
@@ -181,7 +185,7 @@ pub struct NodeCall<'a> {
 #[derive(Debug)]
 pub struct MergeCall<'a> {
     /// The command's spec.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The connection that sent it.
@@ -189,9 +193,9 @@ pub struct MergeCall<'a> {
     /// That connection's protocol.
     pub protocol: Protocol,
     /// The current time.
-    pub now: Now,
+    pub now: TurnTime,
     /// The value that `begin` passed on.
-    pub note: i64,
+    pub merge_arg: i64,
 }
 
 /// One core's result for a node command.
@@ -200,24 +204,24 @@ pub struct CoreReport {
     /// The core that reports.
     pub core: CoreId,
     /// Its report.
-    pub part: Report,
+    pub payload: ReportPayload,
 }
 
 /// The payload of a core's report.
 #[derive(Debug)]
-pub enum Report {
+pub enum ReportPayload {
     /// Done, with no payload.
     Done,
     /// Its stats, for `INFO`.
-    Figures(Box<Figures>),
+    Stats(Box<StatsSnapshot>),
     /// Its clients, each with its ID and line: for `CLIENT LIST`.
     Clients(Vec<(u64, String)>),
     /// Digests of its part of each database that has keys: for `DEBUG DIGEST`.
-    Digests(Vec<(DbId, Digest)>),
+    Digests(Vec<(DbId, DataDigest)>),
     /// Descriptions of its keys, with their argument indexes: for `DEBUG OBJECT`.
-    Texts(Vec<(usize, String)>),
+    KeyDescriptions(Vec<(usize, String)>),
     /// Its memory stats: for `MEMORY`.
-    Memory(Box<MemoryFigures>),
+    Memory(Box<MemoryStats>),
     /// How many of its clients were closed: for `CLIENT KILL`.
     Killed(u64),
     /// Whether it had the blocked client, and has unblocked it: for `CLIENT UNBLOCK`.
@@ -227,17 +231,17 @@ pub enum Report {
     /// Names of channels or patterns: for `PUBSUB`.
     Names(Vec<Vec<u8>>),
     /// Its ACL log: for `ACL LOG`.
-    Denials(Vec<acl::log::Entry>),
+    AclLog(Vec<acl::log::AclLogEntry>),
     /// Its slow or large commands: for `SLOWLOG` and `COMMANDLOG`.
-    CommandLog(Vec<slowlog::Entry>),
+    CommandLog(Vec<slowlog::CommandLogEntry>),
     /// Its part of `HOTKEYS`, if requested.
-    HotKeys(Option<Box<hot_keys::Found>>),
+    HotKeys(Option<Box<hot_keys::HotKeyReport>>),
     /// Whether the slots may have more keys, and a batch of them: for `CLUSTER SYNCSLOTS`.
     Scanned(Result<(u64, Vec<Vec<u8>>), Error>),
     /// Its latency events: for `LATENCY`.
     LatencyEvents(Box<LatencyEvents>),
     /// The result of killing its busy scripts: for `SCRIPT KILL` and `FUNCTION KILL`.
-    Ended(Option<KillResult>),
+    ScriptKilled(Option<KillResult>),
     /// The script or function that has run longest: for `FUNCTION STATS`.
     Running(Option<RunningScript>),
     /// Whether all its writes before the request are synced: for `WAITAOF`.
@@ -252,7 +256,7 @@ pub enum Report {
         victims: Vec<ConnId>,
     },
     /// The report follows when the core is quiescent: for `CLIENT PAUSE`.
-    WhenStill,
+    WhenQuiescent,
     /// [`Self::Synced`] follows: for `WAITAOF`.
     WhenSynced {
         /// When this position is durable.

@@ -7,25 +7,25 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::replication::session::Joining;
+use super::replication::session::SyncRequest;
 use crate::{
     core::{
-        blocked::pause::Purpose, jobs::BackgroundJob, replication::StreamPart,
-        rpc::message::Message, transaction::snapshot::SnapshotPart,
+        blocked::pause::PausePurpose, jobs::BackgroundJob, replication::StreamBatch,
+        rpc::message::PeerMessage, transaction::snapshot::SnapshotPart,
     },
-    origin::{ConnId, CoreId, Peer},
-    shared::replication::acks::Acks,
+    origin::{ConnId, CoreId, PeerAddr},
+    shared::replication::acks::AckCounter,
 };
 
 /// An input to a core.
 #[derive(Debug)]
-pub enum Event<'a> {
+pub enum CoreEvent<'a> {
     /// A connection was accepted. Its index is free in the core's session table.
     Accepted {
         /// The new connection's ID.
         conn: ConnId,
         /// The client's address.
-        peer: Peer,
+        peer: PeerAddr,
         /// The descriptor, for `CLIENT LIST`.
         fd: i32,
     },
@@ -58,9 +58,9 @@ pub enum Event<'a> {
         /// How many bytes.
         bytes: usize,
     },
-    /// The connection broke, or all its operations have completed after `Actions::close`. Its index
-    /// is now free.
-    Gone {
+    /// The connection broke, or all its operations have completed after `CoreActions::close`. Its
+    /// index is now free.
+    Disconnected {
         /// The connection.
         conn: ConnId,
     },
@@ -69,26 +69,26 @@ pub enum Event<'a> {
         /// The sender.
         from: CoreId,
         /// Requests and responses.
-        message: Box<Message>,
+        message: Box<PeerMessage>,
     },
     /// A storage operation on the pool has completed, or failed with an errno.
-    Stored {
+    StorageDone {
         /// The operation. At most one of each kind is in flight.
-        what: Stored,
+        operation: StorageOpKind,
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last operation from [`Actions::checkpoint`] has completed, or failed with an errno.
-    Checkpointed {
+    /// The last operation from [`CoreActions::checkpoint`] has completed, or failed with an errno.
+    CheckpointDone {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last read from [`Actions::read`] has completed.
-    Read {
+    /// The last read from [`CoreActions::read`] has completed.
+    ReadDone {
         /// The bytes read from storage, or an errno.
         bytes: Result<&'a [u8], i32>,
     },
-    /// Asks the shard to load more records from its pool. Sent while [`super::Core::loads`].
+    /// Asks the shard to load more records from its pool. Sent while [`super::Core::is_loading`].
     Load {
         /// The approximate number of records.
         records: usize,
@@ -102,16 +102,16 @@ pub enum Event<'a> {
         /// Whether the core has nothing else to do.
         idle: bool,
     },
-    /// A background job from [`Actions::jobs`] has finished. It took effect completely or not at
-    /// all.
-    Done {
+    /// A background job from [`CoreActions::jobs`] has finished. It took effect completely or not
+    /// at all.
+    JobDone {
         /// The fan-out that waits for the job.
         fan_out: u32,
         /// The value for the command's merge step, or the error line for the client.
         result: Result<i64, String>,
     },
     /// Pauses or resumes writes for this purpose.
-    PauseWrites(Purpose, bool),
+    PauseWrites(PausePurpose, bool),
     /// The process is shutting down: the core serves the requests that it has received, and accepts
     /// no new ones.
     Drain,
@@ -119,19 +119,19 @@ pub enum Event<'a> {
 
 /// How the node shuts down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ShutdownMode {
     /// Once all replicas have all writes, or `shutdown-timeout` has expired.
     Orderly,
     /// Without waiting for replicas.
-    Now,
+    Immediate,
     /// Aborts a shutdown that is still waiting for replicas.
     Abort,
 }
 
 /// An asynchronous operation on a core's pool file. At most one of each kind is in flight, and it
-/// completes with an [`Event::Stored`].
+/// completes with an [`CoreEvent::StorageDone`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Storage {
+pub enum StorageOp {
     /// Write these ranges of the pool's memory to the same offsets in its file. The memory stays
     /// valid until completion.
     Write {
@@ -150,9 +150,9 @@ pub enum Storage {
 }
 
 /// An operation on a checkpoint file. At most one is in flight, and it completes with an
-/// [`Event::Checkpointed`].
+/// [`CoreEvent::CheckpointDone`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Checkpoint {
+pub enum CheckpointOp {
     /// Create the file, under a temporary name.
     Begin,
     /// Append these bytes.
@@ -163,9 +163,9 @@ pub enum Checkpoint {
     Drop,
 }
 
-/// The kind of [`Storage`] operation that has completed.
+/// The kind of [`StorageOp`] operation that has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum StorageOpKind {
     /// A write.
     Write,
     /// A sync, standalone or linked to a write.
@@ -179,7 +179,7 @@ pub enum Stored {
 /// The actions that a core requests. [`super::Core::step`] and [`super::Core::end_turn`] append
 /// them, and the runtime drains them.
 #[derive(Debug, Default)]
-pub struct Actions {
+pub struct CoreActions {
     /// Connections with output to send; [`super::Core::take_output`] supplies the bytes. At most
     /// one send per connection is in flight, and the runtime asks again after `Sent`.
     pub send: Vec<ConnId>,
@@ -188,43 +188,43 @@ pub struct Actions {
     /// Connections for a lingering close: they have their last reply, but the client may still be
     /// sending. The runtime shuts down its side, discards input for a while so that the client can
     /// read the reply, and then closes.
-    pub dismiss: Vec<ConnId>,
+    pub lingering_close: Vec<ConnId>,
     /// Connections to stop reading from.
     pub pause: Vec<ConnId>,
     /// Connections to resume reading from.
     pub resume: Vec<ConnId>,
     /// Messages to other cores, at most one per core and turn. If a ring is full, the message is
-    /// returned to [`super::Core::refused`].
-    pub post: Vec<(CoreId, Box<Message>)>,
-    /// Background jobs to run for clients. Each completes with an [`Event::Done`].
+    /// returned to [`super::Core::requeue_message`].
+    pub post: Vec<(CoreId, Box<PeerMessage>)>,
+    /// Background jobs to run for clients. Each completes with an [`CoreEvent::JobDone`].
     pub jobs: Vec<BackgroundJob>,
     /// The listening addresses may have changed, so the listeners must be reloaded.
-    pub listen: bool,
+    pub reload_listeners: bool,
     /// Storage operations to start on the pool.
-    pub storage: Vec<Storage>,
+    pub storage: Vec<StorageOp>,
     /// Operations on the checkpoint file.
-    pub checkpoint: Vec<Checkpoint>,
+    pub checkpoint: Vec<CheckpointOp>,
     /// This core's part of a snapshot, for the thread that writes its file.
     pub snapshot: Vec<SnapshotPart>,
     /// The shard's changes, for the replication thread. They are sent before `post` and `send`.
-    pub stream: Vec<StreamPart>,
+    pub stream: Vec<StreamBatch>,
     /// Writes whose replica acknowledgements that thread must count. They are sent after `stream`.
-    pub acks: Vec<Arc<Acks>>,
+    pub acks: Vec<Arc<AckCounter>>,
     /// Published messages, for the other nodes of the cluster.
     pub broadcast: Vec<Vec<u8>>,
     /// Connections that have become replica links. The replication thread writes to them, and the
     /// core continues to read.
-    pub join: Vec<Joining>,
+    pub attach_replicas: Vec<SyncRequest>,
     /// Whole pages of the pool to read from storage with direct I/O. At most one read is in flight,
-    /// and it completes with an [`Event::Read`].
+    /// and it completes with an [`CoreEvent::ReadDone`].
     pub read: Vec<Range<u64>>,
     /// A fatal error: the node must exit immediately.
-    pub broken: Option<String>,
+    pub fatal_error: Option<String>,
     /// The node must shut down (`SHUTDOWN`).
-    pub shutdown: Option<End>,
+    pub shutdown: Option<ShutdownMode>,
 }
 
-impl Actions {
+impl CoreActions {
     /// Whether there are actions that only the core's own thread can perform. A borrowing thread
     /// can only post messages and flush the replication stream ([`super::lending`]).
     #[must_use]
@@ -235,26 +235,27 @@ impl Actions {
             acks: _,
             send,
             close,
-            dismiss,
+            lingering_close,
             pause,
             resume,
             jobs,
-            listen,
+            reload_listeners,
             storage,
             checkpoint,
             snapshot,
             broadcast,
-            join,
+            attach_replicas,
             read,
-            broken,
+            fatal_error,
             shutdown,
         } = self;
-        let for_clients = send.len() + close.len() + dismiss.len() + pause.len() + resume.len();
+        let for_clients =
+            send.len() + close.len() + lingering_close.len() + pause.len() + resume.len();
         let for_files = storage.len() + checkpoint.len() + snapshot.len() + read.len();
-        let for_threads = jobs.len() + broadcast.len() + join.len();
+        let for_threads = jobs.len() + broadcast.len() + attach_replicas.len();
         for_clients + for_files + for_threads > 0
-            || *listen
-            || broken.is_some()
+            || *reload_listeners
+            || fatal_error.is_some()
             || shutdown.is_some()
     }
 }

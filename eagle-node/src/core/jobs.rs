@@ -11,21 +11,21 @@ use std::sync::{Arc, OnceLock};
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{call::DbId, slot::SlotId};
 
-use super::cluster::key_migration::MovedKeys;
+use super::cluster::key_migration::MigratedKeys;
 use crate::{
     config::Config,
     core::{
         Core,
         connection::Session,
-        dispatch::{self, context::Flow},
+        dispatch::{self, context::DispatchFlow},
         offload::OffloadJob,
         transaction::fan_out::{FanOutKind, node_context},
     },
-    origin::Now,
-    script::library::Change,
+    origin::TurnTime,
+    script::library::LibraryChange,
     shared::replication::failover::FailoverRequest,
-    table::{self, Row},
-    topology::{Entry, MoveId, NodeId},
+    table::{self, CommandRow},
+    topology::{MigrationId, NodeId, TopologyEntry},
 };
 
 /// A background job, as a core submits it.
@@ -34,25 +34,25 @@ pub struct BackgroundJob {
     /// The fan-out of the command that waits for the job.
     pub fan_out: u32,
     /// The work.
-    pub task: Task,
+    pub task: JobTask,
 }
 
 /// The work of a background job.
 #[derive(Clone, Debug)]
-pub enum Task {
+pub enum JobTask {
     /// Change directives that the whole process must act on.
-    Configure(Configure),
+    ConfigSet(ConfigSetArgs),
     /// Rewrite the configuration file.
     RewriteFile {
         /// Whether the file must list every directive.
-        is_whole: bool,
+        is_exhaustive: bool,
     },
     /// Write the ACL file.
     SaveUsers,
     /// Load the ACL file.
     LoadUsers,
     /// Change the function libraries, and persist them.
-    ChangeLibraries(Change),
+    ChangeLibraries(LibraryChange),
     /// Change the index definitions with a command, and persist them.
     ChangeDefinitions(OwnedArgs),
     /// Persist the index definitions after a flush has changed them.
@@ -60,47 +60,47 @@ pub enum Task {
     /// Run a slow, offloaded command.
     Offload(Arc<OffloadJob>),
     /// Send search requests to other cluster nodes.
-    AskNodes(NodeQuestions),
+    QueryNodes(NodeRequests),
     /// Start or stop replicating another server.
-    Follow {
+    ReplicaOf {
         /// Its host and port.
-        of: String,
+        primary: String,
         /// The client's transaction holds key locks, which the replication link may wait for.
-        is_later: bool,
+        is_deferred: bool,
     },
     /// Start or abort a `FAILOVER`.
     Failover {
         /// `None` aborts.
         request: Option<FailoverRequest>,
         /// The client's transaction holds key locks, which the failover may wait for.
-        is_later: bool,
+        is_deferred: bool,
     },
     /// Run a `MIGRATE`, which moves keys of this database to another server.
     Migrate {
         /// The command's arguments.
-        words: OwnedArgs,
+        args: OwnedArgs,
         /// The client's database.
         database: DbId,
         /// Receives the keys that must then be deleted here.
-        moved: MovedKeys,
+        migrated: MigratedKeys,
     },
     /// Apply cluster changes in order, until one is rejected.
     Cluster(Vec<ClusterChange>),
     /// Prepare to receive the keys of a slot migration.
-    TakeSlots {
+    ImportSlots {
         /// The migration.
-        id: MoveId,
+        id: MigrationId,
         /// The attempt number.
-        number: u64,
+        attempt: u64,
     },
     /// Wait until a slot migration has ended.
-    AwaitSlots(MoveId),
+    AwaitSlots(MigrationId),
     /// Change the cluster if this node has no keys.
     ClusterIfEmpty {
         /// A slot and its new owner. If set, only the keys of this slot count.
         slot: Option<(SlotId, NodeId)>,
         /// The error line if there are keys.
-        why: String,
+        error: String,
         /// The change.
         cluster_change: Box<ClusterChange>,
     },
@@ -108,23 +108,23 @@ pub enum Task {
 
 /// Requests to other nodes of the cluster.
 #[derive(Clone, Debug)]
-pub struct NodeQuestions {
+pub struct NodeRequests {
     /// Each request, in client format, with its target node. An empty request is answered once the
     /// node knows the topology.
-    pub questions: Vec<(NodeId, OwnedArgs)>,
+    pub requests: Vec<(NodeId, OwnedArgs)>,
     /// The topology version that the nodes must know before they reply.
-    pub topology: u64,
+    pub topology_version: u64,
     /// The timeout, in milliseconds.
-    pub ms_max: u64,
+    pub timeout_ms: u64,
     /// The replies, in request order. They are set before the job ends.
-    pub answers: Arc<OnceLock<Vec<Vec<u8>>>>,
+    pub replies: Arc<OnceLock<Vec<Vec<u8>>>>,
 }
 
 /// A cluster change that a client requests. It completes when this node has applied it.
 #[derive(Clone, Debug)]
 pub enum ClusterChange {
     /// Change the topology.
-    Change(Entry),
+    Change(TopologyEntry),
     /// Merge the cluster of this node with the cluster of the node at this host and port.
     Meet {
         /// An IP address or host name.
@@ -140,19 +140,19 @@ pub enum ClusterChange {
         is_hard: bool,
     },
     /// Let this replica become its group's primary in an orderly handover.
-    Succeed,
+    Handover,
 }
 
 /// The directives of a `CONFIG SET`.
 #[derive(Clone, Debug)]
-pub struct Configure {
+pub struct ConfigSetArgs {
     /// Alternating names and values.
     pub pairs: OwnedArgs,
     /// Whether the client is on this host.
     pub is_local: bool,
 }
 
-impl Configure {
+impl ConfigSetArgs {
     /// The names and values as pairs.
     pub fn pairs(&self) -> Vec<(&[u8], &[u8])> {
         let args = self.pairs.as_args();
@@ -168,32 +168,32 @@ pub type LogJob = fn(&Config, Args<'_>);
 
 impl Core {
     /// Submits a background job for a session, which waits for it to finish.
-    pub(crate) fn begin_job(
+    pub(crate) fn start_job(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         args: Args<'_>,
-        task: Task,
+        task: JobTask,
         log_job: LogJob,
-    ) -> Flow {
+    ) -> DispatchFlow {
         let context = node_context(row.spec, args, session.db, session.protocol);
         let kind = match &task {
-            Task::Migrate { moved, .. } => FanOutKind::Migrate(Arc::clone(moved)),
+            JobTask::Migrate { migrated, .. } => FanOutKind::Migrate(Arc::clone(migrated)),
             _ => FanOutKind::BackgroundJob(log_job),
         };
         let fan_out = self.begin_fan_out(session, &context, kind, 1, true);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
-        Flow::Stop
+        DispatchFlow::Stop
     }
 
     /// Handles a finished background job. On success all cores report; on failure the client gets
     /// the error.
-    pub(crate) fn end_job(&mut self, index: u32, result: Result<i64, String>, now: Now) {
+    pub(crate) fn on_job_done(&mut self, index: u32, result: Result<i64, String>, now: TurnTime) {
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Search(_)) {
-            return self.nodes_answered(index, result, now);
+            return self.on_node_responses(index, result, now);
         }
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Offload(_)) {
-            return self.offloaded_ran(index, result, now);
+            return self.on_offload_done(index, result, now);
         }
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Migrate(_)) {
             return self.delete_migrated(index, result, now);
@@ -203,28 +203,24 @@ impl Core {
         }
         if let Err(line) = &result {
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            let row = table::row(fan_out.terms.spec);
-            self.metrics.stats.failed_call(row);
-            self.metrics.stats.error(Some(row), line);
+            let row = table::row(fan_out.meta.spec);
+            self.metrics.stats.count_failed(row);
+            self.metrics.stats.count_error(Some(row), line);
             let mut reply = Vec::new();
-            Reply::new(&mut reply, fan_out.terms.protocol).error_line(line);
+            Reply::new(&mut reply, fan_out.meta.protocol).error_line(line);
             return self.end_fan_out(&fan_out, reply);
         }
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.note = result.unwrap_or(0);
-        let plan = std::mem::replace(&mut fan_out.kind, FanOutKind::Reports);
-        fan_out.awaited = u32::from(self.cores);
+        fan_out.merge_arg = result.unwrap_or(0);
+        let previous_kind = std::mem::replace(&mut fan_out.kind, FanOutKind::Reports);
+        fan_out.pending_responses = u32::from(self.cores);
         let args = std::mem::take(&mut fan_out.args);
-        let context = node_context(
-            fan_out.terms.spec,
-            args.as_args(),
-            fan_out.terms.db,
-            fan_out.terms.protocol,
-        );
+        let context =
+            node_context(fan_out.meta.spec, args.as_args(), fan_out.meta.db, fan_out.meta.protocol);
         let conn = fan_out.conn;
-        if let FanOutKind::BackgroundJob(log_job) = plan {
+        if let FanOutKind::BackgroundJob(log_job) = previous_kind {
             let _connection =
-                self.sessions.get_mut(conn).map(|session| dispatch::log_connection(session));
+                self.sessions.get_mut(conn).map(|session| dispatch::connection_span(session));
             log_job(&self.config, context.args);
         }
         self.request_reports(index, conn, &context);

@@ -17,29 +17,29 @@
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
 //! cores between threads.
 
-use eagle_shard::spec::{Flags, Route};
+use eagle_shard::spec::{CommandFlags, CommandRoute};
 
 use crate::{
     core::{
-        BATCH, Core,
-        event::{Actions, Event},
-        rpc::message::{Message, PeerRequest, RequestKind},
+        BATCH_MAX, Core,
+        event::{CoreActions, CoreEvent},
+        rpc::message::{PeerMessage, PeerRequest, RequestKind},
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
 };
 
 /// The maximum request bytes that a borrower serves at once.
 const BYTES_MAX: usize = 16 << 10;
 
-impl Message {
+impl PeerMessage {
     /// Whether it has only a few short requests. For more, it pays to wake the other thread, which
     /// then works in parallel.
     #[must_use]
     pub fn is_light(&self) -> bool {
-        self.requests.len() <= BATCH
+        self.requests.len() <= BATCH_MAX
             && self.bytes.len() <= BYTES_MAX
             && self.responses.is_empty()
-            && self.slow.is_empty()
+            && self.slow_parts.is_empty()
             && self.lines.is_empty()
             && self.events.is_empty()
             && self.requests.iter().all(PeerRequest::is_short)
@@ -49,12 +49,12 @@ impl Message {
 impl PeerRequest {
     /// Whether it is normally served quickly, and by the shard alone.
     fn is_short(&self) -> bool {
-        let spec = self.terms.spec;
+        let spec = self.meta.spec;
         match self.kind {
             // The borrower's other clients must not wait for a slow command on another shard.
             RequestKind::Run | RequestKind::Read | RequestKind::RunPart => {
-                spec.flags.contains(Flags::FAST)
-                    || matches!(spec.route, Route::Split(_))
+                spec.flags.contains(CommandFlags::FAST)
+                    || matches!(spec.route, CommandRoute::Split(_))
                     || spec.complexity == "O(1)"
             }
             // Such calls come in sequence, and other clients wait for the locks meanwhile.
@@ -80,15 +80,15 @@ impl Core {
         // A borrower that unlocks keys serves the requests that wait for them.
         let mut waiting = self.ongoing.locks.waiting();
         self.config.lends_cores
-            && waiting.len() <= BATCH
+            && waiting.len() <= BATCH_MAX
             && waiting.all(PeerRequest::is_short)
             && self.shared.config_version() == self.config_version
             && !self.draining
-            && !self.node_loads()
+            && !self.is_node_loading()
             && !self.is_recovering()
-            && !self.is_awaited()
-            && self.ongoing.pause.now().is_none()
-            && !self.lingers()
+            && !self.is_promotion_pending()
+            && self.ongoing.pause.mode().is_none()
+            && !self.has_lingering_replies()
             && !self.has_work()
     }
 
@@ -99,27 +99,28 @@ impl Core {
     pub fn serve_lent(
         &mut self,
         from: CoreId,
-        message: Box<Message>,
-        now: Now,
-        actions: &mut Actions,
+        message: Box<PeerMessage>,
+        now: TurnTime,
+        actions: &mut CoreActions,
     ) -> bool {
         debug_assert!(message.is_light() && !self.is_lent);
         let due_us = self.due_us();
         self.is_lent = true;
         self.metrics.stats.lent_turns += 1;
-        self.step(Event::Message { from, message }, now, actions);
+        self.step(CoreEvent::Message { from, message }, now, actions);
         // Otherwise the core's own thread finishes the turn.
-        let ends = !self.has_own_work();
-        if ends {
-            self.look_for_copies();
-            self.tend_space(now);
-            self.pass_losses_on();
-            self.close_turn(now, actions);
+        let can_finish = !self.has_local_work();
+        if can_finish {
+            self.refresh_replica_gate();
+            self.update_write_stall(now);
+            self.notify_removals();
+            self.commit_and_flush(now, actions);
         }
-        self.metrics.samples.rest();
+        self.metrics.samples.suspend();
         self.is_lent = false;
-        ends && !self.has_work()
-            && !self.lingers()
+        can_finish
+            && !self.has_work()
+            && !self.has_lingering_replies()
             && self.due_us() == due_us
             && !actions.need_own_thread()
     }
@@ -133,31 +134,32 @@ mod tests {
     use crate::{
         config::Config,
         core::CoreConfig,
-        origin::{ConnId, Peer},
-        shared::Shared,
+        origin::{ConnId, PeerAddr},
+        shared::SharedState,
     };
 
     const CLIENT: ConnId = ConnId { index: 0, generation: 0 };
-    const NOW: Now = Now { mono_us: 1, unix: eagle_shard::call::UnixMs(1), unix_sub_us: 0 };
+    const NOW: TurnTime =
+        TurnTime { mono_us: 1, unix: eagle_shard::call::UnixMs(1), unix_sub_us: 0 };
 
     /// Two cores with a client each. The first borrows the second.
-    struct Pair {
+    struct CorePair {
         cores: [Core; 2],
         /// A key of the second core.
         key: String,
     }
 
-    impl Pair {
+    impl CorePair {
         fn new() -> Self {
-            let shared = Arc::new(Shared::new(Config::default(), 2, 0, 0));
+            let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
             let cores = [0, 1].map(|id| {
                 let small = CoreConfig::small(id, 2);
                 let config = CoreConfig { credit: 64, message_bytes_max: 1 << 20, ..small };
                 let mut core = Core::new(&config, shared.clone()).expect("memory for a shard");
-                let peer = Peer::Unix { path: String::new() };
-                let accepted = Event::Accepted { conn: CLIENT, peer, fd: 0 };
-                core.step(accepted, NOW, &mut Actions::default());
-                core.end_turn(NOW, &mut Actions::default());
+                let peer = PeerAddr::Unix { path: String::new() };
+                let accepted = CoreEvent::Accepted { conn: CLIENT, peer, fd: 0 };
+                core.step(accepted, NOW, &mut CoreActions::default());
+                core.end_turn(NOW, &mut CoreActions::default());
                 core
             });
             let key = (0..).map(|n| format!("k{n}")).find(|key| cores[1].owns(key.as_bytes()));
@@ -165,95 +167,103 @@ mod tests {
         }
 
         /// Runs a turn in which a core's client sends these lines. `KEY` stands for the key.
-        fn send(&mut self, core: usize, lines: &str) -> Actions {
+        fn send(&mut self, core: usize, lines: &str) -> CoreActions {
             let mut bytes = format!("{}\r\n", lines.replace("KEY", &self.key)).into_bytes();
-            let (core, mut actions) = (&mut self.cores[core], Actions::default());
-            core.step(Event::Received { conn: CLIENT, bytes: &mut bytes }, NOW, &mut actions);
+            let (core, mut actions) = (&mut self.cores[core], CoreActions::default());
+            core.step(CoreEvent::Received { conn: CLIENT, bytes: &mut bytes }, NOW, &mut actions);
             core.end_turn(NOW, &mut actions);
             actions
         }
 
         /// The first core borrows the second to serve its message, and handles the response.
         /// Returns whether the second may stay asleep, and the first core's next actions.
-        fn borrow(&mut self, mut sent: Actions) -> (bool, Actions) {
+        fn borrow(&mut self, mut sent: CoreActions) -> (bool, CoreActions) {
             let (_, message) = sent.post.pop().expect("a message");
             assert!(message.is_light() && self.cores[1].may_be_lent());
-            let (mut lent, mut next) = (Actions::default(), Actions::default());
-            let sleeps_on = self.cores[1].serve_lent(CoreId(0), message, NOW, &mut lent);
+            let (mut lent, mut next) = (CoreActions::default(), CoreActions::default());
+            let stays_asleep = self.cores[1].serve_lent(CoreId(0), message, NOW, &mut lent);
             for (_, message) in lent.post {
-                self.cores[0].step(Event::Message { from: CoreId(1), message }, NOW, &mut next);
+                self.cores[0].step(CoreEvent::Message { from: CoreId(1), message }, NOW, &mut next);
             }
             self.cores[0].end_turn(NOW, &mut next);
-            (sleeps_on, next)
+            (stays_asleep, next)
         }
 
         fn output(&mut self, core: usize) -> String {
             let (core, mut bytes) = (&mut self.cores[core], Vec::new());
             core.take_output(CLIENT, &mut bytes);
             core.step(
-                Event::Sent { conn: CLIENT, bytes: bytes.len() },
+                CoreEvent::Sent { conn: CLIENT, bytes: bytes.len() },
                 NOW,
-                &mut Actions::default(),
+                &mut CoreActions::default(),
             );
-            core.end_turn(NOW, &mut Actions::default());
+            core.end_turn(NOW, &mut CoreActions::default());
             String::from_utf8(bytes).expect("text")
         }
     }
 
     #[test]
-    fn a_lender_sleeps_on_unless_its_client_has_news() {
+    fn lender_stays_asleep_unless_its_client_is_unblocked() {
         // A plain write affects none of the lender's clients. A push unblocks one.
-        let mut pair = Pair::new();
+        let mut pair = CorePair::new();
         let sent = pair.send(0, "RPUSH KEY a\r\nLPOP KEY");
         assert!(pair.borrow(sent).0);
         assert_eq!(pair.output(0), ":1\r\n$1\r\na\r\n");
         pair.send(1, "BLPOP KEY 0");
         let sent = pair.send(0, "RPUSH KEY b");
         assert!(!pair.borrow(sent).0);
-        pair.cores[1].end_turn(NOW, &mut Actions::default());
+        pair.cores[1].end_turn(NOW, &mut CoreActions::default());
         assert!(pair.output(1).ends_with("$1\r\nb\r\n"));
     }
 
     #[test]
     fn a_borrower_runs_no_script_of_the_lender() {
         // The script waits for a key that the borrower's transaction has locked, and then unlocks.
-        let mut pair = Pair::new();
+        let mut pair = CorePair::new();
         let locks = pair.send(0, "MULTI\r\nINCR KEY\r\nEXEC");
         let (_, runs) = pair.borrow(locks);
         let (_, unlocks) = pair.borrow(runs);
         let mut waits = pair.send(1, "EVAL \"return redis.call('INCR', ARGV[1])\" 0 KEY");
         // The script may use any key, so it locks the first shard too.
         while let Some((_, message)) = waits.post.pop() {
-            let mut answered = Actions::default();
-            pair.cores[0].step(Event::Message { from: CoreId(1), message }, NOW, &mut answered);
-            pair.cores[0].end_turn(NOW, &mut answered);
-            for (_, message) in answered.post {
-                pair.cores[1].step(Event::Message { from: CoreId(0), message }, NOW, &mut waits);
+            let mut responses = CoreActions::default();
+            pair.cores[0].step(
+                CoreEvent::Message { from: CoreId(1), message },
+                NOW,
+                &mut responses,
+            );
+            pair.cores[0].end_turn(NOW, &mut responses);
+            for (_, message) in responses.post {
+                pair.cores[1].step(
+                    CoreEvent::Message { from: CoreId(0), message },
+                    NOW,
+                    &mut waits,
+                );
             }
             pair.cores[1].end_turn(NOW, &mut waits);
         }
         assert!(!pair.borrow(unlocks).0);
         assert_eq!(pair.cores[1].stats().served, 1, "only the borrower's INCR has run");
-        (0..2).for_each(|_| pair.cores[1].end_turn(NOW, &mut Actions::default()));
+        (0..2).for_each(|_| pair.cores[1].end_turn(NOW, &mut CoreActions::default()));
         assert_eq!(pair.output(1), ":2\r\n");
     }
 
     #[test]
     fn a_core_is_not_lent_while_long_work_waits_for_a_lock() {
         // The borrower's unlock would let it run.
-        for (line, may) in [("GET KEY", true), ("SORT KEY", false)] {
-            let mut pair = Pair::new();
+        for (line, may_lend) in [("GET KEY", true), ("SORT KEY", false)] {
+            let mut pair = CorePair::new();
             let locks = pair.send(0, "MULTI\r\nINCR KEY\r\nEXEC");
             pair.borrow(locks);
             pair.send(1, line);
-            assert_eq!(pair.cores[1].may_be_lent(), may, "{line}");
+            assert_eq!(pair.cores[1].may_be_lent(), may_lend, "{line}");
         }
     }
 
     #[test]
     fn long_work_is_left_to_the_core_itself() {
         // Commands whose time grows with their value, many commands, and many bytes.
-        let many = "GET KEY\r\n".repeat(BATCH + 1);
+        let many = "GET KEY\r\n".repeat(BATCH_MAX + 1);
         let long = format!("SET KEY {}", "x".repeat(BYTES_MAX));
         for (lines, is_light) in [
             ("SET KEY v", true),
@@ -264,7 +274,7 @@ mod tests {
             (&many, false),
             (&long, false),
         ] {
-            let (_, message) = Pair::new().send(0, lines).post.remove(0);
+            let (_, message) = CorePair::new().send(0, lines).post.remove(0);
             assert_eq!(message.is_light(), is_light, "{lines:.20}");
         }
     }

@@ -17,7 +17,7 @@
 //! [`crate::core::admission`] decides whether a write runs, waits or is refused.
 
 use eagle_resp::{Args, Protocol};
-use eagle_shard::{Reclaimable, Room, call::DbId};
+use eagle_shard::{EvictAbility, MemoryBudget, call::DbId};
 
 use crate::{
     core::{
@@ -26,29 +26,29 @@ use crate::{
         rpc::message::{RequestId, RequestKind},
         transaction::fan_out::node_context,
     },
-    origin::{ConnId, CoreId, Now},
-    shared::budget::MemoryPart,
+    origin::{ConnId, CoreId, TurnTime},
+    shared::budget::CoreUsage,
     table,
 };
 
 /// A core's memory accounting for `maxmemory`.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryAccounting {
     /// Sessions and their buffers, in bytes.
     clients: u64,
     /// The usage that this core last published to the node's budget.
-    told: MemoryPart,
+    published: CoreUsage,
     /// The eviction counts of this core and of all cores, at the last comparison.
     evicted: u64,
     evicted_by_all: u64,
     /// Whether the shard's headroom was refreshed in this turn.
-    fresh: bool,
+    is_fresh: bool,
     /// The last shrink round that this core has taken part in.
-    shrinking: u16,
+    shrink_round: u16,
     /// This core's memory target for that round.
     bytes_max: u64,
     /// This core has not reached its target yet.
-    shrinks: bool,
+    is_shrinking: bool,
     /// A writer in this turn needs other shards to evict.
     wakes_others: bool,
     /// A writer has needed that since the last comparison of evictions.
@@ -56,20 +56,20 @@ pub(crate) struct Memory {
 }
 
 /// All cores shrink together when the excess is more than the limit divided by this.
-const EXCESS_PART: u64 = 128;
+const EXCESS_DIVISOR: u64 = 128;
 
-impl Memory {
+impl MemoryAccounting {
     /// Updates the accounting for a session's current memory.
-    pub(crate) fn note(&mut self, session: &mut Session) {
+    pub(crate) fn account(&mut self, session: &mut Session) {
         // Bytes in the log are accounted for by the shard.
         let memory = session.memory() - session.bytes_in_log();
         self.clients += memory as u64;
-        self.clients -= std::mem::replace(&mut session.memory_noted, memory) as u64;
+        self.clients -= std::mem::replace(&mut session.accounted_memory, memory) as u64;
     }
 
     /// Removes a closing session from the accounting.
-    pub(crate) fn forget(&mut self, session: &Session) {
-        self.clients -= session.memory_noted as u64;
+    pub(crate) fn remove(&mut self, session: &Session) {
+        self.clients -= session.accounted_memory as u64;
     }
 }
 
@@ -88,81 +88,91 @@ impl Core {
     }
 
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
-    pub(crate) fn measure_memory(&mut self) {
+    pub(crate) fn update_memory_budget(&mut self) {
         if self.config.memory_limit() == 0 {
-            return self.shard.set_room(None);
+            return self.shard.set_memory_budget(None);
         }
         if self.ongoing.locks.is_empty() {
-            self.shard.unguard();
+            self.shard.unprotect_keys();
         }
-        let limit = self.shared.limit_of_data(self.config.memory_limit());
+        let limit = self.shared.data_memory_limit(self.config.memory_limit());
         let reclaimable = self.shard.reclaimable(limit);
-        let part = MemoryPart {
+        let usage = CoreUsage {
             bytes: self.shard.memory() + self.sessions_bytes(),
-            awaited: self.shard.awaited_bytes(),
-            can_make_room: self.shard.can_make_room(),
+            pending_free: self.shard.awaited_bytes(),
+            can_free: self.shard.can_free_memory(),
             // A draining core does no background work.
             reclaimable: match self.draining {
-                true => reclaimable.min(Reclaimable::Later),
+                true => reclaimable.min(EvictAbility::Later),
                 false => reclaimable,
             },
             is_sweeping: self.shard.is_sweeping_flushed(),
         };
-        if part != self.metrics.memory.told {
+        if usage != self.metrics.memory.published {
             self.shared
                 .budget
-                .replace(std::mem::replace(&mut self.metrics.memory.told, part), part);
+                .replace(std::mem::replace(&mut self.metrics.memory.published, usage), usage);
         }
         let budget = &self.shared.budget;
         // Exclude this shard's pending frees, which the shard itself knows best.
-        let bytes = limit as i64 - budget.used() as i64 + budget.awaited_beside(part) as i64;
-        let (elsewhere, is_swept) = (budget.relief_beside(part), budget.is_swept());
-        let others = budget.reclaimable_beside(part);
-        let spare = self.shrink(part, limit, bytes + part.awaited as i64);
-        self.shard.set_room(Some(Room { limit, bytes, elsewhere, others, is_swept, spare }));
+        let free_bytes =
+            limit as i64 - budget.used() as i64 + budget.pending_free_elsewhere(usage) as i64;
+        let (others_can_free, is_sweeping) =
+            (budget.can_free_elsewhere(usage), budget.is_any_sweeping());
+        let others = budget.reclaimable_elsewhere(usage);
+        let shard_allowance =
+            self.join_shrink_round(usage, limit, free_bytes + usage.pending_free as i64);
+        self.shard.set_memory_budget(Some(MemoryBudget {
+            limit,
+            free_bytes,
+            others_can_free,
+            others,
+            is_sweeping,
+            shard_allowance,
+        }));
     }
 
-    /// Takes part in a shrink round if `left` shows that `limit` is exceeded. Returns how many more
-    /// bytes this core may use meanwhile.
-    fn shrink(&mut self, part: MemoryPart, limit: u64, left: i64) -> Option<i64> {
+    /// Takes part in a shrink round if `headroom` shows that `limit` is exceeded. Returns how many
+    /// more bytes this core may use meanwhile.
+    fn join_shrink_round(&mut self, usage: CoreUsage, limit: u64, headroom: i64) -> Option<i64> {
         let (budget, memory) = (&self.shared.budget, &mut self.metrics.memory);
-        let is_much = left < -((limit / EXCESS_PART) as i64);
-        if is_much && part.can_make_room && !memory.shrinks && self.cores > 1 {
-            budget.shrink(self.cores, limit.saturating_add_signed(-left), limit);
+        let is_far_over = headroom < -((limit / EXCESS_DIVISOR) as i64);
+        if is_far_over && usage.can_free && !memory.is_shrinking && self.cores > 1 {
+            budget.start_shrink_round(self.cores, limit.saturating_add_signed(-headroom), limit);
         }
-        let (shrinking, bytes) = (budget.shrinking(), part.bytes - part.awaited);
-        if shrinking.number != memory.shrinking {
-            (memory.shrinking, memory.shrinks) = (shrinking.number, true);
-            memory.bytes_max = shrinking.kept_of(bytes);
+        let (round, bytes) = (budget.shrink_round(), usage.bytes - usage.pending_free);
+        if round.number != memory.shrink_round {
+            (memory.shrink_round, memory.is_shrinking) = (round.number, true);
+            memory.bytes_max = round.target_for(bytes);
         }
-        if memory.shrinks {
+        if memory.is_shrinking {
             // These evictions must not make other cores evict more.
             memory.evicted = self.shard.stats.evicted;
-            let is_done = left >= 0 || bytes <= memory.bytes_max;
-            if is_done || !part.can_make_room || self.shard.defers_eviction() {
-                memory.shrinks = false;
-                budget.has_shrunk();
+            let is_done = headroom >= 0 || bytes <= memory.bytes_max;
+            if is_done || !usage.can_free || self.shard.defers_eviction() {
+                memory.is_shrinking = false;
+                budget.finish_shrinking();
             }
         }
-        let spare = memory.bytes_max as i64 - part.bytes as i64;
-        (left < 0 && shrinking.goes_on(self.cores)).then_some(spare)
+        let spare = memory.bytes_max as i64 - usage.bytes as i64;
+        (headroom < 0 && round.is_in_progress(self.cores)).then_some(spare)
     }
 
     /// Updates the memory accounting at the end of a turn.
-    pub(crate) fn end_of_turn_memory(&mut self, now: Now) {
-        self.measure_memory();
-        self.metrics.memory.fresh = false;
+    pub(crate) fn end_turn_memory_accounting(&mut self, now: TurnTime) {
+        self.update_memory_budget();
+        self.metrics.memory.is_fresh = false;
         self.shared
             .budget
-            .note_excess(self.shared.limit_of_data(self.config.memory_limit()), now.mono_us);
-        self.background_due |= self.shard.wants_room();
+            .record_excess(self.shared.data_memory_limit(self.config.memory_limit()), now.mono_us);
+        self.background_due |= self.shard.should_free_memory();
         if std::mem::take(&mut self.metrics.memory.wakes_others) {
             self.wake_other_cores(now);
         }
     }
 
     /// Records whether other shards have to evict for this shard's writers.
-    pub(crate) fn note_need_for_others(&mut self) {
+    pub(crate) fn request_remote_eviction(&mut self) {
         if self.shard.needs_other_shards() {
             let memory = &mut self.metrics.memory;
             (memory.wakes_others, memory.has_needed_others) = (true, true);
@@ -171,13 +181,13 @@ impl Core {
 
     /// Makes all other cores check the budget. An idle core would only do so at its next tick.
     #[cold]
-    fn wake_other_cores(&mut self, now: Now) {
+    fn wake_other_cores(&mut self, now: TurnTime) {
         if self.draining || !self.shared.budget.begin_reclaim(now.mono_us) {
             return;
         }
         let (own, conn) = (self.id, ConnId { index: 0, generation: 0 });
         let args = Args::new(&[], &[]);
-        let context = node_context(table::named("ping"), args, DbId(0), Protocol::Resp2);
+        let context = node_context(table::spec_by_name("ping"), args, DbId(0), Protocol::Resp2);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
             let request_id = RequestId::Reply { conn, request: 0 };
             self.send_request(core, request_id, conn, RequestKind::Reclaim, &context);
@@ -185,28 +195,28 @@ impl Core {
     }
 
     /// Makes this core evict its share of all evictions, in proportion to its memory.
-    pub(crate) fn share_evictions(&mut self) {
+    pub(crate) fn balance_evictions(&mut self) {
         let own = self.shard.stats.evicted;
         let evicted = own.saturating_sub(self.metrics.memory.evicted);
         self.metrics.memory.evicted = own;
         let budget = &self.shared.budget;
         let all = budget.add_evicted(evicted);
-        let lately = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
-        let part = u128::from(lately) * u128::from(self.metrics.memory.told.bytes)
+        let recent = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
+        let fair_share = u128::from(recent) * u128::from(self.metrics.memory.published.bytes)
             / u128::from(budget.used().max(1));
         // A shard that is growing towards its share owes nothing for the evictions that it caused.
         let is_growing = std::mem::take(&mut self.metrics.memory.has_needed_others);
-        let owed = if is_growing { 0 } else { (part as u64).saturating_sub(evicted) };
-        self.shard.owe_evictions(owed);
+        let owed = if is_growing { 0 } else { (fair_share as u64).saturating_sub(evicted) };
+        self.shard.schedule_evictions(owed);
     }
 
     /// Rereads the budget once per turn before memory is needed: other cores may have allocated or
     /// freed a lot while this one slept.
-    pub(crate) fn look_for_room(&mut self) {
+    pub(crate) fn refresh_headroom(&mut self) {
         if self.config.memory_limit() > 0
-            && !std::mem::replace(&mut self.metrics.memory.fresh, true)
+            && !std::mem::replace(&mut self.metrics.memory.is_fresh, true)
         {
-            self.measure_memory();
+            self.update_memory_budget();
         }
     }
 }

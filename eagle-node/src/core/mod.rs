@@ -46,58 +46,58 @@ pub mod transaction;
 use std::sync::Arc;
 
 use eagle_pmem::{PoolError, SlotMap};
-use eagle_resp::{Args, OwnedArgs, Requests};
+use eagle_resp::{Args, ArgsBatch, OwnedArgs};
 use eagle_shard::{
-    Budget,
-    call::Key,
+    WorkBudget,
+    call::KeyRef,
     shard::{Shard, ShardConfig},
-    spec::Spec,
+    spec::CommandSpec,
 };
 
 use self::{
     blocked::{
-        pause::{Paused, Purpose},
-        table::Until,
-        unblock::Unblocked,
+        pause::{PauseMode, PausePurpose},
+        table::WakeOn,
+        unblock::UnblockMode,
     },
-    call::NodeRun,
+    call::NodeHandler,
     cluster::redirect::SlotView,
     connection::{
-        Ending, Halt, Session, line, output_limit::OutputLimit, socket_io::SocketIo,
-        table::Sessions,
+        CloseState, Session, StopReason, client_info, output_limit::ReplyLimit,
+        socket_io::SocketIo, table::SessionTable,
     },
-    durability::Durability,
-    event::{Actions, End, Event},
+    durability::DurabilityState,
+    event::{CoreActions, CoreEvent, ShutdownMode},
     metrics::{CoreMetrics, latency_events},
-    ongoing::Ongoing,
-    rpc::link::Peers,
+    ongoing::OngoingWork,
+    rpc::link::PeerLinks,
 };
 use crate::{
     acl,
     config::Config,
     core::{
-        connection::table::session_in,
+        connection::table::find_session,
         dispatch::context::DecodedRequest,
-        durability::{commit_gate::CommitMode, recovery::Recovery},
+        durability::{commit_gate::CommitMode, recovery::RecoveryPhase},
         metrics::{
             call_times::CallTimes,
             latency_events::LatencyEvents,
-            slowlog::{CommandLog, Kind},
+            slowlog::{CommandLog, CommandLogKind},
             stats::CoreStats,
             timing::{Stopwatch, TimingSamples},
         },
     },
-    origin::{ConnId, CoreId, Now},
-    shared::{Shared, together::Together},
-    table::{Row, names::Names},
+    origin::{ConnId, CoreId, TurnTime},
+    shared::{SharedState, colocation::KeyColocation},
+    table::{CommandRow, names::RenamedCommands},
 };
 
 /// Commands decoded, prefetched and executed together: enough to overlap cache misses, few enough
 /// to stay in L1.
-pub(crate) const BATCH: usize = 32;
+pub(crate) const BATCH_MAX: usize = 32;
 /// Reading from a connection pauses at this much pending input, unless it is a single incomplete
 /// request.
-pub(crate) const PENDING_MAX: usize = 1 << 20;
+pub(crate) const PENDING_INPUT_MAX: usize = 1 << 20;
 
 /// The parameters for creating a core.
 #[derive(Clone, Debug)]
@@ -119,36 +119,36 @@ pub struct CoreConfig {
     /// The seed for random choices (`RANDOMKEY`).
     pub seed: u64,
     /// The clock for detecting slow commands.
-    pub watch: Stopwatch,
+    pub stopwatch: Stopwatch,
     /// The clock for command statistics.
     pub call_clock: Stopwatch,
     /// The clock that makes scripts yield, in nanoseconds.
     pub script_clock: fn() -> u64,
-    /// The handlers of node commands, indexed by command table row ([`crate::command::runs`]).
-    pub runs: &'static [Option<NodeRun>],
+    /// The handlers of node commands, indexed by command table row ([`crate::command::handlers`]).
+    pub handlers: &'static [Option<NodeHandler>],
 }
 
 /// The state of one core: its components, and the code that connects them.
 pub struct Core {
     id: CoreId,
-    runs: &'static [Option<NodeRun>],
+    handlers: &'static [Option<NodeHandler>],
     cores: u16,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     config: Arc<Config>,
     config_version: u64,
     shard: Shard,
     hash_seed: u64,
     slot_map: SlotMap,
-    together: Together,
-    sessions: Sessions,
-    peers: Peers,
-    ongoing: Ongoing,
-    durability: Durability,
+    colocation: KeyColocation,
+    sessions: SessionTable,
+    peers: PeerLinks,
+    ongoing: OngoingWork,
+    durability: DurabilityState,
     metrics: CoreMetrics,
     /// The slots that the node serves, in cluster mode.
     slots: Option<Box<SlotView>>,
     /// Commands renamed by the configuration.
-    names: Option<Names>,
+    renamed_commands: Option<RenamedCommands>,
     rng: fastrand::Rng,
     /// Expired keys are not removed, because another server decides when they expire.
     keeps_expired: bool,
@@ -161,12 +161,12 @@ pub struct Core {
     is_lent: bool,
     background_due: bool,
     /// Buffers that are reused for each batch.
-    requests: Requests,
-    planned: Vec<DecodedRequest>,
+    requests: ArgsBatch,
+    decoded: Vec<DecodedRequest>,
     scratch: Vec<u8>,
     socket_io: Option<Box<dyn SocketIo>>,
-    listen: bool,
-    shutdown: Option<End>,
+    reload_listeners: bool,
+    shutdown: Option<ShutdownMode>,
 }
 
 impl Core {
@@ -174,16 +174,16 @@ impl Core {
     ///
     /// # Errors
     /// The shard's memory cannot be allocated.
-    pub fn new(config: &CoreConfig, shared: Arc<Shared>) -> Result<Self, PoolError> {
+    pub fn new(config: &CoreConfig, shared: Arc<SharedState>) -> Result<Self, PoolError> {
         Ok(Self::with_shard(config, shared, Shard::new(config.shard.clone())?))
     }
 
     /// A core with the given shard, which must have been built from `config.shard`.
     #[must_use]
-    pub fn with_shard(config: &CoreConfig, shared: Arc<Shared>, mut shard: Shard) -> Self {
+    pub fn with_shard(config: &CoreConfig, shared: Arc<SharedState>, mut shard: Shard) -> Self {
         let _position = shard.position();
         if shard.loading().is_none() {
-            shared.loading.core_ends(config.id, 0, shared.started_unix_ms);
+            shared.loading.finish_core(config.id, 0, shared.started_unix_ms);
         }
         let (version, settings) = shared.config();
         shard.set_eviction(settings.eviction());
@@ -191,31 +191,35 @@ impl Core {
         shard.set_scrub_rate(u64::from(settings.scrub_mb_per_second) << 20);
         let mut stats = CoreStats::default();
         stats.track_latency(settings.latency_tracking);
-        let samples = TimingSamples::new(config.watch, &settings);
+        let samples = TimingSamples::new(config.stopwatch, &settings);
         let mut core = Self {
             id: config.id,
-            runs: config.runs,
+            handlers: config.handlers,
             cores: config.cores,
             config_version: version,
             hash_seed: shard.config().seed,
             slot_map: shard.config().slot_map,
-            together: Together::new(&settings.together, shard.config().slot_map, config.cores),
-            sessions: Sessions::new(OutputLimit::new(&settings, &shared.host)),
-            peers: Peers::new(
+            colocation: KeyColocation::new(
+                &settings.together,
+                shard.config().slot_map,
+                config.cores,
+            ),
+            sessions: SessionTable::new(ReplyLimit::new(&settings, &shared.host)),
+            peers: PeerLinks::new(
                 config.cores,
                 config.credit,
                 config.message_bytes_max,
                 &shared.command_memory.responses,
             ),
-            ongoing: Ongoing::new(config.script_clock),
-            durability: Durability::new(
+            ongoing: OngoingWork::new(config.script_clock),
+            durability: DurabilityState::new(
                 config.commit,
                 &shard,
                 settings.sync(),
-                shared.loading.is_on(),
+                shared.loading.is_loading(),
             ),
             metrics: CoreMetrics::new(stats, samples, CallTimes::new(config.call_clock)),
-            names: Names::new(&settings.renamed)
+            renamed_commands: RenamedCommands::new(&settings.renamed)
                 .unwrap_or_else(|error| unreachable!("checked when it was read: {error:?}")),
             slots: None,
             rng: fastrand::Rng::with_seed(config.seed),
@@ -225,124 +229,131 @@ impl Core {
             draining: false,
             is_lent: false,
             background_due: false,
-            requests: Requests::default(),
-            planned: Vec::new(),
+            requests: ArgsBatch::default(),
+            decoded: Vec::new(),
             scratch: Vec::new(),
             socket_io: None,
-            listen: false,
+            reload_listeners: false,
             shutdown: None,
             shard,
             shared,
             config: settings,
         };
-        core.join_cluster();
-        core.set_sweeps();
-        core.limit_clients();
-        core.follow_libraries();
-        core.follow_definitions(true);
-        core.ongoing.keyspace_events.notices = core.config.notices();
-        core.select_changes();
-        core.look_for_replicas();
+        core.init_cluster_view();
+        core.update_active_expiry();
+        core.update_client_limit();
+        core.refresh_libraries();
+        core.refresh_index_definitions(true);
+        core.ongoing.keyspace_events.notify_flags = core.config.notify_flags();
+        core.update_change_filter();
+        core.refresh_replication_stream();
         core
     }
 
     /// Handles an event and appends the resulting `actions`. [`Self::end_turn`] appends more.
-    pub fn step(&mut self, event: Event<'_>, now: Now, actions: &mut Actions) {
-        if !matches!(event, Event::Received { .. } | Event::Filled { .. } | Event::Message { .. }) {
-            self.metrics.samples.rest();
+    pub fn step(&mut self, event: CoreEvent<'_>, now: TurnTime, actions: &mut CoreActions) {
+        if !matches!(
+            event,
+            CoreEvent::Received { .. } | CoreEvent::Filled { .. } | CoreEvent::Message { .. }
+        ) {
+            self.metrics.samples.suspend();
         }
-        self.shard.steady_time(now.unix, self.shared.steady_time(now));
+        self.shard.set_monotonic_time(now.unix, self.shared.steady_time(now));
         match event {
-            Event::Received { conn, bytes } => self.received(conn, bytes, now),
-            Event::Filled { conn, buffer, bytes } => self.filled(conn, buffer, bytes, now),
-            Event::Message { from, message } => self.message(from, message, now),
-            Event::Sent { conn, bytes } => self.sent(conn, bytes, now),
-            Event::Accepted { conn, peer, fd } => self.accepted(conn, peer, fd, now),
-            Event::EndOfStream { conn } => self.end_of_stream(conn),
-            Event::Gone { conn } => self.gone(conn),
-            Event::Stored { what, result } => self.stored(what, result, now),
-            Event::Checkpointed { result } => self.checkpointed(result, now),
-            Event::Read { bytes } => self.was_read(bytes, now),
-            Event::Load { records } => self.load(records, now, actions),
-            Event::Tick => self.tick(now, actions),
-            Event::Background { units, idle } => self.background(units, idle, now),
-            Event::Done { fan_out, result } => self.end_job(fan_out, result, now),
-            Event::PauseWrites(purpose, true) => self.pause(purpose, Paused::Writes, u64::MAX, now),
-            Event::PauseWrites(purpose, false) => {
+            CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
+            CoreEvent::Filled { conn, buffer, bytes } => self.on_filled(conn, buffer, bytes, now),
+            CoreEvent::Message { from, message } => self.on_message(from, message, now),
+            CoreEvent::Sent { conn, bytes } => self.on_sent(conn, bytes, now),
+            CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
+            CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
+            CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
+            CoreEvent::StorageDone { operation: object_and_user, result } => {
+                self.on_storage_io(object_and_user, result, now)
+            }
+            CoreEvent::CheckpointDone { result } => self.on_checkpoint_io(result, now),
+            CoreEvent::ReadDone { bytes } => self.on_scrub_read(bytes, now),
+            CoreEvent::Load { records } => self.load_slice(records, now, actions),
+            CoreEvent::Tick => self.tick(now, actions),
+            CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),
+            CoreEvent::JobDone { fan_out, result } => self.on_job_done(fan_out, result, now),
+            CoreEvent::PauseWrites(purpose, true) => {
+                self.pause(purpose, PauseMode::Writes, u64::MAX, now)
+            }
+            CoreEvent::PauseWrites(purpose, false) => {
                 self.unpause(purpose, now);
-                if purpose == Purpose::End {
+                if purpose == PausePurpose::Shutdown {
                     self.reply_to_shutdowns(false);
                 }
             }
-            Event::Drain => {
+            CoreEvent::Drain => {
                 self.draining = true;
                 self.reply_to_shutdowns(true);
-                self.give_up_paused();
-                self.end_waits(u64::MAX);
-                self.end_pauses(true, now);
-                self.end_delays(true, now);
+                self.drop_paused_commands();
+                self.expire_blocked_clients(u64::MAX);
+                self.expire_pauses(true, now);
+                self.send_due_replies(true, now);
             }
         }
     }
 
     /// Ends a turn: executes the backlog, commits, and sends the replies that are durable.
-    pub fn end_turn(&mut self, now: Now, actions: &mut Actions) {
-        if self.is_awaited() {
-            self.follow_node();
-            self.follow_cluster(now);
+    pub fn end_turn(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        if self.is_promotion_pending() {
+            self.refresh_node_state();
+            self.update_cluster_view(now);
         }
-        self.look_for_copies();
-        self.end_pauses(self.draining, now);
-        self.end_delays(self.draining, now);
-        self.end_waits(if self.draining { u64::MAX } else { now.mono_us });
-        if !self.passes_over(now) {
+        self.refresh_replica_gate();
+        self.expire_pauses(self.draining, now);
+        self.send_due_replies(self.draining, now);
+        self.expire_blocked_clients(if self.draining { u64::MAX } else { now.mono_us });
+        if !self.should_skip_backlog(now) {
             self.run_backlog(now);
         }
         self.serve_requests(now);
-        self.go_on_with_paused(now);
-        self.tend_space(now);
-        self.retry_for_memory(now);
-        self.wake(Until::NextTurn, now);
-        self.free_remains();
-        self.pass_losses_on();
-        if self.may_serve() {
-            self.serve_ready(now);
+        self.resume_yielded_scripts(now);
+        self.update_write_stall(now);
+        self.retry_memory_waiters(now);
+        self.wake(WakeOn::NextTurn, now);
+        self.free_offload_garbage();
+        self.notify_removals();
+        if self.can_serve_blocked() {
+            self.serve_ready_keys(now);
         }
-        self.close_turn(now, actions);
+        self.commit_and_flush(now, actions);
     }
 
     /// Commits the turn's writes, and flushes replies, messages and the replication stream.
-    fn close_turn(&mut self, now: Now, actions: &mut Actions) {
+    fn commit_and_flush(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.advance_epoch(now);
-        self.settle(now);
+        self.drain_local_messages(now);
         self.commit(now, actions);
         if self.shard.end_indexing() {
             self.publish_flushed_definitions();
         }
-        self.metrics.samples.rest();
+        self.metrics.samples.suspend();
         self.send_gated_responses(now);
-        self.tend_pause(now);
+        self.poll_pause(now);
         self.report_finished_kills(now);
-        self.hand_out_lines();
-        self.hand_out_events();
-        self.look_after_sessions(now, actions);
-        self.end_of_turn_memory(now);
-        self.tend_snapshot(now, actions);
+        self.flush_monitor_lines();
+        self.flush_notifications();
+        self.process_touched_sessions(now, actions);
+        self.end_turn_memory_accounting(now);
+        self.poll_snapshot(now, actions);
         self.evict_clients(actions);
-        self.hand_out_stream(actions);
+        self.flush_replication_stream(actions);
         actions.acks.append(&mut self.ongoing.acks);
-        self.hand_out_broadcast(actions);
+        self.flush_cluster_broadcast(actions);
         self.flush_links(now, actions);
-        self.follow_node();
+        self.refresh_node_state();
         actions.jobs.append(&mut self.ongoing.jobs);
-        actions.listen |= std::mem::take(&mut self.listen);
+        actions.reload_listeners |= std::mem::take(&mut self.reload_listeners);
         actions.shutdown = self.shutdown.take().or(actions.shutdown);
     }
 
     /// Refreshes the loading flag and loads a new configuration. So after changing the node's role,
     /// a thread knows that a core has seen it once that core has ended a turn.
-    fn follow_node(&mut self) {
-        self.durability.node_loads = self.shared.loading.is_on();
+    fn refresh_node_state(&mut self) {
+        self.durability.is_node_loading = self.shared.loading.is_loading();
         if self.shared.config_version() != self.config_version {
             self.reload_config();
         }
@@ -353,7 +364,7 @@ impl Core {
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
         let reached = self.durability.gate.reached();
         let spare = &mut self.sessions.spare;
-        let Some(session) = session_in(&mut self.sessions.all, conn) else {
+        let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return false;
         };
         let taken = session.replies.take(reached, into);
@@ -361,60 +372,60 @@ impl Core {
             session.bytes_out += into.len() as u64;
             self.metrics.stats.bytes_out += into.len() as u64;
             self.metrics.stats.writes += 1;
-        } else if let Some(buffer) = session.replies.reclaim() {
-            connection::table::keep(spare, buffer);
+        } else if let Some(buffer) = session.replies.reclaim_buffer() {
+            connection::table::recycle_buffer(spare, buffer);
         }
         taken
     }
 
     /// A tag for slot scan cursors, which differs between nodes and between restarts.
     #[must_use]
-    pub fn scan_mark(&self) -> u64 {
+    pub fn scan_cursor_tag(&self) -> u64 {
         self.key(b"a mark of places").hashed.hash.raw() >> 40 | 1
     }
 
     /// The handler of a row, if it is a node command.
-    pub(crate) fn run_of(&self, row: &Row) -> Option<NodeRun> {
-        self.runs[usize::from(row.index)]
+    pub(crate) fn handler_of(&self, row: &CommandRow) -> Option<NodeHandler> {
+        self.handlers[usize::from(row.index)]
     }
 
     /// Takes back a sent output buffer for reuse.
-    pub fn give_buffer(&mut self, buffer: Vec<u8>) {
-        self.sessions.keep(buffer);
+    pub fn recycle_buffer(&mut self, buffer: Vec<u8>) {
+        self.sessions.recycle_buffer(buffer);
     }
 
     /// Whether the core needs another turn immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.has_own_work() || self.peers.links.iter().any(|link| !link.outbox.is_empty())
+        self.has_local_work() || self.peers.links.iter().any(|link| !link.outbox.is_empty())
     }
 
     /// Whether it has work besides messages for other cores.
-    fn has_own_work(&self) -> bool {
+    fn has_local_work(&self) -> bool {
         !self.sessions.backlog.is_empty()
             || !self.peers.unserved.is_empty()
             || !self.ongoing.finished.is_empty()
-            || self.is_slicing()
-            || !self.ongoing.remains.is_empty()
+            || self.has_sliced_command()
+            || !self.ongoing.offload_garbage.is_empty()
             || self.ongoing.offloads.may_start
-            || !self.ongoing.scripts.paused.is_empty()
-            || self.ongoing.keyspace_events.are_waiting()
-            || self.ongoing.tracked.has_lost()
-            || self.may_serve()
+            || !self.ongoing.scripts.yielded.is_empty()
+            || self.ongoing.keyspace_events.has_pending()
+            || self.ongoing.tracked.has_lost_slots()
+            || self.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.background_due
-            || self.draining && !self.is_stable()
+            || self.draining && !self.are_transactions_stable()
     }
 
     /// Whether a command continues with another slice in the next turn.
     #[must_use]
-    pub fn is_slicing(&self) -> bool {
-        self.ongoing.parked.has(Until::NextTurn)
+    pub fn has_sliced_command(&self) -> bool {
+        self.ongoing.parked.has(WakeOn::NextTurn)
     }
 
     /// Whether replies are lingering, so that the core needs a turn within `cron::LINGER_US`.
     #[must_use]
-    pub fn lingers(&self) -> bool {
+    pub fn has_lingering_replies(&self) -> bool {
         !self.sessions.lingering.is_empty()
     }
 
@@ -423,7 +434,8 @@ impl Core {
     #[must_use]
     pub fn due_us(&self) -> Option<u64> {
         let ongoing = &self.ongoing;
-        let timers = [ongoing.blocked.due_us(), ongoing.delayed.due_us(), ongoing.space.due_us()];
+        let timers =
+            [ongoing.blocked.due_us(), ongoing.delayed.due_us(), ongoing.write_stall.due_us()];
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
 
@@ -435,17 +447,14 @@ impl Core {
 
     /// After `Event::Drain`: whether all received requests were served and their replies sent.
     #[must_use]
-    pub fn drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.draining
             && self.sessions.backlog.is_empty()
-            && self.peers.are_quiet()
-            && self.ongoing.are_quiet()
-            && self
-                .sessions
-                .all
-                .iter()
-                .flatten()
-                .all(|session| session.ending == Ending::Closed || session.replies.is_quiet())
+            && self.peers.is_idle()
+            && self.ongoing.is_idle()
+            && self.sessions.all.iter().flatten().all(|session| {
+                session.close_state == CloseState::Closed || session.replies.is_idle()
+            })
     }
 
     /// The core's ID.
@@ -472,7 +481,7 @@ impl Core {
 
     /// The state that all cores share.
     #[must_use]
-    pub fn shared(&self) -> &Arc<Shared> {
+    pub fn shared(&self) -> &Arc<SharedState> {
         &self.shared
     }
 
@@ -498,7 +507,8 @@ impl Core {
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
         let sessions = self.sessions.all.iter().flatten().map(|session| &**session);
         sessions.filter(|session| {
-            !session.is_of_node() && !matches!(session.ending, Ending::Now | Ending::Closed)
+            !session.is_internal()
+                && !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
         })
     }
 
@@ -510,24 +520,24 @@ impl Core {
 
     /// Whether `maxclients` is reached.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_at_maxclients(&self) -> bool {
         self.shared.clients() >= self.config.maxclients as usize
     }
 
     /// Counts a client that was refused before it had a session.
-    pub fn turn_away(&mut self) {
+    pub fn count_rejected_client(&mut self) {
         self.metrics.stats.connections += 1;
         self.metrics.stats.rejected += 1;
     }
 
     /// Its log of slow or large commands.
     #[must_use]
-    pub fn command_log(&self, kind: Kind) -> &CommandLog {
+    pub fn command_log(&self, kind: CommandLogKind) -> &CommandLog {
         &self.metrics.logs[kind as usize]
     }
 
     /// Its log of slow or large commands, mutably.
-    pub fn command_log_mut(&mut self, kind: Kind) -> &mut CommandLog {
+    pub fn command_log_mut(&mut self, kind: CommandLogKind) -> &mut CommandLog {
         &mut self.metrics.logs[kind as usize]
     }
 
@@ -553,24 +563,28 @@ impl Core {
         let before = self.config.clone();
         (self.config_version, self.config) = self.shared.config();
         let have_users_changed = !Arc::ptr_eq(&before.acl, &self.config.acl);
-        self.ongoing.blocked.follow_users(self.config_version as u32, have_users_changed);
+        self.ongoing.blocked.update_acl_version(self.config_version as u32, have_users_changed);
         if have_users_changed {
-            self.follow_users();
+            self.refresh_session_users();
         }
-        let followed = &self.config.replica.of;
-        if !followed.is_empty() && *followed != before.replica.of {
-            self.end_all_waits();
-            if self.durability.gate.copies.is_on() {
+        let primary = &self.config.replica.primary;
+        if !primary.is_empty() && *primary != before.replica.primary {
+            self.unblock_all_on_demotion();
+            if self.durability.gate.replicas.is_on() {
                 // The new primary may lack the data that these replies expose.
                 self.drop_gated();
             }
         }
         self.metrics.samples.configure(&self.config, self.metrics.hot_keys.is_on());
-        for kind in Kind::ALL {
+        for kind in CommandLogKind::ALL {
             self.metrics.logs[kind as usize].trim(kind.len_max(&self.config));
         }
         if before.is_importing && !self.config.is_importing {
-            self.sessions.all.iter_mut().flatten().for_each(|session| session.import(false));
+            self.sessions
+                .all
+                .iter_mut()
+                .flatten()
+                .for_each(|session| session.set_import_source(false));
         }
         let string_len_max = usize::try_from(self.config.proto_max_bulk_len).unwrap_or(usize::MAX);
         self.shard.set_string_len_max(string_len_max);
@@ -578,101 +592,102 @@ impl Core {
         self.shard.set_eviction(self.config.eviction());
         self.durability.sync = self.config.sync();
         self.metrics.stats.track_latency(self.config.latency_tracking);
-        self.measure_memory();
-        self.judge_cluster();
-        self.set_sweeps();
-        self.shard.set_packed(self.config.packed());
+        self.update_memory_budget();
+        self.update_served_slots();
+        self.update_active_expiry();
+        self.shard.set_packed_limits(self.config.packed_limits());
         self.shard.set_sparse_bytes_max(self.config.hll_sparse_max_bytes as usize);
-        self.limit_clients();
-        self.ongoing.keyspace_events.notices = self.config.notices();
-        self.select_changes();
-        self.look_for_replicas();
-        if self.config.replica.of.is_empty() {
-            self.look_for_copies();
+        self.update_client_limit();
+        self.ongoing.keyspace_events.notify_flags = self.config.notify_flags();
+        self.update_change_filter();
+        self.refresh_replication_stream();
+        if self.config.replica.primary.is_empty() {
+            self.refresh_replica_gate();
         }
-        self.limit_copies();
-        self.sessions.output_limit = OutputLimit::new(&self.config, &self.shared.host);
-        self.listen = true;
+        self.trim_tracking_table();
+        self.sessions.output_limit = ReplyLimit::new(&self.config, &self.shared.host);
+        self.reload_listeners = true;
     }
 
     /// Updates each session's user, and closes sessions whose user was deleted. A session that
     /// deleted its own user gets its reply first.
-    fn follow_users(&mut self) {
+    fn refresh_session_users(&mut self) {
         let acl = self.config.acl.clone();
-        let mut gone: Vec<(ConnId, bool)> = Vec::new();
+        let mut to_close: Vec<(ConnId, bool)> = Vec::new();
         for session in self.sessions.all.iter_mut().flatten() {
-            if !session.follow(&acl) || !session.may_listen() {
-                let is_at_work = session.halt == Halt::Barrier && !session.may_time_out();
-                gone.push((session.conn, is_at_work));
+            if !session.refresh_user(&acl) || !session.may_keep_subscriptions() {
+                let is_executing =
+                    session.stop_reason == StopReason::Barrier && !session.is_in_blocking_command();
+                to_close.push((session.conn, is_executing));
             }
         }
-        for (conn, after_replies) in gone {
+        for (conn, after_replies) in to_close {
             self.kill(conn, after_replies);
         }
     }
 
     /// Counts a denied command or login.
-    pub fn count_denied(&mut self, denied: acl::log::Reason) {
+    pub fn count_denied(&mut self, denied: acl::log::DenialReason) {
         self.metrics.stats.denied[denied as usize] += 1;
     }
 
     /// Counts a denied command or login, and records it in the ACL log.
-    pub fn note_denied(
+    pub fn log_denial(
         &mut self,
         session: &Session,
-        spec: &Spec,
-        denied: acl::log::Reason,
-        what: [&[u8]; 2],
-        now: Now,
+        spec: &CommandSpec,
+        denied: acl::log::DenialReason,
+        object_and_user: [&[u8]; 2],
+        now: TurnTime,
     ) {
         self.count_denied(denied);
-        let [object, user] = what;
-        let (id, at_ms) = (self.shared.next_denial(), now.unix.0);
-        let entry = acl::log::Entry {
+        let [object, user] = object_and_user;
+        let (id, at_ms) = (self.shared.next_acl_log_id(), now.unix.0);
+        let entry = acl::log::AclLogEntry {
             count: 1,
             reason: denied,
-            context: session.context(),
+            context: session.acl_context(),
             object: object.to_vec(),
             user: user.to_vec(),
-            client: line::line(session, spec, now).trim_end().into(),
+            client: client_info::client_info_during(session, spec, now).trim_end().into(),
             id,
             created_ms: at_ms,
             updated_ms: at_ms,
         };
         let len_max = usize::try_from(self.config.acllog_max_len).unwrap_or(usize::MAX);
-        self.metrics.denials.note(entry, len_max);
+        self.metrics.acl_log.record(entry, len_max);
     }
 
     /// The ACL log of this core.
-    pub fn denials_mut(&mut self) -> &mut acl::log::AclLog {
-        &mut self.metrics.denials
+    pub fn acl_log_mut(&mut self) -> &mut acl::log::AclLog {
+        &mut self.metrics.acl_log
     }
 
     /// Shuts the node down once all received requests are served, or aborts the shutdown.
-    pub fn shut_down(&mut self, how: End) {
-        self.shutdown = Some(how);
+    pub fn shut_down(&mut self, mode: ShutdownMode) {
+        self.shutdown = Some(mode);
     }
 
     /// Closes a connection, either after its replies are sent or immediately, dropping unsent
     /// replies.
     pub fn kill(&mut self, conn: ConnId, after_replies: bool) {
         if let Some(session) = self.sessions.get_mut(conn) {
-            match session.ending {
-                Ending::Closed => return,
-                _ if !after_replies => session.ending = Ending::Now,
+            match session.close_state {
+                CloseState::Closed => return,
+                _ if !after_replies => session.close_state = CloseState::Immediate,
                 _ => session.close_after_replies(),
             }
-            let waits = session.may_time_out();
-            self.sessions.list(conn);
+            let waits = session.is_in_blocking_command();
+            self.sessions.touch(conn);
             if waits {
                 // Unblock the client.
-                self.end_wait(conn, Unblocked::Gone);
+                self.unblock_session(conn, UnblockMode::Disconnected);
             }
         }
     }
 
     /// Lets a finished command update its session. Returns false if the session is gone.
-    pub(crate) fn change_session(
+    pub(crate) fn update_session(
         &mut self,
         conn: ConnId,
         change: impl FnOnce(&mut Self, &mut Session),
@@ -689,50 +704,51 @@ impl Core {
         self.owner(&self.key(key)) == self.id
     }
 
-    fn owner(&self, key: &Key<'_>) -> CoreId {
-        self.together.shard_of(key.bytes, key.hashed.slot)
+    fn owner(&self, key: &KeyRef<'_>) -> CoreId {
+        self.colocation.shard_of(key.bytes, key.hashed.slot)
     }
 
-    fn key<'a>(&self, bytes: &'a [u8]) -> Key<'a> {
-        Key { bytes, hashed: eagle_shard::shard::hash_key(self.hash_seed, bytes) }
+    fn key<'a>(&self, bytes: &'a [u8]) -> KeyRef<'a> {
+        KeyRef { bytes, hashed: eagle_shard::shard::hash_key(self.hash_seed, bytes) }
     }
 
-    fn background(&mut self, units: u32, idle: bool, now: Now) {
+    fn run_background_work(&mut self, units: u32, idle: bool, now: TurnTime) {
         // No background work while loading, during shutdown or after a storage failure. Until all
         // pools are open, recovery may still roll something back.
-        if self.durability.recovery != Recovery::Open
-            || !self.shared.loading.has_pools()
+        if self.durability.recovery != RecoveryPhase::Open
+            || !self.shared.loading.are_pools_loaded()
             || self.draining
-            || self.durability.gate.failed()
-            || self.durability.storage.starves
+            || self.durability.gate.has_failed()
+            || self.durability.storage.is_disk_full
         {
             self.background_due = false;
             return;
         }
-        self.guard_locked();
-        self.look_for_room();
+        self.protect_locked_keys();
+        self.refresh_headroom();
         let before = (self.shard.stats.expired, self.shard.stats.evicted);
-        self.begin_interval();
+        self.start_interval();
         // A later command in the AOF may extend a TTL that has expired by this clock.
-        let sweeps = self.shard.sweeps;
-        self.shard.sweeps &= !self.node_loads();
-        let progress =
-            self.shard.background(now.unix, Budget { records: units as usize, is_idle: idle });
-        self.shard.sweeps = sweeps;
+        let sweeps = self.shard.active_expire;
+        self.shard.active_expire &= !self.is_node_loading();
+        let progress = self
+            .shard
+            .run_background(now.unix, WorkBudget { records: units as usize, is_idle: idle });
+        self.shard.active_expire = sweeps;
         let event = match (self.shard.stats.expired > before.0, self.shard.stats.evicted > before.1)
         {
-            (true, _) => latency_events::Event::ExpireCycle,
-            (_, true) => latency_events::Event::EvictionCycle,
-            _ => latency_events::Event::Background,
+            (true, _) => latency_events::LatencyEvent::ExpireCycle,
+            (_, true) => latency_events::LatencyEvent::EvictionCycle,
+            _ => latency_events::LatencyEvent::Background,
         };
         self.end_interval(event, now);
-        self.background_due = progress.more;
-        let (durability, mut parts) = self.durability(now);
-        durability.tell_damage(&mut parts);
+        self.background_due = progress.has_more_work;
+        let (durability, mut parts) = self.durability_parts(now);
+        durability.log_scrub_damage(&mut parts);
     }
 
     /// Copies the arguments of a command that resumes later.
-    fn own(args: Args<'_>) -> OwnedArgs {
+    fn copy_args(args: Args<'_>) -> OwnedArgs {
         let mut owned = OwnedArgs::default();
         for argument in args.iter() {
             owned.push(argument);

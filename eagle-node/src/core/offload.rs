@@ -6,8 +6,8 @@
 //!                                                     slices     a thread   slices
 //! ```
 //!
-//! [`eagle_shard::offload`] describes each step. In each turn, the core runs one slice of each such
-//! command. The client's later commands for this shard wait, as they would for a lock.
+//! [`eagle_shard::offload_request`] describes each step. In each turn, the core runs one slice of
+//! each such command. The client's later commands for this shard wait, as they would for a lock.
 //!
 //! A command leaves the queue when its core has a free slot and there is memory for its copy
 //! (`core::connection::command_memory`). A reader that finishes passes its slot and its copy to a
@@ -22,43 +22,43 @@ use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
     call::Call,
     error::Error,
-    memory::reservation::Reservation,
+    memory::reservation::MemoryReservation,
     offload::{OffloadedCommand, OffloadedResult},
-    shard::{Manner, Shard},
+    shard::{ExecOptions, Shard},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::table::Until,
+        blocked::table::WakeOn,
         connection::{Session, command_memory::LARGE_BYTES},
         dispatch::{
             context::RequestContext,
-            execute::{Caller, Executed, NoReply},
+            execute::{CommandCaller, ExecOutcome, NoReply},
         },
-        jobs::{BackgroundJob, Task},
-        locks::table::Hashes,
+        jobs::{BackgroundJob, JobTask},
+        locks::table::KeyHashes,
         rpc::{
             link::GatedResponse,
-            message::{Outcome, PeerRequest, RequestId, RequestKind},
+            message::{PeerRequest, RequestId, RequestKind, RequestOutcome},
         },
         transaction::{
             fan_out::{FanOut, FanOutKind},
-            snapshot::NOBODY,
+            snapshot::NO_CLIENT,
         },
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
 };
 
 /// Arguments of at least this size are not copied: the command takes over its session's input
 /// buffer.
-const LENT_MIN: usize = 1 << 20;
+const ZERO_COPY_BYTES_MIN: usize = 1 << 20;
 
 /// The bytes freed per turn, which takes about 100 us.
-const FREED_BYTES: usize = 2 << 20;
+const FREE_BYTES_PER_TURN: usize = 2 << 20;
 
 /// The maximum buffers queued for incremental freeing. Further ones are freed immediately.
-const REMAINS_MAX: usize = 4;
+const GARBAGE_BUFFERS_MAX: usize = 4;
 
 /// The maximum running commands per core. With two, a short one can overtake a long one.
 const RUNNING_MAX: usize = 2;
@@ -81,7 +81,7 @@ pub(crate) struct OffloadQueue {
 /// A permit to run an offloaded command.
 #[derive(Debug)]
 struct OffloadSlot {
-    _memory: Reservation,
+    _memory: MemoryReservation,
     /// Readers queued up to this time (monotonic microseconds) may inherit the slot. Later ones may
     /// not, or they could starve other commands.
     shared_until_us: Option<u64>,
@@ -89,9 +89,9 @@ struct OffloadSlot {
 
 /// A command that runs on another thread.
 #[derive(Debug)]
-pub(crate) struct Offload {
+pub(crate) struct OffloadState {
     request: OffloadedRequest,
-    stage: Stage,
+    stage: OffloadStage,
 }
 
 /// The request of an offloaded command.
@@ -101,16 +101,16 @@ struct OffloadedRequest {
     from: CoreId,
     request: PeerRequest,
     /// The keys that it has locked.
-    keys: Hashes,
+    keys: KeyHashes,
     /// When it was queued, monotonic microseconds.
     queued_us: u64,
     /// The memory of its arguments.
-    _memory: Option<Reservation>,
+    _memory: Option<MemoryReservation>,
     slot: Option<OffloadSlot>,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum OffloadStage {
     /// There is no memory to keep its arguments.
     Refused,
     Queued(OffloadedCommand),
@@ -133,7 +133,7 @@ impl OffloadJob {
 
     /// Runs the command.
     pub fn run(&self) {
-        if let Some(command) = take(&self.command) {
+        if let Some(command) = take_from_mutex(&self.command) {
             let result = command.run();
             *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         }
@@ -143,15 +143,15 @@ impl OffloadJob {
 /// The enqueue time and the command of a queued fan-out.
 fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadedCommand) {
     if let FanOutKind::Offload(offload) = &mut fan_out.kind
-        && let Offload { request, stage: Stage::Queued(command) } = &mut **offload
+        && let OffloadState { request, stage: OffloadStage::Queued(command) } = &mut **offload
     {
         return (request.queued_us, command);
     }
     unreachable!("the queue has only commands that wait")
 }
 
-fn take<T>(place: &Mutex<Option<T>>) -> Option<T> {
-    place.lock().unwrap_or_else(PoisonError::into_inner).take()
+fn take_from_mutex<T>(cell: &Mutex<Option<T>>) -> Option<T> {
+    cell.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
 /// Arguments that are still in a session's input buffer, and the command that will own them.
@@ -164,68 +164,69 @@ pub(crate) struct LentArgs {
 impl Core {
     /// Offloads a local session's command, which the shard has just reported as slow.
     #[cold]
-    pub(crate) fn offload_here(&mut self, session: &mut Session, context: &RequestContext<'_>) {
+    pub(crate) fn offload_local(&mut self, session: &mut Session, context: &RequestContext<'_>) {
         let request = PeerRequest {
             request_id: RequestId::Reply {
                 conn: session.conn,
-                request: Self::keep_place(session, context),
+                request: Self::reserve_reply_slot(session, context),
             },
             conn: session.conn,
-            kind: RequestKind::of_single(context),
-            terms: context.terms,
+            kind: RequestKind::for_standalone(context),
+            meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
         };
-        let is_lent = context.args.bytes_len() >= LENT_MIN;
+        let is_lent = context.args.bytes_len() >= ZERO_COPY_BYTES_MIN;
         let args = if is_lent { OwnedArgs::default() } else { context.args.into() };
-        let fan_out = self.offload(self.id, request, context, args);
+        let fan_out = self.offload_request(self.id, request, context, args);
         if is_lent {
             let ranges = context.args.ranges().to_vec();
-            self.ongoing.lent = Some(LentArgs { fan_out, ranges });
+            self.ongoing.lent_args = Some(LentArgs { fan_out, ranges });
         }
     }
 
     /// Offloads the command with these arguments, which the shard has just reported as slow.
     #[cold]
-    pub(crate) fn offload(
+    pub(crate) fn offload_request(
         &mut self,
         from: CoreId,
         request: PeerRequest,
         context: &RequestContext<'_>,
         args: OwnedArgs,
     ) -> u32 {
-        let terms = context.terms;
-        let keys = self.hashes_of(request.kind, context);
-        self.ongoing.locks.lock(terms.spec.writes(), &keys);
-        self.ongoing.locks.hold_back((from, request.conn));
-        let manner = self.manner_of(context, true);
-        let command = self.shard.offloaded(
-            (terms.spec, args),
-            (terms.db, context.now.unix),
-            (terms.protocol, context.room),
-            manner,
+        let meta = context.meta;
+        let keys = self.request_key_hashes(request.kind, context);
+        self.ongoing.locks.lock(meta.spec.writes(), &keys);
+        self.ongoing.locks.block_client((from, request.conn));
+        let options = self.exec_options(context, true);
+        let command = self.shard.take_offloaded(
+            (meta.spec, args),
+            (meta.db, context.now.unix),
+            (meta.protocol, context.reply_max),
+            options,
         );
         let (bytes, counter) =
             (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
-        let is_limited = bytes >= LARGE_BYTES && !terms.is_replayed;
+        let is_limited = bytes >= LARGE_BYTES && !meta.is_replayed;
         let limit = if is_limited { self.clients_limit().max(bytes) } else { usize::MAX };
         let memory = counter.try_reserve(bytes, limit);
-        let stage = if memory.is_some() { Stage::Queued(command) } else { Stage::Refused };
+        let stage =
+            if memory.is_some() { OffloadStage::Queued(command) } else { OffloadStage::Refused };
         let queued_us = context.now.mono_us;
         let request =
             OffloadedRequest { from, request, keys, queued_us, _memory: memory, slot: None };
-        self.keep_offload(Offload { request, stage })
+        self.register_offload(OffloadState { request, stage })
     }
 
     /// Starts queued commands while slots and memory are available.
     #[cold]
-    pub(crate) fn start_offloads(&mut self, now: Now) {
+    pub(crate) fn start_offloads(&mut self, now: TurnTime) {
         self.ongoing.offloads.may_start = false;
         while self.ongoing.offloads.running < RUNNING_MAX
             && let Some(&index) = self.ongoing.offloads.queued.front()
         {
             let (queued_us, command) = queued(&mut self.ongoing.fan_outs[index as usize]);
-            let (bytes, memory) = (self.shard.memory_for(command), &self.shared.command_memory);
+            let (bytes, memory) = (self.shard.offload_memory(command), &self.shared.command_memory);
             // A command that needs more than the limit runs alone.
             let limit = (self.clients_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
@@ -239,11 +240,11 @@ impl Core {
     }
 
     fn start_offload(&mut self, index: u32, slot: OffloadSlot) {
-        let Offload { mut request, stage } = self.take_offload(index);
-        let Stage::Queued(command) = stage else { unreachable!("it was in the queue") };
+        let OffloadState { mut request, stage } = self.take_offload(index);
+        let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
         request.slot = Some(slot);
-        self.put_offload(index, Offload { request, stage: Stage::Copying(command) });
-        self.ongoing.parked.add_command(Until::NextTurn, index);
+        self.put_offload(index, OffloadState { request, stage: OffloadStage::Copying(command) });
+        self.ongoing.parked.add_command(WakeOn::NextTurn, index);
     }
 
     /// Makes a command that is about to run retain its copy, if a queued reader can reuse it.
@@ -251,7 +252,7 @@ impl Core {
         &mut self,
         request: &mut OffloadedRequest,
         command: &mut OffloadedCommand,
-        now: Now,
+        now: TurnTime,
     ) {
         let slot = request.slot.as_mut().expect("it has started");
         let until_us = *slot.shared_until_us.get_or_insert(now.mono_us);
@@ -265,7 +266,7 @@ impl Core {
 
     /// Passes the slot and copy of a finishing command to a queued reader of the same value, if
     /// there is one. Both hold the key's lock, so the copy is current.
-    fn pass_copy_on(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
+    fn share_copy(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
         let until_us = request.slot.as_ref().and_then(|slot| slot.shared_until_us);
         let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
         let next = queue.iter().position(|index| {
@@ -280,16 +281,16 @@ impl Core {
     }
 
     /// Registers an offloaded command. Unless it is queued, its next slice is due.
-    fn keep_offload(&mut self, offload: Offload) -> u32 {
-        let is_queued = matches!(offload.stage, Stage::Queued(_));
-        let (terms, kind) = (offload.request.request.terms, FanOutKind::Offload(Box::new(offload)));
-        let fan_out = FanOut::new(NOBODY, terms, OwnedArgs::default(), kind);
+    fn register_offload(&mut self, offload: OffloadState) -> u32 {
+        let is_queued = matches!(offload.stage, OffloadStage::Queued(_));
+        let (meta, kind) = (offload.request.request.meta, FanOutKind::Offload(Box::new(offload)));
+        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
         if is_queued {
             self.ongoing.offloads.queued.push_back(index);
             self.ongoing.offloads.may_start = true;
         } else {
-            self.ongoing.parked.add_command(Until::NextTurn, index);
+            self.ongoing.parked.add_command(WakeOn::NextTurn, index);
         }
         index
     }
@@ -297,59 +298,66 @@ impl Core {
     /// Gives an offloaded command the input buffer that holds its arguments. Returns the remaining
     /// input.
     #[cold]
-    pub(crate) fn hand_over(&mut self, lent: LentArgs, input: Vec<u8>, done: usize) -> Vec<u8> {
-        let rest = input[done..].to_vec();
+    pub(crate) fn transfer_input(
+        &mut self,
+        lent: LentArgs,
+        input: Vec<u8>,
+        consumed: usize,
+    ) -> Vec<u8> {
+        let rest = input[consumed..].to_vec();
         if let FanOutKind::Offload(offload) = &mut self.ongoing.fan_outs[lent.fan_out as usize].kind
-            && let Stage::Queued(command) = &mut offload.stage
+            && let OffloadStage::Queued(command) = &mut offload.stage
         {
-            command.args = OwnedArgs::within(input, lent.ranges);
+            command.args = OwnedArgs::from_parts(input, lent.ranges);
         }
         rest
     }
 
     /// Runs the next slice of an offloaded command.
-    pub(crate) fn go_on_offloaded(&mut self, index: u32, now: Now) {
-        let Offload { mut request, stage } = self.take_offload(index);
+    pub(crate) fn advance_offload(&mut self, index: u32, now: TurnTime) {
+        let OffloadState { mut request, stage } = self.take_offload(index);
         let stage = match stage {
-            Stage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
-            Stage::Copying(mut command) => {
-                if !self.shard.copy_for(&mut command) {
+            OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
+            OffloadStage::Copying(mut command) => {
+                if !self.shard.copy_offload_slice(&mut command) {
                     self.offer_copy(&mut request, &mut command, now);
                     let job = OffloadJob::new(command);
-                    let task = Task::Offload(Arc::clone(&job));
+                    let task = JobTask::Offload(Arc::clone(&job));
                     self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
-                    return self
-                        .put_offload(index, Offload { request, stage: Stage::Running(job) });
+                    return self.put_offload(
+                        index,
+                        OffloadState { request, stage: OffloadStage::Running(job) },
+                    );
                 }
-                Stage::Copying(command)
+                OffloadStage::Copying(command)
             }
-            Stage::Writing(mut result) => {
-                let is_patient = self.ongoing.space.may_come();
-                match self.shard.write_for(&mut result, is_patient) {
+            OffloadStage::Writing(mut result) => {
+                let may_wait = self.ongoing.write_stall.may_wait();
+                match self.shard.write_offload_slice(&mut result, may_wait) {
                     Ok(true) => {}
-                    Ok(false) => return self.end_offloaded(index, request, result, now),
+                    Ok(false) => return self.finish_offload(index, request, result, now),
                     Err(_) if self.waits_for_space(now) => {
-                        self.ongoing.parked.add_command(Until::Space, index);
-                        let stage = Stage::Writing(result);
-                        return self.put_offload(index, Offload { request, stage });
+                        self.ongoing.parked.add_command(WakeOn::Space, index);
+                        let stage = OffloadStage::Writing(result);
+                        return self.put_offload(index, OffloadState { request, stage });
                     }
                     Err(error) => {
-                        self.shard.abandon_for(&result);
+                        self.shard.abort_offload(&result);
                         result.fail(error);
-                        return self.end_offloaded(index, request, result, now);
+                        return self.finish_offload(index, request, result, now);
                     }
                 }
-                Stage::Writing(result)
+                OffloadStage::Writing(result)
             }
-            Stage::Queued(_) | Stage::Running(_) => {
+            OffloadStage::Queued(_) | OffloadStage::Running(_) => {
                 unreachable!("only a copying or writing command has a slice")
             }
         };
-        self.put_offload(index, Offload { request, stage });
-        self.ongoing.parked.add_command(Until::NextTurn, index);
+        self.put_offload(index, OffloadState { request, stage });
+        self.ongoing.parked.add_command(WakeOn::NextTurn, index);
     }
 
-    fn take_offload(&mut self, index: u32) -> Offload {
+    fn take_offload(&mut self, index: u32) -> OffloadState {
         let kind = &mut self.ongoing.fan_outs[index as usize].kind;
         match std::mem::replace(kind, FanOutKind::Reports) {
             FanOutKind::Offload(offload) => *offload,
@@ -357,102 +365,110 @@ impl Core {
         }
     }
 
-    fn put_offload(&mut self, index: u32, offload: Offload) {
+    fn put_offload(&mut self, index: u32, offload: OffloadState) {
         self.ongoing.fan_outs[index as usize].kind = FanOutKind::Offload(Box::new(offload));
     }
 
     /// Handles the end of an offloaded command's thread, or the failure to start one.
-    pub(crate) fn offloaded_ran(&mut self, index: u32, ran: Result<i64, String>, now: Now) {
-        let Offload { request, stage } = self.take_offload(index);
-        let Stage::Running(job) = stage else { unreachable!("its thread has ended") };
-        if let Some(result) = take(&job.result) {
-            self.put_offload(index, Offload { request, stage: Stage::Writing(result) });
-            return self.ongoing.parked.add_command(Until::NextTurn, index);
+    pub(crate) fn on_offload_done(
+        &mut self,
+        index: u32,
+        job_result: Result<i64, String>,
+        now: TurnTime,
+    ) {
+        let OffloadState { request, stage } = self.take_offload(index);
+        let OffloadStage::Running(job) = stage else { unreachable!("its thread has ended") };
+        if let Some(result) = take_from_mutex(&job.result) {
+            self.put_offload(index, OffloadState { request, stage: OffloadStage::Writing(result) });
+            return self.ongoing.parked.add_command(WakeOn::NextTurn, index);
         }
-        let line = ran.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
+        let line = job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
         self.fail_offloaded(index, request, &line, now);
     }
 
     /// Fails a command that has not run.
-    fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: Now) {
+    fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: TurnTime) {
         self.ongoing.fan_outs.remove(index as usize);
-        self.count_failure(request.request.terms.spec, line.as_bytes());
+        self.count_failure(request.request.meta.spec, line.as_bytes());
         let reply = format!("-{line}\r\n").into_bytes();
-        self.respond_offloaded(&request, Ok(Executed::default()), vec![reply]);
-        self.free_offloaded(request, now);
+        self.respond_offloaded(&request, Ok(ExecOutcome::default()), vec![reply]);
+        self.release_offload(request, now);
     }
 
     /// Applies the result of an offloaded command, replies, and unlocks its keys.
-    fn end_offloaded(
+    fn finish_offload(
         &mut self,
         index: u32,
         mut request: OffloadedRequest,
         mut result: OffloadedResult,
-        now: Now,
+        now: TurnTime,
     ) {
         self.ongoing.fan_outs.remove(index as usize);
-        if !self.shard.is_as_copied(&result) {
+        if !self.shard.is_copy_current(&result) {
             // The key has expired or was evicted meanwhile.
-            self.shard.abandon_for(&result);
-            let stage = Stage::Copying(result.into_command());
-            self.keep_offload(Offload { request, stage });
+            self.shard.abort_offload(&result);
+            let stage = OffloadStage::Copying(result.into_command());
+            self.register_offload(OffloadState { request, stage });
             return;
         }
-        let terms = request.request.terms;
+        let meta = request.request.meta;
         // The new primary may lack a write that a client started here.
-        let is_void = !terms.is_replayed && self.is_demoted();
-        let void = is_void.then_some("READONLY You can't write against a read only replica.");
-        if terms.spec.writes()
-            && let Some(why) = self.why_nothing_is_written().or(void)
+        let is_demoted = !meta.is_replayed && self.is_demoted();
+        let demoted_error =
+            is_demoted.then_some("READONLY You can't write against a read only replica.");
+        if meta.spec.writes()
+            && let Some(reason) = self.storage_error().or(demoted_error)
         {
-            self.shard.abandon_for(&result);
-            result.fail(Error::Line(why));
+            self.shard.abort_offload(&result);
+            result.fail(Error::Line(reason));
         }
         let args = result.take_args();
-        let (room, now_of_it) = (usize::MAX, terms.time(now));
-        let context = RequestContext { terms, args: args.as_args(), room, now: now_of_it };
+        let (reply_max, effective_now) = (usize::MAX, meta.effective_time(now));
+        let context = RequestContext { meta, args: args.as_args(), reply_max, now: effective_now };
         let client = (request.from, request.request.conn);
-        self.ongoing.keyspace_events.by = Some(client);
+        self.ongoing.keyspace_events.current_client = Some(client);
         let mut reply = Vec::new();
-        let end = |shard: &mut Shard, call: &mut Call<'_>, manner: Manner| {
-            shard.end_offload(call, manner, &mut result);
+        let end = |shard: &mut Shard, call: &mut Call<'_>, options: ExecOptions| {
+            shard.end_offload(call, options, &mut result);
             None
         };
         let mut executed = self.execute_admitted(
-            Caller::of(client, false),
+            CommandCaller::new(client, false),
             &context,
             false,
             &mut reply,
             None,
             end,
         );
-        if result.is_cut {
-            executed = Err(NoReply::Cut);
+        if result.is_truncated {
+            executed = Err(NoReply::Truncated);
         }
         let mut pieces = result.take_reply();
         if pieces.is_empty() {
             pieces.push(reply);
         }
         self.respond_offloaded(&request, executed, pieces);
-        self.pass_copy_on(&mut request, &result);
-        self.free_offloaded(request, now);
-        self.ongoing.remains.extend([args.into_bytes(), std::mem::take(&mut result.remains)]);
+        self.share_copy(&mut request, &result);
+        self.release_offload(request, now);
+        self.ongoing
+            .offload_garbage
+            .extend([args.into_bytes(), std::mem::take(&mut result.garbage)]);
     }
 
     /// Incrementally frees the buffers of finished offloaded commands.
     #[inline]
-    pub(crate) fn free_remains(&mut self) {
+    pub(crate) fn free_offload_garbage(&mut self) {
         // Commands may discard buffers faster than they are freed.
-        let remains = &mut self.ongoing.remains;
-        if remains.len() > REMAINS_MAX {
-            remains.retain(|buffer| !buffer.is_empty());
-            remains.truncate(REMAINS_MAX);
+        let garbage = &mut self.ongoing.offload_garbage;
+        if garbage.len() > GARBAGE_BUFFERS_MAX {
+            garbage.retain(|buffer| !buffer.is_empty());
+            garbage.truncate(GARBAGE_BUFFERS_MAX);
         }
-        if let Some(last) = remains.last_mut() {
-            last.truncate(last.len().saturating_sub(FREED_BYTES));
+        if let Some(last) = garbage.last_mut() {
+            last.truncate(last.len().saturating_sub(FREE_BYTES_PER_TURN));
             last.shrink_to_fit();
             if last.is_empty() {
-                remains.pop();
+                garbage.pop();
             }
         }
     }
@@ -460,39 +476,39 @@ impl Core {
     fn respond_offloaded(
         &mut self,
         to: &OffloadedRequest,
-        executed: Result<Executed, NoReply>,
+        executed: Result<ExecOutcome, NoReply>,
         pieces: Vec<Vec<u8>>,
     ) {
         let (core, request_id) = (to.from, to.request.request_id);
         match executed {
-            Err(_) => self.respond_late(core, request_id, Outcome::Cut),
-            Ok(Executed { durable_position: Some(durable_position), .. })
+            Err(_) => self.respond_after_offload(core, request_id, RequestOutcome::Truncated),
+            Ok(ExecOutcome { durable_position: Some(durable_position), .. })
                 if !self.durability.gate.reached().covers(durable_position) =>
             {
-                self.peers.keep_gated(GatedResponse {
+                self.peers.push_gated(GatedResponse {
                     to: core,
                     request_id,
                     request_bytes: Some(0),
                     durable_position,
-                    is_uncopied: false,
+                    is_unreplicated: false,
                     bytes: Vec::new(),
                     pieces,
                 });
             }
-            Ok(_) => self.respond_late(core, request_id, Outcome::Pieces(pieces)),
+            Ok(_) => self.respond_after_offload(core, request_id, RequestOutcome::Pieces(pieces)),
         }
     }
 
     /// Unlocks the keys of a command that has replied, and resumes its client's requests.
-    fn free_offloaded(&mut self, mut request: OffloadedRequest, now: Now) {
+    fn release_offload(&mut self, mut request: OffloadedRequest, now: TurnTime) {
         let offloads = &mut self.ongoing.offloads;
         offloads.running -= usize::from(request.slot.take().is_some());
         offloads.may_start = !offloads.queued.is_empty();
         let client = (request.from, request.request.conn);
         self.ongoing.locks.unlock(&request.keys);
-        self.ongoing.locks.let_pass(client);
-        self.propagate_late();
+        self.ongoing.locks.unblock_client(client);
+        self.propagate_deferred_deletions();
         self.serve_unlocked(now);
-        self.serve_waiting(now);
+        self.serve_lock_waiters(now);
     }
 }

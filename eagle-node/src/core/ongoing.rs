@@ -8,33 +8,33 @@ use slab::Slab;
 use crate::{
     core::{
         blocked::{
-            keys::BlockedClients, pause::Pause, space::Space, table::ParkedTable,
+            keys::BlockedClients, pause::PauseState, space::WriteStall, table::ParkedTable,
             timers::DelayedReplies,
         },
         connection::kill::PendingKills,
         jobs::BackgroundJob,
         locks::table::LockTable,
         notify::{
-            keyspace_events::KeyspaceEvents, pubsub::Channels, tracking::Tracked,
+            keyspace_events::KeyspaceEvents, pubsub::ChannelTable, tracking::TrackingTable,
             watch::WatchedKeys,
         },
         offload::{LentArgs, OffloadQueue},
-        replication::{ReplicationStream, own_keys::OwnKeys},
+        replication::{ReplicationStream, local_keys::ReplicaLocalKeys},
         transaction::{
             busy_script::BusyKeys,
-            commit::Transactions,
-            epoch::Epoch,
-            fan_out::{FanOut, Finished},
-            per_shard::PerShard,
-            script_cache::Scripts,
+            commit::TransactionTable,
+            epoch::EpochState,
+            fan_out::{FanOut, FinishedFanOut},
+            per_shard::ShardedBatch,
+            script_cache::ScriptCache,
         },
     },
-    shared::replication::acks::Acks,
+    shared::replication::acks::AckCounter,
 };
 
 /// The work in progress of a core.
 #[derive(Debug, Default)]
-pub(crate) struct Ongoing {
+pub(crate) struct OngoingWork {
     /// Commands that wait for responses.
     pub fan_outs: Slab<FanOut>,
     /// Commands and clients that wait for an event of this core.
@@ -44,35 +44,35 @@ pub(crate) struct Ongoing {
     /// Offloaded commands that have not started.
     pub offloads: OffloadQueue,
     /// Buffers of finished offloaded commands, to be freed incrementally.
-    pub remains: Vec<Vec<u8>>,
+    pub offload_garbage: Vec<Vec<u8>>,
     /// Arguments of an offloaded command that are still in the current input buffer.
-    pub lent: Option<LentArgs>,
+    pub lent_args: Option<LentArgs>,
     /// Finished commands, whose replies are passed to their sessions at the end of the turn.
-    pub finished: Vec<Finished>,
+    pub finished: Vec<FinishedFanOut>,
     /// The lock table of this core's shard.
     pub locks: LockTable,
     /// The keys that busy scripts have locked.
     pub busy: BusyKeys,
     /// Commands of the current batch that will lock their keys together.
-    pub per_shard: Option<PerShard>,
+    pub per_shard: Option<ShardedBatch>,
     /// The client pause state.
-    pub pause: Pause,
+    pub pause: PauseState,
     /// `CLIENT KILL`s that wait for the writes of their victims.
     pub kills: PendingKills,
     /// The state of writers that wait for pool space or memory.
-    pub space: Space,
+    pub write_stall: WriteStall,
     /// Delayed replies.
     pub delayed: DelayedReplies,
     /// Clients that wait for replicas (`WAIT`, `WAITAOF`), to be passed to the replication thread.
-    pub acks: Vec<Arc<Acks>>,
+    pub acks: Vec<Arc<AckCounter>>,
     /// Clients that are blocked on keys of this core's shard.
     pub blocked: BlockedClients,
     /// The subscriptions of this core's clients.
-    pub channels: Channels,
+    pub channels: ChannelTable,
     /// Messages that clients have published in this turn, for other nodes.
     pub broadcast: Vec<u8>,
     /// This core's script cache and script engine.
-    pub scripts: Scripts,
+    pub scripts: ScriptCache,
     /// The keys of this core's shard that clients watch (`WATCH`).
     pub watched: WatchedKeys,
     /// The shard's keyspace events, to be delivered to clients.
@@ -80,32 +80,32 @@ pub(crate) struct Ongoing {
     /// The replication stream of this core.
     pub stream: ReplicationStream,
     /// Keys that clients cache (`CLIENT TRACKING`).
-    pub tracked: Tracked,
+    pub tracked: TrackingTable,
     /// Keys with an expiry that clients have written on a writable replica.
-    pub own_keys: OwnKeys,
+    pub replica_local_keys: ReplicaLocalKeys,
     /// Two-phase commit: the transactions in which this core takes part.
-    pub transactions: Transactions,
+    pub transactions: TransactionTable,
     /// This core's state in the current epoch.
-    pub epoch: Epoch,
+    pub epoch: EpochState,
     /// Background jobs for the process.
     pub jobs: Vec<BackgroundJob>,
     /// How many of the shard's writes were already added to the node's counter.
     pub writes_counted: u64,
 }
 
-impl Ongoing {
+impl OngoingWork {
     /// Empty tables. Scripts yield according to this nanosecond clock.
     pub(crate) fn new(script_clock: fn() -> u64) -> Self {
-        Self { scripts: Scripts::new(script_clock), ..Self::default() }
+        Self { scripts: ScriptCache::new(script_clock), ..Self::default() }
     }
 
     /// Whether no work is in progress.
-    pub(crate) fn are_quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.fan_outs.is_empty()
             && self.finished.is_empty()
             && self.locks.is_empty()
             && self.transactions.is_empty()
             && self.delayed.is_empty()
-            && !self.keyspace_events.are_waiting()
+            && !self.keyspace_events.has_pending()
     }
 }

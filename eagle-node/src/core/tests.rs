@@ -17,10 +17,10 @@ impl CoreConfig {
             credit: 1,
             message_bytes_max: 100,
             seed: 1,
-            watch: Stopwatch::STOPPED,
+            stopwatch: Stopwatch::STOPPED,
             call_clock: Stopwatch::STOPPED,
             script_clock: monotonic_ns,
-            runs: crate::command::runs(),
+            handlers: crate::command::handlers(),
         }
     }
 }

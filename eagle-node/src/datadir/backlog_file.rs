@@ -10,12 +10,12 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use crate::{config::rewrite::replace, replication::primary::Rest};
+use crate::{config::rewrite::replace_file, replication::primary::SavedBacklog};
 
-const NAME: &str = "eagle.place";
+const FILE_NAME: &str = "eagle.place";
 
 /// The modification times of these pools, as a line.
-fn times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
+fn modification_times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     for (_, path) in pools {
         let changed = fs::metadata(path)?.modified()?;
@@ -28,17 +28,17 @@ fn times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
 
 /// Reads and removes the state saved in this directory. Returns it if the pools are unchanged
 /// since.
-pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<Rest> {
-    let path = dir.join(NAME);
+pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<SavedBacklog> {
+    let path = dir.join(FILE_NAME);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         text => text,
     };
     let removed = fs::remove_file(&path)
         .and_then(|()| fs::File::open(dir)?.sync_all())
-        .and_then(|()| Ok((text?, times(pools)?)));
+        .and_then(|()| Ok((text?, modification_times(pools)?)));
     match removed {
-        Ok((text, times)) => text.strip_prefix(&times[..]).and_then(Rest::decode),
+        Ok((text, mtimes)) => text.strip_prefix(&mtimes[..]).and_then(SavedBacklog::decode),
         Err(error) => {
             tracing::warn!("{}: {error}. Replicas need a full sync", path.display());
             None
@@ -47,9 +47,10 @@ pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<Rest> {
 }
 
 /// Saves the replication state next to pools that will not change any more.
-pub(super) fn keep(dir: &Path, pools: &[(u16, PathBuf)], rest: &Rest) {
-    let path = dir.join(NAME);
-    let written = times(pools).and_then(|times| replace(&path, &[times, rest.encode()].concat()));
+pub(super) fn save(dir: &Path, pools: &[(u16, PathBuf)], saved: &SavedBacklog) {
+    let path = dir.join(FILE_NAME);
+    let written = modification_times(pools)
+        .and_then(|mtimes| replace_file(&path, &[mtimes, saved.encode()].concat()));
     if let Err(error) = written {
         tracing::warn!("{} cannot be written: {error}. Replicas need a full sync", path.display());
     }

@@ -9,19 +9,19 @@ use super::pools::file_error;
 use crate::{
     config::rewrite,
     os::start_error::StartError,
-    script::library::{Change, Libraries, Policy},
-    shared::Shared,
+    script::library::{LibraryChange, LibrarySet, RestorePolicy},
+    shared::SharedState,
 };
 
 /// The file's name.
-const NAME: &str = "eagle.functions";
+const FILE_NAME: &str = "eagle.functions";
 
 /// Changes the libraries, stores them, and publishes them.
-pub(crate) fn change(shared: &Shared, change: &Change) -> Result<(), String> {
+pub(crate) fn change(shared: &SharedState, change: &LibraryChange) -> Result<(), String> {
     let before = shared.libraries.load().clone();
-    let after = before.after(change).map_err(|line| format!("ERR {line}"))?;
+    let after = before.apply_change(change).map_err(|line| format!("ERR {line}"))?;
     if let Some(path) = &shared.libraries_file {
-        rewrite::replace(path, &after.dump()).map_err(|error| {
+        rewrite::replace_file(path, &after.dump()).map_err(|error| {
             tracing::warn!(
                 "the libraries of functions could not be written to {}: {error}",
                 path.display()
@@ -41,15 +41,14 @@ pub(crate) fn change(shared: &Shared, change: &Change) -> Result<(), String> {
 ///
 /// # Errors
 /// The file cannot be read, or is corrupt.
-pub(crate) fn open(shared: &mut Shared, dir: &Path) -> Result<(), StartError> {
-    let path = dir.join(NAME);
+pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartError> {
+    let path = dir.join(FILE_NAME);
     match fs::read(&path) {
         Ok(payload) => {
-            let libraries =
-                Libraries::default().restore(&payload, Policy::Flush).map_err(|why| {
-                    file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, why))
-                })?;
-            shared.libraries = crate::shared::published::Published::new(Arc::new(libraries));
+            let libraries = LibrarySet::default().restore(&payload, RestorePolicy::Flush).map_err(
+                |reason| file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, reason)),
+            )?;
+            shared.libraries = crate::shared::published::RcuCell::new(Arc::new(libraries));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(file_error(&path, &error)),

@@ -14,24 +14,24 @@ use std::{
 };
 
 use eagle_resp::{Args, OwnedArgs};
-use eagle_shard::{command::args::is, search::Catalog};
+use eagle_shard::{command::args::is, search::IndexCatalog};
 
 use super::pools::file_error;
 use crate::{
-    cluster::driver::Control,
+    cluster::driver::ClusterHandle,
     config::rewrite,
-    core::jobs::{ClusterChange, NodeQuestions},
+    core::jobs::{ClusterChange, NodeRequests},
     os::start_error::StartError,
-    shared::{Shared, published::Published},
-    topology::{Definitions, Entry, NodeId, Refusal},
+    shared::{SharedState, published::RcuCell},
+    topology::{IndexDefinitions, NodeId, TopologyEntry, TopologyError},
 };
 
 /// The file's name.
-const NAME: &str = "eagle.search";
+const FILE_NAME: &str = "eagle.search";
 
-fn store(shared: &Shared, catalog: &Catalog) -> Result<(), String> {
+fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), String> {
     let Some(path) = &shared.definitions_file else { return Ok(()) };
-    rewrite::replace(path, &catalog.dump()).map_err(|error| {
+    rewrite::replace_file(path, &catalog.dump()).map_err(|error| {
         tracing::warn!(
             "the definitions of indexes could not be written to {}: {error}",
             path.display()
@@ -42,9 +42,9 @@ fn store(shared: &Shared, catalog: &Catalog) -> Result<(), String> {
 
 /// Executes a command that changes definitions, then stores and publishes them. Returns the integer
 /// for its reply.
-pub(crate) fn change(shared: &Shared, words: Args<'_>) -> Result<i64, String> {
+pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, String> {
     let before = shared.definitions.load().clone();
-    let (after, number) = before.after(words)?;
+    let (after, number) = before.with_command(args)?;
     store(shared, &after)?;
     let after = Arc::new(after);
     shared
@@ -55,32 +55,36 @@ pub(crate) fn change(shared: &Shared, words: Args<'_>) -> Result<i64, String> {
 }
 
 /// The command that may delete an index's documents along with it.
-const DROP: &[u8] = b"ft.dropindex";
+const DROP_INDEX: &[u8] = b"ft.dropindex";
 /// How often a change is attempted if other nodes change the definitions concurrently.
-const TRIES: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 /// How long other nodes may take to learn a change, in milliseconds.
-const LEARNED_MS_MAX: u64 = 1_000;
+const PROPAGATION_TIMEOUT_MS: u64 = 1_000;
 /// How long they may take to delete the documents of an index, in milliseconds.
-const DELETED_MS_MAX: u64 = 60_000;
+const DELETION_TIMEOUT_MS: u64 = 60_000;
 
 /// Applies a command's change of the definitions through Raft. All reachable nodes know it
 /// afterwards. Returns the integer for the command's reply.
-pub(crate) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Result<i64, String> {
-    let redefined = Refusal::Redefined.to_string();
-    for _ in 0..TRIES {
+pub(crate) fn change_in_cluster(
+    shared: &SharedState,
+    control: &ClusterHandle,
+    args: Args<'_>,
+) -> Result<i64, String> {
+    let redefined = TopologyError::Redefined.to_string();
+    for _ in 0..ATTEMPTS_MAX {
         let view = shared.cluster.view().ok_or("CLUSTERDOWN The cluster is down")?;
         let known = view.topology.definitions();
         shared.adopt_definitions();
-        let (after, number) = shared.definitions.load().clone().after(words)?;
-        if words.get(0) == Some(DROP) && words.get(2).is_some_and(|word| is(word, "DD")) {
-            let drop: OwnedArgs = [DROP, &words[1], b"DD"].into_iter().collect();
+        let (after, number) = shared.definitions.load().clone().with_command(args)?;
+        if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is(arg, "DD")) {
+            let drop: OwnedArgs = [DROP_INDEX, &args[1], b"DD"].into_iter().collect();
             let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
-            ask(control, primaries.collect(), 0, DELETED_MS_MAX)?;
+            query_nodes(control, primaries.collect(), 0, DELETION_TIMEOUT_MS)?;
         }
-        let commands = Definitions::spell(&after.commands());
+        let commands = IndexDefinitions::encode_commands(&after.commands());
         known.check_size(&commands)?;
-        let entry = Entry::Define { known: known.version(), commands };
-        match control.grant(ClusterChange::Change(entry)) {
+        let entry = TopologyEntry::Define { known: known.version(), commands };
+        match control.submit_change(ClusterChange::Change(entry)) {
             Err(line) if line == redefined => continue,
             result => result?,
         }
@@ -88,8 +92,10 @@ pub(crate) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
         shared.adopt_definitions();
         let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
         let others = others.map(|node| (node, OwnedArgs::default())).collect();
-        if let Err(why) = ask(control, others, view.topology.version(), LEARNED_MS_MAX) {
-            tracing::debug!("a node learns the definitions of indexes later: {why}");
+        if let Err(reason) =
+            query_nodes(control, others, view.topology.version(), PROPAGATION_TIMEOUT_MS)
+        {
+            tracing::debug!("a node learns the definitions of indexes later: {reason}");
         }
         return Ok(number);
     }
@@ -97,43 +103,45 @@ pub(crate) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
 }
 
 /// Sends requests to nodes, and waits for their responses.
-fn ask(
-    control: &Control,
-    questions: Vec<(NodeId, OwnedArgs)>,
-    topology: u64,
-    ms_max: u64,
+fn query_nodes(
+    control: &ClusterHandle,
+    requests: Vec<(NodeId, OwnedArgs)>,
+    topology_version: u64,
+    timeout_ms: u64,
 ) -> Result<(), String> {
-    let (tell, told) = mpsc::channel();
-    let answers: Arc<OnceLock<Vec<Vec<u8>>>> = Arc::default();
-    let asked = NodeQuestions { questions, topology, ms_max, answers: Arc::clone(&answers) };
-    let tell = move |result| {
+    let (sender, receiver) = mpsc::channel();
+    let responses: Arc<OnceLock<Vec<Vec<u8>>>> = Arc::default();
+    let query =
+        NodeRequests { requests, topology_version, timeout_ms, replies: Arc::clone(&responses) };
+    let sender = move |result| {
         // The job waits for the result.
-        let _ = tell.send(result);
+        let _ = sender.send(result);
     };
-    control.ask(asked, Box::new(tell));
-    told.recv().unwrap_or_else(|_| Err("ERR The node ends".to_owned()))?;
-    let refusal = answers.get().into_iter().flatten().find_map(|answer| answer.strip_prefix(b"-"));
-    refusal.map_or(Ok(()), |line| Err(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()))
+    control.send_searches(query, Box::new(sender));
+    receiver.recv().unwrap_or_else(|_| Err("ERR The node ends".to_owned()))?;
+    let error =
+        responses.get().into_iter().flatten().find_map(|response| response.strip_prefix(b"-"));
+    error.map_or(Ok(()), |line| Err(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()))
 }
 
 /// Stores the current definitions, after a flush has changed them.
-pub(crate) fn store_present(shared: &Shared) -> Result<i64, String> {
-    let present = shared.definitions.load().clone();
-    store(shared, &present).map(|()| 0)
+pub(crate) fn store_current(shared: &SharedState) -> Result<i64, String> {
+    let current = shared.definitions.load().clone();
+    store(shared, &current).map(|()| 0)
 }
 
 /// Loads the definitions from a directory, and stores them there from now on.
 ///
 /// # Errors
 /// The file cannot be read, or is corrupt.
-pub(crate) fn open(shared: &mut Shared, dir: &Path) -> Result<(), StartError> {
-    let path = dir.join(NAME);
+pub(crate) fn open(shared: &mut SharedState, dir: &Path) -> Result<(), StartError> {
+    let path = dir.join(FILE_NAME);
     match fs::read(&path) {
         Ok(bytes) => {
-            let catalog = Catalog::load(&bytes).map_err(|why| {
-                file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, why))
+            let catalog = IndexCatalog::load(&bytes).map_err(|reason| {
+                file_error(&path, &io::Error::new(io::ErrorKind::InvalidData, reason))
             })?;
-            shared.definitions = Published::new(Arc::new(catalog));
+            shared.definitions = RcuCell::new(Arc::new(catalog));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(file_error(&path, &error)),

@@ -5,9 +5,9 @@
 //! [`crate::replication`] and [`crate::cluster`].
 
 pub(crate) mod backlog_file;
-pub(crate) mod folders;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;
+pub(crate) mod pool_dirs;
 pub(crate) mod pools;
 mod reshard;
 pub(crate) mod snapshot;

@@ -1,5 +1,5 @@
-//! A node's pool files: one per shard, in the node's directory or in others ([`super::folders`]).
-//! Each directory is locked by one process at a time.
+//! A node's pool files: one per shard, in the node's directory or in others
+//! ([`super::new_pool_dirs`]). Each directory is locked by one process at a time.
 //!
 //! ```text
 //!   DIR/eagle.lock       in each directory: locked (flock) by the serving process; holds its pid
@@ -31,45 +31,45 @@ use std::{
 };
 
 use eagle_pmem::{
-    Checkpoint, CheckpointWriter, FORMAT_VERSION_BASE, MapMode, PoolError, PoolFile, SlotMap,
+    CheckpointWriter, FORMAT_VERSION_BASE, MapMode, MappedCheckpoint, PoolError, PoolFile, SlotMap,
     Stage, Superblock, stage,
 };
 use eagle_shard::shard::{Shard, ShardConfig};
 
 use super::{
     backlog_file,
-    folders::{self, Folder},
-    reshard::{self, Deal},
+    pool_dirs::{self, PoolDir},
+    reshard::{self, ReshardJob},
 };
 use crate::{
     cluster::failover::position_file::FoundPools,
     config::{Config, PoolMode},
     os::start_error::StartError,
-    replication::primary::Rest,
-    shared::together::Together,
+    replication::primary::SavedBacklog,
+    shared::colocation::KeyColocation,
 };
 
-const LOCK: &str = "eagle.lock";
-const CREATING: &str = "eagle.creating";
+const LOCK_FILE: &str = "eagle.lock";
+const CREATING_MARKER: &str = "eagle.creating";
 
 /// A node's pool files, and the locks on their directories.
 #[derive(Debug)]
-pub(crate) struct Pools {
+pub(crate) struct PoolSet {
     dir: PathBuf,
     /// All directories that may contain pools.
     dirs: Vec<PathBuf>,
     /// The locks are held while these files are open.
     _locks: Vec<File>,
     /// The directories for new pools.
-    folders: Vec<Folder>,
+    new_pool_dirs: Vec<PoolDir>,
     /// Whether they must be on persistent memory.
     wants_dax: bool,
     /// The existing pools, sorted by shard number.
     found: Vec<(u16, PathBuf)>,
     /// The replication state saved by the last process.
-    pub(crate) rest: Option<Rest>,
+    pub(crate) saved_backlog: Option<SavedBacklog>,
     /// The pools as they were before this process changed any.
-    pub(crate) before: Option<FoundPools>,
+    pub(crate) at_startup: Option<FoundPools>,
 }
 
 /// A shard's pool.
@@ -92,10 +92,10 @@ impl Pool {
         accept_damage: bool,
     ) -> Result<(Shard, File), PoolError> {
         let path = checkpoint_path(self.file.path());
-        let checkpoint = Checkpoint::open(&path, self.file.superblock().pool_id)?;
+        let checkpoint = MappedCheckpoint::open(&path, self.file.superblock().pool_id)?;
         let mut shard = Shard::with_pool(config, self.file, checkpoint.as_ref(), accept_damage)?;
         drop(checkpoint);
-        if let Some(pool) = shard.pool_file().filter(|_| !shard.commits_at_once()) {
+        if let Some(pool) = shard.pool_file().filter(|_| !shard.commits_immediately()) {
             match Stage::create(pool, boot_id()) {
                 Ok(Some(stage)) => shard.set_stage(stage),
                 Ok(None) => tracing::info!(
@@ -108,7 +108,7 @@ impl Pool {
                 }
             }
         }
-        if !shard.took_checkpoint() {
+        if !shard.restored_checkpoint() {
             if path.exists() {
                 tracing::warn!(
                     "{} is damaged, or does not fit the pool. It is removed, and this start reads \
@@ -116,7 +116,7 @@ impl Pool {
                     path.display()
                 );
             }
-            Checkpoint::remove(&path)?;
+            MappedCheckpoint::remove(&path)?;
         }
         Ok((shard, self.growth_file))
     }
@@ -130,7 +130,7 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
     else {
         return;
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     // The next start then finds them in the page cache, and does not wait for the disk.
     pool.read_headers_ahead();
     let path = checkpoint_path(pool.path());
@@ -140,7 +140,9 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
             writer.finish()
         });
     match written {
-        Ok(()) => tracing::info!("Wrote {} in {} ms", path.display(), begun.elapsed().as_millis()),
+        Ok(()) => {
+            tracing::info!("Wrote {} in {} ms", path.display(), started.elapsed().as_millis())
+        }
         Err(error) => {
             tracing::warn!(
                 "The checkpoint could not be written, so the next start reads the whole pool: \
@@ -157,7 +159,7 @@ pub(crate) fn checkpoint_path(pool: &Path) -> PathBuf {
 
 /// The parameters of new pools.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fresh {
+pub(crate) struct NewPoolParams {
     /// The key hash seed.
     pub(crate) hash_seed: u64,
     /// The base of the pool IDs. Each pool gets its own.
@@ -166,16 +168,16 @@ pub(crate) struct Fresh {
     pub(crate) extent_bytes: usize,
     /// The assignment of slots to shards.
     pub(crate) slot_map: SlotMap,
-    /// The digest of the patterns that keep keys on one shard ([`Together::digest`]).
+    /// The digest of the patterns that keep keys on one shard ([`KeyColocation::digest`]).
     pub(crate) together: u64,
 }
 
-impl Pools {
+impl PoolSet {
     /// Locks the configured directories for this process. Returns `None` if pools are disabled.
     ///
     /// # Errors
     /// Another process has locked one, one is unusable, or it does not support the requested mode.
-    pub(crate) fn take(config: &Config) -> Result<Option<Self>, StartError> {
+    pub(crate) fn lock_dirs(config: &Config) -> Result<Option<Self>, StartError> {
         let dir = PathBuf::from(&config.dir);
         let dirs = all_dirs(config)?;
         if config.pool == PoolMode::None {
@@ -192,10 +194,10 @@ impl Pools {
         for dir in &dirs {
             // The previous process may have exited between a rename and its sync.
             File::open(dir)
-                .and_then(|folder| folder.sync_all())
+                .and_then(|directory| directory.sync_all())
                 .map_err(|error| file_error(dir, &error))?;
         }
-        let creating = dir.join(CREATING);
+        let creating = dir.join(CREATING_MARKER);
         if creating.exists() {
             tracing::warn!(
                 "A first start was interrupted. The pools in {} are created again",
@@ -212,11 +214,13 @@ impl Pools {
                 }
             }
         }
-        reshard::end_interrupted(&dir, &dirs)?;
-        let (folders, wants_dax) = (folders::configured(config), config.pool == PoolMode::Dax);
+        reshard::recover_interrupted(&dir, &dirs)?;
+        let (new_pool_dirs, wants_dax) =
+            (pool_dirs::configured(config), config.pool == PoolMode::Dax);
         let found = found_in(&dirs)?;
         // Done before any pool is changed.
-        let (rest, before) = (backlog_file::take(&dir, &found), FoundPools::inspect(&found));
+        let (saved_backlog, at_startup) =
+            (backlog_file::take(&dir, &found), FoundPools::inspect(&found));
         for (_, path) in &found {
             let bytes =
                 stage::recover(path, boot_id()).map_err(|error| pool_error(path, &error))?;
@@ -227,13 +231,22 @@ impl Pools {
                 );
             }
         }
-        Ok(Some(Self { dir, dirs, _locks: locks, folders, wants_dax, found, rest, before }))
+        Ok(Some(Self {
+            dir,
+            dirs,
+            _locks: locks,
+            new_pool_dirs,
+            wants_dax,
+            found,
+            saved_backlog,
+            at_startup,
+        }))
     }
 
     /// Saves the replication state. All pools must be synced, and must not change any more.
-    pub(crate) fn keep(&self, rest: &Rest) {
+    pub(crate) fn save_backlog(&self, saved_backlog: &SavedBacklog) {
         match found_in(&self.dirs) {
-            Ok(found) => backlog_file::keep(&self.dir, &found, rest),
+            Ok(found) => backlog_file::save(&self.dir, &found, saved_backlog),
             Err(error) => tracing::warn!("Replicas need a full sync: {error}"),
         }
     }
@@ -248,16 +261,16 @@ impl Pools {
     ///
     /// # Errors
     /// The pools cannot be read.
-    pub(crate) fn shards(&self, asked: u16) -> Result<Option<u16>, StartError> {
+    pub(crate) fn shards(&self, requested: u16) -> Result<Option<u16>, StartError> {
         let Some((_, first)) = self.found.first() else {
             return Ok(None);
         };
         let shards = open(first)?.superblock().shards;
-        Ok(Some(if asked == 0 { shards } else { asked }))
+        Ok(Some(if requested == 0 { shards } else { requested }))
     }
 
     /// Whether there are pools, which may hold data.
-    pub(crate) fn have_data(&self) -> bool {
+    pub(crate) fn has_data(&self) -> bool {
         !self.found.is_empty()
     }
 
@@ -267,10 +280,10 @@ impl Pools {
     ///
     /// # Errors
     /// Pools are missing, or cannot be read or written. The existing pools are then unchanged.
-    pub(crate) fn deal_out(
+    pub(crate) fn reshard_if_needed(
         &mut self,
         nodes: &[Option<usize>],
-        (fresh, patterns): (Fresh, &[String]),
+        (params, patterns): (NewPoolParams, &[String]),
         config: &ShardConfig,
         accept_damage: bool,
     ) -> Result<(), StartError> {
@@ -280,31 +293,33 @@ impl Pools {
         let superblock = *open(first)?.superblock();
         // Blocks also work if they were not requested.
         let slot_map =
-            if fresh.slot_map == SlotMap::Blocks { SlotMap::Blocks } else { superblock.slot_map };
-        let is_same = superblock.slot_map == slot_map && superblock.together == fresh.together;
+            if params.slot_map == SlotMap::Blocks { SlotMap::Blocks } else { superblock.slot_map };
+        let is_same = superblock.slot_map == slot_map && superblock.together == params.together;
         if usize::from(superblock.shards) == nodes.len() && is_same {
             return Ok(());
         }
         // Opening them unchanged verifies that they belong together.
-        self.open(&vec![None; superblock.shards.into()], fresh)?;
-        let to = (0..).zip(folders::choose(nodes, &self.folders));
-        let to =
-            to.map(|(shard, (folder, _))| self.folders[folder].dir.join(name(shard))).collect();
+        self.open(&vec![None; superblock.shards.into()], params)?;
+        let to = (0..).zip(pool_dirs::choose(nodes, &self.new_pool_dirs));
+        let to = to
+            .map(|(shard, (directory, _))| self.new_pool_dirs[directory].dir.join(name(shard)))
+            .collect();
         let from = self.found.iter().map(|(_, path)| path.clone()).collect();
         let (version, boot_id) = (FORMAT_VERSION_BASE, boot_id());
         let superblock = Superblock {
             version,
-            pool_id: fresh.pool_id,
+            pool_id: params.pool_id,
             boot_id,
             checkpoint: 0,
-            note: 0,
+            stable_epoch: 0,
             slot_map,
-            together: fresh.together,
+            together: params.together,
             ..superblock
         };
         let config = ShardConfig { map: MapMode::File, ..config.clone() };
-        let together = Together::new(patterns, slot_map, nodes.len() as u16);
-        Deal { dir: &self.dir, from, to, superblock, together, config, accept_damage }.run()?;
+        let together = KeyColocation::new(patterns, slot_map, nodes.len() as u16);
+        ReshardJob { dir: &self.dir, from, to, superblock, together, config, accept_damage }
+            .run()?;
         self.found = found_in(&self.dirs)?;
         Ok(())
     }
@@ -316,10 +331,10 @@ impl Pools {
     pub(crate) fn open(
         &self,
         nodes: &[Option<usize>],
-        fresh: Fresh,
+        params: NewPoolParams,
     ) -> Result<Vec<Pool>, StartError> {
         if self.found.is_empty() {
-            return self.create(nodes, fresh);
+            return self.create(nodes, params);
         }
         let shards = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let mut pools: Vec<Pool> = Vec::new();
@@ -328,7 +343,7 @@ impl Pools {
                 return Err(StartError::Pools(format!(
                     "'{}' is missing, of the pools of {shards} shards: put it back, or move the \
                      others away to begin with nothing.",
-                    self.folders[0].dir.join(name(shard)).display()
+                    self.new_pool_dirs[0].dir.join(name(shard)).display()
                 )));
             };
             let file = open(path)?;
@@ -371,17 +386,21 @@ impl Pools {
         Ok(pools)
     }
 
-    fn create(&self, nodes: &[Option<usize>], fresh: Fresh) -> Result<Vec<Pool>, StartError> {
+    fn create(
+        &self,
+        nodes: &[Option<usize>],
+        params: NewPoolParams,
+    ) -> Result<Vec<Pool>, StartError> {
         let shards = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
-        let chosen = folders::choose(nodes, &self.folders);
+        let chosen = pool_dirs::choose(nodes, &self.new_pool_dirs);
         let paths: Vec<PathBuf> = (0..shards)
             .zip(chosen)
-            .map(|(shard, (folder, _))| self.folders[folder].dir.join(name(shard)))
+            .map(|(shard, (directory, _))| self.new_pool_dirs[directory].dir.join(name(shard)))
             .collect();
         if self.wants_dax {
             paths.iter().try_for_each(|path| check_dax(path.parent().unwrap_or(Path::new("."))))?;
         }
-        let creating = self.dir.join(CREATING);
+        let creating = self.dir.join(CREATING_MARKER);
         let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all());
         let names: Vec<u8> =
             paths.iter().flat_map(|path| [path.as_os_str().as_bytes(), b"\0"].concat()).collect();
@@ -395,16 +414,16 @@ impl Pools {
             let superblock = Superblock {
                 version: FORMAT_VERSION_BASE,
                 generation: 0,
-                pool_id: fresh.pool_id.wrapping_add(u64::from(shard)),
+                pool_id: params.pool_id.wrapping_add(u64::from(shard)),
                 shard,
                 shards,
-                slot_map: fresh.slot_map,
-                extent_bytes: fresh.extent_bytes,
-                hash_seed: fresh.hash_seed,
+                slot_map: params.slot_map,
+                extent_bytes: params.extent_bytes,
+                hash_seed: params.hash_seed,
                 boot_id,
                 checkpoint: 0,
-                note: 0,
-                together: fresh.together,
+                stable_epoch: 0,
+                together: params.together,
             };
             let file =
                 PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
@@ -425,7 +444,7 @@ pub(crate) fn name(shard: u16) -> String {
 fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     let mut dirs: Vec<PathBuf> = Vec::new();
     for dir in std::iter::once(PathBuf::from(&config.dir))
-        .chain(folders::configured(config).into_iter().map(|folder| folder.dir))
+        .chain(pool_dirs::configured(config).into_iter().map(|directory| directory.dir))
     {
         let dir = fs::canonicalize(&dir).map_err(|error| file_error(&dir, &error))?;
         if !dirs.contains(&dir) {
@@ -472,7 +491,7 @@ pub(crate) fn found_in(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartErr
 
 /// Checks that a directory supports pools on persistent memory.
 fn check_dax(dir: &Path) -> Result<(), StartError> {
-    match eagle_pmem::write_back_in(dir).map_err(|error| file_error(dir, &error))? {
+    match eagle_pmem::probe_write_back(dir).map_err(|error| file_error(dir, &error))? {
         Some(_) => Ok(()),
         None => Err(StartError::Pools(format!(
             "'pool dax': the file system of '{}' does not map files as persistent memory \
@@ -484,8 +503,8 @@ fn check_dax(dir: &Path) -> Result<(), StartError> {
 
 /// Takes a shared lock that keeps servers out of a directory while the returned file is open,
 /// without writing to it. Returns `None` if no server ever ran there.
-pub(crate) fn share(dir: &Path) -> Result<Option<File>, StartError> {
-    let path = dir.join(LOCK);
+pub(crate) fn lock_shared(dir: &Path) -> Result<Option<File>, StartError> {
+    let path = dir.join(LOCK_FILE);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -493,13 +512,13 @@ pub(crate) fn share(dir: &Path) -> Result<Option<File>, StartError> {
     };
     match file.try_lock_shared() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(held(dir, file)),
+        Err(TryLockError::WouldBlock) => Err(locked_error(dir, file)),
         Err(TryLockError::Error(error)) => Err(file_error(&path, &error)),
     }
 }
 
 /// The error for a directory that another process has locked. The lock file holds its pid.
-fn held(dir: &Path, mut lock: File) -> StartError {
+fn locked_error(dir: &Path, mut lock: File) -> StartError {
     let mut text = String::new();
     // If it cannot be read, the pid is unknown.
     let _ = lock.read_to_string(&mut text);
@@ -508,7 +527,7 @@ fn held(dir: &Path, mut lock: File) -> StartError {
 
 /// Locks a directory, and writes this process's pid into the lock file.
 fn lock(dir: &Path) -> Result<File, StartError> {
-    let path = dir.join(LOCK);
+    let path = dir.join(LOCK_FILE);
     let failed = |error: &io::Error| file_error(&path, error);
     let mut file = File::options()
         .read(true)
@@ -519,7 +538,7 @@ fn lock(dir: &Path) -> Result<File, StartError> {
         .map_err(|error| failed(&error))?;
     match file.try_lock() {
         Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Err(held(dir, file)),
+        Err(TryLockError::WouldBlock) => return Err(locked_error(dir, file)),
         Err(TryLockError::Error(error)) => return Err(failed(&error)),
     }
     file.set_len(0)
@@ -555,7 +574,7 @@ pub(crate) fn boot_id() -> [u8; 16] {
 mod tests {
     use super::*;
 
-    const FRESH: Fresh = Fresh {
+    const PARAMS: NewPoolParams = NewPoolParams {
         hash_seed: 7,
         pool_id: 1,
         extent_bytes: 1 << 20,
@@ -568,9 +587,9 @@ mod tests {
     }
 
     /// A temporary directory that is removed on drop.
-    struct Temporary(PathBuf);
+    struct TempDirectory(PathBuf);
 
-    impl Temporary {
+    impl TempDirectory {
         fn new(name: &str) -> Self {
             let path =
                 std::env::temp_dir().join(format!("eagle-pools-{}-{name}", std::process::id()));
@@ -579,37 +598,37 @@ mod tests {
         }
     }
 
-    impl Drop for Temporary {
+    impl Drop for TempDirectory {
         fn drop(&mut self) {
             fs::remove_dir_all(&self.0).unwrap();
         }
     }
 
-    fn take(dir: &Path) -> Pools {
-        Pools::take(&config(dir, PoolMode::File)).unwrap().unwrap()
+    fn lock_pools(dir: &Path) -> PoolSet {
+        PoolSet::lock_dirs(&config(dir, PoolMode::File)).unwrap().unwrap()
     }
 
-    fn sentence<T>(result: Result<T, StartError>) -> String {
+    fn error_text<T>(result: Result<T, StartError>) -> String {
         result.err().unwrap().to_string()
     }
 
     #[test]
-    fn one_process_has_a_folder_and_is_named() {
+    fn one_process_locks_a_directory_and_is_named() {
         // The second process gets the pid of the first. Once the first has exited, the directory is
         // free.
-        let dir = Temporary::new("lock");
-        let first = take(&dir.0);
-        let refused = sentence(Pools::take(&config(&dir.0, PoolMode::Auto)));
+        let dir = TempDirectory::new("lock");
+        let first = lock_pools(&dir.0);
+        let refused = error_text(PoolSet::lock_dirs(&config(&dir.0, PoolMode::Auto)));
         assert!(refused.contains(&format!("process {}", std::process::id())), "{refused}");
         assert!(
-            Pools::take(&config(&dir.0, PoolMode::None)).unwrap().is_none(),
+            PoolSet::lock_dirs(&config(&dir.0, PoolMode::None)).unwrap().is_none(),
             "a node without pools needs no lock"
         );
         drop(first);
-        drop(take(&dir.0));
-        if eagle_pmem::write_back_in(&dir.0).unwrap().is_none() {
-            let dax = Pools::take(&config(&dir.0, PoolMode::Dax)).unwrap().unwrap();
-            assert!(sentence(dax.open(&[None], FRESH)).contains("MAP_SYNC"));
+        drop(lock_pools(&dir.0));
+        if eagle_pmem::probe_write_back(&dir.0).unwrap().is_none() {
+            let dax = PoolSet::lock_dirs(&config(&dir.0, PoolMode::Dax)).unwrap().unwrap();
+            assert!(error_text(dax.open(&[None], PARAMS)).contains("MAP_SYNC"));
         }
     }
 
@@ -617,80 +636,90 @@ mod tests {
     fn pools_are_found_again_and_only_together() {
         // Pools for two shards open for two or for any number, but not for three. They do not open
         // if one is missing, renamed, or from another node.
-        let dir = Temporary::new("together");
-        let folder = take(&dir.0);
-        assert_eq!(folder.shards(0).unwrap(), None);
-        assert!(folder.open(&[None; 2], FRESH).unwrap().iter().all(|pool| pool.file.is_new()));
-        drop(folder);
-        let folder = take(&dir.0);
-        assert_eq!((folder.shards(0).unwrap(), folder.shards(2).unwrap()), (Some(2), Some(2)));
-        assert_eq!(folder.shards(3).unwrap(), Some(3), "the pools are resharded for that");
-        let pools = folder.open(&[None; 2], Fresh { hash_seed: 8, ..FRESH }).unwrap();
+        let dir = TempDirectory::new("together");
+        let directory = lock_pools(&dir.0);
+        assert_eq!(directory.shards(0).unwrap(), None);
+        assert!(directory.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| pool.file.is_new()));
+        drop(directory);
+        let directory = lock_pools(&dir.0);
+        assert_eq!(
+            (directory.shards(0).unwrap(), directory.shards(2).unwrap()),
+            (Some(2), Some(2))
+        );
+        assert_eq!(directory.shards(3).unwrap(), Some(3), "the pools are resharded for that");
+        let pools = directory.open(&[None; 2], NewPoolParams { hash_seed: 8, ..PARAMS }).unwrap();
         assert!(
             pools.iter().all(|pool| !pool.file.is_new() && pool.file.superblock().hash_seed == 7)
         );
         let (first, second) = (dir.0.join(name(0)), dir.0.join(name(1)));
         let kept = fs::read(&second).unwrap();
         fs::remove_file(&second).unwrap();
-        drop(folder);
-        let folder = take(&dir.0);
-        assert!(sentence(folder.open(&[None; 2], FRESH)).contains("shard-01.pool' is missing"));
+        drop(directory);
+        let directory = lock_pools(&dir.0);
+        assert!(
+            error_text(directory.open(&[None; 2], PARAMS)).contains("shard-01.pool' is missing")
+        );
         fs::copy(&first, &second).unwrap();
-        drop(folder);
-        let folder = take(&dir.0);
-        assert!(sentence(folder.open(&[None; 2], FRESH)).contains("is of shard 0 and not 1"));
-        let other = Temporary::new("other");
-        take(&other.0).open(&[None; 2], Fresh { hash_seed: 8, ..FRESH }).unwrap();
+        drop(directory);
+        let directory = lock_pools(&dir.0);
+        assert!(error_text(directory.open(&[None; 2], PARAMS)).contains("is of shard 0 and not 1"));
+        let other = TempDirectory::new("other");
+        lock_pools(&other.0).open(&[None; 2], NewPoolParams { hash_seed: 8, ..PARAMS }).unwrap();
         fs::copy(other.0.join("shard-01.pool"), &second).unwrap();
-        assert!(sentence(folder.open(&[None; 2], FRESH)).contains("is of seed 0x8 and not 0x7"));
+        assert!(
+            error_text(directory.open(&[None; 2], PARAMS)).contains("is of seed 0x8 and not 0x7")
+        );
         fs::write(&second, b"not a pool").unwrap();
-        assert!(sentence(folder.open(&[None; 2], FRESH)).contains("cannot be used"));
+        assert!(error_text(directory.open(&[None; 2], PARAMS)).contains("cannot be used"));
         fs::write(&second, kept).unwrap();
-        folder.open(&[None; 2], FRESH).unwrap();
+        directory.open(&[None; 2], PARAMS).unwrap();
     }
 
     #[test]
-    fn pools_that_were_never_finished_are_made_anew() {
+    fn unfinished_pools_are_created_again() {
         // The process exited after creating the first of two. Nothing was acknowledged yet, so the
         // next start creates both.
-        let dir = Temporary::new("creating");
-        take(&dir.0).open(&[None; 2], FRESH).unwrap();
+        let dir = TempDirectory::new("creating");
+        lock_pools(&dir.0).open(&[None; 2], PARAMS).unwrap();
         fs::remove_file(dir.0.join("shard-01.pool")).unwrap();
         let names =
             format!("{}\0{}\0", dir.0.join(name(0)).display(), dir.0.join(name(1)).display());
-        fs::write(dir.0.join(CREATING), names).unwrap();
-        let folder = take(&dir.0);
-        assert_eq!(folder.shards(0).unwrap(), None);
-        assert!(folder.open(&[None; 2], FRESH).unwrap().iter().all(|pool| pool.file.is_new()));
-        assert!(!dir.0.join(CREATING).exists());
+        fs::write(dir.0.join(CREATING_MARKER), names).unwrap();
+        let directory = lock_pools(&dir.0);
+        assert_eq!(directory.shards(0).unwrap(), None);
+        assert!(directory.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| pool.file.is_new()));
+        assert!(!dir.0.join(CREATING_MARKER).exists());
     }
 
     #[test]
-    fn pools_of_several_folders_are_found_wherever_they_lie() {
+    fn pools_are_found_in_any_of_several_directories() {
         // Pools are spread round-robin, locked, and found again after one is moved and the
         // directories are reordered. Two pools for one shard are rejected.
         let (dir, one, two) =
-            (Temporary::new("node"), Temporary::new("one"), Temporary::new("two"));
-        let names =
-            |dirs: [&Temporary; 2]| dirs.map(|dir| dir.0.to_string_lossy().into_owned()).to_vec();
+            (TempDirectory::new("node"), TempDirectory::new("one"), TempDirectory::new("two"));
+        let names = |dirs: [&TempDirectory; 2]| {
+            dirs.map(|dir| dir.0.to_string_lossy().into_owned()).to_vec()
+        };
         let config = |dirs| Config { pool_dirs: names(dirs), ..config(&dir.0, PoolMode::File) };
-        let pools = Pools::take(&config([&one, &two])).unwrap().unwrap();
-        assert_eq!(pools.open(&[None; 2], FRESH).unwrap().len(), 2);
+        let pools = PoolSet::lock_dirs(&config([&one, &two])).unwrap().unwrap();
+        assert_eq!(pools.open(&[None; 2], PARAMS).unwrap().len(), 2);
         assert!(one.0.join(name(0)).exists() && two.0.join(name(1)).exists());
-        let other = Temporary::new("another");
+        let other = TempDirectory::new("another");
         let refused = Config { pool_dirs: names([&two, &two]), ..config([&one, &two]) };
-        let refused = sentence(Pools::take(&Config {
+        let refused = error_text(PoolSet::lock_dirs(&Config {
             dir: other.0.to_string_lossy().into_owned(),
             ..refused
         }));
         assert!(refused.contains("in use by process"), "{refused}");
         drop(pools);
         fs::rename(one.0.join(name(0)), dir.0.join(name(0))).unwrap();
-        let pools = Pools::take(&config([&two, &one])).unwrap().unwrap();
+        let pools = PoolSet::lock_dirs(&config([&two, &one])).unwrap().unwrap();
         assert_eq!(pools.shards(0).unwrap(), Some(2));
-        assert!(pools.open(&[None; 2], FRESH).unwrap().iter().all(|pool| !pool.file.is_new()));
+        assert!(pools.open(&[None; 2], PARAMS).unwrap().iter().all(|pool| !pool.file.is_new()));
         drop(pools);
         fs::copy(dir.0.join(name(0)), one.0.join(name(0))).unwrap();
-        assert!(sentence(Pools::take(&config([&two, &one]))).contains("are of the same shard"));
+        assert!(
+            error_text(PoolSet::lock_dirs(&config([&two, &one]))).contains("are of the same shard")
+        );
     }
 }

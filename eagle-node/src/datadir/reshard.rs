@@ -19,9 +19,9 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_pmem::{Checkpoint, PoolFile, Superblock};
+use eagle_pmem::{MappedCheckpoint, PoolFile, Superblock};
 use eagle_shard::{
-    ExportCursor, Exported,
+    ExportCursor, ExportedValue,
     call::{DbId, UnixMs},
     shard::{Shard, ShardConfig},
 };
@@ -30,12 +30,12 @@ use super::{
     pools::{checkpoint_path, file_error, pool_error},
     transactions::FoundTransactions,
 };
-use crate::{os::start_error::StartError, shared::together::Together};
+use crate::{os::start_error::StartError, shared::colocation::KeyColocation};
 
 /// The marker that exists once the new pools are complete.
-const DEALT: &str = "eagle.dealt";
+const MARKER_FILE: &str = "eagle.dealt";
 /// The extension of new pools until they are renamed.
-const SUFFIX: &str = "dealt";
+const TEMP_EXTENSION: &str = "dealt";
 /// Bytes written to a new pool between two syncs, so that the last one is short.
 const SYNC_BYTES: u64 = 64 << 20;
 /// Keys between two commits of the new pools.
@@ -44,7 +44,7 @@ const COMMIT_KEYS: usize = 4096;
 const LOAD_RECORDS: usize = 100_000;
 
 /// A resharding job.
-pub(super) struct Deal<'a> {
+pub(super) struct ReshardJob<'a> {
     /// The directory of the marker.
     pub(super) dir: &'a Path,
     /// The existing pools, in shard order.
@@ -54,7 +54,7 @@ pub(super) struct Deal<'a> {
     /// The template for the new pools' superblocks, except for the shard fields.
     pub(super) superblock: Superblock,
     /// Maps a key to its shard.
-    pub(super) together: Together,
+    pub(super) together: KeyColocation,
     /// The shard configuration, except for what the pools determine.
     pub(super) config: ShardConfig,
     /// Whether corruption in the existing pools is accepted.
@@ -62,7 +62,7 @@ pub(super) struct Deal<'a> {
 }
 
 /// A new pool and its shard.
-struct Dealt {
+struct TargetPool {
     shard: Shard,
     file: File,
     unsynced: u64,
@@ -73,11 +73,11 @@ struct Dealt {
 ///
 /// # Errors
 /// A file cannot be renamed or removed.
-pub(super) fn end_interrupted(dir: &Path, folders: &[PathBuf]) -> Result<(), StartError> {
-    let mark = dir.join(DEALT);
-    let Ok(text) = fs::read_to_string(&mark) else {
-        for folder in folders {
-            for path in dealt_in(folder)? {
+pub(super) fn recover_interrupted(dir: &Path, directories: &[PathBuf]) -> Result<(), StartError> {
+    let marker = dir.join(MARKER_FILE);
+    let Ok(text) = fs::read_to_string(&marker) else {
+        for directory in directories {
+            for path in temp_pools_in(directory)? {
                 fs::remove_file(&path).map_err(|error| file_error(&path, &error))?;
             }
         }
@@ -86,50 +86,50 @@ pub(super) fn end_interrupted(dir: &Path, folders: &[PathBuf]) -> Result<(), Sta
     tracing::warn!(
         "A change of the number of shards was interrupted. The new pools are complete and are used"
     );
-    take_over(dir, text.lines().map(PathBuf::from).collect())
+    install_new_pools(dir, text.lines().map(PathBuf::from).collect())
 }
 
-impl Deal<'_> {
+impl ReshardJob<'_> {
     /// Redistributes all keys.
     ///
     /// # Errors
     /// A pool cannot be read or written. The existing pools are then unchanged.
     pub(super) fn run(self) -> Result<(), StartError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let (from, to) = (self.from.len(), self.to.len());
         tracing::warn!("Moving the keys of {from} shards to {to}. Clients are served after that");
-        let mut dealt = (0..)
+        let mut targets = (0..)
             .zip(&self.to)
-            .map(|(shard, path)| self.begin(shard, path))
+            .map(|(shard, path)| self.create_target(shard, path))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut transactions = FoundTransactions::survey(&self.from)
+        let mut transactions = FoundTransactions::scan(&self.from)
             .map_err(|error| pool_error(&self.from[0], &error))?;
         let mut keys = 0;
         for path in &self.from {
-            keys += self.deal(path, &mut transactions, &mut dealt)?;
+            keys += self.redistribute(path, &mut transactions, &mut targets)?;
             tracing::info!("Moved {keys} keys, read {} of {from} pools", path.display());
         }
-        for (dealt, path) in dealt.iter_mut().zip(&self.to) {
-            dealt.end().map_err(|error| file_error(&on_the_way(path), &error))?;
+        for (targets, path) in targets.iter_mut().zip(&self.to) {
+            targets.finish().map_err(|error| file_error(&temp_path(path), &error))?;
         }
-        drop(dealt);
+        drop(targets);
         let text: String = self.from.iter().map(|path| format!("-{}\n", path.display())).collect();
         let text =
             text + &self.to.iter().map(|path| format!("+{}\n", path.display())).collect::<String>();
-        write_mark(self.dir, &text)?;
-        take_over(self.dir, text.lines().map(PathBuf::from).collect())?;
+        write_marker(self.dir, &text)?;
+        install_new_pools(self.dir, text.lines().map(PathBuf::from).collect())?;
         tracing::warn!(
             "Moved {keys} keys to {to} shards in {:.1} s",
-            begun.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         );
         Ok(())
     }
 
-    fn begin(&self, shard: u16, path: &Path) -> Result<Dealt, StartError> {
+    fn create_target(&self, shard: u16, path: &Path) -> Result<TargetPool, StartError> {
         let shards = u16::try_from(self.to.len()).expect("fewer shards than that are configured");
         let pool_id = self.superblock.pool_id.wrapping_add(u64::from(shard));
         let superblock = Superblock { shard, shards, pool_id, generation: 0, ..self.superblock };
-        let path = on_the_way(path);
+        let path = temp_path(path);
         let pool =
             PoolFile::create(&path, &superblock).map_err(|error| pool_error(&path, &error))?;
         let config = ShardConfig { index: shard, count: shards, ..self.config.clone() };
@@ -137,27 +137,27 @@ impl Deal<'_> {
             .map_err(|error| pool_error(&path, &error))?;
         let file =
             File::options().write(true).open(&path).map_err(|error| file_error(&path, &error))?;
-        let mut dealt = Dealt { shard, file, unsynced: 0 };
-        dealt.open().map_err(|error| file_error(&path, &error))?;
-        Ok(dealt)
+        let mut targets = TargetPool { shard, file, unsynced: 0 };
+        targets.open().map_err(|error| file_error(&path, &error))?;
+        Ok(targets)
     }
 
     /// Redistributes the keys of one pool. Returns their number.
-    fn deal(
+    fn redistribute(
         &self,
         path: &Path,
         transactions: &mut FoundTransactions,
-        dealt: &mut [Dealt],
+        targets: &mut [TargetPool],
     ) -> Result<usize, StartError> {
         let pool = PoolFile::open(path).map_err(|error| pool_error(path, &error))?;
         let (checkpoint, number) = (checkpoint_path(path), pool.superblock().shard);
-        let checkpoint = Checkpoint::open(&checkpoint, pool.superblock().pool_id)
+        let checkpoint = MappedCheckpoint::open(&checkpoint, pool.superblock().pool_id)
             .map_err(|error| pool_error(path, &error))?;
         let now = now();
         let mut shard =
             Shard::with_pool(&self.config, pool, checkpoint.as_ref(), self.accept_damage)
                 .map_err(|error| pool_error(path, &error))?;
-        transactions.decide(number, &mut shard);
+        transactions.resolve(number, &mut shard);
         while shard.loading().is_some_and(|loading| loading.bytes_done < loading.bytes_total) {
             shard.load(now, LOAD_RECORDS).map_err(|error| pool_error(path, &error))?;
         }
@@ -166,40 +166,40 @@ impl Deal<'_> {
         for db in (0..self.config.databases).map(DbId) {
             shard.try_for_each_key(db, |key, found| {
                 let to = self.together.shard_of(key, shard.key(key).hashed.slot).index();
-                let target = &mut dealt[to].shard;
+                let target = &mut targets[to].shard;
                 let mut next = Some(ExportCursor::START);
                 while let Some(cursor) = next {
                     let exported = shard.export(found, cursor);
-                    next = Exported::next_slice(exported.as_bytes());
+                    next = ExportedValue::next_slice(exported.as_bytes());
                     let key = target.key(key);
                     target
                         .import(db, key, &exported, true, now)
-                        .map_err(|_| no_room(&self.to[to]))?;
+                        .map_err(|_| out_of_space(&self.to[to]))?;
                 }
                 keys += 1;
-                if keys % COMMIT_KEYS == 0 { commit_all(dealt, &self.to) } else { Ok(()) }
+                if keys % COMMIT_KEYS == 0 { commit_all(targets, &self.to) } else { Ok(()) }
             })?;
         }
-        commit_all(dealt, &self.to)?;
+        commit_all(targets, &self.to)?;
         Ok(keys)
     }
 }
 
-fn no_room(path: &Path) -> StartError {
+fn out_of_space(path: &Path) -> StartError {
     StartError::Pools(format!(
         "'{}' has no room for all the keys that it is to get: raise pool-size-max or free space.",
         path.display()
     ))
 }
 
-fn commit_all(dealt: &mut [Dealt], paths: &[PathBuf]) -> Result<(), StartError> {
-    for (dealt, path) in dealt.iter_mut().zip(paths) {
-        dealt.commit().map_err(|error| file_error(&on_the_way(path), &error))?;
+fn commit_all(pools: &mut [TargetPool], paths: &[PathBuf]) -> Result<(), StartError> {
+    for (pools, path) in pools.iter_mut().zip(paths) {
+        pools.commit().map_err(|error| file_error(&temp_path(path), &error))?;
     }
     Ok(())
 }
 
-impl Dealt {
+impl TargetPool {
     /// Makes the shard ready as a core does: loads, commits and syncs it.
     fn open(&mut self) -> std::io::Result<()> {
         while self.shard.loading().is_some() {
@@ -227,7 +227,7 @@ impl Dealt {
             self.unsynced += range.end - start;
             self.file.write_all_at(self.shard.pool_bytes(range), start)?;
         }
-        self.shard.written(position);
+        self.shard.on_written(position);
         if self.unsynced >= SYNC_BYTES {
             self.sync()?;
         }
@@ -235,15 +235,15 @@ impl Dealt {
     }
 
     fn sync(&mut self) -> std::io::Result<()> {
-        let mark = self.shard.begin_sync();
+        let marker = self.shard.begin_sync();
         self.file.sync_data()?;
-        self.shard.end_sync(mark);
+        self.shard.end_sync(marker);
         self.unsynced = 0;
         Ok(())
     }
 
-    fn end(&mut self) -> std::io::Result<()> {
-        self.shard.prepare_to_end();
+    fn finish(&mut self) -> std::io::Result<()> {
+        self.shard.prepare_shutdown();
         self.commit()?;
         self.sync()
     }
@@ -251,15 +251,15 @@ impl Dealt {
 
 /// Replaces the old pools with the new ones, given the marker's lines: `-` for old and `+` for new.
 /// Idempotent.
-fn take_over(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> {
+fn install_new_pools(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> {
     let lines: Vec<String> =
         lines.into_iter().map(|line| line.to_string_lossy().into_owned()).collect();
     for path in lines.iter().filter_map(|line| line.strip_prefix('+')).map(Path::new) {
-        let from = on_the_way(path);
+        let from = temp_path(path);
         if from.exists() {
             remove(&checkpoint_path(path))?;
             fs::rename(&from, path).map_err(|error| file_error(path, &error))?;
-            sync_folder(path)?;
+            sync_parent(path)?;
         }
     }
     let new: Vec<&str> = lines.iter().filter_map(|line| line.strip_prefix('+')).collect();
@@ -268,19 +268,19 @@ fn take_over(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> {
     {
         remove(&checkpoint_path(Path::new(path)))?;
         remove(Path::new(path))?;
-        sync_folder(Path::new(path))?;
+        sync_parent(Path::new(path))?;
     }
-    remove(&dir.join(DEALT))?;
-    sync_folder(&dir.join(DEALT))
+    remove(&dir.join(MARKER_FILE))?;
+    sync_parent(&dir.join(MARKER_FILE))
 }
 
-fn write_mark(dir: &Path, text: &str) -> Result<(), StartError> {
-    let (path, unfinished) = (dir.join(DEALT), dir.join(DEALT).with_extension("new"));
+fn write_marker(dir: &Path, text: &str) -> Result<(), StartError> {
+    let (path, unfinished) = (dir.join(MARKER_FILE), dir.join(MARKER_FILE).with_extension("new"));
     fs::write(&unfinished, text)
         .and_then(|()| File::open(&unfinished)?.sync_all())
         .and_then(|()| fs::rename(&unfinished, &path))
         .map_err(|error| file_error(&path, &error))?;
-    sync_folder(&path)
+    sync_parent(&path)
 }
 
 fn remove(path: &Path) -> Result<(), StartError> {
@@ -290,27 +290,28 @@ fn remove(path: &Path) -> Result<(), StartError> {
     }
 }
 
-fn sync_folder(path: &Path) -> Result<(), StartError> {
-    let folder = path.parent().unwrap_or(Path::new("."));
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(|error| file_error(folder, &error))
+fn sync_parent(path: &Path) -> Result<(), StartError> {
+    let directory = path.parent().unwrap_or(Path::new("."));
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(|error| file_error(directory, &error))
 }
 
 /// The temporary path of a new pool.
-fn on_the_way(path: &Path) -> PathBuf {
-    path.with_extension(SUFFIX)
+fn temp_path(path: &Path) -> PathBuf {
+    path.with_extension(TEMP_EXTENSION)
 }
 
-fn dealt_in(folder: &Path) -> Result<Vec<PathBuf>, StartError> {
-    let entries = fs::read_dir(folder).map_err(|error| file_error(folder, &error))?;
+fn temp_pools_in(directory: &Path) -> Result<Vec<PathBuf>, StartError> {
+    let entries = fs::read_dir(directory).map_err(|error| file_error(directory, &error))?;
     let paths = entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>();
-    let paths = paths.map_err(|error| file_error(folder, &error))?;
-    let is_dealt = |path: &PathBuf| path.extension().is_some_and(|extension| extension == SUFFIX);
+    let paths = paths.map_err(|error| file_error(directory, &error))?;
+    let is_temp =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == TEMP_EXTENSION);
     let is_pool = |path: &PathBuf| {
         path.file_stem().is_some_and(|stem| stem.to_string_lossy().starts_with("shard-"))
     };
-    Ok(paths.into_iter().filter(|path| is_dealt(path) && is_pool(path)).collect())
+    Ok(paths.into_iter().filter(|path| is_temp(path) && is_pool(path)).collect())
 }
 
 fn now() -> UnixMs {

@@ -29,43 +29,43 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use eagle_pmem::{Checkpoint, Recall};
+use eagle_pmem::{MappedCheckpoint, RecallSignal};
 use eagle_shard::{
-    Frozen, SnapshotCut,
+    FrozenShard, SnapshotCut,
     call::{DbId, UnixMs},
     rdb::{
-        Format,
-        format::{Facts, FileWriter, ShardCut},
+        RdbFormat,
+        format::{RdbHeader, RdbWriter, ShardCut},
     },
-    search::Catalog,
+    search::IndexCatalog,
 };
 use time::OffsetDateTime;
 
 use crate::{
     config::Config,
-    core::transaction::snapshot::{Piece, SnapshotPart},
+    core::transaction::snapshot::{SnapshotPart, SnapshotPiece},
     origin::CoreId,
-    os::ring_mesh::Alarm,
+    os::ring_mesh::CoreWaker,
     replication::primary::{
-        self, Told, Written,
-        probe::{Modules, ReplicaFeatures},
+        self, ReplEvent, WrittenRdb,
+        probe::{ModuleSet, ReplicaFeatures},
     },
-    shared::{Shared, replication::replicas::Copies},
+    shared::{SharedState, replication::replicas::SyncFormats},
 };
 
 /// How often the thread checks whether a snapshot that it waits for was cancelled.
-const LOOK: Duration = Duration::from_millis(200);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Bytes between syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 32 << 20;
 /// The disk space that a snapshot leaves free: this many bytes or, on a small disk, this fraction
 /// of it.
 const SPACE_BYTES_MIN: u64 = 256 << 20;
-const SPACE_PART: u64 = 16;
+const SPACE_FRACTION: u64 = 16;
 /// Keys between progress updates.
-const TOLD_KEYS: u64 = 256;
+const PROGRESS_KEYS: u64 = 256;
 
 /// Receives the cores' parts.
-pub(crate) type Sink = Sender<(CoreId, SnapshotPart)>;
+pub(crate) type SnapshotSender = Sender<(CoreId, SnapshotPart)>;
 
 /// Starts the thread.
 ///
@@ -73,58 +73,58 @@ pub(crate) type Sink = Sender<(CoreId, SnapshotPart)>;
 /// The thread cannot be spawned.
 pub(crate) fn start(
     cores: u16,
-    shared: Arc<Shared>,
-    alarm: Alarm,
-    replicas: primary::Sink,
-) -> io::Result<Sink> {
-    let (sink, parts) = mpsc::channel();
-    let keeper = Keeper { cores: usize::from(cores), shared, alarm, parts, replicas };
-    thread::Builder::new().name("snapshot".to_owned()).spawn(move || keeper.run())?;
-    Ok(sink)
+    shared: Arc<SharedState>,
+    waker: CoreWaker,
+    replicas: primary::ReplSender,
+) -> io::Result<SnapshotSender> {
+    let (sender, parts) = mpsc::channel();
+    let writer = SnapshotWriter { cores: usize::from(cores), shared, waker, parts, replicas };
+    thread::Builder::new().name("snapshot".to_owned()).spawn(move || writer.run())?;
+    Ok(sender)
 }
 
-struct Keeper {
+struct SnapshotWriter {
     cores: usize,
-    shared: Arc<Shared>,
-    alarm: Alarm,
+    shared: Arc<SharedState>,
+    waker: CoreWaker,
     parts: Receiver<(CoreId, SnapshotPart)>,
     /// Receives the RDB files for full syncs.
-    replicas: primary::Sink,
+    replicas: primary::ReplSender,
 }
 
 /// The parts received from one core.
-struct Gathered {
+struct CoreParts {
     cut: SnapshotCut,
     index: File,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// All shards as they were at the cut.
-struct Cuts {
-    shards: VecDeque<Frozen>,
-    places: Vec<ShardCut>,
-    recalls: Vec<Recall>,
+struct FrozenShards {
+    shards: VecDeque<FrozenShard>,
+    positions: Vec<ShardCut>,
+    recalls: Vec<RecallSignal>,
     sizes: Vec<(DbId, u64, u64)>,
     taken: UnixMs,
     memory_bytes: u64,
-    catalog: Arc<Catalog>,
+    catalog: Arc<IndexCatalog>,
 }
 
-impl Cuts {
-    fn open(gathered: Vec<Gathered>) -> io::Result<Self> {
+impl FrozenShards {
+    fn open(gathered: Vec<CoreParts>) -> io::Result<Self> {
         let cuts = || gathered.iter().map(|one| &one.cut);
         let mut all = Self {
             shards: VecDeque::new(),
-            places: cuts().map(|cut| cut.cut).collect(),
+            positions: cuts().map(|cut| cut.cut).collect(),
             recalls: cuts().map(SnapshotCut::recall).collect(),
             sizes: sizes(cuts()),
-            taken: cuts().map(|cut| cut.taken).max().unwrap_or_default(),
+            taken: cuts().map(|cut| cut.taken_at).max().unwrap_or_default(),
             memory_bytes: cuts().map(|cut| cut.memory_bytes).sum(),
             catalog: cuts().next().map(|cut| Arc::clone(&cut.catalog)).unwrap_or_default(),
         };
-        for Gathered { cut, index, .. } in gathered {
-            let image = Checkpoint::of_file(&index, cut.cut.pool_id)?;
-            let frozen = image.and_then(|image| Frozen::open(cut, &image));
+        for CoreParts { cut, index, .. } in gathered {
+            let image = MappedCheckpoint::from_file(&index, cut.cut.pool_id)?;
+            let frozen = image.and_then(|image| FrozenShard::open(cut, &image));
             let frozen =
                 frozen.ok_or_else(|| io::Error::other("the index of a shard is damaged"))?;
             all.shards.push_back(frozen);
@@ -133,13 +133,13 @@ impl Cuts {
     }
 
     /// Whether any hash field has an expiry time.
-    fn have_field_times(&self) -> bool {
-        self.shards.iter().any(Frozen::has_field_times)
+    fn has_field_expiry(&self) -> bool {
+        self.shards.iter().any(FrozenShard::has_field_expiries)
     }
 
     /// The features that a replica needs to load all keys.
     fn needs(&self) -> ReplicaFeatures {
-        let modules = self.shards.iter().flat_map(Frozen::module_types).map(Modules::from);
+        let modules = self.shards.iter().flat_map(FrozenShard::module_types).map(ModuleSet::from);
         let used = self.sizes.iter().filter(|(_, keys, _)| *keys > 0);
         let databases = used.map(|(db, ..)| u64::from(db.0) + 1).max().unwrap_or(0);
         ReplicaFeatures { modules: modules.collect(), databases }
@@ -148,8 +148,8 @@ impl Cuts {
 
 /// The contents of an RDB file.
 #[derive(Clone, Copy, Debug)]
-struct Content {
-    format: Format,
+struct RdbContent {
+    format: RdbFormat,
     has_functions: bool,
     has_keys: bool,
     /// It only has the keys of some slots.
@@ -158,25 +158,25 @@ struct Content {
     is_last: bool,
 }
 
-impl Keeper {
+impl SnapshotWriter {
     /// Writes one snapshot after another until the cores are gone.
     fn run(self) {
-        make_way_for_cores();
+        lower_thread_priority();
         let (_, config) = self.shared.config();
         // Left by a process that was killed.
         remove_unfinished(&config);
         loop {
             let snapshots = &self.shared.snapshots;
-            let first = match self.parts.recv_timeout(LOOK) {
-                Ok(first) if snapshots.under_way() == Some(first.1.number) => first,
+            let first = match self.parts.recv_timeout(CANCEL_POLL_INTERVAL) {
+                Ok(first) if snapshots.in_progress() == Some(first.1.number) => first,
                 Err(RecvTimeoutError::Disconnected) => return,
                 _ => {
                     if let Some(number) =
-                        snapshots.under_way().filter(|number| snapshots.is_given_up(*number))
+                        snapshots.in_progress().filter(|number| snapshots.is_aborted(*number))
                     {
                         tracing::warn!("Background saving error: not all shards answered");
-                        if self.shared.replicas.is_copy(number) {
-                            self.hand_over(number, None);
+                        if self.shared.replicas.is_full_sync_snapshot(number) {
+                            self.send_to_replication(number, None);
                         } else {
                             snapshots.end(false, unix_ms());
                         }
@@ -186,22 +186,22 @@ impl Keeper {
             };
             let number = first.1.number;
             let (_, config) = self.shared.config();
-            let began = SystemTime::now();
-            if self.shared.replicas.is_copy(number) {
-                let copied = self
+            let started = SystemTime::now();
+            if self.shared.replicas.is_full_sync_snapshot(number) {
+                let written = self
                     .gather(first, &config)
-                    .and_then(|gathered| self.copy(number, gathered, &config));
-                if let Err(error) = &copied {
-                    self.shared.snapshots.give_up(number);
+                    .and_then(|gathered| self.write_for_replicas(number, gathered, &config));
+                if let Err(error) = &written {
+                    self.shared.snapshots.abort(number);
                     tracing::warn!("The snapshot for replicas failed: {error}");
                 }
-                self.hand_over(number, copied.ok());
+                self.send_to_replication(number, written.ok());
                 continue;
             }
             let saved = self
                 .gather(first, &config)
                 .and_then(|gathered| self.write(number, gathered, &config));
-            let took_s = began.elapsed().unwrap_or_default().as_secs_f64();
+            let took_s = started.elapsed().unwrap_or_default().as_secs_f64();
             match &saved {
                 Ok((keys, bytes)) => {
                     self.shared.snapshots.bytes.store(*bytes, Ordering::Relaxed);
@@ -209,107 +209,116 @@ impl Keeper {
                 }
                 Err(error) => {
                     // Notifies cores that are still producing their parts.
-                    self.shared.snapshots.give_up(number);
+                    self.shared.snapshots.abort(number);
                     tracing::warn!(
                         "Background saving error: {error}. The snapshot before it stays."
                     );
                 }
             }
             self.shared.snapshots.end(saved.is_ok(), unix_ms());
-            self.alarm.ring();
+            self.waker.wake_all();
         }
     }
 
     /// Writes the RDB files that replicas need, each into an unnamed file.
-    fn copy(
+    fn write_for_replicas(
         &self,
         number: u64,
-        gathered: Vec<Gathered>,
+        gathered: Vec<CoreParts>,
         config: &Config,
-    ) -> io::Result<Vec<Written>> {
-        let (mut cuts, wanted) = (Cuts::open(gathered)?, self.shared.replicas.wanted());
-        cuts.shards.iter_mut().for_each(Frozen::keep_expired);
-        let with_keys = wanted & Copies::WITH_KEYS;
+    ) -> io::Result<Vec<WrittenRdb>> {
+        let (mut cuts, wanted) =
+            (FrozenShards::open(gathered)?, self.shared.replicas.sync_formats());
+        cuts.shards.iter_mut().for_each(FrozenShard::include_expired);
+        let with_keys = wanted & SyncFormats::WITH_KEYS;
         let needs = if with_keys.is_empty() { ReplicaFeatures::default() } else { cuts.needs() };
-        let mut kinds: Vec<(Copies, Format)> = Vec::new();
-        if !with_keys.is_empty() && !cuts.have_field_times() {
-            kinds.push((Copies::WITH_KEYS, Format::Plain));
+        let mut formats: Vec<(SyncFormats, RdbFormat)> = Vec::new();
+        if !with_keys.is_empty() && !cuts.has_field_expiry() {
+            formats.push((SyncFormats::WITH_KEYS, RdbFormat::Plain));
         } else {
             // There is no file for replicas that may not support expiring fields.
-            kinds.extend([(Copies::REDIS, Format::Redis), (Copies::VALKEY, Format::Valkey)]);
+            formats.extend([
+                (SyncFormats::REDIS, RdbFormat::Redis),
+                (SyncFormats::VALKEY, RdbFormat::Valkey),
+            ]);
         }
-        kinds.push((Copies::SLOTS, Format::Valkey));
-        kinds.extend([(Copies::FUNCTIONS, Format::Plain), (Copies::NOTHING, Format::Plain)]);
-        kinds.retain(|(good_as, _)| wanted.intersects(*good_as));
-        let mut copies = Vec::new();
-        for (nth, (good_as, format)) in (1..).zip(&kinds) {
-            let is_of_slots = *good_as == Copies::SLOTS;
-            let has_keys = is_of_slots || good_as.intersects(Copies::WITH_KEYS);
-            let content = Content {
+        formats.push((SyncFormats::SLOTS, RdbFormat::Valkey));
+        formats.extend([
+            (SyncFormats::FUNCTIONS, RdbFormat::Plain),
+            (SyncFormats::NOTHING, RdbFormat::Plain),
+        ]);
+        formats.retain(|(serves, _)| wanted.intersects(*serves));
+        let mut files = Vec::new();
+        for (nth, (serves, format)) in (1..).zip(&formats) {
+            let is_of_slots = *serves == SyncFormats::SLOTS;
+            let has_keys = is_of_slots || serves.intersects(SyncFormats::WITH_KEYS);
+            let content = RdbContent {
                 format: *format,
-                has_functions: !is_of_slots && *good_as != Copies::NOTHING,
+                has_functions: !is_of_slots && *serves != SyncFormats::NOTHING,
                 has_keys,
                 is_of_slots,
-                is_last: nth == kinds.len(),
+                is_last: nth == formats.len(),
             };
             let file = tempfile::tempfile_in(&config.snapshot_dir)?;
             let (_, len) =
                 self.write_file(number, &mut cuts, content, config, file.try_clone()?, false)?;
-            copies.push(Written { good_as: *good_as, file, len, needs });
+            files.push(WrittenRdb { formats: *serves, file, len, needs });
         }
-        Ok(copies)
+        Ok(files)
     }
 
     /// Reports that the RDB files for replicas are written, or failed.
-    fn hand_over(&self, number: u64, copies: Option<Vec<Written>>) {
-        self.shared.snapshots.end_copy();
+    fn send_to_replication(&self, number: u64, files: Option<Vec<WrittenRdb>>) {
+        self.shared.snapshots.end_for_full_sync();
         // The thread only exits with the process.
-        let _ = self.replicas.send(Told::Copied(number, copies));
-        self.alarm.ring();
+        let _ = self.replicas.send(ReplEvent::SnapshotWritten(number, files));
+        self.waker.wake_all();
     }
 
     /// Collects the parts of all cores, in core order.
-    fn gather(&self, first: (CoreId, SnapshotPart), config: &Config) -> io::Result<Vec<Gathered>> {
+    fn gather(&self, first: (CoreId, SnapshotPart), config: &Config) -> io::Result<Vec<CoreParts>> {
         let replicas = &self.shared.replicas;
         let is_refusing = replicas.is_refusing.load(Ordering::Relaxed);
-        if !(is_refusing && replicas.is_copy(first.1.number)) {
+        if !(is_refusing && replicas.is_full_sync_snapshot(first.1.number)) {
             tracing::info!("Background saving started");
         }
-        let folder = Path::new(&config.snapshot_dir);
-        fs::create_dir_all(folder)
-            .map_err(|error| named(&error, "create the directory", folder))?;
+        let directory = Path::new(&config.snapshot_dir);
+        fs::create_dir_all(directory)
+            .map_err(|error| with_path(&error, "create the directory", directory))?;
         let number = first.1.number;
-        let mut all: Vec<Option<Gathered>> = (0..self.cores).map(|_| None).collect();
+        let mut all: Vec<Option<CoreParts>> = (0..self.cores).map(|_| None).collect();
         let mut next = Some(first);
-        while !all.iter().all(|one| one.as_ref().is_some_and(|one| one.is_whole)) {
-            if self.shared.snapshots.is_given_up(number) {
+        while !all.iter().all(|one| one.as_ref().is_some_and(|one| one.is_complete)) {
+            if self.shared.snapshots.is_aborted(number) {
                 return Err(io::Error::other("it was given up"));
             }
-            let (core, part) = match next.take().map_or_else(|| self.parts.recv_timeout(LOOK), Ok) {
-                Ok(told) => told,
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => {
-                    return Err(io::Error::other("the node ends"));
-                }
-            };
+            let (core, part) =
+                match next.take().map_or_else(|| self.parts.recv_timeout(CANCEL_POLL_INTERVAL), Ok)
+                {
+                    Ok(received) => received,
+                    Err(RecvTimeoutError::Timeout) => continue,
+                    Err(RecvTimeoutError::Disconnected) => {
+                        return Err(io::Error::other("the node ends"));
+                    }
+                };
             if part.number != number {
                 continue;
             }
-            let place = &mut all[core.index()];
-            match (part.piece, place.as_mut()) {
-                (Piece::Cut(cut), _) => {
-                    let index = tempfile::tempfile_in(folder)
-                        .map_err(|error| named(&error, "make a file in", folder))?;
-                    *place = Some(Gathered { cut: *cut, index, is_whole: false });
+            let slot = &mut all[core.index()];
+            match (part.piece, slot.as_mut()) {
+                (SnapshotPiece::Cut(cut), _) => {
+                    let index = tempfile::tempfile_in(directory)
+                        .map_err(|error| with_path(&error, "make a file in", directory))?;
+                    *slot = Some(CoreParts { cut: *cut, index, is_complete: false });
                 }
-                (Piece::Index(bytes, is_last), Some(gathered)) => {
+                (SnapshotPiece::Index(bytes, is_last), Some(gathered)) => {
                     gathered
                         .index
                         .write_all(&bytes)
-                        .map_err(|error| named(&error, "write in", folder))?;
-                    gathered.is_whole = is_last;
+                        .map_err(|error| with_path(&error, "write in", directory))?;
+                    gathered.is_complete = is_last;
                 }
-                (Piece::Index(..), None) => unreachable!("a core sends its cut first"),
+                (SnapshotPiece::Index(..), None) => unreachable!("a core sends its cut first"),
             }
         }
         Ok(all.into_iter().flatten().collect())
@@ -319,36 +328,37 @@ impl Keeper {
     fn write(
         &self,
         number: u64,
-        gathered: Vec<Gathered>,
+        gathered: Vec<CoreParts>,
         config: &Config,
     ) -> io::Result<(u64, u64)> {
-        let (place, unfinished) =
-            (Path::new(&config.snapshot_dir).join(&config.dbfilename), unfinished(config));
-        let written = File::create(&unfinished).and_then(|file| {
-            let mut cuts = Cuts::open(gathered)?;
-            let format = if cuts.have_field_times() { Format::Redis } else { Format::Plain };
+        let (final_path, temp) =
+            (Path::new(&config.snapshot_dir).join(&config.dbfilename), temp_path(config));
+        let written = File::create(&temp).and_then(|file| {
+            let mut cuts = FrozenShards::open(gathered)?;
+            let format = if cuts.has_field_expiry() { RdbFormat::Redis } else { RdbFormat::Plain };
             let (has_functions, has_keys, is_of_slots) = (true, true, false);
-            let content = Content { format, has_functions, has_keys, is_of_slots, is_last: true };
+            let content =
+                RdbContent { format, has_functions, has_keys, is_of_slots, is_last: true };
             self.write_file(number, &mut cuts, content, config, file, true)
         });
         let done = written.and_then(|done| {
-            put_in_place(&unfinished, &place, config.snapshot_keep).map(|()| done)
+            rename_and_rotate(&temp, &final_path, config.snapshot_keep).map(|()| done)
         });
         if done.is_err() {
             // It is useless, and the disk may be full.
-            let _ = fs::remove_file(&unfinished);
+            let _ = fs::remove_file(&temp);
         }
-        done.map_err(|error| named(&error, "write", &place))
+        done.map_err(|error| with_path(&error, "write", &final_path))
     }
 
     fn write_file(
         &self,
         number: u64,
-        cuts: &mut Cuts,
-        content: Content,
+        cuts: &mut FrozenShards,
+        content: RdbContent,
         config: &Config,
         file: File,
-        is_kept: bool,
+        is_durable: bool,
     ) -> io::Result<(u64, u64)> {
         let snapshots = &self.shared.snapshots;
         let sizes = if content.has_keys { &cuts.sizes[..] } else { &[] };
@@ -358,29 +368,30 @@ impl Keeper {
         let functions: Vec<&[u8]> = functions.map(|library| &library.source[..]).collect();
         let has_definitions = content.has_functions && !cuts.catalog.commands().is_empty();
         let definitions = if has_definitions { cuts.catalog.dump() } else { Vec::new() };
-        let facts = Facts {
+        let facts = RdbHeader {
             format: content.format,
             redis_version: crate::REDIS_VERSION,
             eagle_version: crate::VERSION,
-            taken: cuts.taken,
+            created_at: cuts.taken,
             memory_bytes: cuts.memory_bytes,
             functions: &functions,
             definitions: &definitions,
             sizes,
             compresses: config.rdbcompression,
-            sums: config.rdbchecksum,
+            has_checksum: config.rdbchecksum,
         };
         let recalls = cuts.recalls.clone();
-        let target = Target { file, is_kept, unsynced: 0, recalls, number, shared: &self.shared };
-        let mut file = FileWriter::begin(target, &facts);
+        let target =
+            SnapshotOutput { file, is_durable, unsynced: 0, recalls, number, shared: &self.shared };
+        let mut file = RdbWriter::begin(target, &facts);
         let mut keys = 0;
         for _ in 0..if content.has_keys { cuts.shards.len() } else { 0 } {
             let Some(mut frozen) = cuts.shards.pop_front() else { break };
-            let left_out = self.shared.replicas.left_out().filter(|_| content.is_of_slots);
-            frozen.leave_out(left_out);
+            let left_out = self.shared.replicas.excluded_slots().filter(|_| content.is_of_slots);
+            frozen.exclude_slots(left_out);
             frozen.write(&mut file, || {
                 keys += 1;
-                if keys % TOLD_KEYS == 0 {
+                if keys % PROGRESS_KEYS == 0 {
                     snapshots.keys_done.store(keys, Ordering::Relaxed);
                 }
             })?;
@@ -390,8 +401,8 @@ impl Keeper {
             }
         }
         let (keys, before) = (file.keys(), file.len());
-        let target = file.finish(&cuts.places)?;
-        if is_kept {
+        let target = file.finish(&cuts.positions)?;
+        if is_durable {
             target.file.sync_all()?;
         }
         Ok((keys, target.file.metadata()?.len().max(before)))
@@ -399,49 +410,50 @@ impl Keeper {
 }
 
 /// A writer for the snapshot file that fails once the snapshot is cancelled.
-struct Target<'s> {
+struct SnapshotOutput<'s> {
     file: File,
     /// The file must be durable.
-    is_kept: bool,
+    is_durable: bool,
     unsynced: u64,
-    recalls: Vec<Recall>,
+    recalls: Vec<RecallSignal>,
     number: u64,
-    shared: &'s Shared,
+    shared: &'s SharedState,
 }
 
-impl Target<'_> {
+impl SnapshotOutput<'_> {
     /// Fails while some space is still free, because the pools may be on the same disk and need to
     /// grow.
-    fn look_for_space(&self) -> io::Result<()> {
-        let mut about = MaybeUninit::<libc::statvfs>::zeroed();
+    fn check_free_space(&self) -> io::Result<()> {
+        let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
         // SAFETY: the descriptor is open, and the memory has the type that the call fills. Zeros
         // are valid.
-        let (code, about) = unsafe {
-            (libc::fstatvfs(self.file.as_raw_fd(), about.as_mut_ptr()), about.assume_init())
+        let (code, stats) = unsafe {
+            (libc::fstatvfs(self.file.as_raw_fd(), stats.as_mut_ptr()), stats.assume_init())
         };
-        let (free, all) = (about.f_bavail * about.f_frsize, about.f_blocks * about.f_frsize);
-        if code == 0 && free < SPACE_BYTES_MIN.min(all / SPACE_PART) {
-            let why = format!("No space left on device: {} KiB are left for the pools", free >> 10);
-            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        let (free, all) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
+        if code == 0 && free < SPACE_BYTES_MIN.min(all / SPACE_FRACTION) {
+            let message =
+                format!("No space left on device: {} KiB are left for the pools", free >> 10);
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
         Ok(())
     }
 }
 
-impl Write for Target<'_> {
+impl Write for SnapshotOutput<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.look_for_space()?;
-        if self.recalls.iter().any(Recall::is_recalled) {
+        self.check_free_space()?;
+        if self.recalls.iter().any(RecallSignal::is_recalled) {
             return Err(io::Error::other(
                 "a shard runs out of room, and the snapshot keeps old records from being freed",
             ));
         }
-        if self.shared.snapshots.is_given_up(self.number) {
+        if self.shared.snapshots.is_aborted(self.number) {
             return Err(io::Error::other("it was given up"));
         }
         let written = self.file.write(bytes)?;
         self.unsynced += written as u64;
-        if self.is_kept && self.unsynced >= SYNC_BYTES {
+        if self.is_durable && self.unsynced >= SYNC_BYTES {
             self.unsynced = 0;
             self.file.sync_data()?;
         }
@@ -454,13 +466,13 @@ impl Write for Target<'_> {
 }
 
 /// The temporary path of a snapshot.
-fn unfinished(config: &Config) -> PathBuf {
+fn temp_path(config: &Config) -> PathBuf {
     Path::new(&config.snapshot_dir).join(format!("{}.new", config.dbfilename))
 }
 
 /// Removes an unfinished snapshot, if there is one.
 pub(crate) fn remove_unfinished(config: &Config) {
-    let _ = fs::remove_file(unfinished(config));
+    let _ = fs::remove_file(temp_path(config));
 }
 
 /// The key counts of each database, summed over all shards.
@@ -478,44 +490,46 @@ fn sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, u64
 
 /// Renames a complete file into place. The previous one gets a dated name, and the oldest are
 /// deleted.
-fn put_in_place(unfinished: &Path, place: &Path, keep: u32) -> io::Result<()> {
-    let folder =
-        place.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+fn rename_and_rotate(temp: &Path, final_path: &Path, keep: u32) -> io::Result<()> {
+    let directory = final_path
+        .parent()
+        .filter(|directory| !directory.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     if keep > 1
-        && let Ok(taken) = fs::metadata(place).and_then(|before| before.modified())
+        && let Ok(taken) = fs::metadata(final_path).and_then(|before| before.modified())
     {
-        let older = older_name(place, taken);
-        match fs::hard_link(place, &older) {
+        let older = older_name(final_path, taken);
+        match fs::hard_link(final_path, &older) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
     }
-    fs::rename(unfinished, place)?;
-    File::open(folder)?.sync_all()?;
-    let mut older = older_ones(folder, place)?;
+    fs::rename(temp, final_path)?;
+    File::open(directory)?.sync_all()?;
+    let mut older = older_snapshots(directory, final_path)?;
     let surplus = older.len().saturating_sub(keep as usize - 1);
     older.drain(..surplus).try_for_each(fs::remove_file)
 }
 
 /// The name of an older snapshot.
-fn older_name(place: &Path, taken: SystemTime) -> PathBuf {
-    let (stem, extension) = parts_of_name(place);
-    place.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
+fn older_name(final_path: &Path, taken: SystemTime) -> PathBuf {
+    let (stem, extension) = parts_of_name(final_path);
+    final_path.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
 }
 
-fn parts_of_name(place: &Path) -> (String, String) {
-    let stem = place.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+fn parts_of_name(final_path: &Path) -> (String, String) {
+    let stem = final_path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     (
         stem,
-        place
+        final_path
             .extension()
             .map_or_else(String::new, |extension| format!(".{}", extension.to_string_lossy())),
     )
 }
 
 /// All older snapshots, oldest first. Other files are not included.
-fn older_ones(folder: &Path, place: &Path) -> io::Result<Vec<PathBuf>> {
-    let (stem, extension) = parts_of_name(place);
+fn older_snapshots(directory: &Path, final_path: &Path) -> io::Result<Vec<PathBuf>> {
+    let (stem, extension) = parts_of_name(final_path);
     let is_older = |name: &str| {
         let time =
             name.strip_prefix(&format!("{stem}-")).and_then(|rest| rest.strip_suffix(&extension));
@@ -530,7 +544,7 @@ fn older_ones(folder: &Path, place: &Path) -> io::Result<Vec<PathBuf>> {
         })
     };
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| is_older(&name.to_string_lossy())) {
             found.push(path);
@@ -552,7 +566,7 @@ fn time_text(time: SystemTime) -> String {
     )
 }
 
-fn named(error: &io::Error, doing: &str, path: &Path) -> io::Error {
+fn with_path(error: &io::Error, doing: &str, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {doing} {}: {error}", path.display()))
 }
 
@@ -562,7 +576,7 @@ fn unix_ms() -> u64 {
 }
 
 /// Lowers this thread's priority, so that the cores run first if there are fewer CPUs than threads.
-pub(crate) fn make_way_for_cores() {
+pub(crate) fn lower_thread_priority() {
     // SAFETY: only integers are passed. On Linux this only affects the calling thread.
     let refused = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 5) } != 0;
     if refused {
@@ -578,17 +592,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_snapshots_are_kept_as_asked_for() {
+    fn the_configured_number_of_snapshots_is_retained() {
         // The newest has the plain name, the oldest ones are deleted, and other files stay.
-        let folder = tempfile::tempdir().unwrap();
-        let (place, new) = (folder.path().join("dump.rdb"), folder.path().join("dump.rdb.new"));
+        let directory = tempfile::tempdir().unwrap();
+        let (final_path, new) =
+            (directory.path().join("dump.rdb"), directory.path().join("dump.rdb.new"));
         let others = ["dump-old.rdb", "dump-20260131T235959Z.txt", "other-20260131T235959Z.rdb"];
-        others.iter().for_each(|name| fs::write(folder.path().join(name), "").unwrap());
+        others.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
         for (number, keep) in [(1_u64, 3), (2, 3), (3, 3), (4, 3), (5, 1)] {
             fs::write(&new, number.to_string()).unwrap();
-            put_in_place(&new, &place, keep).unwrap();
-            assert_eq!(fs::read_to_string(&place).unwrap(), number.to_string());
-            let older: Vec<String> = older_ones(folder.path(), &place)
+            rename_and_rotate(&new, &final_path, keep).unwrap();
+            assert_eq!(fs::read_to_string(&final_path).unwrap(), number.to_string());
+            let older: Vec<String> = older_snapshots(directory.path(), &final_path)
                 .unwrap()
                 .iter()
                 .map(|path| fs::read_to_string(path).unwrap())
@@ -597,8 +612,8 @@ mod tests {
                 .map(|number| number.to_string());
             assert_eq!(older, if keep == 1 { Vec::new() } else { expected.collect::<Vec<_>>() });
             let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + number);
-            File::open(&place).unwrap().set_modified(taken).unwrap();
+            File::open(&final_path).unwrap().set_modified(taken).unwrap();
         }
-        assert!(others.iter().all(|name| folder.path().join(name).exists()));
+        assert!(others.iter().all(|name| directory.path().join(name).exists()));
     }
 }

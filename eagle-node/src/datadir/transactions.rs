@@ -13,9 +13,9 @@ use eagle_shard::{
 #[derive(Debug, Default)]
 pub(crate) struct FoundTransactions {
     /// Transactions of lower epochs are stable.
-    noted: u64,
+    stable_epoch: u64,
     /// Indexed by shard.
-    marks: Vec<Vec<TransactionMark>>,
+    markers: Vec<Vec<TransactionMark>>,
 }
 
 impl FoundTransactions {
@@ -23,29 +23,31 @@ impl FoundTransactions {
     ///
     /// # Errors
     /// One cannot be opened.
-    pub(crate) fn survey(pools: &[PathBuf]) -> Result<Self, PoolError> {
+    pub(crate) fn scan(pools: &[PathBuf]) -> Result<Self, PoolError> {
         let mut found = Self::default();
         for path in pools {
-            let pool = PoolFile::open_to_read(path)?;
+            let pool = PoolFile::open_read_only(path)?;
             let superblock = *pool.superblock();
-            found.marks.resize_with(found.marks.len().max(superblock.shards.into()), Vec::new);
+            found.markers.resize_with(found.markers.len().max(superblock.shards.into()), Vec::new);
             let shard = Shard::with_pool(&ShardConfig::default(), pool, None, true)?;
-            found.noted = found.noted.max(shard.noted_stable());
-            found.marks[usize::from(superblock.shard)] = shard.transaction_marks();
+            found.stable_epoch = found.stable_epoch.max(shard.stable_epoch());
+            found.markers[usize::from(superblock.shard)] = shard.transaction_markers();
         }
-        if pools.len() < found.marks.len() {
+        if pools.len() < found.markers.len() {
             // Nothing is known about the missing pools.
-            found.noted = u64::MAX;
+            found.stable_epoch = u64::MAX;
         }
         Ok(found)
     }
 
     /// Resolves the transactions of the shard with this number, which was just opened.
-    pub(crate) fn decide(&mut self, number: u16, shard: &mut Shard) {
+    pub(crate) fn resolve(&mut self, number: u16, shard: &mut Shard) {
         let number = usize::from(number);
-        self.marks.resize_with(self.marks.len().max(number + 1), Vec::new);
+        self.markers.resize_with(self.markers.len().max(number + 1), Vec::new);
         // With a checkpoint it finds fewer.
-        self.marks[number] = shard.transaction_marks();
-        shard.decide(&recovery::decide(self.noted, &self.marks)[number]);
+        self.markers[number] = shard.transaction_markers();
+        shard.apply_verdict(
+            &recovery::decide_transactions(self.stable_epoch, &self.markers)[number],
+        );
     }
 }

@@ -17,66 +17,67 @@ use std::{
 
 use super::{
     aof,
-    rdb::{self, LoadOptions, Loaded},
+    rdb::{self, LoadOptions, LoadSummary},
 };
 use crate::{
-    client::{Doors, sharded_loader::Feed},
+    client::{LoopbackListeners, sharded_loader::ShardedLoader},
     config::Config,
-    shared::Shared,
+    shared::SharedState,
 };
 
-const MARK: &str = "eagle.importing";
+const MARKER_FILE: &str = "eagle.importing";
 
 /// The source of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Source {
+enum ImportSource {
     Snapshot(PathBuf),
     /// The files of an AOF, and the path that identifies it.
-    Log(Vec<PathBuf>, PathBuf),
+    Aof(Vec<PathBuf>, PathBuf),
     /// The source of an interrupted import no longer exists.
-    Gone(PathBuf),
+    Missing(PathBuf),
 }
 
 /// A pending import.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    source: Source,
+pub(crate) struct ImportPlan {
+    source: ImportSource,
     /// The pools hold part of an earlier attempt.
-    goes_again: bool,
+    is_retry: bool,
     /// The node has pools, so a crash may leave partial data.
-    keeps: bool,
+    has_persistence: bool,
     bytes: u64,
 }
 
 /// The contents of the marker in a directory, if it exists.
-pub(super) fn mark_in(dir: &Path) -> Option<String> {
-    fs::read_to_string(dir.join(MARK)).ok()
+pub(super) fn read_marker(dir: &Path) -> Option<String> {
+    fs::read_to_string(dir.join(MARKER_FILE)).ok()
 }
 
-/// Durably marks the pools as incomplete until [`unmark`].
-pub(crate) fn mark(dir: &Path, text: &str) -> Result<(), String> {
-    let path = dir.join(MARK);
+/// Durably marks the pools as incomplete until [`remove_marker`].
+pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), String> {
+    let path = dir.join(MARKER_FILE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
     written
-        .and_then(|()| sync(dir))
+        .and_then(|()| sync_directory(dir))
         .map_err(|error| format!("'{}' cannot be written: {error}", path.display()))
 }
 
 /// Removes the marker, once the pools durably hold all data.
-pub(crate) fn unmark(dir: &Path) -> Result<(), String> {
-    let removed = match fs::remove_file(dir.join(MARK)) {
+pub(crate) fn remove_marker(dir: &Path) -> Result<(), String> {
+    let removed = match fs::remove_file(dir.join(MARKER_FILE)) {
         // An earlier attempt may have removed it without syncing the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     };
-    let failed = |error| format!("'{}' cannot be removed: {error}", dir.join(MARK).display());
-    removed.and_then(|()| sync(dir)).map_err(failed)
+    let failed =
+        |error| format!("'{}' cannot be removed: {error}", dir.join(MARKER_FILE).display());
+    removed.and_then(|()| sync_directory(dir)).map_err(failed)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_directory(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -86,36 +87,36 @@ pub(crate) fn unix_ms() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-impl Source {
+impl ImportSource {
     /// Classifies a path: a snapshot, an AOF manifest or a single AOF file.
-    fn at(path: PathBuf) -> Result<Self, String> {
+    fn from_path(path: PathBuf) -> Result<Self, String> {
         if !path.exists() {
-            return Ok(Self::Gone(path));
+            return Ok(Self::Missing(path));
         }
         if path.extension().is_some_and(|extension| extension == "manifest") {
-            return Ok(Self::Log(aof::files_of(&path)?, path));
+            return Ok(Self::Aof(aof::manifest_files(&path)?, path));
         }
         let is_log = path.extension().is_some_and(|extension| extension == "aof");
-        Ok(if is_log { Self::Log(vec![path.clone()], path) } else { Self::Snapshot(path) })
+        Ok(if is_log { Self::Aof(vec![path.clone()], path) } else { Self::Snapshot(path) })
     }
 
     fn path(&self) -> &Path {
         match self {
-            Self::Snapshot(path) | Self::Log(_, path) | Self::Gone(path) => path,
+            Self::Snapshot(path) | Self::Aof(_, path) | Self::Missing(path) => path,
         }
     }
 
     fn bytes(&self) -> u64 {
-        let len = |path: &PathBuf| fs::metadata(path).map_or(0, |found| found.len());
+        let len = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
         match self {
             Self::Snapshot(path) => len(path),
-            Self::Log(files, _) => files.iter().map(len).sum(),
-            Self::Gone(_) => 0,
+            Self::Aof(files, _) => files.iter().map(len).sum(),
+            Self::Missing(_) => 0,
         }
     }
 }
 
-impl Plan {
+impl ImportPlan {
     /// Determines what to import. `has_data` means that pools exist already.
     ///
     /// # Errors
@@ -123,20 +124,27 @@ impl Plan {
     pub(crate) fn find(
         config: &Config,
         has_data: bool,
-        keeps: bool,
+        has_persistence: bool,
     ) -> Result<Option<Self>, String> {
         let dir = Path::new(&config.dir);
-        let plan = |source: Source, goes_again| {
+        let plan = |source: ImportSource, is_retry| {
             let bytes = source.bytes();
-            Some(Self { source, goes_again, keeps, bytes })
+            Some(Self { source, is_retry, has_persistence, bytes })
         };
-        if keeps && let Some(text) = mark_in(dir) {
-            let is_copy = text.starts_with(super::MARK);
+        if has_persistence && let Some(text) = read_marker(dir) {
+            let is_full_sync = text.starts_with(super::FULL_SYNC_MARKER);
             let path = PathBuf::from(text);
-            return Ok(plan(if is_copy { Source::Gone(path) } else { Source::at(path)? }, true));
+            return Ok(plan(
+                if is_full_sync {
+                    ImportSource::Missing(path)
+                } else {
+                    ImportSource::from_path(path)?
+                },
+                true,
+            ));
         }
         let wanted = &config.import.snapshot;
-        if has_data || !config.replica.of.is_empty() {
+        if has_data || !config.replica.primary.is_empty() {
             if !wanted.is_empty() {
                 tracing::info!(
                     "'{wanted}' is not loaded: the directory has data already, or another server uses \
@@ -149,8 +157,8 @@ impl Plan {
             |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
         if !wanted.is_empty() {
             let path = absolute(Path::new(wanted));
-            return match Source::at(path)? {
-                Source::Gone(path) => {
+            return match ImportSource::from_path(path)? {
+                ImportSource::Missing(path) => {
                     Err(format!("'{}' is not there: 'load-snapshot' names it", path.display()))
                 }
                 source => Ok(plan(source, false)),
@@ -158,13 +166,13 @@ impl Plan {
         }
         // Without pools, the last snapshot is all that the server has. Like Redis, it loads that if
         // automatic saving is on.
-        let own = Path::new(&config.snapshot_dir).join(&config.dbfilename);
+        let own_snapshot = Path::new(&config.snapshot_dir).join(&config.dbfilename);
         let saves = !config.save.is_empty() || config.snapshot_interval_s > 0;
-        if !keeps && saves && own.is_file() {
-            return Ok(plan(Source::Snapshot(absolute(&own)), false));
+        if !has_persistence && saves && own_snapshot.is_file() {
+            return Ok(plan(ImportSource::Snapshot(absolute(&own_snapshot)), false));
         }
-        let (name, folder) = (&config.import.log_name, &config.import.log_folder);
-        let logs = [dir.join(folder).join(format!("{name}.manifest")), dir.join(name)];
+        let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
+        let logs = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
         let log = logs.into_iter().find(|path| path.is_file());
         let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
         let chosen = match (log, snapshot, config.appendonly) {
@@ -181,7 +189,7 @@ impl Plan {
             (Some(log), _, None | Some(true)) => Some(log),
             (_, snapshot, _) => snapshot,
         };
-        let source = chosen.map(|path| Source::at(absolute(&path))).transpose()?;
+        let source = chosen.map(|path| ImportSource::from_path(absolute(&path))).transpose()?;
         Ok(source.and_then(|source| plan(source, false)))
     }
 
@@ -189,14 +197,14 @@ impl Plan {
     ///
     /// # Errors
     /// The directory is not writable.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &self,
         config: &Config,
-        shared: &crate::shared::loading::Loading,
+        shared: &crate::shared::loading::LoadingProgress,
     ) -> Result<(), String> {
-        shared.begin_feed(self.bytes, unix_ms());
-        if self.keeps && !self.goes_again {
-            mark(Path::new(&config.dir), &self.source.path().display().to_string())?;
+        shared.begin_import(self.bytes, unix_ms());
+        if self.has_persistence && !self.is_retry {
+            write_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
         }
         Ok(())
     }
@@ -205,53 +213,58 @@ impl Plan {
     ///
     /// # Errors
     /// The message has the problem, its location and what to do.
-    pub(crate) fn run(&self, doors: &Doors, shared: &Shared) -> Result<(), String> {
+    pub(crate) fn run(
+        &self,
+        listeners: &LoopbackListeners,
+        shared: &SharedState,
+    ) -> Result<(), String> {
         let config = shared.config().1;
-        while !shared.loading.has_pools() {
-            if doors.are_shut() {
+        while !shared.loading.are_pools_loaded() {
+            if listeners.is_closed() {
                 return Err("the node ends".to_owned());
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        let begun_ms = unix_ms();
-        let mut feed = Feed::open(doors, config.import.skips_unknown)?;
-        if self.goes_again {
+        let started_ms = unix_ms();
+        let mut loader = ShardedLoader::open(listeners, config.import.skips_unknown)?;
+        if self.is_retry {
             tracing::warn!("An import was interrupted. It begins again");
-            feed.clear()?;
+            loader.clear()?;
         }
         let path = self.source.path().display();
-        let terms = LoadOptions {
+        let options = LoadOptions {
             skips_unknown: config.import.skips_unknown,
             is_trusted: !config.rdbchecksum,
-            expires_before: begun_ms,
+            expires_before: started_ms,
             loading: &shared.loading,
-            before: 0,
+            base_offset: 0,
         };
         let loaded = match &self.source {
-            Source::Gone(_) => {
+            ImportSource::Missing(_) => {
                 tracing::warn!(
                     "'{path}' was being imported and is gone. The server starts without data"
                 );
-                Loaded::default()
+                LoadSummary::default()
             }
-            Source::Snapshot(path) => {
+            ImportSource::Snapshot(path) => {
                 let file = File::open(path)
                     .map_err(|error| format!("'{}' cannot be read: {error}", path.display()))?;
-                rdb::load(&file, path, &mut feed, terms)?
+                rdb::load(&file, path, &mut loader, options)?
             }
-            Source::Log(files, _) => {
+            ImportSource::Aof(files, _) => {
                 let (commands, loaded) =
-                    aof::load(files, &mut feed, terms, config.import.takes_truncated)?;
+                    aof::load(files, &mut loader, options, config.import.allows_truncated)?;
                 tracing::info!("Loaded {commands} commands of the log '{path}'");
                 loaded
             }
         };
-        if self.keeps {
-            feed.keep()?;
-            unmark(Path::new(&config.dir))?;
+        if self.has_persistence {
+            loader.wait_until_durable()?;
+            remove_marker(Path::new(&config.dir))?;
         }
         let mut unknown = loaded.unknown;
-        feed.skipped()
+        loader
+            .skipped()
             .into_iter()
             .for_each(|(name, count)| *unknown.entry(name).or_insert(0) += count);
         for (name, count) in &unknown {
@@ -261,7 +274,7 @@ impl Plan {
         tracing::info!(
             "Imported '{path}': {keys} keys in its snapshot; {expired} had expired and are left out"
         );
-        shared.loading.end_feed(keys, unix_ms());
+        shared.loading.end_import(keys, unix_ms());
         Ok(())
     }
 }

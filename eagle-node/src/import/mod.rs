@@ -9,4 +9,4 @@ pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
 
 /// The prefix of the import marker's text during a full sync.
-pub(crate) const MARK: &str = "a copy of ";
+pub(crate) const FULL_SYNC_MARKER: &str = "a copy of ";

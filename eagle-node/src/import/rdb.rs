@@ -6,15 +6,15 @@ use eagle_shard::{
     IDLE_SECONDS_MAX,
     rdb::{
         AUX_SEARCH,
-        snapshot::{Damage, Item, Key, Snapshot, Used, Value},
+        snapshot::{AccessInfo, KeyContent, RdbError, RdbItem, RdbKey, RdbParser},
     },
-    search::Catalog,
+    search::IndexCatalog,
 };
 
-use super::rdb_reader::{self, Piece, Taker};
+use super::rdb_reader::{self, FileRange, RdbItemSink};
 use crate::{
-    client::sharded_loader::{Feed, Sorter},
-    shared::loading::Loading,
+    client::sharded_loader::{CoreBatcher, ShardedLoader},
+    shared::loading::LoadingProgress,
 };
 
 /// Options for loading a snapshot.
@@ -27,14 +27,14 @@ pub(crate) struct LoadOptions<'a> {
     /// Skip keys that have expired by this time, in Unix milliseconds.
     pub(crate) expires_before: u64,
     /// Receives progress reports.
-    pub(crate) loading: &'a Loading,
+    pub(crate) loading: &'a LoadingProgress,
     /// Bytes loaded before this snapshot.
-    pub(crate) before: u64,
+    pub(crate) base_offset: u64,
 }
 
 /// The totals of a loaded snapshot.
 #[derive(Debug, Default)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadSummary {
     pub(crate) keys: u64,
     pub(crate) expired: u64,
     /// Streams whose stored entry count was wrong.
@@ -48,15 +48,15 @@ pub(crate) struct Loaded {
 }
 
 /// A load error or a corrupt file, as a message.
-struct Failed(String);
+struct LoadError(String);
 
-impl From<Damage> for Failed {
-    fn from(damage: Damage) -> Self {
-        Self(damage.to_string())
+impl From<RdbError> for LoadError {
+    fn from(error: RdbError) -> Self {
+        Self(error.to_string())
     }
 }
 
-impl Loaded {
+impl LoadSummary {
     fn skip(&mut self, name: String) {
         *self.unknown.entry(name).or_insert(0) += 1;
     }
@@ -72,23 +72,33 @@ impl Loaded {
 pub(crate) fn load(
     file: &File,
     path: &Path,
-    feed: &mut Feed,
-    terms: LoadOptions<'_>,
-) -> Result<Loaded, String> {
-    load_items(file, feed, terms).map_err(|Failed(why)| format!("'{}': {why}", path.display()))
+    sharded_loader: &mut ShardedLoader,
+    options: LoadOptions<'_>,
+) -> Result<LoadSummary, String> {
+    load_items(file, sharded_loader, options)
+        .map_err(|LoadError(reason)| format!("'{}': {reason}", path.display()))
 }
 
-fn load_items(file: &File, feed: &mut Feed, terms: LoadOptions<'_>) -> Result<Loaded, Failed> {
-    let loader =
-        |_| Loader { sorter: feed.sorter(), terms, loaded: Loaded::default(), database: 0 };
-    let mut loaders: Vec<Loader<'_>> = (0..rdb_reader::readers(feed.cores())).map(loader).collect();
-    terms.loading.note_fed(terms.before);
-    let bytes = rdb_reader::read(file, terms.is_trusted, &mut loaders, &|bytes| {
-        terms.loading.add_fed(bytes);
+fn load_items(
+    file: &File,
+    sharded_loader: &mut ShardedLoader,
+    options: LoadOptions<'_>,
+) -> Result<LoadSummary, LoadError> {
+    let loader = |_| ItemLoader {
+        batcher: sharded_loader.batcher(),
+        options,
+        loaded: LoadSummary::default(),
+        database: 0,
+    };
+    let mut loaders: Vec<ItemLoader<'_>> =
+        (0..rdb_reader::reader_count(sharded_loader.cores())).map(loader).collect();
+    options.loading.set_imported_bytes(options.base_offset);
+    let bytes = rdb_reader::read(file, options.is_trusted, &mut loaders, &|bytes| {
+        options.loading.add_imported_bytes(bytes);
     })?;
-    let mut all = Loaded { bytes, ..Loaded::default() };
-    for Loader { mut sorter, loaded, .. } in loaders {
-        sorter.flush().map_err(Failed)?;
+    let mut all = LoadSummary { bytes, ..LoadSummary::default() };
+    for ItemLoader { mut batcher, loaded, .. } in loaders {
+        batcher.flush().map_err(LoadError)?;
         all.keys += loaded.keys;
         all.expired += loaded.expired;
         all.recounted += loaded.recounted;
@@ -107,94 +117,98 @@ fn load_items(file: &File, feed: &mut Feed, terms: LoadOptions<'_>) -> Result<Lo
     if all.empty > 0 {
         tracing::warn!("{} collections had no element and were left out", all.empty);
     }
-    if !all.unknown.is_empty() && !terms.skips_unknown {
+    if !all.unknown.is_empty() && !options.skips_unknown {
         let list = all.unknown_list();
-        return Err(Failed(format!(
+        return Err(LoadError(format!(
             "EagleDB has no type for {list}: 'skip-unknown yes' leaves that out"
         )));
     }
-    feed.settle().map_err(Failed)?;
+    sharded_loader.wait_for_replies().map_err(LoadError)?;
     Ok(all)
 }
 
 /// Loads the items that one thread reads.
-struct Loader<'a> {
-    sorter: Sorter<'a>,
-    terms: LoadOptions<'a>,
-    loaded: Loaded,
+struct ItemLoader<'a> {
+    batcher: CoreBatcher<'a>,
+    options: LoadOptions<'a>,
+    loaded: LoadSummary,
     database: u64,
 }
 
-impl Taker for Loader<'_> {
-    type Error = Failed;
+impl RdbItemSink for ItemLoader<'_> {
+    type Error = LoadError;
 
-    fn take(&mut self, item: Item, snapshot: &mut Snapshot<Piece<'_>>) -> Result<(), Failed> {
+    fn consume(
+        &mut self,
+        item: RdbItem,
+        snapshot: &mut RdbParser<FileRange<'_>>,
+    ) -> Result<(), LoadError> {
         // After an unknown type without `skip-unknown`, nothing more is loaded: the rest is only
         // counted.
-        let goes_on = self.terms.skips_unknown || self.loaded.unknown.is_empty();
+        let keeps_loading = self.options.skips_unknown || self.loaded.unknown.is_empty();
         match item {
-            Item::Fact { name, text } if name == AUX_SEARCH && goes_on => {
-                let commands = Catalog::stored_commands(&text).unwrap_or_default();
+            RdbItem::Aux { name, text } if name == AUX_SEARCH && keeps_loading => {
+                let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
                 commands.iter().try_for_each(|command| {
-                    let words: Vec<&[u8]> = command.as_args().iter().collect();
-                    self.sorter.request_anywhere(&words).map_err(Failed)
+                    let argv: Vec<&[u8]> = command.as_args().iter().collect();
+                    self.batcher.send_keyless(&argv).map_err(LoadError)
                 })
             }
-            Item::Fact { .. } | Item::End { .. } => Ok(()),
-            Item::Database(number) => {
+            RdbItem::Aux { .. } | RdbItem::End { .. } => Ok(()),
+            RdbItem::Database(number) => {
                 self.database = number;
                 Ok(())
             }
-            Item::Module(name) => {
+            RdbItem::Module(name) => {
                 self.loaded.skip(format!("module {name} (data of no key)"));
                 Ok(())
             }
-            Item::Library(code) if goes_on => {
-                let words = [&b"FUNCTION"[..], b"LOAD", b"REPLACE", &code];
-                self.sorter.request_anywhere(&words).map_err(Failed)
+            RdbItem::Library(code) if keeps_loading => {
+                let argv = [&b"FUNCTION"[..], b"LOAD", b"REPLACE", &code];
+                self.batcher.send_keyless(&argv).map_err(LoadError)
             }
-            Item::Library(_) => Ok(()),
-            Item::Key(key) => self.take_key(&key, goes_on, snapshot),
+            RdbItem::Library(_) => Ok(()),
+            RdbItem::Key(key) => self.load_key(&key, keeps_loading, snapshot),
         }
     }
 }
 
-impl Loader<'_> {
-    fn take_key(
+impl ItemLoader<'_> {
+    fn load_key(
         &mut self,
-        key: &Key,
-        goes_on: bool,
-        snapshot: &mut Snapshot<Piece<'_>>,
-    ) -> Result<(), Failed> {
-        let has_expired = key.expiry.is_some_and(|at| at.0 <= self.terms.expires_before);
+        key: &RdbKey,
+        keeps_loading: bool,
+        snapshot: &mut RdbParser<FileRange<'_>>,
+    ) -> Result<(), LoadError> {
+        let has_expired = key.expiry.is_some_and(|at| at.0 <= self.options.expires_before);
         let mut expiry = itoa::Buffer::new();
         let expiry = expiry.format(key.expiry.map_or(0, |at| at.0.max(1))).as_bytes();
-        let is_loaded = goes_on && !has_expired;
-        let (sorter, database) = (&mut self.sorter, self.database);
+        let is_loaded = keeps_loading && !has_expired;
+        let (batcher, database) = (&mut self.batcher, self.database);
         match &key.value {
-            Value::Foreign(what) => self.loaded.skip(what.clone()),
-            Value::Empty => self.loaded.empty += 1,
-            Value::Payload(payload) if is_loaded => {
+            KeyContent::Unsupported(type_name) => self.loaded.skip(type_name.clone()),
+            KeyContent::Empty => self.loaded.empty += 1,
+            KeyContent::Payload(payload) if is_loaded => {
                 let mut number = itoa::Buffer::new();
-                let (option, number): (&[u8], _) = match key.used {
-                    Some(Used::Idle(seconds)) => {
+                let (option, number): (&[u8], _) = match key.access {
+                    Some(AccessInfo::IdleSeconds(seconds)) => {
                         (b"IDLETIME", number.format(seconds.min(IDLE_SECONDS_MAX)))
                     }
-                    Some(Used::Often(count)) => (b"FREQ", number.format(count)),
+                    Some(AccessInfo::LfuCount(count)) => (b"FREQ", number.format(count)),
                     None => (b"", ""),
                 };
                 let (name, option, number) = (&key.name[..], option, number.as_bytes());
-                let words = [b"RESTORE", name, expiry, payload, b"ABSTTL", option, number];
-                let words = &words[..if key.used.is_some() { 7 } else { 5 }];
-                sorter.request(database, name, words).map_err(Failed)?;
+                let argv = [b"RESTORE", name, expiry, payload, b"ABSTTL", option, number];
+                let argv = &argv[..if key.access.is_some() { 7 } else { 5 }];
+                batcher.send_keyed(database, name, argv).map_err(LoadError)?;
             }
-            Value::Payload(_) => {}
-            Value::Large => {
-                let mut send = |words: &[&[u8]]| match is_loaded {
-                    true => sorter.request(database, &key.name, words).map_err(Failed),
+            KeyContent::Payload(_) => {}
+            KeyContent::Large => {
+                let mut send = |argv: &[&[u8]]| match is_loaded {
+                    true => batcher.send_keyed(database, &key.name, argv).map_err(LoadError),
                     false => Ok(()),
                 };
-                snapshot.requests(&mut send)?;
+                snapshot.emit_commands(&mut send)?;
                 if key.expiry.is_some() {
                     send(&[b"PEXPIREAT", &key.name, expiry])?;
                 }
@@ -202,7 +216,7 @@ impl Loader<'_> {
         }
         self.loaded.recounted += snapshot.take_recounted();
         self.loaded.expired += u64::from(has_expired);
-        let has_value = matches!(key.value, Value::Payload(_) | Value::Large);
+        let has_value = matches!(key.value, KeyContent::Payload(_) | KeyContent::Large);
         self.loaded.keys += u64::from(is_loaded && has_value);
         Ok(())
     }

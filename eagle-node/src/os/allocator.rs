@@ -7,24 +7,24 @@
 /// Free bytes that each core's heap retains: 1/64 of the server's memory, within these bounds. A
 /// few clients that each request several one-megabyte values at once need 40 MB.
 #[cfg(target_env = "gnu")]
-const KEPT_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
+const RETAINED_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 /// Allocations of at least this size get their own mapping, which is released when they are freed.
 #[cfg(target_env = "gnu")]
-const MAPPED_BYTES: i32 = 8 << 20;
+const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
 
 /// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
 /// `memory` is the number of bytes that the server may use.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "others decide themselves"))]
-pub(crate) fn keep_buffers(memory: u64) {
+pub(crate) fn tune_malloc(memory: u64) {
     #[cfg(target_env = "gnu")]
     {
         let is_set = |name: &str| std::env::var_os(name).is_some();
         if !is_set("MALLOC_TRIM_THRESHOLD_") && !is_set("MALLOC_MMAP_THRESHOLD_") {
-            let kept = (memory / 64).clamp(*KEPT_BYTES.start(), *KEPT_BYTES.end());
+            let retained = (memory / 64).clamp(*RETAINED_BYTES.start(), *RETAINED_BYTES.end());
             // SAFETY: mallopt takes two numbers and changes only the allocator's thresholds.
             unsafe {
-                libc::mallopt(libc::M_TRIM_THRESHOLD, kept as i32);
-                libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_BYTES);
+                libc::mallopt(libc::M_TRIM_THRESHOLD, retained as i32);
+                libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
             }
         }
     }

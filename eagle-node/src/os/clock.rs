@@ -7,18 +7,18 @@ use std::{
 
 use eagle_shard::call::UnixMs;
 
-use crate::origin::Now;
+use crate::origin::TurnTime;
 
 /// The wall clock and the time since the node started, shared by all cores.
 ///
 /// The time keeps running while the machine is suspended. Otherwise a primary could wake up and
 /// serve reads long after another was elected.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct NodeClock {
     start_us: u64,
 }
 
-impl Clock {
+impl NodeClock {
     /// A clock whose monotonic time starts now.
     #[must_use]
     pub fn start() -> Self {
@@ -27,13 +27,13 @@ impl Clock {
 
     /// Reads both clocks: two calls into the vDSO, some 40 ns.
     #[must_use]
-    pub fn now(&self) -> Now {
+    pub fn now(&self) -> TurnTime {
         let unix_us = unix_us();
         let unix = UnixMs(unix_us / 1000).min(UnixMs::MAX);
-        Now { unix, unix_sub_us: (unix_us % 1000) as u16, mono_us: self.mono_us() }
+        TurnTime { unix, unix_sub_us: (unix_us % 1000) as u16, mono_us: self.mono_us() }
     }
 
-    /// Microseconds since [`Clock::start`].
+    /// Microseconds since [`NodeClock::start`].
     #[must_use]
     pub fn mono_us(&self) -> u64 {
         boot_us().saturating_sub(self.start_us)
@@ -59,12 +59,12 @@ fn unix_us() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::Clock;
+    use super::NodeClock;
 
     #[test]
-    fn the_clock_runs_and_tells_this_century() {
+    fn the_clock_advances_and_reports_this_century() {
         // Shows the units: milliseconds since 1970 and microseconds since the start.
-        let clock = Clock::start();
+        let clock = NodeClock::start();
         let first = clock.now();
         std::thread::sleep(std::time::Duration::from_millis(2));
         let second = clock.now();

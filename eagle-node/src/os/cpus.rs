@@ -9,9 +9,9 @@
 //! shards than CPUs are allowed, for tests and experiments, and then share CPUs round-robin.
 //!
 //! Memory is first touched by its core's pinned thread, so the kernel allocates it on that thread's
-//! NUMA node. The thread also sets that as its policy ([`Cpus::bind_memory`]), because `numactl
-//! --interleave` or a container's policy would override it. It prefers its node, but falls back to
-//! another rather than fail.
+//! NUMA node. The thread also sets that as its policy ([`CpuPlacement::bind_memory`]), because
+//! `numactl --interleave` or a container's policy would override it. It prefers its node, but falls
+//! back to another rather than fail.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -29,12 +29,12 @@ use super::start_error::StartError;
 
 /// A CPU number, as the system assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cpu(pub usize);
+pub struct CpuNumber(pub usize);
 
 /// The CPUs that the process may use, in the order in which they are assigned to cores.
 #[derive(Clone, Debug)]
-pub struct Cpus {
-    order: Vec<Cpu>,
+pub struct CpuPlacement {
+    order: Vec<CpuNumber>,
     /// The NUMA node of each, if it has one.
     nodes: Vec<Option<usize>>,
     /// How many of them, at the front, are on distinct physical cores.
@@ -44,9 +44,9 @@ pub struct Cpus {
 }
 
 /// The CPUs of a physical core, and its NUMA node.
-type PhysicalCore = (Option<usize>, Vec<Cpu>);
+type PhysicalCore = (Option<usize>, Vec<CpuNumber>);
 
-impl Cpus {
+impl CpuPlacement {
     /// Reads the machine's topology from hwloc, and this thread's affinity mask.
     ///
     /// # Errors
@@ -59,9 +59,9 @@ impl Cpus {
         let cores = topology.objects_with_type(ObjectType::Core).filter_map(|core| {
             let usable: CpuSet = core.cpuset()? & &mask;
             let node = core.nodeset().and_then(|nodes| nodes.iter_set().next()).map(usize::from);
-            Some((node, usable.iter_set().map(|cpu| Cpu(usize::from(cpu))).collect()))
+            Some((node, usable.iter_set().map(|cpu| CpuNumber(usize::from(cpu))).collect()))
         });
-        let mut cpus = Self::in_order(cores.collect());
+        let mut cpus = Self::from_physical_cores(cores.collect());
         cpus.topology = Some(Arc::new(topology));
         if cpus.order.is_empty() {
             Err(StartError::Topology("no CPU may be used".to_owned()))
@@ -72,9 +72,9 @@ impl Cpus {
 
     /// Orders the first CPUs of all physical cores, then the second ones, and so on, alternating
     /// between NUMA nodes.
-    fn in_order(cores: Vec<PhysicalCore>) -> Self {
+    fn from_physical_cores(cores: Vec<PhysicalCore>) -> Self {
         let mut of_nodes: Vec<(Option<usize>, usize)> = Vec::new();
-        let mut in_turn: Vec<(usize, PhysicalCore)> = Vec::new();
+        let mut interleaved: Vec<(usize, PhysicalCore)> = Vec::new();
         for core in cores.into_iter().filter(|(_, cpus)| !cpus.is_empty()) {
             let nth = match of_nodes.iter_mut().find(|(node, _)| *node == core.0) {
                 Some((_, count)) => {
@@ -86,17 +86,17 @@ impl Cpus {
                     0
                 }
             };
-            in_turn.push((nth, core));
+            interleaved.push((nth, core));
         }
-        in_turn.sort_by_key(|(nth, _)| *nth);
-        let most = in_turn.iter().map(|(_, (_, cpus))| cpus.len()).max().unwrap_or(0);
+        interleaved.sort_by_key(|(nth, _)| *nth);
+        let threads_max = interleaved.iter().map(|(_, (_, cpus))| cpus.len()).max().unwrap_or(0);
         let nth_of_all = |nth: usize| {
-            in_turn
+            interleaved
                 .iter()
                 .filter_map(move |(_, (node, cpus))| cpus.get(nth).map(|cpu| (*cpu, *node)))
         };
-        let (order, nodes) = (0..most).flat_map(nth_of_all).unzip();
-        Self { order, nodes, physical: in_turn.len(), topology: None }
+        let (order, nodes) = (0..threads_max).flat_map(nth_of_all).unzip();
+        Self { order, nodes, physical: interleaved.len(), topology: None }
     }
 
     /// Binds this thread's allocations to a core's NUMA node, if there is more than one node.
@@ -145,8 +145,8 @@ impl Cpus {
     #[must_use]
     pub fn default_shards(&self, quota: Option<f64>) -> u16 {
         // At least one and at most all. The cast rounds down.
-        let paid = quota.map_or(self.physical, |cpus| cpus.max(1.0) as usize);
-        match u16::try_from(self.physical.min(paid)).unwrap_or(u16::MAX) {
+        let allowed = quota.map_or(self.physical, |cpus| cpus.max(1.0) as usize);
+        match u16::try_from(self.physical.min(allowed)).unwrap_or(u16::MAX) {
             2 => 1,
             shards => shards,
         }
@@ -154,7 +154,7 @@ impl Cpus {
 
     /// The CPU assigned to a core.
     #[must_use]
-    pub fn of_core(&self, core: u16) -> Cpu {
+    pub fn of_core(&self, core: u16) -> CpuNumber {
         self.order[usize::from(core) % self.order.len()]
     }
 
@@ -181,18 +181,18 @@ pub fn memory_limit() -> Option<u64> {
 
 fn memory_limit_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     // cgroup v1 reports no limit as the largest possible number of pages.
-    const UNBOUND: u64 = 1 << 62;
-    let number = |text: String| text.trim().parse::<u64>().ok().filter(|&bytes| bytes < UNBOUND);
+    const UNLIMITED: u64 = 1 << 62;
+    let number = |text: String| text.trim().parse::<u64>().ok().filter(|&bytes| bytes < UNLIMITED);
     let at = |group: &Path| {
         let files = ["memory.max", "memory.limit_in_bytes"].into_iter();
         files.filter_map(|file| number(read(&group.join(file))?)).min()
     };
-    least_of(groups, "memory", &["/sys/fs/cgroup/memory"], u64::min, at)
+    min_over_cgroups(groups, "memory", &["/sys/fs/cgroup/memory"], u64::min, at)
 }
 
 /// The lowest quota of the process's cgroups and their ancestors, for both cgroup versions.
 fn quota_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<f64> {
-    least_of(
+    min_over_cgroups(
         groups,
         "cpu",
         &["/sys/fs/cgroup/cpu", "/sys/fs/cgroup/cpu,cpuacct"],
@@ -201,32 +201,32 @@ fn quota_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<f64>
     )
 }
 
-/// The lowest value in any of the cgroups or their ancestors. `old` is where cgroup v1 mounts the
-/// controller.
-fn least_of<T>(
+/// The lowest value in any of the cgroups or their ancestors. `v1_mounts` is where cgroup v1 mounts
+/// the controller.
+fn min_over_cgroups<T>(
     groups: &str,
     controller: &str,
-    old: &[&str],
-    lesser: fn(T, T) -> T,
+    v1_mounts: &[&str],
+    min_fn: fn(T, T) -> T,
     at: impl Fn(&Path) -> Option<T>,
 ) -> Option<T> {
-    let mut least = None;
+    let mut lowest = None;
     for line in groups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (controllers, path) = (fields.next().unwrap_or(""), fields.next().unwrap_or("/"));
         let mounts: &[&str] = match controllers {
             "" => &["/sys/fs/cgroup", "/sys/fs/cgroup/unified"],
-            some if some.split(',').any(|name| name == controller) => old,
+            names if names.split(',').any(|name| name == controller) => v1_mounts,
             _ => &[],
         };
         // A container sees its own cgroup at the root, although the path is the host's, so all
         // ancestors are tried.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
             let found = mounts.iter().filter_map(|mount| at(&Path::new(mount).join(group)));
-            least = found.chain(least).reduce(lesser);
+            lowest = found.chain(lowest).reduce(min_fn);
         }
     }
-    least
+    lowest
 }
 
 /// The quota in one cgroup's directory.
@@ -246,8 +246,8 @@ fn quota_at(group: &Path, read: &impl Fn(&Path) -> Option<String>) -> Option<f64
 mod tests {
     use super::*;
 
-    fn cpus(numbers: &[usize]) -> Vec<Cpu> {
-        numbers.iter().copied().map(Cpu).collect()
+    fn cpus(numbers: &[usize]) -> Vec<CpuNumber> {
+        numbers.iter().copied().map(CpuNumber).collect()
     }
 
     #[test]
@@ -255,18 +255,18 @@ mod tests {
         // The order on physical cores with two threads each, where some CPUs are not in the mask.
         let one_node =
             [cpus(&[0, 4]), cpus(&[1, 5]), cpus(&[]), cpus(&[3])].map(|cpus| (Some(0), cpus));
-        let found = Cpus::in_order(one_node.to_vec());
+        let found = CpuPlacement::from_physical_cores(one_node.to_vec());
         assert_eq!(found.order, cpus(&[0, 1, 3, 4, 5]));
         assert_eq!(found.default_shards(None), 3);
-        assert_eq!((found.of_core(4), found.of_core(5)), (Cpu(5), Cpu(0)));
+        assert_eq!((found.of_core(4), found.of_core(5)), (CpuNumber(5), CpuNumber(0)));
     }
 
     #[test]
-    fn cores_of_the_nodes_take_turns() {
+    fn cores_alternate_between_numa_nodes() {
         // The order when node 0 has two cores with two threads each, and node 1 three cores with
         // one each.
         let cores = [(0, &[0, 1][..]), (0, &[2, 3]), (1, &[4]), (1, &[5]), (1, &[6])];
-        let found = Cpus::in_order(
+        let found = CpuPlacement::from_physical_cores(
             cores.iter().map(|(node, numbers)| (Some(*node), cpus(numbers))).collect(),
         );
         assert_eq!(found.order, cpus(&[0, 4, 2, 5, 6, 1, 3]));
@@ -280,7 +280,8 @@ mod tests {
     #[test]
     fn the_default_stays_within_the_quota() {
         // The quota is rounded down, there is always at least one shard, and there are never two.
-        let found = Cpus::in_order((0..8).map(|cpu| (None, cpus(&[cpu]))).collect());
+        let found =
+            CpuPlacement::from_physical_cores((0..8).map(|cpu| (None, cpus(&[cpu]))).collect());
         let shards = [None, Some(0.5), Some(1.9), Some(2.0), Some(3.0), Some(64.0)]
             .map(|quota| found.default_shards(quota));
         assert_eq!(shards, [8, 1, 1, 1, 3, 8]);
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn this_machine_has_the_cpus_of_the_mask() {
         // hwloc and the affinity mask are read: each CPU appears once, and all are usable.
-        let found = Cpus::of_this_process().expect("a topology");
+        let found = CpuPlacement::of_this_process().expect("a topology");
         let usable = std::thread::available_parallelism().expect("known").get();
         assert!(found.count() >= usable, "{found:?}");
         let mut numbers: Vec<usize> = found.order.iter().map(|cpu| cpu.0).collect();
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_of_memory_counts_in_both_versions() {
+    fn the_lowest_memory_limit_applies_in_both_cgroup_versions() {
         // The parent's limit, cgroup v1 with its huge number for no limit, and no limit at all.
         let files = |path: &Path| {
             let text = match path.to_str()? {

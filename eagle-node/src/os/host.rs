@@ -5,23 +5,23 @@
 use std::{ffi::CStr, fs, mem::MaybeUninit, sync::atomic::Ordering};
 
 use super::cpus;
-use crate::shared::{Host, Shared};
+use crate::shared::{HostInfo, SharedState};
 
 /// Reads the static information.
-pub(crate) fn read() -> Host {
+pub(crate) fn read() -> HostInfo {
     let executable = std::env::current_exe();
-    Host {
-        os: system(),
+    HostInfo {
+        os: os_description(),
         executable: executable.map_or_else(|_| String::new(), |path| path.display().to_string()),
-        memory_bytes: memory().unwrap_or(0),
-        usable_bytes: memory().into_iter().chain(cpus::memory_limit()).min().unwrap_or(0),
+        memory_bytes: total_memory().unwrap_or(0),
+        usable_bytes: total_memory().into_iter().chain(cpus::memory_limit()).min().unwrap_or(0),
         supervisor: "",
     }
 }
 
 /// Refreshes the resident memory and the CPU time.
-pub(crate) fn refresh(shared: &Shared) {
-    if let Some(bytes) = resident() {
+pub(crate) fn refresh(shared: &SharedState) {
+    if let Some(bytes) = resident_bytes() {
         shared.rss_bytes.store(bytes, Ordering::Relaxed);
     }
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
@@ -36,7 +36,7 @@ pub(crate) fn refresh(shared: &Shared) {
 }
 
 /// The system, its version and the architecture: `Linux 6.1.0 x86_64`.
-fn system() -> String {
+fn os_description() -> String {
     let mut names = MaybeUninit::<libc::utsname>::zeroed();
     // SAFETY: `names` is valid for writing. Its fields are byte arrays, for which zeros are valid.
     let names = unsafe {
@@ -52,13 +52,13 @@ fn system() -> String {
 }
 
 /// The most memory that the server may use: `maxmemory`, or what the host provides.
-pub(crate) fn memory_for(maxmemory: u64) -> u64 {
-    let limits = [maxmemory, cpus::memory_limit().unwrap_or(0), memory().unwrap_or(0)];
+pub(crate) fn usable_memory(maxmemory: u64) -> u64 {
+    let limits = [maxmemory, cpus::memory_limit().unwrap_or(0), total_memory().unwrap_or(0)];
     limits.into_iter().filter(|bytes| *bytes > 0).min().unwrap_or(0)
 }
 
 /// The machine's memory in bytes.
-fn memory() -> Option<u64> {
+fn total_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
@@ -66,7 +66,7 @@ fn memory() -> Option<u64> {
 }
 
 /// The process's resident set size, in bytes.
-fn resident() -> Option<u64> {
+fn resident_bytes() -> Option<u64> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = text.split(' ').nth(1)?.parse().ok()?;
     // SAFETY: sysconf has no preconditions.
@@ -80,12 +80,12 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn the_system_says_what_it_is_and_what_was_used() {
+    fn host_info_and_resource_usage_are_plausible() {
         // The values for this process are plausible: it has used CPU time and memory.
         let host = read();
         assert!(host.os.starts_with("Linux ") && host.os.split(' ').count() == 3, "{host:?}");
         assert!(host.executable.starts_with('/') && host.memory_bytes > 1 << 26, "{host:?}");
-        let shared = Shared::new(Config::default(), 1, 0, 0);
+        let shared = SharedState::new(Config::default(), 1, 0, 0);
         let mut sum = 0u64;
         while shared.cpu_user_us.load(Ordering::Relaxed)
             + shared.cpu_system_us.load(Ordering::Relaxed)

@@ -26,27 +26,27 @@ use std::{
 use rustls::ServerConfig;
 
 use super::{
-    listener::{self, Address, ListenConfig, Listener},
+    listener::{self, ListenAddress, ListenConfig, ListenSocket},
     start_error::StartError,
 };
 
 /// An address and its listeners, one per core.
 #[derive(Clone, Debug)]
-pub(crate) struct Bound {
+pub(crate) struct BoundAddress {
     /// The address.
     pub(crate) address: SocketAddr,
     /// Indexed by core.
-    pub(crate) listeners: Vec<Listener>,
+    pub(crate) listeners: Vec<ListenSocket>,
 }
 
 /// All listeners of the node.
 #[derive(Clone, Debug)]
-pub(crate) struct Listening {
-    tcp: Vec<Bound>,
+pub(crate) struct ListenerSet {
+    tcp: Vec<BoundAddress>,
     /// The TLS listeners.
-    tls: Vec<Bound>,
+    tls: Vec<BoundAddress>,
     /// Each core's own port, indexed by core. These never change after startup.
-    own: Vec<Vec<Bound>>,
+    shard_ports: Vec<Vec<BoundAddress>>,
     /// The TLS configuration.
     acceptor: Option<Arc<ServerConfig>>,
     /// Shared by all cores.
@@ -58,11 +58,11 @@ pub(crate) struct Listening {
 struct UnixSocket {
     path: PathBuf,
     /// The socket file's device and inode.
-    file: Option<(u64, u64)>,
-    listener: Listener,
+    file_id: Option<(u64, u64)>,
+    listener: ListenSocket,
 }
 
-impl Listening {
+impl ListenerSet {
     /// Listens on all configured addresses.
     ///
     /// # Errors
@@ -83,32 +83,32 @@ impl Listening {
             }
         });
         let (tcp, tls) = (tcp?, tls?);
-        let own = (0..cores).filter(|_| wanted.shard_ports > 0).map(|core| {
+        let shard_ports = (0..cores).filter(|_| wanted.shard_ports > 0).map(|core| {
             let port = wanted.shard_ports.checked_add(core).ok_or_else(|| StartError::Listen {
                 address: format!("port {}", u32::from(wanted.shard_ports) + u32::from(core)),
                 error: io::ErrorKind::InvalidInput.into(),
             })?;
             listener::listen_on_all(&wanted.addresses(Some(port))?, wanted, 1, &[])
         });
-        let own = own.collect::<Result<Vec<_>, _>>()?;
+        let shard_ports = shard_ports.collect::<Result<Vec<_>, _>>()?;
         if wanted.unix.is_empty() {
-            return Ok(Self { tcp, tls, own, acceptor, unix: None });
+            return Ok(Self { tcp, tls, shard_ports, acceptor, unix: None });
         }
         let failed = |error| StartError::Listen { address: wanted.unix.to_owned(), error };
         // It is removed at exit, whatever the working directory is then.
         let path = path::absolute(Path::new(wanted.unix)).map_err(failed)?;
-        if listener::is_served(&path) {
+        if listener::is_unix_socket_in_use(&path) {
             return Err(StartError::SocketTaken(path));
         }
         let listener = listener::listen_unix(&path, wanted).map_err(failed)?;
-        let unix = UnixSocket { file: identity(&path), path, listener };
-        Ok(Self { tcp, tls, own, acceptor, unix: Some(unix) })
+        let unix = UnixSocket { file_id: file_id_of(&path), path, listener };
+        Ok(Self { tcp, tls, shard_ports, acceptor, unix: Some(unix) })
     }
 
     /// Removes the Unix socket's file, unless it has been replaced.
     pub(crate) fn remove_unix_socket(&self) {
-        if let Some(UnixSocket { path, file, .. }) = &self.unix
-            && identity(path) == *file
+        if let Some(UnixSocket { path, file_id, .. }) = &self.unix
+            && file_id_of(path) == *file_id
             && let Err(error) = fs::remove_file(path)
         {
             tracing::warn!("Could not remove the unix socket file {}: {error}", path.display());
@@ -116,26 +116,35 @@ impl Listening {
     }
 
     /// The addresses.
-    pub(crate) fn addresses(&self) -> Vec<Address> {
-        let unix = self.unix.iter().map(|unix| Address::Unix(unix.path.clone()));
-        let tls = self.tls.iter().map(|bound| Address::Tls(bound.address));
-        self.tcp.iter().map(|bound| Address::Tcp(bound.address)).chain(tls).chain(unix).collect()
+    pub(crate) fn addresses(&self) -> Vec<ListenAddress> {
+        let unix = self.unix.iter().map(|unix| ListenAddress::Unix(unix.path.clone()));
+        let tls = self.tls.iter().map(|bound| ListenAddress::Tls(bound.address));
+        self.tcp
+            .iter()
+            .map(|bound| ListenAddress::Tcp(bound.address))
+            .chain(tls)
+            .chain(unix)
+            .collect()
     }
 
     /// A core's listeners.
-    pub(crate) fn of_core(&self, core: u16) -> Vec<Listener> {
+    pub(crate) fn of_core(&self, core: u16) -> Vec<ListenSocket> {
         let unix = self.unix.iter().map(|unix| unix.listener.clone());
-        let of = |bound: &Bound, is_tls: bool| {
-            bound.listeners[usize::from(core)].clone().speaking(is_tls)
+        let of = |bound: &BoundAddress, is_tls: bool| {
+            bound.listeners[usize::from(core)].clone().with_tls(is_tls)
         };
         let tcp = self.tcp.iter().map(|bound| of(bound, false));
-        let own = self
-            .own
+        let shard_ports = self
+            .shard_ports
             .get(usize::from(core))
             .into_iter()
             .flatten()
             .map(|bound| bound.listeners[0].clone());
-        own.chain(tcp).chain(self.tls.iter().map(|bound| of(bound, true))).chain(unix).collect()
+        shard_ports
+            .chain(tcp)
+            .chain(self.tls.iter().map(|bound| of(bound, true)))
+            .chain(unix)
+            .collect()
     }
 
     /// The TLS configuration for the TLS port, if there is one.
@@ -144,75 +153,82 @@ impl Listening {
     }
 
     /// The same listeners with a new TLS configuration.
-    pub(crate) fn accepting(&self, acceptor: Option<Arc<ServerConfig>>) -> Self {
+    pub(crate) fn with_acceptor(&self, acceptor: Option<Arc<ServerConfig>>) -> Self {
         Self { acceptor, ..self.clone() }
     }
 
     /// Listens on the new addresses. TCP addresses that are no longer wanted stay open until
-    /// [`Self::leave`]. The Unix socket is unchanged.
+    /// [`Self::close_removed`]. The Unix socket is unchanged.
     ///
     /// # Errors
     /// As for [`Self::new`], except that having no address is allowed. The existing listeners stay
     /// open.
-    pub(crate) fn change(&self, wanted: &ListenConfig<'_>, cores: u16) -> Result<Self, StartError> {
+    pub(crate) fn rebind(&self, wanted: &ListenConfig<'_>, cores: u16) -> Result<Self, StartError> {
         let addresses = [wanted.addresses(wanted.port)?, wanted.addresses(wanted.tls_port)?];
-        let split = |bounds: &'_ [Bound], at: usize| -> (Vec<Bound>, Vec<Bound>) {
-            let is_wanted =
-                |bound: &Bound| addresses[at].iter().any(|wanted| wanted.at == bound.address);
-            bounds.iter().cloned().partition(is_wanted)
-        };
+        let split =
+            |bounds: &'_ [BoundAddress], at: usize| -> (Vec<BoundAddress>, Vec<BoundAddress>) {
+                let is_wanted = |bound: &BoundAddress| {
+                    addresses[at].iter().any(|wanted| wanted.at == bound.address)
+                };
+                bounds.iter().cloned().partition(is_wanted)
+            };
         let (kept_tcp, mut old) = split(&self.tcp, 0);
         let (kept_tls, old_tls) = split(&self.tls, 1);
         old.extend(old_tls);
-        let overlaps = |bound: &&Bound| {
+        let overlaps = |bound: &&BoundAddress| {
             addresses.iter().flatten().any(|wanted| overlap(wanted.at, bound.address))
         };
-        let in_the_way: Vec<&Bound> = old.iter().filter(overlaps).collect();
-        in_the_way.iter().for_each(|bound| bound.silence());
-        let listen = |at: usize, kept: &[Bound]| {
-            listener::listen_on_all(&addresses[at], wanted, cores, &kept.iter().collect::<Vec<_>>())
+        let conflicting: Vec<&BoundAddress> = old.iter().filter(overlaps).collect();
+        conflicting.iter().for_each(|bound| bound.stop_listening());
+        let listen = |at: usize, existing: &[BoundAddress]| {
+            listener::listen_on_all(
+                &addresses[at],
+                wanted,
+                cores,
+                &existing.iter().collect::<Vec<_>>(),
+            )
         };
         let listened = listen(0, &kept_tcp).and_then(|tcp| Ok((tcp, listen(1, &kept_tls)?)));
         if listened.is_err() {
-            in_the_way.iter().for_each(|bound| bound.listen_again(wanted.backlog));
+            conflicting.iter().for_each(|bound| bound.listen_again(wanted.backlog));
         }
         let (tcp, tls) = listened?;
         Ok(Self {
             tcp,
             tls,
-            own: self.own.clone(),
+            shard_ports: self.shard_ports.clone(),
             acceptor: self.acceptor.clone(),
             unix: self.unix.clone(),
         })
     }
 
     /// Stops listening on addresses that are not in `next`, so connections to them are refused.
-    pub(crate) fn leave(&self, next: &Self) {
+    pub(crate) fn close_removed(&self, next: &Self) {
         for (old, next) in [(&self.tcp, &next.tcp), (&self.tls, &next.tls)] {
             let old =
                 old.iter().filter(|bound| !next.iter().any(|next| next.address == bound.address));
-            old.for_each(Bound::silence);
+            old.for_each(BoundAddress::stop_listening);
         }
     }
 
     /// Sets the keep-alive time that new connections inherit, in seconds. 0 means never.
-    pub(crate) fn keep_alive(&self, seconds: u32) {
+    pub(crate) fn set_keepalive_time(&self, seconds: u32) {
         for listener in self
             .tcp
             .iter()
             .chain(&self.tls)
-            .chain(self.own.iter().flatten())
+            .chain(self.shard_ports.iter().flatten())
             .flat_map(|bound| &bound.listeners)
         {
-            if let Err(error) = listener.keep_alive(seconds) {
+            if let Err(error) = listener.set_keepalive_time(seconds) {
                 tracing::warn!(%error, "tcp-keepalive could not be set");
             }
         }
     }
 }
 
-impl Bound {
-    fn silence(&self) {
+impl BoundAddress {
+    fn stop_listening(&self) {
         for listener in &self.listeners {
             // It may already have been shut down for a conflicting address.
             if let Err(error) = listener.socket().shutdown(Shutdown::Read)
@@ -233,7 +249,7 @@ impl Bound {
 }
 
 /// A file's device and inode.
-fn identity(path: &Path) -> Option<(u64, u64)> {
+fn file_id_of(path: &Path) -> Option<(u64, u64)> {
     let metadata = fs::symlink_metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
@@ -263,12 +279,12 @@ mod tests {
         }
     }
 
-    fn words(text: &str) -> Vec<String> {
+    fn bind_list(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn port_of(listening: &Listening) -> u16 {
-        listening.tcp[0].address.port()
+    fn port_of(listeners: &ListenerSet) -> u16 {
+        listeners.tcp[0].address.port()
     }
 
     fn connects(port: u16) -> bool {
@@ -276,54 +292,54 @@ mod tests {
     }
 
     #[test]
-    fn a_change_listens_anew_and_leaves_the_old() {
+    fn a_change_opens_new_listeners_and_closes_old_ones() {
         // Changing the port: both accept until the old one is closed. Then only the new one does,
         // although the old sockets still exist.
-        let bind = words("127.0.0.1");
-        let old = Listening::new(&wanted(&bind, 0), None, 2).expect("a free port");
-        let new = old.change(&wanted(&bind, 0), 2).expect("another");
+        let bind = bind_list("127.0.0.1");
+        let old = ListenerSet::new(&wanted(&bind, 0), None, 2).expect("a free port");
+        let new = old.rebind(&wanted(&bind, 0), 2).expect("another");
         assert_eq!((connects(port_of(&old)), connects(port_of(&new))), (true, true));
-        old.leave(&new);
+        old.close_removed(&new);
         assert_eq!((connects(port_of(&old)), connects(port_of(&new))), (false, true));
     }
 
     #[test]
-    fn what_is_wanted_still_is_left_alone() {
+    fn listeners_that_are_still_wanted_are_kept() {
         // The same sockets keep listening. A conflicting address is shut down, and comes back if
         // the change fails.
-        let (one, all) = (words("127.0.0.1"), words("*"));
-        let old = Listening::new(&wanted(&one, 0), None, 2).expect("a free port");
+        let (one, all) = (bind_list("127.0.0.1"), bind_list("*"));
+        let old = ListenerSet::new(&wanted(&one, 0), None, 2).expect("a free port");
         let port = port_of(&old);
-        let same = old.change(&wanted(&one, port), 2).expect("no change");
+        let same = old.rebind(&wanted(&one, port), 2).expect("no change");
         assert_eq!(same.of_core(1), old.of_core(1), "the same sockets");
-        let wide = same.change(&wanted(&all, port), 2).expect("ours are not in the way");
-        same.leave(&wide);
+        let wide = same.rebind(&wanted(&all, port), 2).expect("ours are not in the way");
+        same.close_removed(&wide);
         assert!(connects(port));
-        let failing = words("127.0.0.1 192.0.2.1");
-        assert!(wide.change(&wanted(&failing, port), 2).is_err(), "an address of nobody");
+        let failing = bind_list("127.0.0.1 192.0.2.1");
+        assert!(wide.rebind(&wanted(&failing, port), 2).is_err(), "an address of nobody");
         assert!(connects(port), "the old listener listens again");
-        let twice = words("127.0.0.1 127.0.0.1");
-        assert!(wide.change(&wanted(&twice, port), 2).is_err(), "one address twice");
+        let twice = bind_list("127.0.0.1 127.0.0.1");
+        assert!(wide.rebind(&wanted(&twice, port), 2).is_err(), "one address twice");
         assert!(connects(port));
     }
 
     #[test]
-    fn a_port_of_somebody_else_changes_nothing() {
+    fn a_port_in_use_changes_nothing() {
         // Neither alone nor as the second address. Listening nowhere is allowed, with port 0 or
         // optional addresses.
-        let bind = words("127.0.0.1");
-        let old = Listening::new(&wanted(&bind, 0), None, 2).expect("a free port");
-        let stranger = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let taken = stranger.local_addr().expect("bound").port();
-        assert!(matches!(old.change(&wanted(&bind, taken), 2), Err(StartError::PortTaken(_))));
+        let bind = bind_list("127.0.0.1");
+        let old = ListenerSet::new(&wanted(&bind, 0), None, 2).expect("a free port");
+        let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let taken = other_program.local_addr().expect("bound").port();
+        assert!(matches!(old.rebind(&wanted(&bind, taken), 2), Err(StartError::PortTaken(_))));
         assert!(connects(port_of(&old)));
-        let optional = words("-192.0.2.1");
+        let optional = bind_list("-192.0.2.1");
         for nowhere in [
             ListenConfig { port: None, ..wanted(&bind, 0) },
             wanted(&optional, taken),
             wanted(&[], taken),
         ] {
-            assert!(old.change(&nowhere, 2).expect("nowhere").addresses().is_empty());
+            assert!(old.rebind(&nowhere, 2).expect("nowhere").addresses().is_empty());
         }
     }
 }

@@ -27,10 +27,10 @@ use std::{
 
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
-use super::{listen_addresses::Bound, start_error::StartError};
+use super::{listen_addresses::BoundAddress, start_error::StartError};
 
 /// How long a process that has just exited may still hold a port.
-const PORT_PATIENCE: Duration = Duration::from_secs(1);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where to listen, from the configuration.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ pub(crate) struct ListenConfig<'a> {
 
 /// An address on which the node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Address {
+pub enum ListenAddress {
     /// TCP.
     Tcp(SocketAddr),
     /// TLS over TCP.
@@ -64,7 +64,7 @@ pub enum Address {
     Unix(PathBuf),
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => write!(f, "tcp {address}"),
@@ -76,13 +76,13 @@ impl fmt::Display for Address {
 
 /// One core's socket for an address.
 #[derive(Clone, Debug)]
-pub(crate) struct Listener {
+pub(crate) struct ListenSocket {
     socket: Arc<Socket>,
     /// Its connections use TLS.
     pub(crate) is_tls: bool,
 }
 
-impl Listener {
+impl ListenSocket {
     /// Its descriptor.
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
@@ -93,22 +93,22 @@ impl Listener {
     }
 
     /// The same socket, with or without TLS on its connections.
-    pub(crate) fn speaking(self, is_tls: bool) -> Self {
+    pub(crate) fn with_tls(self, is_tls: bool) -> Self {
         Self { is_tls, ..self }
     }
 
     /// Starts listening, with this backlog.
     pub(crate) fn listen(&self, backlog: u32) -> io::Result<()> {
-        self.socket.listen(length(backlog))
+        self.socket.listen(clamp_backlog(backlog))
     }
 
     /// Sets the keep-alive time of connections accepted from now on, in seconds. 0 means never.
-    pub(crate) fn keep_alive(&self, seconds: u32) -> io::Result<()> {
+    pub(crate) fn set_keepalive_time(&self, seconds: u32) -> io::Result<()> {
         set_keepalive(&self.socket, seconds)
     }
 }
 
-impl PartialEq for Listener {
+impl PartialEq for ListenSocket {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.socket, &other.socket)
     }
@@ -116,7 +116,7 @@ impl PartialEq for Listener {
 
 /// A resolved entry of `bind`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct WantedAddress {
+pub(crate) struct BindAddress {
     /// Where to listen.
     pub(crate) at: SocketAddr,
     /// It has a leading minus sign, so it need not belong to this machine.
@@ -128,43 +128,46 @@ impl ListenConfig<'_> {
     ///
     /// # Errors
     /// A name is unknown.
-    pub(crate) fn addresses(&self, port: Option<u16>) -> Result<Vec<WantedAddress>, StartError> {
+    pub(crate) fn addresses(&self, port: Option<u16>) -> Result<Vec<BindAddress>, StartError> {
         let Some(port) = port else { return Ok(Vec::new()) };
         let address = |bind: &String| {
             let (name, is_optional) =
                 bind.strip_prefix('-').map_or((bind.as_str(), false), |name| (name, true));
-            Ok(WantedAddress { at: resolve(name, port)?, is_optional })
+            Ok(BindAddress { at: resolve(name, port)?, is_optional })
         };
         self.bind.iter().map(address).collect()
     }
 }
 
 /// Listens on these addresses, all on one port, with one listener per core. Addresses already being
-/// listened on are taken from `kept`.
+/// listened on are taken from `existing`.
 ///
 /// # Errors
 /// An address is in use, or does not belong to this machine.
 pub(crate) fn listen_on_all(
-    addresses: &[WantedAddress],
+    addresses: &[BindAddress],
     wanted: &ListenConfig<'_>,
     cores: u16,
-    kept: &[&Bound],
-) -> Result<Vec<Bound>, StartError> {
-    let mut all: Vec<Bound> = Vec::new();
-    for WantedAddress { at, is_optional } in addresses {
+    existing: &[&BoundAddress],
+) -> Result<Vec<BoundAddress>, StartError> {
+    let mut all: Vec<BoundAddress> = Vec::new();
+    for BindAddress { at, is_optional } in addresses {
         let mut address = *at;
         // All addresses share the same free port.
         address.set_port(all.first().map_or(at.port(), |first| first.address.port()));
         if all.iter().any(|bound| bound.address == address) {
             return Err(StartError::PortTaken(address));
         }
-        if let Some(bound) = kept.iter().find(|bound| bound.address == address) {
+        if let Some(bound) = existing.iter().find(|bound| bound.address == address) {
             all.push((*bound).clone());
             continue;
         }
         match listen_tcp(address, wanted, cores) {
-            Ok((bound, listeners)) => all.push(Bound { address: bound, listeners }),
-            Err(error) if is_no_such_family(&error) || *is_optional && is_not_ours(&error) => {
+            Ok((bound, listeners)) => all.push(BoundAddress { address: bound, listeners }),
+            Err(error)
+                if is_family_unsupported(&error)
+                    || *is_optional && is_address_unavailable(&error) =>
+            {
                 tracing::debug!(%address, %error, "not listening on an optional address");
             }
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -183,8 +186,8 @@ pub(crate) fn listen_on_all(
 /// # Errors
 /// The first address that is in use or not permitted for this user. Whether it belongs to this
 /// machine is not checked.
-pub(crate) fn try_all(addresses: &[WantedAddress]) -> Result<(), StartError> {
-    for WantedAddress { at, .. } in addresses {
+pub(crate) fn check_bindable(addresses: &[BindAddress]) -> Result<(), StartError> {
+    for BindAddress { at, .. } in addresses {
         // A bind fails if another process listens there. Listening would briefly steal its clients.
         match tcp_socket(*at).and_then(|socket| socket.bind(&SockAddr::from(*at))) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -224,12 +227,12 @@ pub(crate) struct SocketOptions {
 /// Listens on an address exclusively. A killed process only releases its sockets when the kernel
 /// has torn down its rings, a few milliseconds after it exits, so a port that is in use is retried
 /// briefly.
-pub(crate) fn listen_alone(address: SocketAddr, terms: SocketOptions) -> io::Result<Socket> {
-    let until = Instant::now() + PORT_PATIENCE;
+pub(crate) fn listen_exclusive(address: SocketAddr, options: SocketOptions) -> io::Result<Socket> {
+    let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
     loop {
-        match listen_at(address, terms, false) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
-                thread::sleep(PORT_PATIENCE / 50);
+        match listen_at(address, options, false) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                thread::sleep(PORT_RELEASE_TIMEOUT / 50);
             }
             result => return result,
         }
@@ -237,8 +240,11 @@ pub(crate) fn listen_alone(address: SocketAddr, terms: SocketOptions) -> io::Res
 }
 
 /// The same, without retrying.
-pub(crate) fn listen_now(address: SocketAddr, terms: SocketOptions) -> io::Result<Socket> {
-    listen_at(address, terms, false)
+pub(crate) fn try_listen_exclusive(
+    address: SocketAddr,
+    options: SocketOptions,
+) -> io::Result<Socket> {
+    listen_at(address, options, false)
 }
 
 /// Creates one socket per core on an address that no other process listens on.
@@ -246,14 +252,14 @@ fn listen_tcp(
     address: SocketAddr,
     wanted: &ListenConfig<'_>,
     cores: u16,
-) -> io::Result<(SocketAddr, Vec<Listener>)> {
-    let terms = SocketOptions { backlog: wanted.backlog, keepalive_s: wanted.keepalive_s };
-    let first = listen_alone(address, terms)?;
+) -> io::Result<(SocketAddr, Vec<ListenSocket>)> {
+    let options = SocketOptions { backlog: wanted.backlog, keepalive_s: wanted.keepalive_s };
+    let first = listen_exclusive(address, options)?;
     let bound = first.local_addr()?.as_socket().expect("bound to one");
     first.set_reuse_port(true)?;
-    let others = (1..cores).map(|_| listen_at(bound, terms, true));
+    let others = (1..cores).map(|_| listen_at(bound, options, true));
     let sockets = std::iter::once(Ok(first)).chain(others);
-    let listener = |socket| Listener { socket: Arc::new(socket), is_tls: false };
+    let listener = |socket| ListenSocket { socket: Arc::new(socket), is_tls: false };
     Ok((bound, sockets.map(|socket| socket.map(listener)).collect::<io::Result<_>>()?))
 }
 
@@ -268,15 +274,15 @@ fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Listens on an address, exclusively or shared with other sockets of this process.
-fn listen_at(address: SocketAddr, terms: SocketOptions, is_shared: bool) -> io::Result<Socket> {
+fn listen_at(address: SocketAddr, options: SocketOptions, is_shared: bool) -> io::Result<Socket> {
     let socket = tcp_socket(address)?;
     if is_shared {
         socket.set_reuse_port(true)?;
     }
     socket.set_tcp_nodelay(true)?;
-    set_keepalive(&socket, terms.keepalive_s)?;
+    set_keepalive(&socket, options.keepalive_s)?;
     socket.bind(&address.into())?;
-    socket.listen(length(terms.backlog))?;
+    socket.listen(clamp_backlog(options.backlog))?;
     Ok(socket)
 }
 
@@ -289,7 +295,7 @@ fn set_keepalive(socket: &Socket, seconds: u32) -> io::Result<()> {
 }
 
 /// The backlog as the kernel expects it.
-fn length(backlog: u32) -> i32 {
+fn clamp_backlog(backlog: u32) -> i32 {
     i32::try_from(backlog).unwrap_or(i32::MAX)
 }
 
@@ -299,25 +305,25 @@ fn keepalive(seconds: u32) -> TcpKeepalive {
     const SECONDS_MAX: u32 = 32_767;
     let seconds = seconds.min(SECONDS_MAX);
     let idle = Duration::from_secs(u64::from(seconds));
-    let between = Duration::from_secs(u64::from((seconds / 3).max(1)));
-    TcpKeepalive::new().with_time(idle).with_interval(between).with_retries(3)
+    let interval = Duration::from_secs(u64::from((seconds / 3).max(1)));
+    TcpKeepalive::new().with_time(idle).with_interval(interval).with_retries(3)
 }
 
 /// Whether a live process listens on the Unix socket at this path. A killed one releases it a few
 /// milliseconds later, like its ports.
-pub(crate) fn is_served(path: &Path) -> bool {
-    let until = Instant::now() + PORT_PATIENCE;
-    while accepts(path) {
-        if Instant::now() >= until {
+pub(crate) fn is_unix_socket_in_use(path: &Path) -> bool {
+    let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
+    while accepts_connections(path) {
+        if Instant::now() >= deadline {
             return true;
         }
-        thread::sleep(PORT_PATIENCE / 50);
+        thread::sleep(PORT_RELEASE_TIMEOUT / 50);
     }
     false
 }
 
 /// Whether any process listens on the Unix socket at this path.
-pub(crate) fn accepts(path: &Path) -> bool {
+pub(crate) fn accepts_connections(path: &Path) -> bool {
     let connect = || {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
@@ -334,9 +340,9 @@ pub(crate) fn accepts(path: &Path) -> bool {
 }
 
 /// Listens on a Unix socket.
-pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<Listener> {
+pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<ListenSocket> {
     // An existing socket file is left from an earlier run. Any other file makes the bind fail.
-    if fs::symlink_metadata(path).is_ok_and(|there| there.file_type().is_socket()) {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -344,13 +350,13 @@ pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<
     if wanted.unix_mode != 0 {
         fs::set_permissions(path, Permissions::from_mode(wanted.unix_mode))?;
     }
-    let listener = Listener { socket: Arc::new(socket), is_tls: false };
+    let listener = ListenSocket { socket: Arc::new(socket), is_tls: false };
     listener.listen(wanted.backlog)?;
     Ok(listener)
 }
 
 /// Whether this machine lacks the address family. Such addresses are skipped, as in Redis.
-pub(crate) fn is_no_such_family(error: &io::Error) -> bool {
+pub(crate) fn is_family_unsupported(error: &io::Error) -> bool {
     let codes = [
         libc::ENOPROTOOPT,
         libc::EPROTONOSUPPORT,
@@ -361,7 +367,7 @@ pub(crate) fn is_no_such_family(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-pub(crate) fn is_not_ours(error: &io::Error) -> bool {
+pub(crate) fn is_address_unavailable(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable
 }
 
@@ -372,13 +378,13 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
-    use crate::os::listen_addresses::Listening;
+    use crate::os::listen_addresses::ListenerSet;
 
     fn listen(
         wanted: &ListenConfig<'_>,
         cores: u16,
-    ) -> Result<(Vec<Address>, Vec<Vec<Listener>>), StartError> {
-        let listening = Listening::new(wanted, None, cores)?;
+    ) -> Result<(Vec<ListenAddress>, Vec<Vec<ListenSocket>>), StartError> {
+        let listening = ListenerSet::new(wanted, None, cores)?;
         Ok((listening.addresses(), (0..cores).map(|core| listening.of_core(core)).collect()))
     }
 
@@ -395,7 +401,7 @@ mod tests {
         }
     }
 
-    fn accept(listeners: &[Vec<Listener>]) -> Socket {
+    fn accept(listeners: &[Vec<ListenSocket>]) -> Socket {
         let all: Vec<_> = listeners.iter().flatten().collect();
         loop {
             for listener in &all {
@@ -413,7 +419,7 @@ mod tests {
         // No delay and keep-alive need no system call per connection.
         let bind = ["127.0.0.1".to_owned()];
         let (addresses, listeners) = listen(&wanted(&bind), 2).expect("a free port");
-        let [Address::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
+        let [ListenAddress::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
         assert!(listeners.len() == 2 && listeners.iter().all(|core| core.len() == 1));
         let _client = TcpStream::connect(address).expect("listening");
         let accepted = accept(&listeners);
@@ -427,21 +433,21 @@ mod tests {
     fn a_port_that_is_listened_on_is_refused() {
         // Neither another program's listener nor one of ours with SO_REUSEPORT is shared.
         let bind = ["127.0.0.1".to_owned()];
-        let stranger = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let taken = stranger.local_addr().expect("bound").port();
+        let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let taken = other_program.local_addr().expect("bound").port();
         let refused = listen(&ListenConfig { port: Some(taken), ..wanted(&bind) }, 1);
         assert!(
             matches!(refused, Err(StartError::PortTaken(address)) if address.port() == taken),
             "{refused:?}"
         );
-        let (addresses, _ours) = listen(&wanted(&bind), 2).expect("a free port");
-        let [Address::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
+        let (addresses, _listeners) = listen(&wanted(&bind), 2).expect("a free port");
+        let [ListenAddress::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
         let refused = listen(&ListenConfig { port: Some(address.port()), ..wanted(&bind) }, 1);
         assert!(matches!(refused, Err(StartError::PortTaken(_))), "{refused:?}");
     }
 
     #[test]
-    fn a_client_that_is_there_before_the_node_is_not_reset() {
+    fn an_early_client_is_not_reset() {
         // It connects as soon as it can, while the other cores' sockets and a second address come
         // up.
         let bind = ["127.0.0.1".to_owned(), "127.0.0.2".to_owned()];
@@ -476,8 +482,8 @@ mod tests {
         let (addresses, _) = listen(&wanted(&both), 1).expect("the second is ours");
         assert_eq!(addresses.len(), 1);
         let port = match addresses[0] {
-            Address::Tcp(address) => address.port(),
-            Address::Tls(_) | Address::Unix(_) => unreachable!("none wanted"),
+            ListenAddress::Tcp(address) => address.port(),
+            ListenAddress::Tls(_) | ListenAddress::Unix(_) => unreachable!("none wanted"),
         };
         let only = ["-192.0.2.1".to_owned()];
         let none = listen(&ListenConfig { port: Some(port), ..wanted(&only) }, 1);
@@ -489,16 +495,16 @@ mod tests {
         // Covers Redis' default `bind * -::*`, where IPv6 may be missing.
         let bind = ["*".to_owned(), "-::*".to_owned()];
         let (addresses, _) = listen(&wanted(&bind), 1).expect("a free port");
-        let Address::Tcp(first) = &addresses[0] else { panic!("{addresses:?}") };
+        let ListenAddress::Tcp(first) = &addresses[0] else { panic!("{addresses:?}") };
         assert!(first.is_ipv4() && first.ip().is_unspecified());
         for address in &addresses[1..] {
-            assert!(matches!(address, Address::Tcp(other)
+            assert!(matches!(address, ListenAddress::Tcp(other)
                     if other.is_ipv6() && other.port() == first.port()));
         }
     }
 
     #[test]
-    fn the_unix_socket_of_a_living_server_is_refused() {
+    fn the_unix_socket_of_a_live_server_is_refused() {
         // The live server still responds, and at exit it does not remove another server's socket
         // file.
         let dir = std::env::temp_dir().join(format!("eagle-living-socket-{}", std::process::id()));
@@ -506,8 +512,8 @@ mod tests {
         let path = dir.join("node.sock");
         let text = path.to_str().expect("ASCII").to_owned();
         let wanted = ListenConfig { port: None, unix: &text, ..wanted(&[]) };
-        let first = Listening::new(&wanted, None, 1).expect("a socket");
-        let second = Listening::new(&wanted, None, 1);
+        let first = ListenerSet::new(&wanted, None, 1).expect("a socket");
+        let second = ListenerSet::new(&wanted, None, 1);
         assert!(
             matches!(&second, Err(StartError::SocketTaken(taken)) if *taken == path),
             "{second:?}"
@@ -515,9 +521,9 @@ mod tests {
         let _client =
             std::os::unix::net::UnixStream::connect(&path).expect("the first still listens");
         fs::remove_file(&path).expect("somebody removes it");
-        let other = Listening::new(&wanted, None, 1).expect("free again");
+        let other = ListenerSet::new(&wanted, None, 1).expect("free again");
         first.remove_unix_socket();
-        assert!(accepts(&path), "the other's socket is left alone");
+        assert!(accepts_connections(&path), "the other's socket is left alone");
         other.remove_unix_socket();
         assert!(!path.exists());
         std::fs::remove_dir_all(&dir).expect("a temporary directory");
@@ -533,7 +539,7 @@ mod tests {
         for _ in 0..2 {
             let wanted = ListenConfig { port: None, unix: &text, unix_mode: 0o700, ..wanted(&[]) };
             let (addresses, listeners) = listen(&wanted, 2).expect("a socket");
-            assert_eq!(addresses, [Address::Unix(path.clone())]);
+            assert_eq!(addresses, [ListenAddress::Unix(path.clone())]);
             assert_eq!(fs::metadata(&path).expect("made").permissions().mode() & 0o777, 0o700);
             let _client = std::os::unix::net::UnixStream::connect(&path).expect("listening");
             accept(&listeners);

@@ -17,31 +17,31 @@ use crate::config::{Config, OomScoreAdj};
 const PATH: &str = "/proc/self/oom_score_adj";
 
 /// The original score, while it is adjusted.
-static BEFORE: Mutex<Option<i32>> = Mutex::new(None);
+static ORIGINAL_SCORE: Mutex<Option<i32>> = Mutex::new(None);
 
 /// Adjusts this process's score as configured.
 ///
 /// # Errors
 /// The system rejects the change. The score is then unchanged.
 pub(crate) fn adjust(config: &Config) -> io::Result<()> {
-    let mut before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner);
-    let present = || fs::read_to_string(PATH)?.trim().parse().map_err(io::Error::other);
-    let base = match *before {
+    let mut original = ORIGINAL_SCORE.lock().unwrap_or_else(PoisonError::into_inner);
+    let read_current = || fs::read_to_string(PATH)?.trim().parse().map_err(io::Error::other);
+    let base = match *original {
         Some(base) => base,
         None if config.oom_score_adj == OomScoreAdj::No => return Ok(()),
-        None => present()?,
+        None => read_current()?,
     };
     let score = score(config.oom_score_adj, &config.oom_score_adj_values, base);
     OpenOptions::new().write(true).open(PATH)?.write_all(score.to_string().as_bytes())?;
-    *before = (config.oom_score_adj != OomScoreAdj::No).then_some(base);
+    *original = (config.oom_score_adj != OomScoreAdj::No).then_some(base);
     Ok(())
 }
 
 /// The configured score, given the original score `base`.
-fn score(how: OomScoreAdj, values: &str, base: i32) -> i32 {
+fn score(mode: OomScoreAdj, values: &str, base: i32) -> i32 {
     const SCORES: std::ops::RangeInclusive<i32> = -1000..=1000;
     let value: i32 = values.split(' ').next().and_then(|value| value.parse().ok()).unwrap_or(0);
-    let score = match how {
+    let score = match mode {
         OomScoreAdj::No => base,
         OomScoreAdj::Relative => base + value,
         OomScoreAdj::Absolute => value,
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn the_first_value_counts_and_stays_within_bounds() {
         // Relative to the original score or absolute, and always within the kernel's range.
-        let score = |how, values| score(how, values, 100);
+        let score = |mode, values| score(mode, values, 100);
         assert_eq!(score(OomScoreAdj::No, "5 6 7"), 100);
         assert_eq!(
             [score(OomScoreAdj::Relative, "5 6 7"), score(OomScoreAdj::Relative, "2000 6 7")],

@@ -14,8 +14,8 @@
 //! push. If the receiver's does, the sender sees it asleep and signals. Either way a sleeper with a
 //! message has a signalled eventfd, and a signal sent before the read is armed is not lost, because
 //! an eventfd counts. One sender clears `asleep` with a `swap`, so a burst signals once. The main
-//! thread signals each core about four times a second ([`Alarm::probe`]), and the core measures the
-//! delay, which a request would have seen too. A spurious wake-up (the receiver saw the push
+//! thread signals each core about four times a second ([`CoreWaker::probe`]), and the core measures
+//! the delay, which a request would have seen too. A spurious wake-up (the receiver saw the push
 //! itself) only costs a turn.
 
 use std::{
@@ -34,27 +34,28 @@ use crate::origin::CoreId;
 
 /// The capacity of a ring. A core sends a peer at most one message per turn, so a receiver may fall
 /// this many turns behind before the sender has to buffer.
-pub const CAPACITY: usize = 256;
+pub const RING_CAPACITY: usize = 256;
 
 /// Creates the endpoints of a mesh of `cores` cores, in core order.
 ///
 /// # Errors
 /// An eventfd could not be created (too many open files).
-pub fn mesh<T>(cores: u16) -> io::Result<Vec<Mesh<T>>> {
-    let beds: Arc<[Bed]> = (0..cores).map(|_| Bed::new()).collect::<io::Result<_>>()?;
-    let ends = |id| Mesh {
+pub fn mesh<T>(cores: u16) -> io::Result<Vec<CoreMesh<T>>> {
+    let sleep_states: Arc<[SleepState]> =
+        (0..cores).map(|_| SleepState::new()).collect::<io::Result<_>>()?;
+    let endpoints = |id| CoreMesh {
         id: CoreId(id),
         to: Vec::new(),
         from: Vec::new(),
-        beds: beds.clone(),
-        rung: Vec::new(),
+        sleep_states: sleep_states.clone(),
+        to_wake: Vec::new(),
     };
-    let mut meshes: Vec<Mesh<T>> = (0..cores).map(ends).collect();
+    let mut meshes: Vec<CoreMesh<T>> = (0..cores).map(endpoints).collect();
     for sender in 0..meshes.len() {
         for receiver in 0..meshes.len() {
             // A core's ring to itself stays empty. It keeps the indexing simple.
             let (producer, consumer) =
-                RingBuffer::new(if sender == receiver { 0 } else { CAPACITY });
+                RingBuffer::new(if sender == receiver { 0 } else { RING_CAPACITY });
             meshes[sender].to.push(producer);
             meshes[receiver].from.push(consumer);
         }
@@ -64,17 +65,17 @@ pub fn mesh<T>(cores: u16) -> io::Result<Vec<Mesh<T>>> {
 
 /// One core's endpoint of the mesh.
 #[derive(Debug)]
-pub struct Mesh<T> {
+pub struct CoreMesh<T> {
     id: CoreId,
     to: Vec<Producer<T>>,
     from: Vec<Consumer<T>>,
-    beds: Arc<[Bed]>,
-    /// The cores that were sent something since the last [`Mesh::wake`].
-    rung: Vec<CoreId>,
+    sleep_states: Arc<[SleepState]>,
+    /// The cores that were sent something since the last [`CoreMesh::wake`].
+    to_wake: Vec<CoreId>,
 }
 
-impl<T> Mesh<T> {
-    /// Pushes a message to another core, which is notified by the next [`Mesh::wake`].
+impl<T> CoreMesh<T> {
+    /// Pushes a message to another core, which is notified by the next [`CoreMesh::wake`].
     ///
     /// # Errors
     /// The ring is full. The message is returned.
@@ -85,16 +86,16 @@ impl<T> Mesh<T> {
         Ok(())
     }
 
-    /// Makes the next [`Mesh::wake`] wake this core, if it sleeps.
+    /// Makes the next [`CoreMesh::wake`] wake this core, if it sleeps.
     pub fn wake_later(&mut self, core: CoreId) {
-        if core != self.id && !self.rung.contains(&core) {
-            self.rung.push(core);
+        if core != self.id && !self.to_wake.contains(&core) {
+            self.to_wake.push(core);
         }
     }
 
-    /// Makes the next [`Mesh::wake`] wake the cores to which another endpoint has posted.
+    /// Makes the next [`CoreMesh::wake`] wake the cores to which another endpoint has posted.
     pub fn wake_later_for(&mut self, other: &mut Self) {
-        other.rung.drain(..).for_each(|core| self.wake_later(core));
+        other.to_wake.drain(..).for_each(|core| self.wake_later(core));
     }
 
     /// Whether a message from a core is pending.
@@ -103,14 +104,14 @@ impl<T> Mesh<T> {
     }
 
     /// Wakes the sleeping cores that were sent something. Call it once per turn, after the last
-    /// [`Mesh::post`].
+    /// [`CoreMesh::post`].
     pub fn wake(&mut self) {
-        if self.rung.is_empty() {
+        if self.to_wake.is_empty() {
             return;
         }
         fence(Ordering::SeqCst);
-        for to in self.rung.drain(..) {
-            self.beds[to.index()].wake();
+        for to in self.to_wake.drain(..) {
+            self.sleep_states[to.index()].wake();
         }
     }
 
@@ -122,71 +123,71 @@ impl<T> Mesh<T> {
     /// All cores but this one.
     pub fn peers(&self) -> impl Iterator<Item = CoreId> + use<T> {
         let me = self.id;
-        let cores = u16::try_from(self.beds.len()).expect("made from a u16");
+        let cores = u16::try_from(self.sleep_states.len()).expect("made from a u16");
         (0..cores).map(CoreId).filter(move |&core| core != me)
     }
 
     /// Marks this core as asleep, so that senders signal it. Returns false, and stays awake, if a
     /// message is pending.
-    pub fn lie_down(&mut self) -> bool {
-        let bed = &self.beds[self.id.index()];
-        bed.asleep.store(true, Ordering::Relaxed);
+    pub fn prepare_to_sleep(&mut self) -> bool {
+        let state = &self.sleep_states[self.id.index()];
+        state.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        let quiet = self.from.iter().all(Consumer::is_empty);
-        if !quiet {
-            self.get_up();
+        let is_idle = self.from.iter().all(Consumer::is_empty);
+        if !is_idle {
+            self.mark_awake();
         }
-        quiet
+        is_idle
     }
 
     /// Marks this core as awake, so that senders need not signal it.
-    pub fn get_up(&self) {
-        self.beds[self.id.index()].asleep.store(false, Ordering::Relaxed);
+    pub fn mark_awake(&self) {
+        self.sleep_states[self.id.index()].asleep.store(false, Ordering::Relaxed);
     }
 
     /// The time of a pending probe, if there is one. Call this after a wake-up.
     pub fn take_probe(&self) -> Option<u64> {
-        let probed_us = self.beds[self.id.index()].probed_us.swap(0, Ordering::Acquire);
+        let probed_us = self.sleep_states[self.id.index()].probed_us.swap(0, Ordering::Acquire);
         (probed_us > 0).then_some(probed_us)
     }
 
     /// The eventfd that wakes this core.
-    pub fn bell(&self) -> BorrowedFd<'_> {
-        self.beds[self.id.index()].bell.as_fd()
+    pub fn wakeup_fd(&self) -> BorrowedFd<'_> {
+        self.sleep_states[self.id.index()].eventfd.as_fd()
     }
 
     /// A handle that wakes all cores, for threads that are not cores.
-    pub fn alarm(&self) -> Alarm {
-        Alarm { beds: self.beds.clone() }
+    pub fn waker(&self) -> CoreWaker {
+        CoreWaker { sleep_states: self.sleep_states.clone() }
     }
 }
 
 /// Wakes all cores from another thread, for instance for shutdown.
 #[derive(Clone, Debug)]
-pub struct Alarm {
-    beds: Arc<[Bed]>,
+pub struct CoreWaker {
+    sleep_states: Arc<[SleepState]>,
 }
 
-impl Alarm {
+impl CoreWaker {
     /// Signals every core, asleep or not. Each core's next turn sees everything stored before this
     /// call.
-    pub fn ring(&self) {
+    pub fn wake_all(&self) {
         fence(Ordering::SeqCst);
-        for bed in &*self.beds {
-            ring(&bed.bell);
+        for state in &*self.sleep_states {
+            signal_eventfd(&state.eventfd);
         }
     }
 
     /// Signals every core to measure how long it takes to respond. A core that has not taken the
     /// last probe is skipped.
     pub fn probe(&self, now_us: u64) {
-        for bed in &*self.beds {
-            if bed
+        for state in &*self.sleep_states {
+            if state
                 .probed_us
                 .compare_exchange(0, now_us.max(1), Ordering::Release, Ordering::Relaxed)
                 .is_ok()
             {
-                ring(&bed.bell);
+                signal_eventfd(&state.eventfd);
             }
         }
     }
@@ -196,31 +197,31 @@ impl Alarm {
 /// each turn.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Bed {
+struct SleepState {
     /// The core is waiting in its ring, which reads the eventfd.
     asleep: AtomicBool,
-    /// When [`Alarm::probe`] signalled. 0 once the core has taken the probe.
+    /// When [`CoreWaker::probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,
-    bell: File,
+    eventfd: File,
 }
 
-impl Bed {
+impl SleepState {
     fn new() -> io::Result<Self> {
         Ok(Self {
             asleep: AtomicBool::new(false),
             probed_us: AtomicU64::new(0),
-            bell: File::from(eventfd()?),
+            eventfd: File::from(eventfd()?),
         })
     }
 
     fn wake(&self) {
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel) {
-            ring(&self.bell);
+            signal_eventfd(&self.eventfd);
         }
     }
 }
 
-fn ring(mut eventfd: &File) {
+fn signal_eventfd(mut eventfd: &File) {
     let written = eventfd.write(&1_u64.to_ne_bytes());
     assert!(
         matches!(written, Ok(8)),
@@ -249,20 +250,22 @@ mod tests {
 
     /// Sleeps as a core does: only if no message is pending, and until it is signalled. Panics on a
     /// timeout.
-    fn sleep(mesh: &mut Mesh<u64>) -> bool {
-        if !mesh.lie_down() {
+    fn sleep(mesh: &mut CoreMesh<u64>) -> bool {
+        if !mesh.prepare_to_sleep() {
             return false;
         }
-        assert!(rings(mesh, 5_000), "lost wake-up: core {:?} slept on", mesh.id);
+        assert!(is_signalled(mesh, 5_000), "lost wake-up: core {:?} slept on", mesh.id);
         let mut count = [0; 8];
-        (&mesh.beds[mesh.id.index()].bell).read_exact(&mut count).expect("it was signalled");
-        mesh.get_up();
+        (&mesh.sleep_states[mesh.id.index()].eventfd)
+            .read_exact(&mut count)
+            .expect("it was signalled");
+        mesh.mark_awake();
         true
     }
 
-    fn rings(mesh: &Mesh<u64>, timeout_ms: i32) -> bool {
+    fn is_signalled(mesh: &CoreMesh<u64>, timeout_ms: i32) -> bool {
         let mut poll =
-            libc::pollfd { fd: mesh.bell().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            libc::pollfd { fd: mesh.wakeup_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one pollfd, alive during the call.
         unsafe { libc::poll(&raw mut poll, 1, timeout_ms) == 1 }
     }
@@ -278,7 +281,7 @@ mod tests {
 
     /// Replies to each number with its successor, until it receives `u64::MAX`. Returns how often
     /// it slept.
-    fn echo(mut mesh: Mesh<u64>, mut random: fastrand::Rng) -> u64 {
+    fn echo(mut mesh: CoreMesh<u64>, mut random: fastrand::Rng) -> u64 {
         let mut sleeps = 0;
         loop {
             let mut any = false;
@@ -287,10 +290,10 @@ mod tests {
                 if number == u64::MAX {
                     return sleeps;
                 }
-                let mut answer = number + 1;
-                while let Err(back) = mesh.post(CoreId(0), answer) {
+                let mut reply = number + 1;
+                while let Err(back) = mesh.post(CoreId(0), reply) {
                     mesh.wake();
-                    answer = back;
+                    reply = back;
                 }
             }
             mesh.wake();
@@ -306,8 +309,8 @@ mod tests {
         // `sleep` panic.
         const ROUNDS: u64 = 100_000;
         let mut random = random();
-        let mut ends = mesh::<u64>(2).expect("two eventfds");
-        let (peer, mut me) = (ends.pop().expect("core 1"), ends.pop().expect("core 0"));
+        let mut endpoints = mesh::<u64>(2).expect("two eventfds");
+        let (peer, mut me) = (endpoints.pop().expect("core 1"), endpoints.pop().expect("core 0"));
         let fork = random.fork();
         let peer = std::thread::spawn(move || echo(peer, fork));
         let (mut next, mut sleeps) = (0, 0);
@@ -321,8 +324,8 @@ mod tests {
             let end = next + burst;
             while next < end {
                 match me.take(CoreId(1)) {
-                    Some(answer) => {
-                        assert_eq!(answer, next + 1);
+                    Some(reply) => {
+                        assert_eq!(reply, next + 1);
                         next += 1;
                     }
                     None => sleeps += u64::from(sleep(&mut me)),
@@ -339,56 +342,58 @@ mod tests {
     #[test]
     fn a_full_ring_hands_the_message_back() {
         // Nothing is dropped or reordered when the receiver lags.
-        let mut ends = mesh::<u64>(2).expect("two eventfds");
-        let (mut peer, mut me) = (ends.pop().expect("core 1"), ends.pop().expect("core 0"));
-        for number in 0..CAPACITY as u64 {
+        let mut endpoints = mesh::<u64>(2).expect("two eventfds");
+        let (mut peer, mut me) =
+            (endpoints.pop().expect("core 1"), endpoints.pop().expect("core 0"));
+        for number in 0..RING_CAPACITY as u64 {
             assert_eq!(me.post(CoreId(1), number), Ok(()));
         }
         assert_eq!(me.post(CoreId(1), 9_999), Err(9_999));
         assert_eq!(peer.take(CoreId(0)), Some(0));
         assert_eq!(me.post(CoreId(1), 9_999), Ok(()));
         let rest: Vec<u64> = std::iter::from_fn(|| peer.take(CoreId(0))).collect();
-        assert_eq!(rest.len(), CAPACITY);
-        assert_eq!((rest[0], rest[CAPACITY - 1]), (1, 9_999));
+        assert_eq!(rest.len(), RING_CAPACITY);
+        assert_eq!((rest[0], rest[RING_CAPACITY - 1]), (1, 9_999));
     }
 
     #[test]
     fn a_probe_is_taken_once_and_the_oldest_counts() {
         // A late core is not probed again, so that its whole delay is measured.
-        let ends = mesh::<u64>(1).expect("an eventfd");
-        let (me, alarm) = (&ends[0], ends[0].alarm());
+        let endpoints = mesh::<u64>(1).expect("an eventfd");
+        let (me, waker) = (&endpoints[0], endpoints[0].waker());
         assert_eq!(me.take_probe(), None);
-        alarm.probe(1_000);
-        alarm.probe(2_000);
+        waker.probe(1_000);
+        waker.probe(2_000);
         let mut count = [0; 8];
-        (&me.beds[0].bell).read_exact(&mut count).expect("it was signalled");
+        (&me.sleep_states[0].eventfd).read_exact(&mut count).expect("it was signalled");
         assert_eq!(
             (u64::from_ne_bytes(count), me.take_probe(), me.take_probe()),
             (1, Some(1_000), None)
         );
-        alarm.probe(3_000);
-        assert!(rings(me, 0) && me.take_probe() == Some(3_000));
+        waker.probe(3_000);
+        assert!(is_signalled(me, 0) && me.take_probe() == Some(3_000));
     }
 
     #[test]
-    fn who_has_mail_does_not_lie_down() {
+    fn a_core_with_a_pending_message_does_not_sleep() {
         // The receiver's half of the protocol. The sender only signals a sleeper.
-        let mut ends = mesh::<u64>(2).expect("two eventfds");
-        let (mut peer, mut me) = (ends.pop().expect("core 1"), ends.pop().expect("core 0"));
-        let asleep = |mesh: &Mesh<u64>| mesh.beds[1].asleep.load(Ordering::Relaxed);
+        let mut endpoints = mesh::<u64>(2).expect("two eventfds");
+        let (mut peer, mut me) =
+            (endpoints.pop().expect("core 1"), endpoints.pop().expect("core 0"));
+        let asleep = |mesh: &CoreMesh<u64>| mesh.sleep_states[1].asleep.load(Ordering::Relaxed);
         me.post(CoreId(1), 1).expect("room");
-        assert!(!peer.lie_down() && !asleep(&peer));
+        assert!(!peer.prepare_to_sleep() && !asleep(&peer));
         assert_eq!(peer.take(CoreId(0)), Some(1));
-        assert!(peer.lie_down() && asleep(&peer));
+        assert!(peer.prepare_to_sleep() && asleep(&peer));
         me.post(CoreId(1), 2).expect("room");
         me.wake();
         assert!(!asleep(&peer), "cleared by the sender");
-        assert!(rings(&peer, 0), "and the eventfd was signalled");
+        assert!(is_signalled(&peer, 0), "and the eventfd was signalled");
         assert_eq!(peer.take(CoreId(0)), Some(2));
         me.post(CoreId(1), 3).expect("room");
         me.wake();
         let mut count = [0; 8];
-        (&peer.beds[1].bell).read_exact(&mut count).expect("it was signalled");
+        (&peer.sleep_states[1].eventfd).read_exact(&mut count).expect("it was signalled");
         assert_eq!(u64::from_ne_bytes(count), 1, "an awake core is not signalled");
     }
 }

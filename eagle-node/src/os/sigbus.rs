@@ -25,31 +25,31 @@ const TEXT_MAX: usize = LINE_MAX + 256;
 ///
 /// # Errors
 /// The system call failed.
-pub(crate) fn watch() -> io::Result<()> {
+pub(crate) fn install_handler() -> io::Result<()> {
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
     // Not on the alternate stack, which is small: a stack overflow never raises this signal.
     // SAFETY: a zeroed sigaction is valid, with no handler or flags. The handler has the type that
     // SA_SIGINFO requires. SA_RESETHAND restores the signal's default action.
-    let done = unsafe {
+    let result = unsafe {
         let action = action.assume_init_mut();
         libc::sigemptyset(&raw mut action.sa_mask);
         action.sa_flags = libc::SA_SIGINFO | libc::SA_RESETHAND;
-        action.sa_sigaction = on_bus as *const () as usize;
+        action.sa_sigaction = on_sigbus as *const () as usize;
         libc::sigaction(libc::SIGBUS, ptr::from_ref(action), null_mut())
     };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-extern "C" fn on_bus(
+extern "C" fn on_sigbus(
     _signal: libc::c_int,
     info: *const libc::siginfo_t,
     _context: *mut libc::c_void,
 ) {
     // SAFETY: the kernel passes a siginfo, and for SIGBUS it has an address.
     let address = unsafe { (*info).si_addr() } as u64;
-    let mut text = Text::new();
+    let mut text = StackMessage::new();
     let mut line = [0; LINE_MAX];
-    match find(address, &mut line) {
+    match find_mapping(address, &mut line) {
         Some((byte, path)) => {
             text.add(b"EagleDB ends (SIGBUS): byte 0x");
             text.add_hex(byte);
@@ -75,20 +75,20 @@ extern "C" fn on_bus(
 }
 
 /// A message on the stack, truncated if it gets too long.
-struct Text {
+struct StackMessage {
     bytes: [u8; TEXT_MAX],
     len: usize,
 }
 
-impl Text {
+impl StackMessage {
     const fn new() -> Self {
         Self { bytes: [0; TEXT_MAX], len: 0 }
     }
 
     fn add(&mut self, bytes: &[u8]) {
         for byte in bytes {
-            if let Some(place) = self.bytes.get_mut(self.len) {
-                *place = *byte;
+            if let Some(slot) = self.bytes.get_mut(self.len) {
+                *slot = *byte;
                 self.len += 1;
             }
         }
@@ -104,25 +104,25 @@ impl Text {
 }
 
 /// The file offset and the path that are mapped at an address of this process.
-fn find(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])> {
+fn find_mapping(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])> {
     // SAFETY: the path is a constant, NUL-terminated string.
-    let table =
+    let maps_fd =
         unsafe { libc::open(c"/proc/self/maps".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC) };
     let (mut chunk, mut len) = ([0_u8; 4096], 0);
     loop {
         // SAFETY: the length is that of the buffer. An invalid descriptor just causes an error.
-        let read = unsafe { libc::read(table, chunk.as_mut_ptr().cast(), chunk.len()) };
+        let read = unsafe { libc::read(maps_fd, chunk.as_mut_ptr().cast(), chunk.len()) };
         let read = usize::try_from(read).ok().filter(|read| *read > 0)?;
         for byte in &chunk[..read] {
             if *byte != b'\n' {
-                if let Some(place) = line.get_mut(len) {
-                    *place = *byte;
+                if let Some(slot) = line.get_mut(len) {
+                    *slot = *byte;
                     len += 1;
                 }
                 continue;
             }
-            if byte_at(address, &line[..len]).is_some() {
-                return byte_at(address, &line[..len]);
+            if parse_mapping(address, &line[..len]).is_some() {
+                return parse_mapping(address, &line[..len]);
             }
             len = 0;
         }
@@ -131,17 +131,17 @@ fn find(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])> {
 
 /// The file offset and path at the address, if this line of the maps file covers it: `start-end
 /// perms offset device inode path`.
-fn byte_at(address: u64, line: &[u8]) -> Option<(u64, &[u8])> {
-    let mut words = line.splitn(6, |byte| *byte == b' ');
-    let mut ends = words.next()?.split(|byte| *byte == b'-');
-    let (start, end) = (hex(ends.next()?)?, hex(ends.next()?)?);
-    let offset = hex(words.nth(1)?)?;
-    let path = words.nth(2)?.trim_ascii_start();
+fn parse_mapping(address: u64, line: &[u8]) -> Option<(u64, &[u8])> {
+    let mut fields = line.splitn(6, |byte| *byte == b' ');
+    let mut bounds = fields.next()?.split(|byte| *byte == b'-');
+    let (start, end) = (parse_hex(bounds.next()?)?, parse_hex(bounds.next()?)?);
+    let offset = parse_hex(fields.nth(1)?)?;
+    let path = fields.nth(2)?.trim_ascii_start();
     ((start..end).contains(&address) && path.starts_with(b"/"))
         .then(|| (address - start + offset, path))
 }
 
-fn hex(digits: &[u8]) -> Option<u64> {
+fn parse_hex(digits: &[u8]) -> Option<u64> {
     let digit = |byte: &u8| (*byte as char).to_digit(16).map(u64::from);
     digits.iter().try_fold(0_u64, |number, byte| Some(number << 4 | digit(byte)?))
 }
@@ -151,25 +151,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_found_in_the_table() {
+    fn an_address_is_found_in_the_memory_map() {
         // By its line, with the file offset and any path. Not in anonymous memory, and not past the
         // end.
         let line = b"7f00a000-7f00c000 rw-p 00003000 fe:00 1234567                  /data/my \
                     pools/shard-00.pool";
         let path: &[u8] = b"/data/my pools/shard-00.pool";
-        assert_eq!(byte_at(0x7f00_b010, line), Some((0x4010, path)));
-        assert_eq!((byte_at(0x7f00_c000, line), byte_at(0x7f00_9fff, line)), (None, None));
-        assert_eq!(byte_at(0x7f00_b010, b"7f00a000-7f00c000 rw-p 00000000 00:00 0 "), None);
+        assert_eq!(parse_mapping(0x7f00_b010, line), Some((0x4010, path)));
+        assert_eq!(
+            (parse_mapping(0x7f00_c000, line), parse_mapping(0x7f00_9fff, line)),
+            (None, None)
+        );
+        assert_eq!(parse_mapping(0x7f00_b010, b"7f00a000-7f00c000 rw-p 00000000 00:00 0 "), None);
         let mut line = [0; LINE_MAX];
-        let (_, path) =
-            find(on_bus as *const () as u64, &mut line).expect("this program is a mapped file");
+        let (_, path) = find_mapping(on_sigbus as *const () as u64, &mut line)
+            .expect("this program is a mapped file");
         assert_eq!(path, std::env::current_exe().expect("it runs").as_os_str().as_encoded_bytes());
     }
 
     #[test]
     fn numbers_are_written_in_hexadecimal() {
         // Without leading zeros, except for zero. What does not fit is dropped.
-        let mut text = Text::new();
+        let mut text = StackMessage::new();
         for number in [0, 0x10, u64::MAX] {
             text.add_hex(number);
             text.add(b" ");

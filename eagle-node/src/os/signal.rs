@@ -16,14 +16,14 @@ use crate::log;
 
 /// A signal that requests a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum ShutdownSignal {
     /// SIGTERM.
     Term,
     /// SIGINT.
     Int,
 }
 
-impl Asked {
+impl ShutdownSignal {
     /// The signal's name.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -36,11 +36,11 @@ impl Asked {
 
 /// Blocks the shutdown signals in this thread and those that it starts later. Call it before
 /// starting any thread, because one that does not block them would kill the process.
-pub fn hold_back() {
-    let asking = asking();
+pub fn block_shutdown_signals() {
+    let signals = shutdown_signal_set();
     // SAFETY: `asking` is an initialised set.
     let blocked =
-        unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const asking, std::ptr::null_mut()) };
+        unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut()) };
     assert_eq!(blocked, 0, "a valid mask");
 }
 
@@ -49,21 +49,23 @@ pub fn hold_back() {
 ///
 /// # Errors
 /// The thread cannot be spawned.
-pub fn watch(on_first: impl FnOnce(Asked) + Send + 'static) -> io::Result<()> {
-    hold_back();
-    let asking = asking();
+pub fn spawn_signal_thread(
+    on_first: impl FnOnce(ShutdownSignal) + Send + 'static,
+) -> io::Result<()> {
+    block_shutdown_signals();
+    let signals = shutdown_signal_set();
     // SAFETY: the dispositions set are the constants that the system defines.
     unsafe {
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
         libc::signal(libc::SIGHUP, libc::SIG_IGN);
     }
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        on_first(wait(&asking));
-        while wait(&asking) != Asked::Int {
+        on_first(wait_for_signal(&signals));
+        while wait_for_signal(&signals) != ShutdownSignal::Int {
             tracing::info!("Received SIGTERM again: the server is about to end");
         }
         tracing::warn!("You insist... exiting now.");
-        log::end();
+        log::flush_at_exit();
         std::process::exit(1);
     })?;
     Ok(())
@@ -94,7 +96,7 @@ pub(crate) fn interrupt(thread: libc::pid_t) {
     unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGURG) };
 }
 
-fn asking() -> libc::sigset_t {
+fn shutdown_signal_set() -> libc::sigset_t {
     let mut set = MaybeUninit::uninit();
     // SAFETY: `sigemptyset` initialises the set before the others add to it.
     unsafe {
@@ -105,10 +107,10 @@ fn asking() -> libc::sigset_t {
     }
 }
 
-fn wait(set: &libc::sigset_t) -> Asked {
+fn wait_for_signal(set: &libc::sigset_t) -> ShutdownSignal {
     let mut signal = 0;
     // SAFETY: both point to live values of the right types.
     let result = unsafe { libc::sigwait(set, &raw mut signal) };
     assert_eq!(result, 0, "a valid set");
-    if signal == libc::SIGINT { Asked::Int } else { Asked::Term }
+    if signal == libc::SIGINT { ShutdownSignal::Int } else { ShutdownSignal::Term }
 }

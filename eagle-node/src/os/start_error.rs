@@ -101,7 +101,7 @@ pub enum StartError {
         /// Which.
         core: u16,
         /// Why.
-        why: String,
+        reason: String,
     },
     /// The system refused a thread, an eventfd or a ring.
     System {
@@ -240,38 +240,39 @@ impl fmt::Display for StartError {
                 )
             }
             Self::Locked { dir, pid } => {
-                let who = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
+                let owner =
+                    pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
                 write!(
                     f,
-                    "The pools in '{}' are in use by {who}: stop it or choose another --dir.",
+                    "The pools in '{}' are in use by {owner}: stop it or choose another --dir.",
                     dir.display()
                 )
             }
-            Self::Users(complaint) => write!(
+            Self::Users(problem) => write!(
                 f,
                 "Aborting startup because of ACL errors: \
-                                                 {complaint}"
+                                                 {problem}"
             ),
-            Self::Tls(error) => f.write_str(&error.sentence),
-            Self::Cluster(_, sentence) => f.write_str(sentence),
+            Self::Tls(error) => f.write_str(&error.message),
+            Self::Cluster(_, message) => f.write_str(message),
             Self::PoolSize { need_bytes } => write!(
                 f,
                 "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, \
                  or use fewer --shards.",
                 need_bytes.div_ceil(1 << 20)
             ),
-            Self::Pools(sentence) => f.write_str(sentence),
-            Self::Import(sentence) => write!(
+            Self::Pools(message) => f.write_str(message),
+            Self::Import(message) => write!(
                 f,
                 "Nothing was imported, and this node does not \
-                                                 start: {sentence}"
+                                                 start: {message}"
             ),
-            Self::Topology(why) => write!(
+            Self::Topology(reason) => write!(
                 f,
-                "Can't tell this machine's CPUs: {why}: check that \
+                "Can't tell this machine's CPUs: {reason}: check that \
                                               /sys is mounted."
             ),
-            Self::Core { core, why } => write!(f, "Core {core} can't start: {why}."),
+            Self::Core { core, reason } => write!(f, "Core {core} can't start: {reason}."),
             Self::System { what, error } => write!(
                 f,
                 "Can't {what}: {error}: check this user's \
@@ -286,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_is_one_sentence_that_says_what_to_do() {
+    fn each_start_error_is_one_sentence_with_a_remedy() {
         // Each startup error is a single line with a remedy.
         let error = || io::Error::from_raw_os_error(libc::EACCES);
         let all = [
@@ -323,8 +324,8 @@ mod tests {
             "/sys",
             "ulimit -a",
         ];
-        for (refusal, hint) in all.iter().zip(hints) {
-            let line = refusal.to_string();
+        for (start_error, hint) in all.iter().zip(hints) {
+            let line = start_error.to_string();
             assert!(line.contains(hint) && line.ends_with('.') && !line.contains('\n'), "{line}");
         }
     }

@@ -31,20 +31,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{config::Supervision, shared::heartbeat::Heartbeat};
+use crate::{config::SupervisorMode, shared::heartbeat::CoreHeartbeats};
 
 /// The number of pings per watchdog timeout, so that a late one does no harm.
-const PINGS: u32 = 3;
+const PINGS_PER_TIMEOUT: u32 = 3;
 /// How much longer than `shutdown-timeout` a shutdown may take, to write the last commits and the
 /// checkpoints.
-const END_MORE: Duration = Duration::from_secs(90);
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(90);
 
 /// The service manager, and the channel to it.
 #[derive(Debug, Default)]
-pub(crate) struct Supervisor {
+pub(crate) struct ServiceNotifier {
     kind: Option<ServiceManager>,
     socket: Option<(UnixDatagram, SocketAddr)>,
-    watch: Option<Watch>,
+    ping_timer: Option<PingTimer>,
     /// Messages that must arrive and have not been sent yet, in order.
     unsent: VecDeque<String>,
 }
@@ -57,59 +57,60 @@ enum ServiceManager {
 
 /// Decides when to ping the watchdog.
 #[derive(Debug)]
-struct Watch {
-    every: Duration,
+struct PingTimer {
+    interval: Duration,
     next: Instant,
     seen: Vec<u64>,
     /// The node is shutting down: cores exit one by one, and shutdown has its own timeout.
-    ends: bool,
+    is_stopping: bool,
 }
 
-impl Watch {
-    fn new(within: Duration, now: Instant) -> Self {
-        let every = within / PINGS;
-        Self { every, next: now, seen: Vec::new(), ends: false }
+impl PingTimer {
+    fn new(timeout: Duration, now: Instant) -> Self {
+        let interval = timeout / PINGS_PER_TIMEOUT;
+        Self { interval, next: now, seen: Vec::new(), is_stopping: false }
     }
 
-    /// Whether it is time to ping and all cores are alive. `counts` are those of the [`Heartbeat`].
+    /// Whether it is time to ping and all cores are alive. `counts` are those of the
+    /// [`CoreHeartbeats`].
     fn is_due(&mut self, counts: Vec<u64>, now: Instant) -> bool {
         if now < self.next {
             return false;
         }
-        let live = self.seen.len() != counts.len()
+        let are_alive = self.seen.len() != counts.len()
             || counts.iter().zip(&self.seen).all(|(new, old)| new != old);
-        if !live && !self.ends {
+        if !are_alive && !self.is_stopping {
             return false;
         }
         self.seen = counts;
-        self.next = now + self.every;
+        self.next = now + self.interval;
         true
     }
 }
 
-impl Supervisor {
+impl ServiceNotifier {
     /// Detects the configured supervisor from the environment. If there is none, this is logged as
     /// in Redis, and no notifications are sent.
-    pub(crate) fn find(wanted: Supervision) -> Self {
+    pub(crate) fn detect(wanted: SupervisorMode) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let (notify, upstart) = (variable("NOTIFY_SOCKET"), variable("UPSTART_JOB"));
         match (wanted, notify, upstart) {
-            (Supervision::Auto | Supervision::Systemd, Some(path), _) => {
-                let within = watchdog(
+            (SupervisorMode::Auto | SupervisorMode::Systemd, Some(path), _) => {
+                let timeout = watchdog_timeout(
                     variable("WATCHDOG_USEC").as_deref(),
                     variable("WATCHDOG_PID").as_deref(),
                 );
-                Self::systemd(&path, within)
+                Self::systemd(&path, timeout)
             }
-            (Supervision::Auto | Supervision::Upstart, _, Some(_)) => {
+            (SupervisorMode::Auto | SupervisorMode::Upstart, _, Some(_)) => {
                 tracing::info!("supervised by upstart, will stop to signal readiness");
                 Self { kind: Some(ServiceManager::Upstart), ..Self::default() }
             }
-            (Supervision::Systemd, None, _) => {
+            (SupervisorMode::Systemd, None, _) => {
                 tracing::warn!("systemd supervision requested, but NOTIFY_SOCKET not found!");
                 Self::default()
             }
-            (Supervision::Upstart, _, None) => {
+            (SupervisorMode::Upstart, _, None) => {
                 tracing::warn!("upstart supervision requested, but UPSTART_JOB not found!");
                 Self::default()
             }
@@ -117,18 +118,18 @@ impl Supervisor {
         }
     }
 
-    fn systemd(path: &str, within: Option<Duration>) -> Self {
+    fn systemd(path: &str, timeout: Option<Duration>) -> Self {
         match address(path).and_then(|address| Ok((socket()?, address))) {
             Ok(socket) => {
                 tracing::info!(
                     "supervised by systemd. Please make sure you set appropriate values for \
                      TimeoutStartSec and TimeoutStopSec in your service unit."
                 );
-                let watch = within.map(|within| Watch::new(within, Instant::now()));
+                let ping_timer = timeout.map(|timeout| PingTimer::new(timeout, Instant::now()));
                 Self {
                     kind: Some(ServiceManager::Systemd),
                     socket: Some(socket),
-                    watch,
+                    ping_timer,
                     unsent: VecDeque::new(),
                 }
             }
@@ -149,15 +150,15 @@ impl Supervisor {
     }
 
     /// How long the main thread may block and still ping in time.
-    pub(crate) fn patience(&self) -> Duration {
-        self.watch.as_ref().map_or(Duration::MAX, |watch| watch.every)
+    pub(crate) fn ping_interval(&self) -> Duration {
+        self.ping_timer.as_ref().map_or(Duration::MAX, |ping_timer| ping_timer.interval)
     }
 
     /// Reports that the node is ready.
-    pub(crate) fn ready(&mut self) {
+    pub(crate) fn notify_ready(&mut self) {
         match self.kind {
             Some(ServiceManager::Systemd) => {
-                self.insist("READY=1\nSTATUS=Ready to accept connections".to_owned());
+                self.send_reliably("READY=1\nSTATUS=Ready to accept connections".to_owned());
             }
             Some(ServiceManager::Upstart) => {
                 // SAFETY: this only signals this process. Upstart waits for that (`expect stop`),
@@ -170,42 +171,42 @@ impl Supervisor {
     }
 
     /// Reports progress, for `systemctl status`.
-    pub(crate) fn status(&self, what: &str) {
+    pub(crate) fn notify_status(&self, text: &str) {
         if self.socket.is_some() {
-            self.tell(&format!("STATUS={what}"));
+            self.send(&format!("STATUS={text}"));
         }
     }
 
-    /// Reports that the node is stopping, within `most` plus the time for the last writes.
-    pub(crate) fn stopping(&mut self, most: Duration) {
-        if let Some(watch) = &mut self.watch {
-            watch.ends = true;
+    /// Reports that the node is stopping, within `timeout` plus the time for the last writes.
+    pub(crate) fn notify_stopping(&mut self, timeout: Duration) {
+        if let Some(ping_timer) = &mut self.ping_timer {
+            ping_timer.is_stopping = true;
         }
-        let most_us = (most + END_MORE).as_micros();
-        self.insist(format!("STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC={most_us}"));
+        let timeout_us = (timeout + SHUTDOWN_MARGIN).as_micros();
+        self.send_reliably(format!("STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC={timeout_us}"));
     }
 
     /// Reports that the shutdown was aborted.
-    pub(crate) fn goes_on(&mut self) {
-        if let Some(watch) = &mut self.watch {
-            watch.ends = false;
+    pub(crate) fn notify_resumed(&mut self) {
+        if let Some(ping_timer) = &mut self.ping_timer {
+            ping_timer.is_stopping = false;
         }
-        self.insist("READY=1\nSTATUS=Ready to accept connections".to_owned());
+        self.send_reliably("READY=1\nSTATUS=Ready to accept connections".to_owned());
     }
 
     /// Pings if it is time and all cores are alive. Resends undelivered messages.
-    pub(crate) fn ping(&mut self, pulse: &Heartbeat) {
+    pub(crate) fn ping(&mut self, heartbeat: &CoreHeartbeats) {
         self.send_unsent();
-        if let Some(watch) = &mut self.watch
-            && watch.is_due(pulse.counts(), Instant::now())
+        if let Some(ping_timer) = &mut self.ping_timer
+            && ping_timer.is_due(heartbeat.counts(), Instant::now())
         {
-            self.tell("WATCHDOG=1");
+            self.send("WATCHDOG=1");
         }
     }
 
     /// Sends a message now, or else with one of the next pings, which are attempted at least once a
     /// second.
-    fn insist(&mut self, lines: String) {
+    fn send_reliably(&mut self, lines: String) {
         self.unsent.push_back(lines);
         self.send_unsent();
         if !self.unsent.is_empty() {
@@ -217,14 +218,14 @@ impl Supervisor {
 
     fn send_unsent(&mut self) {
         while let Some(lines) = self.unsent.front()
-            && self.tell(lines)
+            && self.send(lines)
         {
             self.unsent.pop_front();
         }
     }
 
     /// Sends a message. Returns true if it was delivered, or if there is no supervisor.
-    fn tell(&self, lines: &str) -> bool {
+    fn send(&self, lines: &str) -> bool {
         let Some((socket, address)) = &self.socket else { return true };
         let sent = socket.send_to_addr(lines.as_bytes(), address);
         if let Err(error) = &sent {
@@ -250,10 +251,10 @@ fn socket() -> io::Result<UnixDatagram> {
 }
 
 /// systemd's watchdog timeout, if it applies to this process.
-fn watchdog(usec: Option<&str>, pid: Option<&str>) -> Option<Duration> {
-    let meant = pid.is_none_or(|pid| pid.parse() == Ok(std::process::id()));
-    let within = usec?.parse().ok().filter(|usec| *usec > 0).map(Duration::from_micros)?;
-    meant.then_some(within)
+fn watchdog_timeout(usec: Option<&str>, pid: Option<&str>) -> Option<Duration> {
+    let is_for_us = pid.is_none_or(|pid| pid.parse() == Ok(std::process::id()));
+    let timeout = usec?.parse().ok().filter(|usec| *usec > 0).map(Duration::from_micros)?;
+    is_for_us.then_some(timeout)
 }
 
 #[cfg(test)]
@@ -261,36 +262,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stuck_core_stops_the_pings_until_it_goes_on() {
+    fn a_stuck_core_stops_the_pings_until_it_resumes() {
         // Three cores, with a ping every second: the first at once, none early, and none while the
         // last core is stuck, except during shutdown.
-        let begin = Instant::now();
-        let at = |ms| begin + Duration::from_millis(ms);
-        let mut watch = Watch::new(Duration::from_secs(3), begin);
-        assert!(watch.is_due(vec![0, 0, 0], at(0)));
-        assert!(!watch.is_due(vec![9, 9, 9], at(999)));
-        assert!(watch.is_due(vec![10, 10, 10], at(1000)));
-        assert!(!watch.is_due(vec![20, 20, 10], at(2000)));
-        assert!(!watch.is_due(vec![30, 30, 10], at(3000)));
-        assert!(watch.is_due(vec![31, 31, 11], at(3100)), "it goes on");
-        assert!(!watch.is_due(vec![40, 40, 11], at(4200)));
-        watch.ends = true;
-        assert!(watch.is_due(vec![40, 40, 11], at(4200)), "a core that has ended ticks no more");
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut ping_timer = PingTimer::new(Duration::from_secs(3), start);
+        assert!(ping_timer.is_due(vec![0, 0, 0], at(0)));
+        assert!(!ping_timer.is_due(vec![9, 9, 9], at(999)));
+        assert!(ping_timer.is_due(vec![10, 10, 10], at(1000)));
+        assert!(!ping_timer.is_due(vec![20, 20, 10], at(2000)));
+        assert!(!ping_timer.is_due(vec![30, 30, 10], at(3000)));
+        assert!(ping_timer.is_due(vec![31, 31, 11], at(3100)), "it goes on");
+        assert!(!ping_timer.is_due(vec![40, 40, 11], at(4200)));
+        ping_timer.is_stopping = true;
+        assert!(
+            ping_timer.is_due(vec![40, 40, 11], at(4200)),
+            "a core that has ended ticks no more"
+        );
     }
 
     #[test]
-    fn the_watchdog_is_for_whom_it_is_meant() {
+    fn the_watchdog_only_applies_to_its_process() {
         // It applies to the process that systemd started, not to one that inherited its variables.
         // 0 and invalid values mean none.
         let own = std::process::id().to_string();
-        assert_eq!(watchdog(Some("3000000"), Some(&own)), Some(Duration::from_secs(3)));
-        assert_eq!(watchdog(Some("3000000"), None), Some(Duration::from_secs(3)));
-        assert_eq!(watchdog(Some("3000000"), Some("1")), None);
-        assert_eq!([Some("0"), Some("x"), None].map(|usec| watchdog(usec, None)), [None; 3]);
+        assert_eq!(watchdog_timeout(Some("3000000"), Some(&own)), Some(Duration::from_secs(3)));
+        assert_eq!(watchdog_timeout(Some("3000000"), None), Some(Duration::from_secs(3)));
+        assert_eq!(watchdog_timeout(Some("3000000"), Some("1")), None);
+        assert_eq!(
+            [Some("0"), Some("x"), None].map(|usec| watchdog_timeout(usec, None)),
+            [None; 3]
+        );
     }
 
     #[test]
-    fn it_is_told_in_datagrams_of_lines() {
+    fn notifications_are_datagrams_of_lines() {
         // At a path and in the abstract namespace. If nothing listens, the node continues without.
         let dir = std::env::temp_dir().join(format!("eagle-supervisor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
@@ -302,24 +309,24 @@ mod tests {
             (format!("@{name}"), UnixDatagram::bind_addr(&abstract_name).unwrap()),
         ];
         for (path, socket) in sockets {
-            let mut supervisor = Supervisor::systemd(&path, Some(Duration::from_secs(3)));
+            let mut supervisor = ServiceNotifier::systemd(&path, Some(Duration::from_secs(3)));
             assert_eq!(supervisor.name(), "systemd");
-            let told = || {
+            let received = || {
                 let mut bytes = [0; 200];
                 let len = socket.recv(&mut bytes).unwrap();
                 String::from_utf8(bytes[..len].to_vec()).unwrap()
             };
-            supervisor.status("Loading");
-            assert_eq!(told(), "STATUS=Loading");
-            supervisor.ready();
-            assert_eq!(told(), "READY=1\nSTATUS=Ready to accept connections");
-            supervisor.ping(&Heartbeat::of(1));
-            assert_eq!(told(), "WATCHDOG=1");
-            supervisor.stopping(Duration::from_secs(10));
-            assert_eq!(told(), "STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC=100000000");
+            supervisor.notify_status("Loading");
+            assert_eq!(received(), "STATUS=Loading");
+            supervisor.notify_ready();
+            assert_eq!(received(), "READY=1\nSTATUS=Ready to accept connections");
+            supervisor.ping(&CoreHeartbeats::new(1));
+            assert_eq!(received(), "WATCHDOG=1");
+            supervisor.notify_stopping(Duration::from_secs(10));
+            assert_eq!(received(), "STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC=100000000");
         }
-        let mut gone = Supervisor::systemd(&dir.join("nobody").display().to_string(), None);
-        gone.ready();
+        let mut gone = ServiceNotifier::systemd(&dir.join("nobody").display().to_string(), None);
+        gone.notify_ready();
         assert_eq!(gone.unsent.len(), 1, "it is told when somebody listens");
         std::fs::remove_dir_all(&dir).unwrap();
     }
@@ -333,27 +340,27 @@ mod tests {
         let path = dir.join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         systemd.set_nonblocking(true).unwrap();
-        let mut supervisor = Supervisor::systemd(path.to_str().unwrap(), None);
-        while supervisor.tell("STATUS=Loading") {}
-        supervisor.ready();
-        supervisor.stopping(Duration::from_secs(10));
-        let mut told = Vec::new();
+        let mut supervisor = ServiceNotifier::systemd(path.to_str().unwrap(), None);
+        while supervisor.send("STATUS=Loading") {}
+        supervisor.notify_ready();
+        supervisor.notify_stopping(Duration::from_secs(10));
+        let mut received = Vec::new();
         let mut bytes = [0; 200];
         while !supervisor.unsent.is_empty() {
             let len = systemd.recv(&mut bytes).unwrap();
-            told.push(bytes[..len].to_vec());
-            supervisor.ping(&Heartbeat::of(1));
+            received.push(bytes[..len].to_vec());
+            supervisor.ping(&CoreHeartbeats::new(1));
         }
         while let Ok(len) = systemd.recv(&mut bytes) {
-            told.push(bytes[..len].to_vec());
+            received.push(bytes[..len].to_vec());
         }
-        let told: Vec<_> =
-            told.iter().filter(|told| !told.starts_with(b"STATUS=Loading")).collect();
+        let received: Vec<_> =
+            received.iter().filter(|received| !received.starts_with(b"STATUS=Loading")).collect();
         assert!(
-            told.len() == 2
-                && told[0].starts_with(b"READY=1")
-                && told[1].starts_with(b"STOPPING=1"),
-            "{told:?}"
+            received.len() == 2
+                && received[0].starts_with(b"READY=1")
+                && received[1].starts_with(b"STOPPING=1"),
+            "{received:?}"
         );
         std::fs::remove_dir_all(&dir).unwrap();
     }

@@ -11,7 +11,7 @@
 //! rename replaces it atomically.
 //!
 //! Invariant: buffers and paths that the kernel reads stay in place while an operation is in
-//! flight. The core loop frees nothing until [`CheckpointFile::is_quiet`] is true.
+//! flight. The core loop frees nothing until [`CheckpointFile::is_idle`] is true.
 
 use std::{
     ffi::CString,
@@ -23,10 +23,10 @@ use std::{
 };
 
 use super::ring::Ring;
-use crate::core::event::Checkpoint as Action;
+use crate::core::event::CheckpointOp as Action;
 
 /// The tag of its operations, above those of [`super::storage`].
-pub(super) const CHECKPOINT: u32 = 3 << 24;
+pub(super) const CHECKPOINT_TAG: u32 = 3 << 24;
 
 /// Maximum size of one write.
 const WRITE_BYTES_MAX: usize = 1 << 30;
@@ -34,24 +34,24 @@ const WRITE_BYTES_MAX: usize = 1 << 30;
 /// The writer of a core's checkpoint files.
 pub(crate) struct CheckpointFile {
     /// The temporary path and the final path.
-    unfinished: CString,
-    place: CString,
-    folder: File,
+    temp_path: CString,
+    final_path: CString,
+    directory: File,
     file: Option<OwnedFd>,
     /// The file's length.
     len: u64,
-    step: Option<Step>,
-    ended: Option<Result<(), i32>>,
+    step: Option<CheckpointStep>,
+    result: Option<Result<(), i32>>,
 }
 
 /// The operation in flight.
-enum Step {
-    Making,
+enum CheckpointStep {
+    Creating,
     /// Writing these bytes, from this index on.
     Writing(Vec<u8>, usize),
     Syncing,
     Renaming,
-    SyncingFolder,
+    SyncingDirectory,
     Removing,
 }
 
@@ -63,101 +63,109 @@ impl CheckpointFile {
     pub(crate) fn new(path: &Path) -> io::Result<Self> {
         let name =
             |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other);
-        let folder =
-            path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = path
+            .parent()
+            .filter(|directory| !directory.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         Ok(Self {
-            unfinished: name(&eagle_pmem::unfinished_checkpoint(path))?,
-            place: name(path)?,
-            folder: File::open(folder)?,
+            temp_path: name(&eagle_pmem::unfinished_checkpoint(path))?,
+            final_path: name(path)?,
+            directory: File::open(directory)?,
             file: None,
             len: 0,
             step: None,
-            ended: None,
+            result: None,
         })
     }
 
     /// Starts an action. No other may be in flight.
-    pub(crate) fn begin(&mut self, action: Action, ring: &mut Ring) {
+    pub(crate) fn start(&mut self, action: Action, ring: &mut Ring) {
         assert!(self.step.is_none(), "a core has one action in flight at a time");
         self.step(
             match action {
-                Action::Begin => Step::Making,
-                Action::Write(bytes) => Step::Writing(bytes, 0),
-                Action::Finish => Step::Syncing,
-                Action::Drop => Step::Removing,
+                Action::Begin => CheckpointStep::Creating,
+                Action::Write(bytes) => CheckpointStep::Writing(bytes, 0),
+                Action::Finish => CheckpointStep::Syncing,
+                Action::Drop => CheckpointStep::Removing,
             },
             ring,
         );
     }
 
     /// Handles the completion of its operation.
-    pub(super) fn completed(&mut self, result: Result<usize, i32>, ring: &mut Ring) {
+    pub(super) fn on_completion(&mut self, result: Result<usize, i32>, ring: &mut Ring) {
         let step = self.step.take().expect("a completed operation was started");
         let next = match (step, result) {
             (step, Err(libc::EINTR | libc::EAGAIN)) => step,
-            (Step::Making, Ok(fd)) => {
+            (CheckpointStep::Creating, Ok(fd)) => {
                 let fd = i32::try_from(fd).expect("the kernel's descriptors are small");
                 // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
                 self.file = Some(unsafe { OwnedFd::from_raw_fd(fd) });
                 self.len = 0;
-                return self.end(Ok(()));
+                return self.finish(Ok(()));
             }
-            (Step::Writing(..), Ok(0)) => return self.end(Err(libc::ENOSPC)),
-            (Step::Writing(bytes, at), Ok(written)) => {
+            (CheckpointStep::Writing(..), Ok(0)) => return self.finish(Err(libc::ENOSPC)),
+            (CheckpointStep::Writing(bytes, at), Ok(written)) => {
                 self.len += written as u64;
                 if at + written == bytes.len() {
-                    return self.end(Ok(()));
+                    return self.finish(Ok(()));
                 }
-                Step::Writing(bytes, at + written)
+                CheckpointStep::Writing(bytes, at + written)
             }
-            (Step::Syncing, Ok(_)) => Step::Renaming,
-            (Step::Renaming, Ok(_)) => Step::SyncingFolder,
-            (Step::SyncingFolder, Ok(_)) => {
+            (CheckpointStep::Syncing, Ok(_)) => CheckpointStep::Renaming,
+            (CheckpointStep::Renaming, Ok(_)) => CheckpointStep::SyncingDirectory,
+            (CheckpointStep::SyncingDirectory, Ok(_)) => {
                 self.file = None;
-                return self.end(Ok(()));
+                return self.finish(Ok(()));
             }
-            (Step::Removing, _) => {
+            (CheckpointStep::Removing, _) => {
                 self.file = None;
-                return self.end(Ok(()));
+                return self.finish(Ok(()));
             }
-            (_, Err(code)) => return self.end(Err(code)),
+            (_, Err(code)) => return self.finish(Err(code)),
         };
         self.step(next, ring);
     }
 
     /// Takes the result of the finished action.
-    pub(super) fn take_ended(&mut self) -> Option<Result<(), i32>> {
-        self.ended.take()
+    pub(super) fn take_result(&mut self) -> Option<Result<(), i32>> {
+        self.result.take()
     }
 
     /// Whether nothing is in flight.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.step.is_none()
     }
 
-    fn end(&mut self, result: Result<(), i32>) {
-        self.ended = Some(result);
+    fn finish(&mut self, result: Result<(), i32>) {
+        self.result = Some(result);
     }
 
-    fn step(&mut self, step: Step, ring: &mut Ring) {
+    fn step(&mut self, step: CheckpointStep, ring: &mut Ring) {
         let step = self.step.insert(step);
         let file = || self.file.as_ref().map_or(-1, AsRawFd::as_raw_fd);
         match step {
             // SAFETY: the path is this struct's own memory, which stays in place until the
             // completion.
-            Step::Making => unsafe { ring.create(CHECKPOINT, &self.unfinished) },
-            Step::Writing(bytes, at) => {
+            CheckpointStep::Creating => unsafe { ring.create(CHECKPOINT_TAG, &self.temp_path) },
+            CheckpointStep::Writing(bytes, at) => {
                 let rest = &bytes[*at..];
                 let len = rest.len().min(WRITE_BYTES_MAX) as u32;
                 // SAFETY: the step owns the bytes, and stays in place until the completion.
-                unsafe { ring.write(CHECKPOINT, file(), self.len, (rest.as_ptr(), len), false) };
+                unsafe {
+                    ring.write(CHECKPOINT_TAG, file(), self.len, (rest.as_ptr(), len), false)
+                };
             }
-            Step::Syncing => ring.sync(CHECKPOINT, file()),
+            CheckpointStep::Syncing => ring.sync(CHECKPOINT_TAG, file()),
             // SAFETY: as for creating the file.
-            Step::Renaming => unsafe { ring.rename(CHECKPOINT, &self.unfinished, &self.place) },
-            Step::SyncingFolder => ring.sync(CHECKPOINT, self.folder.as_raw_fd()),
+            CheckpointStep::Renaming => unsafe {
+                ring.rename(CHECKPOINT_TAG, &self.temp_path, &self.final_path)
+            },
+            CheckpointStep::SyncingDirectory => {
+                ring.sync(CHECKPOINT_TAG, self.directory.as_raw_fd())
+            }
             // SAFETY: as for creating the file.
-            Step::Removing => unsafe { ring.remove(CHECKPOINT, &self.unfinished) },
+            CheckpointStep::Removing => unsafe { ring.remove(CHECKPOINT_TAG, &self.temp_path) },
         }
     }
 }

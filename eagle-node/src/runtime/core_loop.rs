@@ -10,7 +10,7 @@
 //!           none ──▶ sleep in the ring until a completion, or the next tick
 //! ```
 //!
-//! A core sleeps in its own ring (`waiting`), so anything that it waits for wakes it at once:
+//! A core sleeps in its own ring (`idle`), so anything that it waits for wakes it at once:
 //! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
 //! the core marks itself as sleeping in the mesh ([`crate::os::ring_mesh`]) with its eventfd armed.
 //! Meanwhile other threads may borrow it ([`crate::runtime::lending`]).
@@ -20,13 +20,13 @@
 //! glommio's timers, files and sockets cannot be used here. Everything that a core waits for must
 //! go through its ring.
 
-mod accepting;
-mod dismissal;
+mod accept;
+mod idle;
 pub(crate) mod jobs;
-mod joining;
-mod receiving;
-mod secure;
-mod waiting;
+mod linger;
+mod receive;
+mod replicas;
+mod tls_io;
 
 use std::{
     collections::VecDeque,
@@ -45,33 +45,33 @@ use std::{
 use rustls::ServerConfig;
 use slab::Slab;
 
-pub(crate) use self::dismissal::{DISMISSED_BYTES, DISMISSED_MAX};
+pub(crate) use self::linger::{LINGER_BYTES_MAX, LINGERING_MAX};
 use self::{
-    accepting::Accepting,
-    jobs::{Answer, Sent},
-    waiting::Spinning,
+    accept::ListenerState,
+    idle::SpinPolicy,
+    jobs::{JobResult, SubmittedJob},
 };
 use super::{
-    checkpoint::{CHECKPOINT, CheckpointFile},
-    connection::Connections,
-    handles::Handles,
-    lending::Lending,
-    ring::{Completion, Ring, Tag},
-    stats_request::Inquiry,
-    storage::Storage,
+    checkpoint::{CHECKPOINT_TAG, CheckpointFile},
+    connection::ConnectionTable,
+    handles::NodeHandles,
+    lending::CoreLender,
+    ring::{ConnTag, Ring, RingCompletion},
+    stats_request::StatsReporter,
+    storage::PoolIo,
 };
 use crate::{
-    client::Door,
-    cluster::driver::Outlet,
+    client::LoopbackListener,
+    cluster::driver::PublishSender,
     core::{
         Core,
-        blocked::pause::Purpose,
-        event::{self, Actions, End, Event},
-        replication::session::Joining,
-        rpc::message::Message,
+        blocked::pause::PausePurpose,
+        event::{self, CoreActions, CoreEvent, ShutdownMode},
+        replication::session::SyncRequest,
+        rpc::message::PeerMessage,
     },
-    origin::{ConnId, CoreId, Now},
-    os::ring_mesh::Mesh,
+    origin::{ConnId, CoreId, TurnTime},
+    os::ring_mesh::CoreMesh,
 };
 
 /// Maximum number of completions handled in one turn.
@@ -79,7 +79,7 @@ const COMPLETIONS_PER_TURN: usize = 1024;
 /// Microseconds between ticks. No core sleeps for longer.
 const TICK_US: u64 = 100_000;
 /// How long the loop sleeps when it only waits for space in another core's ring.
-const REFUSED_NAP: Duration = Duration::from_micros(50);
+const RING_FULL_SLEEP: Duration = Duration::from_micros(50);
 /// Units of background work in a busy turn, and in an idle turn.
 const BACKGROUND_UNITS: [u32; 2] = [64, 512];
 /// The target duration of one slice of loading, in microseconds. Clients wait this long for a reply
@@ -89,172 +89,172 @@ const LOAD_US: u64 = 2_000;
 const LOAD_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
 
 /// The inputs of a core loop.
-pub(crate) struct Parts {
+pub(crate) struct CoreLoopParts {
     /// The core.
     pub(crate) core: Core,
     /// State shared by the node's threads.
-    pub(crate) handles: Handles,
+    pub(crate) handles: NodeHandles,
     /// Its end of the mesh.
-    pub(crate) mesh: Mesh<Box<Message>>,
+    pub(crate) mesh: CoreMesh<Box<PeerMessage>>,
     /// Lends this core to other threads, and borrows theirs.
-    pub(crate) lending: Lending,
+    pub(crate) lending: CoreLender,
     /// Called when the core requests a shutdown.
-    pub(crate) ask_end: Box<dyn Fn(End)>,
+    pub(crate) request_shutdown: Box<dyn Fn(ShutdownMode)>,
     /// Called when the core has finished loading.
-    pub(crate) loaded: Box<dyn Fn()>,
+    pub(crate) on_loaded: Box<dyn Fn()>,
     /// Its pool's file, a second handle to that file, and its checkpoint writer, if it has a pool.
     pub(crate) pool: Option<(OwnedFd, File, CheckpointFile)>,
     /// Submits one of the core's background jobs.
-    pub(crate) job: Box<dyn Fn(Sent)>,
+    pub(crate) submit_job: Box<dyn Fn(SubmittedJob)>,
     /// Reports its stats, if there is an admin port.
-    pub(crate) inquiry: Option<Inquiry>,
+    pub(crate) stats_reporter: Option<StatsReporter>,
     /// Forwards published messages, in a cluster.
-    pub(crate) outlet: Option<Outlet>,
+    pub(crate) publish_sender: Option<PublishSender>,
     /// Accepts connections from the node's own threads.
-    pub(crate) door: Door,
+    pub(crate) loopback: LoopbackListener,
 }
 
 /// Runs a core until shutdown, and returns it. Creates the core's ring on this thread.
 ///
 /// # Errors
-/// The ring or an eventfd could not be created. `serving` was not called then.
-pub(crate) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
+/// The ring or an eventfd could not be created. `on_serving` was not called then.
+pub(crate) fn run(parts: CoreLoopParts, on_serving: impl FnOnce()) -> io::Result<Core> {
     let mut core_loop = CoreLoop::new(parts)?;
-    serving();
-    let ran = core_loop.run();
+    on_serving();
+    let result = core_loop.run();
     core_loop.ring.cancel_all();
-    let file_is_busy = core_loop.checkpoint.as_ref().is_some_and(|file| !file.is_quiet());
-    if file_is_busy || core_loop.storage.as_ref().is_some_and(|storage| !storage.is_quiet()) {
+    let file_is_busy = core_loop.checkpoint.as_ref().is_some_and(|file| !file.is_idle());
+    if file_is_busy || core_loop.storage.as_ref().is_some_and(|storage| !storage.is_idle()) {
         // The kernel may still read the log's memory, so it is leaked.
         mem::forget(core_loop);
-        return ran.and_then(|()| Err(io::Error::other("an operation on its pool did not end")));
+        return result.and_then(|()| Err(io::Error::other("an operation on its pool did not end")));
     }
     core_loop.core.set_socket_io(None);
-    ran.map(|()| core_loop.core)
+    result.map(|()| core_loop.core)
 }
 
 struct CoreLoop {
     core: Core,
-    actions: Actions,
+    actions: CoreActions,
     /// Declared before the connections, so that it is dropped first and stops using their memory.
     ring: Ring,
-    connections: Connections,
+    connections: ConnectionTable,
     /// Indexed by the numbers of their accept operations.
-    listeners: Slab<Accepting>,
-    handles: Handles,
-    mesh: Mesh<Box<Message>>,
-    lending: Lending,
+    listeners: Slab<ListenerState>,
+    handles: NodeHandles,
+    mesh: CoreMesh<Box<PeerMessage>>,
+    lending: CoreLender,
     /// This turn's messages that this thread will serve itself, on borrowed cores.
-    light: Vec<(CoreId, Box<Message>)>,
+    inline_messages: Vec<(CoreId, Box<PeerMessage>)>,
     /// It did so in the last turn, so responses are waiting.
     has_borrowed: bool,
-    ask_end: Box<dyn Fn(End)>,
-    loaded: Box<dyn Fn()>,
+    request_shutdown: Box<dyn Fn(ShutdownMode)>,
+    on_loaded: Box<dyn Fn()>,
     /// The core is not serving yet.
     is_recovering: bool,
     /// The I/O of the core's pool, if that has a file.
-    storage: Option<Storage>,
+    storage: Option<PoolIo>,
     checkpoint: Option<CheckpointFile>,
     /// The number of records in the next slice of loading.
     load_records: usize,
     /// The core's fatal error, if any.
-    broken: Option<String>,
-    job: Box<dyn Fn(Sent)>,
-    inquiry: Option<Inquiry>,
+    fatal_error: Option<String>,
+    submit_job: Box<dyn Fn(SubmittedJob)>,
+    stats_reporter: Option<StatsReporter>,
     /// Replicas to which a reply is still being sent.
-    joining: Vec<Joining>,
-    outlet: Option<Outlet>,
-    door: Door,
+    pending_replicas: Vec<SyncRequest>,
+    publish_sender: Option<PublishSender>,
+    loopback: LoopbackListener,
     /// The number of outstanding jobs.
-    jobs: usize,
-    answers: (Sender<Answer>, Receiver<Answer>),
+    pending_jobs: usize,
+    job_results: (Sender<JobResult>, Receiver<JobResult>),
     /// Connections with more output after the slice that was sent.
-    slices: Vec<ConnId>,
+    partial_sends: Vec<ConnId>,
     /// The TLS configuration for new connections.
     acceptor: Option<Arc<ServerConfig>>,
     /// Connections with pending handshake data, in order.
     handshakes: VecDeque<ConnId>,
     /// TLS connections and their handshake deadlines, in order.
-    deadlines: VecDeque<(ConnId, u64)>,
+    handshake_deadlines: VecDeque<(ConnId, u64)>,
     /// Lingering connections and their deadlines, in order.
-    dismissed: VecDeque<(ConnId, u64)>,
+    lingering: VecDeque<(ConnId, u64)>,
     /// Rate-limits the logging of failed TLS clients.
-    refusals: secure::Refusals,
+    tls_errors: tls_io::TlsErrorLog,
     /// A reused buffer for decrypted input.
-    plain: Vec<u8>,
+    plaintext: Vec<u8>,
     /// TLS connections whose ciphertext has been sent completely.
-    landed: Vec<ConnId>,
+    tls_ready: Vec<ConnId>,
     /// Connections that found no input buffer, in order.
     starved: VecDeque<ConnId>,
     next_tick_us: u64,
-    spinning: Spinning,
+    spinning: SpinPolicy,
     /// Something other than a send completion arrived in this turn.
-    news: bool,
+    has_new_work: bool,
     /// Another core's ring was full.
-    refused: bool,
+    is_ring_full: bool,
     /// The eventfd read must be armed.
-    arm_bell: bool,
+    must_arm_wakeup: bool,
     /// For each purpose: whether writes are paused, and whether those in progress have finished.
-    holds: [(bool, bool); 3],
-    drain_told: bool,
+    pauses: [(bool, bool); 3],
+    is_draining: bool,
     drain_counted: bool,
 }
 
 impl CoreLoop {
-    fn new(parts: Parts) -> io::Result<Self> {
+    fn new(parts: CoreLoopParts) -> io::Result<Self> {
         let is_recovering = parts.core.is_recovering();
         let (storage, checkpoint) = parts
             .pool
             .map(|(file, growth_file, checkpoint)| {
-                (Storage::new(parts.core.id(), file, growth_file), checkpoint)
+                (PoolIo::new(parts.core.id(), file, growth_file), checkpoint)
             })
             .unzip();
         let ring = Ring::new()?;
         let mut core_loop = Self {
             core: parts.core,
-            actions: Actions::default(),
+            actions: CoreActions::default(),
             ring,
-            connections: Connections::default(),
+            connections: ConnectionTable::default(),
             listeners: Slab::new(),
             handles: parts.handles,
             mesh: parts.mesh,
             lending: parts.lending,
-            light: Vec::new(),
+            inline_messages: Vec::new(),
             has_borrowed: false,
-            ask_end: parts.ask_end,
-            loaded: parts.loaded,
+            request_shutdown: parts.request_shutdown,
+            on_loaded: parts.on_loaded,
             is_recovering,
             storage,
             checkpoint,
             load_records: LOAD_RECORDS[0],
-            broken: None,
-            job: parts.job,
-            inquiry: parts.inquiry,
-            joining: Vec::new(),
-            outlet: parts.outlet,
-            door: parts.door,
-            jobs: 0,
-            answers: mpsc::channel(),
-            slices: Vec::new(),
+            fatal_error: None,
+            submit_job: parts.submit_job,
+            stats_reporter: parts.stats_reporter,
+            pending_replicas: Vec::new(),
+            publish_sender: parts.publish_sender,
+            loopback: parts.loopback,
+            pending_jobs: 0,
+            job_results: mpsc::channel(),
+            partial_sends: Vec::new(),
             acceptor: None,
             handshakes: VecDeque::new(),
-            deadlines: VecDeque::new(),
-            dismissed: VecDeque::new(),
-            refusals: secure::Refusals::default(),
-            plain: Vec::new(),
-            landed: Vec::new(),
+            handshake_deadlines: VecDeque::new(),
+            lingering: VecDeque::new(),
+            tls_errors: tls_io::TlsErrorLog::default(),
+            plaintext: Vec::new(),
+            tls_ready: Vec::new(),
             starved: VecDeque::new(),
             next_tick_us: 0,
-            spinning: Spinning::default(),
-            news: false,
-            refused: false,
-            arm_bell: true,
-            holds: Default::default(),
-            drain_told: false,
+            spinning: SpinPolicy::default(),
+            has_new_work: false,
+            is_ring_full: false,
+            must_arm_wakeup: true,
+            pauses: Default::default(),
+            is_draining: false,
             drain_counted: false,
         };
         core_loop.core.set_socket_io(Some(Box::new(core_loop.connections.sockets())));
-        core_loop.take_listeners();
+        core_loop.refresh_listeners();
         Ok(core_loop)
     }
 
@@ -263,11 +263,11 @@ impl CoreLoop {
         // and exits.
         let mut prepared = false;
         loop {
-            if self.handles.ending.drained.load(Ordering::Acquire)
+            if self.handles.shutdown.drained.load(Ordering::Acquire)
                 >= usize::from(self.handles.cores)
             {
                 if !mem::replace(&mut prepared, true) {
-                    self.core.prepare_to_end();
+                    self.core.prepare_shutdown();
                 }
                 if self.core.is_settled() {
                     break;
@@ -280,106 +280,108 @@ impl CoreLoop {
             // Read before the turn: a commit that ends in this turn counts as waited for.
             let spin_us = self.spin_us();
             let worked = self.turn(completions, now);
-            if mem::take(&mut self.news) {
-                self.spinning.work_came(now.mono_us, spin_us);
+            if mem::take(&mut self.has_new_work) {
+                self.spinning.record_work(now.mono_us, spin_us);
             }
-            if let Some(why) = self.broken.take() {
-                return Err(io::Error::other(why));
+            if let Some(reason) = self.fatal_error.take() {
+                return Err(io::Error::other(reason));
             }
             if worked {
                 let turn_us = self.handles.clock.mono_us().saturating_sub(now.mono_us);
-                self.core.stats_mut().turn_took(1000 * turn_us);
+                self.core.stats_mut().record_turn(1000 * turn_us);
             }
-            self.rest(now, worked);
+            self.wait_for_work(now, worked);
         }
         self.core.leave_epochs();
         Ok(())
     }
 
     /// Runs one turn. Returns true if it did any work.
-    fn turn(&mut self, completions: usize, mut now: Now) -> bool {
-        let mut worked = self.tell_over(now);
-        worked |= self.take_answers(now);
-        worked |= self.reap(completions, &mut now);
-        worked |= self.shake_hands(now);
+    fn turn(&mut self, completions: usize, mut now: TurnTime) -> bool {
+        let mut worked = self.report_closed(now);
+        worked |= self.take_job_results(now);
+        worked |= self.reap_completions(completions, &mut now);
+        worked |= self.advance_handshakes(now);
         worked |= self.take_messages(&mut now);
         if now.mono_us >= self.next_tick_us {
             self.tick(now);
         }
-        self.hold_writes(now);
-        if !self.drain_told && self.handles.ending.draining.load(Ordering::Acquire) {
+        self.update_write_pauses(now);
+        if !self.is_draining && self.handles.shutdown.draining.load(Ordering::Acquire) {
             self.drain(now);
         }
-        if self.core.loads() {
-            self.load(now);
+        if self.core.is_loading() {
+            self.load_slice(now);
         }
         if self.core.background_due() {
             let units = BACKGROUND_UNITS[usize::from(!worked)];
-            self.core.step(Event::Background { units, idle: !worked }, now, &mut self.actions);
+            self.core.step(CoreEvent::Background { units, idle: !worked }, now, &mut self.actions);
         }
         self.core.end_turn(now, &mut self.actions);
-        self.carry_out(now);
-        self.count_still();
+        self.perform_actions(now);
+        self.report_quiescence();
         if self.is_recovering && !self.core.is_recovering() {
             self.is_recovering = false;
-            (self.loaded)();
+            (self.on_loaded)();
         }
-        if self.drain_told && !worked {
+        if self.is_draining && !worked {
             self.count_drained();
         }
         worked
     }
 
     /// Starts or ends write pauses.
-    fn hold_writes(&mut self, now: Now) {
-        let ending = &self.handles.ending;
-        let holds = [
-            (Purpose::End, &ending.for_end),
-            (Purpose::Heir, &ending.for_heir),
-            (Purpose::Failover, &ending.for_failover),
+    fn update_write_pauses(&mut self, now: TurnTime) {
+        let shutdown = &self.handles.shutdown;
+        let pauses = [
+            (PausePurpose::Shutdown, &shutdown.for_shutdown),
+            (PausePurpose::Handover, &shutdown.for_handover),
+            (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, hold), (was_on, _)) in holds.into_iter().zip(&mut self.holds) {
-            let is_on = hold.is_on();
+        for ((purpose, pause), (was_on, _)) in pauses.into_iter().zip(&mut self.pauses) {
+            let is_on = pause.is_on();
             if mem::replace(was_on, is_on) != is_on {
-                self.core.step(Event::PauseWrites(purpose, is_on), now, &mut self.actions);
+                self.core.step(CoreEvent::PauseWrites(purpose, is_on), now, &mut self.actions);
             }
         }
     }
 
     /// Reports whether the writes in progress at the start of a pause have finished.
-    fn count_still(&mut self) {
-        let ending = &self.handles.ending;
-        let holds = [
-            (Purpose::End, &ending.for_end),
-            (Purpose::Heir, &ending.for_heir),
-            (Purpose::Failover, &ending.for_failover),
+    fn report_quiescence(&mut self) {
+        let shutdown = &self.handles.shutdown;
+        let pauses = [
+            (PausePurpose::Shutdown, &shutdown.for_shutdown),
+            (PausePurpose::Handover, &shutdown.for_handover),
+            (PausePurpose::Failover, &shutdown.for_failover),
         ];
-        for ((purpose, hold), (is_on, was_still)) in holds.into_iter().zip(&mut self.holds) {
-            let is_still = *is_on && (*was_still || self.core.is_still_for(purpose));
-            if mem::replace(was_still, is_still) != is_still {
-                hold.count(is_still);
+        for ((purpose, pause), (is_on, was_quiescent)) in pauses.into_iter().zip(&mut self.pauses) {
+            let is_quiescent = *is_on && (*was_quiescent || self.core.is_quiescent_for(purpose));
+            if mem::replace(was_quiescent, is_quiescent) != is_quiescent {
+                pause.count_quiescent(is_quiescent);
             }
         }
     }
 
     /// Notifies the core of closed connections, before their slots are reused.
-    fn tell_over(&mut self, now: Now) -> bool {
+    fn report_closed(&mut self, now: TurnTime) -> bool {
         let mut any = false;
-        while let Some(conn) = self.connections.take_over(|conn| self.core.needs(conn)) {
+        while let Some(conn) = self.connections.take_closed(|conn| self.core.needs_connection(conn))
+        {
             any = true;
-            self.core.step(Event::Gone { conn }, now, &mut self.actions);
+            self.core.step(CoreEvent::Disconnected { conn }, now, &mut self.actions);
         }
         any
     }
 
     /// Passes completions to the core.
-    fn reap(&mut self, mut batch: usize, now: &mut Now) -> bool {
+    fn reap_completions(&mut self, mut batch: usize, now: &mut TurnTime) -> bool {
         let mut any = false;
         while let Some(completion) = self.ring.next_in_batch(&mut batch) {
             any = true;
-            self.news |= !matches!(completion, Completion::Send { .. } | Completion::Bell);
+            self.has_new_work |=
+                !matches!(completion, RingCompletion::Send { .. } | RingCompletion::Wakeup);
             match completion {
-                Completion::Receive { tag, result, input, more } => {
+                RingCompletion::Receive { tag, result, input, more } => {
                     if self.core.has_lease() {
                         // The thread may have been descheduled since the turn began.
                         self.core.check_lease(self.handles.clock.mono_us());
@@ -387,214 +389,221 @@ impl CoreLoop {
                     if self.core.has_invalidation_receivers() {
                         self.take_invalidations(now);
                     }
-                    self.received(tag, result, input, more, *now);
+                    self.on_receive_completion(tag, result, input, more, *now);
                 }
-                Completion::Send { tag, result } => self.sent(tag, result, *now),
-                Completion::Accept { listener, result, more } => {
-                    self.accepted(listener, result, more, *now);
+                RingCompletion::Send { tag, result } => self.on_send_completion(tag, result, *now),
+                RingCompletion::Accept { listener, result, more } => {
+                    self.on_accept_completion(listener, result, more, *now);
                 }
-                Completion::Bell => self.rung(*now),
-                Completion::Storage { operation, result } => self.stored(operation, result, *now),
+                RingCompletion::Wakeup => self.on_wakeup(*now),
+                RingCompletion::Storage { operation, result } => {
+                    self.on_storage_completion(operation, result, *now)
+                }
             }
         }
         any
     }
 
     /// Handles a wake-up: for messages, which the turn takes anyway, or for a latency probe.
-    fn rung(&mut self, now: Now) {
-        self.arm_bell = true;
-        self.let_in(now);
+    fn on_wakeup(&mut self, now: TurnTime) {
+        self.must_arm_wakeup = true;
+        self.accept_loopback(now);
         if let Some(probed_us) = self.mesh.take_probe() {
             let waited_us = self.handles.clock.mono_us().saturating_sub(probed_us);
-            self.core.stats_mut().request_waits.count_us(waited_us);
+            self.core.stats_mut().request_waits.record_us(waited_us);
         }
     }
 
-    fn stored(&mut self, operation: u32, result: Result<usize, i32>, now: Now) {
-        if operation == CHECKPOINT {
+    fn on_storage_completion(&mut self, operation: u32, result: Result<usize, i32>, now: TurnTime) {
+        if operation == CHECKPOINT_TAG {
             let file =
                 self.checkpoint.as_mut().expect("an operation on a checkpoint needs its file");
-            file.completed(result, &mut self.ring);
-            if let Some(result) = file.take_ended() {
-                self.core.step(Event::Checkpointed { result }, now, &mut self.actions);
+            file.on_completion(result, &mut self.ring);
+            if let Some(result) = file.take_result() {
+                self.core.step(CoreEvent::CheckpointDone { result }, now, &mut self.actions);
             }
             return;
         }
         let storage = self.storage.as_mut().expect("an operation on a pool's file needs one");
-        storage.completed(operation, result, &mut self.ring, &self.core.shared().faults);
-        while let Some((what, result)) = storage.next_ended() {
-            self.core.step(Event::Stored { what, result }, now, &mut self.actions);
+        storage.on_completion(operation, result, &mut self.ring, &self.core.shared().faults);
+        while let Some((operation_kind, result)) = storage.next_finished() {
+            self.core.step(
+                CoreEvent::StorageDone { operation: operation_kind, result },
+                now,
+                &mut self.actions,
+            );
         }
         if let Some(bytes) = storage.take_read() {
-            self.core.step(Event::Read { bytes }, now, &mut self.actions);
+            self.core.step(CoreEvent::ReadDone { bytes }, now, &mut self.actions);
         }
     }
 
     /// Loads a slice, and adapts the size of the next one.
-    fn load(&mut self, now: Now) {
-        let begin_us = self.handles.clock.mono_us();
-        self.core.step(Event::Load { records: self.load_records }, now, &mut self.actions);
-        let took_us = self.handles.clock.mono_us() - begin_us;
-        let [_, least, most] = LOAD_RECORDS;
+    fn load_slice(&mut self, now: TurnTime) {
+        let start_us = self.handles.clock.mono_us();
+        self.core.step(CoreEvent::Load { records: self.load_records }, now, &mut self.actions);
+        let took_us = self.handles.clock.mono_us() - start_us;
+        let [_, min, max] = LOAD_RECORDS;
         if took_us > LOAD_US {
-            self.load_records = (self.load_records / 2).max(least);
+            self.load_records = (self.load_records / 2).max(min);
         } else if took_us < LOAD_US / 2 {
-            self.load_records = (self.load_records * 2).min(most);
+            self.load_records = (self.load_records * 2).min(max);
         }
     }
 
-    fn sent(&mut self, tag: Tag, result: Result<usize, i32>, now: Now) {
-        let (conn, connection) = self.connections.of(tag);
+    fn on_send_completion(&mut self, tag: ConnTag, result: Result<usize, i32>, now: TurnTime) {
+        let (conn, connection) = self.connections.by_tag(tag);
         connection.sending = false;
         if connection.closing {
-            return self.connections.settle(conn);
+            return self.connections.release_if_finished(conn);
         }
         match result {
             Ok(bytes) if bytes > 0 => {
                 connection.sent += bytes;
-                let is_over = connection.sent >= connection.flying.len();
+                let is_complete = connection.sent >= connection.send_buffer.len();
                 let (bytes, buffer) = match &mut connection.tls {
-                    None => (bytes, is_over.then(|| mem::take(&mut connection.flying))),
-                    Some(tls) if is_over => {
-                        connection.flying.clear();
+                    None => (bytes, is_complete.then(|| mem::take(&mut connection.send_buffer))),
+                    Some(tls) if is_complete => {
+                        connection.send_buffer.clear();
                         connection.sent = 0;
-                        self.landed.push(conn);
-                        tls.flown()
+                        self.tls_ready.push(conn);
+                        tls.on_sent()
                     }
                     Some(_) => (0, None),
                 };
-                if !is_over {
-                    self.slices.push(conn);
+                if !is_complete {
+                    self.partial_sends.push(conn);
                 }
                 if let Some(buffer) = buffer {
-                    self.core.give_buffer(buffer);
+                    self.core.recycle_buffer(buffer);
                 }
                 if bytes > 0 {
-                    self.core.step(Event::Sent { conn, bytes }, now, &mut self.actions);
+                    self.core.step(CoreEvent::Sent { conn, bytes }, now, &mut self.actions);
                 }
             }
-            Err(libc::EINTR | libc::EAGAIN) => self.slices.push(conn),
+            Err(libc::EINTR | libc::EAGAIN) => self.partial_sends.push(conn),
             _ => self.connections.close(conn),
         }
     }
 
     /// Advances `now`, because a message may carry requests that were sent during this turn.
-    fn take_messages(&mut self, now: &mut Now) -> bool {
+    fn take_messages(&mut self, now: &mut TurnTime) -> bool {
         let mut any = false;
         for from in self.mesh.peers() {
             while let Some(message) = self.mesh.take(from) {
                 any = true;
                 *now = self.handles.clock.now();
-                self.core.step(Event::Message { from, message }, *now, &mut self.actions);
+                self.core.step(CoreEvent::Message { from, message }, *now, &mut self.actions);
             }
         }
         // Responses that this thread produced itself are no sign that more work is coming.
-        self.news |= any && !self.has_borrowed;
+        self.has_new_work |= any && !self.has_borrowed;
         any
     }
 
     /// A client may have sent its request after it learned of a write on another core. The
     /// invalidation for that write is in the mesh by now, and must be sent before the reply.
-    fn take_invalidations(&mut self, now: &mut Now) {
+    fn take_invalidations(&mut self, now: &mut TurnTime) {
         if self.take_messages(now) {
             self.core.deliver_invalidations();
         }
     }
 
-    fn tick(&mut self, now: Now) {
+    fn tick(&mut self, now: TurnTime) {
         self.next_tick_us = now.mono_us + TICK_US;
-        self.core.shared().pulse.beat(self.core.id());
-        self.listeners.iter_mut().for_each(|(_, accepting)| accepting.failed = false);
-        self.close_undecided(now);
-        self.close_dismissed(now);
-        self.core.step(Event::Tick, now, &mut self.actions);
-        self.core.shared().pulse.set_fault(self.core.id(), self.core.service_fault(now));
-        if let Some(inquiry) = &mut self.inquiry {
-            inquiry.answer(&self.core, now);
+        self.core.shared().heartbeat.beat(self.core.id());
+        self.listeners.iter_mut().for_each(|(_, state)| state.failed = false);
+        self.close_expired_handshakes(now);
+        self.close_expired_lingering(now);
+        self.core.step(CoreEvent::Tick, now, &mut self.actions);
+        self.core.shared().heartbeat.set_fault(self.core.id(), self.core.service_fault(now));
+        if let Some(stats_reporter) = &mut self.stats_reporter {
+            stats_reporter.report_if_requested(&self.core, now);
         }
     }
 
     /// Serves the requests already received, and accepts no new ones.
-    fn drain(&mut self, now: Now) {
-        self.drain_told = true;
-        for (number, accepting) in &self.listeners {
-            if accepting.armed {
+    fn drain(&mut self, now: TurnTime) {
+        self.is_draining = true;
+        for (number, state) in &self.listeners {
+            if state.armed {
                 self.ring.stop_accepting(number as u32);
             }
         }
-        self.core.step(Event::Drain, now, &mut self.actions);
+        self.core.step(CoreEvent::Drain, now, &mut self.actions);
     }
 
     /// Counts this core as drained once nothing is in flight. That is final, because it starts
     /// nothing new, although it still serves other cores. The last core wakes the others.
     fn count_drained(&mut self) {
-        if self.drain_counted || !self.core.drained() {
+        if self.drain_counted || !self.core.is_drained() {
             return;
         }
         self.drain_counted = true;
-        let before = self.handles.ending.drained.fetch_add(1, Ordering::AcqRel);
+        let before = self.handles.shutdown.drained.fetch_add(1, Ordering::AcqRel);
         if before + 1 == usize::from(self.handles.cores) {
-            self.mesh.alarm().ring();
+            self.mesh.waker().wake_all();
         }
     }
 
     /// Performs the core's actions. I/O is queued in the ring.
-    fn carry_out(&mut self, now: Now) {
-        self.tell_replicas();
+    fn perform_actions(&mut self, now: TurnTime) {
+        self.propagate_to_replicas();
         for commands in self.actions.broadcast.drain(..) {
             // The thread only exits with the process.
-            let _ = self.outlet.as_ref().map(|outlet| outlet.send(commands));
+            let _ =
+                self.publish_sender.as_ref().map(|publish_sender| publish_sender.send(commands));
         }
-        self.post(now);
+        self.post_messages(now);
         let mut actions = mem::take(&mut self.actions);
         actions.close.drain(..).for_each(|conn| self.connections.close(conn));
-        actions.dismiss.drain(..).for_each(|conn| self.dismiss(conn, now));
+        actions.lingering_close.drain(..).for_each(|conn| self.start_lingering(conn, now));
         actions.pause.drain(..).for_each(|conn| self.pause(conn));
         actions.resume.drain(..).for_each(|conn| self.resume(conn));
         actions.send.drain(..).for_each(|conn| self.send(conn));
-        actions.storage.drain(..).for_each(|action| self.store(action));
-        actions.read.drain(..).for_each(|range| self.read(range));
+        actions.storage.drain(..).for_each(|action| self.start_storage_op(action));
+        actions.read.drain(..).for_each(|range| self.start_read(range));
         for action in actions.checkpoint.drain(..) {
             let file =
                 self.checkpoint.as_mut().expect("only a core with a pool's file takes checkpoints");
-            file.begin(action, &mut self.ring);
+            file.start(action, &mut self.ring);
         }
         actions.jobs.drain(..).for_each(|job| self.send_job(job));
         for part in actions.snapshot.drain(..) {
             // The thread only exits with the process.
             let _ = self.handles.snapshots.send((self.core.id(), part));
         }
-        if mem::take(&mut actions.listen) {
-            self.take_listeners();
+        if mem::take(&mut actions.reload_listeners) {
+            self.refresh_listeners();
         }
-        if let Some(how) = actions.shutdown.take() {
-            (self.ask_end)(how);
+        if let Some(mode) = actions.shutdown.take() {
+            (self.request_shutdown)(mode);
         }
-        self.broken = self.broken.take().or(actions.broken.take());
+        self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
         self.actions = actions;
-        for nth in 0..self.slices.len() {
-            self.send_slice(self.slices[nth]);
+        for nth in 0..self.partial_sends.len() {
+            self.send_slice(self.partial_sends[nth]);
         }
-        self.slices.clear();
-        for conn in mem::take(&mut self.landed) {
+        self.partial_sends.clear();
+        for conn in mem::take(&mut self.tls_ready) {
             self.send(conn);
         }
-        self.feed();
-        self.arm();
+        self.rearm_starved();
+        self.arm_listeners();
     }
 
     /// Starts an operation on the pool's file.
-    fn store(&mut self, action: event::Storage) {
+    fn start_storage_op(&mut self, action: event::StorageOp) {
         let storage =
             self.storage.as_mut().expect("only a core with a pool's file asks for storage");
         let (shard, faults) = (self.core.shard(), &self.core.shared().faults);
         // SAFETY: the log keeps a commit's ranges in place until the core reports the commit as
         // written, which it does on the write's completion. The core is not dropped before the
         // storage is idle.
-        unsafe { storage.begin(action, |range| shard.pool_bytes(range), &mut self.ring, faults) };
+        unsafe { storage.start(action, |range| shard.pool_bytes(range), &mut self.ring, faults) };
     }
 
-    fn read(&mut self, range: Range<u64>) {
+    fn start_read(&mut self, range: Range<u64>) {
         let storage = self.storage.as_mut().expect("only a core with a pool's file reads it");
         // SAFETY: the log's addresses stay mapped as long as the core exists, and it is not dropped
         // before the storage is idle.
@@ -603,34 +612,35 @@ impl CoreLoop {
 
     /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
     /// cores work.
-    fn post(&mut self, now: Now) {
-        (self.refused, self.has_borrowed) = (false, false);
+    fn post_messages(&mut self, now: TurnTime) {
+        (self.is_ring_full, self.has_borrowed) = (false, false);
         if self.actions.post.is_empty() {
             return;
         }
-        let (mut all, mut light) = (mem::take(&mut self.actions.post), mem::take(&mut self.light));
+        let (mut all, mut inline_messages) =
+            (mem::take(&mut self.actions.post), mem::take(&mut self.inline_messages));
         for (to, message) in all.drain(..) {
             if self.lending.may_serve(to, &message, now.mono_us) {
-                light.push((to, message));
+                inline_messages.push((to, message));
             } else {
                 self.post_to(to, message);
             }
         }
         self.mesh.wake();
-        for (to, message) in light.drain(..) {
+        for (to, message) in inline_messages.drain(..) {
             match self.lending.serve(to, message, &mut self.mesh, &self.handles) {
                 Ok(()) => self.has_borrowed = true,
                 Err(message) => self.post_to(to, message),
             }
         }
         self.mesh.wake();
-        (self.actions.post, self.light) = (all, light);
+        (self.actions.post, self.inline_messages) = (all, inline_messages);
     }
 
-    fn post_to(&mut self, to: CoreId, message: Box<Message>) {
+    fn post_to(&mut self, to: CoreId, message: Box<PeerMessage>) {
         if let Err(message) = self.mesh.post(to, message) {
-            self.refused = true;
-            self.core.refused(to, message);
+            self.is_ring_full = true;
+            self.core.requeue_message(to, message);
         }
     }
 
@@ -640,11 +650,11 @@ impl CoreLoop {
         let Some(connection) = self.connections.get(conn) else {
             return;
         };
-        if connection.closing || connection.sending || !connection.flying.is_empty() {
+        if connection.closing || connection.sending || !connection.send_buffer.is_empty() {
             return;
         }
         connection.sent = 0;
-        if self.fill(conn) {
+        if self.fill_send_buffer(conn) {
             self.send_slice(conn);
         }
     }
@@ -659,19 +669,19 @@ impl CoreLoop {
         connection.sending = true;
         // SAFETY: `flying` is not touched while `sending`, and the connection stays in its slot
         // until the completion.
-        unsafe { self.ring.send(conn, connection.fd(), connection.slice()) };
+        unsafe { self.ring.send(conn, connection.fd(), connection.next_slice()) };
     }
 
     /// Arms the listeners and the eventfd read, where needed.
-    fn arm(&mut self) {
-        for (number, accepting) in &mut self.listeners {
-            if !accepting.armed && !accepting.failed && !accepting.left && !self.drain_told {
-                accepting.armed = true;
-                self.ring.accept(number as u32, accepting.listener.fd());
+    fn arm_listeners(&mut self) {
+        for (number, state) in &mut self.listeners {
+            if !state.armed && !state.failed && !state.is_removed && !self.is_draining {
+                state.armed = true;
+                self.ring.accept(number as u32, state.listener.fd());
             }
         }
-        if mem::take(&mut self.arm_bell) {
-            self.ring.listen(self.mesh.bell());
+        if mem::take(&mut self.must_arm_wakeup) {
+            self.ring.arm_wakeup(self.mesh.wakeup_fd());
         }
     }
 }

@@ -4,26 +4,26 @@ use std::sync::Arc;
 
 use crate::{
     datadir::snapshot,
-    os::{clock::Clock, listen_addresses::Listening},
+    os::{clock::NodeClock, listen_addresses::ListenerSet},
     replication::primary,
-    shared::{Shared, published::Published, shutdown::Ending},
+    shared::{SharedState, published::RcuCell, shutdown::ShutdownState},
 };
 
 /// The handles that the main thread gives each thread. They are bundled, so that a new one need not
 /// be passed through every function.
 #[derive(Clone, Debug)]
-pub(crate) struct Handles {
+pub(crate) struct NodeHandles {
     /// Configuration, counters, and the state of the node.
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedState>,
     /// The node's listeners.
-    pub(crate) listening: Arc<Published<Arc<Listening>>>,
-    pub(crate) clock: Clock,
+    pub(crate) listeners: Arc<RcuCell<Arc<ListenerSet>>>,
+    pub(crate) clock: NodeClock,
     /// The number of cores.
     pub(crate) cores: u16,
     /// Coordinates the cores' shutdown.
-    pub(crate) ending: Arc<Ending>,
+    pub(crate) shutdown: Arc<ShutdownState>,
     /// Receives the cores' parts of snapshots.
-    pub(crate) snapshots: snapshot::Sink,
+    pub(crate) snapshots: snapshot::SnapshotSender,
     /// Receives the cores' writes, and new replicas.
-    pub(crate) replicas: primary::Sink,
+    pub(crate) replicas: primary::ReplSender,
 }

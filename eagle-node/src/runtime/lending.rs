@@ -21,13 +21,13 @@ use std::{
     },
 };
 
-use super::handles::Handles;
+use super::handles::NodeHandles;
 use crate::{
-    core::{Core, event::Actions, rpc::message::Message},
+    core::{Core, event::CoreActions, rpc::message::PeerMessage},
     origin::CoreId,
-    os::ring_mesh::Mesh,
-    replication::primary::Told,
-    shared::heartbeat::Heartbeat,
+    os::ring_mesh::CoreMesh,
+    replication::primary::ReplEvent,
+    shared::heartbeat::CoreHeartbeats,
 };
 
 /// The duration of a borrowed turn, in microseconds, above which waking the owner would have been
@@ -39,35 +39,41 @@ const LONG_TURNS_MAX: u8 = 3;
 const PAUSE_US: u64 = 100_000;
 
 /// Creates the endpoints of all cores, given their NUMA nodes.
-pub(crate) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lending> {
-    let place =
-        |numa_node| Offer { numa_node, is_open: AtomicBool::new(false), loan: Mutex::new(None) };
-    let offers: Arc<[Offer]> = numa_nodes.map(place).collect();
-    let end =
-        |id| Lending { id, offers: offers.clone(), habits: vec![Habit::default(); offers.len()] };
-    (0..).map(CoreId).take(offers.len()).map(end).collect()
+pub(crate) fn endpoints(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<CoreLender> {
+    let new_offer = |numa_node| CoreOffer {
+        numa_node,
+        is_open: AtomicBool::new(false),
+        loan: Mutex::new(None),
+    };
+    let offers: Arc<[CoreOffer]> = numa_nodes.map(new_offer).collect();
+    let endpoint = |id| CoreLender {
+        id,
+        offers: offers.clone(),
+        borrow_stats: vec![BorrowStats::default(); offers.len()],
+    };
+    (0..).map(CoreId).take(offers.len()).map(endpoint).collect()
 }
 
 /// One thread's endpoint, through which it lends its core and borrows others.
 #[derive(Debug)]
-pub(crate) struct Lending {
+pub(crate) struct CoreLender {
     id: CoreId,
-    offers: Arc<[Offer]>,
+    offers: Arc<[CoreOffer]>,
     /// Indexed by core.
-    habits: Vec<Habit>,
+    borrow_stats: Vec<BorrowStats>,
 }
 
 /// How long a thread's recent turns on a borrowed core were.
 #[derive(Clone, Copy, Debug, Default)]
-struct Habit {
+struct BorrowStats {
     long_turns: u8,
     /// Until when the thread does not borrow that core, in monotonic microseconds.
     paused_until_us: u64,
 }
 
-impl Habit {
-    fn note_turn(&mut self, begun_us: u64, ended_us: u64) {
-        let is_long = ended_us.saturating_sub(begun_us) > TURN_US_MAX;
+impl BorrowStats {
+    fn record_turn(&mut self, started_us: u64, ended_us: u64) {
+        let is_long = ended_us.saturating_sub(started_us) > TURN_US_MAX;
         self.long_turns = if is_long { self.long_turns.saturating_add(1) } else { 0 };
         if self.long_turns >= LONG_TURNS_MAX {
             self.paused_until_us = ended_us + PAUSE_US;
@@ -79,7 +85,7 @@ impl Habit {
 /// together.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Offer {
+struct CoreOffer {
     numa_node: Option<usize>,
     /// Cleared as soon as the owner wants its core back, so that borrowers cannot starve it.
     is_open: AtomicBool,
@@ -87,15 +93,15 @@ struct Offer {
 }
 
 /// The state that a borrower needs to run a turn.
-pub(super) struct Loan<'a> {
+pub(super) struct CoreLoan<'a> {
     pub(crate) core: &'a mut Core,
-    pub(crate) mesh: &'a mut Mesh<Box<Message>>,
-    pub(super) actions: &'a mut Actions,
+    pub(crate) mesh: &'a mut CoreMesh<Box<PeerMessage>>,
+    pub(super) actions: &'a mut CoreActions,
 }
 
-/// Points to a loan on the stack of its owner, which is inside [`Lending::lend`].
+/// Points to a loan on the stack of its owner, which is inside [`CoreLender::lend`].
 #[derive(Debug)]
-struct LoanPointer(NonNull<Loan<'static>>);
+struct LoanPointer(NonNull<CoreLoan<'static>>);
 
 // SAFETY: a core is not `Send` because of its interpreters and its coordinator's functions. All
 // clones of their `Rc`s are inside the core, which one thread uses at a time. Interpreter stacks
@@ -103,21 +109,21 @@ struct LoanPointer(NonNull<Loan<'static>>);
 unsafe impl Send for LoanPointer {}
 
 /// Reclaims a loan when it is dropped, so that a panic cannot leave a dangling pointer.
-struct Offered<'a> {
-    offer: &'a Offer,
+struct OfferGuard<'a> {
+    offer: &'a CoreOffer,
     id: CoreId,
-    pulse: &'a Heartbeat,
+    heartbeat: &'a CoreHeartbeats,
 }
 
-impl Drop for Offered<'_> {
+impl Drop for OfferGuard<'_> {
     fn drop(&mut self) {
         self.offer.is_open.store(false, Ordering::Relaxed);
         let mut loan = match self.offer.loan.try_lock() {
             Ok(loan) => loan,
             Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => {
-                self.pulse.set_borrowed(self.id, true);
+                self.heartbeat.set_borrowed(self.id, true);
                 let loan = self.offer.loan.lock().expect("a panic ends the process");
-                self.pulse.set_borrowed(self.id, false);
+                self.heartbeat.set_borrowed(self.id, false);
                 loan
             }
         };
@@ -125,63 +131,68 @@ impl Drop for Offered<'_> {
     }
 }
 
-impl Lending {
+impl CoreLender {
     /// Offers the core to other threads while this one sleeps.
-    pub(super) fn lend(&self, mut loan: Loan<'_>, pulse: &Heartbeat, sleep: impl FnOnce()) {
+    pub(super) fn lend(
+        &self,
+        mut loan: CoreLoan<'_>,
+        heartbeat: &CoreHeartbeats,
+        sleep: impl FnOnce(),
+    ) {
         let offer = &self.offers[self.id.index()];
         // A borrower may still hold the lock from the last offer.
-        let Ok(mut place) = offer.loan.try_lock() else { return sleep() };
-        *place = Some(LoanPointer(NonNull::from(&mut loan).cast()));
-        drop(place);
-        let _offered = Offered { offer, id: self.id, pulse };
+        let Ok(mut slot) = offer.loan.try_lock() else { return sleep() };
+        *slot = Some(LoanPointer(NonNull::from(&mut loan).cast()));
+        drop(slot);
+        let _guard = OfferGuard { offer, id: self.id, heartbeat };
         offer.is_open.store(true, Ordering::Relaxed);
         sleep();
     }
 
     /// Whether [`Self::serve`] is likely to take this message.
-    pub(super) fn may_serve(&self, to: CoreId, message: &Message, now_us: u64) -> bool {
+    pub(super) fn may_serve(&self, to: CoreId, message: &PeerMessage, now_us: u64) -> bool {
         let offer = &self.offers[to.index()];
         offer.is_open.load(Ordering::Relaxed)
             && offer.numa_node == self.offers[self.id.index()].numa_node
-            && self.habits[to.index()].paused_until_us <= now_us
+            && self.borrow_stats[to.index()].paused_until_us <= now_us
             && message.is_light()
     }
 
     /// Borrows a core and serves a cheap message on it. Responses come through the mesh. The next
-    /// [`Mesh::wake`] of `own_mesh` wakes the threads that got work from this.
+    /// [`CoreMesh::wake`] of `own_mesh` wakes the threads that got work from this.
     ///
     /// # Errors
     /// The core cannot be borrowed now. The message is returned.
     pub(crate) fn serve(
         &mut self,
         to: CoreId,
-        message: Box<Message>,
-        own_mesh: &mut Mesh<Box<Message>>,
-        handles: &Handles,
-    ) -> Result<(), Box<Message>> {
+        message: Box<PeerMessage>,
+        own_mesh: &mut CoreMesh<Box<PeerMessage>>,
+        handles: &NodeHandles,
+    ) -> Result<(), Box<PeerMessage>> {
         let offer = &self.offers[to.index()];
-        let Ok(mut place) = offer.loan.try_lock() else { return Err(message) };
-        let Some(pointer) = place.as_mut().filter(|_| offer.is_open.load(Ordering::Relaxed)) else {
+        let Ok(mut slot) = offer.loan.try_lock() else { return Err(message) };
+        let Some(pointer) = slot.as_mut().filter(|_| offer.is_open.load(Ordering::Relaxed)) else {
             return Err(message);
         };
         // SAFETY: the owner keeps the loan alive and does not touch it until it has removed the
         // pointer. That needs the mutex, which this thread holds until it returns.
-        let Loan { core, mesh, actions } = unsafe { pointer.0.as_mut() };
+        let CoreLoan { core, mesh, actions } = unsafe { pointer.0.as_mut() };
         // Messages from one core must arrive in order.
         if mesh.has_message(self.id) || !core.may_be_lent() {
             return Err(message);
         }
         let now = handles.clock.now();
-        let mut may_sleep_on = core.serve_lent(self.id, message, now, actions);
-        tell_replicas(actions, handles);
+        let mut may_keep_sleeping = core.serve_lent(self.id, message, now, actions);
+        propagate_to_replicas(actions, handles);
         for (to, message) in actions.post.drain(..) {
             if let Err(message) = mesh.post(to, message) {
-                core.refused(to, message);
-                may_sleep_on = false;
+                core.requeue_message(to, message);
+                may_keep_sleeping = false;
             }
         }
-        self.habits[to.index()].note_turn(now.mono_us, handles.clock.mono_us());
-        if !may_sleep_on {
+        self.borrow_stats[to.index()].record_turn(now.mono_us, handles.clock.mono_us());
+        if !may_keep_sleeping {
             offer.is_open.store(false, Ordering::Relaxed);
             own_mesh.wake_later(to);
         }
@@ -192,11 +203,11 @@ impl Lending {
 }
 
 /// Sends a core's writes to the replication thread.
-pub(super) fn tell_replicas(actions: &mut Actions, handles: &Handles) {
-    let stream = actions.stream.drain(..).map(Told::StreamPart);
-    for told in stream.chain(actions.acks.drain(..).map(Told::Acks)) {
+pub(super) fn propagate_to_replicas(actions: &mut CoreActions, handles: &NodeHandles) {
+    let stream = actions.stream.drain(..).map(ReplEvent::StreamPart);
+    for event in stream.chain(actions.acks.drain(..).map(ReplEvent::WaitRequest)) {
         // The thread only exits with the process.
-        let _ = handles.replicas.send(told);
+        let _ = handles.replicas.send(event);
     }
 }
 
@@ -205,13 +216,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_turns_in_a_row_stop_a_borrower() {
+    fn only_consecutive_long_turns_stop_a_borrower() {
         // After a pause, one more long turn starts the next pause. A short turn resets that.
-        let mut habit = Habit::default();
+        let mut stats = BorrowStats::default();
         let mut pauses_after = |turns: &[u64]| {
-            habit.paused_until_us = 0;
-            turns.iter().for_each(|took_us| habit.note_turn(1000, 1000 + took_us));
-            habit.paused_until_us > 0
+            stats.paused_until_us = 0;
+            turns.iter().for_each(|took_us| stats.record_turn(1000, 1000 + took_us));
+            stats.paused_until_us > 0
         };
         assert!(!pauses_after(&[5, 4000, 5, 4000, 4000, 5]));
         assert!(pauses_after(&[200, 200, 200]));

@@ -46,9 +46,9 @@ use crate::origin::ConnId;
 mod file;
 
 /// The size of the submission queue. More operations in one turn cost an extra system call.
-const SUBMISSIONS: u32 = 2048;
+const SQ_ENTRIES: u32 = 2048;
 /// The size of the completion queue. Any overflow waits in the kernel.
-const COMPLETIONS: u32 = 8192;
+const CQ_ENTRIES: u32 = 8192;
 /// The number of input buffers, a power of two.
 pub(super) const BUFFERS: u16 = 256;
 /// The size of an input buffer.
@@ -59,7 +59,7 @@ const BUFFER_STRIDE: usize = BUFFER_SIZE + 64;
 /// The total size of a ring's buffers, which become resident as input arrives.
 pub(crate) const INPUT_BYTES: u64 = BUFFERS as u64 * BUFFER_STRIDE as u64;
 /// The ID of the only buffer group.
-const GROUP: u16 = 0;
+const BUFFER_GROUP: u16 = 0;
 /// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
 pub(crate) const LOCKED_BYTES: u64 = 320 << 10;
 
@@ -74,7 +74,7 @@ const ENTER_NO_IOWAIT: u32 = 1 << 7;
 const ACCEPT: u64 = 1;
 const RECEIVE: u64 = 2;
 const SEND: u64 = 3;
-const BELL: u64 = 4;
+const WAKEUP: u64 = 4;
 const CANCEL: u64 = 5;
 const STORAGE: u64 = 6;
 const KIND_SHIFT: u32 = 56;
@@ -83,15 +83,15 @@ const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 /// A connection's ID as stored in an operation's user data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Tag {
+pub(super) struct ConnTag {
     /// The index in the connection table.
     pub(crate) index: u32,
     generation: u32,
 }
 
-impl Tag {
+impl ConnTag {
     /// Whether it refers to this connection.
-    pub(crate) fn is(self, conn: ConnId) -> bool {
+    pub(crate) fn matches(self, conn: ConnId) -> bool {
         self == Self::from(conn)
     }
 
@@ -100,7 +100,7 @@ impl Tag {
     }
 }
 
-impl From<ConnId> for Tag {
+impl From<ConnId> for ConnTag {
     fn from(conn: ConnId) -> Self {
         Self { index: conn.index, generation: conn.generation & GENERATION_MASK }
     }
@@ -108,7 +108,7 @@ impl From<ConnId> for Tag {
 
 /// The result of an operation.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Completion {
+pub(super) enum RingCompletion {
     /// A listener accepted a connection, or failed with an errno.
     Accept {
         /// The listener's number.
@@ -121,23 +121,23 @@ pub(super) enum Completion {
     /// Input arrived, ended, or failed.
     Receive {
         /// The connection.
-        tag: Tag,
+        tag: ConnTag,
         /// The number of bytes, 0 at the end of the stream, or an errno.
         result: Result<usize, i32>,
         /// The buffer, which must be returned. `None` after a receive into the caller's own buffer.
-        input: Option<Input>,
+        input: Option<InputChunk>,
         /// The receive stays armed.
         more: bool,
     },
     /// The kernel accepted output.
     Send {
         /// The connection.
-        tag: Tag,
+        tag: ConnTag,
         /// The number of bytes, or an errno.
         result: Result<usize, i32>,
     },
     /// The wake-up eventfd was signalled. Its read must be rearmed.
-    Bell,
+    Wakeup,
     /// An operation on a pool's file has completed.
     Storage {
         /// The operation's number.
@@ -149,18 +149,18 @@ pub(super) enum Completion {
 
 /// A chunk of input, in a buffer that the caller owns until it returns it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Input {
+pub(super) struct InputChunk {
     buffer: u16,
     len: usize,
 }
 
 /// A core's io_uring. Only used on the thread that created it.
 pub(crate) struct Ring {
-    /// Declared before `buffers` and `bell_count`, so that it is dropped first and ends the
+    /// Declared before `buffers` and `wakeup_count`, so that it is dropped first and ends the
     /// operations that use them.
     ring: IoUring,
-    buffers: Buffers,
-    bell_count: Box<u64>,
+    buffers: InputBuffers,
+    wakeup_count: Box<u64>,
     /// Entries that did not fit into the submission queue.
     overflow: VecDeque<squeue::Entry>,
     /// The submission queue contains a chain of linked operations.
@@ -180,13 +180,13 @@ impl Ring {
             .setup_single_issuer()
             .setup_coop_taskrun()
             .setup_taskrun_flag()
-            .setup_cqsize(COMPLETIONS)
-            .build(SUBMISSIONS)?;
-        let buffers = Buffers::new(&ring)?;
+            .setup_cqsize(CQ_ENTRIES)
+            .build(SQ_ENTRIES)?;
+        let buffers = InputBuffers::new(&ring)?;
         Ok(Self {
             ring,
             buffers,
-            bell_count: Box::new(0),
+            wakeup_count: Box::new(0),
             overflow: VecDeque::new(),
             has_chain: false,
             chain_was_cut: false,
@@ -207,17 +207,17 @@ impl Ring {
 
     /// Starts a multishot receive.
     pub(super) fn receive(&mut self, conn: ConnId, fd: BorrowedFd<'_>) {
-        let entry = opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), GROUP).build();
-        self.push(entry.user_data(Tag::from(conn).user_data(RECEIVE)));
+        let entry = opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), BUFFER_GROUP).build();
+        self.push(entry.user_data(ConnTag::from(conn).user_data(RECEIVE)));
     }
 
     /// Receives once, into one buffer at most.
     pub(super) fn receive_once(&mut self, conn: ConnId, fd: BorrowedFd<'_>) {
         let entry =
             opcode::Recv::new(types::Fd(fd.as_raw_fd()), ptr::null_mut(), BUFFER_SIZE as u32)
-                .buf_group(GROUP);
+                .buf_group(BUFFER_GROUP);
         let entry = entry.build().flags(squeue::Flags::BUFFER_SELECT);
-        self.push(entry.user_data(Tag::from(conn).user_data(RECEIVE)));
+        self.push(entry.user_data(ConnTag::from(conn).user_data(RECEIVE)));
     }
 
     /// Receives at most `bytes` bytes once, appending to a buffer. The completion carries no input
@@ -226,7 +226,7 @@ impl Ring {
     /// # Safety
     /// The buffer's memory must stay in place until the completion, and nothing else may use its
     /// spare capacity.
-    pub(super) unsafe fn receive_behind(
+    pub(super) unsafe fn receive_append(
         &mut self,
         conn: ConnId,
         fd: BorrowedFd<'_>,
@@ -236,12 +236,12 @@ impl Ring {
         let spare = &mut buffer.spare_capacity_mut()[..bytes];
         let len = u32::try_from(bytes).expect("received in pieces");
         let entry = opcode::Recv::new(types::Fd(fd.as_raw_fd()), spare.as_mut_ptr().cast(), len);
-        self.push(entry.build().user_data(Tag::from(conn).user_data(RECEIVE)));
+        self.push(entry.build().user_data(ConnTag::from(conn).user_data(RECEIVE)));
     }
 
     /// Cancels a receive. Its last completion follows, after any input that has arrived.
     pub(super) fn stop_receiving(&mut self, conn: ConnId) {
-        self.cancel(Tag::from(conn).user_data(RECEIVE));
+        self.cancel(ConnTag::from(conn).user_data(RECEIVE));
     }
 
     /// Sends bytes.
@@ -253,14 +253,14 @@ impl Ring {
         let entry = opcode::Send::new(types::Fd(fd.as_raw_fd()), bytes.as_ptr(), len)
             .flags(libc::MSG_NOSIGNAL)
             .build();
-        self.push(entry.user_data(Tag::from(conn).user_data(SEND)));
+        self.push(entry.user_data(ConnTag::from(conn).user_data(SEND)));
     }
 
     /// Makes space for a chain of this many operations. Returns false if there is none now.
-    pub(super) fn has_room(&mut self, operations: usize) -> bool {
+    pub(super) fn reserve_entries(&mut self, operations: usize) -> bool {
         let fits = |ring: &mut Self| {
             let queue = ring.ring.submission();
-            ring_free(&queue) >= operations
+            free_entries(&queue) >= operations
         };
         if self.overflow.is_empty() && fits(self) {
             return true;
@@ -276,15 +276,15 @@ impl Ring {
     }
 
     /// Arms a single read of a wake-up eventfd.
-    pub(crate) fn listen(&mut self, bell: BorrowedFd<'_>) {
-        let count = ptr::from_mut(&mut *self.bell_count).cast();
-        let entry = opcode::Read::new(types::Fd(bell.as_raw_fd()), count, 8).build();
-        self.push(entry.user_data(BELL << KIND_SHIFT));
+    pub(crate) fn arm_wakeup(&mut self, wakeup_fd: BorrowedFd<'_>) {
+        let count = ptr::from_mut(&mut *self.wakeup_count).cast();
+        let entry = opcode::Read::new(types::Fd(wakeup_fd.as_raw_fd()), count, 8).build();
+        self.push(entry.user_data(WAKEUP << KIND_SHIFT));
     }
 
     /// The next completion.
     #[cfg(test)]
-    pub(super) fn next(&mut self) -> Option<Completion> {
+    pub(super) fn next(&mut self) -> Option<RingCompletion> {
         let mut batch = self.queued_completions();
         self.next_in_batch(&mut batch)
     }
@@ -295,24 +295,24 @@ impl Ring {
     }
 
     /// The next completion among the first `batch` entries of the queue. Counts `batch` down.
-    pub(super) fn next_in_batch(&mut self, batch: &mut usize) -> Option<Completion> {
+    pub(super) fn next_in_batch(&mut self, batch: &mut usize) -> Option<RingCompletion> {
         loop {
             *batch = batch.checked_sub(1)?;
             let entry = self.ring.completion().next()?;
-            if let Some(completion) = Completion::from_entry(&entry) {
+            if let Some(completion) = RingCompletion::from_entry(&entry) {
                 return Some(completion);
             }
         }
     }
 
     /// The bytes of a chunk of input. They may be modified.
-    pub(super) fn bytes(&mut self, input: &Input) -> &mut [u8] {
+    pub(super) fn bytes(&mut self, input: &InputChunk) -> &mut [u8] {
         self.buffers.bytes(input)
     }
 
     /// Returns an input buffer to the kernel.
     #[expect(clippy::needless_pass_by_value, reason = "the caller must not use it again")]
-    pub(super) fn give_back(&mut self, input: Input) {
+    pub(super) fn return_buffer(&mut self, input: InputChunk) {
         self.buffers.put(input.buffer);
     }
 
@@ -424,11 +424,11 @@ impl Ring {
 }
 
 /// The number of free entries in a submission queue.
-fn ring_free(queue: &squeue::SubmissionQueue<'_>) -> usize {
+fn free_entries(queue: &squeue::SubmissionQueue<'_>) -> usize {
     queue.capacity() - queue.len()
 }
 
-impl Completion {
+impl RingCompletion {
     /// Returns `None` for a cancel that found nothing, which nobody waits for.
     fn from_entry(entry: &cqueue::Entry) -> Option<Self> {
         let (user_data, result, flags) = (entry.user_data(), entry.result(), entry.flags());
@@ -436,17 +436,17 @@ impl Completion {
         let index = u32::try_from(user_data & u64::from(u32::MAX)).expect("masked");
         let generation =
             u32::try_from(user_data >> GENERATION_SHIFT).expect("shifted") & GENERATION_MASK;
-        let tag = Tag { index, generation };
+        let tag = ConnTag { index, generation };
         let number = usize::try_from(result).map_err(|_| -result);
         Some(match user_data >> KIND_SHIFT {
             ACCEPT => Self::Accept { listener: index, result: number.map(|_| result), more },
             RECEIVE => {
                 let len = number.unwrap_or(0);
-                let input = cqueue::buffer_select(flags).map(|buffer| Input { buffer, len });
+                let input = cqueue::buffer_select(flags).map(|buffer| InputChunk { buffer, len });
                 Self::Receive { tag, result: number, input, more }
             }
             SEND => Self::Send { tag, result: number },
-            BELL => Self::Bell,
+            WAKEUP => Self::Wakeup,
             STORAGE => Self::Storage { operation: index, result: number },
             CANCEL => return None,
             kind => unreachable!("no operation is of kind {kind}"),
@@ -455,24 +455,24 @@ impl Completion {
 }
 
 /// The input buffers, in their own mapping, and the ring that provides them to the kernel.
-struct Buffers {
+struct InputBuffers {
     /// The ring's entries. The kernel takes them from the head, and `put` adds them at the tail.
-    entries: Mapping,
-    bytes: Mapping,
+    entries: AnonMapping,
+    bytes: AnonMapping,
     tail: u16,
 }
 
-impl Buffers {
+impl InputBuffers {
     fn new(ring: &IoUring) -> io::Result<Self> {
-        let entries = Mapping::new(usize::from(BUFFERS) * size_of::<BufRingEntry>())?;
-        let bytes = Mapping::new(usize::from(BUFFERS) * BUFFER_STRIDE)?;
+        let entries = AnonMapping::new(usize::from(BUFFERS) * size_of::<BufRingEntry>())?;
+        let bytes = AnonMapping::new(usize::from(BUFFERS) * BUFFER_STRIDE)?;
         // SAFETY: `entries` is page-aligned, has BUFFERS entries, and lives as long as the ring
         // that it is registered with.
         unsafe {
             ring.submitter().register_buf_ring_with_flags(
                 entries.start.as_ptr() as u64,
                 BUFFERS,
-                GROUP,
+                BUFFER_GROUP,
                 0,
             )?;
         };
@@ -481,7 +481,7 @@ impl Buffers {
         Ok(buffers)
     }
 
-    fn bytes(&mut self, input: &Input) -> &mut [u8] {
+    fn bytes(&mut self, input: &InputChunk) -> &mut [u8] {
         assert!(
             input.buffer < BUFFERS && input.len <= BUFFER_SIZE,
             "the kernel returns what it was given"
@@ -513,12 +513,12 @@ impl Buffers {
 }
 
 /// Anonymous memory, page-aligned and zeroed.
-pub(super) struct Mapping {
+pub(super) struct AnonMapping {
     pub(crate) start: NonNull<u8>,
     pub(crate) len: usize,
 }
 
-impl Mapping {
+impl AnonMapping {
     pub(crate) fn new(len: usize) -> io::Result<Self> {
         let (protection, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
@@ -531,7 +531,7 @@ impl Mapping {
     }
 }
 
-impl Drop for Mapping {
+impl Drop for AnonMapping {
     fn drop(&mut self) {
         // SAFETY: `new` mapped it with this length. Its owner is gone, and so are all borrows of
         // it.
@@ -554,13 +554,13 @@ mod tests {
     const CONN: ConnId = ConnId { index: 7, generation: 0x0123_4567 };
 
     /// Waits for the next completion. Fails the test after 10 seconds.
-    fn await_next(ring: &mut Ring) -> Completion {
-        let until = Instant::now() + Duration::from_secs(10);
+    fn await_next(ring: &mut Ring) -> RingCompletion {
+        let deadline = Instant::now() + Duration::from_secs(10);
         loop {
             if let Some(completion) = ring.next() {
                 return completion;
             }
-            assert!(Instant::now() < until, "no completion came");
+            assert!(Instant::now() < deadline, "no completion came");
             ring.wait(Duration::from_millis(100));
         }
     }
@@ -576,23 +576,23 @@ mod tests {
         // A multishot receive stays armed across chunks, identifies its connection, and ends with
         // the stream.
         let mut ring = Ring::new().expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-        ring.receive(CONN, ours.as_fd());
+        let (local, mut peer) = UnixStream::pair().expect("a pair");
+        ring.receive(CONN, local.as_fd());
         for round in 0..2 * u32::from(BUFFERS) {
             let text = round.to_string();
-            theirs.write_all(text.as_bytes()).expect("room");
-            let Completion::Receive { tag, result: Ok(len), input: Some(input), more: true } =
+            peer.write_all(text.as_bytes()).expect("room");
+            let RingCompletion::Receive { tag, result: Ok(len), input: Some(input), more: true } =
                 await_next(&mut ring)
             else {
                 panic!("round {round}")
             };
-            assert!(tag.is(CONN) && tag.index == CONN.index && len == text.len());
+            assert!(tag.matches(CONN) && tag.index == CONN.index && len == text.len());
             assert_eq!(ring.bytes(&input), text.as_bytes());
-            ring.give_back(input);
+            ring.return_buffer(input);
         }
-        drop(theirs);
+        drop(peer);
         let end = await_next(&mut ring);
-        let Completion::Receive { result: Ok(0), input: None, more: false, .. } = end else {
+        let RingCompletion::Receive { result: Ok(0), input: None, more: false, .. } = end else {
             panic!("{end:?}")
         };
     }
@@ -602,33 +602,33 @@ mod tests {
         // Input that exceeds all buffers stays in the socket, and arrives after buffers are
         // returned.
         let mut ring = Ring::new().expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
+        let (local, mut peer) = UnixStream::pair().expect("a pair");
         let sent: Vec<u8> = (0..u32::from(BUFFERS) + 44).flat_map(u32::to_le_bytes).collect();
         let (one_each, beyond) = sent.split_at(4 * usize::from(BUFFERS));
-        let (mut received, mut kept) = (Vec::new(), Vec::new());
-        ring.receive(CONN, ours.as_fd());
-        for piece in one_each.chunks(4) {
+        let (mut received, mut held) = (Vec::new(), Vec::new());
+        ring.receive(CONN, local.as_fd());
+        for chunk in one_each.chunks(4) {
             // Each chunk arrives before the next is sent, so it takes its own buffer.
-            theirs.write_all(piece).expect("room");
-            let Completion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
+            peer.write_all(chunk).expect("room");
+            let RingCompletion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
                 panic!("a piece comes")
             };
             received.extend_from_slice(ring.bytes(&input));
-            kept.push(input);
+            held.push(input);
         }
-        theirs.write_all(beyond).expect("room");
+        peer.write_all(beyond).expect("room");
         let end = await_next(&mut ring);
-        let Completion::Receive { result: Err(libc::ENOBUFS), more: false, .. } = end else {
+        let RingCompletion::Receive { result: Err(libc::ENOBUFS), more: false, .. } = end else {
             panic!("{end:?}")
         };
-        kept.drain(..).for_each(|input| ring.give_back(input));
-        ring.receive(CONN, ours.as_fd());
+        held.drain(..).for_each(|input| ring.return_buffer(input));
+        ring.receive(CONN, local.as_fd());
         while received.len() < sent.len() {
-            let Completion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
+            let RingCompletion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
                 panic!("the rest comes")
             };
             received.extend_from_slice(ring.bytes(&input));
-            ring.give_back(input);
+            ring.return_buffer(input);
         }
         assert_eq!(received, sent);
     }
@@ -638,42 +638,42 @@ mod tests {
         // A cancel is answered by a last completion, nothing is received afterwards, and the
         // receive can be rearmed.
         let mut ring = Ring::new().expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-        ring.receive(CONN, ours.as_fd());
+        let (local, mut peer) = UnixStream::pair().expect("a pair");
+        ring.receive(CONN, local.as_fd());
         ring.submit();
         ring.stop_receiving(CONN);
         let end = await_next(&mut ring);
-        let Completion::Receive { result: Err(libc::ECANCELED), more: false, .. } = end else {
+        let RingCompletion::Receive { result: Err(libc::ECANCELED), more: false, .. } = end else {
             panic!("{end:?}")
         };
-        theirs.write_all(b"later").expect("room");
+        peer.write_all(b"later").expect("room");
         ring.wait(Duration::from_millis(20));
         assert_eq!(ring.next(), None);
-        ring.receive(CONN, ours.as_fd());
-        let begun = await_next(&mut ring);
-        let Completion::Receive { result: Ok(5), .. } = begun else { panic!("{begun:?}") };
+        ring.receive(CONN, local.as_fd());
+        let resumed = await_next(&mut ring);
+        let RingCompletion::Receive { result: Ok(5), .. } = resumed else { panic!("{resumed:?}") };
     }
 
     #[test]
-    fn more_operations_than_the_queue_holds_all_take_place() {
+    fn operations_that_overflow_the_queue_all_complete() {
         // Operations that overflow the submission queue are submitted in batches, in order, and all
         // complete.
-        const SENDS: usize = 3 * SUBMISSIONS as usize + 5;
+        const SENDS: usize = 3 * SQ_ENTRIES as usize + 5;
         let mut ring = Ring::new().expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
+        let (local, mut peer) = UnixStream::pair().expect("a pair");
         let reader = std::thread::spawn(move || {
             let mut all = vec![0; SENDS];
-            theirs.read_exact(&mut all).expect("all of it");
+            peer.read_exact(&mut all).expect("all of it");
             all
         });
         let bytes: Vec<u8> = (0..SENDS).map(|nth| nth as u8).collect();
         for byte in bytes.chunks(1) {
             // SAFETY: `bytes` lives until the last completion was seen below.
-            unsafe { ring.send(CONN, ours.as_fd(), byte) };
+            unsafe { ring.send(CONN, local.as_fd(), byte) };
         }
         for _ in 0..SENDS {
             let sent = await_next(&mut ring);
-            let Completion::Send { result: Ok(1), .. } = sent else { panic!("{sent:?}") };
+            let RingCompletion::Send { result: Ok(1), .. } = sent else { panic!("{sent:?}") };
         }
         let mut read = reader.join().expect("the reader");
         // A send that found the socket full may be overtaken by the next. The core has only one in
@@ -685,41 +685,42 @@ mod tests {
     }
 
     #[test]
-    fn a_bell_rings_once_each_time_it_is_listened_to() {
+    fn an_armed_wakeup_completes_once() {
         // A signal before the read is armed counts, and the read consumes the count.
         let mut ring = Ring::new().expect("a ring");
-        let bell = eventfd().expect("an eventfd");
-        let ring_it = || {
-            let mut file = std::fs::File::from(bell.try_clone().expect("a copy"));
+        let wakeup_fd = eventfd().expect("an eventfd");
+        let signal = || {
+            let mut file = std::fs::File::from(wakeup_fd.try_clone().expect("a copy"));
             file.write_all(&1_u64.to_ne_bytes()).expect("a count");
         };
-        ring_it();
-        ring_it();
-        ring.listen(bell.as_fd());
-        assert_eq!(await_next(&mut ring), Completion::Bell);
-        assert!(!is_readable(bell.as_fd(), 0), "both were taken");
-        ring.listen(bell.as_fd());
+        signal();
+        signal();
+        ring.arm_wakeup(wakeup_fd.as_fd());
+        assert_eq!(await_next(&mut ring), RingCompletion::Wakeup);
+        assert!(!is_readable(wakeup_fd.as_fd(), 0), "both were taken");
+        ring.arm_wakeup(wakeup_fd.as_fd());
         ring.wait(Duration::from_millis(20));
         assert_eq!(ring.next(), None);
-        ring_it();
-        assert_eq!(await_next(&mut ring), Completion::Bell);
+        signal();
+        assert_eq!(await_next(&mut ring), RingCompletion::Wakeup);
     }
 
     #[test]
     fn all_operations_end_when_they_are_cancelled() {
         // The kernel no longer references the ring's memory when it is dropped.
         let mut ring = Ring::new().expect("a ring");
-        let bell = eventfd().expect("an eventfd");
-        let (ours, _theirs) = UnixStream::pair().expect("a pair");
-        ring.receive(CONN, ours.as_fd());
-        ring.listen(bell.as_fd());
+        let wakeup_fd = eventfd().expect("an eventfd");
+        let (local, _peer) = UnixStream::pair().expect("a pair");
+        ring.receive(CONN, local.as_fd());
+        ring.arm_wakeup(wakeup_fd.as_fd());
         ring.cancel_all();
         for _ in 0..2 {
             let end = await_next(&mut ring);
             assert!(
                 matches!(
                     end,
-                    Completion::Bell | Completion::Receive { result: Err(libc::ECANCELED), .. }
+                    RingCompletion::Wakeup
+                        | RingCompletion::Receive { result: Err(libc::ECANCELED), .. }
                 ),
                 "{end:?}"
             );

@@ -22,22 +22,22 @@ const PARTS_MAX: usize = 66;
 
 /// The sockets, by connection index.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sockets(Arc<Mutex<Vec<Option<Socket>>>>);
+pub(super) struct DirectSockets(Arc<Mutex<Vec<Option<SocketEntry>>>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Socket {
+struct SocketEntry {
     generation: u32,
     fd: RawFd,
 }
 
-impl Sockets {
+impl DirectSockets {
     /// Lets the core use this connection's socket.
     pub(super) fn open(&self, conn: ConnId, fd: BorrowedFd<'_>) {
         let (mut all, at) = (self.lock(), conn.index as usize);
         if all.len() <= at {
             all.resize(at + 1, None);
         }
-        all[at] = Some(Socket { generation: conn.generation, fd: fd.as_raw_fd() });
+        all[at] = Some(SocketEntry { generation: conn.generation, fd: fd.as_raw_fd() });
     }
 
     /// Revokes the core's use of it.
@@ -47,37 +47,37 @@ impl Sockets {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Option<Socket>>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Option<SocketEntry>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Sockets {
+impl DirectSockets {
     /// Calls a function with a connection's socket. Returns 0 if it is not in the table.
-    fn with(&self, conn: ConnId, use_it: impl FnOnce(BorrowedFd<'_>) -> usize) -> usize {
+    fn with_socket(&self, conn: ConnId, operation: impl FnOnce(BorrowedFd<'_>) -> usize) -> usize {
         let all = self.lock();
         let socket = all.get(conn.index as usize).copied().flatten();
         match socket.filter(|socket| socket.generation == conn.generation) {
             // SAFETY: the descriptor is open as long as it is in the table, which is locked.
-            Some(socket) => use_it(unsafe { BorrowedFd::borrow_raw(socket.fd) }),
+            Some(socket) => operation(unsafe { BorrowedFd::borrow_raw(socket.fd) }),
             None => 0,
         }
     }
 }
 
-impl SocketIo for Sockets {
+impl SocketIo for DirectSockets {
     fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize {
         let slices: Vec<IoSlice<'_>> =
             parts.iter().take(PARTS_MAX).map(|part| IoSlice::new(part)).collect();
         let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
         // If it is full or broken, the core finds out when it sends the rest.
-        self.with(conn, |fd| {
+        self.with_socket(conn, |fd| {
             SockRef::from(&fd).send_vectored_with_flags(&slices, flags).unwrap_or(0)
         })
     }
 
-    fn waiting(&self, conn: ConnId) -> usize {
-        self.with(conn, |fd| {
+    fn readable_bytes(&self, conn: ConnId) -> usize {
+        self.with_socket(conn, |fd| {
             let mut bytes: libc::c_int = 0;
             // SAFETY: the request writes one integer, and the pointer is valid for that.
             let result = unsafe { libc::ioctl(fd.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
@@ -86,7 +86,7 @@ impl SocketIo for Sockets {
     }
 
     fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize {
-        self.with(conn, |fd| {
+        self.with_socket(conn, |fd| {
             let (start, len) = (into.as_mut_ptr().cast(), into.len());
             // SAFETY: the kernel writes at most `len` bytes at `start`, which is valid for that
             // many.

@@ -1,4 +1,4 @@
-//! Performs a core's I/O on its pool file ([`crate::core::event::Storage`]), through the core's own
+//! Performs a core's I/O on its pool file ([`crate::core::event::PoolIo`]), through the core's own
 //! ring.
 //!
 //! ```text
@@ -9,7 +9,7 @@
 //!  Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
 //! ```
 //!
-//! It also performs the scrub's reads ([`reading`]).
+//! It also performs the scrub's reads ([`scrub_reader`]).
 //!
 //! A write of few ranges whose sync is awaited bypasses the page cache if the file system allows it
 //! (`O_DIRECT`), and syncs itself with `RWF_DSYNC` if all earlier writes are synced. ext4 starts
@@ -31,7 +31,7 @@
 //! Invariant: memory that the kernel reads (log records, the zeros) stays in place while an
 //! operation is in flight. The log guarantees this for a commit's ranges until the core reports the
 //! commit as written, which it does after the event. The core loop frees neither until
-//! [`Storage::is_quiet`] is true.
+//! [`PoolIo::is_idle`] is true.
 
 use std::{
     collections::VecDeque,
@@ -43,23 +43,23 @@ use std::{
 use io_uring::types::Timespec;
 
 mod direct;
-mod reading;
+mod scrub_reader;
 #[cfg(test)]
 mod tests;
 
-use self::{direct::Direct, reading::Reading};
-use super::{checkpoint::CHECKPOINT, ring::Ring};
+use self::{direct::DirectIoWriter, scrub_reader::ScrubReader};
+use super::{checkpoint::CHECKPOINT_TAG, ring::Ring};
 use crate::{
-    core::event::{Storage as Action, Stored},
+    core::event::{StorageOp as Action, StorageOpKind},
     origin::CoreId,
-    shared::faults::Faults,
+    shared::faults::FaultInjector,
 };
 
 const SYNC: u32 = 1 << 24;
 const GROW: u32 = 2 << 24;
 // Checkpoints use the number in between.
 const PUNCH: u32 = 4 << 24;
-const _: () = assert!(GROW < CHECKPOINT && CHECKPOINT < PUNCH);
+const _: () = assert!(GROW < CHECKPOINT_TAG && CHECKPOINT_TAG < PUNCH);
 const READ: u32 = 5 << 24;
 /// Masks the kind of an operation, from [`SYNC`] upwards. The lower bits are the index of a write's
 /// piece.
@@ -77,38 +77,38 @@ const WRITE_BYTES_MAX: u64 = 1 << 30;
 const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// Disk space that a growth for writes leaves free, for the deletes and compaction of all pools on
 /// that disk. Each start needs new extents, and only frees the old ones after a sync.
-const LEFT_BYTES_MIN: u64 = 8 << 20;
+const WRITE_RESERVE_BYTES: u64 = 8 << 20;
 /// Disk space that those leave free, for headers and markers.
-const LAST_BYTES_MIN: u64 = 128 << 10;
+const DELETE_RESERVE_BYTES: u64 = 128 << 10;
 /// Bytes of zeros written at once: few enough not to delay a commit.
-const ZEROS: usize = 256 << 10;
+const ZERO_CHUNK_BYTES: usize = 256 << 10;
 /// How often a write may make no progress without an error.
-const FRUITLESS_MAX: u32 = 1000;
+const NO_PROGRESS_MAX: u32 = 1000;
 
 /// The I/O state of a core's pool file.
-pub(super) struct Storage {
+pub(super) struct PoolIo {
     core: CoreId,
     file: OwnedFd,
     /// The same file opened with `O_DIRECT`, if that is supported.
-    direct: Option<Direct>,
+    direct: Option<DirectIoWriter>,
     /// A second handle to the same file.
     growth_file: File,
     /// The number of started writes that do not sync themselves, and how many of them a sync has
     /// covered. Writes from before startup count as one.
     unsynced: u64,
     unsynced_covered: u64,
-    write: Option<Write>,
-    sync: Option<Sync>,
-    growth: Option<Growth>,
+    write: Option<PendingWrite>,
+    sync: Option<PendingSync>,
+    growth: Option<PendingGrowth>,
     /// The ranges still to be punched, in reverse order. The last is in flight.
     punch: Option<Vec<Range<u64>>>,
-    reading: Reading,
-    ended: VecDeque<(Stored, Result<(), i32>)>,
+    scrub_reader: ScrubReader,
+    finished: VecDeque<(StorageOpKind, Result<(), i32>)>,
 }
 
 /// A write in progress.
-struct Write {
-    pieces: Vec<Piece>,
+struct PendingWrite {
+    pieces: Vec<WriteRange>,
     /// A sync must follow it.
     is_synced: bool,
     /// Its operations in flight bypass the page cache.
@@ -118,12 +118,12 @@ struct Write {
     /// It must go through the page cache.
     is_cached: bool,
     in_flight: usize,
-    fruitless: u32,
+    no_progress: u32,
     error: Option<i32>,
 }
 
 /// One range of a write.
-struct Piece {
+struct WriteRange {
     offset: u64,
     bytes: *const u8,
     left: u64,
@@ -131,7 +131,7 @@ struct Piece {
     fault: Option<i32>,
 }
 
-impl Piece {
+impl WriteRange {
     /// Whether it can be written directly.
     fn is_aligned(&self) -> bool {
         [self.offset as usize, self.bytes.addr(), self.left as usize]
@@ -142,7 +142,7 @@ impl Piece {
 
 /// A sync in progress.
 #[derive(Default)]
-struct Sync {
+struct PendingSync {
     state: SyncState,
     /// It is in flight at the end of a chain of writes.
     is_linked: bool,
@@ -158,43 +158,43 @@ enum SyncState {
     #[default]
     Due,
     /// An injected delay is running.
-    Late,
+    Delayed,
     /// It was submitted.
     InFlight,
     /// It has completed.
-    Ended(Result<(), i32>),
+    Completed(Result<(), i32>),
 }
 
 /// A growth in progress.
-struct Growth {
+struct PendingGrowth {
     ranges: Vec<Range<u64>>,
     /// The current step's range, and the offset up to which it is zeroed.
     at: usize,
     done: u64,
-    step: Step,
+    step: GrowthStep,
     fault: Option<i32>,
     zeros: Box<[u8]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum GrowthStep {
     Allocating,
     Zeroing,
     Syncing,
-    Forgetting,
+    DroppingCache,
 }
 
-impl Storage {
+impl PoolIo {
     /// Creates the storage for a core's pool file. `growth_file` is a second handle to it.
     pub(super) fn new(core: CoreId, file: OwnedFd, growth_file: File) -> Self {
-        let direct = Direct::new(&file);
+        let direct = DirectIoWriter::new(&file);
         if direct.is_none() {
             tracing::debug!("The pool of core {} cannot be written with O_DIRECT", core.0);
         }
-        let ended = VecDeque::new();
+        let finished = VecDeque::new();
         let (unsynced, unsynced_covered) = (1, 0);
         let (write, sync, growth, punch) = (None, None, None, None);
-        let reading = Reading::new(&file);
+        let scrub_reader = ScrubReader::new(&file);
         Self {
             core,
             file,
@@ -206,22 +206,22 @@ impl Storage {
             sync,
             growth,
             punch,
-            reading,
-            ended,
+            scrub_reader,
+            finished,
         }
     }
 
     /// Starts an action. `bytes` returns the memory of a range of the pool.
     ///
     /// # Safety
-    /// The memory from `bytes` must stay in place until [`Self::next_ended`] reports the end of the
-    /// write.
-    pub(super) unsafe fn begin<'a>(
+    /// The memory from `bytes` must stay in place until [`Self::next_finished`] reports the end of
+    /// the write.
+    pub(super) unsafe fn start<'a>(
         &mut self,
         action: Action,
         bytes: impl Fn(Range<u64>) -> &'a [u8],
         ring: &mut Ring,
-        faults: &Faults,
+        faults: &FaultInjector,
     ) {
         match action {
             Action::Write { ranges, sync } => {
@@ -229,33 +229,33 @@ impl Storage {
                     self.write.is_none() && !(sync && self.sync.is_some()),
                     "a core has one write in flight at a time"
                 );
-                let piece = |range: &Range<u64>| Piece {
+                let piece = |range: &Range<u64>| WriteRange {
                     offset: range.start,
                     bytes: bytes(range.clone()).as_ptr(),
                     left: range.end - range.start,
                     fault: None,
                 };
                 let pieces = ranges.iter().map(piece).collect();
-                self.write = Some(Write {
+                self.write = Some(PendingWrite {
                     pieces,
                     is_synced: sync,
                     is_direct: false,
                     syncs_itself: false,
                     is_cached: false,
                     in_flight: 0,
-                    fruitless: 0,
+                    no_progress: 0,
                     error: None,
                 });
-                self.sync = if sync { Some(Sync::default()) } else { self.sync.take() };
+                self.sync = if sync { Some(PendingSync::default()) } else { self.sync.take() };
                 if faults.is_write_short(self.core) {
-                    self.begin_short(ring);
+                    self.inject_short_write(ring);
                 } else {
-                    self.go_on_writing(ring, faults);
+                    self.continue_write(ring, faults);
                 }
             }
             Action::Sync => {
                 assert!(self.sync.is_none(), "a core has one sync in flight at a time");
-                self.sync = Some(Sync::default());
+                self.sync = Some(PendingSync::default());
             }
             Action::Punch(mut ranges) => {
                 assert!(
@@ -269,45 +269,59 @@ impl Storage {
             Action::Grow(ranges) => {
                 assert!(self.growth.is_none(), "a core has one growth in flight at a time");
                 let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-                let kept = if bytes > EXTENT_BYTES_MAX { LEFT_BYTES_MIN } else { LAST_BYTES_MIN };
-                let lacks_room =
-                    eagle_pmem::bytes_left(&self.growth_file).is_ok_and(|left| left < bytes + kept);
-                let fault = faults.growth_error(self.core);
-                let fault = fault.or(lacks_room.then_some(libc::ENOSPC));
-                if fault.is_some() {
-                    ring.nothing(GROW);
+                let reserve = if bytes > EXTENT_BYTES_MAX {
+                    WRITE_RESERVE_BYTES
                 } else {
-                    ring.allocate(GROW, self.growth_file.as_raw_fd(), &space_of(&ranges[0]));
+                    DELETE_RESERVE_BYTES
+                };
+                let lacks_space = eagle_pmem::free_bytes(&self.growth_file)
+                    .is_ok_and(|left| left < bytes + reserve);
+                let fault = faults.growth_error(self.core);
+                let fault = fault.or(lacks_space.then_some(libc::ENOSPC));
+                if fault.is_some() {
+                    ring.nop(GROW);
+                } else {
+                    ring.allocate(
+                        GROW,
+                        self.growth_file.as_raw_fd(),
+                        &allocation_range(&ranges[0]),
+                    );
                 }
-                let zeros = vec![0; ZEROS].into_boxed_slice();
-                self.growth =
-                    Some(Growth { ranges, at: 0, done: 0, step: Step::Allocating, fault, zeros });
+                let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
+                self.growth = Some(PendingGrowth {
+                    ranges,
+                    at: 0,
+                    done: 0,
+                    step: GrowthStep::Allocating,
+                    fault,
+                    zeros,
+                });
             }
         }
-        self.settle(ring, faults);
+        self.advance(ring, faults);
     }
 
     /// Handles the completion of an operation.
-    pub(super) fn completed(
+    pub(super) fn on_completion(
         &mut self,
         operation: u32,
         result: Result<usize, i32>,
         ring: &mut Ring,
-        faults: &Faults,
+        faults: &FaultInjector,
     ) {
         match operation & KIND_MASK {
             SYNC => self.sync_completed(result.map(drop), ring),
             GROW => self.growth_completed(result, ring),
             PUNCH => self.punch_completed(result.map(drop), ring),
-            READ => return self.reading.completed(result, ring),
+            READ => return self.scrub_reader.on_completion(result, ring),
             _ => self.piece_completed(operation as usize, result),
         }
-        self.settle(ring, faults);
+        self.advance(ring, faults);
     }
 
     /// The next finished action, in order.
-    pub(super) fn next_ended(&mut self) -> Option<(Stored, Result<(), i32>)> {
-        self.ended.pop_front()
+    pub(super) fn next_finished(&mut self) -> Option<(StorageOpKind, Result<(), i32>)> {
+        self.finished.pop_front()
     }
 
     /// Starts reading the file from `start`, for comparison with `bytes` in memory. No other read
@@ -317,12 +331,12 @@ impl Storage {
     /// The memory must stay mapped until [`Self::take_read`] reports the end.
     pub(super) unsafe fn read(&mut self, start: u64, bytes: &[u8], ring: &mut Ring) {
         // SAFETY: guaranteed by the caller.
-        unsafe { self.reading.begin(start, bytes, ring) };
+        unsafe { self.scrub_reader.start_read(start, bytes, ring) };
     }
 
     /// Takes the result of the read.
     pub(super) fn take_read(&mut self) -> Option<Result<&[u8], i32>> {
-        self.reading.take()
+        self.scrub_reader.take_result()
     }
 
     /// Whether a write or sync is in flight.
@@ -331,12 +345,12 @@ impl Storage {
     }
 
     /// Whether nothing is in flight.
-    pub(super) fn is_quiet(&self) -> bool {
-        let is_still = self.write.is_none()
+    pub(super) fn is_idle(&self) -> bool {
+        let has_no_writes = self.write.is_none()
             && self.sync.is_none()
             && self.growth.is_none()
             && self.punch.is_none();
-        is_still && self.reading.is_quiet()
+        has_no_writes && self.scrub_reader.is_idle()
     }
 
     fn fd(&self) -> RawFd {
@@ -345,36 +359,37 @@ impl Storage {
 
     /// Submits the rest of the write, with its sync included or linked if that is needed and
     /// possible.
-    fn go_on_writing(&mut self, ring: &mut Ring, faults: &Faults) {
+    fn continue_write(&mut self, ring: &mut Ring, faults: &FaultInjector) {
         let write = self.write.as_mut().expect("a write goes on");
         let fault = faults.write_error(self.core);
         let pieces = write.pieces.iter().filter(|piece| piece.left > 0).count();
-        let syncs_well = write.is_synced
+        let can_sync = write.is_synced
             && fault.is_none()
             && faults.sync_error(self.core).is_none()
             && faults.sync_delay_ms(self.core) == 0;
-        let is_aligned = || write.pieces.iter().all(Piece::is_aligned);
-        let pays = write.is_synced
+        let is_aligned = || write.pieces.iter().all(WriteRange::is_aligned);
+        let is_worthwhile = write.is_synced
             || write.pieces.iter().map(|piece| piece.left).sum::<u64>() >= DIRECT_BYTES_MIN;
         let mut direct = self.direct.as_mut().filter(|direct| {
-            pays && !write.is_cached
+            is_worthwhile
+                && !write.is_cached
                 && pieces <= direct::PIECES_MAX
-                && !direct.is_refused
+                && !direct.is_unsupported
                 && is_aligned()
         });
         let is_clean = self.unsynced == self.unsynced_covered;
         write.is_direct = direct.is_some();
-        write.syncs_itself = write.is_direct && syncs_well && is_clean;
+        write.syncs_itself = write.is_direct && can_sync && is_clean;
         self.unsynced += u64::from(!write.syncs_itself);
         let links =
-            !write.is_direct && syncs_well && pieces <= CHAIN_MAX && ring.has_room(pieces + 1);
+            !write.is_direct && can_sync && pieces <= CHAIN_MAX && ring.reserve_entries(pieces + 1);
         let mut nth = 0..;
         for (number, piece) in (0..).zip(&mut write.pieces).filter(|(_, piece)| piece.left > 0) {
             piece.fault = fault;
             write.in_flight += 1;
             let bytes = (piece.bytes, piece.left.min(WRITE_BYTES_MAX) as u32);
             match (&mut direct, nth.next()) {
-                _ if fault.is_some() => ring.nothing(number),
+                _ if fault.is_some() => ring.nop(number),
                 // SAFETY: the log's memory stays in place until this write's end is reported, as
                 // the caller of `begin` guarantees. No other piece in flight is the `nth`.
                 (Some(direct), Some(nth)) => unsafe {
@@ -394,14 +409,14 @@ impl Storage {
     }
 
     /// Injects a short write of half of the first piece.
-    fn begin_short(&mut self, ring: &mut Ring) {
+    fn inject_short_write(&mut self, ring: &mut Ring) {
         let fd = self.fd();
         self.unsynced += 1;
         let write = self.write.as_mut().expect("a write begins");
         if let Some(piece) = write.pieces.first() {
             let len = piece.left.min(WRITE_BYTES_MAX) as u32;
             write.in_flight = 1;
-            // SAFETY: as in `go_on_writing`.
+            // SAFETY: as in `continue_write`.
             unsafe { ring.write(0, fd, piece.offset, (piece.bytes, len.div_ceil(2)), false) };
         }
     }
@@ -416,7 +431,7 @@ impl Storage {
                 let is_short = write.is_direct && (written as u64) < piece.left;
                 let written =
                     if is_short { written / direct::ALIGN * direct::ALIGN } else { written };
-                write.fruitless = if written > 0 { 0 } else { write.fruitless + 1 };
+                write.no_progress = if written > 0 { 0 } else { write.no_progress + 1 };
                 piece.offset += written as u64;
                 // SAFETY: this stays within the piece, of which the kernel has written this much.
                 piece.bytes = unsafe { piece.bytes.add(written) };
@@ -425,7 +440,7 @@ impl Storage {
             // The file system accepts `O_DIRECT` on open, but rejects this write.
             Err(libc::EINVAL) if write.is_direct => {
                 if let Some(direct) = &mut self.direct {
-                    direct.is_refused = true;
+                    direct.is_unsupported = true;
                 }
             }
             // The error may be the write's or its sync's. A write through the page cache shows
@@ -434,8 +449,8 @@ impl Storage {
             // Cancelled because the previous write in the chain was short or failed, or spurious.
             // Retry.
             Ok(0) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {
-                write.fruitless += 1;
-                if write.fruitless > FRUITLESS_MAX {
+                write.no_progress += 1;
+                if write.no_progress > NO_PROGRESS_MAX {
                     write.error.get_or_insert(libc::EIO);
                 }
             }
@@ -445,10 +460,10 @@ impl Storage {
 
     fn sync_completed(&mut self, result: Result<(), i32>, ring: &mut Ring) {
         let sync = self.sync.as_mut().expect("a sync that ends is under way");
-        if sync.state == SyncState::Late {
+        if sync.state == SyncState::Delayed {
             sync.state = SyncState::InFlight;
             match sync.fault {
-                Some(_) => ring.nothing(SYNC),
+                Some(_) => ring.nop(SYNC),
                 None => ring.sync(SYNC, self.file.as_raw_fd()),
             }
             return;
@@ -459,25 +474,25 @@ impl Storage {
         sync.state = match sync.fault.take().map_or(result, Err) {
             Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => SyncState::Due,
             Ok(()) if is_early || was_cut => SyncState::Due,
-            ended => SyncState::Ended(ended),
+            finished => SyncState::Completed(finished),
         };
-        if sync.state == SyncState::Ended(Ok(())) {
+        if sync.state == SyncState::Completed(Ok(())) {
             self.unsynced_covered = self.unsynced_covered.max(sync.covers);
         }
     }
 
     /// Continues what it can, and reports what has finished.
-    fn settle(&mut self, ring: &mut Ring, faults: &Faults) {
+    fn advance(&mut self, ring: &mut Ring, faults: &FaultInjector) {
         if let Some(write) = &self.write {
-            let is_whole = write.pieces.iter().all(|piece| piece.left == 0);
+            let is_complete = write.pieces.iter().all(|piece| piece.left == 0);
             let chain_is_over = !self.sync.as_ref().is_some_and(|sync| sync.is_linked);
-            if is_whole {
+            if is_complete {
                 if write.syncs_itself {
                     let sync = self.sync.as_mut().expect("the write is to be synced");
-                    sync.state = SyncState::Ended(Ok(()));
+                    sync.state = SyncState::Completed(Ok(()));
                 }
                 self.write = None;
-                self.ended.push_back((Stored::Write, Ok(())));
+                self.finished.push_back((StorageOpKind::Write, Ok(())));
             } else if write.in_flight == 0 && chain_is_over {
                 match write.error {
                     Some(code) => {
@@ -485,9 +500,9 @@ impl Storage {
                             self.sync = None;
                         }
                         self.write = None;
-                        self.ended.push_back((Stored::Write, Err(code)));
+                        self.finished.push_back((StorageOpKind::Write, Err(code)));
                     }
-                    None => self.go_on_writing(ring, faults),
+                    None => self.continue_write(ring, faults),
                 }
             }
         }
@@ -495,29 +510,29 @@ impl Storage {
             return;
         }
         match self.sync.as_ref().map(|sync| sync.state) {
-            Some(SyncState::Due) => self.begin_sync(ring, faults),
-            Some(SyncState::Ended(result)) => {
+            Some(SyncState::Due) => self.start_sync(ring, faults),
+            Some(SyncState::Completed(result)) => {
                 self.sync = None;
-                self.ended.push_back((Stored::Sync, result));
+                self.finished.push_back((StorageOpKind::Sync, result));
             }
-            Some(SyncState::Late | SyncState::InFlight) | None => {}
+            Some(SyncState::Delayed | SyncState::InFlight) | None => {}
         }
     }
 
-    fn begin_sync(&mut self, ring: &mut Ring, faults: &Faults) {
+    fn start_sync(&mut self, ring: &mut Ring, faults: &FaultInjector) {
         let fd = self.fd();
         let sync = self.sync.as_mut().expect("a sync begins");
-        let late_ms = faults.sync_delay_ms(self.core);
+        let delay_ms = faults.sync_delay_ms(self.core);
         sync.fault = faults.sync_error(self.core);
         sync.covers = if self.write.is_some() { self.unsynced_covered } else { self.unsynced };
-        if late_ms > 0 {
-            *sync.time = Timespec::from(std::time::Duration::from_millis(late_ms));
-            sync.state = SyncState::Late;
+        if delay_ms > 0 {
+            *sync.time = Timespec::from(std::time::Duration::from_millis(delay_ms));
+            sync.state = SyncState::Delayed;
             // SAFETY: the timespec is boxed, and kept until the sync has ended.
             unsafe { ring.sleep(SYNC, &raw const *sync.time) };
         } else {
             sync.state = SyncState::InFlight;
-            if sync.fault.is_some() { ring.nothing(SYNC) } else { ring.sync(SYNC, fd) }
+            if sync.fault.is_some() { ring.nop(SYNC) } else { ring.sync(SYNC, fd) }
         }
     }
 
@@ -525,24 +540,24 @@ impl Storage {
         let growth = self.growth.as_mut().expect("a growth that goes on is under way");
         let fd = self.growth_file.as_raw_fd();
         match (growth.fault.take().map_or(result, Err), growth.step) {
-            (Err(libc::EINTR | libc::EAGAIN), Step::Allocating) => {}
-            (Err(libc::EINTR | libc::EAGAIN), Step::Syncing) => return ring.sync(GROW, fd),
+            (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Allocating) => {}
+            (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Syncing) => return ring.sync(GROW, fd),
             // If the file system cannot preallocate, writing the zeros allocates the space.
-            (Ok(_) | Err(libc::EOPNOTSUPP), Step::Allocating) => growth.at += 1,
-            (Ok(written @ 1..), Step::Zeroing) => growth.done += written as u64,
-            (Err(libc::EINTR | libc::EAGAIN), Step::Zeroing) => {}
-            (Ok(_), Step::Zeroing) => return self.end_growth(Err(libc::ENOSPC)),
+            (Ok(_) | Err(libc::EOPNOTSUPP), GrowthStep::Allocating) => growth.at += 1,
+            (Ok(written @ 1..), GrowthStep::Zeroing) => growth.done += written as u64,
+            (Err(libc::EINTR | libc::EAGAIN), GrowthStep::Zeroing) => {}
+            (Ok(_), GrowthStep::Zeroing) => return self.end_growth(Err(libc::ENOSPC)),
             // Nobody reads the zeros, and they occupy large folios in the page cache, each of which
             // becomes dirty as a whole when a commit writes a few of its pages. This is only
             // advice.
-            (Ok(_), Step::Syncing) => {
-                growth.step = Step::Forgetting;
-                return ring.forget(GROW, fd, &(growth.ranges[0].start..growth.end()));
+            (Ok(_), GrowthStep::Syncing) => {
+                growth.step = GrowthStep::DroppingCache;
+                return ring.drop_cache(GROW, fd, &(growth.ranges[0].start..growth.end()));
             }
-            (_, Step::Forgetting) => return self.end_growth(Ok(())),
+            (_, GrowthStep::DroppingCache) => return self.end_growth(Ok(())),
             (Err(code), _) => return self.end_growth(Err(code)),
         }
-        growth.go_on(fd, ring);
+        growth.advance(fd, ring);
     }
 
     fn punch_next(&self, ring: &mut Ring) {
@@ -551,7 +566,7 @@ impl Storage {
             .as_ref()
             .and_then(|ranges| ranges.last())
             .expect("something is to be punched");
-        ring.punch(PUNCH, self.growth_file.as_raw_fd(), next);
+        ring.punch_hole(PUNCH, self.growth_file.as_raw_fd(), next);
     }
 
     fn punch_completed(&mut self, result: Result<(), i32>, ring: &mut Ring) {
@@ -562,28 +577,30 @@ impl Storage {
                 ranges.pop();
                 return self.punch_next(ring);
             }
-            ended => self.ended.push_back((Stored::Punch, ended)),
+            finished => self.finished.push_back((StorageOpKind::Punch, finished)),
         }
         self.punch = None;
     }
 
     fn end_growth(&mut self, result: Result<(), i32>) {
         self.growth = None;
-        self.ended.push_back((Stored::Grow, result));
+        self.finished.push_back((StorageOpKind::Grow, result));
     }
 }
 
-impl Growth {
+impl PendingGrowth {
     fn end(&self) -> u64 {
         self.ranges.last().map_or(0, |range| range.end)
     }
 
     /// Allocates or zeroes the next range, or syncs.
-    fn go_on(&mut self, fd: RawFd, ring: &mut Ring) {
-        if self.step == Step::Allocating {
+    fn advance(&mut self, fd: RawFd, ring: &mut Ring) {
+        if self.step == GrowthStep::Allocating {
             match self.ranges.get(self.at) {
-                Some(range) => return ring.allocate(GROW, fd, &space_of(range)),
-                None => (self.step, self.at, self.done) = (Step::Zeroing, 0, self.ranges[0].start),
+                Some(range) => return ring.allocate(GROW, fd, &allocation_range(range)),
+                None => {
+                    (self.step, self.at, self.done) = (GrowthStep::Zeroing, 0, self.ranges[0].start)
+                }
             }
         }
         if self.done == self.ranges[self.at].end {
@@ -591,12 +608,12 @@ impl Growth {
             match self.ranges.get(self.at) {
                 Some(range) => self.done = range.start,
                 None => {
-                    self.step = Step::Syncing;
+                    self.step = GrowthStep::Syncing;
                     return ring.sync(GROW, fd);
                 }
             }
         }
-        let len = (self.ranges[self.at].end - self.done).min(ZEROS as u64) as u32;
+        let len = (self.ranges[self.at].end - self.done).min(ZERO_CHUNK_BYTES as u64) as u32;
         // SAFETY: the growth owns the zeros, and stays in place until this completion.
         unsafe { ring.write(GROW, fd, self.done, (self.zeros.as_ptr(), len), false) };
     }
@@ -604,6 +621,6 @@ impl Growth {
 
 /// The space to allocate for a range that will be zeroed. It includes the page before it, which
 /// holds the header of a hole and may never have been written.
-fn space_of(range: &Range<u64>) -> Range<u64> {
+fn allocation_range(range: &Range<u64>) -> Range<u64> {
     range.start.saturating_sub(direct::ALIGN as u64)..range.end
 }

@@ -9,13 +9,13 @@ use mlua::{Error, Lua, LuaString, MultiValue, Result, Value};
 pub(super) const RESULTS_MAX: usize = 8000;
 
 /// The arguments of a call, indexed from 1.
-pub(super) struct Arguments<'l> {
+pub(super) struct LuaArgs<'l> {
     lua: &'l Lua,
     function: &'static str,
     values: MultiValue,
 }
 
-impl<'l> Arguments<'l> {
+impl<'l> LuaArgs<'l> {
     /// The arguments of a call to `function`.
     pub(super) fn new(lua: &'l Lua, function: &'static str, values: MultiValue) -> Self {
         Self { lua, function, values }
@@ -36,13 +36,13 @@ impl<'l> Arguments<'l> {
     }
 
     /// A "bad argument" error.
-    pub(super) fn bad(&self, at: usize, why: impl fmt::Display) -> Error {
-        Error::runtime(format!("bad argument #{at} to '{}' ({why})", self.function))
+    pub(super) fn bad_argument(&self, at: usize, reason: impl fmt::Display) -> Error {
+        Error::runtime(format!("bad argument #{at} to '{}' ({reason})", self.function))
     }
 
-    fn expected(&self, at: usize, kind: &str) -> Error {
+    fn type_error(&self, at: usize, kind: &str) -> Error {
         let found = self.values.get(at - 1).map_or("no value", type_name);
-        self.bad(at, format_args!("{kind} expected, got {found}"))
+        self.bad_argument(at, format_args!("{kind} expected, got {found}"))
     }
 
     pub(super) fn number(&self, at: usize) -> Result<f64> {
@@ -50,19 +50,19 @@ impl<'l> Arguments<'l> {
             Value::Number(number) => Ok(*number),
             other => {
                 let number = self.lua.coerce_number(other.clone())?;
-                number.ok_or_else(|| self.expected(at, "number"))
+                number.ok_or_else(|| self.type_error(at, "number"))
             }
         }
     }
 
     /// Creates a Lua string.
-    pub(super) fn text_of(&self, text: &str) -> Result<Value> {
+    pub(super) fn create_string(&self, text: &str) -> Result<Value> {
         self.lua.create_string(text).map(Value::String)
     }
 
     pub(super) fn text(&self, at: usize) -> Result<LuaString> {
         let text = self.lua.coerce_string(self.value(at).clone())?;
-        text.ok_or_else(|| self.expected(at, "string"))
+        text.ok_or_else(|| self.type_error(at, "string"))
     }
 }
 

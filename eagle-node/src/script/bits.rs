@@ -2,28 +2,28 @@
 
 use mlua::{Lua, Result, Table, Variadic};
 
-type Fold = fn(i32, i32) -> i32;
-type Shift = fn(i32, u32) -> i32;
-type Change = fn(i32) -> i32;
+type BinaryBitOp = fn(i32, i32) -> i32;
+type ShiftOp = fn(i32, u32) -> i32;
+type UnaryBitOp = fn(i32) -> i32;
 
 /// The low 32 bits of a number.
-fn bits(number: f64) -> i32 {
+fn to_i32(number: f64) -> i32 {
     number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32
 }
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let library = lua.create_table()?;
-    let folds: [(&str, Fold); 3] =
+    let folds: [(&str, BinaryBitOp); 3] =
         [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
     for (name, fold) in folds {
         library.set(
             name,
             lua.create_function(move |_, (first, rest): (f64, Variadic<f64>)| {
-                Ok(f64::from(rest.iter().fold(bits(first), |all, next| fold(all, bits(*next)))))
+                Ok(f64::from(rest.iter().fold(to_i32(first), |all, next| fold(all, to_i32(*next)))))
             })?,
         )?;
     }
-    let shifts: [(&str, Shift); 5] = [
+    let shifts: [(&str, ShiftOp); 5] = [
         ("lshift", |n, by| ((n as u32) << by) as i32),
         ("rshift", |n, by| (n as u32 >> by) as i32),
         ("arshift", |n, by| n >> by),
@@ -34,20 +34,21 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
         library.set(
             name,
             lua.create_function(move |_, (n, by): (f64, f64)| {
-                Ok(f64::from(shift(bits(n), bits(by) as u32 & 31)))
+                Ok(f64::from(shift(to_i32(n), to_i32(by) as u32 & 31)))
             })?,
         )?;
     }
-    let changes: [(&str, Change); 3] =
+    let unary_ops: [(&str, UnaryBitOp); 3] =
         [("tobit", |n| n), ("bnot", |n| !n), ("bswap", i32::swap_bytes)];
-    for (name, change) in changes {
-        library.set(name, lua.create_function(move |_, n: f64| Ok(f64::from(change(bits(n)))))?)?;
+    for (name, unary_op) in unary_ops {
+        library
+            .set(name, lua.create_function(move |_, n: f64| Ok(f64::from(unary_op(to_i32(n)))))?)?;
     }
     let tohex = lua.create_function(|_, (n, digits): (f64, Option<f64>)| {
-        let digits = digits.map_or(8, bits);
-        let text = format!("{:08x}", bits(n));
-        let shown = text[8 - (digits.unsigned_abs() as usize).min(8)..].to_owned();
-        Ok(if digits < 0 { shown.to_uppercase() } else { shown })
+        let digits = digits.map_or(8, to_i32);
+        let text = format!("{:08x}", to_i32(n));
+        let hex = text[8 - (digits.unsigned_abs() as usize).min(8)..].to_owned();
+        Ok(if digits < 0 { hex.to_uppercase() } else { hex })
     })?;
     library.set("tohex", tohex)?;
     Ok(library)

@@ -19,7 +19,7 @@ use std::{
 
 use ahash::AHashMap;
 use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
-use eagle_resp::{Args, OwnedArgs, Value as Resp};
+use eagle_resp::{Args, OwnedArgs, RespValue as Resp};
 use mlua::{
     Error, Function, HookTriggers, Lua, LuaOptions, MultiValue, RegistryKey, StdLib, Table, Value,
     VmState,
@@ -30,10 +30,10 @@ use mlua::{
 use crate::origin::monotonic_ns;
 
 use super::{
-    CHECK, ScriptStep, bits, faults, json,
-    library::{Library, Member},
+    ACL_CHECK_COMMAND, ScriptStep, bits, errors, json,
+    library::{FunctionLibrary, LibraryFunction},
     msgpack, sha1_hex,
-    stack::{self, Buffers, Calls},
+    stack::{self, CallBridge, CallBuffers},
     structs, values,
 };
 
@@ -65,7 +65,7 @@ const LOAD_MAX_NS: u64 = 500_000_000;
 
 /// The script or function to run.
 #[derive(Clone, Debug)]
-pub enum Job {
+pub enum ScriptJob {
     /// A script.
     Script {
         /// Its source.
@@ -76,7 +76,7 @@ pub enum Job {
     /// A library function.
     Function {
         /// The library.
-        library: Arc<Library>,
+        library: Arc<FunctionLibrary>,
         /// The function's name.
         name: String,
     },
@@ -84,27 +84,27 @@ pub enum Job {
 
 /// Runs Lua code, given `redis.call` and `redis.pcall`. Returns whether it succeeded, and the value
 /// or error.
-type Work = Box<dyn FnOnce(&Function, &Function) -> mlua::Result<(bool, Value)>>;
+type LuaWork = Box<dyn FnOnce(&Function, &Function) -> mlua::Result<(bool, Value)>>;
 
 /// The value that the suspended coroutine is resumed with.
-enum Input {
+enum ResumeInput {
     /// Start this work. No script is running.
-    Begin(Work),
+    Begin(LuaWork),
     /// The reply to the call, encoded as for a client.
     Reply(Vec<u8>),
-    GoOn,
+    Continue,
     /// Stop with this error line.
     Stop(&'static str),
     /// The interpreter is being dropped. No script is running.
-    End,
+    Exit,
 }
 
 /// The coroutine. It lives as long as its interpreter, and so do the functions created for it.
-type Fiber = Coroutine<Input, ScriptStep, ()>;
+type LuaFiber = Coroutine<ResumeInput, ScriptStep, ()>;
 
 /// State shared between the core and the interpreter's native functions.
-struct Signals {
-    buffers: Buffers,
+struct EngineSignals {
+    buffers: CallBuffers,
     /// The script wants RESP3 replies.
     is_resp3: Cell<bool>,
     /// The script must stop.
@@ -112,14 +112,14 @@ struct Signals {
     /// A nanosecond clock.
     clock: fn() -> u64,
     /// When the script must yield.
-    pause_at_ns: Cell<u64>,
+    yield_at_ns: Cell<u64>,
     /// The script's `cjson` settings.
-    json: Rc<Cell<json::Settings>>,
+    json: Rc<Cell<json::CjsonSettings>>,
 }
 
 /// The functions of `prelude.lua`.
 #[derive(Clone)]
-struct Prelude {
+struct PreludeFunctions {
     run_script: Function,
     load_library: Function,
     run_function: Function,
@@ -127,44 +127,44 @@ struct Prelude {
 
 /// The libraries that an interpreter has loaded, with their function tables. These are stored in
 /// the registry, because there may be more than Lua can hand to Rust as references.
-type Loaded = Rc<RefCell<AHashMap<String, (Arc<Library>, RegistryKey)>>>;
+type LoadedLibraries = Rc<RefCell<AHashMap<String, (Arc<FunctionLibrary>, RegistryKey)>>>;
 
 /// A Lua interpreter.
-pub struct Engine {
+pub struct ScriptEngine {
     lua: Lua,
-    prelude: Prelude,
-    signals: Rc<Signals>,
+    prelude: PreludeFunctions,
+    signals: Rc<EngineSignals>,
     compiled: AHashMap<String, Function>,
-    loaded: Loaded,
-    fiber: Fiber,
+    loaded: LoadedLibraries,
+    fiber: LuaFiber,
     is_running: bool,
     /// The work that the coroutine starts when the engine is resumed.
-    next: Option<Input>,
+    pending_start: Option<ResumeInput>,
 }
 
-impl fmt::Debug for Engine {
+impl fmt::Debug for ScriptEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Engine").finish_non_exhaustive()
     }
 }
 
-impl Default for Engine {
+impl Default for ScriptEngine {
     fn default() -> Self {
         Self::new(monotonic_ns)
     }
 }
 
-impl Drop for Engine {
+impl Drop for ScriptEngine {
     fn drop(&mut self) {
         // A stack that is in use cannot be freed.
         self.stop("ERR the script was ended");
         if !self.fiber.done() {
-            self.fiber.resume(Input::End);
+            self.fiber.resume(ResumeInput::Exit);
         }
     }
 }
 
-impl Engine {
+impl ScriptEngine {
     /// An interpreter whose scripts yield according to this nanosecond clock.
     ///
     /// # Panics
@@ -178,12 +178,12 @@ impl Engine {
         let lua =
             Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
         lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(GROWTH_PERCENT)));
-        let signals = Rc::new(Signals {
-            buffers: Buffers::default(),
+        let signals = Rc::new(EngineSignals {
+            buffers: CallBuffers::default(),
             is_resp3: Cell::new(false),
             is_stopped: Cell::new(false),
             clock,
-            pause_at_ns: Cell::new(u64::MAX),
+            yield_at_ns: Cell::new(u64::MAX),
             json: Rc::default(),
         });
         let natives = natives(&lua, &signals)?;
@@ -195,23 +195,23 @@ impl Engine {
                 let pause = GcIncParams::default().pause(GROWTH_PERCENT_LARGE);
                 lua.gc_set_mode(GcMode::Incremental(pause));
             }
-            pause_if_due(lua)?;
+            yield_if_due(lua)?;
             Ok(VmState::Continue)
         })?;
-        let (of_fiber, tells) = (lua.clone(), signals.clone());
+        let (fiber_lua, shared_signals) = (lua.clone(), signals.clone());
         let stack = DefaultStack::new(STACK_BYTES).map_err(Error::external)?;
         let fiber = Coroutine::with_stack(stack, move |yielder, first| {
-            serve(&of_fiber, yielder, &tells, first);
+            fiber_main(&fiber_lua, yielder, &shared_signals, first);
         });
         Ok(Self {
             lua,
-            prelude: Prelude { run_script, load_library, run_function },
+            prelude: PreludeFunctions { run_script, load_library, run_function },
             signals,
             compiled: AHashMap::new(),
-            loaded: Loaded::default(),
+            loaded: LoadedLibraries::default(),
             fiber,
             is_running: false,
-            next: None,
+            pending_start: None,
         })
     }
 
@@ -240,22 +240,22 @@ impl Engine {
     ///
     /// # Errors
     /// The script does not compile, or there is no memory for it.
-    pub fn begin(&mut self, job: &Job, words: Args<'_>, keys: usize) -> Result<(), String> {
-        assert!(!self.is_running && self.next.is_none(), "one script at a time");
+    pub fn begin(&mut self, job: &ScriptJob, args: Args<'_>, keys: usize) -> Result<(), String> {
+        assert!(!self.is_running && self.pending_start.is_none(), "one script at a time");
         let (keys, argv) =
-            stack::lists(&self.lua, words, keys).map_err(|error| error.to_string())?;
+            stack::keys_and_argv(&self.lua, args, keys).map_err(|error| error.to_string())?;
         let (lua, prelude, loaded) = (self.lua.clone(), self.prelude.clone(), self.loaded.clone());
         match job {
-            Job::Script { source, name } => {
+            ScriptJob::Script { source, name } => {
                 let function = self.compiled(source, name)?;
                 self.start(move |call, pcall| {
                     prelude.run_script.call((call, pcall, function, keys, argv))
                 })
             }
-            Job::Function { library, name } => {
+            ScriptJob::Function { library, name } => {
                 let (library, name) = (library.clone(), name.clone());
                 self.start(move |call, pcall| {
-                    let functions = match loaded_in(&lua, &loaded, &library) {
+                    let functions = match loaded_functions(&lua, &loaded, &library) {
                         Some(functions) => functions,
                         None => match load(&lua, &prelude, &library.source)? {
                             (true, Value::Table(functions)) => {
@@ -264,7 +264,7 @@ impl Engine {
                                 loaded.borrow_mut().insert(library.name.clone(), entry);
                                 functions
                             }
-                            (_, wrong) => return Ok((false, wrong)),
+                            (_, error_value) => return Ok((false, error_value)),
                         },
                     };
                     let callback: Function = functions.get::<Table>(name)?.get("callback")?;
@@ -295,22 +295,25 @@ impl Engine {
         }
         self.signals.is_stopped.set(false);
         self.signals.is_resp3.set(false);
-        self.signals.json.set(json::Settings::default());
-        self.next = Some(Input::Begin(Box::new(work)));
+        self.signals.json.set(json::CjsonSettings::default());
+        self.pending_start = Some(ResumeInput::Begin(Box::new(work)));
         Ok(())
     }
 
     /// Starts a new time slice for the running script.
     pub fn begin_slice(&self) {
-        self.signals.pause_at_ns.set((self.signals.clock)() + SLICE_NS);
+        self.signals.yield_at_ns.set((self.signals.clock)() + SLICE_NS);
     }
 
     /// Resumes the script, with the reply to its pending call if it has one.
     ///
     /// # Panics
     /// If no script was started.
-    pub fn go_on(&mut self, reply: Option<Vec<u8>>) -> ScriptStep {
-        let input = self.next.take().unwrap_or_else(|| reply.map_or(Input::GoOn, Input::Reply));
+    pub fn resume_script(&mut self, reply: Option<Vec<u8>>) -> ScriptStep {
+        let input = self
+            .pending_start
+            .take()
+            .unwrap_or_else(|| reply.map_or(ResumeInput::Continue, ResumeInput::Reply));
         self.resume(input)
     }
 
@@ -321,29 +324,29 @@ impl Engine {
     }
 
     /// Takes back the arguments of a call, to reuse their buffer.
-    pub fn give_back(&self, words: OwnedArgs) {
-        self.signals.buffers.keep_words(words);
+    pub fn recycle_args(&self, args: OwnedArgs) {
+        self.signals.buffers.recycle_args(args);
     }
 
     /// Stops the running script, if any.
     pub fn stop(&mut self, line: &'static str) -> Option<ScriptStep> {
-        if self.next.take().is_some() {
-            return Some(faults::plain(line));
+        if self.pending_start.take().is_some() {
+            return Some(errors::unlocated_failure(line));
         }
         let mut last = None;
         while self.is_running {
             self.signals.is_stopped.set(true);
-            last = Some(self.resume(Input::Stop(line)));
+            last = Some(self.resume(ResumeInput::Stop(line)));
         }
         last
     }
 
-    fn resume(&mut self, input: Input) -> ScriptStep {
+    fn resume(&mut self, input: ResumeInput) -> ScriptStep {
         let step = match self.fiber.resume(input) {
             CoroutineResult::Yield(step) => step,
-            CoroutineResult::Return(()) => faults::plain("ERR not enough memory"),
+            CoroutineResult::Return(()) => errors::unlocated_failure("ERR not enough memory"),
         };
-        self.is_running = matches!(step, ScriptStep::Call { .. } | ScriptStep::Paused);
+        self.is_running = matches!(step, ScriptStep::Call { .. } | ScriptStep::Yielded);
         step
     }
 
@@ -351,7 +354,10 @@ impl Engine {
     ///
     /// # Errors
     /// The error line for the client, without its code.
-    pub fn examine(&mut self, source: &[u8]) -> Result<Vec<Member>, String> {
+    pub fn load_library_functions(
+        &mut self,
+        source: &[u8],
+    ) -> Result<Vec<LibraryFunction>, String> {
         compile(&self.lua, source, "@user_function")
             .map_err(|error| format!("Error compiling function: {error}"))?;
         let (lua, prelude, source) = (self.lua.clone(), self.prelude.clone(), source.to_vec());
@@ -359,25 +365,25 @@ impl Engine {
         let until_ns = (self.signals.clock)() + LOAD_MAX_NS;
         let step = loop {
             self.begin_slice();
-            match self.go_on(None) {
-                ScriptStep::Paused if (self.signals.clock)() >= until_ns => {
+            match self.resume_script(None) {
+                ScriptStep::Yielded if (self.signals.clock)() >= until_ns => {
                     break self.stop("ERR FUNCTION LOAD timeout");
                 }
-                ScriptStep::Paused => {}
+                ScriptStep::Yielded => {}
                 step => break Some(step),
             }
         };
-        let wrong = match step {
+        let message = match step {
             Some(ScriptStep::Done { value: Value::Table(functions), .. }) => {
-                match members(&functions) {
-                    Ok(members) => return Ok(members),
+                match registered_functions(&functions) {
+                    Ok(registered) => return Ok(registered),
                     Err(error) => format!("ERR {error}"),
                 }
             }
             Some(ScriptStep::Failed { line, .. }) => String::from_utf8_lossy(&line).into_owned(),
             _ => "ERR unknown error".to_owned(),
         };
-        Err(format!("Error registering functions: {wrong}"))
+        Err(format!("Error registering functions: {message}"))
     }
 }
 
@@ -390,9 +396,9 @@ pub(super) fn free_memory(lua: &Lua) -> usize {
 ///
 /// # Errors
 /// The script was killed meanwhile.
-pub(super) fn pause_if_due(lua: &Lua) -> mlua::Result<()> {
-    let signals = lua.app_data_ref::<Rc<Signals>>();
-    if signals.is_some_and(|signals| signals.pause_at_ns.get() <= (signals.clock)()) {
+pub(super) fn yield_if_due(lua: &Lua) -> mlua::Result<()> {
+    let signals = lua.app_data_ref::<Rc<EngineSignals>>();
+    if signals.is_some_and(|signals| signals.yield_at_ns.get() <= (signals.clock)()) {
         lua.named_registry_value::<Function>("pause")?.call::<()>(())?;
     }
     Ok(())
@@ -400,7 +406,7 @@ pub(super) fn pause_if_due(lua: &Lua) -> mlua::Result<()> {
 
 /// Creates values of about `bytes` for a running script. While the memory limit is far away, small
 /// values are created without it, because a protected call would cost more than the value.
-pub(super) fn handing_over<T>(
+pub(super) fn create_values<T>(
     lua: &Lua,
     bytes: usize,
     make: impl FnOnce() -> mlua::Result<T>,
@@ -409,19 +415,19 @@ pub(super) fn handing_over<T>(
         return make();
     }
     lua.set_memory_limit(0)?;
-    let made = make();
+    let created = make();
     lua.set_memory_limit(MEMORY_MAX)?;
-    made
+    created
 }
 
 fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
     // The `#!` line is left empty, so that the line numbers stay the same.
-    let begin = if source.starts_with(b"#!") {
+    let code_start = if source.starts_with(b"#!") {
         source.iter().position(|byte| *byte == b'\n')
     } else {
         Some(0)
     };
-    let source = begin.map_or(&[][..], |begin| &source[begin..]);
+    let source = code_start.map_or(&[][..], |code_start| &source[code_start..]);
     let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text);
     // The limit also prevents the lexer's 32-bit lengths from overflowing.
     let compiled = lua.set_memory_limit(MEMORY_MAX).and_then(|limit_before| {
@@ -435,49 +441,58 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
 }
 
 /// A library's function table, if this version of it is loaded.
-fn loaded_in(lua: &Lua, loaded: &Loaded, library: &Arc<Library>) -> Option<Table> {
+fn loaded_functions(
+    lua: &Lua,
+    loaded: &LoadedLibraries,
+    library: &Arc<FunctionLibrary>,
+) -> Option<Table> {
     let loaded = loaded.borrow();
-    let (known, functions) = loaded.get(&library.name)?;
-    Arc::ptr_eq(known, library).then(|| lua.registry_value(functions).ok())?
+    let (loaded_library, functions) = loaded.get(&library.name)?;
+    Arc::ptr_eq(loaded_library, library).then(|| lua.registry_value(functions).ok())?
 }
 
 /// Runs the source of a library.
-fn load(lua: &Lua, prelude: &Prelude, source: &[u8]) -> mlua::Result<(bool, Value)> {
+fn load(lua: &Lua, prelude: &PreludeFunctions, source: &[u8]) -> mlua::Result<(bool, Value)> {
     let function = compile(lua, source, "@user_function").map_err(Error::runtime)?;
     prelude.load_library.call(function)
 }
 
 /// The functions that a library has registered, sorted by name.
-fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
-    let (mut members, mut description_bytes) = (Vec::new(), 0);
+fn registered_functions(functions: &Table) -> mlua::Result<Vec<LibraryFunction>> {
+    let (mut list, mut description_bytes) = (Vec::new(), 0);
     for pair in functions.pairs::<String, Table>() {
-        let (name, made) = pair?;
-        let flags: Table = made.get("flags")?;
+        let (name, created) = pair?;
+        let flags: Table = created.get("flags")?;
         let flags = flags
             .pairs::<String, bool>()
             .map(|flag| Ok(flag?.0))
             .collect::<mlua::Result<Vec<_>>>()?;
         // Many functions may share one string in Lua, but here each gets a copy.
-        let description: Option<String> = made.get("description")?;
+        let description: Option<String> = created.get("description")?;
         description_bytes += description.as_ref().map_or(0, String::len);
         if description_bytes > MEMORY_MAX {
             return Err(Error::external("not enough memory"));
         }
-        members.push(Member::new(name, description, &flags));
+        list.push(LibraryFunction::new(name, description, &flags));
     }
-    members.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(members)
+    list.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(list)
 }
 
 /// The coroutine's body: runs one script after another on a stack that can be suspended.
-fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, first: Input) {
-    let stopped = |line: &'static str| faults::refused(line.as_bytes().to_vec(), false);
+fn fiber_main(
+    lua: &Lua,
+    yielder: &Yielder<ResumeInput, ScriptStep>,
+    signals: &EngineSignals,
+    first: ResumeInput,
+) {
+    let stopped = |line: &'static str| errors::error_line(line.as_bytes().to_vec(), false);
     let stop_line = Cell::new(None);
-    let ask = |words| {
+    let suspend_for_call = |args| {
         let is_resp3 = signals.is_resp3.get();
-        match yielder.suspend(ScriptStep::Call { words, is_resp3 }) {
-            Input::Reply(reply) => *signals.buffers.reply.borrow_mut() = reply,
-            Input::Stop(line) => stop_line.set(Some(line)),
+        match yielder.suspend(ScriptStep::Call { args, is_resp3 }) {
+            ResumeInput::Reply(reply) => *signals.buffers.reply.borrow_mut() = reply,
+            ResumeInput::Stop(line) => stop_line.set(Some(line)),
             _ => unreachable!("a call has a reply"),
         }
         !is_resp3 && stop_line.get().is_none()
@@ -494,26 +509,26 @@ fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, fir
     let _ended = lua.scope(|scope| {
         // If a call names no command, its error belongs to the script and not to a command.
         let raises = scope.create_function(|lua, is_command: bool| match reply()? {
-            Resp::Error(line) => Err(faults::refused(line, is_command)),
+            Resp::Error(line) => Err(errors::error_line(line, is_command)),
             reply => values::read(lua, &reply, signals.is_resp3.get()),
         })?;
         let returns = scope.create_function(|lua, is_command: bool| {
             let reply = reply()?;
             let value = values::read(lua, &reply, signals.is_resp3.get())?;
             if let (Value::Table(table), Resp::Error(_), true) = (&value, reply, is_command) {
-                table.raw_set(faults::IS_COUNTED, true)?;
+                table.raw_set(errors::IS_COUNTED, true)?;
             }
             Ok(value)
         })?;
-        let pause = scope.create_function(|_, ()| match yielder.suspend(ScriptStep::Paused) {
-            Input::Stop(line) => Err(stopped(line)),
+        let pause = scope.create_function(|_, ()| match yielder.suspend(ScriptStep::Yielded) {
+            ResumeInput::Stop(line) => Err(stopped(line)),
             _ => Ok(()),
         })?;
         lua.set_named_registry_value("pause", pause)?;
-        let calls = Calls { buffers: &signals.buffers, ask: &ask };
-        calls.with(lua, [raises, returns], |call, pcall| {
+        let calls = CallBridge { buffers: &signals.buffers, suspend_for_call: &suspend_for_call };
+        calls.with_call_functions(lua, [raises, returns], |call, pcall| {
             let mut input = first;
-            while let Input::Begin(work) = input {
+            while let ResumeInput::Begin(work) = input {
                 input = yielder.suspend(run(lua, signals, || work(call, pcall))?);
             }
             Ok(())
@@ -524,7 +539,7 @@ fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, fir
 /// Runs one script to completion.
 fn run(
     lua: &Lua,
-    signals: &Signals,
+    signals: &EngineSignals,
     work: impl FnOnce() -> mlua::Result<(bool, Value)>,
 ) -> mlua::Result<ScriptStep> {
     // Set the limit only while it runs: under a limit, each of our values is created in a protected
@@ -536,54 +551,58 @@ fn run(
     signals.buffers.reply.replace(signals.buffers.take_reply());
     Ok(match done {
         Ok((true, value)) => ScriptStep::Done { value, is_resp3: signals.is_resp3.get() },
-        Ok((false, wrong)) => faults::failed(&wrong),
-        Err(error) => faults::failed(&faults::as_table(lua, Value::Error(Box::new(error)), None)),
+        Ok((false, error_value)) => errors::to_failure(&error_value),
+        Err(error) => {
+            errors::to_failure(&errors::to_error_table(lua, Value::Error(Box::new(error)), None))
+        }
     })
 }
 
 /// The native functions and values that `prelude.lua` builds on.
-fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
+fn natives(lua: &Lua, signals: &Rc<EngineSignals>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let text = |values: &MultiValue| match (values.len(), values.front()) {
-        (1, Some(value)) => values::word(value),
+        (1, Some(value)) => values::to_arg(value),
         _ => None,
     };
     let sha1hex = move |_: &Lua, values: MultiValue| {
         if values.len() != 1 {
-            return Err(refused("wrong number of arguments"));
+            return Err(script_error("wrong number of arguments"));
         }
         Ok(sha1_hex(&text(&values).unwrap_or_default()))
     };
-    natives.set("check", lua.create_string(CHECK)?)?;
+    natives.set("check", lua.create_string(ACL_CHECK_COMMAND)?)?;
     natives.set("sha1hex", lua.create_function(sha1hex)?)?;
     natives.set("log", lua.create_function(log)?)?;
     natives.set("set_repl", lua.create_function(set_repl)?)?;
-    let tells = signals.clone();
+    let shared_signals = signals.clone();
     let setresp = move |lua: &Lua, values: MultiValue| {
         if values.len() != 1 {
-            return Err(refused("redis.setresp() requires one argument."));
+            return Err(script_error("redis.setresp() requires one argument."));
         }
         let version = lua.coerce_number(values.front().cloned().unwrap_or(Value::Nil))?;
         if version != Some(2.0) && version != Some(3.0) {
-            return Err(refused("RESP version must be 2 or 3."));
+            return Err(script_error("RESP version must be 2 or 3."));
         }
-        tells.is_resp3.set(version == Some(3.0));
+        shared_signals.is_resp3.set(version == Some(3.0));
         Ok(())
     };
     natives.set("setresp", lua.create_function(setresp)?)?;
-    let hears = signals.clone();
+    let stop_signals = signals.clone();
     // The hook cannot yield at Lua's limit of nested C calls, and raises an error instead. A script
     // that keeps catching that error yields here.
-    let is_stopped = move |lua: &Lua, ()| pause_if_due(lua).map(|()| hears.is_stopped.get());
+    let is_stopped = move |lua: &Lua, ()| yield_if_due(lua).map(|()| stop_signals.is_stopped.get());
     natives.set("is_stopped", lua.create_function(is_stopped)?)?;
     natives.set(
         "understand",
-        lua.create_function(|lua, error: Value| Ok(faults::understood(lua, error)))?,
+        lua.create_function(|lua, error: Value| Ok(errors::to_caught_value(lua, error)))?,
     )?;
-    natives
-        .set("locate", lua.create_function(|lua, error: Value| Ok(faults::located(lua, error)))?)?;
-    let (clock, born_ns) = (signals.clock, (signals.clock)());
-    let seconds = move |_: &Lua, ()| Ok(((clock)() - born_ns) as f64 / 1e9);
+    natives.set(
+        "locate",
+        lua.create_function(|lua, error: Value| Ok(errors::to_located_table(lua, error)))?,
+    )?;
+    let (clock, created_ns) = (signals.clock, (signals.clock)());
+    let seconds = move |_: &Lua, ()| Ok(((clock)() - created_ns) as f64 / 1e9);
     natives.set("clock", lua.create_function(seconds)?)?;
     let memory = |lua: &Lua, ()| Ok(lua.used_memory() as f64 / 1024.0);
     natives.set("memory", lua.create_function(memory)?)?;
@@ -604,42 +623,42 @@ fn version_number(version: &str) -> u32 {
 }
 
 /// An error with this message and no source location.
-fn refused(line: &str) -> Error {
-    faults::refused(format!("ERR {line}").into_bytes(), false)
+fn script_error(line: &str) -> Error {
+    errors::error_line(format!("ERR {line}").into_bytes(), false)
 }
 
 /// `redis.log`: takes a level, followed by strings or numbers.
 fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
     if values.len() < 2 {
-        return Err(refused("redis.log() requires two arguments or more."));
+        return Err(script_error("redis.log() requires two arguments or more."));
     }
     let mut values = values.into_iter();
     let Some(level) = lua.coerce_number(values.next().unwrap_or(Value::Nil))? else {
-        return Err(refused("First argument must be a number (log level)."));
+        return Err(script_error("First argument must be a number (log level)."));
     };
     let mut text = Vec::new();
-    for word in values.filter_map(|value| lua.coerce_string(value).ok().flatten()) {
-        let room = LOG_BYTES_MAX - text.len();
-        text.extend(b" ".iter().chain(word.as_bytes().iter()).take(room));
+    for part in values.filter_map(|value| lua.coerce_string(value).ok().flatten()) {
+        let remaining = LOG_BYTES_MAX - text.len();
+        text.extend(b" ".iter().chain(part.as_bytes().iter()).take(remaining));
     }
     let text = String::from_utf8_lossy(text.get(1..).unwrap_or_default());
     match level as i64 {
         0 | 1 => tracing::debug!("script: {text}"),
         2 => tracing::info!("script: {text}"),
         3 => tracing::warn!("script: {text}"),
-        _ => return Err(refused("Invalid log level.")),
+        _ => return Err(script_error("Invalid log level.")),
     }
     Ok(())
 }
 
 /// `redis.set_repl`: validates its argument as Redis does, but effects are always replicated.
 fn set_repl(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
-    const WRONG: &str = "Invalid replication flags. Please use REPL_AOF, REPL_REPLICA, REPL_ALL or \
+    const INVALID_FLAGS: &str = "Invalid replication flags. Please use REPL_AOF, REPL_REPLICA, REPL_ALL or \
                          REPL_NONE.";
     if values.len() != 1 {
-        return Err(refused("redis.set_repl() requires one argument."));
+        return Err(script_error("redis.set_repl() requires one argument."));
     }
     let flags = lua.coerce_number(values.into_iter().next().unwrap_or(Value::Nil))?;
     let is_known = (0..=3).contains(&(flags.unwrap_or(0.0) as i64));
-    if is_known { Ok(()) } else { Err(refused(WRONG)) }
+    if is_known { Ok(()) } else { Err(script_error(INVALID_FLAGS)) }
 }

@@ -5,7 +5,7 @@
 //!  redis.register_function('f', function(keys, args) ... end)    a function
 //! ```
 //!
-//! [`Libraries`] is an immutable value that all cores read. Each change builds a new one.
+//! [`LibrarySet`] is an immutable value that all cores read. Each change builds a new one.
 //!
 //! Based on `functions.c` of Redis 7.2.
 
@@ -14,49 +14,49 @@ use std::{collections::BTreeMap, sync::Arc};
 use eagle_resp::words;
 use eagle_shard::rdb;
 
-use super::{Declared, Engine};
+use super::{ScriptEngine, ScriptFlags};
 
 /// A function of a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct LibraryFunction {
     /// Its name, which is unique across all libraries.
     pub name: String,
     /// Its description.
     pub description: Option<String>,
     /// Its declared flags.
-    pub declared: Declared,
+    pub declared: ScriptFlags,
 }
 
-impl Member {
+impl LibraryFunction {
     pub(super) fn new(name: String, description: Option<String>, flags: &[String]) -> Self {
         let declared = flags
             .iter()
-            .filter_map(|flag| Declared::find(flag))
-            .fold(Declared::default(), Declared::and);
+            .filter_map(|flag| ScriptFlags::find(flag))
+            .fold(ScriptFlags::default(), ScriptFlags::union);
         Self { name, description, declared }
     }
 }
 
 /// A library.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Library {
+pub struct FunctionLibrary {
     /// Its name.
     pub name: String,
     /// Its source, including the `#!` line.
     pub source: Vec<u8>,
     /// Its functions, sorted by name.
-    pub members: Vec<Member>,
+    pub functions: Vec<LibraryFunction>,
 }
 
 /// All libraries.
 #[derive(Clone, Debug, Default)]
-pub struct Libraries {
-    all: BTreeMap<String, Arc<Library>>,
+pub struct LibrarySet {
+    all: BTreeMap<String, Arc<FunctionLibrary>>,
 }
 
-/// How [`Libraries::restore`] treats existing libraries.
+/// How [`LibrarySet::restore`] treats existing libraries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
+pub enum RestorePolicy {
     /// They stay, and a name conflict is an error.
     Append,
     /// New libraries replace those with the same name.
@@ -67,7 +67,7 @@ pub enum Policy {
 
 /// A change to the libraries that a client requests.
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum LibraryChange {
     /// Add a library.
     Load {
         /// Its source.
@@ -87,35 +87,37 @@ pub enum Change {
         /// The output of `FUNCTION DUMP`.
         payload: Vec<u8>,
         /// How existing libraries are treated.
-        policy: Policy,
+        policy: RestorePolicy,
     },
 }
 
-impl Libraries {
+impl LibrarySet {
     /// Returns a copy with the change applied.
     ///
     /// # Errors
     /// The error line, without its code.
-    pub fn after(&self, change: &Change) -> Result<Self, String> {
+    pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, String> {
         match change {
-            Change::Load { source, replaces } => self.with(source, *replaces),
-            Change::Delete { name } => self.without(name),
-            Change::Flush => Ok(Self::default()),
-            Change::Restore { payload, policy } => self.restore(payload, *policy),
+            LibraryChange::Load { source, replaces } => self.with_library(source, *replaces),
+            LibraryChange::Delete { name } => self.without_library(name),
+            LibraryChange::Flush => Ok(Self::default()),
+            LibraryChange::Restore { payload, policy } => self.restore(payload, *policy),
         }
     }
 
     /// All libraries, sorted by name.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Library>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
         self.all.values()
     }
 
     /// Looks up a function by name, ignoring case, together with its library.
     #[must_use]
-    pub fn find(&self, function: &[u8]) -> Option<(&Arc<Library>, &Member)> {
+    pub fn find(&self, function: &[u8]) -> Option<(&Arc<FunctionLibrary>, &LibraryFunction)> {
         self.iter().find_map(|library| {
-            let is_named = |member: &&Member| member.name.as_bytes().eq_ignore_ascii_case(function);
-            Some((library, library.members.iter().find(is_named)?))
+            let is_named = |candidate: &&LibraryFunction| {
+                candidate.name.as_bytes().eq_ignore_ascii_case(function)
+            };
+            Some((library, library.functions.iter().find(is_named)?))
         })
     }
 
@@ -123,25 +125,28 @@ impl Libraries {
     ///
     /// # Errors
     /// The error line, without its code.
-    pub fn with(&self, source: &[u8], replaces: bool) -> Result<Self, String> {
-        let name = name_of(source)?;
+    pub fn with_library(&self, source: &[u8], replaces: bool) -> Result<Self, String> {
+        let name = parse_library_name(source)?;
         if self.all.contains_key(&name) && !replaces {
             return Err(format!("Library '{name}' already exists"));
         }
-        let members = Engine::default().examine(source)?;
-        if members.is_empty() {
+        let functions = ScriptEngine::default().load_library_functions(source)?;
+        if functions.is_empty() {
             return Err("No functions registered".to_owned());
         }
         let mut all = self.all.clone();
         all.remove(&name);
         let others = Self { all };
-        if let Some(member) =
-            members.iter().find(|member| others.find(member.name.as_bytes()).is_some())
+        if let Some(function) =
+            functions.iter().find(|function| others.find(function.name.as_bytes()).is_some())
         {
-            return Err(format!("Function {} already exists", member.name));
+            return Err(format!("Function {} already exists", function.name));
         }
         let Self { mut all } = others;
-        all.insert(name.clone(), Arc::new(Library { name, source: source.to_vec(), members }));
+        all.insert(
+            name.clone(),
+            Arc::new(FunctionLibrary { name, source: source.to_vec(), functions }),
+        );
         Ok(Self { all })
     }
 
@@ -149,13 +154,14 @@ impl Libraries {
     ///
     /// # Errors
     /// The library does not exist.
-    pub fn without(&self, name: &[u8]) -> Result<Self, String> {
+    pub fn without_library(&self, name: &[u8]) -> Result<Self, String> {
         let mut all = self.all.clone();
         let removed = std::str::from_utf8(name).ok().and_then(|name| all.remove(name));
         removed.map(|_| Self { all }).ok_or_else(|| "Library not found".to_owned())
     }
 
-    /// The sources of all libraries, as a snapshot stores them. [`Change::Load`] restores one.
+    /// The sources of all libraries, as a snapshot stores them. [`LibraryChange::Load`] restores
+    /// one.
     #[must_use]
     pub fn sources(&self) -> Vec<Vec<u8>> {
         self.iter().map(|library| library.source.clone()).collect()
@@ -171,27 +177,28 @@ impl Libraries {
     ///
     /// # Errors
     /// The error line, without its code.
-    pub fn restore(&self, payload: &[u8], policy: Policy) -> Result<Self, String> {
+    pub fn restore(&self, payload: &[u8], policy: RestorePolicy) -> Result<Self, String> {
         let sources = rdb::load_functions(payload).map_err(|refused| {
             let line = match refused {
-                rdb::Refused::Checksum => "DUMP payload version or checksum are wrong",
-                rdb::Refused::Format => "given type is not a function",
+                rdb::PayloadError::Checksum => "DUMP payload version or checksum are wrong",
+                rdb::PayloadError::Malformed => "given type is not a function",
             };
             line.to_owned()
         })?;
         let mut new = Self::default();
         for source in &sources {
-            new = new.with(source, false)?;
+            new = new.with_library(source, false)?;
         }
-        let mut joined = if policy == Policy::Flush { Self::default() } else { self.clone() };
+        let mut joined =
+            if policy == RestorePolicy::Flush { Self::default() } else { self.clone() };
         for name in new.all.keys() {
-            if joined.all.remove(name).is_some() && policy == Policy::Append {
+            if joined.all.remove(name).is_some() && policy == RestorePolicy::Append {
                 return Err(format!("Library {name} already exists"));
             }
         }
-        for member in new.iter().flat_map(|library| &library.members) {
-            if joined.find(member.name.as_bytes()).is_some() {
-                return Err(format!("Function {} already exists", member.name));
+        for function in new.iter().flat_map(|library| &library.functions) {
+            if joined.find(function.name.as_bytes()).is_some() {
+                return Err(format!("Function {} already exists", function.name));
             }
         }
         joined.all.extend(new.all);
@@ -203,24 +210,24 @@ impl Libraries {
 ///
 /// # Errors
 /// The error line, without its code.
-pub fn name_of(source: &[u8]) -> Result<String, String> {
+pub fn parse_library_name(source: &[u8]) -> Result<String, String> {
     if !source.starts_with(b"#!") {
         return Err("Missing library metadata".to_owned());
     }
     let line = source.iter().position(|byte| *byte == b'\n').map(|end| &source[2..end]);
-    let words = line.and_then(words::split).filter(|words| !words.is_empty());
-    let words = words.ok_or("Invalid library metadata")?;
-    let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
+    let tokens = line.and_then(words::split).filter(|tokens| !tokens.is_empty());
+    let tokens = tokens.ok_or("Invalid library metadata")?;
+    let text = |token: &[u8]| String::from_utf8_lossy(token).into_owned();
     let mut name = None;
-    for word in &words[1..] {
-        match word.split_at_checked(5) {
+    for token in &tokens[1..] {
+        match token.split_at_checked(5) {
             Some((key, _)) if key.eq_ignore_ascii_case(b"name=") && name.is_some() => {
                 return Err(
                     "Invalid metadata value, name argument was given multiple times".to_owned()
                 );
             }
             Some((key, value)) if key.eq_ignore_ascii_case(b"name=") => name = Some(text(value)),
-            _ => return Err(format!("Invalid metadata value given: {}", text(word))),
+            _ => return Err(format!("Invalid metadata value given: {}", text(token))),
         }
     }
     let name = name.ok_or("Library name was not given")?;
@@ -229,8 +236,8 @@ pub fn name_of(source: &[u8]) -> Result<String, String> {
                     at least one character long";
         return Err(line.to_owned());
     }
-    if !words[0].eq_ignore_ascii_case(b"lua") {
-        return Err(format!("Engine '{}' not found", text(&words[0])));
+    if !tokens[0].eq_ignore_ascii_case(b"lua") {
+        return Err(format!("Engine '{}' not found", text(&tokens[0])));
     }
     Ok(name)
 }

@@ -4,7 +4,7 @@
 //! - [`engine`] runs them, and `prelude.lua` defines their environment;
 //! - [`library`] holds the libraries of `FUNCTION LOAD`;
 //! - [`tokens`] tokenizes a script, and [`outline`] finds its structure;
-//! - [`declared`] parses the flags that scripts and functions declare.
+//! - [`flags`] parses the flags that scripts and functions declare.
 //!
 //! Nothing here depends on cores or shards.
 //!
@@ -19,9 +19,9 @@
 
 mod arguments;
 mod bits;
-pub mod declared;
 pub mod engine;
-mod faults;
+mod errors;
+pub mod flags;
 mod json;
 pub mod library;
 mod msgpack;
@@ -35,14 +35,14 @@ mod values;
 
 use mlua::Value;
 
-pub use declared::{Declared, declared_by};
-pub use engine::{Engine, Job};
-pub use reply::{Errors, write};
-pub use stack::CallWords;
+pub use engine::{ScriptEngine, ScriptJob};
+pub use flags::{ScriptFlags, parse_shebang_flags};
+pub use reply::{ReplyErrors, write};
+pub use stack::CallArgs;
 
 /// The pseudo-command that `redis.acl_check_cmd` calls, followed by the arguments to check. No real
 /// command has this name.
-pub const CHECK: &[u8] = b"\0check";
+pub const ACL_CHECK_COMMAND: &[u8] = b"\0check";
 
 /// The point at which a script has suspended or finished.
 #[derive(Debug)]
@@ -50,12 +50,12 @@ pub enum ScriptStep {
     /// It calls a command, and resumes with the reply in this protocol version.
     Call {
         /// The command with its arguments.
-        words: CallWords,
+        args: CallArgs,
         /// Whether the reply must be in RESP3.
         is_resp3: bool,
     },
     /// It has used up its time slice. Its core should do other work and then resume it.
-    Paused,
+    Yielded,
     /// It has returned this value.
     Done {
         /// The value.
@@ -68,7 +68,7 @@ pub enum ScriptStep {
         /// The error line.
         line: Vec<u8>,
         /// The line number in the script.
-        at: u32,
+        line_number: u32,
         /// It is the reply to a call, and was already counted as an error.
         is_counted: bool,
     },
@@ -94,26 +94,26 @@ mod tests {
     }
 
     fn run_with(source: &str, argv: &[&[u8]]) -> String {
-        let mut engine = Engine::default();
-        let job = Job::Script { source: source.as_bytes().into(), name: String::new() };
-        let words: eagle_resp::OwnedArgs = [&b"k"[..]].iter().chain(argv).copied().collect();
-        if let Err(error) = engine.begin(&job, words.as_args(), 1) {
+        let mut engine = ScriptEngine::default();
+        let job = ScriptJob::Script { source: source.as_bytes().into(), name: String::new() };
+        let args: eagle_resp::OwnedArgs = [&b"k"[..]].iter().chain(argv).copied().collect();
+        if let Err(error) = engine.begin(&job, args.as_args(), 1) {
             return error;
         }
         let mut reply = None;
         loop {
-            match engine.go_on(reply.take()) {
-                ScriptStep::Call { words: Ok(words), .. } => {
-                    reply = Some(match words.as_args().get(0) {
+            match engine.resume_script(reply.take()) {
+                ScriptStep::Call { args: Ok(args), .. } => {
+                    reply = Some(match args.as_args().get(0) {
                         Some(b"fail") => b"-BAD luck\r\n".to_vec(),
-                        Some(b"reply") => words.as_args()[1].to_vec(),
-                        _ => format!(":{}\r\n", words.as_args().len()).into_bytes(),
+                        Some(b"reply") => args.as_args()[1].to_vec(),
+                        _ => format!(":{}\r\n", args.as_args().len()).into_bytes(),
                     });
                 }
-                ScriptStep::Call { words: Err(line), .. } => {
+                ScriptStep::Call { args: Err(line), .. } => {
                     reply = Some(format!("-{line}\r\n").into_bytes());
                 }
-                ScriptStep::Paused => {}
+                ScriptStep::Yielded => {}
                 ScriptStep::Done { value, is_resp3 } => {
                     let mut out = Vec::new();
                     write(
@@ -126,15 +126,15 @@ mod tests {
                         .trim_end()
                         .to_owned();
                 }
-                ScriptStep::Failed { line, at, .. } => {
-                    return format!("{} at {at}", String::from_utf8_lossy(&line));
+                ScriptStep::Failed { line, line_number, .. } => {
+                    return format!("{} at {line_number}", String::from_utf8_lossy(&line));
                 }
             }
         }
     }
 
     #[test]
-    fn large_tables_are_whole() {
+    fn large_tables_are_converted_completely() {
         // As arguments, as replies and through the libraries. An interpreter only hands out about
         // 8,000 references at once.
         const COUNT: usize = 20_000;

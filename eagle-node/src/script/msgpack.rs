@@ -6,7 +6,7 @@
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
-use super::{arguments::RESULTS_MAX, engine::handing_over, output::Output};
+use super::{arguments::RESULTS_MAX, engine::create_values, output::OutputBuffer};
 
 /// The maximum nesting when encoding. Deeper tables become nil.
 const DEPTH_MAX: usize = 16;
@@ -21,15 +21,15 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
                 "bad argument #0 to 'pack' (MessagePack pack needs input.)",
             ));
         }
-        let mut out = Output::new(lua);
+        let mut out = OutputBuffer::new(lua);
         values.iter().try_for_each(|value| write(value, 0, &mut out))?;
         out.finish()
     })?;
     let unpack = lua.create_function(|lua, bytes: mlua::LuaString| {
         let bytes = bytes.as_bytes();
-        let (mut reader, mut values) = (Reader(&bytes), MultiValue::new());
+        let (mut reader, mut values) = (MsgpackReader(&bytes), MultiValue::new());
         while !reader.0.is_empty() {
-            push_result(&mut values, handing_over(lua, bytes.len(), || reader.value(lua, 0))?)?;
+            push_result(&mut values, create_values(lua, bytes.len(), || reader.value(lua, 0))?)?;
         }
         Ok(values)
     })?;
@@ -42,7 +42,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
                 let rest = bytes
                     .get(offset.unwrap_or(0)..)
                     .ok_or_else(|| Error::runtime("Start offset beyond input"))?;
-                let (mut reader, mut values) = (Reader(rest), MultiValue::new());
+                let (mut reader, mut values) = (MsgpackReader(rest), MultiValue::new());
                 while !reader.0.is_empty() && values.len() < limit {
                     push_result(&mut values, reader.value(lua, 0)?)?;
                 }
@@ -77,17 +77,17 @@ fn push_result(values: &mut MultiValue, value: Value) -> Result<()> {
     Ok(())
 }
 
-fn write(value: &Value, depth: usize, out: &mut Output<'_>) -> Result<()> {
+fn write(value: &Value, depth: usize, out: &mut OutputBuffer<'_>) -> Result<()> {
     match value {
-        Value::Boolean(is) => out.put(&[if *is { 0xc3 } else { 0xc2 }]),
+        Value::Boolean(is_true) => out.put(&[if *is_true { 0xc3 } else { 0xc2 }]),
         Value::Integer(integer) => write_integer(*integer, out),
         Value::Number(number) if number.fract() == 0.0 && number.abs() < 9e18 => {
             write_integer(*number as i64, out)
         }
         Value::Number(number) if f64::from(*number as f32).to_bits() == number.to_bits() => {
-            write_marked(0xca, &(*number as f32).to_be_bytes(), out)
+            write_with_marker(0xca, &(*number as f32).to_be_bytes(), out)
         }
-        Value::Number(number) => write_marked(0xcb, &number.to_be_bytes(), out),
+        Value::Number(number) => write_with_marker(0xcb, &number.to_be_bytes(), out),
         Value::String(text) => {
             let text = text.as_bytes();
             match text.len() {
@@ -117,21 +117,21 @@ fn write(value: &Value, depth: usize, out: &mut Output<'_>) -> Result<()> {
     }
 }
 
-fn write_marked(mark: u8, bytes: &[u8], out: &mut Output<'_>) -> Result<()> {
-    out.put(&[mark])?;
+fn write_with_marker(marker: u8, bytes: &[u8], out: &mut OutputBuffer<'_>) -> Result<()> {
+    out.put(&[marker])?;
     out.put(bytes)
 }
 
 /// Writes a type marker followed by a 2- or 4-byte length.
-fn write_len(len: usize, marks: [u8; 2], out: &mut Output<'_>) -> Result<()> {
+fn write_len(len: usize, markers: [u8; 2], out: &mut OutputBuffer<'_>) -> Result<()> {
     match u16::try_from(len) {
-        Ok(len) => write_marked(marks[0], &len.to_be_bytes(), out),
-        Err(_) => write_marked(marks[1], &(len as u32).to_be_bytes(), out),
+        Ok(len) => write_with_marker(markers[0], &len.to_be_bytes(), out),
+        Err(_) => write_with_marker(markers[1], &(len as u32).to_be_bytes(), out),
     }
 }
 
-fn write_integer(number: i64, out: &mut Output<'_>) -> Result<()> {
-    let (mark, len) = match number {
+fn write_integer(number: i64, out: &mut OutputBuffer<'_>) -> Result<()> {
+    let (marker, len) = match number {
         -32..=127 => return out.put(&[number as u8]),
         128..=0xff => (0xcc, 1),
         0x100..=0xffff => (0xcd, 2),
@@ -142,12 +142,12 @@ fn write_integer(number: i64, out: &mut Output<'_>) -> Result<()> {
         -0x8000_0000..=-0x8001 => (0xd2, 4),
         _ => (0xd3, 8),
     };
-    write_marked(mark, &number.to_be_bytes()[8 - len..], out)
+    write_with_marker(marker, &number.to_be_bytes()[8 - len..], out)
 }
 
-struct Reader<'b>(&'b [u8]);
+struct MsgpackReader<'b>(&'b [u8]);
 
-impl Reader<'_> {
+impl MsgpackReader<'_> {
     fn take(&mut self, len: usize) -> Result<&[u8]> {
         let (taken, rest) = self
             .0
@@ -162,8 +162,8 @@ impl Reader<'_> {
     }
 
     fn signed(&mut self, len: usize) -> Result<i64> {
-        let free = 64 - 8 * len as u32;
-        Ok((self.unsigned(len)? << free) as i64 >> free)
+        let unused_bits = 64 - 8 * len as u32;
+        Ok((self.unsigned(len)? << unused_bits) as i64 >> unused_bits)
     }
 
     fn value(&mut self, lua: &Lua, depth: usize) -> Result<Value> {

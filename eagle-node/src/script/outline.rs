@@ -4,64 +4,66 @@
 //! The source must compile. Lua only binds a name through an assignment, `local`, `for`, `function`
 //! and function parameters. A field (`t.name`, `{name = 1}`) is not the variable of that name.
 
-use super::tokens::{Token, tokens};
+use super::tokens::{LuaToken, tokens};
 
 /// How a name is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Given {
+pub enum BindingKind {
     /// `NAME = ...`: the position of the value.
     Value(usize),
     /// `for _, NAME in ...`: the position of the iterator expression.
-    Each(usize),
+    LoopVariable(usize),
     /// In any other way.
     Other,
 }
 
 /// The tokens of a script and their nesting.
 #[derive(Debug)]
-pub struct Outline<'t> {
-    tokens: Vec<Token<'t>>,
+pub struct LuaOutline<'t> {
+    tokens: Vec<LuaToken<'t>>,
     /// For each token, the opener of the innermost enclosing bracket or block.
-    around: Vec<Option<usize>>,
+    enclosing: Vec<Option<usize>>,
     /// For each token that opens a bracket or block, the position of its end.
     ends: Vec<Option<usize>>,
 }
 
-impl<'t> Outline<'t> {
+impl<'t> LuaOutline<'t> {
     /// Parses this source.
     #[must_use]
     pub fn new(source: &'t [u8]) -> Self {
         let tokens = tokens(source);
-        let (mut around, mut ends, mut open) =
+        let (mut enclosing, mut ends, mut open) =
             (Vec::with_capacity(tokens.len()), vec![None; tokens.len()], Vec::new());
         for (at, token) in tokens.iter().enumerate() {
-            let closes =
-                matches!(token, Token::Sign(b')' | b']' | b'}') | Token::Name("end" | "until"));
+            let closes = matches!(
+                token,
+                LuaToken::Punct(b')' | b']' | b'}') | LuaToken::Name("end" | "until")
+            );
             if closes && let Some(begin) = open.pop() {
                 ends[begin] = Some(at);
             }
-            around.push(open.last().copied());
+            enclosing.push(open.last().copied());
             // The block of `for` and `while` opens with `do`.
-            if let Token::Sign(b'(' | b'[' | b'{')
-            | Token::Name("function" | "do" | "if" | "repeat") = token
+            if let LuaToken::Punct(b'(' | b'[' | b'{')
+            | LuaToken::Name("function" | "do" | "if" | "repeat") = token
             {
                 open.push(at);
             }
         }
-        Self { tokens, around, ends }
+        Self { tokens, enclosing, ends }
     }
 
     /// All tokens.
     #[must_use]
-    pub fn tokens(&self) -> &[Token<'t>] {
+    pub fn tokens(&self) -> &[LuaToken<'t>] {
         &self.tokens
     }
 
     /// The punctuation at this position.
     #[must_use]
-    pub fn sign(&self, at: usize) -> Option<u8> {
+    pub fn punct(&self, at: usize) -> Option<u8> {
         match self.tokens.get(at) {
-            Some(Token::Sign(sign)) => Some(*sign),
+            Some(LuaToken::Punct(sign)) => Some(*sign),
             _ => None,
         }
     }
@@ -70,15 +72,15 @@ impl<'t> Outline<'t> {
     #[must_use]
     pub fn name(&self, at: usize) -> Option<&'t str> {
         match self.tokens.get(at) {
-            Some(Token::Name(name)) => Some(name),
+            Some(LuaToken::Name(name)) => Some(name),
             _ => None,
         }
     }
 
     /// The punctuation `by` tokens before this position.
     #[must_use]
-    pub fn sign_before(&self, at: usize, by: usize) -> Option<u8> {
-        self.sign(at.checked_sub(by)?)
+    pub fn punct_before(&self, at: usize, by: usize) -> Option<u8> {
+        self.punct(at.checked_sub(by)?)
     }
 
     /// The name `by` tokens before this position.
@@ -95,55 +97,55 @@ impl<'t> Outline<'t> {
 
     /// The opener of the innermost bracket or block around a token.
     #[must_use]
-    pub fn around(&self, at: usize) -> Option<usize> {
-        *self.around.get(at)?
+    pub fn enclosing(&self, at: usize) -> Option<usize> {
+        *self.enclosing.get(at)?
     }
 
     /// Whether this name is a field of a table, not a variable.
     #[must_use]
     pub fn is_field(&self, at: usize) -> bool {
-        let is_in_table = || self.around(at).is_some_and(|open| self.sign(open) == Some(b'{'));
-        matches!(self.sign_before(at, 1), Some(b'.' | b':'))
-            || self.sign(at + 1) == Some(b'=') && is_in_table()
+        let is_in_table = || self.enclosing(at).is_some_and(|open| self.punct(open) == Some(b'{'));
+        matches!(self.punct_before(at, 1), Some(b'.' | b':'))
+            || self.punct(at + 1) == Some(b'=') && is_in_table()
     }
 
     /// How the variable at this position is assigned, if it is.
     #[must_use]
-    pub fn given(&self, at: usize) -> Option<Given> {
+    pub fn binding(&self, at: usize) -> Option<BindingKind> {
         if self.is_field(at) {
             return None;
         }
         let mut first = at;
-        while self.sign_before(first, 1) == Some(b',') && self.name_before(first, 2).is_some() {
+        while self.punct_before(first, 1) == Some(b',') && self.name_before(first, 2).is_some() {
             first -= 2;
         }
-        let is_first = self.sign_before(at, 1) != Some(b',');
-        let value = if is_first && self.sign(at + 1) == Some(b'=') {
-            Given::Value(at + 2)
+        let is_first = self.punct_before(at, 1) != Some(b',');
+        let value = if is_first && self.punct(at + 1) == Some(b'=') {
+            BindingKind::Value(at + 2)
         } else {
-            Given::Other
+            BindingKind::Other
         };
         match self.name_before(first, 1) {
             Some("local") => Some(value),
             Some("for") if at == first + 2 && self.name(at + 1) == Some("in") => {
-                Some(Given::Each(at + 2))
+                Some(BindingKind::LoopVariable(at + 2))
             }
-            Some("for" | "function") => Some(Given::Other),
-            _ if self.is_before_parameters(first) => Some(Given::Other),
+            Some("for" | "function") => Some(BindingKind::Other),
+            _ if self.starts_parameter_list(first) => Some(BindingKind::Other),
             _ => self.is_assigned(at, at + 1).then_some(value),
         }
     }
 
     /// Whether this name starts a function's parameter list.
-    fn is_before_parameters(&self, first: usize) -> bool {
-        if self.sign_before(first, 1) != Some(b'(') {
+    fn starts_parameter_list(&self, first: usize) -> bool {
+        if self.punct_before(first, 1) != Some(b'(') {
             return false;
         }
         let mut before = first - 1;
         // A function may have a name, as in `function a.b:c(`.
         while self.name_before(before, 1).is_some_and(|name| name != "function") {
             before -= 1;
-            match self.sign_before(before, 1) {
+            match self.punct_before(before, 1) {
                 Some(b'.' | b':') => before -= 1,
                 _ => break,
             }
@@ -155,35 +157,35 @@ impl<'t> Outline<'t> {
     #[must_use]
     pub fn is_assigned(&self, at: usize, mut next: usize) -> bool {
         // Brackets contain no statements.
-        if self.around(at).is_some_and(|open| self.sign(open).is_some()) {
+        if self.enclosing(at).is_some_and(|open| self.punct(open).is_some()) {
             return false;
         }
-        while self.sign(next) == Some(b',') {
-            next = match self.sign(next + 1) {
+        while self.punct(next) == Some(b',') {
+            next = match self.punct(next + 1) {
                 Some(b'(') => self.end_of(next + 1).map_or(usize::MAX, |end| end + 1),
                 _ => next + 2,
             };
             // Skip calls and index expressions, up to the next comma.
             loop {
                 next = match self.tokens.get(next) {
-                    Some(Token::Sign(b'.' | b':')) => next + 2,
-                    Some(Token::Text(_)) => next + 1,
-                    Some(Token::Sign(b'(' | b'[' | b'{')) => {
+                    Some(LuaToken::Punct(b'.' | b':')) => next + 2,
+                    Some(LuaToken::Str(_)) => next + 1,
+                    Some(LuaToken::Punct(b'(' | b'[' | b'{')) => {
                         self.end_of(next).map_or(usize::MAX, |end| end + 1)
                     }
                     _ => break,
                 };
             }
         }
-        self.sign(next) == Some(b'=')
+        self.punct(next) == Some(b'=')
     }
 
     /// Whether a statement ends before this position.
     #[must_use]
-    pub fn ends_before(&self, at: usize) -> bool {
+    pub fn statement_ends_before(&self, at: usize) -> bool {
         match self.tokens.get(at) {
-            None | Some(Token::Sign(b';')) => true,
-            Some(Token::Name(name)) => !matches!(*name, "and" | "or"),
+            None | Some(LuaToken::Punct(b';')) => true,
+            Some(LuaToken::Name(name)) => !matches!(*name, "and" | "or"),
             _ => false,
         }
     }
@@ -194,9 +196,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_get_values_in_all_ways_of_lua() {
+    fn every_kind_of_lua_binding_is_detected() {
         // For each source, lists how each occurrence of `x` is assigned.
-        use Given::{Each, Other, Value};
+        use BindingKind::{LoopVariable, Other, Value};
         for (source, expected) in [
             ("local x = 1", &[Some(Value(3))][..]),
             ("x = 1 return x", &[Some(Value(2)), None]),
@@ -208,7 +210,7 @@ mod tests {
             ("t[x], x = x, 2", &[None, Some(Other), None]),
             ("for x = 1, 2 do end", &[Some(Other)]),
             ("for x in f do end", &[Some(Other)]),
-            ("for _, x in f do end", &[Some(Each(5))]),
+            ("for _, x in f do end", &[Some(LoopVariable(5))]),
             ("for _, x, a in f do end", &[Some(Other)]),
             ("for i = x, 2 do end", &[None]),
             ("function x() end", &[Some(Other)]),
@@ -220,10 +222,10 @@ mod tests {
             ("return a, x", &[None]),
             ("f(a, x) y = 1", &[None]),
         ] {
-            let outline = Outline::new(source.as_bytes());
-            let places = (0..outline.tokens().len()).filter(|at| outline.name(*at) == Some("x"));
-            let given: Vec<_> = places.map(|at| outline.given(at)).collect();
-            assert_eq!(given, expected, "{source}");
+            let outline = LuaOutline::new(source.as_bytes());
+            let positions = (0..outline.tokens().len()).filter(|at| outline.name(*at) == Some("x"));
+            let binding: Vec<_> = positions.map(|at| outline.binding(at)).collect();
+            assert_eq!(binding, expected, "{source}");
         }
     }
 }

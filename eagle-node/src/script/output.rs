@@ -5,20 +5,20 @@
 
 use mlua::{Error, Lua, LuaString, Result};
 
-use super::engine::{free_memory, handing_over, pause_if_due};
+use super::engine::{create_values, free_memory, yield_if_due};
 
 /// The number of writes between two clock checks.
 const WRITES_PER_CHECK: u32 = 4096;
 
 /// A result under construction.
-pub(super) struct Output<'l> {
+pub(super) struct OutputBuffer<'l> {
     lua: &'l Lua,
     bytes: Vec<u8>,
     len_max: usize,
     writes: u32,
 }
 
-impl<'l> Output<'l> {
+impl<'l> OutputBuffer<'l> {
     /// An empty buffer. It may take half of the free memory, since Lua gets a copy at the end.
     pub(super) fn new(lua: &'l Lua) -> Self {
         Self { lua, bytes: Vec::with_capacity(256), len_max: free_memory(lua) / 2, writes: 0 }
@@ -35,11 +35,11 @@ impl<'l> Output<'l> {
         }
         self.bytes.extend_from_slice(bytes);
         self.writes = self.writes.wrapping_add(1);
-        if self.writes.is_multiple_of(WRITES_PER_CHECK) { pause_if_due(self.lua) } else { Ok(()) }
+        if self.writes.is_multiple_of(WRITES_PER_CHECK) { yield_if_due(self.lua) } else { Ok(()) }
     }
 
     /// The result as a Lua string.
     pub(super) fn finish(self) -> Result<LuaString> {
-        handing_over(self.lua, self.bytes.len(), || self.lua.create_string(&self.bytes))
+        create_values(self.lua, self.bytes.len(), || self.lua.create_string(&self.bytes))
     }
 }

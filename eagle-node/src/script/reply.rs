@@ -10,7 +10,7 @@ use ahash::AHashMap;
 use eagle_resp::Reply;
 use mlua::{LuaString, Table, Value};
 
-use super::{engine::MEMORY_MAX, faults::is_counted};
+use super::{engine::MEMORY_MAX, errors::is_counted};
 
 /// The maximum nesting of tables in a reply.
 const DEPTH_MAX: usize = 100;
@@ -22,7 +22,7 @@ const UNMEASURED_BYTES: usize = 8 << 20;
 
 /// The errors in a script's return value.
 #[derive(Debug, Default)]
-pub struct Errors {
+pub struct ReplyErrors {
     /// How many there are.
     pub count: usize,
     /// The lines of those that are not counted in the stats yet.
@@ -30,12 +30,13 @@ pub struct Errors {
 }
 
 /// Writes a script's return value. `is_resp3`: the script has selected RESP3.
-pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> Errors {
-    let (start, errors) = (reply.out.len(), Errors::default());
-    let mut writer = Writer { root: value, is_resp3, reply, errors, left: UNMEASURED_BYTES };
-    if writer.write(value, 0).is_none() && !writer.reply.is_cut() {
+pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> ReplyErrors {
+    let (start, errors) = (reply.out.len(), ReplyErrors::default());
+    let mut writer =
+        ReplyWriter { root: value, is_resp3, reply, errors, remaining: UNMEASURED_BYTES };
+    if writer.write(value, 0).is_none() && !writer.reply.is_truncated() {
         writer.reply.out.truncate(start);
-        writer.errors = Errors::default();
+        writer.errors = ReplyErrors::default();
         writer.write_error(b"ERR not enough memory for the reply of the script", false);
     }
     writer.errors
@@ -54,7 +55,7 @@ enum TableReply {
 }
 
 impl TableReply {
-    fn of(table: &Table) -> Self {
+    fn classify(table: &Table) -> Self {
         if let Some(line) = string_field(table, "err") {
             return Self::Error(line);
         }
@@ -133,12 +134,12 @@ fn element_size(value: &Value) -> usize {
 }
 
 /// Measures a reply. It visits each table once for each depth at which it occurs.
-struct Meter {
-    left: usize,
+struct ReplySizer {
+    remaining: usize,
     sizes: AHashMap<(*const c_void, usize), usize>,
 }
 
-impl Meter {
+impl ReplySizer {
     /// `None` as soon as the reply is too large.
     fn measure(&mut self, value: &Value, depth: usize) -> Option<()> {
         self.charge(element_size(value))?;
@@ -150,37 +151,37 @@ impl Meter {
         if let Some(size) = self.sizes.get(&key) {
             return self.charge(*size);
         }
-        let (before, reply) = (self.left, TableReply::of(table));
+        let (before, reply) = (self.remaining, TableReply::classify(table));
         self.charge(reply.own_size())?;
         reply.visit_elements(|element| self.measure(element, depth + 1))?;
-        self.sizes.insert(key, before - self.left);
+        self.sizes.insert(key, before - self.remaining);
         Some(())
     }
 
     fn charge(&mut self, size: usize) -> Option<()> {
-        self.left = self.left.checked_sub(size)?;
+        self.remaining = self.remaining.checked_sub(size)?;
         Some(())
     }
 }
 
-struct Writer<'w, 'r> {
+struct ReplyWriter<'w, 'r> {
     root: &'w Value,
     is_resp3: bool,
     reply: &'w mut Reply<'r>,
-    errors: Errors,
+    errors: ReplyErrors,
     /// The bytes that may still be written before the reply must be measured.
-    left: usize,
+    remaining: usize,
 }
 
-impl Writer<'_, '_> {
+impl ReplyWriter<'_, '_> {
     /// `None` if the reply is too large for Lua's limit, or for the client's.
     fn charge(&mut self, size: usize) -> Option<()> {
-        if size > self.left {
-            Meter { left: MEMORY_MAX, sizes: AHashMap::new() }.measure(self.root, 0)?;
-            self.left = usize::MAX;
+        if size > self.remaining {
+            ReplySizer { remaining: MEMORY_MAX, sizes: AHashMap::new() }.measure(self.root, 0)?;
+            self.remaining = usize::MAX;
         }
-        self.left -= size;
-        (!self.reply.is_cut()).then_some(())
+        self.remaining -= size;
+        (!self.reply.is_truncated()).then_some(())
     }
 
     fn write(&mut self, value: &Value, depth: usize) -> Option<()> {
@@ -189,7 +190,7 @@ impl Writer<'_, '_> {
             Value::String(text) => self.reply.bulk(&text.as_bytes()),
             Value::Integer(integer) => self.reply.integer(*integer),
             Value::Number(number) => self.reply.integer(integer(*number)),
-            Value::Boolean(is) if self.is_resp3 => self.reply.boolean(*is),
+            Value::Boolean(is_true) if self.is_resp3 => self.reply.boolean(*is_true),
             Value::Boolean(true) => self.reply.integer(1),
             Value::Table(_) if depth >= DEPTH_MAX => {
                 self.write_error(b"ERR reached lua stack limit", false);
@@ -201,15 +202,15 @@ impl Writer<'_, '_> {
     }
 
     fn write_table(&mut self, table: &Table, depth: usize) -> Option<()> {
-        let kind = TableReply::of(table);
+        let kind = TableReply::classify(table);
         self.charge(kind.own_size())?;
         match &kind {
             TableReply::Error(line) => self.write_error(&line.as_bytes(), is_counted(table)),
-            TableReply::Status(line) => self.reply.simple(&in_one_line(line)),
+            TableReply::Status(line) => self.reply.simple(&to_single_line(line)),
             TableReply::Double(number) => self.reply.double(*number),
             TableReply::Map(map) => self.reply.map(pairs(map).count()),
             TableReply::Set(set) => self.reply.set(pairs(set).count()),
-            TableReply::BigNumber(digits) => self.reply.big_number(&in_one_line(digits)),
+            TableReply::BigNumber(digits) => self.reply.big_number(&to_single_line(digits)),
             TableReply::Verbatim { format, text } => {
                 // A format has three letters.
                 let format: String = (format.as_bytes().iter().chain(b"   ").take(3))
@@ -234,10 +235,10 @@ impl Writer<'_, '_> {
 /// Truncates a number to an integer. One that is out of range becomes the smallest integer, as in C
 /// on x86-64.
 fn integer(number: f64) -> i64 {
-    let is_within = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number);
-    if is_within { number as i64 } else { i64::MIN }
+    let is_in_range = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number);
+    if is_in_range { number as i64 } else { i64::MIN }
 }
 
-fn in_one_line(line: &LuaString) -> String {
+fn to_single_line(line: &LuaString) -> String {
     line.to_string_lossy().replace(['\r', '\n'], " ")
 }

@@ -25,30 +25,30 @@ use eagle_resp::{
 };
 use mlua::{Function, Lua, Table, ffi, lua_State};
 
-use super::CHECK;
+use super::ACL_CHECK_COMMAND;
 
 /// The maximum total size of a call's arguments, because a request uses 32-bit offsets.
 const CALL_BYTES_MAX: usize = 2 << 30;
 /// The maximum capacity of a buffer that is retained for the next call.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The arguments of a call, or the error line for the script.
-pub type CallWords = Result<OwnedArgs, &'static str>;
+pub type CallArgs = Result<OwnedArgs, &'static str>;
 
 /// The buffers of an interpreter's calls.
 #[derive(Default)]
-pub(super) struct Buffers {
-    words: Cell<OwnedArgs>,
+pub(super) struct CallBuffers {
+    args: Cell<OwnedArgs>,
     /// The reply to the last call.
     pub(super) reply: RefCell<Vec<u8>>,
 }
 
-impl Buffers {
+impl CallBuffers {
     /// Retains a call's argument buffer for the next call.
-    pub(super) fn keep_words(&self, mut words: OwnedArgs) {
-        if words.memory() <= KEPT_BYTES_MAX {
-            words.clear();
-            self.words.set(words);
+    pub(super) fn recycle_args(&self, mut args: OwnedArgs) {
+        if args.memory() <= RETAINED_BYTES_MAX {
+            args.clear();
+            self.args.set(args);
         }
     }
 
@@ -56,64 +56,65 @@ impl Buffers {
     pub(super) fn take_reply(&self) -> Vec<u8> {
         let mut reply = self.reply.take();
         reply.clear();
-        if reply.capacity() <= KEPT_BYTES_MAX { reply } else { Vec::new() }
+        if reply.capacity() <= RETAINED_BYTES_MAX { reply } else { Vec::new() }
     }
 }
 
 /// The context that an interpreter's call functions need.
-pub(super) struct Calls<'a> {
-    pub(super) buffers: &'a Buffers,
+pub(super) struct CallBridge<'a> {
+    pub(super) buffers: &'a CallBuffers,
     /// Suspends the script until its reply is in the buffers. Returns whether the reply is in
     /// RESP2.
-    pub(super) ask: &'a dyn Fn(CallWords) -> bool,
+    pub(super) suspend_for_call: &'a dyn Fn(CallArgs) -> bool,
 }
 
-impl Calls<'_> {
+impl CallBridge<'_> {
     /// Passes `run` two functions that call commands. Each delegates errors and RESP3 replies to
-    /// one of `others`, and tells it whether the call named a command.
-    pub(super) fn with<T>(
+    /// one of `fallbacks`, and tells it whether the call named a command.
+    pub(super) fn with_call_functions<T>(
         &self,
         lua: &Lua,
-        others: [Function; 2],
+        fallbacks: [Function; 2],
         run: impl FnOnce(&Function, &Function) -> mlua::Result<T>,
     ) -> mlua::Result<T> {
         // Scripts may retain the functions. They reach `self` through this table, which is cleared
         // when `self` goes away.
-        let place = lua.create_table_with_capacity(1, 0)?;
-        place.raw_set(1, mlua::LightUserData(ptr::from_ref(self).cast_mut().cast()))?;
-        let [raises, returns] = others.map(|other| {
+        let handle = lua.create_table_with_capacity(1, 0)?;
+        handle.raw_set(1, mlua::LightUserData(ptr::from_ref(self).cast_mut().cast()))?;
+        let [raises, returns] = fallbacks.map(|fallback| {
             // SAFETY: the two arguments are on the stack, and become the upvalues.
             unsafe {
-                lua.exec_raw::<Function>((&place, other), |state| {
+                lua.exec_raw::<Function>((&handle, fallback), |state| {
                     ffi::lua_pushcclosure(state, call, 2);
                 })
             }
         });
         let result = run(&raises?, &returns?);
-        place.raw_set(1, false).expect("the table has this slot");
+        handle.raw_set(1, false).expect("the table has this slot");
         result
     }
 }
 
 /// Calls the command whose arguments are on the stack, and returns its reply.
 unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
-    // SAFETY: only `Calls::with` creates this function, with these upvalues. The pointer is only in
-    // the table while its target is alive. Lua gives each C function 20 free stack slots. Nothing
-    // changes the reply before the next call, and no script runs while its bytes are read.
+    // SAFETY: only `CallBridge::with_call_functions` creates this function, with these upvalues.
+    // The pointer is only in the table while its target is alive. Lua gives each C function 20 free
+    // stack slots. Nothing changes the reply before the next call, and no script runs while its
+    // bytes are read.
     unsafe {
         ffi::lua_rawgeti(state, ffi::lua_upvalueindex(1), 1);
-        let Some(calls) = ffi::lua_touserdata(state, -1).cast::<Calls<'_>>().as_ref() else {
+        let Some(bridge) = ffi::lua_touserdata(state, -1).cast::<CallBridge<'_>>().as_ref() else {
             return 0;
         };
         ffi::lua_pop(state, 1);
-        let words = words_of(state, calls.buffers.words.take());
+        let args = collect_args(state, bridge.buffers.args.take());
         let names_command =
-            |words: &OwnedArgs| words.as_args().get(0).is_some_and(|name| name != CHECK);
-        let is_command = words.as_ref().is_ok_and(names_command);
-        let is_plain = (calls.ask)(words);
+            |args: &OwnedArgs| args.as_args().get(0).is_some_and(|name| name != ACL_CHECK_COMMAND);
+        let is_command = args.as_ref().is_ok_and(names_command);
+        let is_resp2 = (bridge.suspend_for_call)(args);
         ffi::lua_settop(state, 0);
-        let reply: *const [u8] = calls.buffers.reply.borrow().as_slice();
-        if !is_plain || push_reply(state, &*reply).is_none() {
+        let reply: *const [u8] = bridge.buffers.reply.borrow().as_slice();
+        if !is_resp2 || push_reply(state, &*reply).is_none() {
             ffi::lua_settop(state, 0);
             ffi::lua_pushvalue(state, ffi::lua_upvalueindex(2));
             ffi::lua_pushboolean(state, is_command.into());
@@ -123,8 +124,8 @@ unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Appends all values on the stack to `words`. Lua allocates nothing meanwhile.
-unsafe fn words_of(state: *mut lua_State, mut words: OwnedArgs) -> CallWords {
+/// Appends all values on the stack to `args`. Lua allocates nothing meanwhile.
+unsafe fn collect_args(state: *mut lua_State, mut args: OwnedArgs) -> CallArgs {
     let mut bytes = 0;
     // SAFETY: the indexes are on the stack, which keeps their strings alive.
     unsafe {
@@ -137,24 +138,24 @@ unsafe fn words_of(state: *mut lua_State, mut words: OwnedArgs) -> CallWords {
                     if bytes > CALL_BYTES_MAX {
                         return Err("ERR The arguments of this redis lib call exceed 2 GiB");
                     }
-                    words.push(slice::from_raw_parts(start.cast(), len));
+                    args.push(slice::from_raw_parts(start.cast(), len));
                 }
-                ffi::LUA_TNUMBER => push_number(&mut words, ffi::lua_tonumber(state, at)),
+                ffi::LUA_TNUMBER => push_number(&mut args, ffi::lua_tonumber(state, at)),
                 _ => {
                     return Err("ERR Lua redis lib command arguments must be strings or integers");
                 }
             }
         }
     }
-    Ok(words)
+    Ok(args)
 }
 
-fn push_number(words: &mut OwnedArgs, number: f64) {
+fn push_number(args: &mut OwnedArgs, number: f64) {
     let integer = number as i64;
     if (integer as f64).to_bits() == number.to_bits() && integer < i64::MAX {
-        words.push(itoa::Buffer::new().format(integer).as_bytes());
+        args.push(itoa::Buffer::new().format(integer).as_bytes());
     } else {
-        words.push(format_f64(number, &mut [0; F64_TEXT_MAX]).as_bytes());
+        args.push(format_f64(number, &mut [0; F64_TEXT_MAX]).as_bytes());
     }
 }
 
@@ -265,14 +266,18 @@ unsafe extern "C-unwind" fn unpack(state: *mut lua_State) -> c_int {
 }
 
 /// Builds `KEYS` from the first `keys` arguments, and `ARGV` from the rest.
-pub(super) fn lists(lua: &Lua, words: Args<'_>, keys: usize) -> mlua::Result<(Table, Table)> {
+pub(super) fn keys_and_argv(
+    lua: &Lua,
+    args: Args<'_>,
+    keys: usize,
+) -> mlua::Result<(Table, Table)> {
     // SAFETY: the call is protected, and has space for three values. Both tables stay on the stack.
     unsafe {
         lua.exec_raw((), |state| {
-            for range in [0..keys, keys..words.len()] {
+            for range in [0..keys, keys..args.len()] {
                 ffi::lua_createtable(state, c_int::try_from(range.len()).unwrap_or(0), 0);
                 for (at, index) in (1..).zip(range) {
-                    push_text(state, &words[index]);
+                    push_text(state, &args[index]);
                     ffi::lua_rawseti(state, -2, at);
                 }
             }

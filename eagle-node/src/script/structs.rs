@@ -15,8 +15,8 @@
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
 use super::{
-    arguments::{Arguments, RESULTS_MAX},
-    output::Output,
+    arguments::{LuaArgs, RESULTS_MAX},
+    output::OutputBuffer,
 };
 
 /// The maximum size of an integer. Only 8 of its bytes are significant.
@@ -25,36 +25,36 @@ const INTEGER_MAX: usize = 32;
 const ALIGN_MAX: usize = 8;
 
 #[derive(Clone, Copy)]
-enum Item {
+enum FormatItem {
     Integer {
         len: usize,
-        has_sign: bool,
+        is_signed: bool,
     },
     Float,
     Double,
     /// A NUL-terminated string.
-    Text,
+    CString,
     Bytes(usize),
     Padding,
 }
 
 /// A parser for a format string.
-struct Format<'f> {
-    letters: &'f [u8],
+struct FormatParser<'f> {
+    spec: &'f [u8],
     at: usize,
     is_little: bool,
     align: usize,
 }
 
-impl<'f> Format<'f> {
-    fn new(letters: &'f [u8]) -> Self {
-        Self { letters, at: 0, is_little: true, align: 1 }
+impl<'f> FormatParser<'f> {
+    fn new(spec: &'f [u8]) -> Self {
+        Self { spec, at: 0, is_little: true, align: 1 }
     }
 
     /// Parses the size at the current position.
     fn size(&mut self, default: usize) -> Result<usize> {
-        let digits = self.letters[self.at..].iter().take_while(|byte| byte.is_ascii_digit());
-        let digits = &self.letters[self.at..self.at + digits.count()];
+        let digits = self.spec[self.at..].iter().take_while(|byte| byte.is_ascii_digit());
+        let digits = &self.spec[self.at..self.at + digits.count()];
         self.at += digits.len();
         if digits.is_empty() {
             return Ok(default);
@@ -65,14 +65,14 @@ impl<'f> Format<'f> {
     }
 
     /// Parses the next item. Byte order and alignment options before it apply from then on.
-    fn next(&mut self, args: &Arguments<'_>) -> Result<Option<Item>> {
-        while let Some(letter) = self.letters.get(self.at).copied() {
+    fn next(&mut self, args: &LuaArgs<'_>) -> Result<Option<FormatItem>> {
+        while let Some(code) = self.spec.get(self.at).copied() {
             self.at += 1;
-            let integer = |len| Item::Integer { len, has_sign: letter.is_ascii_lowercase() };
-            let item = match letter {
+            let integer = |len| FormatItem::Integer { len, is_signed: code.is_ascii_lowercase() };
+            let item = match code {
                 b' ' => continue,
                 b'<' | b'>' => {
-                    self.is_little = letter == b'<';
+                    self.is_little = code == b'<';
                     continue;
                 }
                 b'!' => {
@@ -94,14 +94,14 @@ impl<'f> Format<'f> {
                         )));
                     }
                 },
-                b'f' => Item::Float,
-                b'd' => Item::Double,
-                b's' => Item::Text,
-                b'c' => Item::Bytes(self.size(1)?),
-                b'x' => Item::Padding,
+                b'f' => FormatItem::Float,
+                b'd' => FormatItem::Double,
+                b's' => FormatItem::CString,
+                b'c' => FormatItem::Bytes(self.size(1)?),
+                b'x' => FormatItem::Padding,
                 other => {
-                    let why = format!("invalid format option '{}'", char::from(other));
-                    return Err(args.bad(1, why));
+                    let reason = format!("invalid format option '{}'", char::from(other));
+                    return Err(args.bad_argument(1, reason));
                 }
             };
             return Ok(Some(item));
@@ -110,13 +110,13 @@ impl<'f> Format<'f> {
     }
 
     /// The padding needed between `before` bytes and an item.
-    fn gap(&self, before: usize, item: Item) -> usize {
+    fn padding_before(&self, before: usize, item: FormatItem) -> usize {
         let size = match item {
-            Item::Integer { len, .. } => len,
-            Item::Float => 4,
-            Item::Double => 8,
-            Item::Padding => 1,
-            Item::Text | Item::Bytes(_) => 0,
+            FormatItem::Integer { len, .. } => len,
+            FormatItem::Float => 4,
+            FormatItem::Double => 8,
+            FormatItem::Padding => 1,
+            FormatItem::CString | FormatItem::Bytes(_) => 0,
         };
         match size.min(self.align) {
             0 => 0,
@@ -125,7 +125,7 @@ impl<'f> Format<'f> {
     }
 
     /// Writes little-endian bytes in the format's byte order.
-    fn put(&self, bytes: &mut [u8], out: &mut Output<'_>) -> Result<()> {
+    fn put(&self, bytes: &mut [u8], out: &mut OutputBuffer<'_>) -> Result<()> {
         if !self.is_little {
             bytes.reverse();
         }
@@ -139,35 +139,36 @@ impl<'f> Format<'f> {
     }
 }
 
-fn pack(args: &Arguments<'_>, out: &mut Output<'_>) -> Result<()> {
-    let letters = args.text(1)?;
-    let letters = letters.as_bytes();
-    let (mut format, mut at) = (Format::new(&letters), 2);
+fn pack(args: &LuaArgs<'_>, out: &mut OutputBuffer<'_>) -> Result<()> {
+    let spec = args.text(1)?;
+    let spec = spec.as_bytes();
+    let (mut format, mut at) = (FormatParser::new(&spec), 2);
     while let Some(item) = format.next(args)? {
-        out.put(&[0; INTEGER_MAX][..format.gap(out.len(), item)])?;
+        out.put(&[0; INTEGER_MAX][..format.padding_before(out.len(), item)])?;
         match item {
-            Item::Integer { len, .. } => {
+            FormatItem::Integer { len, .. } => {
                 let number = args.number(at)?;
                 let raw = if number < 0.0 { number as i64 as u64 } else { number as u64 };
                 let mut bytes = [0; INTEGER_MAX];
                 bytes[..8].copy_from_slice(&raw.to_le_bytes());
                 format.put(&mut bytes[..len], out)?;
             }
-            Item::Float => format.put(&mut (args.number(at)? as f32).to_le_bytes(), out)?,
-            Item::Double => format.put(&mut args.number(at)?.to_le_bytes(), out)?,
-            Item::Text => {
+            FormatItem::Float => format.put(&mut (args.number(at)? as f32).to_le_bytes(), out)?,
+            FormatItem::Double => format.put(&mut args.number(at)?.to_le_bytes(), out)?,
+            FormatItem::CString => {
                 out.put(&args.text(at)?.as_bytes())?;
                 out.put(&[0])?;
             }
-            Item::Bytes(len) => {
+            FormatItem::Bytes(len) => {
                 let text = args.text(at)?;
                 let text = text.as_bytes();
                 let len = if len == 0 { text.len() } else { len };
                 // The argument number matches Redis.
-                let part = text.get(..len).ok_or_else(|| args.bad(at + 1, "string too short"))?;
+                let part =
+                    text.get(..len).ok_or_else(|| args.bad_argument(at + 1, "string too short"))?;
                 out.put(part)?;
             }
-            Item::Padding => {
+            FormatItem::Padding => {
                 out.put(&[0])?;
                 continue;
             }
@@ -177,45 +178,49 @@ fn pack(args: &Arguments<'_>, out: &mut Output<'_>) -> Result<()> {
     Ok(())
 }
 
-fn unpack(lua: &Lua, args: &Arguments<'_>) -> Result<MultiValue> {
-    let (letters, bytes) = (args.text(1)?, args.text(2)?);
-    let (letters, bytes) = (letters.as_bytes(), bytes.as_bytes());
+fn unpack(lua: &Lua, args: &LuaArgs<'_>) -> Result<MultiValue> {
+    let (spec, bytes) = (args.text(1)?, args.text(2)?);
+    let (spec, bytes) = (spec.as_bytes(), bytes.as_bytes());
     let first = if args.is_none(3) { 1 } else { args.number(3)? as i64 };
     if first == 0 {
-        return Err(args.bad(3, "offset must be 1 or greater"));
+        return Err(args.bad_argument(3, "offset must be 1 or greater"));
     }
-    let short = || args.bad(2, "data string too short");
-    let mut at = usize::try_from(first.saturating_sub(1)).map_err(|_| short())?;
-    let (mut format, mut values) = (Format::new(&letters), Vec::new());
+    let too_short = || args.bad_argument(2, "data string too short");
+    let mut at = usize::try_from(first.saturating_sub(1)).map_err(|_| too_short())?;
+    let (mut format, mut values) = (FormatParser::new(&spec), Vec::new());
     while let Some(item) = format.next(args)? {
-        at += format.gap(at, item);
-        let rest = bytes.get(at..).ok_or_else(short)?;
-        let take = |len: usize| rest.get(..len).ok_or_else(short);
+        at += format.padding_before(at, item);
+        let rest = bytes.get(at..).ok_or_else(too_short)?;
+        let take = |len: usize| rest.get(..len).ok_or_else(too_short);
         let (value, len) = match item {
-            Item::Integer { len, has_sign } => {
-                let (raw, free) = (format.number(take(len)?), 64 - 8 * len.clamp(1, 8) as u32);
-                let number =
-                    if has_sign { ((raw << free) as i64 >> free) as f64 } else { raw as f64 };
+            FormatItem::Integer { len, is_signed } => {
+                let (raw, unused_bits) =
+                    (format.number(take(len)?), 64 - 8 * len.clamp(1, 8) as u32);
+                let number = if is_signed {
+                    ((raw << unused_bits) as i64 >> unused_bits) as f64
+                } else {
+                    raw as f64
+                };
                 (Value::Number(number), len)
             }
-            Item::Float => {
+            FormatItem::Float => {
                 let number = f32::from_bits(format.number(take(4)?) as u32);
                 (Value::Number(f64::from(number)), 4)
             }
-            Item::Double => (Value::Number(f64::from_bits(format.number(take(8)?))), 8),
-            Item::Text => {
+            FormatItem::Double => (Value::Number(f64::from_bits(format.number(take(8)?))), 8),
+            FormatItem::CString => {
                 let len = rest.iter().position(|byte| *byte == 0);
                 let len = len.ok_or_else(|| Error::runtime("unfinished string in data"))?;
                 (Value::String(lua.create_string(&rest[..len])?), len + 1)
             }
-            Item::Bytes(0) => {
+            FormatItem::Bytes(0) => {
                 let len = values.pop().and_then(|value: Value| super::values::number(&value));
                 let len = len.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
-                let part = if len < 0.0 { return Err(short()) } else { take(len as usize)? };
+                let part = if len < 0.0 { return Err(too_short()) } else { take(len as usize)? };
                 (Value::String(lua.create_string(part)?), part.len())
             }
-            Item::Bytes(len) => (Value::String(lua.create_string(take(len)?)?), len),
-            Item::Padding => {
+            FormatItem::Bytes(len) => (Value::String(lua.create_string(take(len)?)?), len),
+            FormatItem::Padding => {
                 take(1)?;
                 at += 1;
                 continue;
@@ -231,20 +236,22 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> Result<MultiValue> {
     Ok(MultiValue::from_vec(values))
 }
 
-fn size(args: &Arguments<'_>) -> Result<usize> {
-    let letters = args.text(1)?;
-    let letters = letters.as_bytes();
-    let (mut format, mut size) = (Format::new(&letters), 0);
+fn size(args: &LuaArgs<'_>) -> Result<usize> {
+    let spec = args.text(1)?;
+    let spec = spec.as_bytes();
+    let (mut format, mut size) = (FormatParser::new(&spec), 0);
     while let Some(item) = format.next(args)? {
-        size += format.gap(size, item);
+        size += format.padding_before(size, item);
         size += match item {
-            Item::Integer { len, .. } => len,
-            Item::Float => 4,
-            Item::Double => 8,
-            Item::Padding => 1,
-            Item::Text => return Err(args.bad(1, "option 's' has no fixed size")),
-            Item::Bytes(0) => return Err(args.bad(1, "option 'c0' has no fixed size")),
-            Item::Bytes(len) => len,
+            FormatItem::Integer { len, .. } => len,
+            FormatItem::Float => 4,
+            FormatItem::Double => 8,
+            FormatItem::Padding => 1,
+            FormatItem::CString => return Err(args.bad_argument(1, "option 's' has no fixed size")),
+            FormatItem::Bytes(0) => {
+                return Err(args.bad_argument(1, "option 'c0' has no fixed size"));
+            }
+            FormatItem::Bytes(len) => len,
         };
     }
     Ok(size)
@@ -257,14 +264,14 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
         if !values.is_empty() {
             values.push_back(Value::Nil);
         }
-        let mut out = Output::new(lua);
-        pack(&Arguments::new(lua, "pack", values), &mut out)?;
+        let mut out = OutputBuffer::new(lua);
+        pack(&LuaArgs::new(lua, "pack", values), &mut out)?;
         out.finish()
     };
     library.set("pack", lua.create_function(packs)?)?;
-    let unpacks = |lua: &Lua, values| unpack(lua, &Arguments::new(lua, "unpack", values));
+    let unpacks = |lua: &Lua, values| unpack(lua, &LuaArgs::new(lua, "unpack", values));
     library.set("unpack", lua.create_function(unpacks)?)?;
-    let sizes = |lua: &Lua, values| size(&Arguments::new(lua, "size", values));
+    let sizes = |lua: &Lua, values| size(&LuaArgs::new(lua, "size", values));
     library.set("size", lua.create_function(sizes)?)?;
     Ok(library)
 }

@@ -5,57 +5,59 @@ const VERTICAL_TAB: u8 = 0x0b;
 
 /// The maximum tokens read from a script. The full token list of a long script would take far more
 /// memory than its source.
-pub const WORDS_MAX: usize = 1 << 14;
+pub const TOKENS_MAX: usize = 1 << 14;
 
 /// A Lua token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Token<'t> {
+pub enum LuaToken<'t> {
     /// A name or a keyword.
     Name(&'t str),
     /// A string literal without its quotes. Escapes are not decoded.
-    Text(&'t [u8]),
+    Str(&'t [u8]),
     /// A number.
     Number(&'t str),
     /// Any other punctuation. `..` becomes `+`, `...` becomes `@`, and two-character comparisons
     /// become `<`.
-    Sign(u8),
+    Punct(u8),
 }
 
-/// Tokenizes a script, up to [`WORDS_MAX`] tokens.
+/// Tokenizes a script, up to [`TOKENS_MAX`] tokens.
 #[must_use]
-pub fn tokens(source: &[u8]) -> Vec<Token<'_>> {
+pub fn tokens(source: &[u8]) -> Vec<LuaToken<'_>> {
     // The `#!` line is not Lua.
     let line = source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len());
     let (mut rest, mut tokens) =
         (if source.starts_with(b"#!") { &source[line..] } else { source }, Vec::new());
-    while let Some(first) = rest.first().filter(|_| tokens.len() < WORDS_MAX) {
+    while let Some(first) = rest.first().filter(|_| tokens.len() < TOKENS_MAX) {
         let (token, len) = match first {
             _ if first.is_ascii_whitespace() || *first == VERTICAL_TAB => (None, 1),
             _ if rest.starts_with(b"--") => {
                 let comment = &rest[2..];
                 let end = comment.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
                 let end = end.unwrap_or(comment.len());
-                (None, 2 + long(comment).map_or(end, |(_, len)| len))
+                (None, 2 + long_string(comment).map_or(end, |(_, len)| len))
             }
             b'\'' | b'"' => {
-                let (text, len) = quoted(rest);
-                (Some(Token::Text(text)), len)
+                let (text, len) = quoted_string(rest);
+                (Some(LuaToken::Str(text)), len)
             }
-            b'[' if long(rest).is_some() => {
-                long(rest).map_or((None, 1), |(text, len)| (Some(Token::Text(text)), len))
+            b'[' if long_string(rest).is_some() => {
+                long_string(rest).map_or((None, 1), |(text, len)| (Some(LuaToken::Str(text)), len))
             }
             b'0'..=b'9' => {
                 let len = len_of(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'.');
-                (Some(Token::Number(text(&rest[..len]))), len)
+                (Some(LuaToken::Number(text(&rest[..len]))), len)
             }
             b'a'..=b'z' | b'A'..=b'Z' | b'_' => {
                 let len = len_of(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
-                (Some(Token::Name(text(&rest[..len]))), len)
+                (Some(LuaToken::Name(text(&rest[..len]))), len)
             }
-            _ if rest.starts_with(b"...") => (Some(Token::Sign(b'@')), 3),
-            _ if rest.starts_with(b"..") => (Some(Token::Sign(b'+')), 2),
-            b'=' | b'~' | b'<' | b'>' if rest.get(1) == Some(&b'=') => (Some(Token::Sign(b'<')), 2),
-            sign => (Some(Token::Sign(*sign)), 1),
+            _ if rest.starts_with(b"...") => (Some(LuaToken::Punct(b'@')), 3),
+            _ if rest.starts_with(b"..") => (Some(LuaToken::Punct(b'+')), 2),
+            b'=' | b'~' | b'<' | b'>' if rest.get(1) == Some(&b'=') => {
+                (Some(LuaToken::Punct(b'<')), 2)
+            }
+            sign => (Some(LuaToken::Punct(*sign)), 1),
         };
         tokens.extend(token);
         rest = &rest[len.min(rest.len())..];
@@ -72,7 +74,7 @@ fn len_of(rest: &[u8], is_part: impl Fn(u8) -> bool) -> usize {
 }
 
 /// Reads a quoted string. Returns its contents, and its length including the quotes.
-fn quoted(rest: &[u8]) -> (&[u8], usize) {
+fn quoted_string(rest: &[u8]) -> (&[u8], usize) {
     let mut end = 1;
     while end < rest.len() && rest[end] != rest[0] {
         end += if rest[end] == b'\\' { 2 } else { 1 };
@@ -82,7 +84,7 @@ fn quoted(rest: &[u8]) -> (&[u8], usize) {
 
 /// Reads a long string, `[==[ ... ]==]`. Returns its contents, and its length including the
 /// brackets.
-fn long(rest: &[u8]) -> Option<(&[u8], usize)> {
+fn long_string(rest: &[u8]) -> Option<(&[u8], usize)> {
     let level = len_of(rest.strip_prefix(b"[")?, |byte| byte == b'=');
     let begin = level + 2;
     if rest.get(begin - 1) != Some(&b'[') {
@@ -99,21 +101,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_texts_are_told_apart() {
+    fn comments_and_strings_are_distinguished() {
         // Covers all kinds, nested in each other, and an unterminated string.
         let source =
             b"#!lua name=a\nx\x0b= 'a--b' -- 'c'\r--[[ y\n]] z[==[ ]] ]==] .. \"q\\\"r\" == 1.5 'open";
         let expected = [
-            Token::Name("x"),
-            Token::Sign(b'='),
-            Token::Text(b"a--b"),
-            Token::Name("z"),
-            Token::Text(b" ]] "),
-            Token::Sign(b'+'),
-            Token::Text(b"q\\\"r"),
-            Token::Sign(b'<'),
-            Token::Number("1.5"),
-            Token::Text(b"open"),
+            LuaToken::Name("x"),
+            LuaToken::Punct(b'='),
+            LuaToken::Str(b"a--b"),
+            LuaToken::Name("z"),
+            LuaToken::Str(b" ]] "),
+            LuaToken::Punct(b'+'),
+            LuaToken::Str(b"q\\\"r"),
+            LuaToken::Punct(b'<'),
+            LuaToken::Number("1.5"),
+            LuaToken::Str(b"open"),
         ];
         assert_eq!(tokens(source), expected);
     }

@@ -1,10 +1,10 @@
 //! Converts the arguments of commands from Lua, and their replies to Lua.
 
-use eagle_resp::{Value as Resp, number::format_f64};
+use eagle_resp::{RespValue as Resp, number::format_f64};
 use mlua::{IntoLua as _, Lua, Value};
 
 /// Converts a value to a command argument. `None` if it is neither a string nor a number.
-pub(super) fn word(value: &Value) -> Option<Vec<u8>> {
+pub(super) fn to_arg(value: &Value) -> Option<Vec<u8>> {
     let number = |number: f64| {
         format_f64(number, &mut [0; eagle_resp::number::F64_TEXT_MAX]).as_bytes().to_vec()
     };
@@ -29,7 +29,7 @@ pub(super) fn number(value: &Value) -> Option<f64> {
 pub(super) fn read(lua: &Lua, reply: &Resp, is_resp3: bool) -> mlua::Result<Value> {
     let read = |lua: &Lua, reply: &Resp| read(lua, reply, is_resp3);
     let text = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
-    let with = |name: &str, value: Value| -> mlua::Result<Value> {
+    let wrap_in_table = |name: &str, value: Value| -> mlua::Result<Value> {
         let table = lua.create_table()?;
         table.raw_set(name, value)?;
         Ok(Value::Table(table))
@@ -42,8 +42,8 @@ pub(super) fn read(lua: &Lua, reply: &Resp, is_resp3: bool) -> mlua::Result<Valu
         Ok(Value::Table(table))
     };
     Ok(match reply {
-        Resp::Simple(bytes) => with("ok", text(bytes)?)?,
-        Resp::Error(bytes) => with("err", text(bytes)?)?,
+        Resp::Simple(bytes) => wrap_in_table("ok", text(bytes)?)?,
+        Resp::Error(bytes) => wrap_in_table("err", text(bytes)?)?,
         Resp::Integer(number) => Value::Number(*number as f64),
         Resp::Bulk(bytes) => text(bytes)?,
         Resp::Null if is_resp3 => Value::Nil,
@@ -54,23 +54,23 @@ pub(super) fn read(lua: &Lua, reply: &Resp, is_resp3: bool) -> mlua::Result<Valu
             for (key, value) in pairs {
                 map.raw_set(read(lua, key)?, read(lua, value)?)?;
             }
-            with("map", Value::Table(map))?
+            wrap_in_table("map", Value::Table(map))?
         }
         Resp::Set(items) => {
             let set = lua.create_table()?;
             for item in items {
                 set.raw_set(read(lua, item)?, true)?;
             }
-            with("set", Value::Table(set))?
+            wrap_in_table("set", Value::Table(set))?
         }
-        Resp::Double(number) => with("double", Value::Number(*number))?,
-        Resp::Boolean(is) => Value::Boolean(*is),
-        Resp::BigNumber(digits) => with("big_number", text(digits)?)?,
+        Resp::Double(number) => wrap_in_table("double", Value::Number(*number))?,
+        Resp::Boolean(is_true) => Value::Boolean(*is_true),
+        Resp::BigNumber(digits) => wrap_in_table("big_number", text(digits)?)?,
         Resp::Verbatim { format, text: bytes } => {
             let table = lua.create_table()?;
             table.raw_set("format", text(format)?)?;
             table.raw_set("string", text(bytes)?)?;
-            with("verbatim_string", table.into_lua(lua)?)?
+            wrap_in_table("verbatim_string", table.into_lua(lua)?)?
         }
         Resp::Attribute(_, value) => read(lua, value)?,
     })

@@ -10,8 +10,9 @@
 //! A core is never woken or interrupted: it sends its stats on its regular tick, and only if they
 //! were requested since the last one. The thread also requests them every two seconds, for the
 //! history. It is not pinned, has a nice value, and runs hyper. Each connection carries one
-//! request, limited to [`CONNECTION_MAX`] in total and [`HEADER_BYTES_MAX`] of headers. Connections
-//! beyond [`CONNECTIONS_MAX`] are closed at once, so a slow client only ties up its own connection.
+//! request, limited to [`CONNECTION_TIMEOUT`] in total and [`HEADER_BYTES_MAX`] of headers.
+//! Connections beyond [`CONNECTIONS_MAX`] are closed at once, so a slow client only ties up its own
+//! connection.
 //!
 //! Invariants: a client gets stats for all cores. For a core that does not respond in time, it gets
 //! the last ones with their age. A round of stats is reused while it is younger than a tick.
@@ -45,29 +46,30 @@ use tokio::{
 };
 
 use crate::{
-    admin::{self, Answer, CoreView, View},
+    admin::{self, AdminResponse, AdminView, CoreView},
     cluster::driver,
     config::Config,
     os::{
-        clock::Clock,
+        clock::NodeClock,
         listener::{
-            SocketOptions, is_no_such_family, is_not_ours, listen_alone, listen_now, resolve,
+            SocketOptions, is_address_unavailable, is_family_unsupported, listen_exclusive,
+            resolve, try_listen_exclusive,
         },
         start_error::StartError,
     },
     runtime::{
-        handles::Handles,
-        stats_request::{Inquiry, Report},
+        handles::NodeHandles,
+        stats_request::{StatsReport, StatsReporter},
     },
-    shared::{Shared, shutdown::Ending},
+    shared::{SharedState, shutdown::ShutdownState},
 };
 
 /// How long the cores get to report their stats: a few ticks.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The age up to which stats are reused: about one tick.
-const FRESH: Duration = Duration::from_millis(100);
+const STATS_AGE_MAX: Duration = Duration::from_millis(100);
 /// The total time limit of a connection.
-const CONNECTION_MAX: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 32;
 /// Maximum size of a request's headers.
@@ -75,40 +77,40 @@ const HEADER_BYTES_MAX: usize = 8 << 10;
 /// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
 /// The listen backlog.
-const BACKLOG: u32 = 64;
+const LISTEN_BACKLOG: u32 = 64;
 /// The pause after a failed accept, usually for lack of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The thread's nice value, so that the cores run first.
 const NICE: i32 = 10;
 
 /// The handle of the admin thread.
 #[derive(Debug)]
-pub(crate) struct Admin {
-    asked: Arc<AtomicU64>,
-    answers: UnboundedSender<Report>,
-    source: Arc<OnceLock<Source>>,
+pub(crate) struct AdminServer {
+    requested_round: Arc<AtomicU64>,
+    report_sender: UnboundedSender<StatsReport>,
+    source: Arc<OnceLock<StatsSource>>,
     /// Dropping this stops the thread.
-    end: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// The node state from which stats are read.
 #[derive(Debug)]
-pub(crate) struct Source {
-    shared: Arc<Shared>,
-    ending: Arc<Ending>,
-    clock: Clock,
+pub(crate) struct StatsSource {
+    shared: Arc<SharedState>,
+    shutdown: Arc<ShutdownState>,
+    clock: NodeClock,
     cores: u16,
 }
 
-impl Source {
-    pub(crate) fn new(handles: &Handles) -> Self {
-        let (shared, ending) = (handles.shared.clone(), handles.ending.clone());
-        Self { shared, ending, clock: handles.clock, cores: handles.cores }
+impl StatsSource {
+    pub(crate) fn new(handles: &NodeHandles) -> Self {
+        let (shared, shutdown) = (handles.shared.clone(), handles.shutdown.clone());
+        Self { shared, shutdown, clock: handles.clock, cores: handles.cores }
     }
 }
 
-impl Admin {
+impl AdminServer {
     /// Listens on the admin port, if one is configured, and starts serving. At first it reports
     /// that the node is starting.
     ///
@@ -118,53 +120,64 @@ impl Admin {
         if config.admin_port == 0 {
             return Ok(None);
         }
-        let (port, listeners) = listen_somewhere(config)?;
+        let (port, listeners) = listen_on_free_port(config)?;
         if port != config.admin_port {
             tracing::warn!(
                 "Port {} is taken, so metrics and health of this server are on port {port}. Set \
                  admin-port to choose it",
                 config.admin_port
             );
-            config.decide("admin-port", port);
+            config.set_auto_value("admin-port", port);
         }
         let system = |error| StartError::System { what: "start the admin port's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
-        let (answers, reports) = unbounded_channel();
-        let (end, ended) = oneshot::channel();
-        let (asked, source) = (Arc::default(), Arc::new(OnceLock::new()));
-        let collector = Collector::new(Arc::clone(&asked), Arc::clone(&source), reports);
+        let (report_sender, reports) = unbounded_channel();
+        let (stop, stopped) = oneshot::channel();
+        let (requested_round, source) = (Arc::default(), Arc::new(OnceLock::new()));
+        let collector =
+            StatsCollector::new(Arc::clone(&requested_round), Arc::clone(&source), reports);
         let serve = move || {
             // SAFETY: only integers are passed. The ID 0 means the calling thread.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
             let collector = Arc::new(Mutex::new(collector));
-            let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-            runtime.spawn(remember(Arc::clone(&collector)));
+            let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+            runtime.spawn(sample_history(Arc::clone(&collector)));
             for listener in listeners {
-                runtime.spawn(accept(listener, Arc::clone(&collector), Arc::clone(&places)));
+                runtime.spawn(accept(listener, Arc::clone(&collector), Arc::clone(&permits)));
             }
             // An error means that the sender was dropped, which also stops the thread.
-            let _ = runtime.block_on(ended);
+            let _ = runtime.block_on(stopped);
         };
         let thread =
             thread::Builder::new().name("admin".to_owned()).spawn(serve).map_err(system)?;
-        Ok(Some(Self { asked, answers, source, end: Some(end), thread: Some(thread) }))
+        Ok(Some(Self {
+            requested_round,
+            report_sender,
+            source,
+            stop: Some(stop),
+            thread: Some(thread),
+        }))
     }
 
     /// Attaches the started node, whose state is served from now on.
-    pub(crate) fn know(&self, source: Source) {
+    pub(crate) fn attach_node(&self, source: StatsSource) {
         assert!(self.source.set(source).is_ok(), "a node is attached only once");
     }
 
     /// Creates a core's end.
-    pub(crate) fn inquiry(&self) -> Inquiry {
-        Inquiry { asked: Arc::clone(&self.asked), answered: 0, answers: self.answers.clone() }
+    pub(crate) fn stats_reporter(&self) -> StatsReporter {
+        StatsReporter {
+            requested_round: Arc::clone(&self.requested_round),
+            reported_round: 0,
+            report_sender: self.report_sender.clone(),
+        }
     }
 }
 
-impl Drop for Admin {
+impl Drop for AdminServer {
     fn drop(&mut self) {
-        drop(self.end.take());
+        drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             // It only panics on a bug, and has then already reported it.
             let _ = thread.join();
@@ -174,28 +187,28 @@ impl Drop for Admin {
 
 /// Listens on the admin port or, if the default port is taken, on the next free one. Returns the
 /// port.
-fn listen_somewhere(config: &Config) -> Result<(u16, Vec<TcpListener>), StartError> {
-    let (mut port, may_move) = (config.admin_port, !config.admin_port_is_chosen);
-    let mut found = if may_move && is_other_port(config, port) {
+fn listen_on_free_port(config: &Config) -> Result<(u16, Vec<TcpListener>), StartError> {
+    let (mut port, may_move) = (config.admin_port, !config.admin_port_is_explicit);
+    let mut found = if may_move && is_reserved_port(config, port) {
         Err(StartError::AdminPortTaken((Ipv4Addr::LOCALHOST, port).into()))
     } else {
-        listen(config, port, listen_alone)
+        listen(config, port, listen_exclusive)
     };
     while may_move && port < u16::MAX && matches!(found, Err(StartError::AdminPortTaken(_))) {
         port += 1;
-        if !is_other_port(config, port) {
-            found = listen(config, port, listen_now);
+        if !is_reserved_port(config, port) {
+            found = listen(config, port, try_listen_exclusive);
         }
     }
     Ok((port, found?))
 }
 
 /// Whether the node itself uses this port for something else.
-fn is_other_port(config: &Config, port: u16) -> bool {
+fn is_reserved_port(config: &Config, port: u16) -> bool {
     const SHARDS_MAX: u16 = 1024;
     let first = config.cluster.shard_ports;
     [config.port, config.tls.port].contains(&port)
-        || config.cluster.is_enabled && driver::port_of(config).is_ok_and(|of| of == port)
+        || config.cluster.is_enabled && driver::bus_port_of(config).is_ok_and(|of| of == port)
         || first > 0 && (first..first.saturating_add(SHARDS_MAX)).contains(&port)
 }
 
@@ -206,9 +219,9 @@ fn listen(
     listen_at: fn(SocketAddr, SocketOptions) -> io::Result<Socket>,
 ) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners: Vec<(SocketAddr, TcpListener)> = Vec::new();
-    for word in &config.admin_bind {
+    for entry in &config.admin_bind {
         let (name, is_optional) =
-            word.strip_prefix('-').map_or((word.as_str(), false), |name| (name, true));
+            entry.strip_prefix('-').map_or((entry.as_str(), false), |name| (name, true));
         let address = match resolve(name, port) {
             Ok(address) => address,
             Err(StartError::Listen { address, error }) => {
@@ -216,11 +229,14 @@ fn listen(
             }
             Err(other) => return Err(other),
         };
-        let listener = listen_at(address, SocketOptions { backlog: BACKLOG, keepalive_s: 0 })
-            .and_then(|socket| socket.set_nonblocking(true).map(|()| socket.into()));
+        let listener =
+            listen_at(address, SocketOptions { backlog: LISTEN_BACKLOG, keepalive_s: 0 })
+                .and_then(|socket| socket.set_nonblocking(true).map(|()| socket.into()));
         match listener {
             Ok(listener) => listeners.push((address, listener)),
-            Err(error) if is_optional && (is_no_such_family(&error) || is_not_ours(&error)) => {}
+            Err(error)
+                if is_optional
+                    && (is_family_unsupported(&error) || is_address_unavailable(&error)) => {}
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 return Err(StartError::AdminPortTaken(address));
             }
@@ -246,8 +262,8 @@ fn listen(
 }
 
 /// Samples the history, whether or not a client is watching.
-async fn remember(collector: Arc<Mutex<Collector>>) {
-    let mut ticks = tokio::time::interval(admin::EVERY);
+async fn sample_history(collector: Arc<Mutex<StatsCollector>>) {
+    let mut ticks = tokio::time::interval(admin::SAMPLE_INTERVAL);
     // After a delay the next sample must not come early, or it would cover no time.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -255,13 +271,17 @@ async fn remember(collector: Arc<Mutex<Collector>>) {
         let mut collector = collector.lock().await;
         collector.collect().await;
         if let Some(view) = &mut collector.view {
-            view.remember();
+            view.record_sample();
         }
     }
 }
 
 /// Accepts connections forever.
-async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places: Arc<Semaphore>) {
+async fn accept(
+    listener: TcpListener,
+    collector: Arc<Mutex<StatsCollector>>,
+    permits: Arc<Semaphore>,
+) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!("The admin port cannot be served: {error}"),
@@ -271,15 +291,15 @@ async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places:
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, "accepting on the admin port");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         // Without a permit the connection is closed.
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let collector = Arc::clone(&collector);
         tokio::spawn(async move {
-            let service = service_fn(|request| answer(request, &collector));
+            let service = service_fn(|request| handle_request(request, &collector));
             let connection = http1::Builder::new()
                 .keep_alive(false)
                 .max_headers(HEADERS_MAX)
@@ -288,69 +308,77 @@ async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places:
                 .header_read_timeout(None)
                 .serve_connection(TokioIo::new(stream), service);
             // A client that disconnected or timed out needs no report.
-            let _ = tokio::time::timeout(CONNECTION_MAX, connection).await;
-            drop(place);
+            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
+            drop(permit);
         });
     }
 }
 
-async fn answer(
+async fn handle_request(
     request: Request<Incoming>,
-    collector: &Mutex<Collector>,
+    collector: &Mutex<StatsCollector>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path();
-    let answer = if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        Answer::not_allowed()
-    } else if admin::is_about_the_node(path) {
+    let page = if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        AdminResponse::method_not_allowed()
+    } else if admin::needs_core_metrics(path) {
         let mut collector = collector.lock().await;
-        if let (Some(us), Some(source)) = (admin::keys_wanted_us(path), collector.source.get()) {
+        if let (Some(us), Some(source)) = (admin::key_tracking_us(path), collector.source.get()) {
             let until_us = source.clock.now().mono_us + us;
-            source.shared.keys_shown_until_us.store(until_us, Ordering::Relaxed);
+            source.shared.hot_keys_until_us.store(until_us, Ordering::Relaxed);
         }
         collector.collect().await;
         if let Some(view) = &mut collector.view {
-            view.collected += 1;
+            view.poll_count += 1;
         }
         admin::respond(path, collector.view())
     } else {
         admin::respond(path, None)
     };
     let mut response = Response::builder()
-        .status(answer.status)
-        .header(header::CONTENT_TYPE, answer.content_type)
+        .status(page.status)
+        .header(header::CONTENT_TYPE, page.content_type)
         .header(header::CACHE_CONTROL, "no-store")
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(header::CONTENT_SECURITY_POLICY, admin::CONTENT_SECURITY_POLICY);
-    if answer.status == 405 {
+    if page.status == 405 {
         response = response.header(header::ALLOW, "GET, HEAD");
     }
-    Ok(response.body(Full::new(answer.body)).expect("a status and headers that are well formed"))
+    Ok(response.body(Full::new(page.body)).expect("a status and headers that are well formed"))
 }
 
 /// Requests stats from the cores, and keeps their last reports.
-struct Collector {
-    asked: Arc<AtomicU64>,
-    source: Arc<OnceLock<Source>>,
-    reports: UnboundedReceiver<Report>,
+struct StatsCollector {
+    requested_round: Arc<AtomicU64>,
+    source: Arc<OnceLock<StatsSource>>,
+    reports: UnboundedReceiver<StatsReport>,
     round: u64,
     /// When stats were last requested.
-    asked_at: Option<Instant>,
+    requested_at: Option<Instant>,
     /// For each core, since when its report has been outstanding.
-    owing: Vec<Option<Instant>>,
-    view: Option<View>,
+    outstanding_since: Vec<Option<Instant>>,
+    view: Option<AdminView>,
 }
 
-impl Collector {
+impl StatsCollector {
     fn new(
-        asked: Arc<AtomicU64>,
-        source: Arc<OnceLock<Source>>,
-        reports: UnboundedReceiver<Report>,
+        requested_round: Arc<AtomicU64>,
+        source: Arc<OnceLock<StatsSource>>,
+        reports: UnboundedReceiver<StatsReport>,
     ) -> Self {
-        Self { asked, source, reports, round: 0, asked_at: None, owing: Vec::new(), view: None }
+        Self {
+            requested_round,
+            source,
+            reports,
+            round: 0,
+            requested_at: None,
+            outstanding_since: Vec::new(),
+            view: None,
+        }
     }
 
     /// The collected stats. `None` until the node is attached.
-    fn view(&self) -> Option<&View> {
+    fn view(&self) -> Option<&AdminView> {
         self.view.as_ref()
     }
 
@@ -359,55 +387,60 @@ impl Collector {
     async fn collect(&mut self) {
         let source = Arc::clone(&self.source);
         let Some(source) = source.get() else { return };
-        let begun = Instant::now();
-        if self.asked_at.is_none_or(|at| begun.duration_since(at) >= FRESH) {
-            self.asked_at = Some(begun);
+        let started = Instant::now();
+        if self.requested_at.is_none_or(|at| started.duration_since(at) >= STATS_AGE_MAX) {
+            self.requested_at = Some(started);
             // A late report for the previous round ends its core's silence.
             while let Ok(report) = self.reports.try_recv() {
-                self.take(source, report);
+                self.store_report(source, report);
             }
             self.round += 1;
-            self.asked.store(self.round, Ordering::Release);
-            self.owing.resize(usize::from(source.cores), None);
-            for since in &mut self.owing {
-                since.get_or_insert(begun);
+            self.requested_round.store(self.round, Ordering::Release);
+            self.outstanding_since.resize(usize::from(source.cores), None);
+            for since in &mut self.outstanding_since {
+                since.get_or_insert(started);
             }
-            self.hear(source).await;
+            self.wait_for_reports(source).await;
         }
-        let view = self.view.get_or_insert_with(|| View::new(source.shared.clone(), source.cores));
+        let view =
+            self.view.get_or_insert_with(|| AdminView::new(source.shared.clone(), source.cores));
         view.now = source.clock.now();
         view.config = source.shared.config().1;
-        view.is_draining = source.ending.draining.load(Ordering::Acquire);
-        view.rescues = source.ending.rescues.load(Ordering::Relaxed);
-        view.collecting = begun.elapsed();
-        for (core, since) in view.cores.iter_mut().zip(&self.owing) {
-            core.silent = since.map_or(Duration::ZERO, |since| since.elapsed());
+        view.is_draining = source.shutdown.draining.load(Ordering::Acquire);
+        view.rescues = source.shutdown.rescues.load(Ordering::Relaxed);
+        view.poll_duration = started.elapsed();
+        for (core, since) in view.cores.iter_mut().zip(&self.outstanding_since) {
+            core.unresponsive_for = since.map_or(Duration::ZERO, |since| since.elapsed());
         }
     }
 
     /// Receives reports until each core has responded or timed out.
-    async fn hear(&mut self, source: &Source) {
+    async fn wait_for_reports(&mut self, source: &StatsSource) {
         loop {
             while let Ok(report) = self.reports.try_recv() {
-                self.take(source, report);
+                self.store_report(source, report);
             }
-            let patience = |since: &Instant| ANSWER_MAX.checked_sub(since.elapsed());
-            let Some(left) = self.owing.iter().flatten().filter_map(patience).max() else { return };
+            let time_left = |since: &Instant| REPORT_TIMEOUT.checked_sub(since.elapsed());
+            let Some(left) = self.outstanding_since.iter().flatten().filter_map(time_left).max()
+            else {
+                return;
+            };
             if let Ok(Some(report)) = tokio::time::timeout(left, self.reports.recv()).await {
-                self.take(source, report);
+                self.store_report(source, report);
             }
         }
     }
 
-    fn take(&mut self, source: &Source, report: Report) {
-        let view = self.view.get_or_insert_with(|| View::new(source.shared.clone(), source.cores));
+    fn store_report(&mut self, source: &StatsSource, report: StatsReport) {
+        let view =
+            self.view.get_or_insert_with(|| AdminView::new(source.shared.clone(), source.cores));
         if report.round == self.round {
-            self.owing[report.core.index()] = None;
+            self.outstanding_since[report.core.index()] = None;
         }
         view.cores[report.core.index()] = CoreView {
-            figures: Some(*report.figures),
+            metrics: Some(*report.stats),
             taken_us: report.taken_us,
-            silent: Duration::ZERO,
+            unresponsive_for: Duration::ZERO,
         };
     }
 }
@@ -418,78 +451,89 @@ mod tests {
 
     use super::*;
     use crate::core::CoreConfig;
-    use crate::{core::Core, origin::Now};
+    use crate::{core::Core, origin::TurnTime};
 
     /// A stats source for a node with this many cores.
-    fn source_of(shared: &Arc<Shared>, cores: u16) -> Source {
-        let (shared, ending) = (Arc::clone(shared), Arc::default());
-        Source { shared, ending, clock: Clock::start(), cores }
+    fn source_of(shared: &Arc<SharedState>, cores: u16) -> StatsSource {
+        let (shared, shutdown) = (Arc::clone(shared), Arc::default());
+        StatsSource { shared, shutdown, clock: NodeClock::start(), cores }
     }
 
     #[test]
-    fn a_late_answer_ends_the_silence() {
+    fn a_late_report_resets_the_silence() {
         // The only core responds after the admin thread has stopped waiting, and ignores the next
         // request. Its silence counts from that request, not from the first.
-        let (answers, reports) = unbounded_channel();
-        let (asked, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
-        let shared = Arc::new(Shared::new(Config::default(), 1, 0, 0));
+        let (report_sender, reports) = unbounded_channel();
+        let (requested_round, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
+        let shared = Arc::new(SharedState::new(Config::default(), 1, 0, 0));
         let node = source_of(&shared, 1);
         source.set(node).expect("set once");
-        let mut collector = Collector::new(Arc::clone(&asked), source, reports);
-        let mut inquiry = Inquiry { asked, answered: 0, answers };
+        let mut collector = StatsCollector::new(Arc::clone(&requested_round), source, reports);
+        let mut reporter = StatsReporter { requested_round, reported_round: 0, report_sender };
         let core = Core::new(&CoreConfig::small(0, 1), shared).expect("memory for a shard");
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         runtime.block_on(async {
             collector.collect().await;
-            inquiry.answer(&core, Now::default());
-            let begun = Instant::now();
+            reporter.report_if_requested(&core, TurnTime::default());
+            let started = Instant::now();
             collector.collect().await;
-            let silent = collector.view().map(|view| view.cores[0].silent);
-            assert!(silent >= Some(ANSWER_MAX) && silent <= Some(begun.elapsed()), "{silent:?}");
+            let silent = collector.view().map(|view| view.cores[0].unresponsive_for);
+            assert!(
+                silent >= Some(REPORT_TIMEOUT) && silent <= Some(started.elapsed()),
+                "{silent:?}"
+            );
         });
     }
 
     #[test]
-    fn who_asks_waits_once_for_a_core_that_is_silent() {
+    fn a_request_waits_only_once_for_a_silent_core() {
         // The second of two cores is silent at first. The first one's stats are still served, along
         // with how long the second has been silent. That resets once it responds.
-        let (answers, reports) = unbounded_channel();
-        let (asked, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
-        let shared = Arc::new(Shared::new(Config::default(), 1, 0, 0));
+        let (report_sender, reports) = unbounded_channel();
+        let (requested_round, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
+        let shared = Arc::new(SharedState::new(Config::default(), 1, 0, 0));
         source.set(source_of(&shared, 2)).expect("set once");
-        let mut collector = Collector::new(Arc::clone(&asked), source, reports);
-        let (second_speaks, stop) = (AtomicBool::new(false), AtomicBool::new(false));
-        let speak = |index: u16| {
-            let mut inquiry =
-                Inquiry { asked: Arc::clone(&asked), answered: 0, answers: answers.clone() };
+        let mut collector = StatsCollector::new(Arc::clone(&requested_round), source, reports);
+        let (second_responds, stop) = (AtomicBool::new(false), AtomicBool::new(false));
+        let run_core = |index: u16| {
+            let mut reporter = StatsReporter {
+                requested_round: Arc::clone(&requested_round),
+                reported_round: 0,
+                report_sender: report_sender.clone(),
+            };
             let core = Core::new(&CoreConfig::small(index, 2), Arc::clone(&shared));
             let core = core.expect("memory for a shard");
             while !stop.load(Ordering::Relaxed) {
-                if index == 0 || second_speaks.load(Ordering::Relaxed) {
-                    inquiry.answer(&core, Now::default());
+                if index == 0 || second_responds.load(Ordering::Relaxed) {
+                    reporter.report_if_requested(&core, TurnTime::default());
                 }
                 thread::sleep(Duration::from_millis(1));
             }
         };
         thread::scope(|scope| {
-            scope.spawn(|| speak(0));
-            scope.spawn(|| speak(1));
+            scope.spawn(|| run_core(0));
+            scope.spawn(|| run_core(1));
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()
                 .build()
                 .expect("a runtime");
             runtime.block_on(async {
-                let has = |collector: &Collector, core: usize| {
-                    collector.view().is_some_and(|view| view.cores[core].figures.is_some())
+                let has = |collector: &StatsCollector, core: usize| {
+                    collector.view().is_some_and(|view| view.cores[core].metrics.is_some())
                 };
                 while !has(&collector, 0) {
                     collector.collect().await;
                 }
                 assert!(!has(&collector, 1));
-                assert!(collector.view().is_some_and(|view| view.cores[1].silent >= ANSWER_MAX));
-                second_speaks.store(true, Ordering::Relaxed);
-                while !collector.view().is_some_and(|view| view.cores[1].silent.is_zero()) {
+                assert!(
+                    collector
+                        .view()
+                        .is_some_and(|view| view.cores[1].unresponsive_for >= REPORT_TIMEOUT)
+                );
+                second_responds.store(true, Ordering::Relaxed);
+                while !collector.view().is_some_and(|view| view.cores[1].unresponsive_for.is_zero())
+                {
                     collector.collect().await;
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }

@@ -45,57 +45,58 @@ use eagle_pmem::MapMode;
 use eagle_shard::shard::ShardConfig;
 
 use self::{
-    core_thread::Start,
-    http::{Admin, Source},
-    jobs::Intake,
-    progress_bar::Progress,
-    settings::Settings,
-    start::Data,
-    watchdog::Vigil,
+    core_thread::CoreThreadArgs,
+    http::{AdminServer, StatsSource},
+    jobs::JobContext,
+    progress_bar::LoadProgressBar,
+    settings::ProcessSettings,
+    start::StartupData,
+    watchdog::CoreWatchdog,
 };
 pub use crate::os::{
-    listener::Address, signal::hold_back as hold_signals_back, start_error::StartError,
+    listener::ListenAddress, signal::block_shutdown_signals as hold_signals_back,
+    start_error::StartError,
 };
 use crate::{
-    client::{Door, Doors},
-    cluster::driver::Control,
+    client::{LoopbackListener, LoopbackListeners},
+    cluster::driver::ClusterHandle,
     config::{self, Config, PoolMode},
     core::{
         CoreConfig,
         durability::commit_gate::CommitMode,
-        event::End,
+        event::ShutdownMode,
         metrics::timing::Stopwatch,
-        rpc::{message::Message, outbox::MESSAGE_BYTES_MAX},
+        rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
     },
     datadir::{
-        pools::{Fresh, Pool, Pools},
+        pools::{NewPoolParams, Pool, PoolSet},
         snapshot,
     },
-    import::files::Plan,
+    import::files::ImportPlan,
     origin::{CoreId, monotonic_ns},
     os::{
         allocator,
-        clock::Clock,
-        cpus::Cpus,
+        clock::NodeClock,
+        cpus::CpuPlacement,
         entropy::entropy,
         host,
         listener::ListenConfig,
-        ring_mesh::{self, Alarm, Mesh},
+        ring_mesh::{self, CoreMesh, CoreWaker},
         sigbus, signal,
-        supervisor::Supervisor,
+        supervisor::ServiceNotifier,
     },
     replication::replica::role_file::restore_role,
-    runtime::{core_loop::jobs::Sent, handles::Handles, lending, ring},
-    shared::{published::Published, shutdown::Ending},
+    runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
+    shared::{published::RcuCell, shutdown::ShutdownState},
 };
 
 /// How often the main thread refreshes the memory usage.
-const LOOK: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it probes how long requests wait for their cores. Not a multiple of the cores' tick,
 /// which would always sample them in the same phase.
-const PROBE: Duration = Duration::from_millis(270);
+const PROBE_INTERVAL: Duration = Duration::from_millis(270);
 /// Maximum number of ordinary requests that a core may have in flight to each other core.
-const CREDIT: u32 = 4096;
+const IN_FLIGHT_CREDIT: u32 = 4096;
 /// Maximum size of a shard's log. This is address space, not memory, and exceeds a core's share of
 /// the memory of any machine.
 const SHARD_BYTES_MAX: u64 = 256 << 30;
@@ -104,179 +105,190 @@ const SHARD_BYTES_MAX: u64 = 256 << 30;
 const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
 /// Minimum number of extents in a shard's share of `maxmemory`, because some are open or kept for
 /// reuse and do not count.
-const EXTENTS_OF_LIMIT: u64 = 256;
+const EXTENTS_PER_LIMIT_MIN: u64 = 256;
 
 /// Serves until a signal or `SHUTDOWN` arrives, and all received requests are answered.
 ///
 /// # Errors
 /// The node could not start, or a core failed.
 pub fn run(config: Config) -> Result<(), StartError> {
-    let (tell, told) = mpsc::channel();
-    let teller = tell.clone();
-    let on_signal = move |asked: signal::Asked| {
-        tracing::warn!("Received {} scheduling shutdown...", asked.name());
+    let (sender, receiver) = mpsc::channel();
+    let signal_sender = sender.clone();
+    let on_signal = move |signal: signal::ShutdownSignal| {
+        tracing::warn!("Received {} scheduling shutdown...", signal.name());
         // The receiver is only gone when the process is exiting anyway.
-        let _ = teller.send(Notice::Signal);
+        let _ = signal_sender.send(MainEvent::Signal);
     };
-    signal::watch(on_signal)
+    signal::spawn_signal_thread(on_signal)
         .map_err(|error| StartError::System { what: "start a thread", error })?;
-    sigbus::watch().map_err(|error| StartError::System { what: "handle SIGBUS", error })?;
-    Node::begin(config, tell, told)?.wait()
+    sigbus::install_handler()
+        .map_err(|error| StartError::System { what: "handle SIGBUS", error })?;
+    ServerNode::start_with_channel(config, sender, receiver)?.wait()
 }
 
 /// A running node.
 #[derive(Debug)]
-pub struct Node {
-    addresses: Vec<Address>,
-    handles: Handles,
-    alarm: Alarm,
-    tell: Sender<Notice>,
-    told: Receiver<Notice>,
+pub struct ServerNode {
+    addresses: Vec<ListenAddress>,
+    handles: NodeHandles,
+    waker: CoreWaker,
+    sender: Sender<MainEvent>,
+    receiver: Receiver<MainEvent>,
     /// The number of cores started, each on its own thread.
     cores: usize,
     /// Metrics and health.
-    admin: Option<Admin>,
+    admin: Option<AdminServer>,
     /// The locks on the pools, held until exit.
-    pools: Option<Pools>,
+    pools: Option<PoolSet>,
     /// Readiness has been announced.
-    told_ready: bool,
-    supervisor: Supervisor,
-    vigil: Vigil,
-    intake: Intake,
-    progress: Progress,
+    has_announced_ready: bool,
+    supervisor: ServiceNotifier,
+    watchdog: CoreWatchdog,
+    job_context: JobContext,
+    progress: LoadProgressBar,
 }
 
 /// A message to the main thread.
 #[derive(Debug)]
-enum Notice {
+enum MainEvent {
     /// A signal requests a shutdown.
     Signal,
     /// A client requests a shutdown, or aborts one.
-    End(End),
+    Shutdown(ShutdownMode),
     /// A core submits a job.
-    BackgroundJob(Sent),
+    BackgroundJob(SubmittedJob),
     /// A core is serving, on this thread.
     Serving(CoreId, libc::pid_t),
     /// A core has loaded its data.
     Loaded,
     /// A core has exited, or could not start.
-    Ended(Result<(), StartError>),
+    CoreExited(Result<(), StartError>),
 }
 
-impl Node {
+impl ServerNode {
     /// Starts a node without handling signals. Port 0 means any free port.
     ///
     /// # Errors
     /// The node could not start.
     pub fn start(config: Config) -> Result<Self, StartError> {
-        let (tell, told) = mpsc::channel();
-        Self::begin(config, tell, told)
+        let (sender, receiver) = mpsc::channel();
+        Self::start_with_channel(config, sender, receiver)
     }
 
     /// The addresses on which it listened at startup.
     #[must_use]
-    pub fn addresses(&self) -> &[Address] {
+    pub fn addresses(&self) -> &[ListenAddress] {
         &self.addresses
     }
 
     /// Returns a function that requests a shutdown from any thread.
-    pub fn ask_end(&self) -> impl Fn() + Send + use<> {
-        let tell = self.tell.clone();
+    pub fn shutdown_trigger(&self) -> impl Fn() + Send + use<> {
+        let sender = self.sender.clone();
         move || {
             // The receiver is only gone once the node has stopped.
-            let _ = tell.send(Notice::End(End::Orderly));
+            let _ = sender.send(MainEvent::Shutdown(ShutdownMode::Orderly));
         }
     }
 
-    fn begin(
+    fn start_with_channel(
         mut config: Config,
-        tell: Sender<Notice>,
-        told: Receiver<Notice>,
+        sender: Sender<MainEvent>,
+        receiver: Receiver<MainEvent>,
     ) -> Result<Self, StartError> {
-        allocator::keep_buffers(host::memory_for(config.maxmemory));
+        allocator::tune_malloc(host::usable_memory(config.maxmemory));
         signal::allow_interrupts()
             .map_err(|error| StartError::System { what: "handle SIGURG", error })?;
-        let supervisor = Supervisor::find(config.supervised);
+        let supervisor = ServiceNotifier::detect(config.supervised);
         start::enter_directory(&mut config)?;
-        let admin = Admin::start(&mut config)?;
+        let admin = AdminServer::start(&mut config)?;
         if !config.aclfile.is_empty() {
             config = config::users::load(&config).map_err(StartError::Users)?;
         }
-        let cpus = Cpus::of_this_process()?;
-        let mut folders = Pools::take(&config)?;
+        let cpus = CpuPlacement::of_this_process()?;
+        let mut directories = PoolSet::lock_dirs(&config)?;
         restore_role(&mut config).map_err(StartError::Pools)?;
-        let rest = folders.as_mut().and_then(|folders| folders.rest.take());
-        start::decide_size(&mut config, folders.as_ref(), &cpus)?;
+        let saved_backlog =
+            directories.as_mut().and_then(|directories| directories.saved_backlog.take());
+        start::decide_size(&mut config, directories.as_ref(), &cpus)?;
         let cores = config.shards;
-        let listening = start::listen(&config)?;
+        let listeners = start::listen(&config)?;
         let meshes = ring_mesh::mesh(cores)
             .map_err(|error| StartError::System { what: "make an eventfd", error })?;
-        let (ending, clock) = (Arc::new(Ending::default()), Clock::start());
+        let (shutdown, clock) = (Arc::new(ShutdownState::default()), NodeClock::start());
         let now = clock.now();
-        let Data { fresh, pools, plan, loading } =
-            start::open_pools(&config, &mut folders, &cpus, now)?;
+        let StartupData { params: defaults, pools, plan, loading } =
+            start::open_pools(&config, &mut directories, &cpus, now)?;
         log_pools(&config);
-        let shared = start::share(config, folders.as_ref(), loading, &supervisor, now)?;
-        let positions = start::record_positions(&shared, folders.as_ref(), &pools)?;
-        let alarm = meshes[0].alarm();
-        let bell = alarm.clone();
-        let (doors, cores_doors) = Doors::new(cores, Box::new(move || bell.ring()));
-        let doors = Arc::new(doors);
-        let ends = (&ending, &alarm);
-        let control = Control::start(&shared, &doors, positions, clock, ends)?.map(Arc::new);
+        let shared = start::create_shared(config, directories.as_ref(), loading, &supervisor, now)?;
+        let positions = start::record_positions(&shared, directories.as_ref(), &pools)?;
+        let waker = meshes[0].waker();
+        let core_waker = waker.clone();
+        let (loopback, core_listeners) =
+            LoopbackListeners::new(cores, Box::new(move || core_waker.wake_all()));
+        let loopback = Arc::new(loopback);
+        let shutdown_handles = (&shutdown, &waker);
+        let control = ClusterHandle::start(&shared, &loopback, positions, clock, shutdown_handles)?
+            .map(Arc::new);
         let no_thread = |error| StartError::System { what: "start a thread", error };
-        let bell = alarm.clone();
-        let replicas = start::replicas(&shared, move || bell.ring(), rest).map_err(no_thread)?;
-        let snapshots = snapshot::start(cores, shared.clone(), alarm.clone(), replicas.clone())
+        let core_waker = waker.clone();
+        let replicas =
+            start::start_replication(&shared, move || core_waker.wake_all(), saved_backlog)
+                .map_err(no_thread)?;
+        let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())
             .map_err(no_thread)?;
-        let follower = start::follower(&doors, &shared, &replicas, &ending).map_err(no_thread)?;
-        let mover =
-            start::mover(&doors, &shared, &replicas, control.as_ref()).map_err(no_thread)?;
-        let addresses = listening.addresses();
-        let listening = Arc::new(Published::new(Arc::new(listening)));
-        let handles = Handles { shared, listening, clock, cores, ending, snapshots, replicas };
+        let replica_controller =
+            start::start_replica_controller(&loopback, &shared, &replicas, &shutdown)
+                .map_err(no_thread)?;
+        let migrator = start::start_migrator(&loopback, &shared, &replicas, control.as_ref())
+            .map_err(no_thread)?;
+        let addresses = listeners.addresses();
+        let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
+        let handles =
+            NodeHandles { shared, listeners, clock, cores, shutdown, snapshots, replicas };
         let mut node = Self {
             addresses,
             handles,
-            alarm,
-            tell,
-            told,
+            waker,
+            sender,
+            receiver,
             cores: 0,
             admin,
-            pools: folders,
-            told_ready: false,
+            pools: directories,
+            has_announced_ready: false,
             supervisor,
-            vigil: Vigil::new(),
-            intake: Intake::new(doors, follower, control, mover),
-            progress: Progress::default(),
+            watchdog: CoreWatchdog::new(),
+            job_context: JobContext::new(loopback, replica_controller, control, migrator),
+            progress: LoadProgressBar::default(),
         };
         if let Some(admin) = &node.admin {
-            admin.know(Source::new(&node.handles));
+            admin.attach_node(StatsSource::new(&node.handles));
         }
-        node.start_cores(&cpus, fresh, meshes, pools, cores_doors)?;
-        node.load(plan)?;
-        node.tell_ready();
+        node.start_cores(&cpus, defaults, meshes, pools, core_listeners)?;
+        node.start_loading(plan)?;
+        node.announce_ready();
         Ok(node)
     }
 
     /// Starts all cores, and waits until they serve.
     fn start_cores(
         &mut self,
-        cpus: &Cpus,
-        fresh: Fresh,
-        meshes: Vec<Mesh<Box<Message>>>,
+        cpus: &CpuPlacement,
+        defaults: NewPoolParams,
+        meshes: Vec<CoreMesh<Box<PeerMessage>>>,
         pools: Vec<Option<Pool>>,
-        doors: Vec<Door>,
+        loopback: Vec<LoopbackListener>,
     ) -> Result<(), StartError> {
         let cores = u16::try_from(meshes.len()).expect("as many as are configured");
-        let ends =
-            meshes.into_iter().zip(lending::ends((0..cores).map(|id| cpus.node_of_core(id))));
-        for (((core, (mesh, lending)), pool), door) in (0..cores).zip(ends).zip(pools).zip(doors) {
-            let start = Start {
+        let endpoints =
+            meshes.into_iter().zip(lending::endpoints((0..cores).map(|id| cpus.node_of_core(id))));
+        for (((core, (mesh, lending)), pool), listener) in
+            (0..cores).zip(endpoints).zip(pools).zip(loopback)
+        {
+            let start = CoreThreadArgs {
                 config: core_config(
                     CoreId(core),
                     &self.handles.shared.config().1,
-                    fresh,
+                    defaults,
                     pool.as_ref(),
                 ),
                 handles: self.handles.clone(),
@@ -284,131 +296,145 @@ impl Node {
                 lending,
                 cpus: cpus.clone(),
                 pool,
-                inquiry: self.admin.as_ref().map(Admin::inquiry),
-                outlet: self.intake.control.as_ref().map(|control| control.outlet()),
-                door,
+                stats_reporter: self.admin.as_ref().map(AdminServer::stats_reporter),
+                publish_sender: self
+                    .job_context
+                    .control
+                    .as_ref()
+                    .map(|control| control.publish_sender()),
+                loopback: listener,
             };
-            self.spawn(start)
+            self.spawn_core(start)
                 .map_err(|error| StartError::System { what: "start a thread", error })?;
             self.cores += 1;
         }
-        self.until_serving()
+        self.wait_until_serving()
     }
 
     /// Starts the import, if there is one, and replication from the configured primary.
-    fn load(&self, plan: Option<Plan>) -> Result<(), StartError> {
+    fn start_loading(&self, plan: Option<ImportPlan>) -> Result<(), StartError> {
         host::refresh(&self.handles.shared);
         // Nothing is loaded yet, so this is the program's own memory.
         let program_bytes = self.handles.shared.rss_bytes.load(Ordering::Relaxed)
             + self.cores as u64 * ring::INPUT_BYTES;
         self.handles.shared.program_bytes.store(program_bytes, Ordering::Relaxed);
         if let Some(plan) = plan {
-            self.import(plan)?;
+            self.start_import(plan)?;
         }
-        let of = self.handles.shared.config().1.replica.of.clone();
-        if let Some(control) = &self.intake.control {
-            control.lead_follower(self.intake.follower.clone());
-        } else if !of.is_empty() {
-            self.intake.follower.follow(&of).map_err(StartError::Import)?;
+        let primary = self.handles.shared.config().1.replica.primary.clone();
+        if let Some(control) = &self.job_context.control {
+            control.attach_replica_controller(self.job_context.replica_controller.clone());
+        } else if !primary.is_empty() {
+            self.job_context
+                .replica_controller
+                .replicate_from(&primary)
+                .map_err(StartError::Import)?;
         }
         Ok(())
     }
 
     /// Announces that the node is ready, once it is.
-    fn tell_ready(&mut self) {
+    fn announce_ready(&mut self) {
         let loading = &self.handles.shared.loading;
-        if self.told_ready || loading.is_on() {
+        if self.has_announced_ready || loading.is_loading() {
             return;
         }
-        self.told_ready = true;
+        self.has_announced_ready = true;
         if loading.started_unix_ms() > 0 {
-            let took_ms = loading.took_ms();
+            let took_ms = loading.duration_ms();
             tracing::info!("DB loaded from disk: {}.{:03} seconds", took_ms / 1000, took_ms % 1000);
         }
         for address in &self.addresses {
             tracing::info!("Ready to accept connections {address}");
         }
-        self.supervisor.ready();
+        self.supervisor.notify_ready();
     }
 
     /// Starts importing another server's files.
-    fn import(&self, plan: Plan) -> Result<(), StartError> {
-        let (doors, shared, tell) =
-            (self.intake.doors.clone(), self.handles.shared.clone(), self.tell.clone());
+    fn start_import(&self, plan: ImportPlan) -> Result<(), StartError> {
+        let (loopback, shared, sender) =
+            (self.job_context.loopback.clone(), self.handles.shared.clone(), self.sender.clone());
         let work = move || {
-            let notice = match plan.run(&doors, &shared) {
-                Err(why) if !doors.are_shut() => Notice::Ended(Err(StartError::Import(why))),
-                _ => Notice::Loaded,
+            let event = match plan.run(&loopback, &shared) {
+                Err(reason) if !loopback.is_closed() => {
+                    MainEvent::CoreExited(Err(StartError::Import(reason)))
+                }
+                _ => MainEvent::Loaded,
             };
             // The receiver is only gone when the process is exiting anyway.
-            let _ = tell.send(notice);
+            let _ = sender.send(event);
         };
         let spawned = thread::Builder::new().name("import".to_owned()).spawn(work);
         spawned.map(drop).map_err(|error| StartError::System { what: "start a thread", error })
     }
 
     /// Reports progress while loading.
-    fn tell_progress(&mut self) {
+    fn report_progress(&mut self) {
         let bytes = self.handles.shared.loading.bytes();
-        if self.progress.show(self.handles.shared.loading.is_on(), bytes) {
+        if self.progress.show(self.handles.shared.loading.is_loading(), bytes) {
             return;
         }
-        if self.handles.shared.loading.is_on() && bytes.bytes_total > 0 {
+        if self.handles.shared.loading.is_loading() && bytes.bytes_total > 0 {
             let percent = 100.0 * bytes.bytes_done as f64 / bytes.bytes_total as f64;
-            let far = format!("Loading: {percent:.1} % of {} MB", bytes.bytes_total >> 20);
-            tracing::info!("{far}");
-            self.supervisor.status(&far);
+            let status = format!("Loading: {percent:.1} % of {} MB", bytes.bytes_total >> 20);
+            tracing::info!("{status}");
+            self.supervisor.notify_status(&status);
         }
     }
 
     /// Starts a core's thread. It is never joined: its last message reports its exit, and its
     /// memory is freed with the process.
-    fn spawn(&self, start: Start) -> io::Result<()> {
-        let tell = self.tell.clone();
+    fn spawn_core(&self, start: CoreThreadArgs) -> io::Result<()> {
+        let sender = self.sender.clone();
         let name = format!("core-{}", start.config.id.0);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let (result, core) = match start.serve(&tell) {
+            let (result, core) = match start.serve(&sender) {
                 Ok(core) => (Ok(()), Some(core)),
                 Err(error) => (Err(error), None),
             };
             // The receiver is only gone when the process is exiting anyway.
-            let _ = tell.send(Notice::Ended(result));
+            let _ = sender.send(MainEvent::CoreExited(result));
             drop(core);
         });
         thread.map(drop)
     }
 
     /// Waits until all cores serve. If one cannot, the others stop as well.
-    fn until_serving(&mut self) -> Result<(), StartError> {
+    fn wait_until_serving(&mut self) -> Result<(), StartError> {
         let mut serving = 0;
         while serving < self.cores {
-            match self.told.recv().expect("this thread has a sender") {
-                Notice::Serving(core, thread) => {
-                    self.vigil.add(core, thread);
+            match self.receiver.recv().expect("this thread has a sender") {
+                MainEvent::Serving(core, thread) => {
+                    self.watchdog.add(core, thread);
                     serving += 1;
                 }
-                Notice::Loaded => {}
-                Notice::Ended(Err(error)) => {
-                    self.handles.ending.draining.store(true, Ordering::Release);
-                    self.handles.ending.drained.store(usize::MAX, Ordering::Release);
-                    self.alarm.ring();
+                MainEvent::Loaded => {}
+                MainEvent::CoreExited(Err(error)) => {
+                    self.handles.shutdown.draining.store(true, Ordering::Release);
+                    self.handles.shutdown.drained.store(usize::MAX, Ordering::Release);
+                    self.waker.wake_all();
                     return Err(error);
                 }
-                Notice::End(_) | Notice::Signal => self.ask_end()(),
-                Notice::BackgroundJob(sent) => self.run(sent),
-                Notice::Ended(Ok(())) => unreachable!("no core exits before shutdown"),
+                MainEvent::Shutdown(_) | MainEvent::Signal => self.shutdown_trigger()(),
+                MainEvent::BackgroundJob(job) => self.run_job(job),
+                MainEvent::CoreExited(Ok(())) => unreachable!("no core exits before shutdown"),
             }
         }
         Ok(())
     }
 
-    fn run(&self, sent: Sent) {
-        let settings = Settings { handles: &self.handles, alarm: &self.alarm };
-        sent.run(&settings, &self.intake);
+    fn run_job(&self, job: SubmittedJob) {
+        let settings = ProcessSettings { handles: &self.handles, waker: &self.waker };
+        job.run(&settings, &self.job_context);
     }
 }
 
-fn core_config(id: CoreId, config: &Config, fresh: Fresh, pool: Option<&Pool>) -> CoreConfig {
+fn core_config(
+    id: CoreId,
+    config: &Config,
+    defaults: NewPoolParams,
+    pool: Option<&Pool>,
+) -> CoreConfig {
     let superblock = pool.map(|pool| pool.file.superblock());
     let capacity_max = match config.pool_size_max {
         0 => SHARD_BYTES_MAX,
@@ -417,18 +443,18 @@ fn core_config(id: CoreId, config: &Config, fresh: Fresh, pool: Option<&Pool>) -
     let shard = ShardConfig {
         index: id.0,
         count: config.shards,
-        slot_map: superblock.map_or(fresh.slot_map, |superblock| superblock.slot_map),
-        seed: superblock.map_or(fresh.hash_seed, |superblock| superblock.hash_seed),
+        slot_map: superblock.map_or(defaults.slot_map, |superblock| superblock.slot_map),
+        seed: superblock.map_or(defaults.hash_seed, |superblock| superblock.hash_seed),
         databases: config.databases,
-        extent_size: superblock.map_or(fresh.extent_bytes, |superblock| superblock.extent_bytes),
+        extent_size: superblock.map_or(defaults.extent_bytes, |superblock| superblock.extent_bytes),
         capacity_max,
         in_place: pool.is_none(),
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         huge_pages: !config.disable_thp,
         growth_bytes_min: eagle_pmem::GROWTH_BYTES_MIN,
-        packed: config.packed(),
+        packed: config.packed_limits(),
         sparse_bytes_max: config.hll_sparse_max_bytes as usize,
-        pool_id: superblock.map_or(fresh.pool_id, |superblock| superblock.pool_id),
+        pool_id: superblock.map_or(defaults.pool_id, |superblock| superblock.pool_id),
         map: match config.pool {
             PoolMode::Dax => MapMode::Dax,
             PoolMode::File => MapMode::File,
@@ -440,13 +466,13 @@ fn core_config(id: CoreId, config: &Config, fresh: Fresh, pool: Option<&Pool>) -
         cores: config.shards,
         shard,
         commit: if pool.is_some() { CommitMode::Reported } else { CommitMode::Immediate },
-        credit: CREDIT,
+        credit: IN_FLIGHT_CREDIT,
         message_bytes_max: MESSAGE_BYTES_MAX,
         seed: entropy(),
-        watch: Stopwatch(monotonic_ns),
+        stopwatch: Stopwatch(monotonic_ns),
         call_clock: Stopwatch(monotonic_ns),
         script_clock: monotonic_ns,
-        runs: crate::command::runs(),
+        handlers: crate::command::handlers(),
     }
 }
 
@@ -461,8 +487,11 @@ fn log_pools(config: &Config) {
 /// The extent size, which is smaller under a low memory limit. A limit set later does not change
 /// it.
 fn extent_bytes(maxmemory: u64, shards: u16) -> usize {
-    let fit =
-        if maxmemory == 0 { u64::MAX } else { maxmemory / u64::from(shards) / EXTENTS_OF_LIMIT };
+    let fit = if maxmemory == 0 {
+        u64::MAX
+    } else {
+        maxmemory / u64::from(shards) / EXTENTS_PER_LIMIT_MIN
+    };
     let fit = fit.clamp(*EXTENT_BYTES.start(), *EXTENT_BYTES.end());
     1 << fit.ilog2()
 }
@@ -487,7 +516,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extents_are_small_where_memory_is() {
+    fn extents_shrink_with_the_memory_limit() {
         // 1/256 of a shard's share, as a power of two between 128 KiB and 1 MiB. The largest
         // without a limit.
         let sizes = [

@@ -13,19 +13,19 @@ use std::{
     thread,
 };
 
-use crate::datadir::snapshot::make_way_for_cores;
+use crate::datadir::snapshot::lower_thread_priority;
 
 /// The maximum number of threads is one per core, within these bounds. With two, a short command
 /// can overtake a long one.
 const THREADS: std::ops::RangeInclusive<usize> = 2..=16;
 
-type Job = Box<dyn FnOnce() + Send>;
+type PoolTask = Box<dyn FnOnce() + Send>;
 
 /// A bounded thread pool. Its threads exit when it is dropped.
 #[derive(Debug)]
 pub(super) struct OffloadPool {
-    sender: Sender<Job>,
-    receiver: Arc<Mutex<Receiver<Job>>>,
+    sender: Sender<PoolTask>,
+    receiver: Arc<Mutex<Receiver<PoolTask>>>,
     /// Jobs that are queued or running.
     pending: Arc<AtomicUsize>,
     threads: AtomicUsize,
@@ -44,7 +44,7 @@ impl OffloadPool {
     ///
     /// # Errors
     /// There is no thread, and none can be started.
-    pub(super) fn submit(&self, cores: usize, job: Job) -> io::Result<()> {
+    pub(super) fn submit(&self, cores: usize, job: PoolTask) -> io::Result<()> {
         let threads = self.threads.load(Ordering::Relaxed);
         let are_busy = self.pending.load(Ordering::Relaxed) >= threads;
         if are_busy && threads < cores.clamp(*THREADS.start(), *THREADS.end()) {
@@ -63,7 +63,7 @@ impl OffloadPool {
         let (receiver, pending) = (Arc::clone(&self.receiver), Arc::clone(&self.pending));
         let next = move || receiver.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
         let work = move || {
-            make_way_for_cores();
+            lower_thread_priority();
             while let Some(job) = next() {
                 job();
                 pending.fetch_sub(1, Ordering::Relaxed);

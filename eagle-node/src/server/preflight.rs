@@ -16,14 +16,14 @@ use std::{
 use crate::{
     os::start_error::StartError,
     runtime::{
-        core_loop::DISMISSED_MAX,
+        core_loop::LINGERING_MAX,
         ring::{self, Ring},
     },
 };
 
 /// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
 /// lingering connections.
-const FILES_PER_CORE: u64 = 16 + DISMISSED_MAX as u64;
+const FILES_PER_CORE: u64 = 16 + LINGERING_MAX as u64;
 /// File descriptors reserved for the rest of the process, as in Redis.
 const FILES_RESERVED: u64 = 32;
 /// The first Linux version whose io_uring has everything that a core's ring needs.
@@ -70,7 +70,7 @@ pub(crate) fn clients_possible(
     let per_core = FILES_PER_CORE + listeners as u64;
     let reserve = FILES_RESERVED + u64::from(cores) * per_core;
     let need = u64::from(maxclients) + reserve;
-    let limit = raise(libc::RLIMIT_NOFILE, need)
+    let limit = raise_limit(libc::RLIMIT_NOFILE, need)
         .map_err(|error| StartError::System { what: "read RLIMIT_NOFILE", error })?;
     let possible = maxclients.min(u32::try_from(limit.saturating_sub(reserve)).unwrap_or(u32::MAX));
     if possible == 0 {
@@ -115,9 +115,9 @@ fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
 ///
 /// # Errors
 /// io_uring is unavailable, or the rings do not fit.
-pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
+pub(crate) fn check_rings(cores: u16) -> Result<(), StartError> {
     let need_bytes = locked_bytes(cores).max(EXECUTOR_LIMIT_MIN);
-    let limit_bytes = raise(libc::RLIMIT_MEMLOCK, need_bytes)
+    let limit_bytes = raise_limit(libc::RLIMIT_MEMLOCK, need_bytes)
         .map_err(|error| StartError::System { what: "read RLIMIT_MEMLOCK", error })?;
     // The limit does not apply with CAP_IPC_LOCK. Only creating a ring shows whether the kernel
     // counts it at all.
@@ -127,9 +127,9 @@ pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
         Ok(_) | Err((Some(libc::ENOMEM), _)) => {
             Err(StartError::LockedMemory { need_bytes, limit_bytes })
         }
-        Err((Some(libc::EPERM | libc::EACCES), _)) => Err(forbidden(io_uring_disabled())),
+        Err((Some(libc::EPERM | libc::EACCES), _)) => Err(diagnose_forbidden(io_uring_disabled())),
         Err((Some(code @ (libc::ENOSYS | libc::EINVAL)), error)) => {
-            Err(lacking(code, &kernel_release(), is_filtered())
+            Err(diagnose_unsupported(code, &kernel_release(), is_filtered())
                 .unwrap_or(StartError::System { what: MAKE_RING, error }))
         }
         Err((_, error)) => Err(StartError::System { what: MAKE_RING, error }),
@@ -138,7 +138,7 @@ pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
 
 /// Explains why the kernel responds as if it lacked io_uring or these options. Seccomp profiles
 /// such as Podman's cause the same errors.
-fn lacking(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
+fn diagnose_unsupported(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
     let release = release.to_owned();
     match code {
         _ if version(&release) < KERNEL_MIN => Some(StartError::KernelTooOld { release }),
@@ -157,7 +157,7 @@ fn is_filtered() -> bool {
         .any(|line| line.strip_prefix("Seccomp:").is_some_and(|mode| mode.trim() == FILTER))
 }
 
-fn forbidden(disabled: u8) -> StartError {
+fn diagnose_forbidden(disabled: u8) -> StartError {
     if disabled == 0 { StartError::RingsForbidden } else { StartError::RingsDisabled(disabled) }
 }
 
@@ -189,7 +189,7 @@ fn may_lock_all() -> bool {
 }
 
 /// Raises a limit to `need`, including the hard limit if permitted. Returns the new limit.
-fn raise(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
+fn raise_limit(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: points to a live rlimit.
     if unsafe { libc::getrlimit(resource, &raw mut limit) } != 0 {
@@ -198,8 +198,8 @@ fn raise(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
     if limit.rlim_cur >= need {
         return Ok(limit.rlim_cur);
     }
-    let wished = [(need, limit.rlim_max.max(need)), (limit.rlim_max, limit.rlim_max)];
-    for (rlim_cur, rlim_max) in wished {
+    let attempts = [(need, limit.rlim_max.max(need)), (limit.rlim_max, limit.rlim_max)];
+    for (rlim_cur, rlim_max) in attempts {
         // SAFETY: points to a live rlimit.
         if unsafe { libc::setrlimit(resource, &libc::rlimit { rlim_cur, rlim_max }) } == 0 {
             return Ok(rlim_cur);
@@ -216,40 +216,41 @@ mod tests {
     fn this_machine_can_start_a_core() {
         // The checks pass where the tests run. On failure the message explains what this machine
         // lacks.
-        if let Err(refusal) = rings(1) {
-            panic!("{refusal}");
+        if let Err(start_error) = check_rings(1) {
+            panic!("{start_error}");
         }
     }
 
     #[test]
     fn a_forbidding_sysctl_is_named_before_seccomp_is_blamed() {
         // The two reasons for EPERM.
-        assert!(matches!(forbidden(0), StartError::RingsForbidden));
-        assert!(matches!(forbidden(2), StartError::RingsDisabled(2)));
+        assert!(matches!(diagnose_forbidden(0), StartError::RingsForbidden));
+        assert!(matches!(diagnose_forbidden(2), StartError::RingsDisabled(2)));
     }
 
     #[test]
     fn a_filter_is_not_taken_for_an_old_kernel() {
         // Podman's profile returns ENOSYS on a kernel that has io_uring. An old kernel and one
         // built without it are distinguished.
-        let why = |code, release, is_filtered| lacking(code, release, is_filtered);
+        let diagnose =
+            |code, release, is_filtered| diagnose_unsupported(code, release, is_filtered);
         assert!(matches!(
-            why(libc::ENOSYS, "Linux 6.6.1-podman", true),
+            diagnose(libc::ENOSYS, "Linux 6.6.1-podman", true),
             Some(StartError::RingsForbidden)
         ));
         assert!(matches!(
-            why(libc::ENOSYS, "Linux 6.6.1", false),
+            diagnose(libc::ENOSYS, "Linux 6.6.1", false),
             Some(StartError::KernelWithoutRings { .. })
         ));
         assert!(matches!(
-            why(libc::ENOSYS, "Linux 5.4.0", true),
+            diagnose(libc::ENOSYS, "Linux 5.4.0", true),
             Some(StartError::KernelTooOld { .. })
         ));
         assert!(matches!(
-            why(libc::EINVAL, "Linux 5.15.0", false),
+            diagnose(libc::EINVAL, "Linux 5.15.0", false),
             Some(StartError::KernelTooOld { .. })
         ));
-        assert!(why(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own error");
+        assert!(diagnose(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own error");
     }
 
     #[test]
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_give_way_to_the_limit_of_open_files() {
+    fn maxclients_is_lowered_to_the_open_file_limit() {
         // A hard limit lowers maxclients instead of failing, but zero clients is an error.
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         // SAFETY: points to a live rlimit.

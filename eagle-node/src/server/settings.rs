@@ -25,28 +25,28 @@ use super::preflight;
 use crate::{
     config::{
         Config,
-        set::{Refusal, SetError},
+        set::{ConfigSetError, SetFailure},
         table,
     },
-    core::jobs::Configure,
-    os::{listener::ListenConfig, oom, ring_mesh::Alarm, tls::certificates},
-    runtime::handles::Handles,
+    core::jobs::ConfigSetArgs,
+    os::{listener::ListenConfig, oom, ring_mesh::CoreWaker, tls::certificates},
+    runtime::handles::NodeHandles,
 };
 
 /// Applies process-wide settings.
-pub(super) struct Settings<'a> {
-    pub(super) handles: &'a Handles,
-    pub(super) alarm: &'a Alarm,
+pub(super) struct ProcessSettings<'a> {
+    pub(super) handles: &'a NodeHandles,
+    pub(super) waker: &'a CoreWaker,
 }
 
-impl Settings<'_> {
+impl ProcessSettings<'_> {
     /// Applies all directives of a `CONFIG SET`, or none.
-    pub(super) fn change(&self, configure: &Configure) -> Result<(), SetError> {
+    pub(super) fn apply(&self, configure: &ConfigSetArgs) -> Result<(), ConfigSetError> {
         let pairs = configure.pairs();
         let before = env::current_dir();
-        let folder = self.enter(configure, &pairs)?;
-        let listened = self.listen(configure, &pairs, folder.as_deref());
-        if let (Err(_), Some(_)) = (&listened, folder)
+        let directory = self.enter_directory(configure, &pairs)?;
+        let listened = self.update_listeners(configure, &pairs, directory.as_deref());
+        if let (Err(_), Some(_)) = (&listened, directory)
             && let Err(error) = before.and_then(env::set_current_dir)
         {
             tracing::error!(%error, "could not return to the working directory");
@@ -56,28 +56,28 @@ impl Settings<'_> {
 
     /// Enters `dir` if it is among the pairs and no earlier pair is invalid. Returns the new
     /// working directory.
-    fn enter(
+    fn enter_directory(
         &self,
-        configure: &Configure,
+        configure: &ConfigSetArgs,
         pairs: &[(&[u8], &[u8])],
-    ) -> Result<Option<PathBuf>, SetError> {
+    ) -> Result<Option<PathBuf>, ConfigSetError> {
         let (_, config) = self.handles.shared.config();
-        if let Err(error) = config.with(pairs, configure.is_local)
-            && !matches!(error, SetError::Refused(_, Refusal::Wrong(_)))
+        if let Err(error) = config.with_changes(pairs, configure.is_local)
+            && !matches!(error, ConfigSetError::Rejected(_, SetFailure::InvalidValue(_)))
         {
             return Err(error);
         }
         let is_dir =
             |(name, _): &(&[u8], &[u8])| table::find(name).is_some_and(|row| row.name == "dir");
         let Some(at) = pairs.iter().position(is_dir) else { return Ok(None) };
-        config.with(&pairs[..at], configure.is_local)?;
+        config.with_changes(&pairs[..at], configure.is_local)?;
         let path = Path::new(OsStr::from_bytes(pairs[at].1));
         let entered = env::set_current_dir(path).and_then(|()| env::current_dir());
-        entered.map(Some).map_err(|error| refused("dir", Refusal::System(code(&error))))
+        entered.map(Some).map_err(|error| set_error("dir", SetFailure::System(errno_of(&error))))
     }
 
     /// Raises the limit of open files for this configuration's clients.
-    fn raise_open_files(&self, next: &Config) -> Result<(), SetError> {
+    fn raise_open_files(&self, next: &Config) -> Result<(), ConfigSetError> {
         let possible = preflight::clients_possible(
             next.maxclients,
             self.handles.cores,
@@ -85,92 +85,102 @@ impl Settings<'_> {
         )
         .unwrap_or(0);
         let is_enough = possible == next.maxclients;
-        if is_enough { Ok(()) } else { Err(refused("maxclients", Refusal::Clients(possible))) }
+        if is_enough {
+            Ok(())
+        } else {
+            Err(set_error("maxclients", SetFailure::MaxClients(possible)))
+        }
     }
 
     /// Opens the new listeners, publishes the configuration, and closes the old listeners.
-    fn listen(
+    fn update_listeners(
         &self,
-        configure: &Configure,
+        configure: &ConfigSetArgs,
         pairs: &[(&[u8], &[u8])],
-        folder: Option<&Path>,
-    ) -> Result<(), SetError> {
-        let changed = |present: &Config| {
-            let mut changed = present.with(pairs, configure.is_local)?;
-            if let Some(folder) = folder {
-                changed.dir = folder.display().to_string();
+        directory: Option<&Path>,
+    ) -> Result<(), ConfigSetError> {
+        let changed = |current: &Config| {
+            let mut changed = current.with_changes(pairs, configure.is_local)?;
+            if let Some(directory) = directory {
+                changed.dir = directory.display().to_string();
             }
             Ok(changed)
         };
-        let (_, present) = self.handles.shared.config();
-        let next = changed(&present)?;
-        if next.maxclients > present.maxclients {
+        let (_, current) = self.handles.shared.config();
+        let next = changed(&current)?;
+        if next.maxclients > current.maxclients {
             self.raise_open_files(&next)?;
         }
-        let old = self.handles.listening.load().clone();
-        let listened = match to_listen(pairs, &present, &next) {
+        let old = self.handles.listeners.load().clone();
+        let listened = match needs_rebind(pairs, &current, &next) {
             None => Ok((*old).clone()),
-            Some(refusal) => {
-                old.change(&ListenConfig::from(&next), self.handles.cores).map_err(|error| {
+            Some(rejection) => {
+                old.rebind(&ListenConfig::from(&next), self.handles.cores).map_err(|error| {
                     tracing::warn!("could not listen: {error}. The old ports and addresses stay");
-                    refusal
+                    rejection
                 })
             }
         };
         let mut listened = listened?;
-        if let Some(name) = speaks_anew(pairs) {
-            let acceptor = certificates::read(&next).map_err(|why| {
-                tracing::warn!("The old TLS settings stay: {why}");
-                refused(name, Refusal::Tls)
+        if let Some(name) = first_tls_directive(pairs) {
+            let acceptor = certificates::tls_port_config(&next).map_err(|cause| {
+                tracing::warn!("The old TLS settings stay: {cause}");
+                set_error(name, SetFailure::Tls)
             });
             match acceptor {
-                Ok(acceptor) => listened = listened.accepting(acceptor),
-                Err(refusal) => {
+                Ok(acceptor) => listened = listened.with_acceptor(acceptor),
+                Err(rejection) => {
                     // Closes the listeners that were opened for this change.
-                    listened.leave(&old);
-                    return Err(refusal);
+                    listened.close_removed(&old);
+                    return Err(rejection);
                 }
             }
-            if let Err(why) = certificates::check_out(&next) {
-                listened.leave(&old);
-                return Err(refused(why.directive, Refusal::TlsOut(why.sentence)));
+            if let Err(cause) = certificates::validate_outgoing(&next) {
+                listened.close_removed(&old);
+                return Err(set_error(cause.directive, SetFailure::OutgoingTls(cause.message)));
             }
         }
-        if next.oom_score_adj != present.oom_score_adj
-            || next.oom_score_adj_values != present.oom_score_adj_values
+        if next.oom_score_adj != current.oom_score_adj
+            || next.oom_score_adj_values != current.oom_score_adj_values
         {
             oom::adjust(&next).map_err(|error| {
                 tracing::warn!("Unable to write oom_score_adj: {error}");
-                listened.leave(&old);
-                refused("oom-score-adj", Refusal::OomScore)
+                listened.close_removed(&old);
+                set_error("oom-score-adj", SetFailure::OomScore)
             })?;
         }
         let new = Arc::new(listened);
-        new.keep_alive(next.tcp_keepalive_s);
-        self.handles.listening.update(|_| Ok::<_, SetError>(new.clone()))?;
+        new.set_keepalive_time(next.tcp_keepalive_s);
+        self.handles.listeners.update(|_| Ok::<_, ConfigSetError>(new.clone()))?;
         // The change was validated, so it also applies to whatever another client has set
         // meanwhile.
         self.handles.shared.change_config(changed)?;
-        old.leave(&new);
+        old.close_removed(&new);
         Ok(())
     }
 }
 
 /// Returns `Some` if the listeners must change, with the error to report if that fails: that of the
 /// first directive that needs it.
-fn to_listen(pairs: &[(&[u8], &[u8])], present: &Config, next: &Config) -> Option<SetError> {
+fn needs_rebind(
+    pairs: &[(&[u8], &[u8])],
+    current: &Config,
+    next: &Config,
+) -> Option<ConfigSetError> {
     let named = pairs.iter().filter_map(|(name, _)| table::find(name));
-    let mut refusals = named.filter_map(|row| match row.name {
-        "port" if next.port != present.port => Some(refused("port", Refusal::Port)),
-        "tls-port" if next.tls.port != present.tls.port => Some(refused("tls-port", Refusal::Port)),
-        "bind" => Some(refused("bind", Refusal::Bind)),
+    let mut rejections = named.filter_map(|row| match row.name {
+        "port" if next.port != current.port => Some(set_error("port", SetFailure::Port)),
+        "tls-port" if next.tls.port != current.tls.port => {
+            Some(set_error("tls-port", SetFailure::Port))
+        }
+        "bind" => Some(set_error("bind", SetFailure::Bind)),
         _ => None,
     });
-    refusals.next()
+    rejections.next()
 }
 
 /// The first TLS directive, if any. Certificates are then reloaded, even if nothing has changed.
-fn speaks_anew(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
+fn first_tls_directive(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
     pairs
         .iter()
         .filter_map(|(name, _)| table::find(name))
@@ -178,11 +188,11 @@ fn speaks_anew(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
         .find(|name| name.starts_with("tls-"))
 }
 
-fn refused(name: &str, refusal: Refusal) -> SetError {
-    SetError::Refused(name.as_bytes().to_vec(), refusal)
+fn set_error(name: &str, rejection: SetFailure) -> ConfigSetError {
+    ConfigSetError::Rejected(name.as_bytes().to_vec(), rejection)
 }
 
 /// The errno of an error. EINVAL for a path with a NUL byte, which never reaches the system.
-fn code(error: &io::Error) -> i32 {
+fn errno_of(error: &io::Error) -> i32 {
     error.raw_os_error().unwrap_or(libc::EINVAL)
 }

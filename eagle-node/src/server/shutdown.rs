@@ -28,131 +28,136 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{LOOK, Node, Notice, PROBE};
+use super::{MainEvent, PROBE_INTERVAL, REFRESH_INTERVAL, ServerNode};
 use crate::{
     config::PoolMode,
-    core::event::End,
+    core::event::ShutdownMode,
     datadir::snapshot,
     os::{host, start_error::StartError},
-    replication::primary::Told,
-    shared::{replication::acks::Acks, snapshots::Snapshots},
+    replication::primary::ReplEvent,
+    shared::{replication::acks::AckCounter, snapshots::SnapshotState},
 };
 
 /// How often the replicas are asked for their offsets.
-const ASK: Duration = Duration::from_millis(50);
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the thread checks whether others are done.
-const NAP: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The minimum time that the cores get to answer received requests and to sync.
 const DRAIN_MIN: Duration = Duration::from_secs(1);
 /// The time that they get if a busy script is running. It has written, or it would have been
 /// stopped. But no client has seen those writes, and a crash would undo them too.
-const DRAIN_BUSY: Duration = Duration::from_millis(200);
+const BUSY_SCRIPT_GRACE: Duration = Duration::from_millis(200);
 /// The extension that is repeatedly requested from the supervisor while the final snapshot is
 /// written.
-const SAVING: Duration = Duration::from_secs(30);
+const SAVE_EXTENSION: Duration = Duration::from_secs(30);
 /// How long the node waits for the replication thread to return its backlog.
-const REST_MAX: Duration = Duration::from_secs(5);
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node waits for the snapshot thread to remove its file.
-const REMOVE_MAX: Duration = Duration::from_secs(1);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The progress of a shutdown.
 #[derive(Debug, Default)]
-struct Farewell {
+struct ShutdownProgress {
     /// The deadline of the current step. `None` if no shutdown is in progress.
     deadline: Option<Instant>,
     /// While waiting for a handover: receives whether a replica has taken over.
-    heir: Option<Receiver<bool>>,
+    handover: Option<Receiver<bool>>,
     /// While waiting for replicas: the last request for their offsets.
-    acks: Option<Arc<Acks>>,
+    acks: Option<Arc<AckCounter>>,
     /// While waiting for the link to the primary: is notified when it has ended.
     link: Option<Receiver<()>>,
     /// Everything received over the link was applied.
-    has_all: bool,
+    is_link_drained: bool,
     /// When the cores started draining.
-    drains_since: Option<Instant>,
+    draining_since: Option<Instant>,
 }
 
-impl Farewell {
-    fn is_late(&self) -> bool {
+impl ShutdownProgress {
+    fn is_overdue(&self) -> bool {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
     /// Whether the cores have had time for everything but a busy script.
-    fn is_late_for_busy(&self) -> bool {
-        self.drains_since.is_some_and(|since| since.elapsed() >= DRAIN_BUSY)
+    fn is_script_grace_over(&self) -> bool {
+        self.draining_since.is_some_and(|since| since.elapsed() >= BUSY_SCRIPT_GRACE)
     }
 
     /// How long the main thread may block.
-    fn patience(&self) -> Duration {
+    fn wait_limit(&self) -> Duration {
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let left = self.deadline.map_or(Duration::MAX, left);
-        if self.link.is_some() || self.heir.is_some() {
-            left.min(NAP)
-        } else if self.acks.is_some() || self.drains_since.is_some() {
-            left.min(ASK)
+        if self.link.is_some() || self.handover.is_some() {
+            left.min(POLL_INTERVAL)
+        } else if self.acks.is_some() || self.draining_since.is_some() {
+            left.min(ACK_POLL_INTERVAL)
         } else {
             left
         }
     }
 }
 
-impl Node {
+impl ServerNode {
     /// Waits until a shutdown is requested and has completed. That takes at most `shutdown-timeout`
     /// for replicas, and as long again for clients.
     ///
     /// # Errors
     /// A core has failed.
     pub fn wait(mut self) -> Result<(), StartError> {
-        let mut end = Farewell::default();
-        let (mut ended, mut looked, mut leaves) = (0, Instant::now(), false);
-        while ended < self.cores {
-            let look = PROBE.min(self.supervisor.patience()).min(end.patience());
-            match self.told.recv_timeout(look) {
-                Ok(Notice::Signal | Notice::End(End::Orderly))
-                    if end.deadline.is_none() && self.handles.shared.snapshots.awaits_last() =>
+        let mut progress = ShutdownProgress::default();
+        let (mut exited_cores, mut last_refresh, mut is_saving) = (0, Instant::now(), false);
+        while exited_cores < self.cores {
+            let timeout =
+                PROBE_INTERVAL.min(self.supervisor.ping_interval()).min(progress.wait_limit());
+            match self.receiver.recv_timeout(timeout) {
+                Ok(MainEvent::Signal | MainEvent::Shutdown(ShutdownMode::Orderly))
+                    if progress.deadline.is_none()
+                        && self.handles.shared.snapshots.awaits_final() =>
                 {
                     tracing::info!(
                         "The last snapshot is being written. The server stops after it."
                     );
                 }
-                Ok(Notice::Signal) if self.save_last(&end) => {}
-                Ok(Notice::Signal) => self.begin_end(End::Orderly, &mut end),
-                Ok(Notice::End(how)) => self.begin_end(how, &mut end),
-                Ok(Notice::BackgroundJob(sent)) => self.run(sent),
-                Ok(Notice::Serving(..)) => {}
-                Ok(Notice::Loaded) => self.tell_ready(),
-                Ok(Notice::Ended(Ok(()))) => ended += 1,
-                Ok(Notice::Ended(Err(error))) => return Err(error),
-                Err(RecvTimeoutError::Timeout) => self.alarm.probe(self.handles.clock.mono_us()),
+                Ok(MainEvent::Signal) if self.schedule_final_snapshot(&progress) => {}
+                Ok(MainEvent::Signal) => self.start_shutdown(ShutdownMode::Orderly, &mut progress),
+                Ok(MainEvent::Shutdown(mode)) => self.start_shutdown(mode, &mut progress),
+                Ok(MainEvent::BackgroundJob(job)) => self.run_job(job),
+                Ok(MainEvent::Serving(..)) => {}
+                Ok(MainEvent::Loaded) => self.announce_ready(),
+                Ok(MainEvent::CoreExited(Ok(()))) => exited_cores += 1,
+                Ok(MainEvent::CoreExited(Err(error))) => return Err(error),
+                Err(RecvTimeoutError::Timeout) => self.waker.probe(self.handles.clock.mono_us()),
                 Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
             }
-            if looked.elapsed() >= LOOK {
-                looked = Instant::now();
+            if last_refresh.elapsed() >= REFRESH_INTERVAL {
+                last_refresh = Instant::now();
                 host::refresh(&self.handles.shared);
-                self.tell_progress();
-                let was_leaving = std::mem::replace(&mut leaves, self.is_saving_last(&end));
-                if leaves {
+                self.report_progress();
+                let was_saving =
+                    std::mem::replace(&mut is_saving, self.is_saving_final_snapshot(&progress));
+                if is_saving {
                     // The final snapshot may take any amount of time.
-                    self.supervisor.stopping(SAVING);
-                } else if was_leaving && end.deadline.is_none() {
-                    self.supervisor.goes_on();
+                    self.supervisor.notify_stopping(SAVE_EXTENSION);
+                } else if was_saving && progress.deadline.is_none() {
+                    self.supervisor.notify_resumed();
                 }
             }
-            self.supervisor.ping(&self.handles.shared.pulse);
+            self.supervisor.ping(&self.handles.shared.heartbeat);
             // Cores exit one by one, and then stop ticking.
-            if !self.handles.ending.draining.load(Ordering::Acquire) {
-                self.vigil.look(&self.handles.shared.pulse, &self.handles.ending.rescues);
+            if !self.handles.shutdown.draining.load(Ordering::Acquire) {
+                self.watchdog.check(&self.handles.shared.heartbeat, &self.handles.shutdown.rescues);
             }
-            if end.heir.is_some() {
-                self.wait_for_heir(&mut end);
-            } else if end.link.is_some() {
-                self.wait_for_link(&mut end);
-            } else if end.acks.is_some() {
-                self.wait_for_replicas(&mut end);
-            } else if end.is_late_for_busy() && self.handles.shared.count_busy_scripts() > 0 {
+            if progress.handover.is_some() {
+                self.wait_for_handover(&mut progress);
+            } else if progress.link.is_some() {
+                self.wait_for_link(&mut progress);
+            } else if progress.acks.is_some() {
+                self.wait_for_replicas(&mut progress);
+            } else if progress.is_script_grace_over()
+                && self.handles.shared.count_busy_scripts() > 0
+            {
                 tracing::warn!("A script is still running. What it has written is not kept.");
                 break;
-            } else if end.is_late() && ended < self.cores {
+            } else if progress.is_overdue() && exited_cores < self.cores {
                 tracing::warn!(
                     "Not all requests were answered within shutdown-timeout, exiting anyway"
                 );
@@ -160,66 +165,73 @@ impl Node {
             }
         }
         // Later writes are sent within the rest of shutdown-timeout.
-        while !self.handles.shared.replicas.have_all() && !end.is_late() {
-            thread::sleep(NAP);
+        while !self.handles.shared.replicas.is_stream_sent() && !progress.is_overdue() {
+            thread::sleep(POLL_INTERVAL);
         }
-        if end.has_all {
-            self.keep_place();
+        if progress.is_link_drained {
+            self.save_replication_state();
         }
         self.remove_unfinished_snapshot();
-        self.handles.listening.load().remove_unix_socket();
+        self.handles.listeners.load().remove_unix_socket();
         tracing::warn!("EagleDB is now ready to exit, bye bye...");
         Ok(())
     }
 
-    fn is_saving_last(&self, end: &Farewell) -> bool {
-        end.deadline.is_none() && self.handles.shared.snapshots.is_leaving()
+    fn is_saving_final_snapshot(&self, progress: &ShutdownProgress) -> bool {
+        progress.deadline.is_none() && self.handles.shared.snapshots.is_shutting_down()
     }
 
     /// Schedules a final snapshot if there are save points, as Redis does. The node shuts down
     /// after it, or at once on a later SIGINT.
-    fn save_last(&self, end: &Farewell) -> bool {
-        let is_wanted = end.deadline.is_none()
-            && !self.handles.shared.snapshots.is_leaving()
+    fn schedule_final_snapshot(&self, progress: &ShutdownProgress) -> bool {
+        let is_wanted = progress.deadline.is_none()
+            && !self.handles.shared.snapshots.is_shutting_down()
             && !self.handles.shared.config().1.save.is_empty()
-            && !self.handles.shared.loading.is_on();
+            && !self.handles.shared.loading.is_loading();
         if is_wanted {
-            self.give_up_snapshot();
+            self.cancel_snapshot();
             tracing::warn!("Saving the final RDB snapshot before exiting.");
             if self.handles.shared.config().1.pool == PoolMode::None {
-                self.handles.shared.snapshots.hold_writes(Snapshots::NODE);
+                self.handles.shared.snapshots.pause_writes(SnapshotState::NODE);
             }
-            self.handles.shared.snapshots.schedule_last();
-            self.alarm.ring();
+            self.handles.shared.snapshots.schedule_final();
+            self.waker.wake_all();
         }
         is_wanted
     }
 
-    fn begin_end(&mut self, how: End, end: &mut Farewell) {
-        let most = self.shutdown_timeout();
-        match how {
-            End::Abort if end.acks.is_some() => {
+    fn start_shutdown(&mut self, mode: ShutdownMode, progress: &mut ShutdownProgress) {
+        let timeout = self.shutdown_timeout();
+        match mode {
+            ShutdownMode::Abort if progress.acks.is_some() => {
                 tracing::warn!("Shutdown manually aborted.");
-                *end = Farewell::default();
-                self.handles.shared.snapshots.stay();
-                self.hold_writes(false);
-                self.supervisor.goes_on();
+                *progress = ShutdownProgress::default();
+                self.handles.shared.snapshots.cancel_shutdown();
+                self.pause_writes(false);
+                self.supervisor.notify_resumed();
             }
-            End::Now if end.acks.is_some() || end.heir.is_some() => self.drain(end),
-            End::Abort => {}
-            _ if end.deadline.is_some() => {}
-            End::Orderly | End::Now => {
+            ShutdownMode::Immediate if progress.acks.is_some() || progress.handover.is_some() => {
+                self.close_primary_link(progress)
+            }
+            ShutdownMode::Abort => {}
+            _ if progress.deadline.is_some() => {}
+            ShutdownMode::Orderly | ShutdownMode::Immediate => {
                 tracing::warn!("User requested shutdown...");
-                self.supervisor.stopping(most);
-                let control = self.intake.control.as_ref();
-                if how == End::Now || most.is_zero() {
-                    self.drain(end);
-                } else if let Some(heir) = control.and_then(|control| control.seek_heir(most)) {
+                self.supervisor.notify_stopping(timeout);
+                let control = self.job_context.control.as_ref();
+                if mode == ShutdownMode::Immediate || timeout.is_zero() {
+                    self.close_primary_link(progress);
+                } else if let Some(handover) =
+                    control.and_then(|control| control.start_shutdown_handover(timeout))
+                {
                     tracing::info!("A replica takes over before this node stops");
-                    *end = Farewell { heir: Some(heir), ..Farewell::default() };
-                    end.deadline = Some(Instant::now() + 2 * most);
+                    *progress = ShutdownProgress {
+                        handover: Some(handover),
+                        ..ShutdownProgress::default()
+                    };
+                    progress.deadline = Some(Instant::now() + 2 * timeout);
                 } else {
-                    self.leave_replicas(end);
+                    self.flush_replicas(progress);
                 }
             }
         }
@@ -227,125 +239,130 @@ impl Node {
 
     /// Continues the shutdown once a replica has taken over. This node has replicated it since, so
     /// that replica has all writes.
-    fn wait_for_heir(&mut self, end: &mut Farewell) {
-        let Some(heir) = &end.heir else { return };
-        match heir.recv_timeout(NAP) {
-            Ok(true) => self.drain(end),
-            Err(RecvTimeoutError::Timeout) if !end.is_late() => {}
-            _ => self.leave_replicas(end),
+    fn wait_for_handover(&mut self, progress: &mut ShutdownProgress) {
+        let Some(handover) = &progress.handover else { return };
+        match handover.recv_timeout(POLL_INTERVAL) {
+            Ok(true) => self.close_primary_link(progress),
+            Err(RecvTimeoutError::Timeout) if !progress.is_overdue() => {}
+            _ => self.flush_replicas(progress),
         }
     }
 
     /// Waits for the replicas to catch up, if there are any.
-    fn leave_replicas(&mut self, end: &mut Farewell) {
-        if self.handles.shared.replicas.followers() == 0 {
-            return self.drain(end);
+    fn flush_replicas(&mut self, progress: &mut ShutdownProgress) {
+        if self.handles.shared.replicas.acking_replicas() == 0 {
+            return self.close_primary_link(progress);
         }
         tracing::info!("Waiting for replicas before shutting down.");
-        self.hold_writes(true);
+        self.pause_writes(true);
         let deadline = Some(Instant::now() + self.shutdown_timeout());
-        *end = Farewell { deadline, acks: Some(self.ask_replicas()), ..Farewell::default() };
+        *progress = ShutdownProgress {
+            deadline,
+            acks: Some(self.request_replica_acks()),
+            ..ShutdownProgress::default()
+        };
     }
 
     fn shutdown_timeout(&self) -> Duration {
         Duration::from_secs(u64::from(self.handles.shared.config().1.shutdown_timeout_s))
     }
 
-    fn hold_writes(&self, holds: bool) {
-        self.handles.ending.for_end.turn(holds);
-        self.alarm.ring();
+    fn pause_writes(&self, is_paused: bool) {
+        self.handles.shutdown.for_shutdown.set(is_paused);
+        self.waker.wake_all();
     }
 
     /// Requests the replicas' offsets. The required count can never be reached.
-    fn ask_replicas(&self) -> Arc<Acks> {
-        let acks = Acks::new(usize::MAX, false);
+    fn request_replica_acks(&self) -> Arc<AckCounter> {
+        let acks = AckCounter::new(usize::MAX, false);
         // The thread only exits with the process.
-        let _ = self.handles.replicas.send(Told::Acks(acks.clone()));
+        let _ = self.handles.replicas.send(ReplEvent::WaitRequest(acks.clone()));
         acks
     }
 
     /// Continues the shutdown once the replicas have caught up or timed out.
-    fn wait_for_replicas(&mut self, end: &mut Farewell) {
+    fn wait_for_replicas(&mut self, progress: &mut ShutdownProgress) {
         let replicas = &self.handles.shared.replicas;
-        let hold = self.handles.ending.for_end.are_still(self.cores);
-        if !(hold && replicas.are_in_step() || end.is_late()) {
-            end.acks = Some(self.ask_replicas());
+        let is_quiescent = self.handles.shutdown.for_shutdown.are_all_quiescent(self.cores);
+        if !(is_quiescent && replicas.are_all_caught_up() || progress.is_overdue()) {
+            progress.acks = Some(self.request_replica_acks());
             return;
         }
-        let (all, in_step) = (replicas.followers(), replicas.in_step());
-        tracing::info!("{in_step} of {all} replicas are in sync when shutting down.");
-        self.supervisor.stopping(self.shutdown_timeout());
-        self.drain(end);
+        let (all, caught_up) = (replicas.acking_replicas(), replicas.caught_up());
+        tracing::info!("{caught_up} of {all} replicas are in sync when shutting down.");
+        self.supervisor.notify_stopping(self.shutdown_timeout());
+        self.close_primary_link(progress);
     }
 
     /// Ends the link to the primary, and then stops the cores.
-    fn drain(&mut self, end: &mut Farewell) {
+    fn close_primary_link(&mut self, progress: &mut ShutdownProgress) {
         let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
-        let link = Some(self.intake.follower.leave());
-        *end = Farewell { deadline, link, ..Farewell::default() };
+        let link = Some(self.job_context.replica_controller.shut_down());
+        *progress = ShutdownProgress { deadline, link, ..ShutdownProgress::default() };
     }
 
     /// Continues the shutdown once everything received from the primary is applied.
-    fn wait_for_link(&mut self, end: &mut Farewell) {
-        let Some(link) = &end.link else { return };
-        let ended = link.recv_timeout(NAP);
-        if ended.is_ok() || end.is_late() {
-            self.drain_cores(end);
-            end.has_all = ended.is_ok();
+    fn wait_for_link(&mut self, progress: &mut ShutdownProgress) {
+        let Some(link) = &progress.link else { return };
+        let ended = link.recv_timeout(POLL_INTERVAL);
+        if ended.is_ok() || progress.is_overdue() {
+            self.drain_cores(progress);
+            progress.is_link_drained = ended.is_ok();
         }
     }
 
     /// Lets the cores serve the received requests and exit.
-    fn drain_cores(&mut self, end: &mut Farewell) {
-        let most = self.shutdown_timeout().max(DRAIN_MIN);
+    fn drain_cores(&mut self, progress: &mut ShutdownProgress) {
+        let timeout = self.shutdown_timeout().max(DRAIN_MIN);
         let now = Instant::now();
-        let deadline = Some(now + most);
-        *end = Farewell { deadline, drains_since: Some(now), ..Farewell::default() };
-        self.give_up_snapshot();
-        self.intake.doors.shut();
-        self.handles.ending.draining.store(true, Ordering::Release);
-        self.alarm.ring();
-        if let Some(control) = &self.intake.control {
-            control.end();
+        let deadline = Some(now + timeout);
+        *progress =
+            ShutdownProgress { deadline, draining_since: Some(now), ..ShutdownProgress::default() };
+        self.cancel_snapshot();
+        self.job_context.loopback.close();
+        self.handles.shutdown.draining.store(true, Ordering::Release);
+        self.waker.wake_all();
+        if let Some(control) = &self.job_context.control {
+            control.shut_down();
         }
     }
 
     /// Saves the replication ID and offset, if all data is synced.
-    fn keep_place(&self) {
+    fn save_replication_state(&self) {
         let Some(pools) = &self.pools else { return };
-        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
+        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
             && let Some(positions) =
-                self.intake.control.as_ref().and_then(|of| of.positions.as_ref())
+                self.job_context.control.as_ref().and_then(|of| of.positions.as_ref())
         {
             positions.close();
         }
-        let (answer, told) = mpsc::channel();
-        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
-            && self.handles.replicas.send(Told::Ends(answer)).is_ok()
-            && let Ok(Some(rest)) = told.recv_timeout(REST_MAX)
+        let (sender, receiver) = mpsc::channel();
+        if self.handles.shutdown.persisted_cores.load(Ordering::Acquire) == self.cores
+            && self.handles.replicas.send(ReplEvent::Shutdown(sender)).is_ok()
+            && let Ok(Some(backlog)) = receiver.recv_timeout(BACKLOG_TIMEOUT)
         {
-            pools.keep(&rest);
+            pools.save_backlog(&backlog);
         }
     }
 
     /// Cancels the snapshot in progress. The previous snapshot is kept.
-    fn give_up_snapshot(&self) {
-        if let Some(number) = self.handles.shared.snapshots.under_way() {
+    fn cancel_snapshot(&self) {
+        if let Some(number) = self.handles.shared.snapshots.in_progress() {
             tracing::warn!(
                 "A snapshot was being written. It is cancelled, and the one before it stays."
             );
-            self.handles.shared.snapshots.give_up(number);
+            self.handles.shared.snapshots.abort(number);
         }
     }
 
     /// The snapshot thread removes the file itself, unless its disk hangs.
     fn remove_unfinished_snapshot(&self) {
-        let until = Instant::now() + REMOVE_MAX;
-        while let Some(number) = self.handles.shared.snapshots.under_way()
-            && Instant::now() < until
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
+        while let Some(number) = self.handles.shared.snapshots.in_progress()
+            && Instant::now() < deadline
         {
-            self.handles.shared.snapshots.give_up(number);
-            thread::sleep(NAP);
+            self.handles.shared.snapshots.abort(number);
+            thread::sleep(POLL_INTERVAL);
         }
         snapshot::remove_unfinished(&self.handles.shared.config().1);
     }

@@ -7,35 +7,38 @@ use eagle_pmem::SlotMap;
 
 use super::{core_config, extent_bytes, preflight};
 use crate::{
-    client::{Doors, tls_proxy},
-    cluster::{driver::Control, failover::position_file::PositionRecorder, migration::Mover},
+    client::{LoopbackListeners, tls_proxy},
+    cluster::{
+        driver::ClusterHandle, failover::position_file::PositionRecorder, migration::SlotMigrator,
+    },
     config::Config,
     core::jobs::ClusterChange,
     datadir::{
         functions, index_definitions,
-        pools::{Fresh, Pool, Pools},
+        pools::{NewPoolParams, Pool, PoolSet},
         snapshot,
     },
-    import::files::Plan,
-    origin::{CoreId, Now},
+    import::files::ImportPlan,
+    origin::{CoreId, TurnTime},
     os::{
-        cpus::{self, Cpus},
+        cpus::{self, CpuPlacement},
         entropy::entropy,
         host,
-        listen_addresses::Listening,
+        listen_addresses::ListenerSet,
         listener::ListenConfig,
         oom,
         start_error::StartError,
-        supervisor::Supervisor,
+        supervisor::ServiceNotifier,
         tls::certificates,
     },
     replication::{
-        primary::{self, Told},
-        replica::{Follower, WritePause, relay::Relay},
+        primary::{self, ReplEvent},
+        replica::{ReplicaController, WritePause, relay::RelayFn},
     },
     shared::{
-        Host, Shared, cluster::pool_positions::PoolPositions, epochs::Epochs, heartbeat::Heartbeat,
-        loading::Loading, replication::replicas::Replicas, shutdown::Ending, together::Together,
+        HostInfo, SharedState, cluster::pool_positions::PoolPositions, colocation::KeyColocation,
+        epochs::EpochTracker, heartbeat::CoreHeartbeats, loading::LoadingProgress,
+        replication::replicas::ReplicaRegistry, shutdown::ShutdownState,
     },
 };
 
@@ -54,76 +57,82 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
 /// Decides the number of shards and clients, within what the configuration and the machine allow.
 pub(super) fn decide_size(
     config: &mut Config,
-    folders: Option<&Pools>,
-    cpus: &Cpus,
+    pool_set: Option<&PoolSet>,
+    cpus: &CpuPlacement,
 ) -> Result<(), StartError> {
-    if let Some(folders) = folders
-        && let Some(shards) = folders.shards(config.shards)?
+    if let Some(pool_set) = pool_set
+        && let Some(shards) = pool_set.shards(config.shards)?
     {
-        config.decide("shards", shards);
+        config.set_auto_value("shards", shards);
     }
     if config.shards == 0 {
-        config.decide("shards", cpus.default_shards(cpus::cpu_quota()));
+        config.set_auto_value("shards", cpus.default_shards(cpus::cpu_quota()));
     }
-    preflight::rings(config.shards)?;
+    preflight::check_rings(config.shards)?;
     let listeners = 2 * config.bind.len() + 1;
     let clients = preflight::clients_at_start(config.maxclients, config.shards, listeners)?;
-    config.decide("maxclients", clients);
+    config.set_auto_value("maxclients", clients);
     Ok(())
 }
 
 /// Starts listening for clients.
-pub(super) fn listen(config: &Config) -> Result<Listening, StartError> {
-    let acceptor = certificates::read(config).map_err(StartError::Tls)?;
-    if config.replica.speaks_tls {
-        certificates::check_out(config).map_err(StartError::Tls)?;
+pub(super) fn listen(config: &Config) -> Result<ListenerSet, StartError> {
+    let acceptor = certificates::tls_port_config(config).map_err(StartError::Tls)?;
+    if config.replica.uses_tls {
+        certificates::validate_outgoing(config).map_err(StartError::Tls)?;
     }
-    Listening::new(&ListenConfig::from(config), acceptor, config.shards)
+    ListenerSet::new(&ListenConfig::from(config), acceptor, config.shards)
 }
 
 /// A node's data, before its cores load it.
-pub(super) struct Data {
+pub(super) struct StartupData {
     /// The parameters of new pools.
-    pub(super) fresh: Fresh,
+    pub(super) params: NewPoolParams,
     /// Indexed by core.
     pub(super) pools: Vec<Option<Pool>>,
     /// The pending import, if any.
-    pub(super) plan: Option<Plan>,
+    pub(super) plan: Option<ImportPlan>,
     /// The progress of loading.
-    pub(super) loading: Loading,
+    pub(super) loading: LoadingProgress,
 }
 
 /// Opens or creates the pools of all cores.
 pub(super) fn open_pools(
     config: &Config,
-    folders: &mut Option<Pools>,
-    cpus: &Cpus,
-    now: Now,
-) -> Result<Data, StartError> {
+    pool_set: &mut Option<PoolSet>,
+    cpus: &CpuPlacement,
+    now: TurnTime,
+) -> Result<StartupData, StartError> {
     let cores = config.shards;
     // Per-shard ports can only be announced for contiguous slots.
     let slot_map = if config.cluster.shard_ports > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
     let extent_bytes = extent_bytes(config.maxmemory, cores)
         .min(pool_extent_bytes_max(config.pool_size_max, cores));
-    let together = Together::new(&config.together, slot_map, cores).digest();
+    let together = KeyColocation::new(&config.together, slot_map, cores).digest();
     let (hash_seed, pool_id) = (entropy(), entropy());
-    let fresh = Fresh { hash_seed, pool_id, extent_bytes, slot_map, together };
+    let params = NewPoolParams { hash_seed, pool_id, extent_bytes, slot_map, together };
     let nodes: Vec<Option<usize>> = (0..cores).map(|core| cpus.node_of_core(core)).collect();
-    if let Some(folders) = folders {
-        let shard = core_config(CoreId(0), config, fresh, None).shard;
-        folders.deal_out(&nodes, (fresh, &config.together), &shard, config.accept_damage)?;
+    if let Some(pool_set) = pool_set {
+        let shard = core_config(CoreId(0), config, params, None).shard;
+        pool_set.reshard_if_needed(
+            &nodes,
+            (params, &config.together),
+            &shard,
+            config.accept_damage,
+        )?;
     }
-    let has_data = folders.as_ref().is_some_and(Pools::have_data);
-    let plan = Plan::find(config, has_data, folders.is_some()).map_err(StartError::Import)?;
-    let loading = Loading::begin(&vec![folders.is_some(); usize::from(cores)], now.unix.0);
+    let has_data = pool_set.as_ref().is_some_and(PoolSet::has_data);
+    let plan =
+        ImportPlan::find(config, has_data, pool_set.is_some()).map_err(StartError::Import)?;
+    let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
     if let Some(plan) = &plan {
-        plan.begin(config, &loading).map_err(StartError::Import)?;
+        plan.start(config, &loading).map_err(StartError::Import)?;
     }
-    let pools = match folders {
-        Some(folders) => folders.open(&nodes, fresh)?.into_iter().map(Some).collect(),
+    let pools = match pool_set {
+        Some(pool_set) => pool_set.open(&nodes, params)?.into_iter().map(Some).collect(),
         None => (0..cores).map(|_| None).collect(),
     };
-    Ok(Data { fresh, pools, plan, loading })
+    Ok(StartupData { params, pools, plan, loading })
 }
 
 /// The maximum extent size that gives a small pool enough extents, because some are open or
@@ -139,102 +148,108 @@ fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
 }
 
 /// Creates the state that all cores share.
-pub(super) fn share(
+pub(super) fn create_shared(
     config: Config,
-    folders: Option<&Pools>,
-    loading: Loading,
-    supervisor: &Supervisor,
-    now: Now,
-) -> Result<Arc<Shared>, StartError> {
+    pool_set: Option<&PoolSet>,
+    loading: LoadingProgress,
+    supervisor: &ServiceNotifier,
+    now: TurnTime,
+) -> Result<Arc<SharedState>, StartError> {
     let cores = config.shards;
-    let mut shared = Shared::new(config, entropy(), now.unix.0, now.mono_us);
-    shared.host = Host { supervisor: supervisor.name(), ..host::read() };
-    shared.pulse = Heartbeat::of(cores);
-    shared.replicas = Replicas::of(cores);
+    let mut shared = SharedState::new(config, entropy(), now.unix.0, now.mono_us);
+    shared.host = HostInfo { supervisor: supervisor.name(), ..host::read() };
+    shared.heartbeat = CoreHeartbeats::new(cores);
+    shared.replicas = ReplicaRegistry::new(cores);
     // This also applies to a new pool, which takes a moment to get ready.
     shared.loading = loading;
-    shared.epochs = Epochs::new(cores.into());
-    if folders.is_some() && shared.config().1.cluster.is_enabled {
-        shared.pool_positions = PoolPositions::of(cores);
+    shared.epochs = EpochTracker::new(cores.into());
+    if pool_set.is_some() && shared.config().1.cluster.is_enabled {
+        shared.pool_positions = PoolPositions::new(cores);
     }
-    if let Some(folders) = folders {
-        functions::open(&mut shared, folders.dir())?;
-        index_definitions::open(&mut shared, folders.dir())?;
+    if let Some(pool_set) = pool_set {
+        functions::open(&mut shared, pool_set.dir())?;
+        index_definitions::open(&mut shared, pool_set.dir())?;
     }
     Ok(Arc::new(shared))
 }
 
 /// Starts recording the pools' positions, if this is a cluster node with pools.
 pub(super) fn record_positions(
-    shared: &Arc<Shared>,
-    folders: Option<&Pools>,
+    shared: &Arc<SharedState>,
+    pool_set: Option<&PoolSet>,
     pools: &[Option<Pool>],
 ) -> Result<Option<Arc<PositionRecorder>>, StartError> {
-    let Some(folders) = folders.filter(|_| shared.pool_positions.are_wanted()) else {
+    let Some(pool_set) = pool_set.filter(|_| shared.pool_positions.is_enabled()) else {
         return Ok(None);
     };
     let files: Vec<_> = pools.iter().flatten().map(|pool| &pool.file).collect();
-    PositionRecorder::start(shared, folders.dir(), folders.before.as_ref(), &files)
+    PositionRecorder::start(shared, pool_set.dir(), pool_set.at_startup.as_ref(), &files)
         .map(Some)
         .map_err(|error| StartError::System { what: "record the positions of the pools", error })
 }
 
-/// Starts the replication thread. `bell` wakes all cores.
-pub(super) fn replicas(
-    shared: &Arc<Shared>,
-    bell: impl Fn() + Send + 'static,
-    rest: Option<primary::Rest>,
-) -> io::Result<primary::Sink> {
-    primary::start(shared.clone(), Box::new(bell), rest, tls_proxy::open)
+/// Starts the replication thread. `wake_cores` wakes all cores.
+pub(super) fn start_replication(
+    shared: &Arc<SharedState>,
+    wake_cores: impl Fn() + Send + 'static,
+    saved_backlog: Option<primary::SavedBacklog>,
+) -> io::Result<primary::ReplSender> {
+    primary::start(shared.clone(), Box::new(wake_cores), saved_backlog, tls_proxy::connect)
 }
 
 /// The pause of writes during `FAILOVER`.
-struct FailoverPause(Arc<Ending>);
+struct FailoverPause(Arc<ShutdownState>);
 
 impl WritePause for FailoverPause {
     fn set_paused(&self, is_paused: bool) {
-        self.0.for_failover.turn(is_paused);
+        self.0.for_failover.set(is_paused);
     }
 
     fn has_paused(&self, cores: usize) -> bool {
-        self.0.for_failover.are_still(cores)
+        self.0.for_failover.are_all_quiescent(cores)
     }
 }
 
 /// Starts the replica controller. The stream that it relays goes to the node's own replicas.
-pub(super) fn follower(
-    doors: &Arc<Doors>,
-    shared: &Arc<Shared>,
-    replicas: &primary::Sink,
-    ending: &Arc<Ending>,
-) -> io::Result<Follower> {
-    let pause = Box::new(FailoverPause(ending.clone()));
-    Follower::start(doors.clone(), shared.clone(), tls_proxy::open, relay(replicas), pause)
+pub(super) fn start_replica_controller(
+    loopback: &Arc<LoopbackListeners>,
+    shared: &Arc<SharedState>,
+    repl_sender: &primary::ReplSender,
+    shutdown: &Arc<ShutdownState>,
+) -> io::Result<ReplicaController> {
+    let pause = Box::new(FailoverPause(shutdown.clone()));
+    ReplicaController::start(
+        loopback.clone(),
+        shared.clone(),
+        tls_proxy::connect,
+        relay_to(repl_sender),
+        pause,
+    )
 }
 
-fn relay(replicas: &primary::Sink) -> Relay {
-    let teller = replicas.clone();
+fn relay_to(repl_sender: &primary::ReplSender) -> RelayFn {
+    let sender = repl_sender.clone();
     // The thread only exits with the process.
-    Arc::new(move |relayed| drop(teller.send(Told::Relayed(relayed))))
+    Arc::new(move |message| drop(sender.send(ReplEvent::Relayed(message))))
 }
 
 /// Starts the slot migration threads, in a cluster.
-pub(super) fn mover(
-    doors: &Arc<Doors>,
-    shared: &Arc<Shared>,
-    replicas: &primary::Sink,
-    control: Option<&Arc<Control>>,
-) -> io::Result<Option<Arc<Mover>>> {
+pub(super) fn start_migrator(
+    loopback: &Arc<LoopbackListeners>,
+    shared: &Arc<SharedState>,
+    repl_sender: &primary::ReplSender,
+    control: Option<&Arc<ClusterHandle>>,
+) -> io::Result<Option<Arc<SlotMigrator>>> {
     let Some(control) = control.cloned() else { return Ok(None) };
-    let change = Box::new(move |entry| control.grant(ClusterChange::Change(entry)));
-    let (doors, shared) = (doors.clone(), shared.clone());
-    Mover::start(
-        doors,
+    let propose = Box::new(move |entry| control.submit_change(ClusterChange::Change(entry)));
+    let (loopback, shared) = (loopback.clone(), shared.clone());
+    SlotMigrator::start(
+        loopback,
         shared,
-        tls_proxy::open,
-        relay(replicas),
-        change,
-        snapshot::make_way_for_cores,
+        tls_proxy::connect,
+        relay_to(repl_sender),
+        propose,
+        snapshot::lower_thread_priority,
     )
     .map(Some)
 }

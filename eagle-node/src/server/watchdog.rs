@@ -22,45 +22,45 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{origin::CoreId, os::signal, shared::heartbeat::Heartbeat};
+use crate::{origin::CoreId, os::signal, shared::heartbeat::CoreHeartbeats};
 
 /// The interval between checks: many ticks.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most CPU time between two checks, in hundredths of a second, for a thread that counts as
 /// sleeping.
-const WORK_MAX: u64 = 10;
+const IDLE_CPU_TIME_MAX: u64 = 10;
 
 /// The watchdog's record of the cores.
 #[derive(Debug)]
-pub(super) struct Vigil {
-    cores: Vec<Watched>,
-    looked: Instant,
+pub(super) struct CoreWatchdog {
+    cores: Vec<WatchedCore>,
+    last_check: Instant,
 }
 
 /// A core's state at the last check.
 #[derive(Debug)]
-struct Watched {
+struct WatchedCore {
     thread: libc::pid_t,
     ticks: u64,
     /// When a check last found that it had ticked.
-    ticked: Instant,
+    last_tick_seen: Instant,
     /// Its thread's state at the last check, if it was not running and had not ticked, and whether
     /// it had only waited since the check before.
-    wait: Option<(Wait, bool)>,
+    wait: Option<(ThreadWait, bool)>,
 }
 
 /// The state of a thread that is not running, from procfs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Wait {
+struct ThreadWait {
     /// S for sleeping, D for disk wait, t and T for stopped.
     state: char,
     /// Its major page faults so far.
-    pages: u64,
+    major_faults: u64,
     /// Its CPU time so far, in hundredths of a second.
-    worked: u64,
+    cpu_time: u64,
 }
 
-impl Wait {
+impl ThreadWait {
     /// The state of a thread of this process, if it is not running.
     fn of(thread: libc::pid_t) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/self/task/{thread}/stat")).ok()?)
@@ -71,16 +71,17 @@ impl Wait {
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
         let state = fields[0].chars().next().filter(|state| *state != 'R')?;
-        Some(Self { state, pages: number(9)?, worked: number(11)? + number(12)? })
+        Some(Self { state, major_faults: number(9)?, cpu_time: number(11)? + number(12)? })
     }
 
     /// Whether the thread has only waited since `before`.
-    fn goes_on_from(self, before: Self) -> bool {
-        self.pages == before.pages && self.worked.saturating_sub(before.worked) <= WORK_MAX
+    fn has_only_waited_since(self, before: Self) -> bool {
+        self.major_faults == before.major_faults
+            && self.cpu_time.saturating_sub(before.cpu_time) <= IDLE_CPU_TIME_MAX
     }
 
     /// Describes the state, for the log.
-    fn name(self) -> &'static str {
+    fn describe(self) -> &'static str {
         match self.state {
             'D' => "waits for a disk",
             't' | 'T' => "is stopped",
@@ -89,30 +90,32 @@ impl Wait {
     }
 }
 
-impl Vigil {
+impl CoreWatchdog {
     /// A watchdog without any cores yet.
     pub(super) fn new() -> Self {
-        Self { cores: Vec::new(), looked: Instant::now() }
+        Self { cores: Vec::new(), last_check: Instant::now() }
     }
 
     /// Starts watching a core that runs on this thread. Cores may be added in any order.
     pub(super) fn add(&mut self, core: CoreId, thread: libc::pid_t) {
         if self.cores.len() <= core.index() {
-            self.cores.resize_with(core.index() + 1, || Watched::new(0));
+            self.cores.resize_with(core.index() + 1, || WatchedCore::new(0));
         }
-        self.cores[core.index()] = Watched::new(thread);
+        self.cores[core.index()] = WatchedCore::new(thread);
     }
 
     /// Checks all cores if it is time, and wakes those that are stuck. `rescues` counts them.
-    pub(super) fn look(&mut self, pulse: &Heartbeat, rescues: &AtomicU64) {
-        if self.looked.elapsed() < LOOK {
+    pub(super) fn check(&mut self, heartbeat: &CoreHeartbeats, rescues: &AtomicU64) {
+        if self.last_check.elapsed() < CHECK_INTERVAL {
             return;
         }
-        self.looked = Instant::now();
-        for ((core, watched), ticks) in (0..).zip(&mut self.cores).zip(pulse.counts()) {
+        self.last_check = Instant::now();
+        for ((core, watched), ticks) in (0..).zip(&mut self.cores).zip(heartbeat.counts()) {
             let thread = watched.thread;
             let was_stuck = watched.is_stuck();
-            watched.look(ticks, || Wait::of(thread).filter(|_| !pulse.is_borrowed(CoreId(core))));
+            watched.check(ticks, || {
+                ThreadWait::of(thread).filter(|_| !heartbeat.is_borrowed(CoreId(core)))
+            });
             match &watched.wait {
                 Some((wait, true)) => {
                     if !was_stuck {
@@ -120,8 +123,8 @@ impl Vigil {
                         tracing::error!(
                             "Core {core} does not go on: its thread {}, and has for {:.1} seconds. \
                              The server tries to wake it. If it stays so, restart the server",
-                            wait.name(),
-                            watched.ticked.elapsed().as_secs_f64()
+                            wait.describe(),
+                            watched.last_tick_seen.elapsed().as_secs_f64()
                         );
                     }
                     signal::interrupt(thread);
@@ -129,14 +132,14 @@ impl Vigil {
                 _ if was_stuck => tracing::warn!("Core {core} goes on"),
                 _ => {}
             }
-            pulse.set_stuck(CoreId(core), watched.is_stuck());
+            heartbeat.set_stuck(CoreId(core), watched.is_stuck());
         }
     }
 }
 
-impl Watched {
+impl WatchedCore {
     fn new(thread: libc::pid_t) -> Self {
-        Self { thread, ticks: 0, ticked: Instant::now(), wait: None }
+        Self { thread, ticks: 0, last_tick_seen: Instant::now(), wait: None }
     }
 
     fn is_stuck(&self) -> bool {
@@ -144,14 +147,14 @@ impl Watched {
     }
 
     /// Compares the core with its state at the last check.
-    fn look(&mut self, ticks: u64, wait: impl FnOnce() -> Option<Wait>) {
+    fn check(&mut self, ticks: u64, wait: impl FnOnce() -> Option<ThreadWait>) {
         if ticks != self.ticks {
-            (self.ticks, self.ticked, self.wait) = (ticks, Instant::now(), None);
+            (self.ticks, self.last_tick_seen, self.wait) = (ticks, Instant::now(), None);
             return;
         }
         let before = self.wait.map(|(wait, _)| wait);
-        self.wait =
-            wait().map(|wait| (wait, before.is_some_and(|before| wait.goes_on_from(before))));
+        self.wait = wait()
+            .map(|wait| (wait, before.is_some_and(|before| wait.has_only_waited_since(before))));
     }
 }
 
@@ -162,46 +165,47 @@ mod tests {
     use super::*;
     use crate::runtime::ring::Ring;
 
-    fn wait(state: char, pages: u64, worked: u64) -> Option<Wait> {
-        Some(Wait { state, pages, worked })
+    fn wait(state: char, major_faults: u64, cpu_time: u64) -> Option<ThreadWait> {
+        Some(ThreadWait { state, major_faults, cpu_time })
     }
 
     #[test]
-    fn only_who_sleeps_and_does_not_tick_is_stuck() {
+    fn only_a_sleeping_core_that_does_not_tick_is_stuck() {
         // Each check has a core's ticks, and its thread's state if that is not running. A long
         // script works and may sleep briefly, a starved core is runnable, and another is paging.
-        let looks = |looks: &[(u64, Option<Wait>)]| {
-            let mut watched = Watched::new(1);
-            let each = looks.iter().map(|(ticks, wait)| {
-                watched.look(*ticks, || *wait);
+        let checks = |checks: &[(u64, Option<ThreadWait>)]| {
+            let mut watched = WatchedCore::new(1);
+            let each = checks.iter().map(|(ticks, wait)| {
+                watched.check(*ticks, || *wait);
                 watched.is_stuck()
             });
             each.collect::<Vec<bool>>()
         };
-        let lives = looks(&[(10, wait('S', 7, 1)), (20, wait('S', 7, 1)), (30, wait('S', 7, 1))]);
+        let lives = checks(&[(10, wait('S', 7, 1)), (20, wait('S', 7, 1)), (30, wait('S', 7, 1))]);
         assert_eq!(lives, [false; 3], "it ticks");
-        assert_eq!(looks(&[(10, None); 9]), [false; 9], "it runs, or would");
-        let works = looks(&[(10, None), (10, wait('S', 7, 100)), (10, wait('S', 7, 190))]);
+        assert_eq!(checks(&[(10, None); 9]), [false; 9], "it runs, or would");
+        let works = checks(&[(10, None), (10, wait('S', 7, 100)), (10, wait('S', 7, 190))]);
         assert_eq!(works, [false; 3], "it works");
-        let reads = looks(&[(10, None), (10, wait('D', 7, 1)), (10, wait('D', 90, 2)), (10, None)]);
+        let reads =
+            checks(&[(10, None), (10, wait('D', 7, 1)), (10, wait('D', 90, 2)), (10, None)]);
         assert_eq!(reads, [false; 4], "it reads");
         let sleeps =
             [(10, None), (10, wait('S', 7, 1)), (10, wait('S', 7, 2)), (11, wait('S', 7, 2))];
-        assert_eq!(looks(&sleeps), [false, false, true, false]);
+        assert_eq!(checks(&sleeps), [false, false, true, false]);
     }
 
     #[test]
-    fn the_system_tells_of_a_wait() {
+    fn a_wait_state_is_parsed_from_procfs() {
         // In Linux's format. A running thread has no wait state.
         let stat = |state: &str| {
             format!("77 (a) b) {state} 1 2 3 0 -1 4194368 50 0 6 0 30 4 0 0 20 0 3 0 912 4096 9\n")
         };
-        assert_eq!(Wait::parse(&stat("S")), wait('S', 6, 34));
-        assert_eq!(Wait::parse(&stat("t")), wait('t', 6, 34));
-        assert_eq!(Wait::parse(&stat("R")), None);
+        assert_eq!(ThreadWait::parse(&stat("S")), wait('S', 6, 34));
+        assert_eq!(ThreadWait::parse(&stat("t")), wait('t', 6, 34));
+        assert_eq!(ThreadWait::parse(&stat("R")), None);
         // SAFETY: gettid has no preconditions.
-        let own = unsafe { libc::gettid() };
-        assert_eq!(Wait::of(own), None, "this thread runs");
+        let thread_id = unsafe { libc::gettid() };
+        assert_eq!(ThreadWait::of(thread_id), None, "this thread runs");
     }
 
     #[test]
@@ -209,28 +213,29 @@ mod tests {
         // Its thread waits in an idle ring for an hour. The watchdog detects that within seconds
         // and reports it, and the signal ends the wait.
         signal::allow_interrupts().expect("a handler");
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let sleeper = thread::spawn(move || {
             // SAFETY: gettid has no preconditions.
-            let own = unsafe { libc::gettid() };
-            tell.send(own).expect("it is heard");
+            let thread_id = unsafe { libc::gettid() };
+            sender.send(thread_id).expect("it is heard");
             Ring::new().expect("a ring").wait(Duration::from_secs(3600));
         });
-        let (mut vigil, pulse, rescues) = (Vigil::new(), Heartbeat::of(1), AtomicU64::new(0));
-        vigil.add(CoreId(0), told.recv().expect("a thread"));
-        let begun = Instant::now();
+        let (mut watchdog, heartbeat, rescues) =
+            (CoreWatchdog::new(), CoreHeartbeats::new(1), AtomicU64::new(0));
+        watchdog.add(CoreId(0), receiver.recv().expect("a thread"));
+        let started = Instant::now();
         let mut was_stuck = false;
         while !sleeper.is_finished() {
-            assert!(begun.elapsed() < Duration::from_secs(60), "it still sleeps");
-            vigil.look(&pulse, &rescues);
-            was_stuck |= pulse.stuck() == [0];
+            assert!(started.elapsed() < Duration::from_secs(60), "it still sleeps");
+            watchdog.check(&heartbeat, &rescues);
+            was_stuck |= heartbeat.stuck() == [0];
             thread::sleep(Duration::from_millis(20));
         }
         sleeper.join().expect("it ends well");
         assert!(was_stuck && rescues.load(Ordering::Relaxed) == 1);
-        pulse.beat(CoreId(0));
-        thread::sleep(LOOK);
-        vigil.look(&pulse, &rescues);
-        assert_eq!(pulse.stuck(), [0; 0]);
+        heartbeat.beat(CoreId(0));
+        thread::sleep(CHECK_INTERVAL);
+        watchdog.check(&heartbeat, &rescues);
+        assert_eq!(heartbeat.stuck(), [0; 0]);
     }
 }

@@ -37,7 +37,7 @@ impl ClientMemory {
     }
 
     /// Moves a client to another class. `None` is for clients that are absent or not evictable.
-    pub fn sort(&self, before: Option<u8>, class: Option<u8>) {
+    pub fn move_class(&self, before: Option<u8>, class: Option<u8>) {
         if before == class {
             return;
         }
@@ -55,14 +55,15 @@ impl ClientMemory {
     }
 
     /// The highest class with evictable clients.
-    pub fn top(&self) -> Option<u8> {
-        let is_there = |class: &u8| self.evictable[usize::from(*class)].load(Ordering::Relaxed) > 0;
-        (0..CLASSES as u8).rev().find(is_there)
+    pub fn top_class(&self) -> Option<u8> {
+        let is_occupied =
+            |class: &u8| self.evictable[usize::from(*class)].load(Ordering::Relaxed) > 0;
+        (0..CLASSES as u8).rev().find(is_occupied)
     }
 
     /// Subtracts a client's bytes from the total if that is at least `limit`. Returns whether the
     /// client must be evicted.
-    pub fn claim(&self, bytes: u64, limit: u64) -> bool {
+    pub fn claim_eviction(&self, bytes: u64, limit: u64) -> bool {
         let less = |sum: u64| (sum >= limit).then(|| sum.saturating_sub(bytes));
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
@@ -91,13 +92,13 @@ mod tests {
     }
 
     #[test]
-    fn one_claim_an_excess() {
+    fn an_excess_is_claimed_only_once() {
         // With 100 bytes and a limit of 90, the first claim of 20 gets below the limit, and the
         // second is refused.
         let client_memory = ClientMemory::default();
         client_memory.replace(0, 100);
-        assert!(client_memory.exceeds(90) && client_memory.claim(20, 90));
-        assert!(!client_memory.exceeds(90) && !client_memory.claim(20, 90));
+        assert!(client_memory.exceeds(90) && client_memory.claim_eviction(20, 90));
+        assert!(!client_memory.exceeds(90) && !client_memory.claim_eviction(20, 90));
         client_memory.replace(80, 0);
         assert!(!client_memory.exceeds(1));
     }
@@ -106,14 +107,14 @@ mod tests {
     fn the_top_class_is_that_of_the_largest() {
         // Clients connect, grow and disconnect. One that is not evictable has no class.
         let client_memory = ClientMemory::default();
-        assert_eq!(client_memory.top(), None);
-        client_memory.sort(None, Some(0));
-        client_memory.sort(None, Some(5));
-        assert_eq!(client_memory.top(), Some(5));
-        client_memory.sort(Some(0), Some(7));
-        client_memory.sort(Some(7), None);
-        assert_eq!(client_memory.top(), Some(5));
-        client_memory.sort(Some(5), None);
-        assert_eq!(client_memory.top(), None);
+        assert_eq!(client_memory.top_class(), None);
+        client_memory.move_class(None, Some(0));
+        client_memory.move_class(None, Some(5));
+        assert_eq!(client_memory.top_class(), Some(5));
+        client_memory.move_class(Some(0), Some(7));
+        client_memory.move_class(Some(7), None);
+        assert_eq!(client_memory.top_class(), Some(5));
+        client_memory.move_class(Some(5), None);
+        assert_eq!(client_memory.top_class(), None);
     }
 }

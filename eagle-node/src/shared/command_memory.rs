@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 
 /// The memory of running commands and cursors, by kind.
 #[derive(Debug, Default)]
@@ -17,14 +17,14 @@ pub struct CommandMemory {
     /// Values that commands have fetched from other shards (`SUNION`, `SORT`).
     pub fetched: MemoryCounter,
     /// Lets one command fetch values although that memory is used up.
-    pub fetch_overdraft: Overdraft,
+    pub fetch_overdraft: OverdraftPermit,
     /// Lua values of scripts that have yielded or await a reply. They also count for their
     /// sessions.
     pub scripts: MemoryCounter,
     /// Results of searches in progress.
     pub searches: MemoryCounter,
     /// Lets one search continue although that memory is used up.
-    pub search_overdraft: Overdraft,
+    pub search_overdraft: OverdraftPermit,
     /// Rows of open cursors.
     pub cursors: MemoryCounter,
     /// Arguments of queued or running offloaded commands.
@@ -63,8 +63,8 @@ impl Default for OldestFirst {
 impl OldestFirst {
     /// Calls `acquire` unless an older command waits. A command that gets `None` must poll again,
     /// or call [`Self::reset`].
-    pub fn poll<T>(&self, begun_us: u64, acquire: impl FnOnce() -> Option<T>) -> Option<T> {
-        let is_oldest = begun_us <= self.oldest_us.fetch_min(begun_us, Ordering::Relaxed);
+    pub fn poll<T>(&self, start_us: u64, acquire: impl FnOnce() -> Option<T>) -> Option<T> {
+        let is_oldest = start_us <= self.oldest_us.fetch_min(start_us, Ordering::Relaxed);
         is_oldest.then(acquire).flatten().inspect(|_| self.reset())
     }
 
@@ -77,16 +77,16 @@ impl OldestFirst {
 /// A permit to exceed a shared limit, held by one command at a time. It prevents a deadlock between
 /// commands that hold memory and wait for more.
 #[derive(Debug, Default)]
-pub struct Overdraft {
+pub struct OverdraftPermit {
     holders: MemoryCounter,
     order: OldestFirst,
 }
 
-impl Overdraft {
+impl OverdraftPermit {
     /// Tries to acquire the permit, which is held until the result is dropped. See
     /// [`OldestFirst::poll`].
-    pub fn poll(&self, begun_us: u64) -> Option<Reservation> {
-        self.order.poll(begun_us, || self.holders.try_reserve(1, 1))
+    pub fn poll(&self, start_us: u64) -> Option<MemoryReservation> {
+        self.order.poll(start_us, || self.holders.try_reserve(1, 1))
     }
 
     /// Called when a command stops waiting without the permit.
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn the_oldest_command_gets_the_overdraft_next() {
         // Even if a younger one polls first. A command that gives up blocks nobody.
-        let overdraft = Overdraft::default();
+        let overdraft = OverdraftPermit::default();
         let first = overdraft.poll(10).expect("nobody has it");
         assert!(overdraft.poll(30).is_none() && overdraft.poll(20).is_none());
         drop(first);

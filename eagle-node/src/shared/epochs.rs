@@ -14,10 +14,10 @@ use crate::origin::CoreId;
 
 /// The progress of all cores in the current epoch.
 #[derive(Debug, Default)]
-pub struct Epochs {
+pub struct EpochTracker {
     /// The epoch of new transactions.
     epoch: AtomicU64,
-    cores: Vec<EpochPart>,
+    cores: Vec<CoreEpoch>,
     /// Whether an epoch is requested, and how urgently.
     wanted: AtomicU8,
     has_failed: AtomicBool,
@@ -28,7 +28,7 @@ const URGENT: u8 = 2;
 
 /// One core's progress.
 #[derive(Debug, Default)]
-struct EpochPart {
+struct CoreEpoch {
     /// Its new transactions use this epoch.
     seen: AtomicU64,
     /// The lowest epoch of its transactions that were unfinished at that time.
@@ -39,11 +39,11 @@ struct EpochPart {
     ended: AtomicU64,
 }
 
-impl Epochs {
+impl EpochTracker {
     /// The state for a node with this many cores.
     #[must_use]
     pub fn new(cores: usize) -> Self {
-        let cores = (0..cores).map(|_| EpochPart::default()).collect();
+        let cores = (0..cores).map(|_| CoreEpoch::default()).collect();
         Self { epoch: AtomicU64::new(1), cores, ..Self::default() }
     }
 
@@ -60,58 +60,60 @@ impl Epochs {
 
     /// Records that a core uses this epoch for new transactions. `oldest` is the epoch of its
     /// oldest unfinished transaction.
-    pub(crate) fn see(&self, core: CoreId, epoch: u64, oldest: u64) {
-        if let Some(part) = self.cores.get(core.index()) {
-            part.oldest.store(oldest, Ordering::Release);
-            part.seen.store(epoch, Ordering::Release);
+    pub(crate) fn mark_seen(&self, core: CoreId, epoch: u64, oldest: u64) {
+        if let Some(progress) = self.cores.get(core.index()) {
+            progress.oldest.store(oldest, Ordering::Release);
+            progress.seen.store(epoch, Ordering::Release);
         }
     }
 
     /// Records that everything that a core had written when all had seen this epoch is durable.
-    pub(crate) fn synced(&self, core: CoreId, epoch: u64) {
-        if let Some(part) = self.cores.get(core.index()) {
-            part.synced.store(epoch, Ordering::Release);
+    pub(crate) fn mark_synced(&self, core: CoreId, epoch: u64) {
+        if let Some(progress) = self.cores.get(core.index()) {
+            progress.synced.store(epoch, Ordering::Release);
         }
     }
 
     /// Records that a core knows which transactions this epoch has made stable.
-    pub(crate) fn end(&self, core: CoreId, epoch: u64) {
-        if let Some(part) = self.cores.get(core.index()) {
-            part.ended.store(epoch, Ordering::Release);
+    pub(crate) fn mark_ended(&self, core: CoreId, epoch: u64) {
+        if let Some(progress) = self.cores.get(core.index()) {
+            progress.ended.store(epoch, Ordering::Release);
         }
     }
 
     /// Whether all cores know which transactions this epoch has made stable.
-    pub(crate) fn is_over(&self, epoch: u64) -> bool {
-        self.cores.iter().all(|part| part.ended.load(Ordering::Acquire) >= epoch)
+    pub(crate) fn is_finished(&self, epoch: u64) -> bool {
+        self.cores.iter().all(|progress| progress.ended.load(Ordering::Acquire) >= epoch)
     }
 
     /// Records that a core has exited, with all its transactions stable.
-    pub(crate) fn leave(&self, core: CoreId) {
-        self.see(core, u64::MAX, u64::MAX);
-        self.synced(core, u64::MAX);
-        self.end(core, u64::MAX);
+    pub(crate) fn mark_exited(&self, core: CoreId) {
+        self.mark_seen(core, u64::MAX, u64::MAX);
+        self.mark_synced(core, u64::MAX);
+        self.mark_ended(core, u64::MAX);
     }
 
     /// Whether all cores have seen an epoch.
     pub(crate) fn is_seen(&self, epoch: u64) -> bool {
-        self.cores.iter().all(|part| part.seen.load(Ordering::Acquire) >= epoch)
+        self.cores.iter().all(|progress| progress.seen.load(Ordering::Acquire) >= epoch)
     }
 
     /// Once all shards have synced: the epoch below which all transactions are stable.
     pub(crate) fn stable_below(&self, epoch: u64) -> Option<u64> {
-        let is_synced = self.cores.iter().all(|part| part.synced.load(Ordering::Acquire) >= epoch);
-        let oldest = self.cores.iter().map(|part| part.oldest.load(Ordering::Acquire)).min();
+        let is_synced =
+            self.cores.iter().all(|progress| progress.synced.load(Ordering::Acquire) >= epoch);
+        let oldest =
+            self.cores.iter().map(|progress| progress.oldest.load(Ordering::Acquire)).min();
         is_synced.then(|| oldest.unwrap_or(epoch).min(epoch))
     }
 
     /// Requests an epoch as soon as the last one ends, because something waits for it.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn request_urgent(&self) {
         self.wanted.fetch_max(URGENT, Ordering::Relaxed);
     }
 
     /// Requests an epoch.
-    pub(crate) fn want(&self) {
+    pub(crate) fn request(&self) {
         if self.wanted.load(Ordering::Relaxed) == 0 {
             self.wanted.fetch_max(WANTED, Ordering::Relaxed);
         }
@@ -146,20 +148,20 @@ mod tests {
     #[test]
     fn transactions_are_stable_when_all_cores_have_synced_after_all_have_seen_the_epoch() {
         // A transaction that is still in progress holds back its epoch and all later ones.
-        let epochs = Epochs::new(2);
+        let epochs = EpochTracker::new(2);
         epochs.raise(5);
         let [one, other] = [CoreId(0), CoreId(1)];
-        epochs.see(one, 5, 5);
+        epochs.mark_seen(one, 5, 5);
         assert!(!epochs.is_seen(5));
-        epochs.see(other, 5, 3);
+        epochs.mark_seen(other, 5, 3);
         assert!(epochs.is_seen(5) && epochs.stable_below(5).is_none());
-        epochs.synced(one, 5);
+        epochs.mark_synced(one, 5);
         assert_eq!(epochs.stable_below(5), None);
-        epochs.synced(other, 5);
+        epochs.mark_synced(other, 5);
         assert_eq!(epochs.stable_below(5), Some(3));
-        epochs.end(one, 5);
-        assert!(!epochs.is_over(5));
-        epochs.leave(other);
-        assert!(epochs.stable_below(5) == Some(5) && epochs.is_over(5));
+        epochs.mark_ended(one, 5);
+        assert!(!epochs.is_finished(5));
+        epochs.mark_exited(other);
+        assert!(epochs.stable_below(5) == Some(5) && epochs.is_finished(5));
     }
 }

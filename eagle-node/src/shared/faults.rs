@@ -7,7 +7,7 @@ use crate::origin::CoreId;
 
 /// The faults that are currently injected.
 #[derive(Debug, Default)]
-pub struct Faults {
+pub struct FaultInjector {
     is_on: AtomicBool,
     /// The only affected core, plus one; 0 for all cores.
     core: AtomicU64,
@@ -20,7 +20,7 @@ pub struct Faults {
 
 /// A storage fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum StorageFault {
     /// Each sync starts this many milliseconds late.
     DelaySync(u64),
     /// Writes fail with this errno.
@@ -33,7 +33,7 @@ pub enum Fault {
     NoSpace,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Removes all faults.
     pub fn clear(&self) {
         self.is_on.store(false, Ordering::Release);
@@ -46,20 +46,20 @@ impl Faults {
     }
 
     /// Adds a fault to the active ones. If a core is given, they only affect that core.
-    pub fn set(&self, fault: Fault, core: Option<CoreId>) {
+    pub fn set(&self, fault: StorageFault, core: Option<CoreId>) {
         match fault {
-            Fault::DelaySync(ms) => self.sync_delay_ms.store(ms, Ordering::Relaxed),
-            Fault::FailWrite(code) => self.write_error.store(code, Ordering::Relaxed),
-            Fault::ShortWrite => self.short_write.store(true, Ordering::Relaxed),
-            Fault::FailSync(code) => self.sync_error.store(code, Ordering::Relaxed),
-            Fault::NoSpace => self.growth_error.store(libc::ENOSPC, Ordering::Relaxed),
+            StorageFault::DelaySync(ms) => self.sync_delay_ms.store(ms, Ordering::Relaxed),
+            StorageFault::FailWrite(code) => self.write_error.store(code, Ordering::Relaxed),
+            StorageFault::ShortWrite => self.short_write.store(true, Ordering::Relaxed),
+            StorageFault::FailSync(code) => self.sync_error.store(code, Ordering::Relaxed),
+            StorageFault::NoSpace => self.growth_error.store(libc::ENOSPC, Ordering::Relaxed),
         }
         self.core.store(core.map_or(0, |core| u64::from(core.0) + 1), Ordering::Relaxed);
         self.is_on.store(true, Ordering::Release);
     }
 
     /// Whether any fault affects this core. If not, the other checks can be skipped.
-    fn concern(&self, core: CoreId) -> bool {
+    fn affects(&self, core: CoreId) -> bool {
         self.is_on.load(Ordering::Acquire)
             && [0, u64::from(core.0) + 1].contains(&self.core.load(Ordering::Relaxed))
     }
@@ -67,11 +67,11 @@ impl Faults {
     /// The injected delay of a sync, in milliseconds.
     #[must_use]
     pub fn sync_delay_ms(&self, core: CoreId) -> u64 {
-        if self.concern(core) { self.sync_delay_ms.load(Ordering::Relaxed) } else { 0 }
+        if self.affects(core) { self.sync_delay_ms.load(Ordering::Relaxed) } else { 0 }
     }
 
     fn error(&self, core: CoreId, error: &AtomicI32) -> Option<i32> {
-        let code = if self.concern(core) { error.load(Ordering::Relaxed) } else { 0 };
+        let code = if self.affects(core) { error.load(Ordering::Relaxed) } else { 0 };
         (code != 0).then_some(code)
     }
 
@@ -96,7 +96,7 @@ impl Faults {
     /// Whether writes are short.
     #[must_use]
     pub fn is_write_short(&self, core: CoreId) -> bool {
-        self.concern(core) && self.short_write.load(Ordering::Relaxed)
+        self.affects(core) && self.short_write.load(Ordering::Relaxed)
     }
 }
 
@@ -105,16 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_concerns_the_core_it_is_meant_for() {
+    fn fault_affects_only_the_selected_core() {
         // One core or all of them; none after `clear`.
-        let faults = Faults::default();
+        let faults = FaultInjector::default();
         let (one, other) = (CoreId(0), CoreId(1));
-        faults.set(Fault::FailSync(5), Some(other));
+        faults.set(StorageFault::FailSync(5), Some(other));
         assert_eq!(
             (faults.sync_error(one), faults.sync_error(other), faults.write_error(other)),
             (None, Some(5), None)
         );
-        faults.set(Fault::DelaySync(7), None);
+        faults.set(StorageFault::DelaySync(7), None);
         assert_eq!((faults.sync_error(one), faults.sync_delay_ms(one)), (Some(5), 7));
         faults.clear();
         assert_eq!((faults.sync_error(one), faults.sync_delay_ms(other)), (None, 0));

@@ -49,7 +49,7 @@ impl ServiceFault {
     /// Whether another node would do better. A replica has the same data as its primary, so it
     /// would reach a configured limit too.
     #[must_use]
-    pub fn calls_for_failover(self) -> bool {
+    pub fn requires_failover(self) -> bool {
         self > Self::PoolLimit
     }
 }
@@ -70,8 +70,8 @@ impl fmt::Display for ServiceFault {
 
 /// The heartbeats of all cores. [`Default`]: no cores, as in a simulation.
 #[derive(Debug, Default)]
-pub struct Heartbeat {
-    beats: Box<[Beats]>,
+pub struct CoreHeartbeats {
+    cells: Box<[HeartbeatCell]>,
     stuck: Box<[AtomicBool]>,
     borrowed: Box<[AtomicBool]>,
     stalled: AtomicBool,
@@ -80,18 +80,18 @@ pub struct Heartbeat {
 /// Padded to avoid false sharing, including with adjacent-line prefetch.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Beats {
+struct HeartbeatCell {
     count: AtomicU64,
     /// A [`ServiceFault`], or 0.
     fault: AtomicU8,
 }
 
-impl Heartbeat {
+impl CoreHeartbeats {
     /// The heartbeats of this many cores.
     #[must_use]
-    pub fn of(cores: u16) -> Self {
+    pub fn new(cores: u16) -> Self {
         Self {
-            beats: (0..cores).map(|_| Beats::default()).collect(),
+            cells: (0..cores).map(|_| HeartbeatCell::default()).collect(),
             stuck: (0..cores).map(|_| AtomicBool::default()).collect(),
             borrowed: (0..cores).map(|_| AtomicBool::default()).collect(),
             stalled: AtomicBool::new(false),
@@ -100,7 +100,7 @@ impl Heartbeat {
 
     /// Records a core's tick.
     pub fn beat(&self, core: CoreId) {
-        if let Some(Beats { count, .. }) = self.beats.get(core.index()) {
+        if let Some(HeartbeatCell { count, .. }) = self.cells.get(core.index()) {
             count.store(count.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
         }
     }
@@ -108,20 +108,20 @@ impl Heartbeat {
     /// The counters of all cores, to compare with later ones.
     #[must_use]
     pub fn counts(&self) -> Vec<u64> {
-        self.beats.iter().map(|beats| beats.count.load(Ordering::Relaxed)).collect()
+        self.cells.iter().map(|cell| cell.count.load(Ordering::Relaxed)).collect()
     }
 
     /// Records the fault that prevents a core from serving.
     pub fn set_fault(&self, core: CoreId, fault: Option<ServiceFault>) {
-        if let Some(beats) = self.beats.get(core.index()) {
-            beats.fault.store(fault.map_or(0, |fault| fault as u8), Ordering::Relaxed);
+        if let Some(cell) = self.cells.get(core.index()) {
+            cell.fault.store(fault.map_or(0, |fault| fault as u8), Ordering::Relaxed);
         }
     }
 
     /// The worst fault that a core reports.
     #[must_use]
     pub fn worst_fault(&self) -> Option<ServiceFault> {
-        let worst = self.beats.iter().map(|beats| beats.fault.load(Ordering::Relaxed)).max()?;
+        let worst = self.cells.iter().map(|cell| cell.fault.load(Ordering::Relaxed)).max()?;
         ServiceFault::ALL.into_iter().find(|fault| *fault as u8 == worst)
     }
 

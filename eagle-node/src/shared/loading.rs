@@ -14,23 +14,23 @@ use crate::origin::CoreId;
 
 /// The loading progress of a node's cores. [`Default`]: there is nothing to load.
 #[derive(Debug, Default)]
-pub struct Loading {
-    cores: Vec<LoadingPart>,
-    left: AtomicUsize,
+pub struct LoadingProgress {
+    cores: Vec<CoreProgress>,
+    remaining_cores: AtomicUsize,
     /// An import of another server's data is pending or in progress.
-    is_fed: AtomicBool,
-    fed: LoadingPart,
+    is_importing: AtomicBool,
+    import: CoreProgress,
     /// When loading started, in Unix milliseconds.
     started_unix_ms: AtomicU64,
-    took_ms: AtomicU64,
+    duration_ms: AtomicU64,
     keys: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct LoadingPart {
+struct CoreProgress {
     done: AtomicU64,
     total: AtomicU64,
-    has_ended: AtomicBool,
+    is_finished: AtomicBool,
     transactions: OnceLock<FoundTransactions>,
 }
 
@@ -38,63 +38,68 @@ struct LoadingPart {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FoundTransactions {
     /// According to the pool, the transactions of lower epochs are stable.
-    pub noted: u64,
+    pub stable_epoch: u64,
     /// The markers of the other transactions.
     pub marks: Vec<TransactionMark>,
 }
 
-impl Loading {
+impl LoadingProgress {
     /// Starts loading. `loads` has one entry per core, which is true if that core has a pool to
     /// load.
     #[must_use]
     pub fn begin(loads: &[bool], started_unix_ms: u64) -> Self {
-        let left = loads.iter().filter(|loads| **loads).count();
-        let part = |loads: &bool| LoadingPart {
-            has_ended: AtomicBool::new(!loads),
-            ..LoadingPart::default()
+        let remaining_cores = loads.iter().filter(|loads| **loads).count();
+        let part = |loads: &bool| CoreProgress {
+            is_finished: AtomicBool::new(!loads),
+            ..CoreProgress::default()
         };
         let cores = loads.iter().map(part).collect();
         let started_unix_ms = AtomicU64::new(started_unix_ms);
-        Self { cores, left: AtomicUsize::new(left), started_unix_ms, ..Self::default() }
+        Self {
+            cores,
+            remaining_cores: AtomicUsize::new(remaining_cores),
+            started_unix_ms,
+            ..Self::default()
+        }
     }
 
     /// Starts importing `bytes` of another server's data, now or once the pools are loaded.
-    pub(crate) fn begin_feed(&self, bytes: u64, unix_ms: u64) {
-        self.fed.done.store(0, Ordering::Relaxed);
-        self.fed.total.store(bytes, Ordering::Relaxed);
+    pub(crate) fn begin_import(&self, bytes: u64, unix_ms: u64) {
+        self.import.done.store(0, Ordering::Relaxed);
+        self.import.total.store(bytes, Ordering::Relaxed);
         self.started_unix_ms.store(unix_ms, Ordering::Relaxed);
-        self.is_fed.store(true, Ordering::Release);
+        self.is_importing.store(true, Ordering::Release);
     }
 
     /// Sets the number of imported bytes.
-    pub(crate) fn note_fed(&self, bytes: u64) {
-        self.fed.done.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_imported_bytes(&self, bytes: u64) {
+        self.import.done.store(bytes, Ordering::Relaxed);
     }
 
     /// Adds to the number of imported bytes.
-    pub(crate) fn add_fed(&self, bytes: u64) {
-        self.fed.done.fetch_add(bytes, Ordering::Relaxed);
+    pub(crate) fn add_imported_bytes(&self, bytes: u64) {
+        self.import.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Finishes the import, which loaded this many keys.
-    pub(crate) fn end_feed(&self, keys: u64, unix_ms: u64) {
-        self.took_ms.store(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
+    pub(crate) fn end_import(&self, keys: u64, unix_ms: u64) {
+        self.duration_ms.store(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
         self.keys.store(keys, Ordering::Relaxed);
-        self.fed.done.store(0, Ordering::Relaxed);
-        self.fed.total.store(0, Ordering::Relaxed);
-        self.is_fed.store(false, Ordering::Release);
+        self.import.done.store(0, Ordering::Relaxed);
+        self.import.total.store(0, Ordering::Relaxed);
+        self.is_importing.store(false, Ordering::Release);
     }
 
     /// Whether all cores have loaded their pools.
     #[must_use]
-    pub fn has_pools(&self) -> bool {
-        self.left.load(Ordering::Acquire) == 0
+    pub fn are_pools_loaded(&self) -> bool {
+        self.remaining_cores.load(Ordering::Acquire) == 0
     }
 
     /// Whether the node is still loading.
     #[must_use]
-    pub fn is_on(&self) -> bool {
-        !self.has_pools() || self.is_fed.load(Ordering::Acquire)
+    pub fn is_loading(&self) -> bool {
+        !self.are_pools_loaded() || self.is_importing.load(Ordering::Acquire)
     }
 
     /// When loading started, in Unix milliseconds; 0 if there was nothing to load.
@@ -105,8 +110,8 @@ impl Loading {
 
     /// How long loading took on the cores that have finished, in milliseconds.
     #[must_use]
-    pub fn took_ms(&self) -> u64 {
-        self.took_ms.load(Ordering::Relaxed)
+    pub fn duration_ms(&self) -> u64 {
+        self.duration_ms.load(Ordering::Relaxed)
     }
 
     /// How many keys the cores that have finished have loaded.
@@ -117,16 +122,19 @@ impl Loading {
 
     /// The processed and total bytes of all cores.
     #[must_use]
-    pub fn bytes(&self) -> shard::Loading {
-        let parts = || self.cores.iter().chain([&self.fed]);
-        let sum = |of: fn(&LoadingPart) -> &AtomicU64| {
-            parts().map(|part| of(part).load(Ordering::Relaxed)).sum()
+    pub fn bytes(&self) -> shard::LoadProgress {
+        let parts = || self.cores.iter().chain([&self.import]);
+        let sum = |counter: fn(&CoreProgress) -> &AtomicU64| {
+            parts().map(|part| counter(part).load(Ordering::Relaxed)).sum()
         };
-        shard::Loading { bytes_done: sum(|core| &core.done), bytes_total: sum(|core| &core.total) }
+        shard::LoadProgress {
+            bytes_done: sum(|core| &core.done),
+            bytes_total: sum(|core| &core.total),
+        }
     }
 
     /// Records a core's progress.
-    pub(crate) fn note(&self, core: CoreId, progress: shard::Loading) {
+    pub(crate) fn record_progress(&self, core: CoreId, progress: shard::LoadProgress) {
         if let Some(core) = self.cores.get(core.index()) {
             core.done.store(progress.bytes_done, Ordering::Relaxed);
             core.total.store(progress.bytes_total, Ordering::Relaxed);
@@ -140,29 +148,29 @@ impl Loading {
 
     /// Submits the transactions that a core has found. Returns those of all cores, in core order,
     /// once all have submitted.
-    pub(crate) fn hand_in(
+    pub(crate) fn submit_transactions(
         &self,
         core: CoreId,
         found: impl FnOnce() -> FoundTransactions,
     ) -> Option<Vec<FoundTransactions>> {
         self.cores.get(core.index())?.transactions.get_or_init(found);
-        let found = |part: &LoadingPart| match part.transactions.get() {
-            None if part.has_ended.load(Ordering::Acquire) => Some(FoundTransactions::default()),
+        let found = |part: &CoreProgress| match part.transactions.get() {
+            None if part.is_finished.load(Ordering::Acquire) => Some(FoundTransactions::default()),
             found => found.cloned(),
         };
         self.cores.iter().map(found).collect()
     }
 
     /// Records that a core has finished loading, with this many keys.
-    pub(crate) fn core_ends(&self, core: CoreId, keys: u64, unix_ms: u64) {
+    pub(crate) fn finish_core(&self, core: CoreId, keys: u64, unix_ms: u64) {
         if let Some(core) = self.cores.get(core.index())
-            && !core.has_ended.swap(true, Ordering::Relaxed)
+            && !core.is_finished.swap(true, Ordering::Relaxed)
         {
             core.done.store(core.total.load(Ordering::Relaxed), Ordering::Relaxed);
-            self.took_ms
+            self.duration_ms
                 .fetch_max(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
             self.keys.fetch_add(keys, Ordering::Relaxed);
-            self.left.fetch_sub(1, Ordering::AcqRel);
+            self.remaining_cores.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }

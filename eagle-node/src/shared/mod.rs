@@ -1,22 +1,22 @@
 //! The state that a node's cores share: a few counters and the published configuration. An ordinary
 //! command writes none of it.
 
-pub mod attempts;
 pub mod budget;
 pub mod client_memory;
 pub mod cluster;
+pub mod colocation;
 pub mod command_memory;
 pub mod epochs;
 pub mod faults;
 pub mod heartbeat;
 pub mod intrusions;
 pub mod loading;
+pub mod login_limiter;
 pub mod published;
 pub mod replication;
 pub(crate) mod shutdown;
 pub mod snapshots;
-pub mod together;
-pub mod watchers;
+pub mod subscribers;
 
 use std::{
     convert::Infallible,
@@ -27,29 +27,33 @@ use std::{
     },
 };
 
-use eagle_shard::{call::UnixMs, search::Catalog};
+use eagle_shard::{call::UnixMs, search::IndexCatalog};
 
 use self::{
     cluster::pool_positions,
-    replication::{primary_link::Following, replicas::Replicas, replication_id::PresentHistory},
+    replication::{
+        primary_link::PrimaryLinkState, replicas::ReplicaRegistry,
+        replication_id::SharedReplicationId,
+    },
 };
 use crate::{
     config::Config,
-    origin::Now,
-    script::library::Libraries,
+    origin::TurnTime,
+    script::library::LibrarySet,
     shared::{
-        attempts::Attempts, budget::Budget, client_memory::ClientMemory, cluster::Cluster,
-        command_memory::CommandMemory, epochs::Epochs, faults::Faults, heartbeat::Heartbeat,
-        intrusions::Intrusions, loading::Loading, published::Published, snapshots::Snapshots,
-        watchers::Watchers,
+        budget::NodeMemoryBudget, client_memory::ClientMemory, cluster::ClusterState,
+        command_memory::CommandMemory, epochs::EpochTracker, faults::FaultInjector,
+        heartbeat::CoreHeartbeats, intrusions::IntrusionLogLimiter, loading::LoadingProgress,
+        login_limiter::LoginLimiter, published::RcuCell, snapshots::SnapshotState,
+        subscribers::SubscriberCounts,
     },
-    topology::Definitions,
+    topology::IndexDefinitions,
 };
 
 /// The state that a node's cores share.
 #[derive(Debug)]
-pub struct Shared {
-    config: Published<Arc<Config>>,
+pub struct SharedState {
+    config: RcuCell<Arc<Config>>,
     config_version: AtomicU64,
     client_ids: AtomicU64,
     denial_ids: AtomicU64,
@@ -68,70 +72,70 @@ pub struct Shared {
     /// The system CPU time of the process, in microseconds, refreshed by the runtime.
     pub cpu_system_us: AtomicU64,
     /// Information about the host.
-    pub host: Host,
+    pub host: HostInfo,
     used_memory_peak: AtomicU64,
     /// The replication ID, by which replicas resume.
-    pub history: PresentHistory,
+    pub replication_id: SharedReplicationId,
     /// The fixed memory of the process, in bytes: program, rings and input buffers. Set by the
     /// runtime.
     pub program_bytes: AtomicU64,
     /// The cores' memory usage against `maxmemory`.
-    pub budget: Budget,
+    pub budget: NodeMemoryBudget,
     /// The cores' progress in loading their pools.
-    pub loading: Loading,
+    pub loading: LoadingProgress,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,
     /// Determines which transactions no crash can roll back.
-    pub epochs: Epochs,
+    pub epochs: EpochTracker,
     /// The state of the link to this node's primary.
-    pub following: Following,
+    pub primary_link: PrimaryLinkState,
     /// The heartbeats of the cores.
-    pub pulse: Heartbeat,
+    pub heartbeat: CoreHeartbeats,
     /// Storage faults injected by tests.
-    pub faults: Faults,
+    pub faults: FaultInjector,
     /// The memory of all clients.
     pub client_memory: ClientMemory,
     /// The memory of their running commands and cursors.
     pub command_memory: CommandMemory,
     /// Rate limits on failed logins, by address and user.
-    pub attempts: Attempts,
+    pub login_limiter: LoginLimiter,
     /// Rate-limits the warning about cross-protocol scripting.
-    pub intrusions: Intrusions,
+    pub intrusion_log: IntrusionLogLimiter,
     /// The `MONITOR` clients of each core.
-    pub watchers: Watchers,
+    pub monitors: SubscriberCounts,
     /// The number of busy scripts that have locked their own keys, and that have locked all keys.
     pub busy_scripts: [AtomicUsize; 2],
     /// How many of them are functions.
     pub busy_functions: AtomicUsize,
     /// The function libraries.
-    pub libraries: Published<Arc<Libraries>>,
+    pub libraries: RcuCell<Arc<LibrarySet>>,
     /// The file that persists them, if any.
     pub libraries_file: Option<PathBuf>,
     /// The index definitions.
-    pub definitions: Published<Arc<Catalog>>,
+    pub definitions: RcuCell<Arc<IndexCatalog>>,
     /// The file that persists them, if any.
     pub definitions_file: Option<PathBuf>,
     /// The state of the current snapshot, and the results of earlier ones.
-    pub snapshots: Snapshots,
+    pub snapshots: SnapshotState,
     /// This node's replicas.
-    pub replicas: Replicas,
+    pub replicas: ReplicaRegistry,
     /// The cores with pub/sub subscribers.
-    pub listeners: Watchers,
+    pub subscribers: SubscriberCounts,
     /// The cores with subscribers to keyspace events.
-    pub key_listeners: Watchers,
+    pub keyspace_subscribers: SubscriberCounts,
     /// The `BCAST` tracking clients of each core.
-    pub trackers: Watchers,
+    pub bcast_clients: SubscriberCounts,
     /// The node's view of its cluster.
-    pub cluster: Cluster,
+    pub cluster: ClusterState,
     /// Until when the status page wants hot key stats, in monotonic microseconds.
-    pub keys_shown_until_us: AtomicU64,
+    pub hot_keys_until_us: AtomicU64,
     /// The sequence counter of keyspace events.
-    events: AtomicU64,
+    event_sequence: AtomicU64,
 }
 
 /// Information about the host, for `INFO`.
 #[derive(Clone, Debug, Default)]
-pub struct Host {
+pub struct HostInfo {
     /// System, version and machine: `Linux 6.1.0 x86_64`.
     pub os: String,
     /// The path of the executable.
@@ -146,21 +150,21 @@ pub struct Host {
 
 /// The program's own memory counts towards `maxmemory` only up to the limit divided by this, so
 /// that even the smallest limits leave space for data.
-const PROGRAM_PART: u64 = 100;
+const PROGRAM_DIVISOR: u64 = 100;
 
-impl Shared {
+impl SharedState {
     /// Adopts the index definitions that the cluster has agreed on, unless they are already
     /// current.
     pub fn adopt_definitions(&self) {
-        let adopted = self.definitions.update(|present| {
-            // The view is read after `present`, so newer definitions are never replaced by older.
+        let adopted = self.definitions.update(|current| {
+            // The view is read after `current`, so newer definitions are never replaced by older.
             let view = self.cluster.view();
             let agreed = view.as_ref().map(|view| view.topology.definitions());
-            Ok::<_, Infallible>(match agreed.zip(agreed.and_then(Definitions::fingerprint)) {
-                Some((agreed, fingerprint)) if fingerprint != present.agreed() => {
-                    Arc::new(present.adopt(&agreed.commands(), fingerprint))
+            Ok::<_, Infallible>(match agreed.zip(agreed.and_then(IndexDefinitions::fingerprint)) {
+                Some((agreed, fingerprint)) if fingerprint != current.agreed() => {
+                    Arc::new(current.adopt(&agreed.commands(), fingerprint))
                 }
-                _ => Arc::clone(present),
+                _ => Arc::clone(current),
             })
         });
         adopted.unwrap_or_else(|never| match never {});
@@ -168,8 +172,8 @@ impl Shared {
 
     /// The part of a memory limit that is available for data, in bytes.
     #[must_use]
-    pub fn limit_of_data(&self, maxmemory: u64) -> u64 {
-        maxmemory - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_PART)
+    pub fn data_memory_limit(&self, maxmemory: u64) -> u64 {
+        maxmemory - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_DIVISOR)
     }
 
     /// The state at node startup. `seed` generates the run ID.
@@ -177,48 +181,48 @@ impl Shared {
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         Self {
-            config: Published::new(Arc::new(config)),
+            config: RcuCell::new(Arc::new(config)),
             config_version: AtomicU64::new(0),
             client_ids: AtomicU64::new(1),
             denial_ids: AtomicU64::new(0),
             log_ids: Default::default(),
             clients: AtomicUsize::new(0),
-            run_id: forty_digits(&mut rng),
+            run_id: random_hex_id(&mut rng),
             started_unix_ms,
             started_mono_us,
             rss_bytes: AtomicU64::new(0),
             cpu_user_us: AtomicU64::new(0),
             cpu_system_us: AtomicU64::new(0),
-            host: Host::default(),
+            host: HostInfo::default(),
             used_memory_peak: AtomicU64::new(0),
-            history: PresentHistory::new(seed.rotate_left(32)),
+            replication_id: SharedReplicationId::new(seed.rotate_left(32)),
             program_bytes: AtomicU64::new(0),
-            budget: Budget::default(),
-            loading: Loading::default(),
+            budget: NodeMemoryBudget::default(),
+            loading: LoadingProgress::default(),
             pool_positions: pool_positions::PoolPositions::default(),
-            epochs: Epochs::default(),
-            following: Following::default(),
-            pulse: Heartbeat::default(),
-            faults: Faults::default(),
+            epochs: EpochTracker::default(),
+            primary_link: PrimaryLinkState::default(),
+            heartbeat: CoreHeartbeats::default(),
+            faults: FaultInjector::default(),
             client_memory: ClientMemory::default(),
             command_memory: CommandMemory::default(),
-            attempts: Attempts::new(seed),
-            intrusions: Intrusions::default(),
-            watchers: Watchers::default(),
+            login_limiter: LoginLimiter::new(seed),
+            intrusion_log: IntrusionLogLimiter::default(),
+            monitors: SubscriberCounts::default(),
             busy_scripts: Default::default(),
             busy_functions: AtomicUsize::new(0),
-            libraries: Published::new(Arc::default()),
+            libraries: RcuCell::new(Arc::default()),
             libraries_file: None,
-            definitions: Published::new(Arc::default()),
+            definitions: RcuCell::new(Arc::default()),
             definitions_file: None,
-            snapshots: Snapshots::default(),
-            replicas: Replicas::default(),
-            listeners: Watchers::default(),
-            key_listeners: Watchers::default(),
-            trackers: Watchers::default(),
-            cluster: Cluster::default(),
-            keys_shown_until_us: AtomicU64::new(0),
-            events: AtomicU64::new(0),
+            snapshots: SnapshotState::default(),
+            replicas: ReplicaRegistry::default(),
+            subscribers: SubscriberCounts::default(),
+            keyspace_subscribers: SubscriberCounts::default(),
+            bcast_clients: SubscriberCounts::default(),
+            cluster: ClusterState::default(),
+            hot_keys_until_us: AtomicU64::new(0),
+            event_sequence: AtomicU64::new(0),
         }
     }
 
@@ -231,7 +235,7 @@ impl Shared {
     /// The wall clock time that it would be if the clock had not been set since startup.
     #[inline]
     #[must_use]
-    pub fn steady_time(&self, now: Now) -> UnixMs {
+    pub fn steady_time(&self, now: TurnTime) -> UnixMs {
         let since_us = now.mono_us.saturating_sub(self.started_mono_us);
         UnixMs(self.started_unix_ms + since_us / 1000)
     }
@@ -256,13 +260,13 @@ impl Shared {
     /// # Errors
     /// The error of `change`. Nothing is replaced then.
     pub fn change_config<E>(&self, change: impl Fn(&Config) -> Result<Config, E>) -> Result<(), E> {
-        self.config.update(|present| change(present).map(Arc::new))?;
+        self.config.update(|current| change(current).map(Arc::new))?;
         self.config_version.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }
 
     /// Records the current memory usage, and returns the peak.
-    pub(crate) fn note_used_memory(&self, bytes: u64) -> u64 {
+    pub(crate) fn update_memory_peak(&self, bytes: u64) -> u64 {
         self.used_memory_peak.fetch_max(bytes, Ordering::Relaxed).max(bytes)
     }
 
@@ -272,7 +276,7 @@ impl Shared {
     }
 
     /// The next ACL log entry ID: unique and increasing.
-    pub(crate) fn next_denial(&self) -> u64 {
+    pub(crate) fn next_acl_log_id(&self) -> u64 {
         self.denial_ids.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -283,22 +287,22 @@ impl Shared {
 
     /// Takes the next keyspace event sequence number. An event that another one causes, on any
     /// core, gets a higher number.
-    pub(crate) fn next_event(&self) -> u64 {
-        self.events.fetch_add(1, Ordering::AcqRel)
+    pub(crate) fn next_event_sequence(&self) -> u64 {
+        self.event_sequence.fetch_add(1, Ordering::AcqRel)
     }
 
     /// The sequence number that the next event will get.
-    pub(crate) fn events(&self) -> u64 {
-        self.events.load(Ordering::Acquire)
+    pub(crate) fn event_sequence(&self) -> u64 {
+        self.event_sequence.load(Ordering::Acquire)
     }
 
     /// Counts a new client, and returns the total.
-    pub(crate) fn client_came(&self) -> usize {
+    pub(crate) fn add_client(&self) -> usize {
         self.clients.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Counts a client that has disconnected.
-    pub(crate) fn client_left(&self) {
+    pub(crate) fn remove_client(&self) {
         self.clients.fetch_sub(1, Ordering::Relaxed);
     }
 
@@ -309,6 +313,6 @@ impl Shared {
     }
 }
 
-fn forty_digits(rng: &mut fastrand::Rng) -> String {
+fn random_hex_id(rng: &mut fastrand::Rng) -> String {
     (0..40).map(|_| char::from_digit(rng.u32(0..16), 16).expect("below 16")).collect()
 }

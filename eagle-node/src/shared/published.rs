@@ -12,30 +12,30 @@ use std::{fmt, marker::PhantomData, ops::Deref, sync::atomic::Ordering};
 use crossbeam_epoch::{self as epoch, Atomic, Guard, Owned};
 
 /// A value that all cores read and that is rarely replaced.
-pub struct Published<T> {
+pub struct RcuCell<T> {
     value: Atomic<T>,
 }
 
 /// A guard that gives access to the value as of the load.
-pub struct Look<'a, T> {
-    seen: *const T,
+pub struct RcuGuard<'a, T> {
+    value: *const T,
     /// Prevents the value from being freed.
     _guard: Guard,
     /// The guard does not outlive its cell.
-    _of: PhantomData<&'a Atomic<T>>,
+    _cell: PhantomData<&'a Atomic<T>>,
 }
 
-impl<T: Send + Sync + 'static> Published<T> {
+impl<T: Send + Sync + 'static> RcuCell<T> {
     /// Publishes the first value.
     pub fn new(value: T) -> Self {
         Self { value: Atomic::new(value) }
     }
 
     /// Loads the current value. Hold the guard briefly: within a turn, never across a sleep.
-    pub fn load(&self) -> Look<'_, T> {
+    pub fn load(&self) -> RcuGuard<'_, T> {
         let guard = epoch::pin();
-        let seen = self.value.load(Ordering::Acquire, &guard).as_raw();
-        Look { seen, _guard: guard, _of: PhantomData }
+        let value = self.value.load(Ordering::Acquire, &guard).as_raw();
+        RcuGuard { value, _guard: guard, _cell: PhantomData }
     }
 
     /// Replaces the value with the result of `change`, which is called again if another writer was
@@ -45,13 +45,13 @@ impl<T: Send + Sync + 'static> Published<T> {
     /// The error of `change`. The value is then unchanged.
     pub fn update<E>(&self, mut change: impl FnMut(&T) -> Result<T, E>) -> Result<(), E> {
         let guard = epoch::pin();
-        let mut present = self.value.load(Ordering::Acquire, &guard);
+        let mut current = self.value.load(Ordering::Acquire, &guard);
         loop {
             // SAFETY: never null (`new` and `update` store values only), and freed no sooner than
             // `guard` is dropped.
-            let changed = Owned::new(change(unsafe { present.deref() })?);
+            let changed = Owned::new(change(unsafe { current.deref() })?);
             match self.value.compare_exchange(
-                present,
+                current,
                 changed,
                 Ordering::AcqRel,
                 Ordering::Acquire,
@@ -60,25 +60,25 @@ impl<T: Send + Sync + 'static> Published<T> {
                 Ok(_) => {
                     // SAFETY: the swap unlinked it, so no new reader finds it, and only the winner
                     // of the swap frees it.
-                    unsafe { guard.defer_destroy(present) };
+                    unsafe { guard.defer_destroy(current) };
                     return Ok(());
                 }
-                Err(lost) => present = lost.current,
+                Err(failed) => current = failed.current,
             }
         }
     }
 }
 
-impl<T> Deref for Look<'_, T> {
+impl<T> Deref for RcuGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
         // SAFETY: never null, and not freed before `_guard`, pinned before the load, is dropped.
-        unsafe { &*self.seen }
+        unsafe { &*self.value }
     }
 }
 
-impl<T> Drop for Published<T> {
+impl<T> Drop for RcuCell<T> {
     fn drop(&mut self) {
         // SAFETY: `&mut self` proves that there are no readers, and the current pointer was never
         // passed to `defer_destroy`.
@@ -86,13 +86,13 @@ impl<T> Drop for Published<T> {
     }
 }
 
-impl<T: fmt::Debug + Send + Sync + 'static> fmt::Debug for Published<T> {
+impl<T: fmt::Debug + Send + Sync + 'static> fmt::Debug for RcuCell<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Published").field(&*self.load()).finish()
     }
 }
 
-impl<T: fmt::Debug> fmt::Debug for Look<'_, T> {
+impl<T: fmt::Debug> fmt::Debug for RcuGuard<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
     }
@@ -108,17 +108,17 @@ mod tests {
         },
     };
 
-    use crate::shared::published::Published;
+    use crate::shared::published::RcuCell;
 
     /// Two equal numbers that are poisoned on drop, so that a reader notices a freed or
     /// half-written pair.
-    struct Pair {
+    struct PoisonedPair {
         first: u64,
         second: u64,
         dropped: Arc<AtomicUsize>,
     }
 
-    impl Drop for Pair {
+    impl Drop for PoisonedPair {
         fn drop(&mut self) {
             (self.first, self.second) = (1, 2);
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -133,14 +133,14 @@ mod tests {
         const UPDATES: u64 = 5_000;
         let dropped = Arc::new(AtomicUsize::new(0));
         let published =
-            Published::new(Pair { first: 1_000, second: 1_000, dropped: dropped.clone() });
+            RcuCell::new(PoisonedPair { first: 1_000, second: 1_000, dropped: dropped.clone() });
         std::thread::scope(|scope| {
             for _ in 0..WRITERS {
                 scope.spawn(|| {
                     for _ in 0..UPDATES {
-                        let plus_one = |old: &Pair| {
+                        let plus_one = |old: &PoisonedPair| {
                             let (first, second) = (old.first + 1, old.second + 1);
-                            Ok::<_, Infallible>(Pair {
+                            Ok::<_, Infallible>(PoisonedPair {
                                 first,
                                 second,
                                 dropped: old.dropped.clone(),
@@ -153,10 +153,10 @@ mod tests {
             scope.spawn(|| {
                 let mut last = 1_000;
                 while last < 1_000 + WRITERS * UPDATES {
-                    let look = published.load();
-                    assert_eq!(look.first, look.second, "torn or freed");
-                    assert!(look.first >= last, "an older value after a newer one");
-                    last = look.first;
+                    let guard = published.load();
+                    assert_eq!(guard.first, guard.second, "torn or freed");
+                    assert!(guard.first >= last, "an older value after a newer one");
+                    last = guard.first;
                 }
             });
         });
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn a_failed_change_leaves_the_value() {
         // Shows that an error from the change is returned and nothing is replaced.
-        let published = Published::new(7);
+        let published = RcuCell::new(7);
         assert_eq!(published.update(|_| Err("no")), Err("no"));
         assert_eq!(*published.load(), 7);
     }
@@ -175,7 +175,7 @@ mod tests {
     fn the_last_value_is_dropped_with_its_publisher() {
         // Shows that the current value is freed exactly once.
         let dropped = Arc::new(AtomicUsize::new(0));
-        drop(Published::new(Pair { first: 0, second: 0, dropped: dropped.clone() }));
+        drop(RcuCell::new(PoisonedPair { first: 0, second: 0, dropped: dropped.clone() }));
         assert_eq!(dropped.load(Ordering::Relaxed), 1);
     }
 }

@@ -8,53 +8,53 @@ use std::sync::{
 
 /// A request that all cores pause writes.
 #[derive(Debug, Default)]
-pub(crate) struct Hold {
+pub(crate) struct CorePause {
     is_on: AtomicBool,
     /// The number of cores that are paused, and have finished the writes that were in progress.
-    still: AtomicUsize,
+    quiescent_cores: AtomicUsize,
 }
 
-impl Hold {
+impl CorePause {
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Acquire)
     }
 
     /// Starts or ends the pause. The cores see it when they are woken.
-    pub(crate) fn turn(&self, is_on: bool) {
+    pub(crate) fn set(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Release);
     }
 
     /// Counts a core as quiescent, or no longer so. Its earlier writes have been sent to the
     /// replication thread.
-    pub(crate) fn count(&self, is_still: bool) {
-        if is_still {
-            self.still.fetch_add(1, Ordering::AcqRel);
+    pub(crate) fn count_quiescent(&self, is_quiescent: bool) {
+        if is_quiescent {
+            self.quiescent_cores.fetch_add(1, Ordering::AcqRel);
         } else {
-            self.still.fetch_sub(1, Ordering::AcqRel);
+            self.quiescent_cores.fetch_sub(1, Ordering::AcqRel);
         }
     }
 
     /// Whether all cores are quiescent.
-    pub(crate) fn are_still(&self, cores: usize) -> bool {
-        self.still.load(Ordering::Acquire) >= cores
+    pub(crate) fn are_all_quiescent(&self, cores: usize) -> bool {
+        self.quiescent_cores.load(Ordering::Acquire) >= cores
     }
 }
 
 /// The shared state that coordinates the cores' shutdown and write pauses.
 #[derive(Debug, Default)]
-pub(crate) struct Ending {
+pub(crate) struct ShutdownState {
     /// Before shutdown, until the replicas have caught up.
-    pub(crate) for_end: Hold,
+    pub(crate) for_shutdown: CorePause,
     /// Until a replica of the group has taken over.
-    pub(crate) for_heir: Hold,
+    pub(crate) for_handover: CorePause,
     /// During `FAILOVER`.
-    pub(crate) for_failover: Hold,
+    pub(crate) for_failover: CorePause,
     /// Cores should serve the requests already received, and accept no new ones.
     pub(crate) draining: AtomicBool,
     /// The number of cores with nothing in flight any more.
     pub(crate) drained: AtomicUsize,
     /// The number of cores that have exited with all their data synced.
-    pub(crate) kept: Arc<AtomicUsize>,
+    pub(crate) persisted_cores: Arc<AtomicUsize>,
     /// Times that a core was stuck and was woken (`server::watchdog`).
     pub(crate) rescues: AtomicU64,
 }

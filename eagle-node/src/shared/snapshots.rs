@@ -5,44 +5,44 @@
 //!  begin ─▶ snapshot n is in progress ─▶ cores send their parts, a thread writes ─▶ end ─▶ n has ended
 //! ```
 //!
-//! Only one snapshot is in progress at a time. [`Snapshots::begin`] atomically decides who starts
-//! it, so no core waits for another.
+//! Only one snapshot is in progress at a time. [`SnapshotState::begin`] atomically decides who
+//! starts it, so no core waits for another.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
 /// The delay before a failed automatic snapshot is retried, in milliseconds.
-pub const AGAIN_MS: u64 = 5_000;
+pub const RETRY_MS: u64 = 5_000;
 
 /// The snapshot state that the cores and the writer thread share.
 #[derive(Debug, Default)]
-pub struct Snapshots {
+pub struct SnapshotState {
     /// The numbers of the last snapshot that was started, and of the last that has ended. They
     /// differ while one is in progress.
-    begun: AtomicU64,
+    started: AtomicU64,
     ended: AtomicU64,
     has_failed: AtomicBool,
     /// A snapshot should start as soon as none is in progress.
     is_scheduled: AtomicBool,
     /// The scheduled snapshot is the final one: the node shuts down after it.
-    is_last: AtomicBool,
+    is_final_scheduled: AtomicBool,
     /// The final snapshot is scheduled or in progress.
-    is_leaving: AtomicBool,
+    is_shutting_down: AtomicBool,
     /// The snapshot in progress is the final one.
-    writes_last: AtomicBool,
+    is_writing_final: AtomicBool,
     /// The ID for which cores must pause writes, because only the final snapshot will remain. 0 for
     /// none.
-    holder: AtomicU64,
+    pause_holder: AtomicU64,
     /// How many cores have paused and are quiescent.
-    still: AtomicU16,
+    quiescent_cores: AtomicU16,
     /// The number of the snapshot that was aborted.
-    given_up: AtomicU64,
+    aborted: AtomicU64,
     /// When the last snapshot started, in Unix milliseconds.
-    begun_ms: AtomicU64,
+    start_ms: AtomicU64,
     /// When the last successful snapshot was on disk, in Unix milliseconds; 0 if there was none
     /// since startup.
     saved_ms: AtomicU64,
     /// The duration of the last snapshot in milliseconds, plus one; 0 if there was none.
-    took_ms: AtomicU64,
+    duration_ms: AtomicU64,
     saves: AtomicU64,
     /// The keys written and the total keys of the snapshot in progress.
     pub keys_done: AtomicU64,
@@ -51,8 +51,8 @@ pub struct Snapshots {
     /// Bytes of the last successful snapshot's file.
     pub bytes: AtomicU64,
     /// The peak bytes that shards pinned for the snapshot in progress, and for the previous one.
-    kept_most: AtomicU64,
-    kept_last: AtomicU64,
+    pinned_peak: AtomicU64,
+    last_pinned_peak: AtomicU64,
     /// How many writes clients have made.
     writes: AtomicU64,
     /// The same count when the last snapshot started.
@@ -61,77 +61,79 @@ pub struct Snapshots {
     writes_saved: AtomicU64,
 }
 
-impl Snapshots {
+impl SnapshotState {
     /// The holder ID of the node itself.
     pub const NODE: u64 = u64::MAX;
 
     /// Starts a snapshot, unless one is in progress. Returns its number.
     pub fn begin(&self, now_ms: u64) -> Option<u64> {
-        let number = self.begin_copy()?;
+        let number = self.begin_for_full_sync()?;
         // A snapshot that a client has requested does not replace a scheduled final one.
-        self.is_scheduled.fetch_and(self.is_last.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.begun_ms.store(now_ms, Ordering::Relaxed);
+        self.is_scheduled
+            .fetch_and(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.start_ms.store(now_ms, Ordering::Relaxed);
         self.writes_cut.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.kept_most.store(0, Ordering::Relaxed);
+        self.pinned_peak.store(0, Ordering::Relaxed);
         self.keys_done.store(0, Ordering::Relaxed);
         self.keys_total.store(0, Ordering::Relaxed);
         Some(number)
     }
 
     /// Starts a snapshot for a full sync, unless one is in progress. It does not count as a save.
-    pub fn begin_copy(&self) -> Option<u64> {
+    pub fn begin_for_full_sync(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Acquire);
-        let begun =
-            self.begun.compare_exchange(ended, ended + 1, Ordering::AcqRel, Ordering::Acquire);
-        begun.ok().map(|_| ended + 1)
+        let started =
+            self.started.compare_exchange(ended, ended + 1, Ordering::AcqRel, Ordering::Acquire);
+        started.ok().map(|_| ended + 1)
     }
 
     /// Ends the snapshot for a full sync.
-    pub fn end_copy(&self) {
-        self.ended.store(self.begun.load(Ordering::Acquire), Ordering::Release);
+    pub fn end_for_full_sync(&self) {
+        self.ended.store(self.started.load(Ordering::Acquire), Ordering::Release);
     }
 
     /// Cancels the snapshot in progress before any shard was cut.
-    pub fn withdraw(&self) {
-        self.is_leaving.store(self.is_last.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.writes_last.store(false, Ordering::Release);
-        self.end_copy();
+    pub fn cancel_before_cut(&self) {
+        self.is_shutting_down
+            .store(self.is_final_scheduled.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.is_writing_final.store(false, Ordering::Release);
+        self.end_for_full_sync();
     }
 
     /// The number of the snapshot in progress.
     #[must_use]
-    pub fn under_way(&self) -> Option<u64> {
-        let begun = self.begun.load(Ordering::Acquire);
-        (begun != self.ended.load(Ordering::Acquire)).then_some(begun)
+    pub fn in_progress(&self) -> Option<u64> {
+        let started = self.started.load(Ordering::Acquire);
+        (started != self.ended.load(Ordering::Acquire)).then_some(started)
     }
 
     /// Aborts the snapshot with this number, so that it ends without a file.
-    pub fn give_up(&self, number: u64) {
-        self.given_up.store(number, Ordering::Release);
+    pub fn abort(&self, number: u64) {
+        self.aborted.store(number, Ordering::Release);
     }
 
     /// Whether the snapshot with this number was aborted.
     #[must_use]
-    pub fn is_given_up(&self, number: u64) -> bool {
-        self.given_up.load(Ordering::Acquire) == number
+    pub fn is_aborted(&self, number: u64) -> bool {
+        self.aborted.load(Ordering::Acquire) == number
     }
 
     /// Ends the snapshot in progress.
     pub fn end(&self, is_saved: bool, now_ms: u64) {
-        let took_ms = now_ms.saturating_sub(self.begun_ms.load(Ordering::Relaxed));
-        self.took_ms.store(took_ms + 1, Ordering::Relaxed);
+        let duration_ms = now_ms.saturating_sub(self.start_ms.load(Ordering::Relaxed));
+        self.duration_ms.store(duration_ms + 1, Ordering::Relaxed);
         self.has_failed.store(!is_saved, Ordering::Relaxed);
-        self.kept_last.store(self.kept_most.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.last_pinned_peak.store(self.pinned_peak.load(Ordering::Relaxed), Ordering::Relaxed);
         if is_saved {
             self.saved_ms.store(now_ms, Ordering::Relaxed);
             self.saves.fetch_add(1, Ordering::Relaxed);
             self.writes_saved.store(self.writes_cut.load(Ordering::Relaxed), Ordering::Relaxed);
-        } else if !self.is_last.load(Ordering::Relaxed) {
+        } else if !self.is_final_scheduled.load(Ordering::Relaxed) {
             // If this was the final snapshot, the node keeps running.
-            self.is_leaving.store(false, Ordering::Relaxed);
+            self.is_shutting_down.store(false, Ordering::Relaxed);
         }
-        self.writes_last.store(false, Ordering::Release);
-        self.ended.store(self.begun.load(Ordering::Acquire), Ordering::Release);
+        self.is_writing_final.store(false, Ordering::Release);
+        self.ended.store(self.started.load(Ordering::Acquire), Ordering::Release);
     }
 
     /// Whether the snapshot with this number has ended, and if so, whether it is on disk.
@@ -152,84 +154,89 @@ impl Snapshots {
     }
 
     /// Schedules the final snapshot, after which the node shuts down.
-    pub fn schedule_last(&self) {
-        self.is_leaving.store(true, Ordering::Relaxed);
-        self.is_last.store(true, Ordering::Relaxed);
+    pub fn schedule_final(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+        self.is_final_scheduled.store(true, Ordering::Relaxed);
         self.schedule();
     }
 
     /// Whether the node shuts down after a snapshot that is scheduled or in progress.
     #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::Relaxed)
+    pub fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::Relaxed)
     }
 
     /// Marks the snapshot that has just started as the final one.
-    pub fn begin_last(&self) {
-        self.is_leaving.store(true, Ordering::Relaxed);
-        self.writes_last.store(true, Ordering::Release);
+    pub fn begin_final(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+        self.is_writing_final.store(true, Ordering::Release);
     }
 
     /// Whether the snapshot in progress is the final one.
     #[must_use]
-    pub fn writes_last(&self) -> bool {
-        self.writes_last.load(Ordering::Acquire)
+    pub fn is_writing_final(&self) -> bool {
+        self.is_writing_final.load(Ordering::Acquire)
     }
 
     /// Whether the shutdown waits for a final snapshot that is not written yet.
     #[must_use]
-    pub fn awaits_last(&self) -> bool {
-        let is_wanted = self.holder().is_some_and(|holder| holder != Self::NODE);
-        is_wanted || self.writes_last() || self.is_last.load(Ordering::Relaxed)
+    pub fn awaits_final(&self) -> bool {
+        let is_wanted = self.pause_holder().is_some_and(|pause_holder| pause_holder != Self::NODE);
+        is_wanted || self.is_writing_final() || self.is_final_scheduled.load(Ordering::Relaxed)
     }
 
     /// Cancels the shutdown.
-    pub fn stay(&self) {
-        self.is_leaving.store(false, Ordering::Relaxed);
-        self.hold_writes(0);
+    pub fn cancel_shutdown(&self) {
+        self.is_shutting_down.store(false, Ordering::Relaxed);
+        self.pause_writes(0);
     }
 
-    /// Makes the cores pause writes for the final snapshot that `holder` wants. Replaces any other
-    /// holder.
-    pub fn hold_writes(&self, holder: u64) {
-        self.holder.store(holder, Ordering::Release);
+    /// Makes the cores pause writes for the final snapshot that `pause_holder` wants. Replaces any
+    /// other holder.
+    pub fn pause_writes(&self, pause_holder: u64) {
+        self.pause_holder.store(pause_holder, Ordering::Release);
     }
 
     /// Lets the cores resume writes, unless there is another holder now.
-    pub fn release_writes(&self, holder: u64) {
+    pub fn resume_writes(&self, pause_holder: u64) {
         // Another holder releases the pause itself.
-        let _ = self.holder.compare_exchange(holder, 0, Ordering::AcqRel, Ordering::Acquire);
+        let _ = self.pause_holder.compare_exchange(
+            pause_holder,
+            0,
+            Ordering::AcqRel,
+            Ordering::Acquire,
+        );
     }
 
     /// The holder for which cores must pause writes, if any.
     #[must_use]
-    pub fn holder(&self) -> Option<u64> {
-        Some(self.holder.load(Ordering::Acquire)).filter(|holder| *holder > 0)
+    pub fn pause_holder(&self) -> Option<u64> {
+        Some(self.pause_holder.load(Ordering::Acquire)).filter(|pause_holder| *pause_holder > 0)
     }
 
     /// Counts a core that has become quiescent, or has resumed.
-    pub fn count_still(&self, is_still: bool) {
-        if is_still {
-            self.still.fetch_add(1, Ordering::AcqRel);
+    pub fn count_quiescent(&self, is_quiescent: bool) {
+        if is_quiescent {
+            self.quiescent_cores.fetch_add(1, Ordering::AcqRel);
         } else {
-            self.still.fetch_sub(1, Ordering::AcqRel);
+            self.quiescent_cores.fetch_sub(1, Ordering::AcqRel);
         }
     }
 
     /// Whether a snapshot that starts now can be the final one: writes need not be paused, or all
     /// cores are quiescent.
     #[must_use]
-    pub fn may_be_last(&self, cores: u16) -> bool {
-        self.holder().is_none() || self.still.load(Ordering::Acquire) >= cores
+    pub fn can_be_final(&self, cores: u16) -> bool {
+        self.pause_holder().is_none() || self.quiescent_cores.load(Ordering::Acquire) >= cores
     }
 
     /// Whether the snapshot that starts now is the scheduled final one. Returns true only once.
-    pub fn take_last(&self) -> bool {
-        let is_last = self.is_last.swap(false, Ordering::Relaxed);
-        if is_last {
+    pub fn take_final(&self) -> bool {
+        let is_final_scheduled = self.is_final_scheduled.swap(false, Ordering::Relaxed);
+        if is_final_scheduled {
             self.is_scheduled.store(false, Ordering::Relaxed);
         }
-        is_last
+        is_final_scheduled
     }
 
     /// When the last successful snapshot was on disk, Unix milliseconds.
@@ -240,26 +247,26 @@ impl Snapshots {
 
     /// How long the last snapshot took, in milliseconds.
     #[must_use]
-    pub fn took_ms(&self) -> Option<u64> {
-        self.took_ms.load(Ordering::Relaxed).checked_sub(1)
+    pub fn duration_ms(&self) -> Option<u64> {
+        self.duration_ms.load(Ordering::Relaxed).checked_sub(1)
     }
 
     /// When the last snapshot started, in Unix milliseconds.
     #[must_use]
-    pub fn begun_ms(&self) -> u64 {
-        self.begun_ms.load(Ordering::Relaxed)
+    pub fn start_ms(&self) -> u64 {
+        self.start_ms.load(Ordering::Relaxed)
     }
 
     /// Records the bytes of old records that all shards pin for the snapshot in progress. Returns
     /// the peak.
-    pub fn note_kept(&self, bytes: u64) -> u64 {
-        self.kept_most.fetch_max(bytes, Ordering::Relaxed).max(bytes)
+    pub fn record_pinned_bytes(&self, bytes: u64) -> u64 {
+        self.pinned_peak.fetch_max(bytes, Ordering::Relaxed).max(bytes)
     }
 
     /// The peak bytes pinned for the last snapshot.
     #[must_use]
-    pub fn kept_last(&self) -> u64 {
-        self.kept_last.load(Ordering::Relaxed)
+    pub fn last_pinned_peak(&self) -> u64 {
+        self.last_pinned_peak.load(Ordering::Relaxed)
     }
 
     /// How many snapshots were saved since startup.
@@ -288,23 +295,24 @@ impl Snapshots {
     /// failure there is a delay first.
     #[must_use]
     pub fn is_due(&self, interval_s: u64, points: &str, started_ms: u64, now_ms: u64) -> bool {
-        if self.under_way().is_some() {
+        if self.in_progress().is_some() {
             return false;
         }
         if self.is_scheduled.load(Ordering::Relaxed) {
             return true;
         }
         let since = |ms: u64| now_ms.saturating_sub(ms);
-        if self.has_failed() && since(self.begun_ms()) < AGAIN_MS {
+        if self.has_failed() && since(self.start_ms()) < RETRY_MS {
             return false;
         }
-        let is_late = interval_s > 0 && since(self.begun_ms().max(started_ms)) >= interval_s * 1000;
+        let is_interval_over =
+            interval_s > 0 && since(self.start_ms().max(started_ms)) >= interval_s * 1000;
         let saved_s = since(self.saved_ms().unwrap_or(started_ms)) / 1000;
         let mut numbers =
-            points.split_ascii_whitespace().filter_map(|word| word.parse::<u64>().ok());
+            points.split_ascii_whitespace().filter_map(|token| token.parse::<u64>().ok());
         let points = std::iter::from_fn(|| Some((numbers.next()?, numbers.next()?)));
         let changes = self.changes();
-        is_late
+        is_interval_over
             || points
                 .into_iter()
                 .any(|(seconds, count)| saved_s >= seconds && changes >= count.max(1))
@@ -316,15 +324,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_snapshot_is_under_way_at_a_time() {
+    fn only_one_snapshot_runs_at_a_time() {
         // The second is refused until the first has ended. Their results are distinguished by
         // number.
-        let snapshots = Snapshots::default();
+        let snapshots = SnapshotState::default();
         assert_eq!((snapshots.begin(1000), snapshots.begin(1000)), (Some(1), None));
-        assert_eq!((snapshots.under_way(), snapshots.has_ended(1)), (Some(1), None));
+        assert_eq!((snapshots.in_progress(), snapshots.has_ended(1)), (Some(1), None));
         snapshots.end(true, 3000);
         assert_eq!(
-            (snapshots.has_ended(1), snapshots.saved_ms(), snapshots.took_ms()),
+            (snapshots.has_ended(1), snapshots.saved_ms(), snapshots.duration_ms()),
             (Some(true), Some(3000), Some(2000))
         );
         assert_eq!(snapshots.begin(4000), Some(2));
@@ -336,10 +344,10 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_are_due_as_asked_for() {
+    fn snapshots_are_due_as_configured() {
         // Never by default. They are due by interval, by save point or when scheduled, but not
         // immediately after a failure.
-        let snapshots = Snapshots::default();
+        let snapshots = SnapshotState::default();
         let is_due = |interval_s, points, now_ms| snapshots.is_due(interval_s, points, 0, now_ms);
         snapshots.count_writes(10);
         assert!(!is_due(0, "", u64::MAX));
@@ -361,17 +369,17 @@ mod tests {
     }
 
     #[test]
-    fn the_last_snapshot_comes_whatever_else_is_saved() {
+    fn final_snapshot_stays_due_after_other_saves() {
         // A client's snapshot runs first and fails. The final one is still due. When that fails
         // too, the node keeps running.
-        let snapshots = Snapshots::default();
-        snapshots.schedule_last();
+        let snapshots = SnapshotState::default();
+        snapshots.schedule_final();
         snapshots.begin(1000).unwrap();
         snapshots.end(false, 2000);
-        assert!(snapshots.is_due(0, "", 0, 3000) && snapshots.is_leaving());
+        assert!(snapshots.is_due(0, "", 0, 3000) && snapshots.is_shutting_down());
         snapshots.begin(3000).unwrap();
-        assert!(snapshots.take_last() && !snapshots.take_last());
+        assert!(snapshots.take_final() && !snapshots.take_final());
         snapshots.end(false, 4000);
-        assert!(!snapshots.is_due(0, "", 0, 60_000) && !snapshots.is_leaving());
+        assert!(!snapshots.is_due(0, "", 0, 60_000) && !snapshots.is_shutting_down());
     }
 }

@@ -1,38 +1,39 @@
 //! Command metadata of ACL.
 
-use eagle_shard::spec::{Flags, Group, Run, Secrets, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs};
 
 /// Template of the subcommands that any client may use.
-pub(crate) const ACL: Spec = Spec {
-    flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE),
-    group: Group::Server,
+pub(crate) const ACL: CommandSpec = CommandSpec {
+    flags: CommandFlags::NOSCRIPT.union(CommandFlags::LOADING).union(CommandFlags::STALE),
+    group: CommandGroup::Server,
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 /// Template of the admin subcommands.
-pub(crate) const ADMIN: Spec = Spec { flags: ACL.flags.union(Flags::ADMIN), ..ACL };
+pub(crate) const ADMIN: CommandSpec =
+    CommandSpec { flags: ACL.flags.union(CommandFlags::ADMIN), ..ACL };
 
 /// Tips for a command that must run on every node of a cluster.
-pub(crate) const EVERYWHERE: &[&str] =
+pub(crate) const ALL_NODES: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
 pub(crate) const EACH_USER: &str = "O(N). Where N is the number of configured users.";
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "acl",
     arity: -2,
-    flags: Flags::empty(),
+    flags: CommandFlags::empty(),
     since: "6.0.0",
     complexity: "Depends on subcommand.",
     summary: "A container for Access List Control commands.",
     subcommands: SUBCOMMANDS,
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..ACL
 }];
 
-pub(crate) const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "acl|cat",
         syntax: "[category]",
         arity: -2,
@@ -41,18 +42,18 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Lists the ACL categories, or the commands inside a category.",
         ..ACL
     },
-    Spec {
+    CommandSpec {
         name: "acl|deluser",
-        secrets: Secrets::From(2),
+        secrets: SecretArgs::From(2),
         syntax: "username...",
         arity: -3,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "6.0.0",
         complexity: "O(1) amortized time considering the typical user.",
         summary: "Deletes ACL users, and terminates their connections.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|dryrun",
         syntax: "username command [arg...]",
         arity: -4,
@@ -61,7 +62,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Simulates the execution of a command by a user, without executing the command.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|genpass",
         syntax: "[bits:integer]",
         arity: -2,
@@ -70,9 +71,9 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
                   users.",
         ..ACL
     },
-    Spec {
+    CommandSpec {
         name: "acl|getuser",
-        secrets: Secrets::From(2),
+        secrets: SecretArgs::From(2),
         syntax: "username",
         arity: 3,
         since: "6.0.0",
@@ -89,15 +90,15 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         ],
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|help",
         arity: 2,
-        flags: Flags::LOADING.union(Flags::STALE),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE),
         since: "6.0.0",
         summary: "Returns helpful text about the different subcommands.",
         ..ACL
     },
-    Spec {
+    CommandSpec {
         name: "acl|list",
         arity: 2,
         since: "6.0.0",
@@ -105,7 +106,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Dumps the effective rules in ACL file format.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|load",
         arity: 2,
         since: "6.0.0",
@@ -113,7 +114,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Reloads the rules from the configured ACL file.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|log",
         syntax: "[operation: count:integer | RESET]",
         arity: -2,
@@ -123,21 +124,21 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         history: &[("7.2.0", "Added entry ID, timestamp created, and timestamp last updated.")],
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|save",
         arity: 2,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "6.0.0",
         complexity: EACH_USER,
         summary: "Saves the effective ACL rules in the configured ACL file.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|setuser",
-        secrets: Secrets::From(2),
+        secrets: SecretArgs::From(2),
         syntax: "username [rule...]",
         arity: -3,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "6.0.0",
         complexity: "O(N). Where N is the number of rules provided.",
         summary: "Creates and modifies an ACL user and its rules.",
@@ -147,7 +148,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         ],
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|users",
         arity: 2,
         since: "6.0.0",
@@ -155,7 +156,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Lists all ACL users.",
         ..ADMIN
     },
-    Spec {
+    CommandSpec {
         name: "acl|whoami",
         arity: 2,
         since: "6.0.0",

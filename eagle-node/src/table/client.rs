@@ -1,39 +1,42 @@
 //! Command metadata of CLIENT.
 
-use eagle_shard::spec::{Categories, Flags, Group, Run, Spec, Traits};
+use eagle_shard::spec::{
+    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, CommandTraits,
+};
 
-pub(crate) const OWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
+pub(crate) const CLIENT_FLAGS: CommandFlags =
+    CommandFlags::NOSCRIPT.union(CommandFlags::LOADING).union(CommandFlags::STALE);
 
-pub(crate) const OTHERS: Flags = Flags::ADMIN.union(OWN);
+pub(crate) const ADMIN_FLAGS: CommandFlags = CommandFlags::ADMIN.union(CLIENT_FLAGS);
 
-pub(crate) const CLIENT: Spec = Spec {
-    flags: OWN,
-    categories: Categories::CONNECTION,
-    group: Group::Connection,
+pub(crate) const CLIENT: CommandSpec = CommandSpec {
+    flags: CLIENT_FLAGS,
+    categories: AclCategories::CONNECTION,
+    group: CommandGroup::Connection,
     complexity: "O(1)",
-    traits: Traits::KEEPS_CACHING,
-    ..Spec::BLANK
+    traits: CommandTraits::KEEPS_CACHING,
+    ..CommandSpec::BLANK
 };
 
 /// Tips for a command that must run on every node of a cluster.
-pub(crate) const EVERYWHERE: &[&str] =
+pub(crate) const ALL_NODES: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "client",
     arity: -2,
-    flags: Flags::empty(),
-    categories: Categories::empty(),
+    flags: CommandFlags::empty(),
+    categories: AclCategories::empty(),
     since: "2.4.0",
     complexity: "Depends on subcommand.",
     summary: "A container for client connection commands.",
     subcommands: SUBCOMMANDS,
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..CLIENT
 }];
 
-pub(crate) const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "client|caching",
         syntax: "{mode: YES | NO}",
         arity: 3,
@@ -41,7 +44,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Instructs the server whether to track the keys in the next request.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|capa",
         syntax: "capability...",
         arity: -3,
@@ -49,7 +52,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "A client claims its capability.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|durability",
         syntax: "{mode: ALWAYS | EVERYSEC | NO | DEFAULT}",
         arity: 3,
@@ -58,7 +61,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
                   of what is configured.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|getredir",
         arity: 2,
         since: "6.0.0",
@@ -66,29 +69,29 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
                   redirected.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|getname",
         arity: 2,
         since: "2.6.9",
         summary: "Returns the name of the connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|help",
         arity: 2,
-        flags: Flags::LOADING.union(Flags::STALE),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE),
         since: "5.0.0",
         summary: "Returns helpful text about the different subcommands.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|id",
         arity: 2,
         since: "5.0.0",
         summary: "Returns the unique client ID of the connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|import-source",
         syntax: "{enabled: ON | OFF}",
         arity: 3,
@@ -96,7 +99,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Mark this client as an import source when server is in import mode.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|info",
         arity: 2,
         tips: &["nondeterministic_output"],
@@ -104,14 +107,14 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Returns information about the connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|kill",
         syntax: "{filter: old-format | {new-format: [ID@2.8.12 client-id:integer...] | [TYPE@2.8.12 \
                  {client-type: NORMAL | MASTER@3.2.0 | PRIMARY@8.0.0 | SLAVE | REPLICA@5.0.0 | \
                  PUBSUB}] | [USER username] | [ADDR addr] | [LADDR@6.2.0 laddr] | [SKIPME {skipme: \
                  YES | NO}] | [MAXAGE@8.0.0 maxage:integer]}...}",
         arity: -3,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         since: "2.4.0",
         complexity: "O(N) where N is the number of client connections",
         summary: "Terminates open connections.",
@@ -135,13 +138,13 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         ],
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|list",
         syntax: "[TYPE@5.0.0 {client-type: NORMAL | MASTER | REPLICA | PUBSUB}] [ID@6.2.0 \
                  client-id:integer...] [USER@8.1.0 username] [ADDR@8.1.0 addr] [LADDR@8.1.0 \
                  laddr] [SKIPME@8.1.0 {skipme: YES | NO}] [MAXAGE@8.1.0 maxage:integer]",
         arity: -2,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         tips: &["nondeterministic_output"],
         since: "2.4.0",
         complexity: "O(N) where N is the number of client connections",
@@ -166,16 +169,16 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         ],
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|no-evict",
         syntax: "{enabled: ON | OFF}",
         arity: 3,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         since: "7.0.0",
         summary: "Sets the client eviction mode of the connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|no-touch",
         syntax: "{enabled: ON | OFF}",
         arity: 3,
@@ -184,17 +187,17 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
                   keys.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|pause",
         syntax: "timeout:integer [mode@6.2.0: WRITE | ALL]",
         arity: -3,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         since: "3.0.0",
         summary: "Suspends commands processing.",
         history: &[("6.2.0", "`CLIENT PAUSE WRITE` mode added along with the `mode` option.")],
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|reply",
         syntax: "{action: ON | OFF | SKIP}",
         arity: 3,
@@ -202,25 +205,25 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Instructs the server whether to reply to commands.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|setinfo",
         syntax: "{attr: LIB-NAME libname | LIB-VER libver}",
         arity: 4,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "7.2.0",
         summary: "Sets information specific to the client or connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|setname",
         syntax: "connection-name",
         arity: 3,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "2.6.9",
         summary: "Sets the connection name.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|tracking",
         syntax: "{status: ON | OFF} [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] \
                  [OPTIN] [OPTOUT] [NOLOOP]",
@@ -230,7 +233,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Controls server-assisted client-side caching for the connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|trackinginfo",
         arity: 2,
         since: "6.2.0",
@@ -238,20 +241,20 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
                   connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|unblock",
         syntax: "client-id:integer [unblock-type: TIMEOUT | ERROR]",
         arity: -3,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         since: "5.0.0",
         complexity: "O(log N) where N is the number of client connections",
         summary: "Unblocks a client blocked by a blocking command from a different connection.",
         ..CLIENT
     },
-    Spec {
+    CommandSpec {
         name: "client|unpause",
         arity: 2,
-        flags: OTHERS,
+        flags: ADMIN_FLAGS,
         since: "6.2.0",
         complexity: "O(N) Where N is the number of paused clients",
         summary: "Resumes processing commands from paused clients.",

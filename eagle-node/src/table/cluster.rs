@@ -1,40 +1,45 @@
 //! Command metadata of CLUSTER, CLUSTERSCAN, ASKING, READONLY and READWRITE.
 
-use eagle_shard::spec::{Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Run, Spec};
+use eagle_shard::spec::{
+    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, DeprecationInfo,
+    KeyFlags, KeySpec,
+};
 
-const TALKING: Spec = Spec {
+const CONNECTION_MODE: CommandSpec = CommandSpec {
     arity: 1,
-    flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
-    categories: Categories::CONNECTION,
-    group: Group::Cluster,
+    flags: CommandFlags::LOADING.union(CommandFlags::STALE).union(CommandFlags::FAST),
+    categories: AclCategories::CONNECTION,
+    group: CommandGroup::Cluster,
     since: "3.0.0",
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 /// Template of the queries that any client may use.
-const ASKING: Spec = Spec {
+const QUERY: CommandSpec = CommandSpec {
     arity: 2,
-    flags: Flags::LOADING.union(Flags::STALE),
-    group: Group::Cluster,
+    flags: CommandFlags::LOADING.union(CommandFlags::STALE),
+    group: CommandGroup::Cluster,
     since: "3.0.0",
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
-const VARYING: &[&str] = &["nondeterministic_output"];
+const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Template of the subcommands that change the cluster.
-const CHANGING: Spec =
-    Spec { flags: Flags::ADMIN.union(Flags::STALE).union(Flags::NO_ASYNC_LOADING), ..ASKING };
+const CHANGE: CommandSpec = CommandSpec {
+    flags: CommandFlags::ADMIN.union(CommandFlags::STALE).union(CommandFlags::NO_ASYNC_LOADING),
+    ..QUERY
+};
 
 /// Template of the admin queries.
-const OBSERVING: Spec = Spec {
+const ADMIN_QUERY: CommandSpec = CommandSpec {
     arity: 3,
     syntax: "node-id",
-    flags: Flags::ADMIN.union(Flags::STALE),
-    tips: VARYING,
-    ..ASKING
+    flags: CommandFlags::ADMIN.union(CommandFlags::STALE),
+    tips: NONDETERMINISTIC,
+    ..QUERY
 };
 
 const BY_SLOT: &str = "O(N) where N is the total number of hash slot arguments";
@@ -42,188 +47,188 @@ const BY_RANGE: &str =
     "O(N) where N is the total number of the slots between the start slot and end slot arguments.";
 const BY_NODE: &str = "O(N) where N is the total number of Cluster nodes";
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "asking",
-        flags: Flags::FAST,
+        flags: CommandFlags::FAST,
         summary: "Signals that a cluster client is following an -ASK redirect.",
-        ..TALKING
+        ..CONNECTION_MODE
     },
-    Spec {
+    CommandSpec {
         name: "cluster",
         arity: -2,
-        flags: Flags::empty(),
+        flags: CommandFlags::empty(),
         complexity: "Depends on subcommand.",
         summary: "A container for Redis Cluster commands.",
         subcommands: SUBCOMMANDS,
-        run: Run::Container,
-        ..ASKING
+        run: CommandRunner::Container,
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "clusterscan",
         syntax: "cursor [MATCH pattern] [COUNT count:integer] [TYPE type] [SLOT slot:integer]",
         arity: -2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         sharded: &[KeySpec::one(1, KeyFlags::NOT_KEY)],
-        group: Group::Cluster,
+        group: CommandGroup::Cluster,
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
         since: "9.1.0",
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements in the \
                      cluster.",
         summary: "Iterates over the key names in the cluster.",
-        ..Spec::BLANK
+        ..CommandSpec::BLANK
     },
-    Spec {
+    CommandSpec {
         name: "readonly",
         summary: "Enables read-only queries for a connection to a Redis Cluster replica node.",
-        ..TALKING
+        ..CONNECTION_MODE
     },
-    Spec {
+    CommandSpec {
         name: "readwrite",
         summary: "Enables read-write queries for a connection to a Redis Cluster replica node.",
-        ..TALKING
+        ..CONNECTION_MODE
     },
 ];
 
-const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "cluster|addslots",
         syntax: "slot:integer...",
         arity: -3,
         complexity: BY_SLOT,
         summary: "Assigns new hash slots to a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|addslotsrange",
         syntax: "{range: start-slot:integer end-slot:integer}...",
         arity: -4,
         since: "7.0.0",
         complexity: BY_RANGE,
         summary: "Assigns new hash slot ranges to a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|bumpepoch",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         summary: "Advances the cluster config epoch.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|cancelslotmigrations",
         since: "9.0.0",
         complexity: "O(N), where N is the number of slot migration operations being cancelled.",
         summary: "Cancel all ongoing slot migrations from this node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|count-failure-reports",
         complexity: "O(N) where N is the number of failure reports",
         summary: "Returns the number of active failure reports active for a node.",
-        ..OBSERVING
+        ..ADMIN_QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|countkeysinslot",
         syntax: "slot:integer",
         arity: 3,
-        flags: Flags::STALE,
+        flags: CommandFlags::STALE,
         summary: "Returns the number of keys in a hash slot.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|delslots",
         syntax: "slot:integer...",
         arity: -3,
         complexity: BY_SLOT,
         summary: "Sets hash slots as unbound for a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|delslotsrange",
         syntax: "{range: start-slot:integer end-slot:integer}...",
         arity: -4,
         since: "7.0.0",
         complexity: BY_RANGE,
         summary: "Sets hash slot ranges as unbound for a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|failover",
         syntax: "[options: FORCE | TAKEOVER]",
         arity: -2,
         summary: "Forces a replica to perform a manual failover of its master.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|flushslots",
         summary: "Deletes all slots information from a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|forget",
         syntax: "node-id",
         arity: 3,
         summary: "Removes a node from the nodes table.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|getkeysinslot",
         syntax: "slot:integer count",
         arity: 4,
-        flags: Flags::STALE,
-        tips: VARYING,
+        flags: CommandFlags::STALE,
+        tips: NONDETERMINISTIC,
         complexity: "O(N) where N is the number of requested keys",
         summary: "Returns the key names in a hash slot.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|getslotmigrations",
         since: "9.0.0",
         complexity: "O(N), where N is the number of active slot import and export jobs.",
         summary: "Get the status of ongoing and recently finished slot import and export \
                   operations.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|help",
         since: "5.0.0",
         summary: "Returns helpful text about the different subcommands.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|info",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         summary: "Returns information about the state of a node.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|keyslot",
         syntax: "key:string",
         arity: 3,
-        flags: Flags::STALE,
+        flags: CommandFlags::STALE,
         complexity: "O(N) where N is the number of bytes in the key",
         summary: "Returns the hash slot for a key.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|links",
-        flags: Flags::STALE,
-        tips: VARYING,
+        flags: CommandFlags::STALE,
+        tips: NONDETERMINISTIC,
         since: "7.0.0",
         complexity: BY_NODE,
         summary: "Returns a list of all TCP links to and from peer nodes.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|meet",
         syntax: "ip port:integer [cluster-bus-port:integer@4.0.0]",
         arity: -4,
         summary: "Forces a node to handshake with another node.",
         history: &[("4.0.0", "Added the optional `cluster_bus_port` argument.")],
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|migrateslots",
         syntax: "{migration-group: SLOTSRANGE:slotsrange-token \
             {range: start-slot:integer end-slot:integer}... NODE:node-token node-id}...",
@@ -231,9 +236,9 @@ const SUBCOMMANDS: &[Spec] = &[
         since: "9.0.0",
         complexity: BY_RANGE,
         summary: "Migrate the given slots from this node to the specified nodes.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|migration",
         syntax: "{subcommand: IMPORT {import: start-slot:integer end-slot:integer}... \
             | CANCEL {cancel: ID task-id | ALL} | STATUS {status: ID task-id | ALL}}",
@@ -241,83 +246,83 @@ const SUBCOMMANDS: &[Spec] = &[
         since: "8.4.0",
         complexity: BY_RANGE,
         summary: "Start, monitor and cancel slot migration.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec { name: "cluster|myid", summary: "Returns the ID of a node.", ..ASKING },
-    Spec {
+    CommandSpec { name: "cluster|myid", summary: "Returns the ID of a node.", ..QUERY },
+    CommandSpec {
         name: "cluster|myshardid",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         since: "7.2.0",
         summary: "Returns the shard ID of a node.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|nodes",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         complexity: BY_NODE,
         summary: "Returns the cluster configuration for a node.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|replicas",
         since: "5.0.0",
         complexity: "O(N) where N is the number of replicas.",
         summary: "Lists the replica nodes of a master node.",
-        ..OBSERVING
+        ..ADMIN_QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|replicate",
         syntax: "node-id",
         arity: 3,
         summary: "Configure a node as replica of a master node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|reset",
         syntax: "[reset-type: HARD | SOFT]",
         arity: -2,
-        flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE),
+        flags: CommandFlags::ADMIN.union(CommandFlags::NOSCRIPT).union(CommandFlags::STALE),
         complexity: "O(N) where N is the number of known nodes. The command may execute a FLUSHALL \
                      as a side effect.",
         summary: "Resets a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|saveconfig",
         summary: "Forces a node to save the cluster configuration to disk.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|set-config-epoch",
         syntax: "config-epoch:integer",
         arity: 3,
         summary: "Sets the configuration epoch for a new node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|setslot",
         syntax: "slot:integer \
             {subcommand: IMPORTING importing | MIGRATING migrating | NODE node | STABLE}",
         arity: -4,
         summary: "Binds a hash slot to a node.",
-        ..CHANGING
+        ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "cluster|shards",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         since: "7.0.0",
         complexity: "O(N) where N is the total number of cluster nodes",
         summary: "Returns the mapping of cluster slots to shards.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|slaves",
         complexity: "O(N) where N is the number of replicas.",
         summary: "Lists the replica nodes of a master node.",
-        deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`CLUSTER REPLICAS`" }),
-        ..OBSERVING
+        deprecated: Some(DeprecationInfo { since: "5.0.0", replaced_by: "`CLUSTER REPLICAS`" }),
+        ..ADMIN_QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|slot-stats",
         syntax: "{filter: SLOTSRANGE {slotsrange: start-slot:integer end-slot:integer} \
             | ORDERBY {orderby: metric [LIMIT limit] [order: ASC | DESC]}}",
@@ -327,26 +332,26 @@ const SUBCOMMANDS: &[Spec] = &[
         complexity: "O(N) where N is the total number of slots based on arguments. O(N*log(N)) \
                      with ORDERBY subcommand.",
         summary: "Return an array of slot usage statistics for slots assigned to the current node.",
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|slots",
-        tips: VARYING,
+        tips: NONDETERMINISTIC,
         complexity: BY_NODE,
         summary: "Returns the mapping of cluster slots to nodes.",
         history: &[
             ("4.0.0", "Added node IDs."),
             ("7.0.0", "Added additional networking metadata field."),
         ],
-        ..ASKING
+        ..QUERY
     },
-    Spec {
+    CommandSpec {
         name: "cluster|syncslots",
         arity: -5,
         is_internal: true,
         since: "9.0.0",
         complexity: "Depends on subcommand.",
         summary: "What nodes tell each other while slots migrate.",
-        ..CHANGING
+        ..CHANGE
     },
 ];

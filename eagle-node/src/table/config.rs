@@ -1,35 +1,38 @@
 //! Command metadata of CONFIG.
 
-use eagle_shard::spec::{Flags, Group, Run, Secrets, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec, SecretArgs};
 
-pub(crate) const CONFIG: Spec = Spec {
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
-    group: Group::Server,
+pub(crate) const CONFIG: CommandSpec = CommandSpec {
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::LOADING)
+        .union(CommandFlags::STALE),
+    group: CommandGroup::Server,
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 pub(crate) const EACH_DIRECTIVE: &str =
     "O(N) when N is the number of configuration parameters provided";
 
 /// Tips for a command that must run on every node of a cluster.
-pub(crate) const EVERYWHERE: &[&str] =
+pub(crate) const ALL_NODES: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "config",
     arity: -2,
-    flags: Flags::empty(),
+    flags: CommandFlags::empty(),
     since: "2.0.0",
     complexity: "Depends on subcommand.",
     summary: "A container for server configuration commands.",
     subcommands: SUBCOMMANDS,
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..CONFIG
 }];
 
-pub(crate) const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "config|get",
         syntax: "parameter...",
         arity: -3,
@@ -39,36 +42,36 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         history: &[("7.0.0", "Added the ability to pass multiple pattern parameters in one call")],
         ..CONFIG
     },
-    Spec {
+    CommandSpec {
         name: "config|help",
         arity: 2,
-        flags: Flags::LOADING.union(Flags::STALE),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE),
         since: "5.0.0",
         summary: "Returns helpful text about the different subcommands.",
         ..CONFIG
     },
-    Spec {
+    CommandSpec {
         name: "config|resetstat",
         arity: 2,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "2.0.0",
         summary: "Resets the server's statistics.",
         ..CONFIG
     },
-    Spec {
+    CommandSpec {
         name: "config|rewrite",
         arity: 2,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "2.8.0",
         summary: "Persists the effective configuration to file.",
         ..CONFIG
     },
-    Spec {
+    CommandSpec {
         name: "config|set",
-        secrets: Secrets::Settings,
+        secrets: SecretArgs::Settings,
         syntax: "{data: parameter value}...",
         arity: -4,
-        tips: EVERYWHERE,
+        tips: ALL_NODES,
         since: "2.0.0",
         complexity: EACH_DIRECTIVE,
         summary: "Sets configuration parameters in-flight.",

@@ -1,51 +1,54 @@
 //! Command metadata of the connection commands: AUTH, HELLO, PING, ...
 
-use eagle_shard::spec::{Categories, Databases, Deprecated, Flags, Group, Secrets, Spec};
-
-/// Flags of a command that any client may use at any time.
-pub(crate) const ALWAYS: Flags = Flags::NOSCRIPT
-    .union(Flags::LOADING)
-    .union(Flags::STALE)
-    .union(Flags::FAST)
-    .union(Flags::NO_AUTH)
-    .union(Flags::ALLOW_BUSY);
-
-pub(crate) const CONNECTION: Spec = Spec {
-    categories: Categories::CONNECTION,
-    group: Group::Connection,
-    complexity: "O(1)",
-    ..Spec::BLANK
+use eagle_shard::spec::{
+    AclCategories, CommandFlags, CommandGroup, CommandSpec, DatabaseAccess, DeprecationInfo,
+    SecretArgs,
 };
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+/// Flags of a command that any client may use at any time.
+pub(crate) const ALWAYS_ALLOWED: CommandFlags = CommandFlags::NOSCRIPT
+    .union(CommandFlags::LOADING)
+    .union(CommandFlags::STALE)
+    .union(CommandFlags::FAST)
+    .union(CommandFlags::NO_AUTH)
+    .union(CommandFlags::ALLOW_BUSY);
+
+pub(crate) const CONNECTION: CommandSpec = CommandSpec {
+    categories: AclCategories::CONNECTION,
+    group: CommandGroup::Connection,
+    complexity: "O(1)",
+    ..CommandSpec::BLANK
+};
+
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "auth",
-        secrets: Secrets::From(1),
+        secrets: SecretArgs::From(1),
         syntax: "[username@6.0.0] password",
         arity: -2,
-        flags: ALWAYS,
+        flags: ALWAYS_ALLOWED,
         since: "1.0.0",
         complexity: "O(N) where N is the number of passwords defined for the user",
         summary: "Authenticates the connection.",
         history: &[("6.0.0", "Added ACL style (username and password).")],
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "echo",
         syntax: "message",
         arity: 2,
-        flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE).union(CommandFlags::FAST),
         since: "1.0.0",
         summary: "Returns the given string.",
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "hello",
-        secrets: Secrets::Behind { first: 2, options: &[("AUTH", 2)] },
+        secrets: SecretArgs::AfterOptions { first: 2, options: &[("AUTH", 2)] },
         syntax: "[arguments: protover:integer [AUTH {auth: username password}] [SETNAME \
                  clientname]]",
         arity: -1,
-        flags: ALWAYS,
+        flags: ALWAYS_ALLOWED,
         since: "6.0.0",
         summary: "Handshakes with the server.",
         history: &[(
@@ -55,46 +58,49 @@ pub(crate) const ROWS: &[Spec] = &[
         )],
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "ping",
-        is_for_listeners: true,
+        allowed_when_subscribed: true,
         syntax: "[message]",
         arity: -1,
-        flags: Flags::FAST,
+        flags: CommandFlags::FAST,
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
         summary: "Returns the server's liveliness response.",
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "quit",
-        is_for_listeners: true,
+        allowed_when_subscribed: true,
         arity: -1,
-        flags: ALWAYS,
+        flags: ALWAYS_ALLOWED,
         since: "1.0.0",
         summary: "Closes the connection.",
-        deprecated: Some(Deprecated { since: "7.2.0", replaced_by: "just closing the connection" }),
+        deprecated: Some(DeprecationInfo {
+            since: "7.2.0",
+            replaced_by: "just closing the connection",
+        }),
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "reset",
-        is_for_listeners: true,
+        allowed_when_subscribed: true,
         arity: 1,
-        flags: ALWAYS,
+        flags: ALWAYS_ALLOWED,
         since: "6.2.0",
         summary: "Resets the connection.",
         ..CONNECTION
     },
-    Spec {
+    CommandSpec {
         name: "select",
-        databases: Databases::Named(&[1]),
-        in_cluster: Some(|args| {
+        databases: DatabaseAccess::Named(&[1]),
+        cluster_check: Some(|args| {
             let index = eagle_resp::number::parse_i64(&args[1])?;
             (index != 0).then_some("ERR SELECT is not allowed in cluster mode")
         }),
         syntax: "index:integer",
         arity: 2,
-        flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE).union(CommandFlags::FAST),
         since: "1.0.0",
         summary: "Changes the selected database.",
         ..CONNECTION

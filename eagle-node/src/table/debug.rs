@@ -1,15 +1,18 @@
 //! Command metadata of DEBUG.
 
-use eagle_shard::spec::{Flags, Group, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "debug",
     arity: -2,
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
-    group: Group::Server,
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::LOADING)
+        .union(CommandFlags::STALE),
+    group: CommandGroup::Server,
     since: "1.0.0",
     complexity: "Depends on subcommand.",
     summary: "A container for debugging commands.",
     is_internal: true,
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 }];

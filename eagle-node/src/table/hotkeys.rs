@@ -1,42 +1,42 @@
 //! Command metadata of HOTKEYS.
 
-use eagle_shard::spec::{Flags, Group, Run, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
-pub(crate) const HOTKEYS: Spec = Spec {
+pub(crate) const HOTKEYS: CommandSpec = CommandSpec {
     arity: 2,
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT),
-    group: Group::Server,
+    flags: CommandFlags::ADMIN.union(CommandFlags::NOSCRIPT),
+    group: CommandGroup::Server,
     since: "8.6.0",
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "hotkeys",
     arity: -2,
-    flags: Flags::empty(),
+    flags: CommandFlags::empty(),
     complexity: "Depends on subcommand.",
     summary: "A container for hotkeys tracking commands.",
     subcommands: &[
-        Spec {
+        CommandSpec {
             name: "hotkeys|get",
             complexity: "O(K) where K is the number of hotkeys returned.",
             summary: "Returns lists of top K hotkeys depending on metrics chosen in HOTKEYS START \
                       command.",
             ..HOTKEYS
         },
-        Spec {
+        CommandSpec {
             name: "hotkeys|help",
-            flags: Flags::LOADING.union(Flags::STALE),
+            flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             summary: "Returns helpful text about the different subcommands.",
             ..HOTKEYS
         },
-        Spec {
+        CommandSpec {
             name: "hotkeys|reset",
             summary: "Release the resources used for hotkey tracking.",
             ..HOTKEYS
         },
-        Spec {
+        CommandSpec {
             name: "hotkeys|start",
             syntax: "{metrics: METRICS count:integer [CPU] [NET]} [COUNT k:integer] [DURATION \
                      seconds:integer] [SAMPLE ratio:integer] [{slots: SLOTS count:integer \
@@ -45,8 +45,8 @@ pub(crate) const ROWS: &[Spec] = &[Spec {
             summary: "Starts hotkeys tracking.",
             ..HOTKEYS
         },
-        Spec { name: "hotkeys|stop", summary: "Stops hotkeys tracking.", ..HOTKEYS },
+        CommandSpec { name: "hotkeys|stop", summary: "Stops hotkeys tracking.", ..HOTKEYS },
     ],
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..HOTKEYS
 }];

@@ -1,12 +1,12 @@
 //! Command metadata of COMMAND.
 
-use eagle_shard::spec::{Categories, Flags, Group, Spec};
+use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec};
 
-pub(crate) const COMMAND: Spec = Spec {
-    flags: Flags::LOADING.union(Flags::STALE),
-    categories: Categories::CONNECTION,
-    group: Group::Server,
-    ..Spec::BLANK
+pub(crate) const COMMAND: CommandSpec = CommandSpec {
+    flags: CommandFlags::LOADING.union(CommandFlags::STALE),
+    categories: AclCategories::CONNECTION,
+    group: CommandGroup::Server,
+    ..CommandSpec::BLANK
 };
 
 pub(crate) const ANY_ORDER: &[&str] = &["nondeterministic_output_order"];
@@ -17,7 +17,7 @@ pub(crate) const EACH_ARGUMENT: &str = "O(N) where N is the number of arguments 
 
 pub(crate) const EACH_COMMAND: &str = "O(N) where N is the total number of commands";
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "command",
     arity: -1,
     tips: ANY_ORDER,
@@ -28,8 +28,8 @@ pub(crate) const ROWS: &[Spec] = &[Spec {
     ..COMMAND
 }];
 
-pub(crate) const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "command|count",
         arity: 2,
         since: "2.8.13",
@@ -37,7 +37,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Returns a count of commands.",
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|docs",
         syntax: "[command-name...]",
         arity: -2,
@@ -47,7 +47,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Returns documentary information about one, multiple or all commands.",
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|getkeys",
         syntax: "command [arg...]",
         arity: -3,
@@ -56,7 +56,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Extracts the key names from an arbitrary command.",
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|getkeysandflags",
         syntax: "command [arg...]",
         arity: -3,
@@ -65,7 +65,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Extracts the key names and access flags for an arbitrary command.",
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|help",
         arity: 2,
         since: "5.0.0",
@@ -73,7 +73,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Returns helpful text about the different subcommands.",
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|info",
         syntax: "[command-name...]",
         arity: -2,
@@ -84,7 +84,7 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         history: &[("7.0.0", "Allowed to be called with no argument to get info on all commands.")],
         ..COMMAND
     },
-    Spec {
+    CommandSpec {
         name: "command|list",
         syntax: "[FILTERBY {filterby: MODULE module-name | ACLCAT category | PATTERN pattern}]",
         arity: -2,

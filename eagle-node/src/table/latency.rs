@@ -1,50 +1,53 @@
 //! Command metadata of LATENCY.
 
-use eagle_shard::spec::{Flags, Group, Run, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
-pub(crate) const LATENCY: Spec = Spec {
+pub(crate) const LATENCY: CommandSpec = CommandSpec {
     arity: 2,
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::LOADING)
+        .union(CommandFlags::STALE),
     tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
-    group: Group::Server,
+    group: CommandGroup::Server,
     since: "2.8.13",
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "latency",
     arity: -2,
-    flags: Flags::empty(),
+    flags: CommandFlags::empty(),
     tips: &[],
     complexity: "Depends on subcommand.",
     summary: "A container for latency diagnostics commands.",
     subcommands: SUBCOMMANDS,
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..LATENCY
 }];
 
-pub(crate) const SUBCOMMANDS: &[Spec] = &[
-    Spec {
+pub(crate) const SUBCOMMANDS: &[CommandSpec] = &[
+    CommandSpec {
         name: "latency|doctor",
         summary: "Returns a human-readable latency analysis report.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|graph",
         syntax: "event:string",
         arity: 3,
         summary: "Returns a latency graph for an event.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|help",
-        flags: Flags::LOADING.union(Flags::STALE),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE),
         tips: &[],
         summary: "Returns helpful text about the different subcommands.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|histogram",
         syntax: "[command:string...]",
         arity: -2,
@@ -54,19 +57,19 @@ pub(crate) const SUBCOMMANDS: &[Spec] = &[
         summary: "Returns the cumulative distribution of latencies of a subset or all commands.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|history",
         syntax: "event:string",
         arity: 3,
         summary: "Returns timestamp-latency samples for an event.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|latest",
         summary: "Returns the latest latency samples for all events.",
         ..LATENCY
     },
-    Spec {
+    CommandSpec {
         name: "latency|reset",
         syntax: "[event:string...]",
         arity: -2,

@@ -2,71 +2,74 @@
 
 use eagle_shard::{
     command::memory::usage,
-    spec::{Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        MultiKeyPlan,
+    },
 };
 
-pub(crate) const MEMORY: Spec =
-    Spec { group: Group::Server, arity: 2, since: "4.0.0", ..Spec::BLANK };
+pub(crate) const MEMORY: CommandSpec =
+    CommandSpec { group: CommandGroup::Server, arity: 2, since: "4.0.0", ..CommandSpec::BLANK };
 
 pub(crate) const COULD_BE_SLOW: &str = "Depends on how much memory is allocated, could be slow";
 
-pub(crate) const OWN: &[&str] =
+pub(crate) const PER_SHARD_TIPS: &[&str] =
     &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"];
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "memory",
     arity: -2,
     complexity: "Depends on subcommand.",
     summary: "A container for memory diagnostics commands.",
     subcommands: &[
-        Spec {
+        CommandSpec {
             name: "memory|doctor",
-            tips: OWN,
+            tips: PER_SHARD_TIPS,
             complexity: "O(1)",
             summary: "Outputs a memory problems report.",
             ..MEMORY
         },
-        Spec {
+        CommandSpec {
             name: "memory|help",
-            flags: Flags::LOADING.union(Flags::STALE),
+            flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             complexity: "O(1)",
             summary: "Returns helpful text about the different subcommands.",
             ..MEMORY
         },
-        Spec {
+        CommandSpec {
             name: "memory|malloc-stats",
-            tips: OWN,
+            tips: PER_SHARD_TIPS,
             complexity: COULD_BE_SLOW,
             summary: "Returns the allocator statistics.",
             ..MEMORY
         },
-        Spec {
+        CommandSpec {
             name: "memory|purge",
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             complexity: COULD_BE_SLOW,
             summary: "Asks the allocator to release memory.",
             ..MEMORY
         },
-        Spec {
+        CommandSpec {
             name: "memory|stats",
-            tips: OWN,
+            tips: PER_SHARD_TIPS,
             complexity: "O(1)",
             summary: "Returns details about memory usage.",
             ..MEMORY
         },
-        Spec {
+        CommandSpec {
             name: "memory|usage",
             syntax: "key [SAMPLES count]",
             arity: -3,
-            flags: Flags::READONLY,
+            flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
-            route: Route::Keys(Steps::Single),
+            route: CommandRoute::Keys(MultiKeyPlan::Single),
             complexity: "O(N) where N is the number of samples.",
             summary: "Estimates the memory usage of a key.",
-            run: Run::Shard(usage),
+            run: CommandRunner::Shard(usage),
             ..MEMORY
         },
     ],
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..MEMORY
 }];

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use ahash::AHashMap;
 use eagle_resp::Args;
 use eagle_shard::{
-    command::{lookup::Lookup, refusal},
-    spec::{KeyFlags, KeySpec, Spec},
+    command::{lookup::SpecLookup, request_check},
+    spec::{CommandSpec, KeyFlags, KeySpec},
 };
 
 pub(crate) mod acl;
@@ -29,105 +29,107 @@ pub(crate) mod memory;
 pub(crate) mod modules;
 pub(crate) mod monitor;
 pub mod names;
+pub(crate) mod persistence;
 pub(crate) mod replication;
-pub(crate) mod saving;
 pub(crate) mod scripting;
 pub(crate) mod search;
 pub(crate) mod server;
 pub(crate) mod slowlog;
 pub(crate) mod transactions;
-pub(crate) mod waiting;
+pub(crate) mod wait;
 
 /// A row of the command table, as used for dispatch.
 #[derive(Debug)]
-pub struct Row {
+pub struct CommandRow {
     /// The command's metadata.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its index in the table, below [`row_count`].
     pub index: u16,
     /// A container's subcommands.
-    pub rows: Vec<Row>,
+    pub subcommands: Vec<CommandRow>,
 }
 
-impl Row {
+impl CommandRow {
     fn subcommand(&self, name: &[u8]) -> Option<&Self> {
         // Skips the container's name and the `|`.
         let start = self.spec.name.len() + 1;
-        self.rows.iter().find(|row| row.spec.name.as_bytes()[start..].eq_ignore_ascii_case(name))
+        self.subcommands
+            .iter()
+            .find(|row| row.spec.name.as_bytes()[start..].eq_ignore_ascii_case(name))
     }
 }
 
 /// The result of looking up a request's command.
 #[derive(Clone, Copy, Debug)]
-pub enum Found {
+pub enum FoundCommand {
     /// A known command.
-    Row(&'static Row),
+    Command(&'static CommandRow),
     /// An unknown command.
     Unknown,
     /// A container command with an unknown subcommand.
-    UnknownSubcommand(&'static Row),
+    UnknownSubcommand(&'static CommandRow),
 }
 
 /// The node-level commands, one slice per family.
-pub(crate) const ROWS: [&[Spec]; 22] = [
-    acl::ROWS,
-    connection::ROWS,
-    client::ROWS,
-    cluster::ROWS,
-    introspection::ROWS,
-    latency::ROWS,
-    config::ROWS,
-    debug::ROWS,
-    himport::ROWS,
-    hotkeys::ROWS,
-    memory::ROWS,
-    modules::ROWS,
-    monitor::ROWS,
-    replication::ROWS,
-    saving::ROWS,
-    server::ROWS,
-    slowlog::ROWS,
-    transactions::ROWS,
-    channels::ROWS,
-    scripting::ROWS,
-    search::ROWS,
-    waiting::ROWS,
+pub(crate) const SPECS: [&[CommandSpec]; 22] = [
+    acl::SPECS,
+    connection::SPECS,
+    client::SPECS,
+    cluster::SPECS,
+    introspection::SPECS,
+    latency::SPECS,
+    config::SPECS,
+    debug::SPECS,
+    himport::SPECS,
+    hotkeys::SPECS,
+    memory::SPECS,
+    modules::SPECS,
+    monitor::SPECS,
+    replication::SPECS,
+    persistence::SPECS,
+    server::SPECS,
+    slowlog::SPECS,
+    transactions::SPECS,
+    channels::SPECS,
+    scripting::SPECS,
+    search::SPECS,
+    wait::SPECS,
 ];
 
-pub(crate) struct Table {
-    rows: Vec<Row>,
+pub(crate) struct CommandTable {
+    rows: Vec<CommandRow>,
     count: u16,
-    lookup: Lookup,
+    lookup: SpecLookup,
 }
 
-pub(crate) static TABLE: LazyLock<Table> = LazyLock::new(Table::new);
+pub(crate) static TABLE: LazyLock<CommandTable> = LazyLock::new(CommandTable::new);
 
-impl Table {
+impl CommandTable {
     fn new() -> Self {
-        let specs = || eagle_shard::command::rows().chain(ROWS.into_iter().flatten());
-        let mut table = Self { rows: Vec::new(), count: 0, lookup: Lookup::new(specs()) };
+        let specs = || eagle_shard::command::rows().chain(SPECS.into_iter().flatten());
+        let mut table = Self { rows: Vec::new(), count: 0, lookup: SpecLookup::new(specs()) };
         for spec in specs() {
-            let mut row = table.row(spec);
-            row.rows = spec.subcommands.iter().map(|sub| table.row(sub)).collect();
+            let mut row = table.new_row(spec);
+            row.subcommands = spec.subcommands.iter().map(|sub| table.new_row(sub)).collect();
             table.rows.push(row);
         }
         table
     }
 
-    fn row(&mut self, spec: &'static Spec) -> Row {
+    fn new_row(&mut self, spec: &'static CommandSpec) -> CommandRow {
         self.count += 1;
-        Row { spec, index: self.count - 1, rows: Vec::new() }
+        CommandRow { spec, index: self.count - 1, subcommands: Vec::new() }
     }
 }
 
 /// All top-level commands. Subcommands are nested in their container.
-pub fn rows() -> impl Iterator<Item = &'static Row> {
+pub fn rows() -> impl Iterator<Item = &'static CommandRow> {
     TABLE.rows.iter()
 }
 
 /// All commands and subcommands.
-pub fn all_rows() -> impl Iterator<Item = &'static Row> {
-    rows().flat_map(|row| std::iter::once(row).chain(&row.rows))
+pub fn all_rows() -> impl Iterator<Item = &'static CommandRow> {
+    rows().flat_map(|row| std::iter::once(row).chain(&row.subcommands))
 }
 
 /// The number of rows, including subcommands: one more than the highest [`Row::index`].
@@ -139,30 +141,30 @@ pub fn row_count() -> usize {
 /// Looks up a request's command by its first argument or, for a container, its first two.
 #[inline]
 #[must_use]
-pub fn find(args: Args<'_>) -> Found {
+pub fn find(args: Args<'_>) -> FoundCommand {
     let table = &*TABLE;
     let Some(row) =
         args.get(0).and_then(|name| table.lookup.position(name)).map(|index| &table.rows[index])
     else {
-        return Found::Unknown;
+        return FoundCommand::Unknown;
     };
-    within(row, args)
+    resolve_subcommand(row, args)
 }
 
 /// Resolves the subcommand of a request, if `row` is a container.
 #[inline]
-pub(crate) fn within(row: &'static Row, args: Args<'_>) -> Found {
+pub(crate) fn resolve_subcommand(row: &'static CommandRow, args: Args<'_>) -> FoundCommand {
     match args.get(1) {
-        Some(name) if !row.rows.is_empty() => {
-            row.subcommand(name).map_or(Found::UnknownSubcommand(row), Found::Row)
+        Some(name) if !row.subcommands.is_empty() => {
+            row.subcommand(name).map_or(FoundCommand::UnknownSubcommand(row), FoundCommand::Command)
         }
-        _ => Found::Row(row),
+        _ => FoundCommand::Command(row),
     }
 }
 
 /// Looks up a row by its full name as in `COMMAND INFO`: `get`, `config|set`.
 #[must_use]
-pub fn find_named(name: &[u8]) -> Option<&'static Row> {
+pub fn find_named(name: &[u8]) -> Option<&'static CommandRow> {
     all_rows().find(|row| name.eq_ignore_ascii_case(row.spec.name.as_bytes()))
 }
 
@@ -172,7 +174,7 @@ pub fn find_named(name: &[u8]) -> Option<&'static Row> {
 ///
 /// If there is no such command.
 #[must_use]
-pub fn named(name: &str) -> &'static Spec {
+pub fn spec_by_name(name: &str) -> &'static CommandSpec {
     find_named(name.as_bytes()).expect("a command of the table").spec
 }
 
@@ -182,32 +184,32 @@ pub fn named(name: &str) -> &'static Spec {
 ///
 /// If the spec is not in the table.
 #[must_use]
-pub fn row(spec: &Spec) -> &'static Row {
+pub fn row(spec: &CommandSpec) -> &'static CommandRow {
     find_row(spec).expect("a spec of the table")
 }
 
 /// The row of this spec. Internal requests between cores and nodes have none.
 #[must_use]
-pub fn find_row(spec: &Spec) -> Option<&'static Row> {
-    static BY_NAME: LazyLock<AHashMap<&str, &Row>> =
+pub fn find_row(spec: &CommandSpec) -> Option<&'static CommandRow> {
+    static BY_NAME: LazyLock<AHashMap<&str, &CommandRow>> =
         LazyLock::new(|| all_rows().map(|row| (row.spec.name, row)).collect());
     BY_NAME.get(spec.name).copied()
 }
 
 /// The access flags of one key range of a request, which may depend on its options.
 #[must_use]
-pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
+pub fn key_access(spec: &CommandSpec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
     eagle_shard::command::access(spec, keys, args)
 }
 
 /// Redis' error line for an unknown command.
 #[must_use]
 pub fn unknown_command(args: Args<'_>) -> Vec<u8> {
-    refusal::unknown_command(args)
+    request_check::unknown_command(args)
 }
 
 /// Redis' error line for an unknown subcommand.
 #[must_use]
-pub fn unknown_subcommand(container: &Row, args: Args<'_>) -> Vec<u8> {
-    refusal::unknown_subcommand(container.spec, args)
+pub fn unknown_subcommand(container: &CommandRow, args: Args<'_>) -> Vec<u8> {
+    request_check::unknown_subcommand(container.spec, args)
 }

@@ -1,32 +1,37 @@
 //! Command metadata of MODULE.
 
-use eagle_shard::spec::{Flags, Group, Run, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
-pub(crate) const MODULE: Spec =
-    Spec { arity: 2, group: Group::Server, since: "4.0.0", complexity: "O(1)", ..Spec::BLANK };
+pub(crate) const MODULE: CommandSpec = CommandSpec {
+    arity: 2,
+    group: CommandGroup::Server,
+    since: "4.0.0",
+    complexity: "O(1)",
+    ..CommandSpec::BLANK
+};
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "module",
     arity: -2,
     complexity: "Depends on subcommand.",
     summary: "A container for module commands.",
     subcommands: &[
-        Spec {
+        CommandSpec {
             name: "module|help",
-            flags: Flags::LOADING.union(Flags::STALE),
+            flags: CommandFlags::LOADING.union(CommandFlags::STALE),
             since: "5.0.0",
             summary: "Returns helpful text about the different subcommands.",
             ..MODULE
         },
-        Spec {
+        CommandSpec {
             name: "module|list",
-            flags: Flags::ADMIN.union(Flags::NOSCRIPT),
+            flags: CommandFlags::ADMIN.union(CommandFlags::NOSCRIPT),
             tips: &["nondeterministic_output_order"],
             complexity: "O(N) where N is the number of loaded modules.",
             summary: "Returns all loaded modules.",
             ..MODULE
         },
     ],
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..MODULE
 }];

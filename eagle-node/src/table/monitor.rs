@@ -1,13 +1,16 @@
 //! Command metadata of MONITOR.
 
-use eagle_shard::spec::{Flags, Group, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandSpec};
 
-pub(crate) const ROWS: &[Spec] = &[Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[CommandSpec {
     name: "monitor",
     arity: 1,
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
-    group: Group::Server,
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::LOADING)
+        .union(CommandFlags::STALE),
+    group: CommandGroup::Server,
     since: "1.0.0",
     summary: "Listens for all requests received by the server in real-time.",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 }];

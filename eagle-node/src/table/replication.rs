@@ -1,53 +1,57 @@
 //! Command metadata of REPLICAOF, FAILOVER, ROLE, MIGRATE and PSYNC, which involve other servers.
 
 use eagle_shard::spec::{
-    Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Secrets, Spec, Traits,
+    AclCategories, CommandFlags, CommandGroup, CommandSpec, CommandTraits, DeprecationInfo,
+    KeyFlags, KeySpec, SecretArgs,
 };
 
 use super::server::SERVER;
 
-const REPLICAOF: Spec = Spec {
-    in_cluster: Some(|_| Some("ERR REPLICAOF not allowed in cluster mode.")),
+const REPLICAOF: CommandSpec = CommandSpec {
+    cluster_check: Some(|_| Some("ERR REPLICAOF not allowed in cluster mode.")),
     syntax: "{args: {host-port: host port:integer} | {no-one: NO ONE}}",
     arity: 3,
-    flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE).union(Flags::NO_ASYNC_LOADING),
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::STALE)
+        .union(CommandFlags::NO_ASYNC_LOADING),
     ..SERVER
 };
 
 /// Template of SYNC and PSYNC.
-const SYNC: Spec = Spec {
-    flags: Flags::ADMIN
-        .union(Flags::NOSCRIPT)
-        .union(Flags::NO_ASYNC_LOADING)
-        .union(Flags::NO_MULTI),
+const SYNC: CommandSpec = CommandSpec {
+    flags: CommandFlags::ADMIN
+        .union(CommandFlags::NOSCRIPT)
+        .union(CommandFlags::NO_ASYNC_LOADING)
+        .union(CommandFlags::NO_MULTI),
     summary: "An internal command used in replication.",
     complexity: "",
     ..SERVER
 };
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "failover",
-        in_cluster: Some(|_| Some("ERR FAILOVER not allowed in cluster mode.")),
+        cluster_check: Some(|_| Some("ERR FAILOVER not allowed in cluster mode.")),
         syntax: "[TO {target: host port:integer [FORCE]}] [ABORT] [TIMEOUT milliseconds:integer]",
         arity: -1,
-        flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE),
+        flags: CommandFlags::ADMIN.union(CommandFlags::NOSCRIPT).union(CommandFlags::STALE),
         since: "6.2.0",
         summary: "Starts a coordinated failover from a server to one of its replicas.",
         ..SERVER
     },
-    Spec {
+    CommandSpec {
         name: "migrate",
-        traits: Traits::MOVES_KEYS,
-        secrets: Secrets::Behind { first: 6, options: &[("AUTH", 1), ("AUTH2", 2)] },
+        traits: CommandTraits::MOVES_KEYS,
+        secrets: SecretArgs::AfterOptions { first: 6, options: &[("AUTH", 1), ("AUTH2", 2)] },
         syntax: "host port:integer key destination-db timeout:integer [COPY@3.0.0] [REPLACE@3.0.0] \
                  [authentication: AUTH@4.0.7 auth:string | AUTH2@6.0.0 {auth2: username password}] \
                  [KEYS@3.0.6 key...]",
         arity: -6,
-        flags: Flags::WRITE.union(Flags::MOVABLEKEYS),
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        group: Group::Generic,
-        keys: &[KeySpec::moved(3, KeyFlags::RW.union(KeyFlags::ACCESS).union(KeyFlags::DELETE))],
+        flags: CommandFlags::WRITE.union(CommandFlags::MOVABLEKEYS),
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        group: CommandGroup::Generic,
+        keys: &[KeySpec::migrate(3, KeyFlags::RW.union(KeyFlags::ACCESS).union(KeyFlags::DELETE))],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         complexity: "This command actually executes a DUMP+DEL in the source instance, and a \
@@ -61,49 +65,52 @@ pub(crate) const ROWS: &[Spec] = &[
             ("4.0.7", "Added the `AUTH` option."),
             ("6.0.0", "Added the `AUTH2` option."),
         ],
-        ..Spec::BLANK
+        ..CommandSpec::BLANK
     },
-    Spec {
+    CommandSpec {
         name: "psync",
         syntax: "replicationid offset:integer",
         arity: -3,
         since: "2.8.0",
         ..SYNC
     },
-    Spec {
+    CommandSpec {
         name: "replconf",
         arity: -1,
-        flags: Flags::ADMIN
-            .union(Flags::NOSCRIPT)
-            .union(Flags::LOADING)
-            .union(Flags::STALE)
-            .union(Flags::ALLOW_BUSY),
+        flags: CommandFlags::ADMIN
+            .union(CommandFlags::NOSCRIPT)
+            .union(CommandFlags::LOADING)
+            .union(CommandFlags::STALE)
+            .union(CommandFlags::ALLOW_BUSY),
         since: "3.0.0",
         summary: "An internal command for configuring the replication stream.",
         is_internal: true,
         ..SERVER
     },
-    Spec {
+    CommandSpec {
         name: "replicaof",
         since: "5.0.0",
         summary: "Configures a server as replica of another, or promotes it to a primary.",
         ..REPLICAOF
     },
-    Spec {
+    CommandSpec {
         name: "role",
         arity: 1,
-        flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE).union(Flags::FAST),
-        categories: Categories::ADMIN.union(Categories::DANGEROUS),
+        flags: CommandFlags::NOSCRIPT
+            .union(CommandFlags::LOADING)
+            .union(CommandFlags::STALE)
+            .union(CommandFlags::FAST),
+        categories: AclCategories::ADMIN.union(AclCategories::DANGEROUS),
         since: "2.8.12",
         summary: "Returns the replication role.",
         ..SERVER
     },
-    Spec {
+    CommandSpec {
         name: "slaveof",
         since: "1.0.0",
         summary: "Sets a server as a replica of another, or promotes it to being a primary.",
-        deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`REPLICAOF`" }),
+        deprecated: Some(DeprecationInfo { since: "5.0.0", replaced_by: "`REPLICAOF`" }),
         ..REPLICAOF
     },
-    Spec { name: "sync", arity: 1, since: "1.0.0", ..SYNC },
+    CommandSpec { name: "sync", arity: 1, since: "1.0.0", ..SYNC },
 ];

@@ -1,78 +1,80 @@
 //! Command metadata of scripts and functions: EVAL, SCRIPT, FCALL, FUNCTION, ...
 
-use eagle_shard::spec::{Categories, Flags, Group, KeyFlags, KeySpec, Run, Spec};
-
-const SCRIPTING: Spec = Spec {
-    categories: Categories::SCRIPTING,
-    group: Group::Scripting,
-    since: "2.6.0",
-    flags: Flags::NOSCRIPT,
-    ..Spec::BLANK
+use eagle_shard::spec::{
+    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,
 };
 
-const EVAL: Spec = Spec {
+const SCRIPTING: CommandSpec = CommandSpec {
+    categories: AclCategories::SCRIPTING,
+    group: CommandGroup::Scripting,
+    since: "2.6.0",
+    flags: CommandFlags::NOSCRIPT,
+    ..CommandSpec::BLANK
+};
+
+const EVAL: CommandSpec = CommandSpec {
     arity: -3,
-    flags: Flags::NOSCRIPT
-        .union(Flags::STALE)
-        .union(Flags::SKIP_MONITOR)
-        .union(Flags::NO_MANDATORY_KEYS)
-        .union(Flags::MOVABLEKEYS),
+    flags: CommandFlags::NOSCRIPT
+        .union(CommandFlags::STALE)
+        .union(CommandFlags::SKIP_MONITOR)
+        .union(CommandFlags::NO_MANDATORY_KEYS)
+        .union(CommandFlags::MOVABLEKEYS),
     keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN)],
     complexity: "Depends on the script that is executed.",
     ..SCRIPTING
 };
 
-const EVAL_RO: Spec = Spec {
-    flags: EVAL.flags.union(Flags::READONLY),
+const EVAL_RO: CommandSpec = CommandSpec {
+    flags: EVAL.flags.union(CommandFlags::READONLY),
     keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW)],
     since: "7.0.0",
     ..EVAL
 };
 
-const FUNCTION: Spec = Spec { since: "7.0.0", ..SCRIPTING };
+const FUNCTION: CommandSpec = CommandSpec { since: "7.0.0", ..SCRIPTING };
 
 /// Template of the subcommands that change the libraries.
-const CHANGE: Spec = Spec {
-    flags: Flags::WRITE.union(Flags::NOSCRIPT),
+const CHANGE: CommandSpec = CommandSpec {
+    flags: CommandFlags::WRITE.union(CommandFlags::NOSCRIPT),
     tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
     ..FUNCTION
 };
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "eval",
         syntax: "script numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).noted(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
         )],
         summary: "Executes a server-side Lua script.",
         ..EVAL
     },
-    Spec {
+    CommandSpec {
         name: "eval_ro",
         syntax: "script numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).noted(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
         )],
         summary: "Executes a read-only server-side Lua script.",
         ..EVAL_RO
     },
-    Spec {
+    CommandSpec {
         name: "evalsha",
         syntax: "sha1 numkeys [key]... [arg]...",
         summary: "Executes a server-side Lua script by SHA1 digest.",
         ..EVAL
     },
-    Spec {
+    CommandSpec {
         name: "evalsha_ro",
         syntax: "sha1 numkeys [key]... [arg]...",
         summary: "Executes a read-only server-side Lua script by SHA1 digest.",
         ..EVAL_RO
     },
-    Spec {
+    CommandSpec {
         name: "fcall",
         syntax: "function numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).noted(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::CHANGE_SHOWN).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
         )],
         since: "7.0.0",
@@ -80,26 +82,26 @@ pub(crate) const ROWS: &[Spec] = &[
         summary: "Invokes a function.",
         ..EVAL
     },
-    Spec {
+    CommandSpec {
         name: "fcall_ro",
         syntax: "function numkeys [key]... [arg]...",
-        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).noted(
+        keys: &[KeySpec::counted(3, 1, KeyFlags::SHOW).with_notes(
             "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
         )],
         complexity: "Depends on the function that is executed.",
         summary: "Invokes a read-only function.",
         ..EVAL_RO
     },
-    Spec {
+    CommandSpec {
         name: "function",
         arity: -2,
-        flags: Flags::empty(),
-        categories: Categories::empty(),
+        flags: CommandFlags::empty(),
+        categories: AclCategories::empty(),
         complexity: "Depends on subcommand.",
         summary: "A container for function commands.",
-        run: Run::Container,
+        run: CommandRunner::Container,
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "function|delete",
                 syntax: "library-name",
                 arity: 3,
@@ -107,14 +109,14 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Deletes a library and its functions.",
                 ..CHANGE
             },
-            Spec {
+            CommandSpec {
                 name: "function|dump",
                 arity: 2,
                 complexity: "O(N) where N is the number of functions",
                 summary: "Dumps all libraries into a serialized binary payload.",
                 ..FUNCTION
             },
-            Spec {
+            CommandSpec {
                 name: "function|flush",
                 syntax: "[flush-type: ASYNC | SYNC]",
                 arity: -2,
@@ -122,24 +124,24 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Deletes all libraries and functions.",
                 ..CHANGE
             },
-            Spec {
+            CommandSpec {
                 name: "function|help",
                 arity: 2,
-                flags: Flags::LOADING.union(Flags::STALE),
+                flags: CommandFlags::LOADING.union(CommandFlags::STALE),
                 complexity: "O(1)",
                 summary: "Returns helpful text about the different subcommands.",
                 ..FUNCTION
             },
-            Spec {
+            CommandSpec {
                 name: "function|kill",
                 arity: 2,
-                flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
+                flags: CommandFlags::NOSCRIPT.union(CommandFlags::ALLOW_BUSY),
                 tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
                 complexity: "O(1)",
                 summary: "Terminates a function during execution.",
                 ..FUNCTION
             },
-            Spec {
+            CommandSpec {
                 name: "function|list",
                 syntax: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
                 arity: -2,
@@ -148,28 +150,28 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Returns information about all libraries.",
                 ..FUNCTION
             },
-            Spec {
+            CommandSpec {
                 name: "function|load",
                 syntax: "[REPLACE] function-code",
                 arity: -3,
-                flags: CHANGE.flags.union(Flags::DENYOOM),
+                flags: CHANGE.flags.union(CommandFlags::DENYOOM),
                 complexity: "O(1) (considering compilation time is redundant)",
                 summary: "Creates a library.",
                 ..CHANGE
             },
-            Spec {
+            CommandSpec {
                 name: "function|restore",
                 syntax: "serialized-value [policy: FLUSH | APPEND | REPLACE]",
                 arity: -3,
-                flags: CHANGE.flags.union(Flags::DENYOOM),
+                flags: CHANGE.flags.union(CommandFlags::DENYOOM),
                 complexity: "O(N) where N is the number of functions on the payload",
                 summary: "Restores all libraries from a payload.",
                 ..CHANGE
             },
-            Spec {
+            CommandSpec {
                 name: "function|stats",
                 arity: 2,
-                flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
+                flags: CommandFlags::NOSCRIPT.union(CommandFlags::ALLOW_BUSY),
                 tips: &[
                     "nondeterministic_output",
                     "request_policy:all_shards",
@@ -182,15 +184,15 @@ pub(crate) const ROWS: &[Spec] = &[
         ],
         ..FUNCTION
     },
-    Spec {
+    CommandSpec {
         name: "script",
         arity: -2,
-        flags: Flags::empty(),
-        categories: Categories::empty(),
+        flags: CommandFlags::empty(),
+        categories: AclCategories::empty(),
         complexity: "Depends on subcommand.",
         summary: "A container for Lua scripts management commands.",
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "script|exists",
                 syntax: "sha1...",
                 arity: -3,
@@ -200,7 +202,7 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Determines whether server-side Lua scripts exist in the script cache.",
                 ..SCRIPTING
             },
-            Spec {
+            CommandSpec {
                 name: "script|flush",
                 syntax: "[flush-type@6.2.0: ASYNC | SYNC]",
                 arity: -2,
@@ -210,35 +212,35 @@ pub(crate) const ROWS: &[Spec] = &[
                 history: &[("6.2.0", "Added the `ASYNC` and `SYNC` flushing mode modifiers.")],
                 ..SCRIPTING
             },
-            Spec {
+            CommandSpec {
                 name: "script|help",
                 arity: 2,
-                flags: Flags::LOADING.union(Flags::STALE),
+                flags: CommandFlags::LOADING.union(CommandFlags::STALE),
                 since: "5.0.0",
                 complexity: "O(1)",
                 summary: "Returns helpful text about the different subcommands.",
                 ..SCRIPTING
             },
-            Spec {
+            CommandSpec {
                 name: "script|kill",
                 arity: 2,
-                flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
+                flags: CommandFlags::NOSCRIPT.union(CommandFlags::ALLOW_BUSY),
                 tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
                 complexity: "O(1)",
                 summary: "Terminates a server-side Lua script during execution.",
                 ..SCRIPTING
             },
-            Spec {
+            CommandSpec {
                 name: "script|load",
                 syntax: "script",
                 arity: 3,
-                flags: Flags::NOSCRIPT.union(Flags::STALE),
+                flags: CommandFlags::NOSCRIPT.union(CommandFlags::STALE),
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 complexity: "O(N) with N being the length in bytes of the script body.",
                 summary: "Loads a server-side Lua script to the script cache.",
                 ..SCRIPTING
             },
-            Spec {
+            CommandSpec {
                 name: "script|show",
                 syntax: "sha1",
                 arity: 3,
@@ -248,7 +250,7 @@ pub(crate) const ROWS: &[Spec] = &[
                 ..SCRIPTING
             },
         ],
-        run: Run::Container,
+        run: CommandRunner::Container,
         ..SCRIPTING
     },
 ];

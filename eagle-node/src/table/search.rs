@@ -1,20 +1,24 @@
 //! Command metadata of the commands that change indexes: FT.CREATE, FT.ALIASADD, ... The read
 //! commands are in the shards' table.
 
-use eagle_shard::spec::{Categories, Flags, Group, Indexes, Run, Spec};
+use eagle_shard::spec::{
+    AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, IndexAccess,
+};
 
-const SEARCH: Spec = Spec {
-    categories: Categories::SEARCH,
-    group: Group::Search,
+const SEARCH: CommandSpec = CommandSpec {
+    categories: AclCategories::SEARCH,
+    group: CommandGroup::Search,
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 /// Template of the commands that change the definitions.
-const CHANGE: Spec = Spec { flags: Flags::WRITE.union(Flags::NOSCRIPT), ..SEARCH };
+const CHANGE: CommandSpec =
+    CommandSpec { flags: CommandFlags::WRITE.union(CommandFlags::NOSCRIPT), ..SEARCH };
 
 /// Template of the changes that allocate memory.
-const GROW: Spec = Spec { flags: CHANGE.flags.union(Flags::DENYOOM), ..CHANGE };
+const GROW: CommandSpec =
+    CommandSpec { flags: CHANGE.flags.union(CommandFlags::DENYOOM), ..CHANGE };
 
 const SCHEMA: &str = "index [ON {data-type: HASH | JSON}] [PREFIX {prefix: count prefix...}] \
                       [FILTER filter] [LANGUAGE default-lang] [LANGUAGE_FIELD lang-attribute] \
@@ -23,77 +27,77 @@ const SCHEMA: &str = "index [ON {data-type: HASH | JSON}] [PREFIX {prefix: count
                       [NOHL] [NOFIELDS] [NOFREQS] [STOPWORDS {stopwords: count stopword...}] \
                       [SKIPINITIALSCAN] SCHEMA {field: field-name field-type}... [option]...";
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "ft.create",
         syntax: SCHEMA,
         arity: -5,
-        indexes: Indexes::Created,
+        indexes: IndexAccess::Created,
         since: "1.0.0",
         complexity: "O(K) at creation where K is the number of fields, O(N) if scanning the \
                      keyspace is triggered, where N is the number of keys in the keyspace",
         summary: "Creates an index with the given spec",
         ..GROW
     },
-    Spec {
+    CommandSpec {
         name: "ft._createifnx",
         syntax: SCHEMA,
         arity: -5,
-        indexes: Indexes::Created,
+        indexes: IndexAccess::Created,
         since: "2.0.0",
         complexity: "As of FT.CREATE",
         summary: "Creates an index with the given spec, unless there is one of that name",
         ..GROW
     },
-    Spec {
+    CommandSpec {
         name: "ft.alter",
         syntax: "index [SKIPINITIALSCAN] SCHEMA ADD {field: field-name field-type}... [option]...",
         arity: -6,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         complexity: "O(N) where N is the number of keys in the keyspace",
         summary: "Adds a new field to the index",
         ..GROW
     },
-    Spec {
+    CommandSpec {
         name: "ft.dropindex",
         syntax: "index [delete-docs: DD]",
         arity: -2,
-        indexes: Indexes::Dropped,
+        indexes: IndexAccess::Dropped,
         since: "2.0.0",
         complexity: "O(1) or O(N) if documents are deleted, where N is the number of keys in the \
                      keyspace",
         summary: "Deletes the index",
         ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "ft.aliasadd",
         syntax: "alias index",
         arity: 3,
-        indexes: Indexes::Named(&[2]),
+        indexes: IndexAccess::Named(&[2]),
         since: "1.0.0",
         summary: "Adds an alias to the index",
         ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "ft.aliasupdate",
         syntax: "alias index",
         arity: 3,
-        indexes: Indexes::Named(&[1, 2]),
+        indexes: IndexAccess::Named(&[1, 2]),
         since: "1.0.0",
         summary: "Adds or updates an alias to the index",
         ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "ft.aliasdel",
         syntax: "alias",
         arity: 2,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         summary: "Deletes an alias from the index",
         ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "ft.dictadd",
         syntax: "dict term...",
         arity: -3,
@@ -101,7 +105,7 @@ pub(crate) const ROWS: &[Spec] = &[
         summary: "Adds terms to a dictionary",
         ..GROW
     },
-    Spec {
+    CommandSpec {
         name: "ft.dictdel",
         syntax: "dict term...",
         arity: -3,
@@ -109,39 +113,39 @@ pub(crate) const ROWS: &[Spec] = &[
         summary: "Deletes terms from a dictionary",
         ..CHANGE
     },
-    Spec {
+    CommandSpec {
         name: "ft.synupdate",
         syntax: "index synonym-group-id [SKIPINITIALSCAN] term...",
         arity: -4,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.2.0",
         summary: "Creates or updates a synonym group with additional terms",
         ..GROW
     },
-    Spec {
+    CommandSpec {
         name: "ft.config",
         arity: -2,
-        flags: Flags::empty(),
-        categories: Categories::empty(),
+        flags: CommandFlags::empty(),
+        categories: AclCategories::empty(),
         since: "1.0.0",
         complexity: "Depends on subcommand.",
         summary: "A container for the settings of searches",
-        run: Run::Container,
+        run: CommandRunner::Container,
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "ft.config|get",
                 syntax: "option",
                 arity: 3,
-                flags: Flags::ADMIN,
+                flags: CommandFlags::ADMIN,
                 since: "1.0.0",
                 summary: "Retrieves runtime configuration options",
                 ..SEARCH
             },
-            Spec {
+            CommandSpec {
                 name: "ft.config|set",
                 syntax: "option value",
                 arity: 4,
-                flags: CHANGE.flags.union(Flags::ADMIN),
+                flags: CHANGE.flags.union(CommandFlags::ADMIN),
                 since: "1.0.0",
                 summary: "Sets runtime configuration options",
                 ..SEARCH

@@ -1,16 +1,17 @@
 //! Command metadata of INFO, SHUTDOWN and other server commands.
 
-use eagle_shard::spec::{Categories, Flags, Group, Spec};
+use eagle_shard::spec::{AclCategories, CommandFlags, CommandGroup, CommandSpec};
 
-pub(crate) const SERVER: Spec = Spec { group: Group::Server, complexity: "O(1)", ..Spec::BLANK };
+pub(crate) const SERVER: CommandSpec =
+    CommandSpec { group: CommandGroup::Server, complexity: "O(1)", ..CommandSpec::BLANK };
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "info",
         syntax: "[section...]",
         arity: -1,
-        flags: Flags::LOADING.union(Flags::STALE),
-        categories: Categories::DANGEROUS,
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE),
+        categories: AclCategories::DANGEROUS,
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         since: "1.0.0",
         summary: "Returns information and statistics about the server.",
@@ -18,17 +19,17 @@ pub(crate) const ROWS: &[Spec] = &[
         ..SERVER
     },
     LOLWUT,
-    Spec {
+    CommandSpec {
         name: "shutdown",
         syntax: "[abort-selector: {save-selector-block: [save-selector: NOSAVE | SAVE] [NOW@7.0.0] \
                  [FORCE@7.0.0]} | ABORT@7.0.0]",
         arity: -1,
-        flags: Flags::ADMIN
-            .union(Flags::NOSCRIPT)
-            .union(Flags::LOADING)
-            .union(Flags::STALE)
-            .union(Flags::NO_MULTI)
-            .union(Flags::ALLOW_BUSY),
+        flags: CommandFlags::ADMIN
+            .union(CommandFlags::NOSCRIPT)
+            .union(CommandFlags::LOADING)
+            .union(CommandFlags::STALE)
+            .union(CommandFlags::NO_MULTI)
+            .union(CommandFlags::ALLOW_BUSY),
         since: "1.0.0",
         complexity: "O(N) when saving, where N is the total number of keys in all databases when \
                      saving data, otherwise O(1)",
@@ -36,10 +37,10 @@ pub(crate) const ROWS: &[Spec] = &[
         history: &[("7.0.0", "Added the `NOW`, `FORCE` and `ABORT` modifiers.")],
         ..SERVER
     },
-    Spec {
+    CommandSpec {
         name: "time",
         arity: 1,
-        flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
+        flags: CommandFlags::LOADING.union(CommandFlags::STALE).union(CommandFlags::FAST),
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         summary: "Returns the server time.",
@@ -47,14 +48,14 @@ pub(crate) const ROWS: &[Spec] = &[
     },
 ];
 
-const LOLWUT: Spec = Spec {
+const LOLWUT: CommandSpec = CommandSpec {
     name: "lolwut",
     syntax: "[VERSION version:integer]",
     arity: -1,
-    flags: Flags::READ_FAST,
-    group: Group::Server,
+    flags: CommandFlags::READ_FAST,
+    group: CommandGroup::Server,
     since: "5.0.0",
     complexity: "",
     summary: "Displays computer art and the Redis version",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };

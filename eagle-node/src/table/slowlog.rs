@@ -1,29 +1,29 @@
 //! Command metadata of SLOWLOG and COMMANDLOG.
 
-use eagle_shard::spec::{Flags, Group, Run, Spec};
+use eagle_shard::spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec};
 
-pub(crate) const SLOWLOG: Spec = Spec {
-    flags: Flags::ADMIN.union(Flags::LOADING).union(Flags::STALE),
-    group: Group::Server,
+pub(crate) const SLOWLOG: CommandSpec = CommandSpec {
+    flags: CommandFlags::ADMIN.union(CommandFlags::LOADING).union(CommandFlags::STALE),
+    group: CommandGroup::Server,
     since: "2.2.12",
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
-const COMMANDLOG: Spec = Spec { since: "8.1.0", ..SLOWLOG };
+const COMMANDLOG: CommandSpec = CommandSpec { since: "8.1.0", ..SLOWLOG };
 
 /// The syntax of the log type argument.
-const KIND: &str = "{type: SLOW | LARGE-REQUEST | LARGE-REPLY}";
+const LOG_TYPE: &str = "{type: SLOW | LARGE-REQUEST | LARGE-REPLY}";
 
-pub(crate) const ROWS: &[Spec] = &[
-    Spec {
+pub(crate) const SPECS: &[CommandSpec] = &[
+    CommandSpec {
         name: "commandlog",
         arity: -2,
-        flags: Flags::empty(),
+        flags: CommandFlags::empty(),
         complexity: "Depends on subcommand.",
         summary: "A container for command log commands.",
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "commandlog|get",
                 syntax: "count:integer {type: SLOW | LARGE-REQUEST | LARGE-REPLY}",
                 arity: 4,
@@ -32,16 +32,16 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Returns the specified command log's entries.",
                 ..COMMANDLOG
             },
-            Spec {
+            CommandSpec {
                 name: "commandlog|help",
                 arity: 2,
-                flags: Flags::LOADING.union(Flags::STALE),
+                flags: CommandFlags::LOADING.union(CommandFlags::STALE),
                 summary: "Show helpful text about the different subcommands",
                 ..COMMANDLOG
             },
-            Spec {
+            CommandSpec {
                 name: "commandlog|len",
-                syntax: KIND,
+                syntax: LOG_TYPE,
                 arity: 3,
                 tips: &[
                     "request_policy:all_nodes",
@@ -51,9 +51,9 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Returns the number of entries in the specified type of command log.",
                 ..COMMANDLOG
             },
-            Spec {
+            CommandSpec {
                 name: "commandlog|reset",
-                syntax: KIND,
+                syntax: LOG_TYPE,
                 arity: 3,
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 complexity: "O(N) where N is the number of entries in the commandlog",
@@ -61,17 +61,17 @@ pub(crate) const ROWS: &[Spec] = &[
                 ..COMMANDLOG
             },
         ],
-        run: Run::Container,
+        run: CommandRunner::Container,
         ..COMMANDLOG
     },
-    Spec {
+    CommandSpec {
         name: "slowlog",
         arity: -2,
-        flags: Flags::empty(),
+        flags: CommandFlags::empty(),
         complexity: "Depends on subcommand.",
         summary: "A container for slow log commands.",
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "slowlog|get",
                 syntax: "[count:integer]",
                 arity: -2,
@@ -81,15 +81,15 @@ pub(crate) const ROWS: &[Spec] = &[
                 history: &[("4.0.0", "Added client IP address, port and name to the reply.")],
                 ..SLOWLOG
             },
-            Spec {
+            CommandSpec {
                 name: "slowlog|help",
                 arity: 2,
-                flags: Flags::LOADING.union(Flags::STALE),
+                flags: CommandFlags::LOADING.union(CommandFlags::STALE),
                 since: "6.2.0",
                 summary: "Show helpful text about the different subcommands",
                 ..SLOWLOG
             },
-            Spec {
+            CommandSpec {
                 name: "slowlog|len",
                 arity: 2,
                 tips: &[
@@ -100,7 +100,7 @@ pub(crate) const ROWS: &[Spec] = &[
                 summary: "Returns the number of entries in the slow log.",
                 ..SLOWLOG
             },
-            Spec {
+            CommandSpec {
                 name: "slowlog|reset",
                 arity: 2,
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -109,7 +109,7 @@ pub(crate) const ROWS: &[Spec] = &[
                 ..SLOWLOG
             },
         ],
-        run: Run::Container,
+        run: CommandRunner::Container,
         ..SLOWLOG
     },
 ];

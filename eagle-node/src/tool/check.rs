@@ -23,19 +23,19 @@ use std::{
 
 use clap::Parser;
 use eagle_pmem::{
-    Checkpoint, ExtentKind, Kind, PoolFile, RecoveryReport, SUPERBLOCK_BYTES, Superblock,
-    SuperblockError, stage,
+    ExtentKind, MappedCheckpoint, PoolFile, RecordKind, RecoveryReport, SUPERBLOCK_BYTES,
+    Superblock, SuperblockError, stage,
 };
 use eagle_shard::{
-    Digest, ReplayError,
+    DataDigest, ReplayError,
     call::{DbId, UnixMs},
-    databases_of,
+    checkpoint_database_count,
     shard::{Shard, ShardConfig},
 };
 use serde::Serialize;
 
 use crate::datadir::{
-    pools::{boot_id, checkpoint_path, found_in as pools_in, share as share_folder},
+    pools::{boot_id, checkpoint_path, found_in as pools_in, lock_shared as share_folder},
     transactions::FoundTransactions,
 };
 
@@ -46,7 +46,7 @@ const SLICE_RECORDS: usize = 1 << 16;
 /// is damaged, 2 if one cannot be read.
 #[derive(Parser)]
 #[command(name = "eagle-node check")]
-struct Arguments {
+struct CheckArgs {
     /// The directory of the pools.
     #[arg(long)]
     dir: PathBuf,
@@ -58,7 +58,7 @@ struct Arguments {
 /// A pool's condition. The value is the exit code.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Condition {
+enum PoolCondition {
     Sound = 0,
     Damaged = 1,
     Unreadable = 2,
@@ -66,27 +66,27 @@ enum Condition {
 
 /// The report for a directory.
 #[derive(Serialize)]
-struct Findings {
-    condition: Condition,
-    pools: Vec<Pool>,
+struct CheckReport {
+    condition: PoolCondition,
+    pools: Vec<PoolCheckReport>,
 }
 
 /// The report for a pool.
 #[derive(Serialize)]
-struct Pool {
+struct PoolCheckReport {
     path: String,
-    condition: Condition,
+    condition: PoolCondition,
     /// Why it cannot be read or opened.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     #[serde(flatten)]
-    contents: Option<Contents>,
+    contents: Option<PoolContents>,
 }
 
 /// The state of a pool's checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum CheckpointIs {
+enum CheckpointState {
     /// There is none.
     None,
     /// A start uses it, and gets the right data.
@@ -98,7 +98,7 @@ enum CheckpointIs {
 }
 
 #[derive(Serialize)]
-struct Contents {
+struct PoolContents {
     generation: u64,
     pool_id: String,
     shard: u16,
@@ -107,11 +107,11 @@ struct Contents {
     pool_bytes: u64,
     /// The number of corrupt copies of the superblock.
     superblocks_damaged: u32,
-    extents: Extents,
-    records: Records,
+    extents: ExtentStats,
+    records: RecordStats,
     keys: u64,
     keys_lost: u64,
-    checkpoint: CheckpointIs,
+    checkpoint: CheckpointState,
     /// Bytes that a killed process has left in the stage. The next start writes them first. The
     /// other numbers exclude them.
     staged_bytes: u64,
@@ -119,27 +119,27 @@ struct Contents {
 }
 
 #[derive(Serialize)]
-struct Extents {
+struct ExtentStats {
     all: u64,
     used: u64,
     unsealed: u64,
     freed: u64,
-    kinds: Vec<Count>,
+    kinds: Vec<KindCount>,
 }
 
 #[derive(Serialize)]
-struct Records {
+struct RecordStats {
     all: u64,
     bytes: u64,
     bytes_live: u64,
     bytes_dead: u64,
     bytes_torn: u64,
-    kinds: Vec<Count>,
+    kinds: Vec<KindCount>,
 }
 
 /// The count for one kind.
 #[derive(Serialize)]
-struct Count {
+struct KindCount {
     kind: String,
     count: u64,
 }
@@ -156,8 +156,8 @@ struct DamagedBytes {
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(arguments: &[String]) -> (String, u8) {
-    let words = std::iter::once("eagle-node check").chain(arguments.iter().map(String::as_str));
-    let arguments = match Arguments::try_parse_from(words) {
+    let argv = std::iter::once("eagle-node check").chain(arguments.iter().map(String::as_str));
+    let arguments = match CheckArgs::try_parse_from(argv) {
         Ok(arguments) => arguments,
         Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
     };
@@ -166,11 +166,11 @@ pub fn run(arguments: &[String]) -> (String, u8) {
             let text = if arguments.json { to_json(&findings) } else { to_text(&findings) };
             (text, findings.condition as u8)
         }
-        Err(sentence) => (format!("{sentence}\n"), Condition::Unreadable as u8),
+        Err(message) => (format!("{message}\n"), PoolCondition::Unreadable as u8),
     }
 }
 
-fn check(dir: &Path) -> Result<Findings, String> {
+fn check(dir: &Path) -> Result<CheckReport, String> {
     let _lock = share_folder(dir).map_err(|error| error.to_string())?;
     let found = pools_in(&[dir.to_path_buf()]).map_err(|error| error.to_string())?;
     if found.is_empty() {
@@ -178,31 +178,33 @@ fn check(dir: &Path) -> Result<Findings, String> {
     }
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
     // A pool that cannot be opened is reported below.
-    let mut transactions = FoundTransactions::survey(&paths).unwrap_or_default();
-    let pools: Vec<Pool> = paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
-    let condition = pools.iter().map(|pool| pool.condition).max().unwrap_or(Condition::Sound);
-    Ok(Findings { condition, pools })
+    let mut transactions = FoundTransactions::scan(&paths).unwrap_or_default();
+    let pools: Vec<PoolCheckReport> =
+        paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
+    let condition = pools.iter().map(|pool| pool.condition).max().unwrap_or(PoolCondition::Sound);
+    Ok(CheckReport { condition, pools })
 }
 
-fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> Pool {
+fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> PoolCheckReport {
     let name = path.display().to_string();
     match contents(path, transactions) {
         Ok((contents, None)) => {
-            let is_usable = matches!(contents.checkpoint, CheckpointIs::None | CheckpointIs::Sound);
+            let is_usable =
+                matches!(contents.checkpoint, CheckpointState::None | CheckpointState::Sound);
             let is_sound =
                 contents.damage.is_empty() && contents.superblocks_damaged == 0 && is_usable;
-            let condition = if is_sound { Condition::Sound } else { Condition::Damaged };
-            Pool { path: name, condition, error: None, contents: Some(contents) }
+            let condition = if is_sound { PoolCondition::Sound } else { PoolCondition::Damaged };
+            PoolCheckReport { path: name, condition, error: None, contents: Some(contents) }
         }
-        Ok((contents, Some(error))) => Pool {
+        Ok((contents, Some(error))) => PoolCheckReport {
             path: name,
-            condition: Condition::Damaged,
+            condition: PoolCondition::Damaged,
             error: Some(error.to_string()),
             contents: Some(contents),
         },
-        Err(error) => Pool {
+        Err(error) => PoolCheckReport {
             path: name,
-            condition: Condition::Unreadable,
+            condition: PoolCondition::Unreadable,
             error: Some(error),
             contents: None,
         },
@@ -214,20 +216,20 @@ fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> Pool {
 fn contents(
     path: &Path,
     transactions: &mut FoundTransactions,
-) -> Result<(Contents, Option<ReplayError>), String> {
+) -> Result<(PoolContents, Option<ReplayError>), String> {
     let superblocks_damaged =
         superblocks_damaged(path).map_err(|error| format!("cannot be read: {error}"))?;
-    let pool = PoolFile::open_to_read(path).map_err(|error| error.to_string())?;
+    let pool = PoolFile::open_read_only(path).map_err(|error| error.to_string())?;
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
-    let staged_bytes = stage::left_beside(&pool, boot_id()).map_err(|error| error.to_string())?;
+    let staged_bytes = stage::staged_bytes(&pool, boot_id()).map_err(|error| error.to_string())?;
     let config = ShardConfig { databases: u16::MAX, ..ShardConfig::default() };
     let mut shard =
         Shard::with_pool(&config, pool, None, true).map_err(|error| error.to_string())?;
-    transactions.decide(superblock.shard, &mut shard);
+    transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();
     let checkpoint = check_checkpoint(path, &shard, transactions)?;
     let (report, live) = (shard.recovery(), shard.usage().log_live_bytes);
-    let contents = Contents {
+    let contents = PoolContents {
         generation: superblock.generation,
         pool_id: format!("{:016x}", superblock.pool_id),
         shard: superblock.shard,
@@ -236,21 +238,21 @@ fn contents(
         pool_bytes,
         superblocks_damaged,
         extents: extents(report),
-        records: Records {
+        records: RecordStats {
             all: report.records,
             bytes: report.bytes,
             bytes_live: live,
             bytes_dead: report.bytes.saturating_sub(live),
             bytes_torn: report.torn_bytes,
             kinds: counts(&report.kinds, |number| {
-                Kind::from_byte(number).map(|kind| format!("{kind:?}"))
+                RecordKind::from_byte(number).map(|kind| format!("{kind:?}"))
             }),
         },
         keys: shard.usage().keys as u64,
         keys_lost: shard.keys_lost(),
         checkpoint,
         staged_bytes,
-        damage: places(report),
+        damage: damaged_ranges(report),
     };
     Ok((contents, error))
 }
@@ -267,36 +269,36 @@ fn check_checkpoint(
     path: &Path,
     without: &Shard,
     transactions: &mut FoundTransactions,
-) -> Result<CheckpointIs, String> {
-    let place = checkpoint_path(path);
-    if !place.exists() {
-        return Ok(CheckpointIs::None);
+) -> Result<CheckpointState, String> {
+    let checkpoint_file = checkpoint_path(path);
+    if !checkpoint_file.exists() {
+        return Ok(CheckpointState::None);
     }
-    let pool = PoolFile::open_to_read(path).map_err(|error| error.to_string())?;
+    let pool = PoolFile::open_read_only(path).map_err(|error| error.to_string())?;
     let number = pool.superblock().shard;
-    let opened =
-        Checkpoint::open(&place, pool.superblock().pool_id).map_err(|error| error.to_string())?;
-    let Some(checkpoint) = opened else { return Ok(CheckpointIs::Damaged) };
+    let opened = MappedCheckpoint::open(&checkpoint_file, pool.superblock().pool_id)
+        .map_err(|error| error.to_string())?;
+    let Some(checkpoint) = opened else { return Ok(CheckpointState::Damaged) };
     // The checkpoint records how many databases were used.
     let config = ShardConfig {
-        databases: databases_of(&checkpoint).unwrap_or(u16::MAX),
+        databases: checkpoint_database_count(&checkpoint).unwrap_or(u16::MAX),
         ..ShardConfig::default()
     };
     let mut with = Shard::with_pool(&config, pool, Some(&checkpoint), true)
         .map_err(|error| error.to_string())?;
-    if !with.took_checkpoint() {
-        return Ok(CheckpointIs::Damaged);
+    if !with.restored_checkpoint() {
+        return Ok(CheckpointState::Damaged);
     }
-    transactions.decide(number, &mut with);
+    transactions.resolve(number, &mut with);
     let digest = |shard: &Shard| {
         let databases = (0..config.databases).map(DbId).filter(|db| shard.len(*db) > 0);
-        Digest::of_databases(databases.map(|db| (db, shard.digest(db, UnixMs(0)))))
+        DataDigest::from_databases(databases.map(|db| (db, shard.digest(db, UnixMs(0)))))
     };
     let is_same = load(&mut with).is_ok() && with.usage().keys == without.usage().keys;
     Ok(if is_same && digest(&with) == digest(without) {
-        CheckpointIs::Sound
+        CheckpointState::Sound
     } else {
-        CheckpointIs::Wrong
+        CheckpointState::Wrong
     })
 }
 
@@ -313,9 +315,9 @@ fn superblocks_damaged(path: &Path) -> io::Result<u32> {
     Ok(damaged)
 }
 
-fn extents(report: &RecoveryReport) -> Extents {
+fn extents(report: &RecoveryReport) -> ExtentStats {
     let kind = |number| ExtentKind::from_byte(number).map(|kind| format!("{kind:?}"));
-    Extents {
+    ExtentStats {
         all: report.extents_all,
         used: report.extents,
         unsealed: report.extents_unsealed,
@@ -324,34 +326,34 @@ fn extents(report: &RecoveryReport) -> Extents {
     }
 }
 
-fn counts(numbers: &[u64], name: impl Fn(u8) -> Option<String>) -> Vec<Count> {
+fn counts(numbers: &[u64], name: impl Fn(u8) -> Option<String>) -> Vec<KindCount> {
     let named = (0..=u8::MAX).zip(numbers).filter(|(_, count)| **count > 0);
     named
         .filter_map(|(number, count)| {
-            Some(Count { kind: name(number)?.to_lowercase(), count: *count })
+            Some(KindCount { kind: name(number)?.to_lowercase(), count: *count })
         })
         .collect()
 }
 
-fn places(report: &RecoveryReport) -> Vec<DamagedBytes> {
-    let place = |damage: &eagle_pmem::Damage| {
+fn damaged_ranges(report: &RecoveryReport) -> Vec<DamagedBytes> {
+    let to_range = |damage: &eagle_pmem::DamagedRange| {
         let range = damage.range(u64::MAX);
         DamagedBytes {
             byte: range.start,
             bytes: range.end - range.start,
             extent: damage.extent,
-            what: damage.what.name(),
+            what: damage.kind.name(),
         }
     };
-    report.damage.iter().map(place).collect()
+    report.damage.iter().map(to_range).collect()
 }
 
-fn to_json(findings: &Findings) -> String {
+fn to_json(findings: &CheckReport) -> String {
     let text = serde_json::to_string_pretty(findings).expect("numbers and strings are JSON");
     format!("{text}\n")
 }
 
-fn to_text(findings: &Findings) -> String {
+fn to_text(findings: &CheckReport) -> String {
     let mut text = String::new();
     for pool in &findings.pools {
         let condition = format!("{:?}", pool.condition).to_lowercase();
@@ -366,12 +368,12 @@ fn to_text(findings: &Findings) -> String {
     text
 }
 
-fn write_contents(contents: &Contents, text: &mut String) {
-    let Contents { extents, records, .. } = contents;
-    let listed = |counts: &[Count]| {
-        let words: Vec<String> =
+fn write_contents(contents: &PoolContents, text: &mut String) {
+    let PoolContents { extents, records, .. } = contents;
+    let listed = |counts: &[KindCount]| {
+        let parts: Vec<String> =
             counts.iter().map(|count| format!("{} {}", count.count, count.kind)).collect();
-        if words.is_empty() { "none".to_owned() } else { words.join(", ") }
+        if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
     };
     let _ = writeln!(
         text,
@@ -412,11 +414,11 @@ fn write_contents(contents: &Contents, text: &mut String) {
             contents.staged_bytes
         );
     }
-    for place in &contents.damage {
+    for range in &contents.damage {
         let _ = writeln!(
             text,
             "  damage at byte {:#x}: {} bytes of extent {}: {}",
-            place.byte, place.bytes, place.extent, place.what
+            range.byte, range.bytes, range.extent, range.what
         );
     }
 }

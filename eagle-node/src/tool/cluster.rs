@@ -15,14 +15,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::rebalance::{Measure, take_measure};
+use super::rebalance::{BalanceMetric, take_metric};
 use crate::{
     cluster::{
-        Answer, NodeAddress, Question, Status,
-        driver::{BusOptions, port_of, recover, terms_of},
+        ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
+        driver::{BusOptions, bus_options, bus_port_of, recover},
     },
-    config::{Config, Start},
-    topology::{Node, NodeId},
+    config::{Config, StartupAction},
+    topology::{NodeId, TopologyNode},
 };
 
 const USAGE: &str = "\
@@ -45,35 +45,35 @@ FILE and the directives are those with which the node was started. Slots keep mo
 'rebalance' or 'drain' is interrupted. The same command shows how far they are, and ends the work.
 ";
 /// How long a transfer of leadership may take.
-const TRANSFER_MAX: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for a node's cluster port.
 pub(super) struct NodeClient {
-    terms: BusOptions,
-    pub(super) here: NodeAddress,
+    bus: BusOptions,
+    pub(super) address: NodeAddress,
     /// The node's cluster state file.
     file: PathBuf,
     /// The user name and password that nodes use with each other.
-    pub(super) login: [Vec<u8>; 2],
+    pub(super) credentials: [Vec<u8>; 2],
     runtime: tokio::runtime::Runtime,
 }
 
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
-pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
-    let Some((deed, rest)) = words.split_first() else { return (USAGE.to_owned(), 2) };
+pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
+    let Some((action, rest)) = args.split_first() else { return (USAGE.to_owned(), 2) };
     let (json, mut rest): (Vec<String>, Vec<String>) =
-        rest.iter().cloned().partition(|word| word == "--json");
-    let names_node = ["transfer", "drain"].contains(&&**deed);
-    let to: Option<NodeId> = rest.first().filter(|_| names_node).and_then(|word| word.parse().ok());
+        rest.iter().cloned().partition(|arg| arg == "--json");
+    let names_node = ["transfer", "drain"].contains(&&**action);
+    let to: Option<NodeId> = rest.first().filter(|_| names_node).and_then(|arg| arg.parse().ok());
     if to.is_some() {
         rest.remove(0);
     }
-    let measure = match take_measure(&mut rest) {
-        Some(measure) if deed == "rebalance" || measure == Measure::Slots => measure,
+    let measure = match take_metric(&mut rest) {
+        Some(measure) if action == "rebalance" || measure == BalanceMetric::Slots => measure,
         _ => return (USAGE.to_owned(), 2),
     };
-    let done = match deed.as_str() {
+    let result = match action.as_str() {
         "drain" if to.is_none() => return (USAGE.to_owned(), 2),
         "status" | "leave" | "transfer" | "recover" | "rebalance" | "drain" => {
             NodeClient::new(&rest, environment)
@@ -81,51 +81,57 @@ pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
         "-h" | "--help" => return (USAGE.to_owned(), 0),
         _ => return (USAGE.to_owned(), 2),
     };
-    let done = done.and_then(|client| match deed.as_str() {
-        "status" => client.status(&client.here).map(|status| show(&status, !json.is_empty())),
+    let result = result.and_then(|client| match action.as_str() {
+        "status" => {
+            client.status(&client.address).map(|status| format_status(&status, !json.is_empty()))
+        }
         "leave" => client.leave(),
-        "rebalance" | "drain" => client.deal(measure, to),
+        "rebalance" | "drain" => client.rebalance(measure, to),
         "recover" => client.recover(),
         _ => client.transfer(to),
     });
-    done.unwrap_or_else(|why| (format!("{}\n", why.trim_start_matches("ERR ")), 2))
+    result.unwrap_or_else(|reason| (format!("{}\n", reason.trim_start_matches("ERR ")), 2))
 }
 
 impl NodeClient {
     fn new(options: &[String], environment: &[(String, String)]) -> Result<Self, String> {
         let mut config = match Config::from_args(options, environment) {
-            Ok(Start::Serve { config, .. } | Start::Topology(config)) => config,
-            Ok(Start::Print(text)) => return Err(text),
+            Ok(StartupAction::Serve { config, .. } | StartupAction::Topology(config)) => config,
+            Ok(StartupAction::Print(text)) => return Err(text),
             Err(error) => return Err(error.to_string()),
         };
-        let own = config.bind.iter().map(|word| word.trim_start_matches('-'));
-        let own = own.filter(|word| !matches!(*word, "*" | "0.0.0.0" | "::" | "::*"));
-        let host = own.clone().next().unwrap_or("127.0.0.1").to_owned();
-        let terms = terms_of(&config, None).map_err(|error| error.to_string())?;
+        let bind_hosts = config.bind.iter().map(|arg| arg.trim_start_matches('-'));
+        let bind_hosts = bind_hosts.filter(|arg| !matches!(*arg, "*" | "0.0.0.0" | "::" | "::*"));
+        let host = bind_hosts.clone().next().unwrap_or("127.0.0.1").to_owned();
+        let bus = bus_options(&config, None).map_err(|error| error.to_string())?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let file = Path::new(&config.dir).join(&config.cluster.file);
         // The node is in a cluster, even if these options do not say so.
         config.cluster.is_enabled = true;
-        let login = config.node_login().map(<[u8]>::to_vec);
-        let here = NodeAddress { host, port: port_of(&config)? };
-        Ok(Self { terms, here, file, login, runtime })
+        let credentials = config.node_login().map(<[u8]>::to_vec);
+        let address = NodeAddress { host, port: bus_port_of(&config)? };
+        Ok(Self { bus, address, file, credentials, runtime })
     }
 
-    pub(super) fn ask(&self, at: &NodeAddress, question: Question) -> Result<Answer, String> {
-        let answer = self.runtime.block_on(self.terms.ask(at, question));
-        answer.map(|(answer, _)| answer).map_err(|silence| silence.why)
+    pub(super) fn call(
+        &self,
+        at: &NodeAddress,
+        request: ClusterRequest,
+    ) -> Result<ClusterResponse, String> {
+        let response = self.runtime.block_on(self.bus.call(at, request));
+        response.map(|(response, _)| response).map_err(|error| error.reason)
     }
 
-    pub(super) fn status(&self, at: &NodeAddress) -> Result<Status, String> {
-        match self.ask(at, Question::Status)? {
-            Answer::Status(status) => Ok(status),
+    pub(super) fn status(&self, at: &NodeAddress) -> Result<ClusterStatus, String> {
+        match self.call(at, ClusterRequest::Status)? {
+            ClusterResponse::Status(status) => Ok(status),
             _ => Err(format!("Node {at} did not report its status")),
         }
     }
 
     fn leave(&self) -> Result<(String, u8), String> {
-        let status = self.status(&self.here)?;
+        let status = self.status(&self.address)?;
         let slots = status.topology.slots_of(status.node);
         if status.topology.nodes().count() == 1 {
             return Ok(("The node is alone already.\n".to_owned(), 0));
@@ -136,15 +142,17 @@ impl NodeClient {
                 1,
             ));
         }
-        Ok(match self.ask(&self.here, Question::Leave)? {
-            Answer::Done => ("The node is alone now.\n".to_owned(), 0),
-            Answer::Refused(why) => (format!("{}\n", why.trim_start_matches("ERR ")), 1),
+        Ok(match self.call(&self.address, ClusterRequest::Leave)? {
+            ClusterResponse::Done => ("The node is alone now.\n".to_owned(), 0),
+            ClusterResponse::Refused(reason) => {
+                (format!("{}\n", reason.trim_start_matches("ERR ")), 1)
+            }
             _ => ("The node is busy with joining or leaving a cluster: try again.\n".to_owned(), 1),
         })
     }
 
     fn recover(&self) -> Result<(String, u8), String> {
-        Ok(match self.runtime.block_on(recover(&self.file, &self.terms))? {
+        Ok(match self.runtime.block_on(recover(&self.file, &self.bus))? {
             Ok(slots) if slots.is_empty() => {
                 ("The node is a cluster of its own now, without slots.\n".to_owned(), 0)
             }
@@ -162,7 +170,7 @@ impl NodeClient {
 
     /// Asks the leader to transfer leadership, and waits until it has.
     fn transfer(&self, to: Option<NodeId>) -> Result<(String, u8), String> {
-        let status = self.status(&self.here)?;
+        let status = self.status(&self.address)?;
         let Some(leader) = status.leader.and_then(|leader| status.topology.node(leader)) else {
             return Ok(("The cluster has no leader.\n".to_owned(), 1));
         };
@@ -170,18 +178,20 @@ impl NodeClient {
             return Ok(("That node does not vote, so it cannot lead.\n".to_owned(), 1));
         }
         let at = match leader.id == status.node {
-            true => self.here.clone(),
+            true => self.address.clone(),
             false => {
                 NodeAddress { host: leader.addresses.host.clone(), port: leader.addresses.bus_port }
             }
         };
-        let until = Instant::now() + TRANSFER_MAX;
-        while Instant::now() < until {
-            let now = self.status(&self.here)?.leader;
-            if now.is_some_and(|now| to.map_or(now != leader.id, |to| now == to)) {
-                return Ok((format!("Node {} leads now.\n", now.expect("checked")), 0));
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        while Instant::now() < deadline {
+            let current_leader = self.status(&self.address)?.leader;
+            if current_leader.is_some_and(|current_leader| {
+                to.map_or(current_leader != leader.id, |to| current_leader == to)
+            }) {
+                return Ok((format!("Node {} leads now.\n", current_leader.expect("checked")), 0));
             }
-            self.ask(&at, Question::HandOver { to })?;
+            self.call(&at, ClusterRequest::HandOver { to })?;
             thread::sleep(Duration::from_millis(200));
         }
         Ok((format!("Node {} still leads: no other voter has the whole log.\n", leader.id), 1))
@@ -189,7 +199,7 @@ impl NodeClient {
 }
 
 /// Formats the status as text or JSON. The exit code is 1 without a leader.
-fn show(status: &Status, is_json: bool) -> (String, u8) {
+fn format_status(status: &ClusterStatus, is_json: bool) -> (String, u8) {
     let code = u8::from(status.leader.is_none());
     if is_json {
         return (serde_json::to_string_pretty(status).expect("plain data") + "\n", code);
@@ -202,18 +212,18 @@ fn show(status: &Status, is_json: bool) -> (String, u8) {
     let _ = writeln!(text, "term     {}", status.term);
     let _ =
         writeln!(text, "log      {} committed, {} applied here", status.committed, status.applied);
-    let _ = writeln!(text, "slots    {} of 16384 have an owner", status.topology.assigned());
-    if let Some(why) = &status.halted {
-        let _ = writeln!(text, "halted   {why}");
+    let _ = writeln!(text, "slots    {} of 16384 have an owner", status.topology.assigned_slots());
+    if let Some(reason) = &status.halted {
+        let _ = writeln!(text, "halted   {reason}");
     }
-    if let Some(why) = &status.stale {
-        let _ = writeln!(text, "stale    {why}");
+    if let Some(reason) = &status.stale {
+        let _ = writeln!(text, "stale    {reason}");
     }
     if let Some(concentration) = status.topology.voter_concentration(&status.voters) {
         let _ = writeln!(text, "warning  {concentration}");
     }
     for node in status.topology.nodes() {
-        let Node { id, addresses, .. } = node;
+        let TopologyNode { id, addresses, .. } = node;
         let votes = if status.voters.contains(id) { "votes " } else { "learns" };
         let me = if *id == status.node { " (this node)" } else { "" };
         let (host, port, slots) = (&addresses.host, addresses.port, status.topology.slots_of(*id));

@@ -21,10 +21,10 @@ use std::{fmt::Write as _, fs, path::Path};
 use serde::Serialize;
 
 use crate::{
-    config::{Config, PoolMode, Start},
+    config::{Config, PoolMode, StartupAction},
     datadir::pools,
     os::{
-        cpus::{self, Cpus},
+        cpus::{self, CpuPlacement},
         start_error::StartError,
     },
     server::preflight,
@@ -33,7 +33,7 @@ use crate::{
 /// The severity of a finding. The value is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+enum FindingSeverity {
     /// Nothing to change.
     Good = 0,
     /// A node would run, but could do better.
@@ -44,29 +44,39 @@ enum Verdict {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Finding {
+struct DoctorFinding {
     check: &'static str,
-    verdict: Verdict,
+    verdict: FindingSeverity,
     found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     remedy: Option<String>,
 }
 
-impl Finding {
+impl DoctorFinding {
     fn good(check: &'static str, found: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Good, found: found.into(), remedy: None }
+        Self { check, verdict: FindingSeverity::Good, found: found.into(), remedy: None }
     }
 
     fn advice(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Advice, found: found.into(), remedy: Some(remedy.into()) }
+        Self {
+            check,
+            verdict: FindingSeverity::Advice,
+            found: found.into(),
+            remedy: Some(remedy.into()),
+        }
     }
 
     fn failure(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Failure, found: found.into(), remedy: Some(remedy.into()) }
+        Self {
+            check,
+            verdict: FindingSeverity::Failure,
+            found: found.into(),
+            remedy: Some(remedy.into()),
+        }
     }
 
     /// Converts a startup error, whose remedy follows the last colon.
-    fn refusal(check: &'static str, error: &StartError) -> Self {
+    fn from_start_error(check: &'static str, error: &StartError) -> Self {
         let text = error.to_string();
         match text.rsplit_once(": ") {
             Some((found, remedy)) => Self::failure(check, found, remedy),
@@ -77,44 +87,48 @@ impl Finding {
 
 /// All findings.
 #[derive(Debug, Serialize)]
-struct Report {
-    verdict: Verdict,
-    findings: Vec<Finding>,
+struct DoctorReport {
+    verdict: FindingSeverity,
+    findings: Vec<DoctorFinding>,
 }
 
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
-pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
-    let is_json = words.iter().any(|word| word == "--json");
-    let options: Vec<String> = words.iter().filter(|word| *word != "--json").cloned().collect();
+pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
+    let is_json = args.iter().any(|arg| arg == "--json");
+    let options: Vec<String> = args.iter().filter(|arg| *arg != "--json").cloned().collect();
     let findings = match Config::from_args(&options, environment) {
-        Ok(Start::Serve { config, .. }) => examine(&config),
-        Ok(Start::Topology(config)) => examine(&config),
-        Ok(Start::Print(text)) => return (text, 0),
+        Ok(StartupAction::Serve { config, .. }) => run_checks(&config),
+        Ok(StartupAction::Topology(config)) => run_checks(&config),
+        Ok(StartupAction::Print(text)) => return (text, 0),
         Err(error) => {
-            let mut findings =
-                vec![Finding::failure("configuration", error.to_string(), "correct it as it says")];
-            findings.extend(examine(&Config::default()));
+            let mut findings = vec![DoctorFinding::failure(
+                "configuration",
+                error.to_string(),
+                "correct it as it says",
+            )];
+            findings.extend(run_checks(&Config::default()));
             findings
         }
     };
-    let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Good);
-    let report = Report { verdict, findings };
+    let verdict =
+        findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingSeverity::Good);
+    let report = DoctorReport { verdict, findings };
     (if is_json { to_json(&report) } else { to_text(&report) }, verdict as u8)
 }
 
-fn to_json(report: &Report) -> String {
+fn to_json(report: &DoctorReport) -> String {
     let text = serde_json::to_string_pretty(report).expect("strings are JSON");
     text + "\n"
 }
 
-fn to_text(report: &Report) -> String {
+fn to_text(report: &DoctorReport) -> String {
     let mut text = String::new();
     for finding in &report.findings {
         let verdict = match finding.verdict {
-            Verdict::Good => "good   ",
-            Verdict::Advice => "advice ",
-            Verdict::Failure => "FAILURE",
+            FindingSeverity::Good => "good   ",
+            FindingSeverity::Advice => "advice ",
+            FindingSeverity::Failure => "FAILURE",
         };
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{verdict}  {:<13}  {}", finding.check, finding.found);
@@ -124,7 +138,7 @@ fn to_text(report: &Report) -> String {
     }
     let count =
         |verdict| report.findings.iter().filter(|finding| finding.verdict == verdict).count();
-    let (advice, failures) = (count(Verdict::Advice), count(Verdict::Failure));
+    let (advice, failures) = (count(FindingSeverity::Advice), count(FindingSeverity::Failure));
     text + &match (advice, failures) {
         (0, 0) => "Nothing to change.\n".to_owned(),
         (advice, 0) => format!("This host can serve; {advice} to improve.\n"),
@@ -134,37 +148,37 @@ fn to_text(report: &Report) -> String {
     }
 }
 
-fn examine(config: &Config) -> Vec<Finding> {
+fn run_checks(config: &Config) -> Vec<DoctorFinding> {
     let read = |path: &str| fs::read_to_string(path).ok();
     let mut findings = vec![machine::kernel(&read)];
-    let cpus = match Cpus::of_this_process() {
+    let cpus = match CpuPlacement::of_this_process() {
         Ok(cpus) => Some(cpus),
         Err(error) => {
-            findings.push(Finding::refusal("cpus", &error));
+            findings.push(DoctorFinding::from_start_error("cpus", &error));
             None
         }
     };
     let quota = cpus::cpu_quota();
     let shards = shards(config, cpus.as_ref(), quota);
-    findings.push(rings(shards));
+    findings.push(check_rings(shards));
     if let Some(cpus) = &cpus {
         findings.push(machine::cpus(shards, cpus.count(), cpus.physical(), quota));
     }
-    findings.push(files(config, shards));
+    findings.push(check_open_files(config, shards));
     findings.push(machine::memory(config.maxmemory, cpus::memory_limit(), &read));
     findings.push(machine::huge_pages(config.disable_thp, &read));
     findings.push(machine::numa(&read));
     findings.push(machine::clock(&read));
     findings.push(machine::backlog(config.tcp_backlog, &read));
     if config.pool != PoolMode::None {
-        findings.extend(storage::folders(config, cpus.as_ref(), shards));
+        findings.extend(storage::check_directories(config, cpus.as_ref(), shards));
     }
-    findings.extend(start::examine(config));
+    findings.extend(start::run_checks(config));
     findings
 }
 
 /// The number of shards that a start would use.
-fn shards(config: &Config, cpus: Option<&Cpus>, quota: Option<f64>) -> u16 {
+fn shards(config: &Config, cpus: Option<&CpuPlacement>, quota: Option<f64>) -> u16 {
     let in_pools = || {
         let found = pools::find(config).ok()?;
         let file = eagle_pmem::PoolFile::open(&found.first()?.1).ok()?;
@@ -173,31 +187,31 @@ fn shards(config: &Config, cpus: Option<&Cpus>, quota: Option<f64>) -> u16 {
     match config.shards {
         0 if config.pool != PoolMode::None && Path::new(&config.dir).is_dir() => in_pools(),
         0 => None,
-        asked => Some(asked),
+        configured => Some(configured),
     }
     .or_else(|| Some(cpus?.default_shards(quota)))
     .unwrap_or(1)
 }
 
-fn rings(shards: u16) -> Finding {
-    match preflight::rings(shards) {
+fn check_rings(shards: u16) -> DoctorFinding {
+    match preflight::check_rings(shards) {
         Ok(()) => {
             let found = match preflight::locked_bytes(shards).div_ceil(1024) {
                 0 => "allowed".to_owned(),
                 need_kib => format!("allowed, and so are the {need_kib} KiB that its rings lock"),
             };
-            Finding::good("io_uring", found)
+            DoctorFinding::good("io_uring", found)
         }
-        Err(error) => Finding::refusal("io_uring", &error),
+        Err(error) => DoctorFinding::from_start_error("io_uring", &error),
     }
 }
 
-fn files(config: &Config, shards: u16) -> Finding {
+fn check_open_files(config: &Config, shards: u16) -> DoctorFinding {
     match preflight::clients_possible(config.maxclients, shards, 2 * config.bind.len() + 1) {
         Ok(clients) if clients == config.maxclients => {
-            Finding::good("open files", format!("enough for {clients} clients"))
+            DoctorFinding::good("open files", format!("enough for {clients} clients"))
         }
-        Ok(clients) => Finding::advice(
+        Ok(clients) => DoctorFinding::advice(
             "open files",
             format!(
                 "enough for {clients} clients, not for the {} of maxclients",
@@ -205,7 +219,7 @@ fn files(config: &Config, shards: u16) -> Finding {
             ),
             "raise `ulimit -n`, set LimitNOFILE= in the unit, or lower --maxclients",
         ),
-        Err(error) => Finding::refusal("open files", &error),
+        Err(error) => DoctorFinding::from_start_error("open files", &error),
     }
 }
 
@@ -214,14 +228,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_says_what_to_do_and_counts_it() {
+    fn a_report_lists_remedies_and_counts_findings() {
         // As text and as JSON. A startup error is split into the finding and the remedy.
         let findings = vec![
-            Finding::good("kernel", "Linux 6.18"),
-            Finding::advice("numa", "balancing is on", "switch it off"),
-            Finding::refusal("io_uring", &StartError::RingsDisabled(2)),
+            DoctorFinding::good("kernel", "Linux 6.18"),
+            DoctorFinding::advice("numa", "balancing is on", "switch it off"),
+            DoctorFinding::from_start_error("io_uring", &StartError::RingsDisabled(2)),
         ];
-        let report = Report { verdict: Verdict::Failure, findings };
+        let report = DoctorReport { verdict: FindingSeverity::Failure, findings };
         let text = to_text(&report);
         assert!(text.contains("FAILURE  io_uring       io_uring is switched off"), "{text}");
         assert!(text.contains("-> run `sysctl kernel.io_uring_disabled=0` as root."), "{text}");
@@ -238,11 +252,11 @@ mod tests {
     fn this_machine_is_examined_and_a_wrong_configuration_is_a_failure() {
         // Each check runs once, each finding that is not good has a remedy, and the exit code is
         // the worst of all.
-        let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
+        let args = |args: &[&str]| args.iter().map(|&arg| arg.to_owned()).collect::<Vec<_>>();
         let dir = std::env::temp_dir().join(format!("eagle-doctor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let (text, code) =
-            run(&words(&["--json", "--shards", "1", "--dir", dir.to_str().unwrap()]), &[]);
+            run(&args(&["--json", "--shards", "1", "--dir", dir.to_str().unwrap()]), &[]);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
         let findings = json["findings"].as_array().unwrap();
         let checks: Vec<&str> = findings.iter().map(|one| one["check"].as_str().unwrap()).collect();
@@ -275,12 +289,12 @@ mod tests {
             ["--admin-bind", "no-such-host.invalid"],
         ] {
             let (text, code) =
-                run(&words(&[&wrong[..], &["--dir", dir.to_str().unwrap()]].concat()), &[]);
+                run(&args(&[&wrong[..], &["--dir", dir.to_str().unwrap()]].concat()), &[]);
             assert!(code == 2 && text.contains("cannot serve: 1 to correct"), "{wrong:?}: {text}");
         }
-        let (text, code) = run(&words(&["--port", "x"]), &[]);
+        let (text, code) = run(&args(&["--port", "x"]), &[]);
         assert!(code == 2 && text.contains("'port'"), "{text}");
-        let (text, code) = run(&words(&["--dir", "/nowhere/at/all"]), &[]);
+        let (text, code) = run(&args(&["--dir", "/nowhere/at/all"]), &[]);
         assert!(code == 2 && text.contains("/nowhere/at/all"), "{text}");
         std::fs::remove_dir(&dir).unwrap();
     }

@@ -14,21 +14,21 @@ use clap_mangen::{
 
 use crate::config::{
     args::SUBCOMMANDS,
-    form::Form,
+    format::ValueFormat,
     sample,
-    table::{Directive, Field, TABLE},
+    table::{ConfigField, DirectiveSpec, TABLE},
 };
 
 /// The outputs that can be generated.
-pub const WHAT: [&str; 5] = ["config", "man", "bash", "zsh", "fish"];
+pub const TARGETS: [&str; 5] = ["config", "man", "bash", "zsh", "fish"];
 
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
-pub fn run(words: &[String]) -> (String, u8) {
+pub fn run(args: &[String]) -> (String, u8) {
     let shell = |shell| (completions(shell), 0);
-    match words {
-        [what] => match what.as_str() {
-            "config" => (sample::annotated(), 0),
+    match args {
+        [target] => match target.as_str() {
+            "config" => (sample::annotated_config(), 0),
             "man" => (man(), 0),
             "bash" => shell(Shell::Bash),
             "zsh" => shell(Shell::Zsh),
@@ -41,7 +41,7 @@ pub fn run(words: &[String]) -> (String, u8) {
 }
 
 fn usage() -> String {
-    format!("Usage: eagle-node generate {}\n", WHAT.join("|"))
+    format!("Usage: eagle-node generate {}\n", TARGETS.join("|"))
 }
 
 fn completions(shell: Shell) -> String {
@@ -62,10 +62,11 @@ fn command() -> Command {
                 .value_hint(clap::ValueHint::FilePath),
         )
         .args(flags());
-    for one in SUBCOMMANDS {
-        let mut subcommand = Command::new(one.name).about(one.what).disable_help_flag(true);
-        subcommand = match one.name {
-            "generate" => subcommand.arg(Arg::new("WHAT").value_parser(WHAT)),
+    for info in SUBCOMMANDS {
+        let mut subcommand =
+            Command::new(info.name).about(info.description).disable_help_flag(true);
+        subcommand = match info.name {
+            "generate" => subcommand.arg(Arg::new("WHAT").value_parser(TARGETS)),
             "snapshot" => subcommand
                 .arg(Arg::new("WHAT").value_parser(["verify", "info"]))
                 .arg(json())
@@ -96,20 +97,20 @@ fn snapshot() -> Arg {
 }
 
 fn flags() -> impl Iterator<Item = Arg> {
-    TABLE.iter().filter(|row| row.acts() && !row.hidden).map(flag)
+    TABLE.iter().filter(|row| row.has_effect() && !row.hidden).map(flag)
 }
 
-fn flag(row: &Directive) -> Arg {
-    let when = if row.live { "" } else { "; only at start" };
+fn flag(row: &DirectiveSpec) -> Arg {
+    let when = if row.is_mutable { "" } else { "; only at start" };
     let default = if row.default.is_empty() { "\"\"" } else { row.default };
     let arg = Arg::new(row.name)
         .long(row.name)
-        .value_name(row.form.describe())
+        .value_name(row.format.describe())
         .help(format!("{} [default: {default}{when}]", row.doc))
         .long_help(format!("{} [default: {default}{when}]", row.long_doc));
-    let arg = match row.form {
-        Form::Flag => arg.value_parser(["yes", "no"]).hide_possible_values(true),
-        Form::Choice(names) => {
+    let arg = match row.format {
+        ValueFormat::Flag => arg.value_parser(["yes", "no"]).hide_possible_values(true),
+        ValueFormat::Choice(names) => {
             arg.value_parser(PossibleValuesParser::new(names)).hide_possible_values(true)
         }
         _ => arg,
@@ -137,7 +138,7 @@ fn man() -> String {
         .try_for_each(|render| render(&man, &mut text));
     written.expect("writing to memory cannot fail");
     synopsis(&mut page);
-    operation(&mut page);
+    operation_sections(&mut page);
     let mut rest = Vec::new();
     page.to_writer(&mut text).expect("writing to memory cannot fail");
     man.render_options_section(&mut rest).expect("writing to memory cannot fail");
@@ -149,7 +150,7 @@ fn man() -> String {
     });
     text.extend(lines.collect::<String>().into_bytes());
     let mut end = Roff::default();
-    without_effect(&mut end);
+    no_effect_section(&mut end);
     end.to_writer(&mut text).expect("writing to memory cannot fail");
     String::from_utf8(text).expect("a page is text")
 }
@@ -157,9 +158,12 @@ fn man() -> String {
 fn synopsis(page: &mut Roff) {
     page.control("SH", ["SYNOPSIS"]);
     page.text([bold("eagle-node"), roman(" [FILE] [--DIRECTIVE VALUE...]... [-]")]);
-    for one in SUBCOMMANDS {
+    for info in SUBCOMMANDS {
         page.control("br", []);
-        page.text([bold(format!("eagle-node {}", one.name)), roman(format!(" {}", one.arguments))]);
+        page.text([
+            bold(format!("eagle-node {}", info.name)),
+            roman(format!(" {}", info.arguments)),
+        ]);
     }
     page.control("SH", ["COMMANDS"]);
     page.text([roman(
@@ -167,14 +171,14 @@ fn synopsis(page: &mut Roff) {
          it at once. FILE is a configuration like redis.conf. Each of its directives is also an \
          option.",
     )]);
-    for one in SUBCOMMANDS {
+    for info in SUBCOMMANDS {
         page.control("TP", []);
-        page.text([bold(one.name)]);
-        page.text([roman(one.what)]);
+        page.text([bold(info.name)]);
+        page.text([roman(info.description)]);
     }
 }
 
-fn operation(page: &mut Roff) {
+fn operation_sections(page: &mut Roff) {
     page.control("SH", ["ENVIRONMENT"]);
     page.text([
         roman("Each directive is also a variable: "),
@@ -193,7 +197,7 @@ fn operation(page: &mut Roff) {
         roman(" are read if the directive supervised says so."),
     ]);
     page.control("SH", ["FILES"]);
-    for (path, what) in [
+    for (path, description) in [
         ("/etc/eagledb/eagledb.conf", "the configuration of the packaged service"),
         (
             "/var/lib/eagledb/shard-NN.pool",
@@ -203,7 +207,7 @@ fn operation(page: &mut Roff) {
     ] {
         page.control("TP", []);
         page.text([bold(path)]);
-        page.text([roman(what)]);
+        page.text([roman(description)]);
     }
     page.control("SH", ["EXIT STATUS"]);
     page.text([roman(
@@ -213,20 +217,20 @@ fn operation(page: &mut Roff) {
     )]);
 }
 
-fn without_effect(page: &mut Roff) {
+fn no_effect_section(page: &mut Roff) {
     page.control("SH", ["DIRECTIVES WITHOUT EFFECT"]);
-    let names = |wanted: fn(&Field) -> bool| -> String {
-        let rows = TABLE.iter().filter(|row| wanted(&row.place) && !row.hidden);
+    let names = |wanted: fn(&ConfigField) -> bool| -> String {
+        let rows = TABLE.iter().filter(|row| wanted(&row.field) && !row.hidden);
         rows.map(|row| row.name).collect::<Vec<_>>().join(", ")
     };
     page.text([roman(format!(
         "Directives of Redis and Valkey that are accepted and do nothing: {}.",
-        names(|place| matches!(place, Field::Kept))
+        names(|field| matches!(field, ConfigField::Inert))
     ))]);
     page.control("PP", []);
     page.text([roman(format!(
         "Refused, because EagleDB has no such feature yet: {}.",
-        names(|place| matches!(place, Field::Only(_)))
+        names(|field| matches!(field, ConfigField::Unsupported(_)))
     ))]);
 }
 
@@ -234,19 +238,19 @@ fn without_effect(page: &mut Roff) {
 mod tests {
     use super::*;
 
-    fn generated(what: &str) -> String {
-        let (text, code) = run(&[what.to_owned()]);
-        assert_eq!(code, 0, "{what}");
+    fn generated(target: &str) -> String {
+        let (text, code) = run(&[target.to_owned()]);
+        assert_eq!(code, 0, "{target}");
         text
     }
 
     #[test]
-    fn everything_names_every_directive_that_acts() {
+    fn every_output_lists_every_effective_directive() {
         // In all five outputs. An unknown argument prints the usage.
-        for what in WHAT {
-            let text = generated(what).replace("\\-", "-");
-            for row in TABLE.iter().filter(|row| row.acts() && !row.hidden) {
-                assert!(text.contains(row.name), "{what}: {}", row.name);
+        for target in TARGETS {
+            let text = generated(target).replace("\\-", "-");
+            for row in TABLE.iter().filter(|row| row.has_effect() && !row.hidden) {
+                assert!(text.contains(row.name), "{target}: {}", row.name);
             }
         }
         assert_eq!(

@@ -13,80 +13,80 @@ use std::{
 
 use eagle_shard::slot::SLOT_COUNT;
 
-use super::{cluster::NodeClient, slot_weights::Scales};
+use super::{cluster::NodeClient, slot_weights::SlotStatsClient};
 use crate::{
-    cluster::{Answer, Question},
-    topology::{MoveId, NodeId, Topology},
+    cluster::{ClusterRequest, ClusterResponse},
+    topology::{MigrationId, NodeId, Topology},
 };
 
 /// How often it polls the progress.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The quantity to balance among the primaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Measure {
+pub(super) enum BalanceMetric {
     Slots,
     Keys,
     Memory,
 }
 
 /// Removes `--by` and its value from the arguments. Returns `None` for an unknown value.
-pub(super) fn take_measure(words: &mut Vec<String>) -> Option<Measure> {
-    let Some(at) = words.iter().position(|word| word == "--by") else {
-        return Some(Measure::Slots);
+pub(super) fn take_metric(args: &mut Vec<String>) -> Option<BalanceMetric> {
+    let Some(at) = args.iter().position(|arg| arg == "--by") else {
+        return Some(BalanceMetric::Slots);
     };
-    let measure = match words.get(at + 1).map(String::as_str) {
-        Some("keys") => Measure::Keys,
-        Some("memory") => Measure::Memory,
+    let metric = match args.get(at + 1).map(String::as_str) {
+        Some("keys") => BalanceMetric::Keys,
+        Some("memory") => BalanceMetric::Memory,
         _ => return None,
     };
-    words.drain(at..at + 2);
-    Some(measure)
+    args.drain(at..at + 2);
+    Some(metric)
 }
 
 impl NodeClient {
-    /// Redistributes the slots, and waits until they have moved. The node `empty` gets none.
-    pub(super) fn deal(
+    /// Redistributes the slots, and waits until they have moved. The node `drained` gets none.
+    pub(super) fn rebalance(
         &self,
-        measure: Measure,
-        empty: Option<NodeId>,
+        metric: BalanceMetric,
+        drained: Option<NodeId>,
     ) -> Result<(String, u8), String> {
-        let (mut said, mut before) = (String::new(), BTreeSet::<MoveId>::new());
+        let (mut last_line, mut seen) = (String::new(), BTreeSet::<MigrationId>::new());
         let mut rounds = 0;
         loop {
-            let status = self.status(&self.here)?;
+            let status = self.status(&self.address)?;
             let topology = &status.topology;
-            let left: usize = topology.moves().map(|of| of.slots.len()).sum();
+            let left: usize = topology.migrations().map(|migration| migration.slots.len()).sum();
             if left > 0 {
                 let line = format!("{left} slots are on their way");
-                if line != said {
+                if line != last_line {
                     // If nobody reads the progress, that is not an error.
                     let _ = writeln!(io::stderr(), "{line}");
-                    said = line;
+                    last_line = line;
                 }
-                before.extend(topology.moves().map(|of| of.id));
-                thread::sleep(LOOK);
+                seen.extend(topology.migrations().map(|migration| migration.id));
+                thread::sleep(POLL_INTERVAL);
                 continue;
             }
-            let group = match empty.map(|node| (node, topology.group_of(node))) {
+            let group = match drained.map(|node| (node, topology.group_of(node))) {
                 None => None,
                 Some((node, Some(group))) if group.primary == node => Some(group.id),
                 Some((node, _)) => return Ok((format!("{node} is the primary of no group.\n"), 1)),
             };
-            let weights = self.weights(topology, measure)?;
-            let plan = topology.deal(|slot| weights[slot.index()], group, None);
-            if plan.is_empty() || rounds > 0 && measure != Measure::Slots {
-                return Ok((shares(topology), 0));
+            let weights = self.weights(topology, metric)?;
+            let plan = topology.plan_rebalance(|slot| weights[slot.index()], group, None);
+            if plan.is_empty() || rounds > 0 && metric != BalanceMetric::Slots {
+                return Ok((format_slot_counts(topology), 0));
             }
             if rounds == ROUNDS_MAX {
                 let text = "Some slots do not move. CLUSTER GETSLOTMIGRATIONS says why.\n";
                 return Ok((text.to_owned(), 1));
             }
             rounds += 1;
-            match self.ask(&self.here, Question::Move(plan))? {
-                Answer::Done | Answer::Busy => {}
-                Answer::Refused(why) => {
-                    return Ok((format!("{}\n", why.trim_start_matches("ERR ")), 1));
+            match self.call(&self.address, ClusterRequest::Move(plan))? {
+                ClusterResponse::Done | ClusterResponse::Busy => {}
+                ClusterResponse::Refused(reason) => {
+                    return Ok((format!("{}\n", reason.trim_start_matches("ERR ")), 1));
                 }
                 _ => return Err("The node does not say whether slots move".to_owned()),
             }
@@ -94,21 +94,21 @@ impl NodeClient {
     }
 
     /// The weight of each slot.
-    fn weights(&self, topology: &Topology, measure: Measure) -> Result<Vec<u64>, String> {
+    fn weights(&self, topology: &Topology, metric: BalanceMetric) -> Result<Vec<u64>, String> {
         let mut weights = vec![1; SLOT_COUNT];
-        if measure == Measure::Slots {
+        if metric == BalanceMetric::Slots {
             return Ok(weights);
         }
         for group in topology.groups() {
             let Some(node) = topology.node(group.primary) else { continue };
-            let place = format!("{}:{}", node.addresses.host, node.addresses.port);
-            let weigh = |mut scales: Scales| match measure {
-                Measure::Memory => scales.memory(),
-                _ => scales.keys(),
+            let address = format!("{}:{}", node.addresses.host, node.addresses.port);
+            let weigh = |mut client: SlotStatsClient| match metric {
+                BalanceMetric::Memory => client.memory_usage(),
+                _ => client.key_counts(),
             };
-            let slots = Scales::connect(&place, &self.login).and_then(weigh);
-            let slots =
-                slots.map_err(|why| format!("{place} did not report its key counts: {why}"))?;
+            let slots = SlotStatsClient::connect(&address, &self.credentials).and_then(weigh);
+            let slots = slots
+                .map_err(|reason| format!("{address} did not report its key counts: {reason}"))?;
             slots.into_iter().for_each(|(slot, weight)| weights[slot.index()] += weight);
         }
         Ok(weights)
@@ -119,9 +119,9 @@ impl NodeClient {
 const ROUNDS_MAX: u32 = 5;
 
 /// Lists each primary's number of slots.
-fn shares(topology: &Topology) -> String {
-    let share = |group: &crate::topology::Group| {
+fn format_slot_counts(topology: &Topology) -> String {
+    let format_group = |group: &crate::topology::ReplicaGroup| {
         format!("{} {} slots\n", group.primary, topology.slots_of(group.primary).len())
     };
-    topology.groups().map(share).collect()
+    topology.groups().map(format_group).collect()
 }

@@ -10,28 +10,28 @@
 use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
 
 use clap::{Parser, Subcommand};
-use eagle_shard::rdb::snapshot::{Damage, Item, Snapshot, Value, Why};
+use eagle_shard::rdb::snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser};
 use serde::Serialize;
 
 /// Inspects a snapshot of Redis, Valkey or EagleDB.
 #[derive(Parser)]
 #[command(name = "eagle-node snapshot")]
-struct Arguments {
+struct SnapshotArgs {
     #[command(subcommand)]
-    wanted: Wanted,
+    wanted: SnapshotAction,
 }
 
 #[derive(Subcommand)]
-enum Wanted {
+enum SnapshotAction {
     /// Checks whether the file is sound: exit code 0 if it is, 1 if it is damaged, 2 if it is not a
     /// snapshot.
-    Verify(Named),
+    Verify(FileArgs),
     /// Shows what the file contains.
-    Info(Named),
+    Info(FileArgs),
 }
 
 #[derive(clap::Args)]
-struct Named {
+struct FileArgs {
     /// The snapshot.
     file: PathBuf,
     /// Prints JSON.
@@ -41,7 +41,7 @@ struct Named {
 
 /// The report for a snapshot.
 #[derive(Debug, Default, Serialize)]
-struct Findings {
+struct SnapshotReport {
     version: u32,
     bytes: u64,
     has_checksum: bool,
@@ -74,88 +74,91 @@ struct SnapshotDamage {
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(arguments: &[String]) -> (String, u8) {
-    let words = std::iter::once("eagle-node snapshot").chain(arguments.iter().map(String::as_str));
-    let arguments = match Arguments::try_parse_from(words) {
+    let argv = std::iter::once("eagle-node snapshot").chain(arguments.iter().map(String::as_str));
+    let arguments = match SnapshotArgs::try_parse_from(argv) {
         Ok(arguments) => arguments,
         Err(error) => return (error.to_string(), if error.use_stderr() { 2 } else { 0 }),
     };
-    let (Wanted::Verify(named) | Wanted::Info(named)) = &arguments.wanted;
-    let path = named.file.display();
-    let file = match File::open(&named.file) {
+    let (SnapshotAction::Verify(file_args) | SnapshotAction::Info(file_args)) = &arguments.wanted;
+    let path = file_args.file.display();
+    let file = match File::open(&file_args.file) {
         Ok(file) => file,
         Err(error) => return (format!("'{path}' cannot be read: {error}\n"), 2),
     };
-    let mut findings = Findings::default();
-    let damage = look(file, &mut findings).err();
+    let mut report = SnapshotReport::default();
+    let damage = scan(file, &mut report).err();
     let code = match &damage {
         None => 0,
-        Some(Damage { why: Why::Foreign | Why::Version(_) | Why::Unreadable(_), .. }) => 2,
+        Some(RdbError {
+            reason: RdbErrorKind::NotRdb | RdbErrorKind::Version(_) | RdbErrorKind::Unreadable(_),
+            ..
+        }) => 2,
         Some(_) => 1,
     };
-    findings.damage = damage
+    report.damage = damage
         .as_ref()
         .map(|damage| SnapshotDamage { offset: damage.offset, what: damage.to_string() });
-    if named.json {
-        let text = serde_json::to_string_pretty(&findings).expect("plain data");
+    if file_args.json {
+        let text = serde_json::to_string_pretty(&report).expect("plain data");
         return (text + "\n", code);
     }
-    let mut text = match (&damage, findings.has_checksum) {
+    let mut text = match (&damage, report.has_checksum) {
         (Some(damage), _) => format!("'{path}': {damage}\n"),
         (None, true) => {
             format!("'{path}' is sound: all of it was read, and its checksum is right\n")
         }
         (None, false) => format!("'{path}' was read to its end. It has no checksum\n"),
     };
-    if matches!(arguments.wanted, Wanted::Info(_)) {
-        describe(&findings, &mut text);
+    if matches!(arguments.wanted, SnapshotAction::Info(_)) {
+        describe(&report, &mut text);
     }
     (text, code)
 }
 
-fn look(file: File, findings: &mut Findings) -> Result<(), Damage> {
-    let mut snapshot = Snapshot::new(file)?;
-    findings.version = snapshot.version();
+fn scan(file: File, report: &mut SnapshotReport) -> Result<(), RdbError> {
+    let mut snapshot = RdbParser::new(file)?;
+    report.version = snapshot.version();
     let mut database = 0;
     loop {
-        let begin = snapshot.offset();
+        let start = snapshot.offset();
         match snapshot.next()? {
-            Item::Fact { name, text } => {
+            RdbItem::Aux { name, text } => {
                 let [name, text] = [name, text].map(|bytes| bytes.escape_ascii().to_string());
-                findings.facts.insert(name, text);
+                report.facts.insert(name, text);
             }
-            Item::Database(number) => database = number,
-            Item::Library(_) => findings.libraries += 1,
-            Item::Module(name) => *findings.unknown.entry(name).or_default() += 1,
-            Item::Key(key) => {
+            RdbItem::Database(number) => database = number,
+            RdbItem::Library(_) => report.libraries += 1,
+            RdbItem::Module(name) => *report.unknown.entry(name).or_default() += 1,
+            RdbItem::Key(key) => {
                 match key.value {
-                    Value::Large => snapshot.requests(&mut |_| Ok::<_, Damage>(()))?,
-                    Value::Foreign(what) => {
+                    KeyContent::Large => snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?,
+                    KeyContent::Unsupported(what) => {
                         let name = what.strip_prefix("module ").unwrap_or(&what).to_owned();
-                        *findings.unknown.entry(name).or_default() += 1;
+                        *report.unknown.entry(name).or_default() += 1;
                     }
-                    Value::Payload(_) | Value::Empty => {}
+                    KeyContent::Payload(_) | KeyContent::Empty => {}
                 }
-                let kinds = findings.databases.entry(database).or_default();
+                let kinds = report.databases.entry(database).or_default();
                 let kind = kinds.entry(key.kind.to_owned()).or_default();
                 kind.keys += 1;
                 kind.expiring += u64::from(key.expiry.is_some());
-                kind.bytes += snapshot.offset() - begin;
+                kind.bytes += snapshot.offset() - start;
             }
-            Item::End { is_summed } => {
-                (findings.has_checksum, findings.bytes) = (is_summed, snapshot.offset());
+            RdbItem::End { has_checksum } => {
+                (report.has_checksum, report.bytes) = (has_checksum, snapshot.offset());
                 return Ok(());
             }
         }
     }
 }
 
-fn describe(findings: &Findings, text: &mut String) {
-    let _ = writeln!(text, "format version  {}", findings.version);
-    for (name, value) in findings.facts.iter().filter(|(_, value)| value.len() < 100) {
+fn describe(report: &SnapshotReport, text: &mut String) {
+    let _ = writeln!(text, "format version  {}", report.version);
+    for (name, value) in report.facts.iter().filter(|(_, value)| value.len() < 100) {
         let _ = writeln!(text, "{name:<15} {value}");
     }
-    let _ = writeln!(text, "libraries       {}", findings.libraries);
-    for (name, count) in &findings.unknown {
+    let _ = writeln!(text, "libraries       {}", report.libraries);
+    for (name, count) in &report.unknown {
         let _ = writeln!(text, "unknown         {count} of {name}");
     }
     let _ = writeln!(
@@ -163,7 +166,7 @@ fn describe(findings: &Findings, text: &mut String) {
         "\n{:>8}  {:<7} {:>12} {:>12} {:>15}",
         "database", "type", "keys", "expiring", "bytes"
     );
-    for (database, kinds) in &findings.databases {
+    for (database, kinds) in &report.databases {
         for (name, kind) in kinds {
             let KeysOfType { keys, expiring, bytes } = kind;
             let _ =
@@ -177,11 +180,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_described_and_its_damage_is_placed() {
+    fn a_file_is_described_and_its_damage_is_located() {
         // Two keys in two databases, without a checksum. A truncated file ends too early, and
         // another file is not a snapshot.
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("some.rdb");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("some.rdb");
         let bytes = b"REDIS0011\xfe\x00\x00\x01a\x01b\xfe\x03\xfc\x00\x01\x02\x03\x04\x05\x00\x00\x01\x01l\x01\x01x\xff\0\0\0\0\0\0\0\0";
         let run_on = |bytes: &[u8], command: &str| {
             std::fs::write(&path, bytes).expect("written");

@@ -9,17 +9,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::{PoolFile, write_back_in};
+use eagle_pmem::{PoolFile, probe_write_back};
 
 use crate::{
     config::{Config, PoolMode},
     datadir::{
-        folders::{self, Why},
+        pool_dirs::{self, DirChoice},
         pools,
     },
     os::{
-        cpus::{self, Cpus},
-        device::Device,
+        cpus::{self, CpuPlacement},
+        device::BlockDevice,
         start_error::StartError,
     },
 };
@@ -29,9 +29,9 @@ use crate::{
 /// # Errors
 /// The machine's CPUs or the configured directories cannot be read.
 pub fn describe(config: &Config) -> Result<String, StartError> {
-    let cpus = Cpus::of_this_process()?;
+    let cpus = CpuPlacement::of_this_process()?;
     let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
-    let (shards, why) = shards(config, &cpus, &found);
+    let (shards, reason) = shards(config, &cpus, &found);
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = writeln!(
@@ -45,88 +45,90 @@ pub fn describe(config: &Config) -> Result<String, StartError> {
     if let Some(quota) = cpus::cpu_quota() {
         let _ = writeln!(text, "quota:   its control group grants the time of {quota:.1} CPUs");
     }
-    let _ = writeln!(text, "shards:  {shards}, {why}");
+    let _ = writeln!(text, "shards:  {shards}, {reason}");
     let nodes: Vec<Option<usize>> = (0..shards).map(|core| cpus.node_of_core(core)).collect();
-    let folders = folders::configured(config);
-    let chosen = folders::choose(&nodes, &folders);
-    for (core, (folder, why)) in (0..shards).zip(chosen) {
+    let pool_dirs = pool_dirs::configured(config);
+    let chosen = pool_dirs::choose(&nodes, &pool_dirs);
+    for (core, (dir_index, reason)) in (0..shards).zip(chosen) {
         let node = nodes[usize::from(core)];
         let _ = writeln!(text, "core {core}:  CPU {}, {}", cpus.of_core(core).0, node_name(node));
         let _ = match (config.pool, found.iter().find(|(shard, _)| *shard == core)) {
             (PoolMode::None, _) => writeln!(text, "         no pool ('pool none')"),
-            (_, Some((_, path))) => pool(&mut text, config, path, node, "it is there"),
+            (_, Some((_, path))) => describe_pool(&mut text, config, path, node, "it is there"),
             (_, None) => {
-                let path = folders[folder].dir.join(pools::name(core));
-                let why = match why {
-                    Why::Only => "to be made in the only folder",
-                    Why::SameNode => "to be made in a folder whose device is on the core's node",
-                    Why::Turn => {
+                let path = pool_dirs[dir_index].dir.join(pools::name(core));
+                let reason = match reason {
+                    DirChoice::Only => "to be made in the only folder",
+                    DirChoice::SameNode => {
+                        "to be made in a folder whose device is on the core's node"
+                    }
+                    DirChoice::RoundRobin => {
                         "to be made in the folder whose turn it is, none being known to be on the \
                          core's node"
                     }
                 };
-                pool(&mut text, config, &path, node, why)
+                describe_pool(&mut text, config, &path, node, reason)
             }
         };
     }
     Ok(text)
 }
 
-fn shards(config: &Config, cpus: &Cpus, found: &[(u16, PathBuf)]) -> (u16, String) {
+fn shards(config: &Config, cpus: &CpuPlacement, found: &[(u16, PathBuf)]) -> (u16, String) {
     let in_pools = found
         .first()
         .and_then(|(_, path)| PoolFile::open(path).ok())
         .map(|file| file.superblock().shards);
     let quota = cpus::cpu_quota();
     match (in_pools, config.shards) {
-        (Some(shards), asked) if asked == 0 || asked == shards => {
+        (Some(shards), configured) if configured == 0 || configured == shards => {
             (shards, "as many as the pools are of".to_owned())
         }
-        (Some(shards), asked) => (
-            asked,
+        (Some(shards), configured) => (
+            configured,
             format!("as 'shards' says; a start first deals out to them the keys of {shards}"),
         ),
         (None, 0) => {
             let shards = cpus.default_shards(quota);
-            let why = if shards == 1 && cpus.physical() > 1 {
+            let reason = if shards == 1 && cpus.physical() > 1 {
                 "one core's work is not shared out, as two would mostly ask each other"
             } else if usize::from(shards) < cpus.physical() {
                 "as many as the quota pays for"
             } else {
                 "one a physical core"
             };
-            (shards, why.to_owned())
+            (shards, reason.to_owned())
         }
-        (None, asked) => (asked, "as 'shards' says".to_owned()),
+        (None, configured) => (configured, "as 'shards' says".to_owned()),
     }
 }
 
-fn pool(
+fn describe_pool(
     text: &mut String,
     config: &Config,
     path: &Path,
     core: Option<usize>,
-    why: &str,
+    reason: &str,
 ) -> std::fmt::Result {
     let dir = path.parent().unwrap_or(Path::new("."));
-    let device = Device::of(dir);
+    let device = BlockDevice::of(dir);
     let name = if device.name.is_empty() { "no block device" } else { &device.name };
     let far = if device.node.is_some() && core.is_some() && device.node != core {
         " (not the core's)"
     } else {
         ""
     };
-    writeln!(text, "         pool {}: {why}", path.display())?;
+    writeln!(text, "         pool {}: {reason}", path.display())?;
     writeln!(
         text,
         "         on {name}, {}{far}; {}",
         node_name(device.node),
-        kept(config.pool, dir)
+        describe_durability(config.pool, dir)
     )
 }
 
-fn kept(mode: PoolMode, dir: &Path) -> String {
-    match (mode, write_back_in(dir)) {
+fn describe_durability(mode: PoolMode, dir: &Path) -> String {
+    match (mode, probe_write_back(dir)) {
         (PoolMode::File, _) => "an ordinary file, as 'pool file' says".to_owned(),
         (_, Ok(Some(write_back))) => format!("DAX, stores made durable by {}", write_back.name()),
         (PoolMode::Dax, Ok(None)) => "no DAX there, so that 'pool dax' is refused".to_owned(),

@@ -1,8 +1,8 @@
 //! Applies entries to the topology.
 
 use super::{
-    Entry, Group, GroupId, Moving, Node, NodeId, Proposal, REMEMBERED_MAX, Refusal, SlotSet,
-    Topology,
+    GroupId, KeyMigration, NodeId, REMEMBERED_MAX, ReplicaGroup, SlotSet, Topology, TopologyEntry,
+    TopologyError, TopologyNode, TopologyProposal,
 };
 
 impl Topology {
@@ -10,14 +10,14 @@ impl Topology {
     ///
     /// # Errors
     /// The reason why the entry was rejected. Nothing has changed.
-    pub fn apply(&mut self, proposal: &Proposal) -> Result<(), Refusal> {
-        if let Some((_, refusal)) =
+    pub fn apply(&mut self, proposal: &TopologyProposal) -> Result<(), TopologyError> {
+        if let Some((_, rejection)) =
             self.remembered.iter().find(|(request, _)| *request == proposal.request)
         {
-            return refusal.clone().map_or(Ok(()), Err);
+            return rejection.clone().map_or(Ok(()), Err);
         }
-        let result = self.change(&proposal.entry);
-        self.tend_moves();
+        let result = self.apply_entry(&proposal.entry);
+        self.prune_migrations();
         for (number, group) in self.groups.iter_mut().filter(|(_, group)| group.is_new) {
             group.is_new = !self.slots.has_any(*number);
         }
@@ -29,150 +29,157 @@ impl Topology {
         result
     }
 
-    fn change(&mut self, entry: &Entry) -> Result<(), Refusal> {
+    fn apply_entry(&mut self, entry: &TopologyEntry) -> Result<(), TopologyError> {
         match entry {
-            Entry::NodeJoin { node, group, slots } => self.join(node, *group, slots),
-            Entry::NodeAddress { node } => self.readdress(node),
-            Entry::NodeForget { node } => self.forget(*node),
-            Entry::SlotAssign { slots, from, to } => self.assign(slots, *from, *to),
-            Entry::SlotMigrating { slot, from, to } => {
+            TopologyEntry::NodeJoin { node, group, slots } => self.add_node(node, *group, slots),
+            TopologyEntry::NodeAddress { node } => self.update_node(node),
+            TopologyEntry::NodeForget { node } => self.forget_node(*node),
+            TopologyEntry::SlotAssign { slots, from, to } => self.assign_slots(slots, *from, *to),
+            TopologyEntry::SlotMigrating { slot, from, to } => {
                 self.check_nodes(*from, *to)?;
                 if self.owner(slot.0) != Some(*from) {
-                    return Err(Refusal::Moved(slot.0.get()));
+                    return Err(TopologyError::Moved(slot.0.get()));
                 }
-                self.check_still([slot.0], None)?;
+                self.check_not_migrating([slot.0], None)?;
                 self.moving.entry(slot.0.get()).or_default().to = Some(*to);
                 Ok(())
             }
-            Entry::SlotImporting { slot, into, from } => {
+            TopologyEntry::SlotImporting { slot, into, from } => {
                 self.check_nodes(*from, *into)?;
                 if self.owner(slot.0) == Some(*into) {
-                    return Err(Refusal::SameNode);
+                    return Err(TopologyError::SameNode);
                 }
-                self.check_still([slot.0], Some(*into))?;
+                self.check_not_migrating([slot.0], Some(*into))?;
                 self.moving.entry(slot.0.get()).or_default().into = Some((*into, *from));
                 Ok(())
             }
-            Entry::SlotStable { slot, node } => {
+            TopologyEntry::SlotStable { slot, node } => {
                 let is_owner = self.owner(slot.0) == Some(*node);
-                if let Some(moving) = self.moving.get_mut(&slot.0.get()) {
+                if let Some(migration) = self.moving.get_mut(&slot.0.get()) {
                     if is_owner {
-                        moving.to = None;
+                        migration.to = None;
                     }
-                    moving.into = moving.into.filter(|(into, _)| into != node);
-                    if *moving == Moving::default() {
+                    migration.into = migration.into.filter(|(into, _)| into != node);
+                    if *migration == KeyMigration::default() {
                         self.moving.remove(&slot.0.get());
                     }
                 }
                 Ok(())
             }
-            Entry::GroupEpoch { node, epoch } => self.set_epoch(*node, *epoch),
-            Entry::Replicate { node, of } => self.replicate(*node, *of),
-            Entry::InSync { node, member, incarnation, since, is_in } => {
+            TopologyEntry::GroupEpoch { node, epoch } => self.set_epoch(*node, *epoch),
+            TopologyEntry::Replicate { node, of } => self.replicate(*node, *of),
+            TopologyEntry::InSync { node, member, incarnation, since, is_in } => {
                 self.set_in_sync((*node, *member), (*incarnation, *since), *is_in)
             }
-            Entry::Define { known, commands } => self.definitions.replace(*known, commands),
-            Entry::Lead { node, since, is_forced, has_ended } => {
-                self.lead(*node, *since, (*is_forced, *has_ended))
+            TopologyEntry::Define { known, commands } => self.definitions.replace(*known, commands),
+            TopologyEntry::Lead { node, since, is_forced, has_ended } => {
+                self.elect_primary(*node, *since, (*is_forced, *has_ended))
             }
-            Entry::MoveBegin { moves } => self.begin_moves(moves),
-            Entry::MoveAttempt { id, number, by } => self.attempt_move(*id, *number, *by),
-            Entry::MoveEnd { id, number } => self.end_move(*id, *number),
-            Entry::MoveStop { id } => self.stop_move(*id),
-            Entry::MoveClean { group, mark, slots } => self.clean(*group, *mark, slots),
-            Entry::IfSame { version, entry } => match self.version == *version {
-                true => self.change(entry),
-                false => Err(Refusal::Outdated),
+            TopologyEntry::MoveBegin { moves } => self.start_migrations(moves),
+            TopologyEntry::MoveAttempt { id, number, by } => self.start_attempt(*id, *number, *by),
+            TopologyEntry::MoveEnd { id, number } => self.commit_migration(*id, *number),
+            TopologyEntry::MoveStop { id } => self.cancel_migration(*id),
+            TopologyEntry::MoveClean { group, mark, slots } => {
+                self.mark_cleaned(*group, *mark, slots)
+            }
+            TopologyEntry::IfSame { version, entry } => match self.version == *version {
+                true => self.apply_entry(entry),
+                false => Err(TopologyError::Outdated),
             },
         }
     }
 
-    pub(super) fn check_nodes(&self, from: NodeId, to: NodeId) -> Result<(), Refusal> {
+    pub(super) fn check_nodes(&self, from: NodeId, to: NodeId) -> Result<(), TopologyError> {
         let unknown = [from, to].into_iter().find(|node| !self.nodes.contains_key(node));
         match unknown {
-            Some(node) => Err(Refusal::UnknownNode(node)),
-            None if from == to => Err(Refusal::SameNode),
+            Some(node) => Err(TopologyError::UnknownNode(node)),
+            None if from == to => Err(TopologyError::SameNode),
             None => Ok(()),
         }
     }
 
     /// Updates a node's addresses or incarnation.
-    fn readdress(&mut self, node: &Node) -> Result<(), Refusal> {
-        let known = self.nodes.get_mut(&node.id).ok_or(Refusal::UnknownNode(node.id))?;
-        let is_anew = known.incarnation != node.incarnation;
+    fn update_node(&mut self, node: &TopologyNode) -> Result<(), TopologyError> {
+        let known = self.nodes.get_mut(&node.id).ok_or(TopologyError::UnknownNode(node.id))?;
+        let is_reincarnated = known.incarnation != node.incarnation;
         *known = node.clone();
-        if is_anew {
-            self.forget_data(node.id);
-            self.forget_attempts(node.id);
+        if is_reincarnated {
+            self.remove_from_in_sync(node.id);
+            self.invalidate_attempts(node.id);
         }
         Ok(())
     }
 
     /// For a known node this only updates its addresses. A node with slots that others own is
     /// rejected, because it may have keys in them.
-    fn join(&mut self, node: &Node, group: GroupId, slots: &SlotSet) -> Result<(), Refusal> {
+    fn add_node(
+        &mut self,
+        node: &TopologyNode,
+        group: GroupId,
+        slots: &SlotSet,
+    ) -> Result<(), TopologyError> {
         if self.nodes.contains_key(&node.id) {
-            return self.readdress(node);
+            return self.update_node(node);
         }
         if let Some(slot) = slots.iter().find(|slot| self.slots.of(*slot).is_some()) {
-            return Err(Refusal::Busy(slot.get()));
+            return Err(TopologyError::Busy(slot.get()));
         }
         self.nodes.insert(node.id, node.clone());
         let number = self.next_group;
         self.next_group += 1;
         self.epoch = self.epoch.saturating_add(1);
-        self.groups.insert(number, Group::of(group, node.id, self.epoch));
+        self.groups.insert(number, ReplicaGroup::new(group, node.id, self.epoch));
         slots.iter().for_each(|slot| self.slots.set(slot, Some(number)));
         Ok(())
     }
 
-    fn forget(&mut self, node: NodeId) -> Result<(), Refusal> {
+    fn forget_node(&mut self, node: NodeId) -> Result<(), TopologyError> {
         if !self.nodes.contains_key(&node) {
-            return Err(Refusal::UnknownNode(node));
+            return Err(TopologyError::UnknownNode(node));
         }
         if !self.slots_of(node).is_empty() {
-            return Err(Refusal::OwnsSlots(node));
+            return Err(TopologyError::OwnsSlots(node));
         }
         if self.nodes.len() == 1 {
-            return Err(Refusal::LastNode);
+            return Err(TopologyError::LastNode);
         }
         self.leave_group(node)?;
         self.nodes.remove(&node);
-        self.stop_moves_of(node);
+        self.cancel_key_migrations(node);
         Ok(())
     }
 
     /// Cancels all key-by-key migrations from or to this node.
-    pub(super) fn stop_moves_of(&mut self, node: NodeId) {
-        for moving in self.moving.values_mut() {
-            moving.to = moving.to.filter(|to| *to != node);
-            moving.into = moving.into.filter(|(into, from)| *into != node && *from != node);
+    pub(super) fn cancel_key_migrations(&mut self, node: NodeId) {
+        for migration in self.moving.values_mut() {
+            migration.to = migration.to.filter(|to| *to != node);
+            migration.into = migration.into.filter(|(into, from)| *into != node && *from != node);
         }
-        self.moving.retain(|_, moving| *moving != Moving::default());
+        self.moving.retain(|_, migration| *migration != KeyMigration::default());
     }
 
-    fn assign(
+    fn assign_slots(
         &mut self,
         slots: &SlotSet,
         from: Option<NodeId>,
         to: Option<NodeId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         let number = match to {
             None => None,
             Some(to) => {
                 let group = self.groups.iter().find(|(_, group)| group.primary == to);
-                Some(*group.ok_or(Refusal::UnknownNode(to))?.0)
+                Some(*group.ok_or(TopologyError::UnknownNode(to))?.0)
             }
         };
         if let Some(slot) = slots.iter().find(|slot| self.owner(*slot) != from) {
             let number = slot.get();
             return Err(match (from, self.owner(slot)) {
-                (None, _) => Refusal::Busy(number),
-                (Some(_), None) => Refusal::Unassigned(number),
-                (Some(_), Some(_)) => Refusal::Moved(number),
+                (None, _) => TopologyError::Busy(number),
+                (Some(_), None) => TopologyError::Unassigned(number),
+                (Some(_), Some(_)) => TopologyError::Moved(number),
             });
         }
-        self.check_still(slots.iter(), to)?;
+        self.check_not_migrating(slots.iter(), to)?;
         for slot in slots.iter() {
             self.slots.set(slot, number);
             self.moving.remove(&slot.get());
@@ -185,13 +192,17 @@ impl Topology {
         Ok(())
     }
 
-    pub(super) fn set_epoch(&mut self, node: NodeId, epoch: Option<u64>) -> Result<(), Refusal> {
+    pub(super) fn set_epoch(
+        &mut self,
+        node: NodeId,
+        epoch: Option<u64>,
+    ) -> Result<(), TopologyError> {
         let epoch = epoch.unwrap_or(self.epoch.saturating_add(1));
         if self.groups.values().any(|group| group.epoch == epoch && group.primary != node) {
-            return Err(Refusal::EpochTaken(epoch));
+            return Err(TopologyError::EpochTaken(epoch));
         }
         let group = self.groups.values_mut().find(|group| group.primary == node);
-        group.ok_or(Refusal::UnknownNode(node))?.epoch = epoch;
+        group.ok_or(TopologyError::UnknownNode(node))?.epoch = epoch;
         self.epoch = self.epoch.max(epoch);
         Ok(())
     }

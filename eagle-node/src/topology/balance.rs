@@ -5,84 +5,86 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use eagle_shard::slot::SlotId;
 
-use super::{Entry, GroupId, MoveId, NodeId, SlotMove, Topology};
+use super::{GroupId, MigrationId, NodeId, SlotMigration, Topology, TopologyEntry};
 
 /// A group's current and target load.
-struct Load {
+struct GroupLoad {
     group: GroupId,
     /// The slots that it keeps, in ascending order.
     slots: Vec<SlotId>,
-    has: u64,
+    total: u64,
     /// Its target weight.
-    share: u64,
+    target: u64,
 }
 
-impl Load {
+impl GroupLoad {
     fn surplus(&self) -> u64 {
-        self.has.saturating_sub(self.share)
+        self.total.saturating_sub(self.target)
     }
 }
 
 impl Topology {
-    /// Plans migrations that give all primaries about the same total `weight`. The `empty` group
+    /// Plans migrations that give all primaries about the same total `weight`. The `drained` group
     /// gives up all its slots and gets none. With `only`, just that group gets slots, and other
     /// groups without slots stay empty.
     #[must_use]
-    pub fn deal(
+    pub fn plan_rebalance(
         &self,
         weight: impl Fn(SlotId) -> u64,
-        empty: Option<GroupId>,
+        drained: Option<GroupId>,
         only: Option<GroupId>,
-    ) -> Vec<SlotMove> {
-        let load = |group: &super::Group| {
+    ) -> Vec<SlotMigration> {
+        let load = |group: &super::ReplicaGroup| {
             let slots: Vec<SlotId> = self.slots_of(group.primary).iter().collect();
-            let has = slots.iter().map(|slot| weight(*slot)).sum();
-            Load { group: group.id, slots, has, share: 0 }
+            let total = slots.iter().map(|slot| weight(*slot)).sum();
+            GroupLoad { group: group.id, slots, total, target: 0 }
         };
-        let mut loads: Vec<Load> = self.groups().map(load).collect();
-        let all: u64 = loads.iter().map(|load| load.has).sum();
-        let shares = |load: &Load| {
-            let stays_empty = only.is_some_and(|only| only != load.group && load.has == 0);
-            Some(load.group) != empty && !stays_empty
+        let mut loads: Vec<GroupLoad> = self.groups().map(load).collect();
+        let all: u64 = loads.iter().map(|load| load.total).sum();
+        let participates = |load: &GroupLoad| {
+            let stays_empty = only.is_some_and(|only| only != load.group && load.total == 0);
+            Some(load.group) != drained && !stays_empty
         };
-        let sharers = loads.iter().filter(|load| shares(load)).count() as u64;
-        let Some(share) = all.checked_div(sharers) else { return Vec::new() };
-        loads.iter_mut().filter(|load| shares(load)).for_each(|load| load.share = share);
+        let participants = loads.iter().filter(|load| participates(load)).count() as u64;
+        let Some(share) = all.checked_div(participants) else { return Vec::new() };
+        loads.iter_mut().filter(|load| participates(load)).for_each(|load| load.target = share);
         let mut moved: BTreeMap<(GroupId, GroupId), Vec<SlotId>> = BTreeMap::new();
-        let mut give = |loads: &mut [Load], from: usize, into: usize| {
+        let mut move_slot = |loads: &mut [GroupLoad], from: usize, into: usize| {
             let Some(slot) = loads[from].slots.pop() else { return };
             let weight = weight(slot);
-            (loads[from].has, loads[into].has) =
-                (loads[from].has - weight, loads[into].has + weight);
+            (loads[from].total, loads[into].total) =
+                (loads[from].total - weight, loads[into].total + weight);
             moved.entry((loads[from].group, loads[into].group)).or_default().push(slot);
         };
-        let is_sharer =
-            |load: &Load| Some(load.group) != empty && only.is_none_or(|only| only == load.group);
-        let mut order: Vec<usize> = (0..loads.len()).filter(|at| is_sharer(&loads[*at])).collect();
-        order.sort_by_key(|at| loads[*at].has);
+        let is_receiver = |load: &GroupLoad| {
+            Some(load.group) != drained && only.is_none_or(|only| only == load.group)
+        };
+        let mut order: Vec<usize> =
+            (0..loads.len()).filter(|at| is_receiver(&loads[*at])).collect();
+        order.sort_by_key(|at| loads[*at].total);
         for &into in &order {
             while let Some(from) = (0..loads.len())
                 .filter(|from| *from != into && !loads[*from].slots.is_empty())
                 .max_by_key(|from| (loads[*from].surplus(), Reverse(*from)))
             {
                 let next = loads[from].slots.last().map_or(0, |slot| weight(*slot));
-                let lacks = loads[into].share.saturating_sub(loads[into].has);
+                let deficit = loads[into].target.saturating_sub(loads[into].total);
                 // Half a slot too much is as good as half a slot too little.
-                if lacks == 0 || 2 * lacks < next || 2 * loads[from].surplus() < next {
+                if deficit == 0 || 2 * deficit < next || 2 * loads[from].surplus() < next {
                     break;
                 }
-                give(&mut loads, from, into);
+                move_slot(&mut loads, from, into);
             }
         }
         // Distributes the remainder of the drained group.
-        let rest = loads.iter().position(|load| Some(load.group) == empty);
+        let rest = loads.iter().position(|load| Some(load.group) == drained);
         while let Some(from) = rest.filter(|from| !loads[*from].slots.is_empty()) {
-            let Some(&into) = order.iter().min_by_key(|into| loads[**into].has) else { break };
-            give(&mut loads, from, into);
+            let Some(&into) = order.iter().min_by_key(|into| loads[**into].total) else { break };
+            move_slot(&mut loads, from, into);
         }
         let new = |((from, into), slots): ((GroupId, GroupId), Vec<SlotId>)| {
-            let id = MoveId::new(std::array::from_fn(|_| fastrand::u8(..)));
-            SlotMove { id, slots: slots.into_iter().collect(), from, into, attempt: None }
+            let id = MigrationId::new(std::array::from_fn(|_| fastrand::u8(..)));
+            SlotMigration { id, slots: slots.into_iter().collect(), from, into, attempt: None }
         };
         moved.into_iter().map(new).collect()
     }
@@ -91,23 +93,23 @@ impl Topology {
     /// primary that has fewer replicas than others, in another zone and on another host if
     /// possible. `None` if the node is not new, or other changes are still in progress.
     #[must_use]
-    pub fn part_of_new(&self, node: NodeId) -> Option<Entry> {
+    pub fn plan_for_new_node(&self, node: NodeId) -> Option<TopologyEntry> {
         let own = self.group_of(node).filter(|group| group.is_new && group.primary == node)?;
         if self.predecessor_of(self.node(node)?).is_some() {
             return None;
         }
-        if !self.is_covered() || self.moves().next().is_some() || !self.moving.is_empty() {
+        if !self.is_covered() || self.migrations().next().is_some() || !self.moving.is_empty() {
             return None;
         }
         let serving = || self.groups().filter(|group| self.has_slots(group.id));
         let most = serving().map(|group| group.replicas.len()).max()?;
-        let fewest =
-            serving().min_by_key(|group| (group.replicas.len(), self.colocated(node, group)))?;
+        let fewest = serving()
+            .min_by_key(|group| (group.replicas.len(), self.count_colocated(node, group)))?;
         if fewest.replicas.len() < most && own.replicas.is_empty() {
-            return Some(Entry::Replicate { node, of: fewest.primary });
+            return Some(TopologyEntry::Replicate { node, of: fewest.primary });
         }
-        let moves = self.deal(|_| 1, None, Some(own.id));
-        (!moves.is_empty()).then_some(Entry::MoveBegin { moves })
+        let moves = self.plan_rebalance(|_| 1, None, Some(own.id));
+        (!moves.is_empty()).then_some(TopologyEntry::MoveBegin { moves })
     }
 
     fn has_slots(&self, group: GroupId) -> bool {
@@ -120,7 +122,7 @@ impl Topology {
 mod tests {
     use super::*;
     use crate::topology::{
-        Entry, SlotSet,
+        SlotSet, TopologyEntry,
         tests::{apply, id, joins, slots},
     };
 
@@ -129,71 +131,78 @@ mod tests {
     }
 
     /// Completes migrations at once. Returns each node's number of slots.
-    fn dealt(topology: &mut Topology, moves: &[SlotMove]) -> Vec<usize> {
-        for of in moves {
-            let by = topology.primary_of(of.from).expect("a primary");
+    fn run_migrations(topology: &mut Topology, moves: &[SlotMigration]) -> Vec<usize> {
+        for migration in moves {
+            let by = topology.primary_of(migration.from).expect("a primary");
             let entries = [
-                Entry::MoveBegin { moves: vec![of.clone()] },
-                Entry::MoveAttempt { id: of.id, number: 1, by },
-                Entry::MoveEnd { id: of.id, number: 1 },
+                TopologyEntry::MoveBegin { moves: vec![migration.clone()] },
+                TopologyEntry::MoveAttempt { id: migration.id, number: 1, by },
+                TopologyEntry::MoveEnd { id: migration.id, number: 1 },
             ];
-            assert!(apply(topology, entries).iter().all(Result::is_ok), "{of:?}");
+            assert!(apply(topology, entries).iter().all(Result::is_ok), "{migration:?}");
         }
         let nodes: Vec<_> = topology.nodes().map(|node| node.id).collect();
         nodes.into_iter().map(|node| topology.slots_of(node).len()).collect()
     }
 
     #[test]
-    fn slots_are_dealt_evenly_with_few_moves() {
+    fn slots_are_spread_evenly_with_few_migrations() {
         // To a new node, away from a drained one, and by weight. Afterwards nothing is left to do.
         let mut topology = Topology::default();
         apply(&mut topology, [joins(1, slots(0..16384)), joins(2, SlotSet::default())]);
-        let plan = topology.deal(|_| 1, None, None);
+        let plan = topology.plan_rebalance(|_| 1, None, None);
         assert_eq!((plan.len(), plan[0].slots.to_string()), (1, "8192-16383".to_owned()));
-        assert_eq!(dealt(&mut topology, &plan), [8192, 8192]);
+        assert_eq!(run_migrations(&mut topology, &plan), [8192, 8192]);
         apply(&mut topology, [joins(3, SlotSet::default()), joins(4, SlotSet::default())]);
-        let plan = topology.deal(|_| 1, None, Some(group(4)));
-        assert_eq!(dealt(&mut topology, &plan), [5461, 5462, 0, 5461]);
-        let plan = topology.deal(|_| 1, None, None);
-        assert_eq!(dealt(&mut topology, &plan), [4096; 4]);
-        assert_eq!(topology.deal(|_| 1, None, None), []);
-        let plan = topology.deal(|_| 1, Some(group(2)), None);
+        let plan = topology.plan_rebalance(|_| 1, None, Some(group(4)));
+        assert_eq!(run_migrations(&mut topology, &plan), [5461, 5462, 0, 5461]);
+        let plan = topology.plan_rebalance(|_| 1, None, None);
+        assert_eq!(run_migrations(&mut topology, &plan), [4096; 4]);
+        assert_eq!(topology.plan_rebalance(|_| 1, None, None), []);
+        let plan = topology.plan_rebalance(|_| 1, Some(group(2)), None);
         assert_eq!(plan.len(), 3, "{plan:?}");
-        let mut sizes = dealt(&mut topology, &plan);
+        let mut sizes = run_migrations(&mut topology, &plan);
         sizes.sort_unstable();
         assert_eq!(sizes, [0, 5461, 5461, 5462]);
-        assert_eq!(topology.deal(|_| 1, Some(group(2)), None), []);
+        assert_eq!(topology.plan_rebalance(|_| 1, Some(group(2)), None), []);
         // One slot weighs as much as all others together.
         let mut topology = Topology::default();
         apply(&mut topology, [joins(1, slots(0..101)), joins(2, SlotSet::default())]);
-        let plan = topology.deal(|slot| if slot.get() == 0 { 100 } else { 1 }, None, None);
-        assert_eq!(dealt(&mut topology, &plan), [1, 100]);
+        let plan =
+            topology.plan_rebalance(|slot| if slot.get() == 0 { 100 } else { 1 }, None, None);
+        assert_eq!(run_migrations(&mut topology, &plan), [1, 100]);
     }
 
     #[test]
-    fn a_new_node_takes_its_share_or_follows_a_primary() {
+    fn a_new_node_takes_its_share_or_replicates_a_primary() {
         // Two nodes that join at once act one after the other. A drained node stays empty.
         let mut topology = Topology::default();
         let all = [joins(1, slots(0..16384)), joins(2, SlotSet::default())];
         apply(&mut topology, all);
-        apply(&mut topology, [Entry::Replicate { node: id(2), of: id(1) }]);
-        assert_eq!(topology.part_of_new(id(1)), None);
+        apply(&mut topology, [TopologyEntry::Replicate { node: id(2), of: id(1) }]);
+        assert_eq!(topology.plan_for_new_node(id(1)), None);
         apply(&mut topology, [joins(3, SlotSet::default()), joins(4, SlotSet::default())]);
-        let [three, four] = [3, 4].map(|number| topology.part_of_new(id(number)));
+        let [three, four] = [3, 4].map(|number| topology.plan_for_new_node(id(number)));
         let (three, four) = (three.expect("a part"), four.expect("a part"));
         let version = topology.version();
-        let if_same = |entry: &Entry| Entry::IfSame { version, entry: Box::new(entry.clone()) };
+        let if_same = |entry: &TopologyEntry| TopologyEntry::IfSame {
+            version,
+            entry: Box::new(entry.clone()),
+        };
         let results = apply(&mut topology, [if_same(&three), if_same(&four)]);
-        assert_eq!(results, [Ok(()), Err(crate::topology::Refusal::Outdated)]);
-        assert_eq!(topology.part_of_new(id(4)), None, "slots move");
-        let Entry::MoveBegin { moves } = three else { panic!("{three:?}") };
-        apply(&mut topology, moves.iter().map(|of| Entry::MoveStop { id: of.id }));
-        assert_eq!(dealt(&mut topology, &moves), [8192, 0, 8192, 0]);
-        let follows = Entry::Replicate { node: id(4), of: id(3) };
-        assert_eq!(topology.part_of_new(id(4)), Some(follows.clone()));
-        apply(&mut topology, [follows, joins(5, SlotSet::default())]);
-        let plan = topology.deal(|_| 1, Some(group(3)), None);
-        assert_eq!(dealt(&mut topology, &plan)[2], 0);
-        assert_eq!(topology.part_of_new(id(3)), None, "it was emptied");
+        assert_eq!(results, [Ok(()), Err(crate::topology::TopologyError::Outdated)]);
+        assert_eq!(topology.plan_for_new_node(id(4)), None, "slots move");
+        let TopologyEntry::MoveBegin { moves } = three else { panic!("{three:?}") };
+        apply(
+            &mut topology,
+            moves.iter().map(|migration| TopologyEntry::MoveStop { id: migration.id }),
+        );
+        assert_eq!(run_migrations(&mut topology, &moves), [8192, 0, 8192, 0]);
+        let replicates = TopologyEntry::Replicate { node: id(4), of: id(3) };
+        assert_eq!(topology.plan_for_new_node(id(4)), Some(replicates.clone()));
+        apply(&mut topology, [replicates, joins(5, SlotSet::default())]);
+        let plan = topology.plan_rebalance(|_| 1, Some(group(3)), None);
+        assert_eq!(run_migrations(&mut topology, &plan)[2], 0);
+        assert_eq!(topology.plan_for_new_node(id(3)), None, "it was emptied");
     }
 }

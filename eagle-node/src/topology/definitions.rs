@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use eagle_resp::OwnedArgs;
 use serde::{Deserialize, Serialize};
 
-use super::Refusal;
+use super::TopologyError;
 
 /// Maximum size of all definitions as JSON. A log entry carries all of them, as does a topology
 /// snapshot, and neither can be sent if it exceeds a 16 MiB frame.
@@ -14,14 +14,14 @@ const ENCODED_BYTES_MAX: usize = 14 << 20;
 
 /// The commands that create all definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Definitions {
+pub struct IndexDefinitions {
     /// Incremented by each change. 0 if there was none.
     version: u64,
     /// Each character stands for a byte.
     commands: Vec<Vec<String>>,
 }
 
-impl Definitions {
+impl IndexDefinitions {
     /// Incremented by each change. 0 if there was none.
     #[must_use]
     pub fn version(&self) -> u64 {
@@ -45,17 +45,18 @@ impl Definitions {
     /// The commands, as clients send them.
     #[must_use]
     pub fn commands(&self) -> Vec<OwnedArgs> {
-        let bytes = |word: &String| word.chars().map(|letter| letter as u8).collect::<Vec<u8>>();
-        let command = |words: &Vec<String>| words.iter().map(bytes).collect::<Vec<_>>();
+        let bytes =
+            |arg: &String| arg.chars().map(|character| character as u8).collect::<Vec<u8>>();
+        let command = |args: &Vec<String>| args.iter().map(bytes).collect::<Vec<_>>();
         let commands = self.commands.iter().map(command);
-        commands.map(|words| words.iter().map(Vec::as_slice).collect()).collect()
+        commands.map(|args| args.iter().map(Vec::as_slice).collect()).collect()
     }
 
     /// Encodes commands as an entry stores them.
     #[must_use]
-    pub fn spell(commands: &[OwnedArgs]) -> Vec<Vec<String>> {
-        let word = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect();
-        commands.iter().map(|command| command.as_args().iter().map(word).collect()).collect()
+    pub fn encode_commands(commands: &[OwnedArgs]) -> Vec<Vec<String>> {
+        let arg = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect();
+        commands.iter().map(|command| command.as_args().iter().map(arg).collect()).collect()
     }
 
     /// Checks whether new definitions are small enough to be proposed. Shrinking is always allowed.
@@ -75,9 +76,13 @@ impl Definitions {
     }
 
     /// Replaces all definitions, if they are still the version that the proposer knew.
-    pub(super) fn replace(&mut self, known: u64, commands: &[Vec<String>]) -> Result<(), Refusal> {
+    pub(super) fn replace(
+        &mut self,
+        known: u64,
+        commands: &[Vec<String>],
+    ) -> Result<(), TopologyError> {
         if self.version != known {
-            return Err(Refusal::Redefined);
+            return Err(TopologyError::Redefined);
         }
         *self = Self { version: known + 1, commands: commands.to_vec() };
         Ok(())
@@ -91,14 +96,14 @@ mod tests {
     #[test]
     fn only_known_definitions_are_replaced() {
         // Arguments may contain any byte. Two nodes may define something concurrently.
-        let words: OwnedArgs = [&b"ft.create"[..], &[0, 127, 128, 255]].into_iter().collect();
-        let commands = Definitions::spell(std::slice::from_ref(&words));
-        let mut definitions = Definitions::default();
+        let args: OwnedArgs = [&b"ft.create"[..], &[0, 127, 128, 255]].into_iter().collect();
+        let commands = IndexDefinitions::encode_commands(std::slice::from_ref(&args));
+        let mut definitions = IndexDefinitions::default();
         assert_eq!(definitions.replace(0, &commands), Ok(()));
-        assert_eq!(definitions.replace(0, &[]), Err(Refusal::Redefined));
+        assert_eq!(definitions.replace(0, &[]), Err(TopologyError::Redefined));
         let stored = serde_json::to_string(&definitions).expect("text");
-        let read: Definitions = serde_json::from_str(&stored).expect("what was written");
+        let read: IndexDefinitions = serde_json::from_str(&stored).expect("what was written");
         let [command] = &read.commands()[..] else { panic!("one command") };
-        assert_eq!((read.version(), command.as_args()), (1, words.as_args()));
+        assert_eq!((read.version(), command.as_args()), (1, args.as_args()));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{fmt, net::IpAddr};
 
-use super::{Addresses, Group, NodeId, Topology};
+use super::{NodeEndpoints, NodeId, ReplicaGroup, Topology};
 
 /// A node's failure domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,13 +20,13 @@ impl FailureDomain<'_> {
     /// Whether both are in the same zone, and whether they are on the same host. A host without a
     /// zone counts as a zone of its own.
     #[must_use]
-    pub fn shares(self, other: Self) -> [bool; 2] {
+    pub fn overlap_with(self, other: Self) -> [bool; 2] {
         let is_same_host = self.host == other.host;
         [self.zone == other.zone && (is_same_host || !self.zone.is_empty()), is_same_host]
     }
 }
 
-impl Addresses {
+impl NodeEndpoints {
     /// The node's failure domain.
     #[must_use]
     pub fn failure_domain(&self) -> FailureDomain<'_> {
@@ -71,7 +71,7 @@ impl Topology {
             return None;
         }
         let domains = || voters.iter().filter_map(|voter| self.failure_domain(*voter));
-        let is_trial = |host: &str| {
+        let is_local_test = |host: &str| {
             host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())
                 && self.nodes().all(|node| node.addresses.host == host)
         };
@@ -88,17 +88,17 @@ impl Topology {
         };
         majority("zone", domains().map(|domain| domain.zone).collect()).or_else(|| {
             let hosts = domains().map(|domain| domain.host).collect();
-            majority("host", hosts).filter(|found| !is_trial(&found.name))
+            majority("host", hosts).filter(|found| !is_local_test(&found.name))
         })
     }
 
     /// How many other members of a group are in the zone of a node, and how many on its host.
     #[must_use]
-    pub fn colocated(&self, node: NodeId, group: &Group) -> [usize; 2] {
+    pub fn count_colocated(&self, node: NodeId, group: &ReplicaGroup) -> [usize; 2] {
         let Some(own) = self.failure_domain(node) else { return [0; 2] };
         let others = group.members().filter(|member| *member != node);
         others.filter_map(|member| self.failure_domain(member)).fold([0; 2], |counts, other| {
-            let [zone, host] = own.shares(other).map(usize::from);
+            let [zone, host] = own.overlap_with(other).map(usize::from);
             [counts[0] + zone, counts[1] + host]
         })
     }
@@ -108,8 +108,8 @@ impl Topology {
     #[must_use]
     pub fn has_better_replica(&self, node: NodeId, primary: NodeId) -> bool {
         let Some(group) = self.group_of(primary) else { return false };
-        let own = self.colocated(node, group);
+        let own = self.count_colocated(node, group);
         let mut new = self.groups().filter(|other| other.is_new && other.replicas.is_empty());
-        new.any(|other| self.colocated(other.primary, group) < own)
+        new.any(|other| self.count_colocated(other.primary, group) < own)
     }
 }

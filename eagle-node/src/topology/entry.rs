@@ -5,15 +5,15 @@ use std::fmt;
 use eagle_shard::slot::SlotId;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupId, MoveId, Node, NodeId, SlotMove, SlotSet};
+use super::{GroupId, MigrationId, NodeId, SlotMigration, SlotSet, TopologyNode};
 
 /// An entry with a request ID, so that a retry is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal {
+pub struct TopologyProposal {
     /// The request ID: random, and the same for all attempts.
     pub request: u128,
     /// The change.
-    pub entry: Entry,
+    pub entry: TopologyEntry,
 }
 
 /// A change to the topology.
@@ -21,11 +21,11 @@ pub struct Proposal {
 /// The serialized names of the variants and fields are stored: a release may add new ones, but
 /// never changes one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Entry {
+pub enum TopologyEntry {
     /// A node joins as its own group, with the slots that it owned alone.
     NodeJoin {
         /// The node.
-        node: Node,
+        node: TopologyNode,
         /// The ID of its group.
         group: GroupId,
         /// Its slots, which must be unassigned here.
@@ -34,7 +34,7 @@ pub enum Entry {
     /// A node has new addresses or a new incarnation.
     NodeAddress {
         /// The node as it is now.
-        node: Node,
+        node: TopologyNode,
     },
     /// A node that owns no slots leaves.
     NodeForget {
@@ -125,13 +125,13 @@ pub enum Entry {
     /// Starts atomic slot migrations.
     MoveBegin {
         /// The migrations, without attempts. Either all of them start, or none.
-        moves: Vec<SlotMove>,
+        moves: Vec<SlotMigration>,
     },
     /// The source of a migration starts a new attempt. This invalidates its proposals from earlier
     /// attempts.
     MoveAttempt {
         /// The migration.
-        id: MoveId,
+        id: MigrationId,
         /// A unique number for each attempt.
         number: u64,
         /// The source's primary.
@@ -140,20 +140,20 @@ pub enum Entry {
     /// Commits a migration: the target has all keys, and gets the slots.
     MoveEnd {
         /// The migration.
-        id: MoveId,
+        id: MigrationId,
         /// The attempt.
         number: u64,
     },
     /// Cancels a migration. Its slots stay where they are.
     MoveStop {
         /// The migration.
-        id: MoveId,
+        id: MigrationId,
     },
     /// A group has deleted leftover keys of slots that it does not own.
     MoveClean {
         /// The group.
         group: GroupId,
-        /// See [`super::Topology::left_of`].
+        /// See [`super::Topology::leftovers_of`].
         mark: u64,
         /// The slots.
         slots: SlotSet,
@@ -163,7 +163,7 @@ pub enum Entry {
         /// The version of the topology that the proposer knew.
         version: u64,
         /// The change.
-        entry: Box<Entry>,
+        entry: Box<TopologyEntry>,
     },
 }
 
@@ -188,7 +188,7 @@ impl From<SlotNumber> for u16 {
 
 /// The reason why an entry was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum TopologyError {
     /// No node has this ID.
     UnknownNode(NodeId),
     /// The node still owns slots.
@@ -219,7 +219,7 @@ pub enum Refusal {
     Redefined,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for TopologyError {
     /// The error reply for clients, with Redis Cluster's text where there is one.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

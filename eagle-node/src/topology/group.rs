@@ -12,7 +12,7 @@ use super::{GroupId, NodeId};
 /// A primary and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "StoredGroup", into = "StoredGroup")]
-pub struct Group {
+pub struct ReplicaGroup {
     /// Its ID: `CLUSTER MYSHARDID`.
     pub id: GroupId,
     /// The node that accepts writes.
@@ -31,17 +31,17 @@ pub struct Group {
     pub is_new: bool,
 }
 
-impl Group {
+impl ReplicaGroup {
     /// A new group of one node.
     #[must_use]
-    pub fn of(id: GroupId, primary: NodeId, epoch: u64) -> Self {
+    pub fn new(id: GroupId, primary: NodeId, epoch: u64) -> Self {
         let (replicas, in_sync) = (BTreeMap::new(), BTreeSet::from([primary]));
         Self { id, primary, epoch, replicas, in_sync, since: 0, before: None, is_new: true }
     }
 
     /// Whether a node is a member.
     #[must_use]
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn contains(&self, node: NodeId) -> bool {
         self.primary == node || self.replicas.contains_key(&node)
     }
 
@@ -79,9 +79,9 @@ pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-impl From<Group> for StoredGroup {
-    fn from(group: Group) -> Self {
-        let Group { id, primary, epoch, replicas, in_sync, since, before, is_new } = group;
+impl From<ReplicaGroup> for StoredGroup {
+    fn from(group: ReplicaGroup) -> Self {
+        let ReplicaGroup { id, primary, epoch, replicas, in_sync, since, before, is_new } = group;
         if replicas.is_empty() && since == 0 {
             let (leader, in_sync) = (None, BTreeSet::new());
             let primary = Some(primary);
@@ -93,7 +93,7 @@ impl From<Group> for StoredGroup {
     }
 }
 
-impl TryFrom<StoredGroup> for Group {
+impl TryFrom<StoredGroup> for ReplicaGroup {
     type Error = &'static str;
 
     fn try_from(stored: StoredGroup) -> Result<Self, Self::Error> {

@@ -67,13 +67,13 @@ names! {
     /// A group's ID: `CLUSTER MYSHARDID`.
     GroupId
     /// A slot migration's ID: `CLUSTER GETSLOTMIGRATIONS`.
-    MoveId
+    MigrationId
 }
 
 impl NodeId {
     /// The node's Raft ID: its first 8 bytes, and never 0.
     #[must_use]
-    pub fn raft(self) -> u64 {
+    pub fn raft_id(self) -> u64 {
         let first = self.0.first_chunk().expect("20 bytes");
         u64::from_be_bytes(*first).max(1)
     }
@@ -95,13 +95,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_are_written() {
+    fn ids_survive_a_round_trip() {
         // 40 digits survive a round trip. Fewer, more, and other letters are rejected.
         let text = "07c37dfeb235213a872192d90877d0cd55635b91";
         let id: NodeId = text.parse().expect("a name");
         assert_eq!(id.to_string(), text);
-        assert_eq!(id.raft(), 0x07c3_7dfe_b235_213a);
-        assert_eq!(NodeId::new([0; 20]).raft(), 1);
+        assert_eq!(id.raft_id(), 0x07c3_7dfe_b235_213a);
+        assert_eq!(NodeId::new([0; 20]).raft_id(), 1);
         for wrong in ["", &text[1..], &format!("{text}0"), &text.replace('f', "g"), &"é".repeat(20)]
         {
             assert!(wrong.parse::<GroupId>().is_err(), "{wrong}");

@@ -34,12 +34,12 @@ use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    definitions::Definitions,
+    definitions::IndexDefinitions,
     domains::{FailureDomain, VoterConcentration},
-    entry::{Entry, Proposal, Refusal, SlotNumber},
-    group::Group,
-    id::{GroupId, MoveId, NodeId},
-    moves::{Attempt, SlotMove},
+    entry::{SlotNumber, TopologyEntry, TopologyError, TopologyProposal},
+    group::ReplicaGroup,
+    id::{GroupId, MigrationId, NodeId},
+    moves::{MigrationAttempt, SlotMigration},
     slots::SlotSet,
 };
 
@@ -54,38 +54,38 @@ pub struct Topology {
     version: u64,
     /// The highest epoch that any group has had: `cluster_current_epoch`.
     epoch: u64,
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: BTreeMap<NodeId, TopologyNode>,
     /// Indexed by group number. Numbers are never reused.
-    groups: BTreeMap<u16, Group>,
+    groups: BTreeMap<u16, ReplicaGroup>,
     next_group: u16,
     /// The number of the group that owns each slot.
-    slots: slots::Owners,
+    slots: slots::SlotOwners,
     /// Slots that are migrating key by key.
-    moving: BTreeMap<u16, Moving>,
+    moving: BTreeMap<u16, KeyMigration>,
     /// The search index definitions.
-    #[serde(default, skip_serializing_if = "Definitions::are_new")]
-    definitions: Definitions,
+    #[serde(default, skip_serializing_if = "IndexDefinitions::are_new")]
+    definitions: IndexDefinitions,
     /// Atomic slot migrations.
     #[serde(default, skip_serializing_if = "moves::SlotMoves::is_empty")]
     moves: moves::SlotMoves,
     /// The most recently applied requests, oldest first, each with its error if it was rejected.
-    remembered: Vec<(u128, Option<Refusal>)>,
+    remembered: Vec<(u128, Option<TopologyError>)>,
 }
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct TopologyNode {
     /// Its ID, which is stored in its directory.
     pub id: NodeId,
     /// Identifies its data. It changes when the node may have lost some.
     pub incarnation: u64,
     /// Its addresses.
-    pub addresses: Addresses,
+    pub addresses: NodeEndpoints,
 }
 
 /// A node's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Addresses {
+pub struct NodeEndpoints {
     /// The IP address or host name announced to clients.
     pub host: String,
     /// `cluster-announce-hostname`, or empty.
@@ -114,12 +114,12 @@ pub struct Addresses {
     pub node_timeout_ms: u64,
 }
 
-impl Addresses {
+impl NodeEndpoints {
     /// The port at which clients find a slot.
     #[must_use]
-    pub fn port_of(&self, slot: SlotId, speaks_tls: bool) -> u16 {
+    pub fn port_of(&self, slot: SlotId, uses_tls: bool) -> u16 {
         match self.shard_ports.len() {
-            _ if speaks_tls && self.tls_port > 0 => self.tls_port,
+            _ if uses_tls && self.tls_port > 0 => self.tls_port,
             0 if self.port == 0 => self.tls_port,
             0 => self.port,
             shards => {
@@ -131,7 +131,7 @@ impl Addresses {
 
 /// The state of a slot's key-by-key migration, as set by `CLUSTER SETSLOT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moving {
+pub struct KeyMigration {
     /// The node to which the owner redirects clients for keys that it no longer has (`MIGRATING`).
     pub to: Option<NodeId>,
     /// The importing node and its source. The importer serves the slot's keys to clients that send
@@ -154,7 +154,7 @@ impl Topology {
 
     /// The search index definitions.
     #[must_use]
-    pub fn definitions(&self) -> &Definitions {
+    pub fn definitions(&self) -> &IndexDefinitions {
         &self.definitions
     }
 
@@ -165,22 +165,22 @@ impl Topology {
     }
 
     /// All nodes, ordered by ID.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub fn nodes(&self) -> impl Iterator<Item = &TopologyNode> {
         self.nodes.values()
     }
 
     /// The node with this ID.
     #[must_use]
-    pub fn node(&self, id: NodeId) -> Option<&Node> {
+    pub fn node(&self, id: NodeId) -> Option<&TopologyNode> {
         self.nodes.get(&id)
     }
 
     /// Another member with this node's addresses. A host name takes precedence over an IP address,
     /// which may since have been assigned to another machine.
     #[must_use]
-    pub fn predecessor_of(&self, node: &Node) -> Option<NodeId> {
+    pub fn predecessor_of(&self, node: &TopologyNode) -> Option<NodeId> {
         let own = &node.addresses;
-        let is_same = |at: &Addresses| {
+        let is_same = |at: &NodeEndpoints| {
             (at.port, at.bus_port, &at.hostname) == (own.port, own.bus_port, &own.hostname)
                 && (!own.hostname.is_empty() || !own.host.is_empty() && at.host == own.host)
         };
@@ -192,15 +192,15 @@ impl Topology {
     #[must_use]
     pub fn is_migration_target(&self, node: NodeId) -> bool {
         let group = self.group_of(node).filter(|group| group.primary == node);
-        self.all_moving().any(|(_, moving)| moving.into.is_some_and(|(into, _)| into == node))
-            || group.is_some_and(|group| self.moves().any(|of| of.into == group.id))
+        self.key_migrations().any(|(_, moving)| moving.into.is_some_and(|(into, _)| into == node))
+            || group.is_some_and(|group| self.migrations().any(|of| of.into == group.id))
     }
 
     /// Whether a node is new, and is about to become a replica in place of its predecessor. Keys
     /// that migrated to it would be dropped then.
     #[must_use]
     pub fn is_replacing(&self, node: NodeId) -> bool {
-        let is_new = |group: &Group| group.is_new && group.replicas.is_empty();
+        let is_new = |group: &ReplicaGroup| group.is_new && group.replicas.is_empty();
         let predecessor = self.node(node).and_then(|node| self.predecessor_of(node));
         let old_group = predecessor.and_then(|predecessor| self.group_of(predecessor));
         self.group_of(node).is_some_and(is_new)
@@ -210,19 +210,19 @@ impl Topology {
 
     /// The longest lease that any member of a group may hold as its primary, in milliseconds.
     #[must_use]
-    pub fn longest_lease_ms(&self, group: &Group) -> u64 {
+    pub fn longest_lease_ms(&self, group: &ReplicaGroup) -> u64 {
         let nodes = group.members().filter_map(|node| self.node(node));
         nodes.map(|node| node.addresses.node_timeout_ms / 2).max().unwrap_or_default()
     }
 
     /// The group to which a node belongs.
     #[must_use]
-    pub fn group_of(&self, node: NodeId) -> Option<&Group> {
-        self.groups.values().find(|group| group.has(node))
+    pub fn group_of(&self, node: NodeId) -> Option<&ReplicaGroup> {
+        self.groups.values().find(|group| group.contains(node))
     }
 
     /// All groups.
-    pub fn groups(&self) -> impl Iterator<Item = &Group> {
+    pub fn groups(&self) -> impl Iterator<Item = &ReplicaGroup> {
         self.groups.values()
     }
 
@@ -242,24 +242,24 @@ impl Topology {
 
     /// How many slots have an owner.
     #[must_use]
-    pub fn assigned(&self) -> usize {
+    pub fn assigned_slots(&self) -> usize {
         self.slots.assigned()
     }
 
     /// Whether every slot has an owner.
     #[must_use]
     pub fn is_covered(&self) -> bool {
-        self.assigned() == SLOT_COUNT
+        self.assigned_slots() == SLOT_COUNT
     }
 
     /// The state of a slot's key-by-key migration, if it has one.
     #[must_use]
-    pub fn moving(&self, slot: SlotId) -> Option<Moving> {
+    pub fn migrating(&self, slot: SlotId) -> Option<KeyMigration> {
         self.moving.get(&slot.get()).copied()
     }
 
     /// All slots that are migrating key by key.
-    pub fn all_moving(&self) -> impl Iterator<Item = (SlotId, Moving)> {
+    pub fn key_migrations(&self) -> impl Iterator<Item = (SlotId, KeyMigration)> {
         self.moving.iter().filter_map(|(slot, moving)| Some((SlotId::new(*slot)?, *moving)))
     }
 }

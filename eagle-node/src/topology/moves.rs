@@ -20,13 +20,13 @@ use std::collections::BTreeMap;
 use eagle_shard::slot::SlotId;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupId, MoveId, NodeId, Refusal, SlotSet, Topology};
+use super::{GroupId, MigrationId, NodeId, SlotSet, Topology, TopologyError};
 
 /// A migration of slots to another group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlotMove {
+pub struct SlotMigration {
     /// Its ID.
-    pub id: MoveId,
+    pub id: MigrationId,
     /// The slots.
     pub slots: SlotSet,
     /// Their owner.
@@ -35,12 +35,12 @@ pub struct SlotMove {
     pub into: GroupId,
     /// The current attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub attempt: Option<Attempt>,
+    pub attempt: Option<MigrationAttempt>,
 }
 
 /// One attempt at a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct MigrationAttempt {
     /// Its number.
     pub number: u64,
     /// The epochs at which the source's and the target's primaries were elected.
@@ -49,7 +49,7 @@ pub struct Attempt {
 
 /// Slots of which a group may have leftover keys, although it does not own them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct LeftSlots {
+struct LeftoverSlots {
     /// The topology version at which slots were last added.
     mark: u64,
     slots: SlotSet,
@@ -58,8 +58,8 @@ struct LeftSlots {
 /// All migrations, and their leftovers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotMoves {
-    list: Vec<SlotMove>,
-    left: BTreeMap<GroupId, LeftSlots>,
+    list: Vec<SlotMigration>,
+    left: BTreeMap<GroupId, LeftoverSlots>,
 }
 
 impl SlotMoves {
@@ -67,12 +67,12 @@ impl SlotMoves {
         self.list.is_empty() && self.left.is_empty()
     }
 
-    fn leave(&mut self, group: GroupId, slots: &SlotSet, mark: u64) {
+    fn add_leftovers(&mut self, group: GroupId, slots: &SlotSet, mark: u64) {
         let left = self.left.entry(group).or_default();
-        *left = LeftSlots { mark, slots: left.slots.iter().chain(slots.iter()).collect() };
+        *left = LeftoverSlots { mark, slots: left.slots.iter().chain(slots.iter()).collect() };
     }
 
-    fn remove(&mut self, group: GroupId, slots: &SlotSet) {
+    fn remove_leftovers(&mut self, group: GroupId, slots: &SlotSet) {
         if let Some(left) = self.left.get_mut(&group) {
             left.slots = left.slots.without(slots);
         }
@@ -81,14 +81,14 @@ impl SlotMoves {
 
 impl Topology {
     /// The atomic slot migrations in progress.
-    pub fn moves(&self) -> impl Iterator<Item = &SlotMove> {
+    pub fn migrations(&self) -> impl Iterator<Item = &SlotMigration> {
         self.moves.list.iter()
     }
 
     /// The slots of which a node may have leftover keys, and a marker that changes when more are
     /// added.
     #[must_use]
-    pub fn left_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
+    pub fn leftovers_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
         if self.moves.left.is_empty() {
             return None;
         }
@@ -104,125 +104,140 @@ impl Topology {
 
     /// Checks that these slots are not in an atomic migration, and that the receiving node has no
     /// leftover keys of them.
-    pub(super) fn check_still(
+    pub(super) fn check_not_migrating(
         &self,
         slots: impl IntoIterator<Item = SlotId>,
         into: Option<NodeId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         if self.moves.is_empty() {
             return Ok(());
         }
-        let left = into.and_then(|into| self.left_of(into));
+        let left = into.and_then(|into| self.leftovers_of(into));
         let is_busy = |slot: &SlotId| {
-            self.moves().any(|other| other.slots.has(*slot))
-                || left.is_some_and(|(left, _)| left.has(*slot))
+            self.migrations().any(|other| other.slots.contains(*slot))
+                || left.is_some_and(|(left, _)| left.contains(*slot))
         };
         match slots.into_iter().find(is_busy) {
-            Some(slot) => Err(Refusal::Busy(slot.get())),
+            Some(slot) => Err(TopologyError::Busy(slot.get())),
             None => Ok(()),
         }
     }
 
     /// The election epochs of two groups' primaries.
-    fn elections(&self, from: GroupId, into: GroupId) -> Option<[u64; 2]> {
+    fn primary_epochs(&self, from: GroupId, into: GroupId) -> Option<[u64; 2]> {
         let since = |id| self.groups().find(|group| group.id == id).map(|group| group.since);
         Some([since(from)?, since(into)?])
     }
 
-    pub(super) fn begin_moves(&mut self, moves: &[SlotMove]) -> Result<(), Refusal> {
+    pub(super) fn start_migrations(
+        &mut self,
+        moves: &[SlotMigration],
+    ) -> Result<(), TopologyError> {
         for (at, new) in moves.iter().enumerate() {
-            let primary = |group| self.primary_of(group).ok_or(Refusal::Outdated);
+            let primary = |group| self.primary_of(group).ok_or(TopologyError::Outdated);
             let (from, into) = (primary(new.from)?, primary(new.into)?);
             self.check_nodes(from, into)?;
-            self.check_still(new.slots.iter(), None)?;
+            self.check_not_migrating(new.slots.iter(), None)?;
             for slot in new.slots.iter() {
                 if self.owner(slot) != Some(from) {
-                    return Err(Refusal::Moved(slot.get()));
+                    return Err(TopologyError::Moved(slot.get()));
                 }
-                let is_twice = moves[..at].iter().any(|other| other.slots.has(slot));
-                if is_twice || self.moving(slot).is_some() {
-                    return Err(Refusal::Busy(slot.get()));
+                let is_twice = moves[..at].iter().any(|other| other.slots.contains(slot));
+                if is_twice || self.migrating(slot).is_some() {
+                    return Err(TopologyError::Busy(slot.get()));
                 }
             }
         }
-        self.moves.list.extend(moves.iter().cloned().map(|new| SlotMove { attempt: None, ..new }));
+        self.moves
+            .list
+            .extend(moves.iter().cloned().map(|new| SlotMigration { attempt: None, ..new }));
         Ok(())
     }
 
-    pub(super) fn attempt_move(
+    pub(super) fn start_attempt(
         &mut self,
-        id: MoveId,
+        id: MigrationId,
         number: u64,
         by: NodeId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         let at = self.moves.list.iter().position(|known| known.id == id);
-        let at = at.ok_or(Refusal::Outdated)?;
-        let SlotMove { slots, from, into, .. } = self.moves.list[at].clone();
-        let since = self.elections(from, into).ok_or(Refusal::Outdated)?;
+        let at = at.ok_or(TopologyError::Outdated)?;
+        let SlotMigration { slots, from, into, .. } = self.moves.list[at].clone();
+        let since = self.primary_epochs(from, into).ok_or(TopologyError::Outdated)?;
         if self.primary_of(from) != Some(by) {
-            return Err(Refusal::Outdated);
+            return Err(TopologyError::Outdated);
         }
-        self.moves.list[at].attempt = Some(Attempt { number, since });
-        self.moves.leave(into, &slots, self.version + 1);
+        self.moves.list[at].attempt = Some(MigrationAttempt { number, since });
+        self.moves.add_leftovers(into, &slots, self.version + 1);
         Ok(())
     }
 
-    pub(super) fn end_move(&mut self, id: MoveId, number: u64) -> Result<(), Refusal> {
-        let is_it = |known: &SlotMove| {
-            let since = self.elections(known.from, known.into);
+    pub(super) fn commit_migration(
+        &mut self,
+        id: MigrationId,
+        number: u64,
+    ) -> Result<(), TopologyError> {
+        let is_current_attempt = |known: &SlotMigration| {
+            let since = self.primary_epochs(known.from, known.into);
             known.id == id
                 && known
                     .attempt
                     .is_some_and(|attempt| attempt.number == number && Some(attempt.since) == since)
         };
-        let at = self.moves.list.iter().position(is_it).ok_or(Refusal::Outdated)?;
-        let SlotMove { slots, from, into, .. } = self.moves.list.remove(at);
+        let at =
+            self.moves.list.iter().position(is_current_attempt).ok_or(TopologyError::Outdated)?;
+        let SlotMigration { slots, from, into, .. } = self.moves.list.remove(at);
         let target = self.groups.iter().find(|(_, group)| group.id == into);
-        let (target, primary) =
-            target.map(|(number, group)| (*number, group.primary)).ok_or(Refusal::Outdated)?;
+        let (target, primary) = target
+            .map(|(number, group)| (*number, group.primary))
+            .ok_or(TopologyError::Outdated)?;
         slots.iter().for_each(|slot| self.slots.set(slot, Some(target)));
-        self.moves.remove(into, &slots);
-        self.moves.leave(from, &slots, self.version + 1);
+        self.moves.remove_leftovers(into, &slots);
+        self.moves.add_leftovers(from, &slots, self.version + 1);
         self.set_epoch(primary, None)
     }
 
-    pub(super) fn stop_move(&mut self, id: MoveId) -> Result<(), Refusal> {
+    pub(super) fn cancel_migration(&mut self, id: MigrationId) -> Result<(), TopologyError> {
         let before = self.moves.list.len();
         self.moves.list.retain(|known| known.id != id);
-        if self.moves.list.len() < before { Ok(()) } else { Err(Refusal::Outdated) }
+        if self.moves.list.len() < before { Ok(()) } else { Err(TopologyError::Outdated) }
     }
 
-    pub(super) fn clean(
+    pub(super) fn mark_cleaned(
         &mut self,
         group: GroupId,
         mark: u64,
         slots: &SlotSet,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         if self.moves.left.get(&group).map(|left| left.mark) != Some(mark) {
-            return Err(Refusal::Outdated);
+            return Err(TopologyError::Outdated);
         }
-        self.moves.remove(group, slots);
+        self.moves.remove_leftovers(group, slots);
         Ok(())
     }
 
     /// Invalidates attempts after a node has lost its data, because keys that its group received
     /// may be gone.
-    pub(super) fn forget_attempts(&mut self, node: NodeId) {
+    pub(super) fn invalidate_attempts(&mut self, node: NodeId) {
         let Some(group) = self.group_of(node).map(|group| group.id) else { return };
-        let touched = self.moves.list.iter_mut().filter(|of| of.from == group || of.into == group);
+        let touched = self
+            .moves
+            .list
+            .iter_mut()
+            .filter(|migration| migration.from == group || migration.into == group);
         touched.for_each(|touched| touched.attempt = None);
     }
 
     /// Drops migrations whose slots have changed owner, or whose groups are gone.
-    pub(super) fn tend_moves(&mut self) {
+    pub(super) fn prune_migrations(&mut self) {
         if self.moves.is_empty() {
             return;
         }
         let mut moves = std::mem::take(&mut self.moves);
         moves.list.retain(|known| {
             let from = self.primary_of(known.from);
-            let is_there = from.is_some() && self.primary_of(known.into).is_some();
-            is_there && known.slots.iter().all(|slot| self.owner(slot) == from)
+            let groups_exist = from.is_some() && self.primary_of(known.into).is_some();
+            groups_exist && known.slots.iter().all(|slot| self.owner(slot) == from)
         });
         moves
             .left

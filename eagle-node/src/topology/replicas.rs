@@ -1,23 +1,23 @@
 //! Applies entries about replication: which nodes are replicas, which are in sync, and which is the
 //! primary.
 
-use super::{Moving, NodeId, Refusal, Topology};
+use super::{KeyMigration, NodeId, Topology, TopologyError};
 
 impl Topology {
     /// Makes a node without slots a replica. It is not in sync until it has caught up.
-    pub(super) fn replicate(&mut self, node: NodeId, of: NodeId) -> Result<(), Refusal> {
+    pub(super) fn replicate(&mut self, node: NodeId, of: NodeId) -> Result<(), TopologyError> {
         self.check_nodes(of, node)?;
-        let target = self.number_of(of).filter(|number| self.groups[number].primary == of);
-        let target = target.ok_or(Refusal::NotPrimary(of))?;
-        let own = self.number_of(node).ok_or(Refusal::UnknownNode(node))?;
+        let target = self.group_number_of(of).filter(|number| self.groups[number].primary == of);
+        let target = target.ok_or(TopologyError::NotPrimary(of))?;
+        let own = self.group_number_of(node).ok_or(TopologyError::UnknownNode(node))?;
         if own == target {
             return Ok(());
         }
         if !self.slots_of(node).is_empty() {
-            return Err(Refusal::OwnsSlots(node));
+            return Err(TopologyError::OwnsSlots(node));
         }
         self.leave_group(node)?;
-        self.stop_moves_of(node);
+        self.cancel_key_migrations(node);
         let member = self.version + 1;
         if let Some(group) = self.groups.get_mut(&target) {
             group.replicas.insert(node, member);
@@ -26,18 +26,18 @@ impl Topology {
     }
 
     /// Removes a node from its group, which must be able to continue without it.
-    pub(super) fn leave_group(&mut self, node: NodeId) -> Result<(), Refusal> {
-        let Some(number) = self.number_of(node) else { return Ok(()) };
+    pub(super) fn leave_group(&mut self, node: NodeId) -> Result<(), TopologyError> {
+        let Some(number) = self.group_number_of(node) else { return Ok(()) };
         let group = &self.groups[&number];
         if group.primary == node {
             if !group.replicas.is_empty() {
-                return Err(Refusal::HasReplicas(node));
+                return Err(TopologyError::HasReplicas(node));
             }
             self.groups.remove(&number);
             return Ok(());
         }
         if group.in_sync.iter().all(|other| *other == node) {
-            return Err(Refusal::LastInSync(node));
+            return Err(TopologyError::LastInSync(node));
         }
         if let Some(group) = self.groups.get_mut(&number) {
             group.replicas.remove(&node);
@@ -48,8 +48,8 @@ impl Topology {
 
     /// Removes a node with a new incarnation from the in-sync set, because it no longer has the
     /// acknowledged writes. The last in-sync node stays.
-    pub(super) fn forget_data(&mut self, node: NodeId) {
-        let group = self.groups.values_mut().find(|group| group.has(node));
+    pub(super) fn remove_from_in_sync(&mut self, node: NodeId) {
+        let group = self.groups.values_mut().find(|group| group.contains(node));
         if let Some(group) = group
             && group.in_sync.iter().any(|other| *other != node)
         {
@@ -63,43 +63,43 @@ impl Topology {
         (node, member): (NodeId, u64),
         (incarnation, since): (u64, u64),
         is_in: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         let known = self.nodes.get(&node).map(|node| node.incarnation);
-        let group = self.groups.values_mut().find(|group| group.has(node));
-        let group = group.ok_or(Refusal::UnknownNode(node))?;
-        let is_present = group.replicas.get(&node) == Some(&member)
+        let group = self.groups.values_mut().find(|group| group.contains(node));
+        let group = group.ok_or(TopologyError::UnknownNode(node))?;
+        let is_current = group.replicas.get(&node) == Some(&member)
             && known == Some(incarnation)
             && group.since == since;
-        if !is_present {
-            return Err(Refusal::Outdated);
+        if !is_current {
+            return Err(TopologyError::Outdated);
         }
         if is_in {
             group.in_sync.insert(node);
         } else if group.in_sync.iter().any(|other| *other != node) {
             group.in_sync.remove(&node);
         } else {
-            return Err(Refusal::LastInSync(node));
+            return Err(TopologyError::LastInSync(node));
         }
         Ok(())
     }
 
     /// Makes a member the primary of its group, or re-elects the primary at a new epoch. With
     /// `is_forced` it may lack acknowledged writes.
-    pub(super) fn lead(
+    pub(super) fn elect_primary(
         &mut self,
         node: NodeId,
         since: u64,
         (is_forced, has_ended): (bool, bool),
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TopologyError> {
         let (epoch, member) = (self.epoch.saturating_add(1), self.version + 1);
-        let group = self.groups.values_mut().find(|group| group.has(node));
-        let group = group.ok_or(Refusal::UnknownNode(node))?;
+        let group = self.groups.values_mut().find(|group| group.contains(node));
+        let group = group.ok_or(TopologyError::UnknownNode(node))?;
         if group.since != since {
-            return Err(Refusal::Outdated);
+            return Err(TopologyError::Outdated);
         }
         if !group.in_sync.contains(&node) {
             if !is_forced {
-                return Err(Refusal::NotInSync(node));
+                return Err(TopologyError::NotInSync(node));
             }
             group.in_sync = [node].into();
         }
@@ -110,16 +110,16 @@ impl Topology {
         }
         group.before = (!has_ended).then_some(old);
         (group.epoch, group.since, self.epoch) = (epoch, epoch, epoch);
-        let heir = |other: NodeId| if other == old { node } else { other };
-        for Moving { to, into } in self.moving.values_mut() {
-            *to = to.map(heir);
-            *into = into.map(|(into, from)| (heir(into), heir(from)));
+        let remap = |other: NodeId| if other == old { node } else { other };
+        for KeyMigration { to, into } in self.moving.values_mut() {
+            *to = to.map(remap);
+            *into = into.map(|(into, from)| (remap(into), remap(from)));
         }
         Ok(())
     }
 
-    fn number_of(&self, node: NodeId) -> Option<u16> {
-        self.groups.iter().find(|(_, group)| group.has(node)).map(|(number, _)| *number)
+    fn group_number_of(&self, node: NodeId) -> Option<u16> {
+        self.groups.iter().find(|(_, group)| group.contains(node)).map(|(number, _)| *number)
     }
 }
 
@@ -127,25 +127,25 @@ impl Topology {
 mod tests {
     use super::*;
     use crate::topology::{
-        Addresses, Entry, Node, Proposal, SlotSet,
+        NodeEndpoints, SlotSet, TopologyEntry, TopologyNode, TopologyProposal,
         tests::{apply, id, joins, slots},
     };
 
-    fn in_sync(topology: &Topology, number: u8, is_in: bool) -> Entry {
+    fn in_sync(topology: &Topology, number: u8, is_in: bool) -> TopologyEntry {
         let group = topology.group_of(id(number)).expect("a group");
         let member = group.replicas.get(&id(number)).copied().unwrap_or_default();
         let (node, since) = (id(number), group.since);
-        Entry::InSync { node, member, incarnation: 1, since, is_in }
+        TopologyEntry::InSync { node, member, incarnation: 1, since, is_in }
     }
 
     /// Two groups with slots, and a third node that replicates the first.
-    fn three() -> Topology {
+    fn three_nodes() -> Topology {
         let mut topology = Topology::default();
         let entries = [
             joins(1, slots(0..100)),
             joins(2, slots(100..200)),
             joins(3, SlotSet::default()),
-            Entry::Replicate { node: id(3), of: id(1) },
+            TopologyEntry::Replicate { node: id(3), of: id(1) },
         ];
         assert!(apply(&mut topology, entries).iter().all(Result::is_ok));
         topology
@@ -155,29 +155,29 @@ mod tests {
     fn a_replica_joins_a_group_and_leaves_it() {
         // Only a node without slots and replicas can become a replica, and only of a primary. A
         // primary with replicas cannot be forgotten.
-        let mut topology = three();
+        let mut topology = three_nodes();
         let group = topology.group_of(id(3)).expect("a group").clone();
         assert_eq!((group.primary, group.in_sync.len()), (id(1), 1));
         assert_eq!(topology.slots_of(id(3)).len(), 0);
         apply(&mut topology, [joins(4, SlotSet::default())]);
-        let replicate = |node, of| Entry::Replicate { node: id(node), of: id(of) };
+        let replicate = |node, of| TopologyEntry::Replicate { node: id(node), of: id(of) };
         let refused = [
             replicate(4, 3),
             replicate(4, 4),
             replicate(4, 9),
             replicate(2, 1),
-            Entry::NodeForget { node: id(1) },
+            TopologyEntry::NodeForget { node: id(1) },
         ];
-        let refusals: Vec<_> = apply(&mut topology, refused).into_iter().map(Result::err).collect();
+        let errors: Vec<_> = apply(&mut topology, refused).into_iter().map(Result::err).collect();
         let expected = [
-            Refusal::NotPrimary(id(3)),
-            Refusal::SameNode,
-            Refusal::UnknownNode(id(9)),
-            Refusal::OwnsSlots(id(2)),
-            Refusal::OwnsSlots(id(1)),
+            TopologyError::NotPrimary(id(3)),
+            TopologyError::SameNode,
+            TopologyError::UnknownNode(id(9)),
+            TopologyError::OwnsSlots(id(2)),
+            TopologyError::OwnsSlots(id(1)),
         ];
-        assert_eq!(refusals, expected.map(Some));
-        let moves = [replicate(4, 1), replicate(3, 2), Entry::NodeForget { node: id(4) }];
+        assert_eq!(errors, expected.map(Some));
+        let moves = [replicate(4, 1), replicate(3, 2), TopologyEntry::NodeForget { node: id(4) }];
         assert!(apply(&mut topology, moves).iter().all(Result::is_ok));
         assert_eq!(topology.group_of(id(1)).map(|group| group.replicas.len()), Some(0));
         assert_eq!(topology.group_of(id(3)), topology.group_of(id(2)));
@@ -187,21 +187,31 @@ mod tests {
     fn only_a_node_in_sync_becomes_the_primary() {
         // It keeps the slots and the group, and the old primary replicates it. Proposals from
         // before the election are rejected.
-        let mut topology = three();
-        let lead =
-            |since, is_forced| Entry::Lead { node: id(3), since, is_forced, has_ended: true };
-        assert_eq!(apply(&mut topology, [lead(0, false)]), [Err(Refusal::NotInSync(id(3)))]);
+        let mut topology = three_nodes();
+        let lead = |since, is_forced| TopologyEntry::Lead {
+            node: id(3),
+            since,
+            is_forced,
+            has_ended: true,
+        };
+        assert_eq!(apply(&mut topology, [lead(0, false)]), [Err(TopologyError::NotInSync(id(3)))]);
         let (joins, leaves) = (in_sync(&topology, 3, true), in_sync(&topology, 3, false));
         assert_eq!(apply(&mut topology, [joins.clone(), lead(0, false)]), [Ok(()), Ok(())]);
         let group = topology.group_of(id(1)).expect("a group").clone();
         assert_eq!((group.primary, group.in_sync.len(), group.since), (id(3), 2, topology.epoch()));
         assert_eq!(topology.slots_of(id(3)), slots(0..100));
         let late = [joins, leaves, lead(0, false)];
-        assert!(apply(&mut topology, late).iter().all(|result| *result == Err(Refusal::Outdated)));
+        assert!(
+            apply(&mut topology, late).iter().all(|result| *result == Err(TopologyError::Outdated))
+        );
         let out = in_sync(&topology, 1, false);
         assert_eq!(apply(&mut topology, [out]), [Ok(())]);
-        let back =
-            Entry::Lead { node: id(1), since: group.since, is_forced: true, has_ended: false };
+        let back = TopologyEntry::Lead {
+            node: id(1),
+            since: group.since,
+            is_forced: true,
+            has_ended: false,
+        };
         assert_eq!(apply(&mut topology, [back]), [Ok(())]);
         let group = topology.group_of(id(1)).expect("a group");
         assert_eq!((group.primary, group.in_sync.len()), (id(1), 1));
@@ -210,25 +220,26 @@ mod tests {
     #[test]
     fn a_node_with_new_data_is_out_of_sync() {
         // Unless it is the last one in sync. A replica that left and came back is a new member.
-        let mut topology = three();
+        let mut topology = three_nodes();
         let joins = in_sync(&topology, 3, true);
-        let anew = |number, incarnation| {
-            let node = Node { id: id(number), incarnation, addresses: Addresses::default() };
-            Entry::NodeAddress { node }
+        let reincarnate = |number, incarnation| {
+            let node =
+                TopologyNode { id: id(number), incarnation, addresses: NodeEndpoints::default() };
+            TopologyEntry::NodeAddress { node }
         };
-        apply(&mut topology, [joins.clone(), anew(1, 2)]);
+        apply(&mut topology, [joins.clone(), reincarnate(1, 2)]);
         let group = topology.group_of(id(1)).expect("a group").clone();
         assert_eq!(group.in_sync, [id(3)].into());
-        apply(&mut topology, [anew(3, 2)]);
+        apply(&mut topology, [reincarnate(3, 2)]);
         assert_eq!(topology.group_of(id(1)).map(|group| &group.in_sync), Some(&group.in_sync));
         assert_eq!(
-            apply(&mut topology, [Entry::Replicate { node: id(3), of: id(2) }]),
-            [Err(Refusal::LastInSync(id(3)))]
+            apply(&mut topology, [TopologyEntry::Replicate { node: id(3), of: id(2) }]),
+            [Err(TopologyError::LastInSync(id(3)))]
         );
-        let mut topology = three();
-        let move_to = |of| Entry::Replicate { node: id(3), of: id(of) };
+        let mut topology = three_nodes();
+        let move_to = |of| TopologyEntry::Replicate { node: id(3), of: id(of) };
         let results = apply(&mut topology, [joins.clone(), move_to(2), move_to(1), joins]);
-        assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(Refusal::Outdated)]);
+        assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(TopologyError::Outdated)]);
     }
 
     #[test]
@@ -241,7 +252,10 @@ mod tests {
             format!("{{\"id\":\"{}\",\"primary\":\"{}\",\"epoch\":1}}", "65".repeat(20), id(1));
         assert!(text.contains(&group), "{text}");
         assert_eq!(serde_json::from_str::<Topology>(&text).expect("a topology"), topology);
-        let proposal = Proposal { request: 9, entry: Entry::Replicate { node: id(2), of: id(1) } };
+        let proposal = TopologyProposal {
+            request: 9,
+            entry: TopologyEntry::Replicate { node: id(2), of: id(1) },
+        };
         topology.apply(&proposal).expect("it has no slots");
         let text = serde_json::to_string(&topology).expect("JSON");
         assert!(!text.contains("\"primary\""), "{text}");

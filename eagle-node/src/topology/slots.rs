@@ -35,14 +35,14 @@ impl SlotSet {
 
     /// Whether the set contains a slot.
     #[must_use]
-    pub fn has(&self, slot: SlotId) -> bool {
+    pub fn contains(&self, slot: SlotId) -> bool {
         self.ranges().any(|range| range.contains(&slot.get()))
     }
 
     /// These slots without the others.
     #[must_use]
     pub fn without(&self, others: &Self) -> Self {
-        self.iter().filter(|slot| !others.has(*slot)).collect()
+        self.iter().filter(|slot| !others.contains(*slot)).collect()
     }
 }
 
@@ -51,11 +51,11 @@ impl FromStr for SlotSet {
 
     /// Parses the output of [`fmt::Display`].
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const WRONG: &str = "slots are numbers and ranges, with blanks between them";
+        const SYNTAX_ERROR: &str = "slots are numbers and ranges, with blanks between them";
         let mut slots = Vec::new();
-        for word in text.split_ascii_whitespace() {
-            let (first, last) = word.split_once('-').unwrap_or((word, word));
-            let number = |text: &str| text.parse().ok().and_then(SlotId::new).ok_or(WRONG);
+        for token in text.split_ascii_whitespace() {
+            let (first, last) = token.split_once('-').unwrap_or((token, token));
+            let number = |text: &str| text.parse().ok().and_then(SlotId::new).ok_or(SYNTAX_ERROR);
             slots.extend((number(first)?.get()..=number(last)?.get()).filter_map(SlotId::new));
         }
         Ok(slots.into_iter().collect())
@@ -95,18 +95,18 @@ impl fmt::Display for SlotSet {
 /// The number of the group that owns each slot.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u16, SlotSet)>", into = "Vec<(u16, SlotSet)>")]
-pub(super) struct Owners(Box<[u16]>);
+pub(super) struct SlotOwners(Box<[u16]>);
 
 /// The slot is unassigned.
-const NOBODY: u16 = u16::MAX;
+const UNASSIGNED: u16 = u16::MAX;
 
-impl Owners {
+impl SlotOwners {
     pub(super) fn of(&self, slot: SlotId) -> Option<u16> {
-        Some(self.0[slot.index()]).filter(|owner| *owner != NOBODY)
+        Some(self.0[slot.index()]).filter(|owner| *owner != UNASSIGNED)
     }
 
     pub(super) fn set(&mut self, slot: SlotId, owner: Option<u16>) {
-        self.0[slot.index()] = owner.unwrap_or(NOBODY);
+        self.0[slot.index()] = owner.unwrap_or(UNASSIGNED);
     }
 
     pub(super) fn owned_by(&self, owner: u16) -> SlotSet {
@@ -119,17 +119,17 @@ impl Owners {
     }
 
     pub(super) fn assigned(&self) -> usize {
-        self.0.iter().filter(|owner| **owner != NOBODY).count()
+        self.0.iter().filter(|owner| **owner != UNASSIGNED).count()
     }
 }
 
-impl Default for Owners {
+impl Default for SlotOwners {
     fn default() -> Self {
-        Self(vec![NOBODY; SLOT_COUNT].into())
+        Self(vec![UNASSIGNED; SLOT_COUNT].into())
     }
 }
 
-impl From<Vec<(u16, SlotSet)>> for Owners {
+impl From<Vec<(u16, SlotSet)>> for SlotOwners {
     fn from(sets: Vec<(u16, SlotSet)>) -> Self {
         let mut owners = Self::default();
         for (owner, slots) in sets {
@@ -139,17 +139,17 @@ impl From<Vec<(u16, SlotSet)>> for Owners {
     }
 }
 
-impl From<Owners> for Vec<(u16, SlotSet)> {
-    fn from(owners: Owners) -> Self {
+impl From<SlotOwners> for Vec<(u16, SlotSet)> {
+    fn from(owners: SlotOwners) -> Self {
         let mut numbers: Vec<u16> =
-            owners.0.iter().copied().filter(|owner| *owner != NOBODY).collect();
+            owners.0.iter().copied().filter(|owner| *owner != UNASSIGNED).collect();
         numbers.sort_unstable();
         numbers.dedup();
         numbers.into_iter().map(|owner| (owner, owners.owned_by(owner))).collect()
     }
 }
 
-impl fmt::Debug for Owners {
+impl fmt::Debug for SlotOwners {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sets: Vec<(u16, SlotSet)> = self.clone().into();
         out.debug_map()

@@ -12,37 +12,37 @@ pub(super) fn slots(numbers: impl IntoIterator<Item = u16>) -> SlotSet {
     numbers.into_iter().filter_map(SlotId::new).collect()
 }
 
-pub(super) fn joins(number: u8, brings: SlotSet) -> Entry {
+pub(super) fn joins(number: u8, brings: SlotSet) -> TopologyEntry {
     let addresses =
-        Addresses { host: format!("10.0.0.{number}"), port: 6379, ..Addresses::default() };
-    let node = Node { id: id(number), incarnation: 1, addresses };
-    Entry::NodeJoin { node, group: GroupId::new([number + 100; 20]), slots: brings }
+        NodeEndpoints { host: format!("10.0.0.{number}"), port: 6379, ..NodeEndpoints::default() };
+    let node = TopologyNode { id: id(number), incarnation: 1, addresses };
+    TopologyEntry::NodeJoin { node, group: GroupId::new([number + 100; 20]), slots: brings }
 }
 
 /// Applies entries in order, each as its own request.
 pub(super) fn apply(
     topology: &mut Topology,
-    entries: impl IntoIterator<Item = Entry>,
-) -> Vec<Result<(), Refusal>> {
+    entries: impl IntoIterator<Item = TopologyEntry>,
+) -> Vec<Result<(), TopologyError>> {
     let apply = |entry| {
         let request = 1000 + topology.remembered.len() as u128;
-        topology.apply(&Proposal { request, entry })
+        topology.apply(&TopologyProposal { request, entry })
     };
     entries.into_iter().map(apply).collect()
 }
 
 #[test]
-fn a_slot_has_one_owner_whatever_comes() {
+fn a_slot_has_at_most_one_owner() {
     // A node that brings another node's slots is rejected. Slots only move from their owner.
     let mut topology = Topology::default();
     let joined = apply(
         &mut topology,
         [joins(1, slots(0..100)), joins(2, slots(50..200)), joins(2, slots(100..200))],
     );
-    assert_eq!(joined, [Ok(()), Err(Refusal::Busy(50)), Ok(())]);
+    assert_eq!(joined, [Ok(()), Err(TopologyError::Busy(50)), Ok(())]);
     assert_eq!(topology.slots_of(id(1)).to_string(), "0-99");
     assert_eq!(topology.slots_of(id(2)).to_string(), "100-199");
-    let moves = |from, to| Entry::SlotAssign { slots: slots([7, 8]), from, to };
+    let moves = |from, to| TopologyEntry::SlotAssign { slots: slots([7, 8]), from, to };
     let results = apply(
         &mut topology,
         [
@@ -55,15 +55,16 @@ fn a_slot_has_one_owner_whatever_comes() {
             moves(None, Some(id(3))),
         ],
     );
-    let refusals: Vec<_> = results.into_iter().map(Result::err).collect();
-    let (busy, moved, free) = (Refusal::Busy(7), Refusal::Moved(7), Refusal::Unassigned(7));
-    let unknown = Refusal::UnknownNode(id(3));
+    let errors: Vec<_> = results.into_iter().map(Result::err).collect();
+    let (busy, moved, free) =
+        (TopologyError::Busy(7), TopologyError::Moved(7), TopologyError::Unassigned(7));
+    let unknown = TopologyError::UnknownNode(id(3));
     assert_eq!(
-        refusals,
+        errors,
         [Some(busy), Some(moved.clone()), None, Some(moved), None, Some(free), Some(unknown)]
     );
     assert_eq!(topology.slots_of(id(1)).to_string(), "0-6 9-99");
-    assert_eq!((topology.assigned(), topology.is_covered()), (198, false));
+    assert_eq!((topology.assigned_slots(), topology.is_covered()), (198, false));
 }
 
 #[test]
@@ -71,41 +72,41 @@ fn a_retry_is_applied_once() {
     // A retry gets the result of the first attempt.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
-    let entry = Entry::SlotAssign { slots: slots([3]), from: Some(id(1)), to: Some(id(2)) };
-    let proposal = Proposal { request: 7, entry };
+    let entry = TopologyEntry::SlotAssign { slots: slots([3]), from: Some(id(1)), to: Some(id(2)) };
+    let proposal = TopologyProposal { request: 7, entry };
     assert_eq!(topology.apply(&proposal), Ok(()));
     let after = topology.clone();
     assert_eq!((topology.apply(&proposal), &topology), (Ok(()), &after));
-    let late = Proposal { request: 8, ..proposal };
-    assert_eq!(topology.apply(&late), Err(Refusal::Moved(3)));
-    assert_eq!(topology.apply(&late), Err(Refusal::Moved(3)));
+    let late = TopologyProposal { request: 8, ..proposal };
+    assert_eq!(topology.apply(&late), Err(TopologyError::Moved(3)));
+    assert_eq!(topology.apply(&late), Err(TopologyError::Moved(3)));
     assert_eq!(topology.version(), after.version());
 }
 
 #[test]
-fn a_slot_on_its_way_ends_with_its_new_owner() {
+fn a_migrating_slot_ends_up_with_its_new_owner() {
     // MIGRATING and IMPORTING are kept until the slot has moved, or each side cancels.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
     let slot = SlotNumber(SlotId::new(5).expect("a slot"));
     let begin = [
-        Entry::SlotImporting { slot, into: id(2), from: id(1) },
-        Entry::SlotMigrating { slot, from: id(1), to: id(2) },
+        TopologyEntry::SlotImporting { slot, into: id(2), from: id(1) },
+        TopologyEntry::SlotMigrating { slot, from: id(1), to: id(2) },
     ];
     assert_eq!(apply(&mut topology, begin.clone()), [Ok(()), Ok(())]);
-    let moving = Moving { to: Some(id(2)), into: Some((id(2), id(1))) };
-    assert_eq!(topology.moving(slot.0), Some(moving));
-    apply(&mut topology, [Entry::SlotStable { slot, node: id(1) }]);
-    assert_eq!(topology.moving(slot.0), Some(Moving { to: None, ..moving }));
-    apply(&mut topology, [Entry::SlotStable { slot, node: id(2) }]);
-    assert_eq!(topology.moving(slot.0), None);
+    let moving = KeyMigration { to: Some(id(2)), into: Some((id(2), id(1))) };
+    assert_eq!(topology.migrating(slot.0), Some(moving));
+    apply(&mut topology, [TopologyEntry::SlotStable { slot, node: id(1) }]);
+    assert_eq!(topology.migrating(slot.0), Some(KeyMigration { to: None, ..moving }));
+    apply(&mut topology, [TopologyEntry::SlotStable { slot, node: id(2) }]);
+    assert_eq!(topology.migrating(slot.0), None);
     apply(&mut topology, begin);
     let epoch = topology.epoch();
     apply(
         &mut topology,
-        [Entry::SlotAssign { slots: slots([5]), from: Some(id(1)), to: Some(id(2)) }],
+        [TopologyEntry::SlotAssign { slots: slots([5]), from: Some(id(1)), to: Some(id(2)) }],
     );
-    assert_eq!((topology.moving(slot.0), topology.owner(slot.0)), (None, Some(id(2))));
+    assert_eq!((topology.migrating(slot.0), topology.owner(slot.0)), (None, Some(id(2))));
     assert!(topology.group_of(id(2)).is_some_and(|group| group.epoch > epoch));
 }
 
@@ -114,15 +115,21 @@ fn a_node_leaves_without_a_trace() {
     // It must own no slots, and must not be the last node.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([11]))]);
-    let forget = |number| Entry::NodeForget { node: id(number) };
-    assert_eq!(apply(&mut topology, [forget(2)]), [Err(Refusal::OwnsSlots(id(2)))]);
-    apply(&mut topology, [Entry::SlotAssign { slots: slots([11]), from: Some(id(2)), to: None }]);
+    let forget = |number| TopologyEntry::NodeForget { node: id(number) };
+    assert_eq!(apply(&mut topology, [forget(2)]), [Err(TopologyError::OwnsSlots(id(2)))]);
+    apply(
+        &mut topology,
+        [TopologyEntry::SlotAssign { slots: slots([11]), from: Some(id(2)), to: None }],
+    );
     assert_eq!(
         apply(&mut topology, [forget(2), forget(2)]),
-        [Ok(()), Err(Refusal::UnknownNode(id(2)))]
+        [Ok(()), Err(TopologyError::UnknownNode(id(2)))]
     );
-    apply(&mut topology, [Entry::SlotAssign { slots: slots(0..10), from: Some(id(1)), to: None }]);
-    assert_eq!(apply(&mut topology, [forget(1)]), [Err(Refusal::LastNode)]);
+    apply(
+        &mut topology,
+        [TopologyEntry::SlotAssign { slots: slots(0..10), from: Some(id(1)), to: None }],
+    );
+    assert_eq!(apply(&mut topology, [forget(1)]), [Err(TopologyError::LastNode)]);
     assert_eq!(topology.nodes().count(), 1);
 }
 
@@ -132,7 +139,7 @@ fn a_stored_topology_comes_back_equal() {
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..8000)), joins(2, slots(8000..16384))]);
     let slot = SlotNumber(SlotId::new(5).expect("a slot"));
-    apply(&mut topology, [Entry::SlotMigrating { slot, from: id(1), to: id(2) }]);
+    apply(&mut topology, [TopologyEntry::SlotMigrating { slot, from: id(1), to: id(2) }]);
     let text = serde_json::to_string(&topology).expect("JSON");
     assert!(text.len() < 2000, "{text}");
     assert_eq!(serde_json::from_str::<Topology>(&text).expect("a topology"), topology);

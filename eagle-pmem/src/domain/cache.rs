@@ -21,12 +21,12 @@ pub enum WriteBack {
     /// `dc cvap`.
     DcCvap,
     /// None is needed, because the caches survive a power loss.
-    Nothing,
+    Eadr,
 }
 
 impl WriteBack {
     /// The best method that this CPU supports.
-    pub fn of_processor() -> Option<Self> {
+    pub fn of_cpu() -> Option<Self> {
         processor::all().into_iter().next()
     }
 
@@ -37,14 +37,14 @@ impl WriteBack {
             Self::ClflushOpt => "clflushopt",
             Self::Clflush => "clflush",
             Self::DcCvap => "dc cvap",
-            Self::Nothing => "eADR",
+            Self::Eadr => "eADR",
         }
     }
 
     /// Starts the write-back of every cache line that overlaps `bytes`.
     #[inline]
     pub(crate) fn flush(self, bytes: &[u8]) {
-        if self == Self::Nothing || bytes.is_empty() {
+        if self == Self::Eadr || bytes.is_empty() {
             return;
         }
         let line_bytes = processor::line_bytes();
@@ -108,7 +108,7 @@ mod processor {
             },
             // SAFETY: as above; every x86-64 CPU has this instruction.
             WriteBack::Clflush => unsafe { _mm_clflush(line) },
-            WriteBack::DcCvap | WriteBack::Nothing => {}
+            WriteBack::DcCvap | WriteBack::Eadr => {}
         }
     }
 
@@ -188,11 +188,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_stay_as_they_are_whichever_way_they_are_written_back() {
+    fn no_write_back_method_changes_the_bytes() {
         // Runs every instruction that this CPU supports on ordinary memory, with ranges of every
         // alignment.
         let bytes: Vec<u8> = (0..1000u32).map(|i| i as u8).collect();
-        for write_back in processor::all().into_iter().chain([WriteBack::Nothing]) {
+        for write_back in processor::all().into_iter().chain([WriteBack::Eadr]) {
             for start in 0..130 {
                 write_back.flush(&bytes[start..start]);
                 write_back.flush(&bytes[start..start + 1]);
@@ -205,6 +205,6 @@ mod tests {
                 write_back.name()
             );
         }
-        assert_eq!(WriteBack::of_processor(), processor::all().first().copied());
+        assert_eq!(WriteBack::of_cpu(), processor::all().first().copied());
     }
 }

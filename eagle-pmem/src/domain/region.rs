@@ -14,11 +14,11 @@ use std::path::Path;
 
 /// Whether cached stores to this file survive a power loss. Returns false if that cannot be
 /// determined.
-pub(super) fn outlives_power_loss(file: &File) -> bool {
-    file.metadata().is_ok_and(|metadata| is_of_cache(Path::new("/sys"), metadata.dev()))
+pub(super) fn has_eadr(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| is_eadr_device(Path::new("/sys"), metadata.dev()))
 }
 
-fn is_of_cache(sysfs: &Path, device: u64) -> bool {
+fn is_eadr_device(sysfs: &Path, device: u64) -> bool {
     let number = format!("{}:{}", libc::major(device), libc::minor(device));
     let Ok(device) = fs::canonicalize(sysfs.join("dev/block").join(number)) else {
         return false;
@@ -39,27 +39,27 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn the_region_above_the_device_tells() {
+    fn the_domain_is_read_from_the_parent_region() {
         // Covers a partition in an eADR region, the same with ADR and with no domain, and an
         // ordinary disk.
         let sysfs = tempfile::tempdir().unwrap();
         let region = sysfs.path().join("devices/ndbus0/region3");
-        let part = region.join("namespace3.0/block/pmem3/pmem3p1");
+        let partition = region.join("namespace3.0/block/pmem3/pmem3p1");
         let disk = sysfs.path().join("devices/pci0/block/sda");
-        for folder in [&part, &disk, &sysfs.path().join("dev/block")] {
-            fs::create_dir_all(folder).unwrap();
+        for dir in [&partition, &disk, &sysfs.path().join("dev/block")] {
+            fs::create_dir_all(dir).unwrap();
         }
-        symlink(&part, sysfs.path().join("dev/block/259:1")).unwrap();
+        symlink(&partition, sysfs.path().join("dev/block/259:1")).unwrap();
         symlink(&disk, sysfs.path().join("dev/block/8:0")).unwrap();
-        let says = |domain: &str| {
+        let is_eadr_with = |domain: &str| {
             fs::write(region.join("persistence_domain"), domain).unwrap();
-            is_of_cache(sysfs.path(), libc::makedev(259, 1))
+            is_eadr_device(sysfs.path(), libc::makedev(259, 1))
         };
-        assert!(says("cpu_cache\n"));
-        assert!(!says("memory_controller\n"));
+        assert!(is_eadr_with("cpu_cache\n"));
+        assert!(!is_eadr_with("memory_controller\n"));
         fs::remove_file(region.join("persistence_domain")).unwrap();
-        assert!(!is_of_cache(sysfs.path(), libc::makedev(259, 1)));
-        assert!(!is_of_cache(sysfs.path(), libc::makedev(8, 0)));
-        assert!(!is_of_cache(sysfs.path(), libc::makedev(9, 9)));
+        assert!(!is_eadr_device(sysfs.path(), libc::makedev(259, 1)));
+        assert!(!is_eadr_device(sysfs.path(), libc::makedev(8, 0)));
+        assert!(!is_eadr_device(sysfs.path(), libc::makedev(9, 9)));
     }
 }

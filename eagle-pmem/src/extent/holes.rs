@@ -5,10 +5,10 @@
 //!                                          └──(needed at once)──▶ open
 //! ```
 //!
-//! While there are fewer clean extents than one growth step ([`Extents::ahead`]), more space is
-//! allocated; holes are filled before the medium is extended. When there are more than three steps,
-//! all but two steps are punched, from the end. This hysteresis keeps smaller swings in usage away
-//! from the file system.
+//! While there are fewer clean extents than one growth step ([`ExtentTable::growth_step`]), more
+//! space is allocated; holes are filled before the medium is extended. When there are more than
+//! three steps, all but two steps are punched, from the end. This hysteresis keeps smaller swings
+//! in usage away from the file system.
 //!
 //! Invariants: only clean extents are punched, and their headers are durably invalid. The header's
 //! page is not punched, because it records that the extent was used. A hole that is opened without
@@ -16,30 +16,30 @@
 //! while growth fails. Persistent memory has no holes: a store into one would wait for the file
 //! system, would be fatal if that is full, and holes would cost the mapping its huge pages.
 
-use super::{Extent, ExtentId, ExtentState, Extents, GROWTH_BYTES_MAX, GROWTH_PART};
+use super::{Extent, ExtentId, ExtentState, ExtentTable, GROWTH_BYTES_MAX, GROWTH_DIVISOR};
 use crate::layout::PAGE_BYTES;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The maximum number of extents that are punched at once.
-const PUNCHED_MAX: usize = 64;
+const PUNCH_BATCH_MAX: usize = 64;
 
 /// The holes of a medium.
 #[derive(Default)]
-pub(super) struct Holes {
+pub(super) struct HoleTracker {
     /// Free extents that are holes.
     free: BTreeSet<u32>,
     /// Extents that were opened as holes, and have space only as far as they were written.
     opened: BTreeSet<u32>,
     /// Extents that are being punched. They count as pending free until then.
-    under_way: Option<Range<u32>>,
+    in_progress: Option<Range<u32>>,
     /// More extents remain to be punched.
-    goes_on: bool,
+    has_more: bool,
     /// The file system does not support holes.
-    is_refused: bool,
+    is_unsupported: bool,
 }
 
-impl Extents {
+impl ExtentTable {
     /// Sets the minimum growth step, in bytes.
     pub(crate) fn set_growth_min(&mut self, bytes: u64) {
         let min = bytes.div_ceil(self.bytes()).max(1);
@@ -49,11 +49,11 @@ impl Extents {
     }
 
     /// The growth step in extents, which is also the target number of clean extents.
-    pub(super) fn ahead(&self) -> usize {
-        let there = self.table.len() - self.hole_count();
+    pub(super) fn growth_step(&self) -> usize {
+        let allocated = self.table.len() - self.hole_count();
         let min = self.growth.as_ref().map_or(1, |growth| growth.min);
         let max = GROWTH_BYTES_MAX / self.bytes();
-        (there as u64 / GROWTH_PART).clamp(min, max.max(min)) as usize
+        (allocated as u64 / GROWTH_DIVISOR).clamp(min, max.max(min)) as usize
     }
 
     /// The number of free extents without disk space.
@@ -63,25 +63,25 @@ impl Extents {
 
     /// Marks free extents as holes if they overlap these unallocated or unwritten ranges of the
     /// file. Call it before any extent is opened.
-    pub(crate) fn found_holes(&mut self, parts: &[Range<u64>]) {
+    pub(crate) fn register_holes(&mut self, parts: &[Range<u64>]) {
         let mut found = Vec::new();
         for part in parts {
             let first = self.index_of(part.start.max(self.start(ExtentId::FIRST)));
             let end = self.table.len() as u32;
-            let is_in = |index: &u32| {
+            let overlaps = |index: &u32| {
                 self.body_of(*index).start < part.end && part.start < self.body_of(*index).end
             };
             found.extend(
                 (first..end)
                     .take_while(|index| self.start(ExtentId(*index)) < part.end)
-                    .filter(is_in),
+                    .filter(overlaps),
             );
         }
-        let Some(growth) = self.growth.as_mut().filter(|growth| !growth.is_in_place) else {
+        let Some(growth) = self.growth.as_mut().filter(|growth| !growth.is_dax) else {
             return;
         };
         for index in found {
-            if self.returned.remove(&index) {
+            if self.released.remove(&index) {
                 growth.holes.free.insert(index);
             }
         }
@@ -97,39 +97,40 @@ impl Extents {
         range.map(|index| self.body_of(index)).collect()
     }
 
-    /// The next ranges to punch, after which the caller calls [`Extents::punched`]. `None` if a
-    /// punch is in progress or there is no surplus.
+    /// The next ranges to punch, after which the caller calls [`ExtentTable::finish_punch`]. `None`
+    /// if a punch is in progress or there is no surplus.
     pub(crate) fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
-        let (clean, ahead) = (self.returned.len(), self.ahead());
+        let (clean, step) = (self.released.len(), self.growth_step());
         let growth = self.growth.as_mut()?;
         let holes = &mut growth.holes;
-        let is_free = growth.under_way.is_none() && !growth.is_full && holes.under_way.is_none();
-        if growth.is_in_place || holes.is_refused || !is_free {
+        let is_free =
+            growth.in_progress.is_none() && !growth.is_full && holes.in_progress.is_none();
+        if growth.is_dax || holes.is_unsupported || !is_free {
             return None;
         }
-        if clean <= if holes.goes_on { 2 * ahead } else { 3 * ahead } {
-            holes.goes_on = false;
+        if clean <= if holes.has_more { 2 * step } else { 3 * step } {
+            holes.has_more = false;
             return None;
         }
-        holes.goes_on = true;
-        let count_max = (clean - 2 * ahead).min(PUNCHED_MAX);
-        let last = *self.returned.last()?;
-        let side_by_side = (0..=last).rev().zip(self.returned.iter().rev()).take(count_max);
-        let count = side_by_side.take_while(|(place, index)| place == *index).count() as u32;
+        holes.has_more = true;
+        let count_max = (clean - 2 * step).min(PUNCH_BATCH_MAX);
+        let last = *self.released.last()?;
+        let adjacent = (0..=last).rev().zip(self.released.iter().rev()).take(count_max);
+        let count = adjacent.take_while(|(expected, index)| expected == *index).count() as u32;
         let range = last + 1 - count..last + 1;
-        holes.under_way = Some(range.clone());
+        holes.in_progress = Some(range.clone());
         for index in range.clone() {
-            self.returned.remove(&index);
-            self.table[index as usize].state = ExtentState::Dying;
+            self.released.remove(&index);
+            self.table[index as usize].state = ExtentState::PendingFree;
         }
         Some(self.bodies_of(range))
     }
 
     /// Completes a punch. If the file system could not do it, it is not tried again.
-    pub(crate) fn punched(&mut self, is_done: bool) {
+    pub(crate) fn finish_punch(&mut self, is_done: bool) {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.holes.under_way.take().expect("a punch is in progress");
-        growth.holes.is_refused |= !is_done;
+        let range = growth.holes.in_progress.take().expect("a punch is in progress");
+        growth.holes.is_unsupported |= !is_done;
         for index in range {
             // A partly punched extent must also be filled again.
             self.table[index as usize].state = ExtentState::Free;
@@ -142,15 +143,15 @@ impl Extents {
         let holes = self.take_holes_to_fill(count);
         self.growth.as_mut()?.fills_holes = holes.is_some();
         let len = self.table.len();
-        let end = (len + count).min(self.places.max(len));
+        let end = (len + count).min(self.writer_limit.max(len));
         holes.or_else(|| {
-            self.table.resize(end, Extent { state: ExtentState::Dying, ..Extent::FREE });
+            self.table.resize(end, Extent { state: ExtentState::PendingFree, ..Extent::FREE });
             (end > len).then_some(len as u32..end as u32)
         })
     }
 
     /// Returns extents whose allocation failed to their previous free state.
-    pub(super) fn leave_unfilled(&mut self, range: Range<u32>) {
+    pub(super) fn cancel_fill(&mut self, range: Range<u32>) {
         let growth = self.growth.as_mut().expect("a medium");
         if !growth.fills_holes && range.end as usize == self.table.len() {
             return self.table.truncate(range.start as usize);
@@ -169,12 +170,12 @@ impl Extents {
         let count = (first..)
             .zip(free.iter())
             .take(count_max)
-            .take_while(|(place, index)| place == *index)
+            .take_while(|(expected, index)| expected == *index)
             .count();
         let range = first..first + count as u32;
         for index in range.clone() {
             free.remove(&index);
-            self.table[index as usize] = Extent { state: ExtentState::Dying, ..Extent::FREE };
+            self.table[index as usize] = Extent { state: ExtentState::PendingFree, ..Extent::FREE };
         }
         Some(range)
     }
@@ -193,7 +194,7 @@ impl Extents {
     pub(super) fn openable_holes(&self) -> usize {
         self.growth
             .as_ref()
-            .filter(|growth| growth.is_believed())
+            .filter(|growth| growth.assumes_space())
             .map_or(0, |growth| growth.holes.free.len())
     }
 
@@ -209,7 +210,7 @@ impl Extents {
     pub(super) fn may_open(&self, index: u32) -> bool {
         self.growth
             .as_ref()
-            .is_none_or(|growth| growth.is_believed() || !growth.holes.free.contains(&index))
+            .is_none_or(|growth| growth.assumes_space() || !growth.holes.free.contains(&index))
     }
 
     /// Marks the holes in a gap as opened.
@@ -224,24 +225,24 @@ impl Extents {
     }
 
     /// Returns an extent to the free sets. One that was opened as a hole is still a hole.
-    pub(super) fn revive_free(&mut self, index: u32) {
+    pub(super) fn return_to_free(&mut self, index: u32) {
         let holes = &mut self.growth.as_mut().expect("a medium").holes;
         let was_opened = holes.opened.remove(&index);
         if was_opened {
             holes.free.insert(index)
         } else {
-            self.returned.insert(index)
+            self.released.insert(index)
         };
     }
 
     /// The free extent that would be opened last, or one of the last.
     pub(crate) fn last_free(&self) -> Option<ExtentId> {
         let hole = || self.growth.as_ref()?.holes.free.last().copied();
-        self.returned.last().copied().or_else(hole).map(ExtentId)
+        self.released.last().copied().or_else(hole).map(ExtentId)
     }
 
     /// Adds an extent as a hole: only its first page exists on the medium.
-    pub(crate) fn add(&mut self) -> Option<ExtentId> {
+    pub(crate) fn add_hole(&mut self) -> Option<ExtentId> {
         let index = self.grow(1)?;
         self.growth.as_mut()?.holes.free.insert(index);
         Some(ExtentId(index))
@@ -253,7 +254,7 @@ impl Extents {
     }
 
     /// If a recovered extent is a hole, marks it as opened. Returns whether it was one.
-    pub(super) fn found_in_hole(&mut self, index: u32) -> bool {
+    pub(super) fn recover_hole(&mut self, index: u32) -> bool {
         let Some(growth) = &mut self.growth else { return false };
         let was_hole = growth.holes.free.remove(&index);
         if was_hole {
@@ -268,24 +269,24 @@ mod tests {
     use super::super::tests::{BYTES, open};
     use super::*;
     use crate::log::RESERVE_EXTENTS;
-    use crate::sync::Synced;
+    use crate::sync::SyncPoint;
 
     /// A table with `count` clean extents and a growth step of 64.
-    fn clean(count: usize) -> Extents {
-        Extents::on_medium(1, BYTES, 2000, count, false)
+    fn clean(count: usize) -> ExtentTable {
+        ExtentTable::on_medium(1, BYTES, 2000, count, false)
     }
 
-    fn punch_all(extents: &mut Extents) -> usize {
+    fn punch_all(extents: &mut ExtentTable) -> usize {
         let mut count = 0;
         while let Some(parts) = extents.next_punch() {
             count += parts.len();
-            extents.punched(true);
+            extents.finish_punch(true);
         }
         count
     }
 
     #[test]
-    fn what_is_clean_beyond_need_is_punched_and_filled_again() {
+    fn surplus_extents_are_punched_and_filled_again() {
         // Punching starts above three growth steps and goes down to two, from the end, sparing
         // header pages. Holes are filled lowest first, and only then is the medium extended.
         let mut extents = clean(192);
@@ -293,10 +294,10 @@ mod tests {
         let mut extents = clean(193);
         let first = extents.next_punch().unwrap();
         assert_eq!(extents.next_punch(), None, "one at a time");
-        assert_eq!(first.len(), PUNCHED_MAX);
+        assert_eq!(first.len(), PUNCH_BATCH_MAX);
         assert!(first.iter().all(|part| part.end - part.start == BYTES as u64 - PAGE_BYTES));
         assert_eq!(first[63].end, extents.start(ExtentId(193)));
-        extents.punched(true);
+        extents.finish_punch(true);
         assert_eq!(punch_all(&mut extents), 1);
         assert_eq!((extents.hole_count(), extents.next_growth()), (65, None));
         for _ in 0..65 {
@@ -307,11 +308,11 @@ mod tests {
             (filled.len(), filled[0].start),
             (64, extents.start(ExtentId(128)) + PAGE_BYTES)
         );
-        extents.grown();
+        extents.finish_growth();
         assert_eq!((extents.hole_count(), extents.next_growth()), (1, None));
         assert!((0..64).all(|_| open(&mut extents, 1).is_some()));
         assert_eq!(extents.next_growth().unwrap().len(), 1, "the last hole");
-        extents.grown();
+        extents.finish_growth();
         assert_eq!(extents.next_growth(), None);
         open(&mut extents, 2).unwrap();
         let grown = extents.next_growth().unwrap();
@@ -324,8 +325,8 @@ mod tests {
     }
 
     /// A table with `count` extents of 1 MiB and a growth step of four.
-    fn large(count: usize) -> Extents {
-        Extents::on_medium(1, 1 << 20, 100, count, false)
+    fn large(count: usize) -> ExtentTable {
+        ExtentTable::on_medium(1, 1 << 20, 100, count, false)
     }
 
     #[test]
@@ -346,39 +347,39 @@ mod tests {
     }
 
     #[test]
-    fn a_full_medium_grows_by_single_extents_for_what_makes_room() {
+    fn a_full_medium_grows_by_single_extents_for_the_reserve() {
         // There is no space for four extents, and all existing ones are in use. Writers get none of
         // the new ones.
         let mut extents = large(2);
-        extents.set_tight(true);
+        extents.set_low_on_space(true);
         assert!((0..2).all(|_| open(&mut extents, 1).is_some()));
         assert_eq!(extents.openable(), 0);
-        extents.set_tight(false);
+        extents.set_low_on_space(false);
         extents.next_growth().unwrap();
         assert!(extents.growth_failed());
         for _ in 0..RESERVE_EXTENTS {
             let single = extents.next_growth().unwrap();
             assert_eq!(single[0].end - single[0].start, 1 << 20);
-            extents.grown();
+            extents.finish_growth();
         }
         assert_eq!((extents.openable(), extents.openable_by_writers(RESERVE_EXTENTS)), (2, 0));
         let whole = extents.next_growth().unwrap();
         assert_eq!(whole[0].end - whole[0].start, 4 << 20);
-        extents.grown();
+        extents.finish_growth();
         assert!(extents.openable_by_writers(RESERVE_EXTENTS) >= 4);
     }
 
     #[test]
-    fn holes_are_opened_in_need_and_not_while_the_medium_is_full() {
+    fn holes_are_opened_on_demand_unless_the_medium_is_full() {
         // Once the address space is exhausted, single extents and runs are opened in holes. Such an
         // extent is a hole again when freed. No hole is opened while filling fails.
-        let mut extents = Extents::on_medium(1, BYTES, 200, 200, false);
+        let mut extents = ExtentTable::on_medium(1, BYTES, 200, 200, false);
         assert_eq!(punch_all(&mut extents), 72);
         let ids: Vec<ExtentId> = (0..128).map(|_| open(&mut extents, 1).unwrap()).collect();
         assert_eq!(extents.openable(), 72);
         let run = open(&mut extents, 3).unwrap();
         assert_eq!((run, extents.openable()), (ExtentId(128), 69));
-        extents.shorten_run(run, 1).for_each(|index| extents.revive(index));
+        extents.shorten_run(run, 1).for_each(|index| extents.make_reusable(index));
         assert_eq!((extents.hole_count(), extents.openable()), (71, 71));
         assert_eq!(open(&mut extents, 1).unwrap(), ExtentId(129));
         assert!(extents.next_growth().is_some());
@@ -387,21 +388,21 @@ mod tests {
             (extents.openable(), open(&mut extents, 1), open(&mut extents, 2)),
             (0, None, None)
         );
-        extents.free(ids[5]).for_each(|index| extents.revive(index));
+        extents.free(ids[5]).for_each(|index| extents.make_reusable(index));
         assert_eq!(open(&mut extents, 1), Some(ids[5]));
         while extents.next_growth().is_some() {
-            extents.grown();
+            extents.finish_growth();
         }
         assert!(open(&mut extents, 2).is_some());
     }
 
     #[test]
-    fn a_file_is_found_with_its_holes() {
+    fn holes_of_an_existing_file_are_registered() {
         // An extent is a hole if part of it is unallocated, unless that is only its header's page.
         // One with a valid header is not a hole until it is freed.
         let mut extents = clean(10);
         let at = |index: u32| SUPERBLOCKS + u64::from(index) * BYTES as u64;
-        extents.found_holes(&[
+        extents.register_holes(&[
             0..at(1),
             at(2) + PAGE_BYTES..at(4),
             at(5)..at(5) + PAGE_BYTES,
@@ -410,22 +411,22 @@ mod tests {
         assert_eq!(extents.growth.as_ref().unwrap().holes.free, BTreeSet::from([0, 2, 3, 8]));
         assert_eq!(extents.openable(), 2000);
         let header = extents.header_of_body();
-        extents.found(ExtentId(3), &header);
+        extents.add_recovered(ExtentId(3), &header);
         assert_eq!(extents.hole_count(), 3);
-        extents.free(ExtentId(3)).for_each(|index| extents.revive(index));
+        extents.free(ExtentId(3)).for_each(|index| extents.make_reusable(index));
         assert_eq!(extents.hole_count(), 4);
         assert_eq!(
-            (extents.last_free(), extents.add(), extents.hole_count()),
+            (extents.last_free(), extents.add_hole(), extents.hole_count()),
             (Some(ExtentId(9)), Some(ExtentId(10)), 5)
         );
-        let mut in_place = Extents::on_medium(1, BYTES, 1000, 1000, true);
-        in_place.found_holes(&[0..at(3), at(4)..at(9)]);
+        let mut in_place = ExtentTable::on_medium(1, BYTES, 1000, 1000, true);
+        in_place.register_holes(&[0..at(3), at(4)..at(9)]);
         assert_eq!((in_place.hole_count(), in_place.next_punch()), (0, None));
-        let mut refused = clean(500);
-        refused.next_punch().unwrap();
-        refused.punched(false);
-        assert_eq!(refused.next_punch(), None);
-        refused.open(1, crate::ExtentKind::Appended, 1, &Synced::default()).unwrap();
+        let mut unsupported = clean(500);
+        unsupported.next_punch().unwrap();
+        unsupported.finish_punch(false);
+        assert_eq!(unsupported.next_punch(), None);
+        unsupported.open(1, crate::ExtentKind::Appended, 1, &SyncPoint::default()).unwrap();
     }
 
     const SUPERBLOCKS: u64 = crate::layout::SUPERBLOCKS_BYTES as u64;

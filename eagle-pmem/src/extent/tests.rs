@@ -1,17 +1,17 @@
-//! Tests of [`super::Extents`]: which extents are opened, stay resident and are released.
+//! Tests of [`super::ExtentTable`]: which extents are opened, stay resident and are released.
 
 use super::*;
 
 pub(super) const BYTES: usize = 64 << 10;
 
-pub(super) fn open(extents: &mut Extents, count: u32) -> Option<ExtentId> {
-    extents.open(count, ExtentKind::Appended, 1, &Synced::default())
+pub(super) fn open(extents: &mut ExtentTable, count: u32) -> Option<ExtentId> {
+    extents.open(count, ExtentKind::Appended, 1, &SyncPoint::default())
 }
 
 #[test]
 fn a_freed_extent_is_the_next_to_be_opened() {
     // Its pages are resident and may be cached. It still gets a new sequence and seed.
-    let mut extents = Extents::new(1, BYTES, 8);
+    let mut extents = ExtentTable::new(1, BYTES, 8);
     let (a, _b) = (open(&mut extents, 1).unwrap(), open(&mut extents, 1).unwrap());
     let before = *extents.get(a);
     extents.free(a);
@@ -24,40 +24,40 @@ fn a_freed_extent_is_the_next_to_be_opened() {
 fn memory_of_few_free_extents_is_kept() {
     // Of ten freed extents, all but four are released, in slices that cover them exactly. All ten
     // can be opened again.
-    let mut extents = Extents::new(1, BYTES, 10);
+    let mut extents = ExtentTable::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids {
         extents.free(*id);
     }
-    let given: Vec<Range<u64>> =
-        std::iter::from_fn(|| extents.next_to_give_back(24 << 10)).collect();
-    assert_eq!(given.iter().map(|range| range.end - range.start).sum::<u64>(), 6 * BYTES as u64);
-    assert_eq!(given[0].start, extents.start(ids[0]));
+    let released: Vec<Range<u64>> =
+        std::iter::from_fn(|| extents.next_to_release(24 << 10)).collect();
+    assert_eq!(released.iter().map(|range| range.end - range.start).sum::<u64>(), 6 * BYTES as u64);
+    assert_eq!(released[0].start, extents.start(ids[0]));
     assert_eq!(extents.free_counts(), (10, RESIDENT_FREE_MAX));
     assert!((0..10).all(|_| open(&mut extents, 1).is_some()));
     assert_eq!(open(&mut extents, 1), None);
 }
 
 #[test]
-fn fewer_free_extents_keep_their_memory_if_told_so() {
+fn the_resident_limit_can_be_lowered() {
     // The resident size of free extents also stays exact while they are being released.
-    let mut extents = Extents::new(1, BYTES, 10);
+    let mut extents = ExtentTable::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
-    extents.keep_free(1);
+    extents.set_resident_limit(1);
     for id in &ids[..3] {
         extents.free(*id);
     }
     let mut left = 3 * BYTES as u64;
-    while let Some(given) = extents.next_to_give_back(24 << 10) {
-        left -= given.end - given.start;
+    while let Some(released) = extents.next_to_release(24 << 10) {
+        left -= released.end - released.start;
         assert_eq!(extents.bytes_free_resident(), left);
     }
     assert_eq!((left, extents.free_counts()), (BYTES as u64, (3, 1)));
-    extents.keep_free(RESIDENT_FREE_MAX + 1);
+    extents.set_resident_limit(RESIDENT_FREE_MAX + 1);
     for id in &ids[3..] {
         extents.free(*id);
     }
-    while extents.next_to_give_back(1 << 20).is_some() {}
+    while extents.next_to_release(1 << 20).is_some() {}
     assert_eq!(extents.bytes_free_resident(), (RESIDENT_FREE_MAX * BYTES) as u64);
 }
 
@@ -65,39 +65,39 @@ fn fewer_free_extents_keep_their_memory_if_told_so() {
 fn a_purge_ends_when_an_extent_is_needed_again() {
     // An idle shard releases memory. A client then writes and frees as many extents as it opens,
     // and some of those stay resident.
-    let mut extents = Extents::new(1, BYTES, 10);
+    let mut extents = ExtentTable::new(1, BYTES, 10);
     let mut ids: VecDeque<ExtentId> = (0..6).map(|_| open(&mut extents, 1).unwrap()).collect();
     extents.free(ids.pop_front().unwrap());
     extents.purge();
     for _ in 0..20 {
         ids.push_back(open(&mut extents, 1).unwrap());
         extents.free(ids.pop_front().unwrap());
-        assert_eq!(extents.next_to_give_back(24 << 10), None);
+        assert_eq!(extents.next_to_release(24 << 10), None);
     }
 }
 
 #[test]
-fn a_purge_gives_back_all_that_is_free_once() {
+fn a_purge_releases_all_free_extents_once() {
     // Extents that are freed after the purge stay resident again.
-    let mut extents = Extents::new(1, BYTES, 10);
+    let mut extents = ExtentTable::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids[..6] {
         extents.free(*id);
     }
     extents.purge();
-    let given = std::iter::from_fn(|| extents.next_to_give_back(1 << 20)).count();
-    assert_eq!((given, extents.free_counts()), (6, (6, 0)));
+    let released = std::iter::from_fn(|| extents.next_to_release(1 << 20)).count();
+    assert_eq!((released, extents.free_counts()), (6, (6, 0)));
     for id in &ids[6..] {
         extents.free(*id);
     }
-    assert_eq!((extents.next_to_give_back(1 << 20), extents.free_counts()), (None, (10, 4)));
+    assert_eq!((extents.next_to_release(1 << 20), extents.free_counts()), (None, (10, 4)));
 }
 
 #[test]
 fn a_run_finds_a_gap_and_keeps_it() {
     // Once the address space is exhausted, a gap is held for a run, and single extents do not take
     // it.
-    let mut extents = Extents::new(1, BYTES, 8);
+    let mut extents = ExtentTable::new(1, BYTES, 8);
     let ids: Vec<ExtentId> = (0..8).map(|_| open(&mut extents, 1).unwrap()).collect();
     for i in [1, 3, 4, 5, 7] {
         extents.free(ids[i]);
@@ -114,9 +114,9 @@ fn a_run_finds_a_gap_and_keeps_it() {
 }
 
 #[test]
-fn a_gap_let_go_is_free_again() {
+fn a_released_gap_is_free_again() {
     // The next reservation may not need the gap.
-    let mut extents = Extents::new(1, BYTES, 4);
+    let mut extents = ExtentTable::new(1, BYTES, 4);
     let ids: Vec<ExtentId> = (0..4).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids {
         extents.free(*id);
@@ -130,7 +130,7 @@ fn a_gap_let_go_is_free_again() {
 #[test]
 fn a_run_cut_short_frees_its_tail() {
     // Extents that a group did not need can be opened at once.
-    let mut extents = Extents::new(1, BYTES, 4);
+    let mut extents = ExtentTable::new(1, BYTES, 4);
     let run = open(&mut extents, 4).unwrap();
     extents.shorten_run(run, 1);
     assert_eq!((extents.in_use(), extents.get(run).run), (1, 1));

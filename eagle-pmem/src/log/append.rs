@@ -1,15 +1,15 @@
 //! The append path: allocates space for a record and writes it there. Its checksum is added by the
 //! commit.
 
-use super::{Cursor, Lane, Log, Place};
+use super::{AppendCursor, AppendLane, Log, RecordSlot};
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{ExtentKind, RECORD_ALIGN, record_header};
 use crate::offset::{CollectionId, PoolOffset};
-use crate::record::{Kind, Record, RecordParts, Shape};
+use crate::record::{Record, RecordKind, RecordLayout, RecordParts};
 
 /// The fields to change in a copy of a record. `None` leaves a field unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Edit<'a> {
+pub struct RecordEdit<'a> {
     /// A new key.
     pub key: Option<&'a [u8]>,
     /// A new database.
@@ -27,7 +27,7 @@ impl Log {
     /// If no space was reserved, or a field exceeds its limit.
     #[inline]
     pub fn append(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
-        self.append_shape(parts, Shape::of(parts, parts.value_len(), None), |value| {
+        self.append_shape(parts, RecordLayout::of(parts, parts.value_len(), None), |value| {
             copy_pieces(parts.value, value);
         })
     }
@@ -45,7 +45,7 @@ impl Log {
         fill: impl FnOnce(&mut [u8]),
     ) -> PoolOffset {
         debug_assert!(parts.value.is_empty(), "the value is filled in, not given");
-        self.append_shape(parts, Shape::of(parts, value_len, None), fill)
+        self.append_shape(parts, RecordLayout::of(parts, value_len, None), fill)
     }
 
     /// The same for a long value. If the log is not replayed, the checksum is deferred until the
@@ -62,7 +62,7 @@ impl Log {
     ) -> PoolOffset {
         let offset = self.append_with(parts, value_len, fill);
         if !self.replayed {
-            *self.flags_mut(offset) |= record_header::LATE;
+            *self.flags_mut(offset) |= record_header::DEFERRED_CRC;
         }
         offset
     }
@@ -80,11 +80,11 @@ impl Log {
         fill: impl FnOnce(Record<'_>, &mut [u8]),
     ) -> PoolOffset {
         debug_assert!(parts.value.is_empty(), "the value is filled in, not given");
-        let shape = Shape::of(parts, value_len, None);
-        let place = self.claim(Lane::Appended, shape.len);
-        let (source, bytes) = self.record_beside(source, place.offset, shape.len);
+        let shape = RecordLayout::of(parts, value_len, None);
+        let slot = self.allocate_record(AppendLane::Appended, shape.len);
+        let (source, bytes) = self.record_and_buffer(source, slot.offset, shape.len);
         fill(source, shape.write(parts, bytes));
-        self.appended(place.offset)
+        self.finish_append(slot.offset)
     }
 
     /// Appends a copy of a record with some fields changed. The source is unchanged.
@@ -92,13 +92,13 @@ impl Log {
     /// # Panics
     /// As [`Log::append`]. Reserving [`crate::layout::record_bytes_max`] of the key and value is
     /// enough.
-    pub fn append_copy(&mut self, source: PoolOffset, edit: &Edit<'_>) -> PoolOffset {
+    pub fn append_copy(&mut self, source: PoolOffset, edit: &RecordEdit<'_>) -> PoolOffset {
         let record = self.read(source);
-        let shape = Shape::of(&edit.apply(record.parts()), record.value().len(), None);
-        let place = self.claim(Lane::Appended, shape.len);
-        let (record, bytes) = self.record_beside(source, place.offset, shape.len);
+        let shape = RecordLayout::of(&edit.apply(record.parts()), record.value().len(), None);
+        let slot = self.allocate_record(AppendLane::Appended, shape.len);
+        let (record, bytes) = self.record_and_buffer(source, slot.offset, shape.len);
         shape.write(&edit.apply(record.parts()), bytes).copy_from_slice(record.value());
-        self.appended(place.offset)
+        self.finish_append(slot.offset)
     }
 
     /// Kills a record that was deleted, expired or evicted without a replacement. A replayed log
@@ -120,37 +120,37 @@ impl Log {
     ///
     /// # Panics
     /// As [`Log::append`], or if it is not a tombstone.
-    pub fn append_own_tombstone(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
-        assert_eq!(parts.kind, Kind::Tombstone);
+    pub fn append_custom_tombstone(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
+        assert_eq!(parts.kind, RecordKind::Tombstone);
         let offset = self.append(parts);
-        self.note_tombstone(&self.place_of(offset), parts.bytes(), None);
+        self.count_tombstone(&self.slot_of(offset), parts.bytes(), None);
         offset
     }
 
     /// Appends the tombstone of a record. It stays live until it is known to be unneeded.
     fn append_tombstone(&mut self, offset: PoolOffset) {
-        let shape = Shape::of(&tombstone_of(self.read(offset)), 0, None);
-        let place = self.claim(Lane::Appended, shape.len);
-        let (record, bytes) = self.record_beside(offset, place.offset, shape.len);
+        let shape = RecordLayout::of(&tombstone_of(self.read(offset)), 0, None);
+        let slot = self.allocate_record(AppendLane::Appended, shape.len);
+        let (record, bytes) = self.record_and_buffer(offset, slot.offset, shape.len);
         shape.write(&tombstone_of(record), bytes);
-        self.note_tombstone(&place, shape.len, None);
-        self.appended(place.offset);
+        self.count_tombstone(&slot, shape.len, None);
+        self.finish_append(slot.offset);
     }
 
     #[inline(always)]
     fn append_shape(
         &mut self,
         parts: &RecordParts<'_>,
-        shape: Shape,
+        shape: RecordLayout,
         fill: impl FnOnce(&mut [u8]),
     ) -> PoolOffset {
-        let place = self.claim(Lane::Appended, shape.len);
-        fill(shape.write(parts, self.mapping.bytes_mut(place.range(shape.len))));
-        self.appended(place.offset)
+        let slot = self.allocate_record(AppendLane::Appended, shape.len);
+        fill(shape.write(parts, self.mapping.bytes_mut(slot.range(shape.len))));
+        self.finish_append(slot.offset)
     }
 
     /// Borrows the record at `source`, together with `len` writable bytes elsewhere.
-    pub(super) fn record_beside(
+    pub(super) fn record_and_buffer(
         &mut self,
         source: PoolOffset,
         to: PoolOffset,
@@ -165,13 +165,13 @@ impl Log {
 
     /// Allocates the next `len` bytes of an open extent for a new record, and counts it as live.
     #[inline(always)]
-    pub(super) fn claim(&mut self, lane: Lane, len: usize) -> Place {
-        if len as u64 > self.lanes[lane as usize].free() {
-            self.make_free(lane, len as u64);
+    pub(super) fn allocate_record(&mut self, lane: AppendLane, len: usize) -> RecordSlot {
+        if len as u64 > self.lanes[lane as usize].fast_bytes() {
+            self.allocate_slow(lane, len as u64);
         }
         let len = len as u64;
         let cursor = &mut self.lanes[lane as usize];
-        let place = Place { offset: PoolOffset::from_byte(cursor.next), seed: cursor.seed };
+        let slot = RecordSlot { offset: PoolOffset::from_byte(cursor.next), seed: cursor.seed };
         cursor.next += len;
         let extent = self.extents.get_mut(cursor.extent);
         extent.used += len;
@@ -180,101 +180,103 @@ impl Log {
         self.bytes_used += len;
         self.bytes_live += len;
         self.position.advance(len);
-        place
+        slot
     }
 
     /// The slow path of an allocation: computes the pending checksums, or opens a new extent or
     /// run.
     #[cold]
     #[inline(never)]
-    fn make_free(&mut self, lane: Lane, len: u64) {
-        if len <= self.lanes[lane as usize].room() {
-            self.sum(lane);
-            self.lanes[lane as usize].allow(len);
+    fn allocate_slow(&mut self, lane: AppendLane, len: u64) {
+        if len <= self.lanes[lane as usize].remaining() {
+            self.checksum_pending(lane);
+            self.lanes[lane as usize].extend_fast_path(len);
             return;
         }
-        let is_bounded = self.group.is_some_and(|group| group.is_bounded) && lane == Lane::Appended;
+        let is_bounded =
+            self.group.is_some_and(|group| group.is_bounded) && lane == AppendLane::Appended;
         assert!(!is_bounded, "a group exceeds its declared size");
-        self.open_next(lane, len);
+        self.open_next_extent(lane, len);
     }
 
     /// Seals the open extent and opens the next one, or a run if one extent cannot hold `len` bytes
     /// of records.
-    pub(super) fn open_next(&mut self, lane: Lane, len: u64) {
-        self.seal(lane);
+    pub(super) fn open_next_extent(&mut self, lane: AppendLane, len: u64) {
+        self.seal_extent(lane);
         let count = self.extents.count_for(len);
         let kind = match lane {
-            Lane::Compacted => ExtentKind::Compacted,
-            Lane::Appended if count > 1 => ExtentKind::Large,
-            Lane::Appended => ExtentKind::Appended,
+            AppendLane::Compacted => ExtentKind::Compacted,
+            AppendLane::Appended if count > 1 => ExtentKind::Large,
+            AppendLane::Appended => ExtentKind::Appended,
         };
         let synced = self.synced_and_stable();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
         let id = opened.expect("space is reserved before it is used");
         // Clears the dead marks left by a run's body that was freed before its head.
-        self.dead_marks.forget(id.raw()..id.raw() + count);
+        self.dead_marks.clear_extents(id.raw()..id.raw() + count);
         self.extents.get_mut(id).hint = self.hint;
-        self.mapping.dump_to(self.extents.start(id) + u64::from(count) * self.extents.bytes());
-        if lane == Lane::Appended {
-            if !self.domain.is_in_place() {
-                self.extents.get_mut(id).before = self.last_appended;
+        self.mapping
+            .include_in_dumps(self.extents.start(id) + u64::from(count) * self.extents.bytes());
+        if lane == AppendLane::Appended {
+            if !self.domain.is_dax() {
+                self.extents.get_mut(id).previous = self.last_appended;
             }
             self.last_appended = (self.extents.get(id).sequence, id.raw());
         }
         self.write_header(id);
-        self.announce_run(id);
+        self.hold_run_body(id);
         let next = self.extents.records_start(id);
         let cursor = &mut self.lanes[lane as usize];
-        *cursor = Cursor {
+        *cursor = AppendCursor {
             next,
             stop: next,
             end: self.extents.records_stop(id),
-            summed: next,
+            checksummed: next,
             seed: self.extents.get(id).seed,
             extent: id,
         };
-        cursor.allow(len);
+        cursor.extend_fast_path(len);
     }
 
     pub(super) fn write_header(&mut self, id: ExtentId) {
         let header = self.extents.header(id).to_bytes();
         let start = self.extents.start(id);
-        if self.domain.is_in_place() {
-            return self.write_header_in_place(start, &header);
+        if self.domain.is_dax() {
+            return self.write_header_dax(start, &header);
         }
         let range = start..start + header.len() as u64;
         self.mapping.bytes_mut(range.clone()).copy_from_slice(&header);
-        self.note_written(range);
+        self.mark_written(range);
     }
 
     /// Seals the open extent, if there is one, and frees it if it has no live records.
-    pub(super) fn seal(&mut self, lane: Lane) {
-        self.sum(lane);
+    pub(super) fn seal_extent(&mut self, lane: AppendLane) {
+        self.checksum_pending(lane);
         self.write_seal(lane);
-        let cursor = std::mem::replace(&mut self.lanes[lane as usize], Cursor::CLOSED);
+        let cursor = std::mem::replace(&mut self.lanes[lane as usize], AppendCursor::CLOSED);
         if cursor.is_closed() {
             return;
         }
         let extent = self.extents.get_mut(cursor.extent);
         extent.state = ExtentState::Sealed;
-        if lane == Lane::Appended {
+        if lane == AppendLane::Appended {
             self.next_version = extent.version_base + extent.records;
         }
         if extent.live == 0 {
-            self.free(cursor.extent);
+            self.free_extent(cursor.extent);
         }
     }
 
     #[inline(always)]
-    fn appended(&mut self, offset: PoolOffset) -> PoolOffset {
+    fn finish_append(&mut self, offset: PoolOffset) -> PoolOffset {
         if self.group.is_some() {
-            self.appended_in_group(offset);
+            self.add_to_group(offset);
         }
         offset
     }
 }
 
-impl Edit<'_> {
+impl RecordEdit<'_> {
     fn apply<'r>(&'r self, parts: RecordParts<'r>) -> RecordParts<'r> {
         RecordParts {
             key: self.key.unwrap_or(parts.key),
@@ -292,16 +294,16 @@ fn tombstone_of(record: Record<'_>) -> RecordParts<'_> {
         db: record.db(),
         id: record.id(),
         tag: record.kind() as u8,
-        ..RecordParts::new(Kind::Tombstone, record.key(), &[])
+        ..RecordParts::new(RecordKind::Tombstone, record.key(), &[])
     }
 }
 
-/// Concatenates the slices into `place`, which must have exactly their total length.
+/// Concatenates the slices into `buffer`, which must have exactly their total length.
 #[inline(always)]
-pub(super) fn copy_pieces(pieces: &[&[u8]], place: &mut [u8]) {
+pub(super) fn copy_pieces(pieces: &[&[u8]], buffer: &mut [u8]) {
     let mut at = 0;
     for piece in pieces {
-        place[at..at + piece.len()].copy_from_slice(piece);
+        buffer[at..at + piece.len()].copy_from_slice(piece);
         at += piece.len();
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 
 /// The first inconsistency found in a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CheckError {
+pub enum LogCheckError {
     /// An extent's header is damaged.
     Header(ExtentId, ExtentHeaderError),
     /// An extent's header belongs to another extent, or is outdated.
@@ -17,33 +17,33 @@ pub enum CheckError {
     /// A record is damaged.
     Record(PoolOffset, RecordError),
     /// A tracked counter differs from the recounted value.
-    Account {
+    Accounting {
         /// The name of the counter.
-        what: &'static str,
+        counter: &'static str,
         /// Its extent, or `None` for the whole log.
         extent: Option<ExtentId>,
         /// The tracked value.
-        kept: u64,
+        tracked: u64,
         /// The recounted value.
         counted: u64,
     },
 }
 
-impl fmt::Display for CheckError {
+impl fmt::Display for LogCheckError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(id, error) => write!(f, "extent {}: header damaged: {error:?}", id.raw()),
             Self::HeaderStale(id) => write!(f, "extent {}: header does not belong here", id.raw()),
             Self::Record(offset, error) => write!(f, "record at {:#x}: {error}", offset.byte()),
-            Self::Account { what, extent, kept, counted } => {
-                let place = extent.map_or("log".to_owned(), |id| format!("extent {}", id.raw()));
-                write!(f, "{place}: {what} kept as {kept}, counted {counted}")
+            Self::Accounting { counter, extent, tracked, counted } => {
+                let location = extent.map_or("log".to_owned(), |id| format!("extent {}", id.raw()));
+                write!(f, "{location}: {counter} kept as {tracked}, counted {counted}")
             }
         }
     }
 }
 
-impl std::error::Error for CheckError {}
+impl std::error::Error for LogCheckError {}
 
 impl Log {
     /// Verifies the record at an offset, for the scrub or for a reader that suspects damage. If its
@@ -54,11 +54,11 @@ impl Log {
     pub fn verify(&self, offset: PoolOffset) -> Result<(), RecordError> {
         let end = self.extents.records_end(self.extent_of(offset));
         let record =
-            Record::parse_shape(self.mapping.bytes(offset.byte()..end.max(offset.byte())))?;
-        if !self.is_summed(offset) || record.is_late() && !self.replayed {
+            Record::parse_unverified(self.mapping.bytes(offset.byte()..end.max(offset.byte())))?;
+        if !self.is_checksummed(offset) || record.is_crc_deferred() && !self.replayed {
             return Ok(());
         }
-        record.verify(&self.checksum, self.place_of(offset).seed, offset)
+        record.verify(&self.hasher, self.slot_of(offset).seed, offset)
     }
 
     /// Reads the whole log and compares it with its accounting. `is_live` says which records the
@@ -66,39 +66,40 @@ impl Log {
     ///
     /// # Errors
     /// The first inconsistency.
-    pub fn check(&self, mut is_live: impl FnMut(PoolOffset) -> bool) -> Result<(), CheckError> {
+    pub fn check(&self, mut is_live: impl FnMut(PoolOffset) -> bool) -> Result<(), LogCheckError> {
         let (mut used, mut live, mut in_use) = (0, 0, 0);
         for (id, extent) in self.extents() {
             self.check_header(id)?;
-            let account = |what, kept, counted| equal(what, Some(id), kept, counted);
+            let check_counter =
+                |counter, tracked, counted| check_equal(counter, Some(id), tracked, counted);
             let (extent_live, records) = self.check_records(id, &mut is_live)?;
-            account("bytes live", extent.live, extent_live)?;
-            account("records", extent.records, records)?;
+            check_counter("bytes live", extent.live, extent_live)?;
+            check_counter("records", extent.records, records)?;
             if extent.state == ExtentState::Sealed {
-                account("frees due", 0, u64::from(extent_live == 0))?;
+                check_counter("frees due", 0, u64::from(extent_live == 0))?;
             }
             used += extent.used;
             live += extent_live;
             in_use += u64::from(extent.run);
         }
         let usage = self.usage();
-        equal("bytes used", None, usage.bytes_used, used)?;
-        equal("bytes live", None, usage.bytes_live, live)?;
-        equal("extents in use", None, usage.extents as u64, in_use)
+        check_equal("bytes used", None, usage.bytes_used, used)?;
+        check_equal("bytes live", None, usage.bytes_live, live)?;
+        check_equal("extents in use", None, usage.extents as u64, in_use)
     }
 
-    fn check_header(&self, id: ExtentId) -> Result<(), CheckError> {
+    fn check_header(&self, id: ExtentId) -> Result<(), LogCheckError> {
         let start = self.extents.start(id);
         let bytes = self.mapping.bytes(start..start + extent_header::BYTES as u64);
         let header = ExtentHeader::parse(bytes.try_into().expect("a header's bytes"))
-            .map_err(|error| CheckError::Header(id, error))?;
-        let kept = self.extents.header(id);
+            .map_err(|error| LogCheckError::Header(id, error))?;
+        let tracked = self.extents.header(id);
         // On persistent memory, a run may have become shorter than its header says.
-        let run = if self.domain.is_in_place() { header.run.max(kept.run) } else { kept.run };
-        if header == (ExtentHeader { run, ..kept }) {
+        let run = if self.domain.is_dax() { header.run.max(tracked.run) } else { tracked.run };
+        if header == (ExtentHeader { run, ..tracked }) {
             Ok(())
         } else {
-            Err(CheckError::HeaderStale(id))
+            Err(LogCheckError::HeaderStale(id))
         }
     }
 
@@ -107,12 +108,12 @@ impl Log {
         &self,
         id: ExtentId,
         is_live: &mut impl FnMut(PoolOffset) -> bool,
-    ) -> Result<(u64, u64), CheckError> {
+    ) -> Result<(u64, u64), LogCheckError> {
         let (mut at, end) = (self.extents.records_start(id), self.extents.records_end(id));
         let (mut live, mut records) = (0, 0);
         while at < end {
             let offset = PoolOffset::from_byte(at);
-            self.verify(offset).map_err(|error| CheckError::Record(offset, error))?;
+            self.verify(offset).map_err(|error| LogCheckError::Record(offset, error))?;
             let record = self.read(offset);
             let len = record.bytes_on_medium() as u64;
             live += if is_live(offset) { len } else { 0 };
@@ -123,19 +124,23 @@ impl Log {
     }
 }
 
-fn equal(
-    what: &'static str,
+fn check_equal(
+    counter: &'static str,
     extent: Option<ExtentId>,
-    kept: u64,
+    tracked: u64,
     counted: u64,
-) -> Result<(), CheckError> {
-    if kept == counted { Ok(()) } else { Err(CheckError::Account { what, extent, kept, counted }) }
+) -> Result<(), LogCheckError> {
+    if tracked == counted {
+        Ok(())
+    } else {
+        Err(LogCheckError::Accounting { counter, extent, tracked, counted })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig, RecordParts};
+    use crate::{LogConfig, RecordKind, RecordParts};
 
     fn log() -> Log {
         let config = LogConfig { extent_bytes: 64 << 10, ..LogConfig::new(1, 4 << 20) };
@@ -146,7 +151,11 @@ mod tests {
     fn fill_extent(log: &mut Log, fill: u8) -> Vec<PoolOffset> {
         let mut offsets = Vec::new();
         while log.usage().extents <= 1 {
-            offsets.push(log.append(&RecordParts::new(Kind::String, b"key", &[&[fill; 100]])));
+            offsets.push(log.append(&RecordParts::new(
+                RecordKind::String,
+                b"key",
+                &[&[fill; 100]],
+            )));
         }
         offsets.pop();
         offsets
@@ -160,48 +169,48 @@ mod tests {
         let old = fill_extent(&mut log, 1);
         log.commit();
         log.clear();
-        log.append(&RecordParts::new(Kind::String, b"key", &[b"new"]));
+        log.append(&RecordParts::new(RecordKind::String, b"key", &[b"new"]));
         while log.extent_of(old[0]).raw() != 0 || log.extents().all(|(id, _)| id.raw() != 0) {
-            log.append(&RecordParts::new(Kind::String, b"key", &[&[2; 60_000]]));
+            log.append(&RecordParts::new(RecordKind::String, b"key", &[&[2; 60_000]]));
         }
-        let reopened = log.place_of(old[0]).seed;
+        let reopened = log.slot_of(old[0]).seed;
         let end = log.extents.records_end(log.extent_of(old[0]));
         let stale = old.iter().filter(|offset| offset.byte() >= end);
-        let mut met = 0;
+        let mut stale_count = 0;
         for offset in stale {
             let bytes = log.read(*offset).as_bytes();
             assert_eq!(log.read(*offset).value(), [1; 100]);
             let error = Record::parse(bytes, reopened, *offset).expect_err("stale");
             assert!(matches!(error, RecordError::Checksum { .. }));
-            met += 1;
+            stale_count += 1;
         }
-        assert!(met > 10, "only {met} stale records were looked at");
+        assert!(stale_count > 10, "only {stale_count} stale records were looked at");
     }
 
     #[test]
-    fn each_account_is_checked() {
+    fn each_counter_is_checked() {
         // Each wrong counter is reported by name.
         let mut log = log();
-        let offset = log.append(&RecordParts::new(Kind::String, b"key", &[b"value"]));
-        let wrong = |result: Result<(), CheckError>| match result {
-            Err(CheckError::Account { what, .. }) => what,
+        let offset = log.append(&RecordParts::new(RecordKind::String, b"key", &[b"value"]));
+        let failed_counter = |result: Result<(), LogCheckError>| match result {
+            Err(LogCheckError::Accounting { counter, .. }) => counter,
             other => panic!("{other:?}"),
         };
         log.check(|_| true).unwrap();
-        assert_eq!(wrong(log.check(|_| false)), "bytes live");
+        assert_eq!(failed_counter(log.check(|_| false)), "bytes live");
         let id = log.extent_of(offset);
         log.extents.get_mut(id).records += 1;
-        assert_eq!(wrong(log.check(|_| true)), "records");
+        assert_eq!(failed_counter(log.check(|_| true)), "records");
         log.extents.get_mut(id).records -= 1;
         log.bytes_live -= 8;
-        assert_eq!(wrong(log.check(|_| true)), "bytes live");
+        assert_eq!(failed_counter(log.check(|_| true)), "bytes live");
         log.bytes_live += 8;
         log.bytes_used += 8;
-        assert_eq!(wrong(log.check(|_| true)), "bytes used");
+        assert_eq!(failed_counter(log.check(|_| true)), "bytes used");
         log.bytes_used -= 8;
         let start = log.extents.start(id);
         log.mapping.bytes_mut(start..start + 1)[0] ^= 1;
         let error = log.check(|_| true).expect_err("a damaged header");
-        assert!(matches!(error, CheckError::Header(_, ExtentHeaderError::Magic(_))));
+        assert!(matches!(error, LogCheckError::Header(_, ExtentHeaderError::Magic(_))));
     }
 }

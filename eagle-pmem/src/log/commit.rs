@@ -1,19 +1,19 @@
 //! The commit path: computes checksums, collects the ranges written since the last commit, and
 //! reports the position that they reach.
 
-use super::{Cursor, Lane, Log, Place};
+use super::{AppendCursor, AppendLane, Log, RecordSlot};
 use crate::layout::record_header;
-use crate::offset::{PoolOffset, Position};
+use crate::offset::{LogPosition, PoolOffset};
 use std::ops::Range;
 
 /// The maximum amount of memory that one commit releases to the system: 16 pages, or about 5 us.
-pub(super) const GIVE_BACK_BYTES: u64 = 64 << 10;
+pub(super) const RELEASE_BYTES_MAX: u64 = 64 << 10;
 
 /// The ranges to make durable, and the position that is then durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Commit<'a> {
+pub struct LogCommit<'a> {
     /// The position that is durable once the ranges are: [`Log::committable`].
-    pub position: Position,
+    pub position: LogPosition,
     /// The byte ranges of the pool written since the previous commit, in write order. With a file,
     /// they are whole pages in offset order.
     pub ranges: &'a [Range<u64>],
@@ -21,9 +21,9 @@ pub struct Commit<'a> {
 
 /// A commit whose write to the file is deferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Committed {
-    /// As in [`Commit`].
-    pub position: Position,
+pub struct DeferredCommit {
+    /// As in [`LogCommit`].
+    pub position: LogPosition,
     /// Whether it survives a process crash as well as the earlier commits do: it is in the stage,
     /// or there is nothing to write.
     pub is_written: bool,
@@ -32,14 +32,14 @@ pub struct Committed {
 impl Log {
     /// The log's current position, including uncommitted changes.
     #[inline]
-    pub const fn position(&self) -> Position {
+    pub const fn position(&self) -> LogPosition {
         self.position
     }
 
     /// The position that the next commit reaches. This is [`Log::position`], unless a run's header
     /// is not synced yet: then it is the position at which that run was opened.
     #[inline]
-    pub fn committable(&self) -> Position {
+    pub fn committable(&self) -> LogPosition {
         self.sync.as_ref().map_or(self.position, |sync| sync.committable(self.position))
     }
 
@@ -48,36 +48,36 @@ impl Log {
     ///
     /// # Panics
     /// Within a group, which must not be partly committed.
-    pub fn commit(&mut self) -> Commit<'_> {
+    pub fn commit(&mut self) -> LogCommit<'_> {
         let (position, _) = self.end_batch(false);
-        Commit { position, ranges: &self.written }
+        LogCommit { position, ranges: &self.written }
     }
 
     /// Ends a batch like [`Log::commit`], for a caller that writes several commits at once: their
-    /// ranges are collected for [`Log::begin_write`]. With `stages` and a [`crate::Stage`] that has
-    /// space, the commit already survives a process crash when this returns.
+    /// ranges are collected for [`Log::begin_write`]. With `use_stage` and a [`crate::Stage`] that
+    /// has space, the commit already survives a process crash when this returns.
     ///
     /// # Panics
     /// As [`Log::commit`].
-    pub fn commit_to_write(&mut self, stages: bool) -> Committed {
-        let (position, is_staged) = self.end_batch(stages);
+    pub fn commit_deferred(&mut self, use_stage: bool) -> DeferredCommit {
+        let (position, is_staged) = self.end_batch(use_stage);
         self.committed = position;
         self.unwritten.extend_from_slice(&self.written);
-        Committed { position, is_written: is_staged || self.written.is_empty() }
+        DeferredCommit { position, is_written: is_staged || self.written.is_empty() }
     }
 
     /// Ends a batch, and copies it to the stage if requested and there is space. Returns the
     /// position that it reaches, and whether it was copied.
-    fn end_batch(&mut self, stages: bool) -> (Position, bool) {
+    fn end_batch(&mut self, use_stage: bool) -> (LogPosition, bool) {
         assert!(self.group.is_none(), "cannot commit within a group");
-        self.tend_kept();
+        self.update_pins();
         self.invalidate_freed();
         self.append_marker();
-        self.sum_all();
+        self.checksum_all();
         if std::mem::replace(&mut self.handed_out, true) {
             self.written.clear();
         }
-        let is_staged = stages && self.copy_to_stage();
+        let is_staged = use_stage && self.copy_to_stage();
         self.begin_commit();
         let position = self.committable();
         for range in &self.written {
@@ -86,7 +86,7 @@ impl Log {
         self.drain();
         // Any writes that this triggers belong to the next commit.
         self.end_commit();
-        self.give_back();
+        self.release_memory();
         (position, is_staged)
     }
 
@@ -100,13 +100,13 @@ impl Log {
 
     /// Releases a slice of the memory of freed extents to the system, and returns whether there was
     /// any. Each commit does this; an idle shard without commits should call it too.
-    pub fn give_back(&mut self) -> bool {
-        if self.release() {
+    pub fn release_memory(&mut self) -> bool {
+        if self.release_freed() {
             return true;
         }
-        match self.extents.next_to_give_back(GIVE_BACK_BYTES) {
+        match self.extents.next_to_release(RELEASE_BYTES_MAX) {
             Some(range) => {
-                self.mapping.give_back(range);
+                self.mapping.release_pages(range);
                 true
             }
             None => false,
@@ -114,12 +114,12 @@ impl Log {
     }
 
     /// Sets how many free extents stay resident for reuse, up to the usual limit.
-    pub fn keep_free(&mut self, extents: usize) {
-        self.extents.keep_free(extents);
+    pub fn set_resident_limit(&mut self, extents: usize) {
+        self.extents.set_resident_limit(extents);
     }
 
-    /// Makes [`Log::give_back`] release all free extents, including those that would stay resident
-    /// for reuse.
+    /// Makes [`Log::release_memory`] release all free extents, including those that would stay
+    /// resident for reuse.
     pub fn purge(&mut self) {
         self.extents.purge();
     }
@@ -128,59 +128,60 @@ impl Log {
     ///
     /// # Panics
     /// Within a group, because it is not yet known whether another record follows its last one.
-    pub(super) fn sum_all(&mut self) {
+    pub(super) fn checksum_all(&mut self) {
         assert!(self.group.is_none(), "cannot compute checksums within a group");
-        self.sum(Lane::Appended);
-        self.sum(Lane::Compacted);
+        self.checksum_pending(AppendLane::Appended);
+        self.checksum_pending(AppendLane::Compacted);
     }
 
     /// Computes the pending checksums of an open extent. This is batched, because reading a record
     /// right after appending it would stall the CPU while it is still storing those bytes.
     ///
     /// Within a group, another record of that group must follow.
-    pub(super) fn sum(&mut self, lane: Lane) {
-        let Cursor { next, summed, seed, .. } = self.lanes[lane as usize];
-        let mut at = summed;
+    pub(super) fn checksum_pending(&mut self, lane: AppendLane) {
+        let AppendCursor { next, checksummed, seed, .. } = self.lanes[lane as usize];
+        let mut at = checksummed;
         while at < next {
             let offset = PoolOffset::from_byte(at);
             let record = self.read(offset);
             let len = record.bytes_on_medium();
-            if !record.is_late() {
-                self.write_checksum(Place { offset, seed }, len);
+            if !record.is_crc_deferred() {
+                self.write_checksum(RecordSlot { offset, seed }, len);
             }
             at += len as u64;
         }
-        self.note_summed(lane);
+        self.mark_checksummed(lane);
     }
 
     /// Records that all records of an open extent have their checksums.
-    pub(super) fn note_summed(&mut self, lane: Lane) {
+    pub(super) fn mark_checksummed(&mut self, lane: AppendLane) {
         let cursor = &mut self.lanes[lane as usize];
-        let range = cursor.summed..cursor.next;
+        let range = cursor.checksummed..cursor.next;
         if !range.is_empty() {
-            cursor.summed = cursor.next;
-            cursor.allow(0);
-            self.note_written(range);
+            cursor.checksummed = cursor.next;
+            cursor.extend_fast_path(0);
+            self.mark_written(range);
         }
     }
 
     /// Whether a record has its checksum yet. It gets one at the commit, or once many more records
     /// were appended.
     #[inline(always)]
-    pub(super) fn is_summed(&self, offset: PoolOffset) -> bool {
+    pub(super) fn is_checksummed(&self, offset: PoolOffset) -> bool {
         let byte = offset.byte();
-        self.lanes.iter().all(|cursor| byte < cursor.summed || byte >= cursor.next)
+        self.lanes.iter().all(|cursor| byte < cursor.checksummed || byte >= cursor.next)
     }
 
     #[inline(always)]
-    pub(super) fn write_checksum(&mut self, place: Place, len: usize) {
-        let bytes = self.mapping.bytes_mut(place.range(len));
-        let checksum = self.checksum.of(&bytes[record_header::KIND..], place.seed.at(place.offset));
+    pub(super) fn write_checksum(&mut self, slot: RecordSlot, len: usize) {
+        let bytes = self.mapping.bytes_mut(slot.range(len));
+        let checksum =
+            self.hasher.checksum(&bytes[record_header::KIND..], slot.seed.at(slot.offset));
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
     }
 
     /// Adds a byte range to the next commit.
-    pub(super) fn note_written(&mut self, range: Range<u64>) {
+    pub(super) fn mark_written(&mut self, range: Range<u64>) {
         if std::mem::replace(&mut self.handed_out, false) {
             self.written.clear();
         }
@@ -194,20 +195,20 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig, RecordError, RecordParts};
+    use crate::{LogConfig, RecordError, RecordKind, RecordParts};
 
     fn log() -> Log {
         Log::anonymous(LogConfig { extent_bytes: 64 << 10, ..LogConfig::new(1, 4 << 20) }).unwrap()
     }
 
     fn append(log: &mut Log, len: usize) -> PoolOffset {
-        log.append_with(&RecordParts::new(Kind::String, b"key", &[]), len, |value| {
+        log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), len, |value| {
             value.fill(1);
         })
     }
 
     #[test]
-    fn a_commit_names_what_was_written_since_the_last() {
+    fn a_commit_returns_the_ranges_written_since_the_last() {
         // The commits contain the header and the first record, then only the second record, then
         // nothing.
         let mut log = log();
@@ -227,24 +228,24 @@ mod tests {
         // for exactly that change.
         let mut log = log();
         let mut last = log.position();
-        let mut rises = |log: &mut Log| {
+        let mut assert_advances = |log: &mut Log| {
             let position = log.commit().position;
             assert!(position > last);
             last = position;
         };
         let offset = log.append(&RecordParts {
             expiry: Some(1),
-            ..RecordParts::new(Kind::String, b"key", &[b"value"])
+            ..RecordParts::new(RecordKind::String, b"key", &[b"value"])
         });
-        rises(&mut log);
+        assert_advances(&mut log);
         assert!(log.overwrite_value(offset, &[b"other"]));
-        rises(&mut log);
+        assert_advances(&mut log);
         assert!(log.change_value(offset, |value| value[0] = b'a'));
-        rises(&mut log);
+        assert_advances(&mut log);
         assert!(log.set_expiry(offset, 2));
-        rises(&mut log);
+        assert_advances(&mut log);
         log.delete(offset);
-        rises(&mut log);
+        assert_advances(&mut log);
         let before = log.position();
         assert_eq!(log.commit().position, before);
     }
@@ -254,15 +255,15 @@ mod tests {
         // They are computed earlier if much was appended. Until then, a record passes verification.
         let mut log = log();
         let first = append(&mut log, 1000);
-        assert!(!log.is_summed(first));
+        assert!(!log.is_checksummed(first));
         log.verify(first).unwrap();
         for _ in 0..200 {
             append(&mut log, 1000);
         }
-        assert!(log.is_summed(first));
+        assert!(log.is_checksummed(first));
         let last = append(&mut log, 1000);
         log.commit();
-        assert!(log.is_summed(last));
+        assert!(log.is_checksummed(last));
         log.check(|_| true).unwrap();
     }
 
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_memory_is_given_back_slice_by_slice() {
+    fn freed_memory_is_released_slice_by_slice() {
         // After a clear, one commit per slice releases all but four extents to the system.
         let mut log = log();
         let offset = append(&mut log, 1000);
@@ -299,7 +300,7 @@ mod tests {
             log.commit();
         }
         assert_eq!(log.usage().extents_free_resident, 4);
-        assert!(!log.give_back());
+        assert!(!log.release_memory());
         let byte = log.mapping.bytes(offset.byte() + 5..offset.byte() + 6);
         assert_eq!(byte, [0], "the first extent freed is the first released");
     }

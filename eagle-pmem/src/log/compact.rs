@@ -9,16 +9,16 @@
 //! it, so a second walk over the same extent would treat the tombstones that the first one moved as
 //! live.
 
-use super::{Lane, Log};
-use crate::error::Full;
+use super::{AppendLane, Log};
+use crate::error::LogFull;
 use crate::extent::{Extent, ExtentId};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
-use crate::record::{Kind, Record, Shape};
+use crate::record::{Record, RecordKind, RecordLayout};
 
 /// How to choose among the extents that have enough dead bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Policy {
+pub enum CompactionPolicy {
     /// Maximizes age times dead bytes per live byte to copy, because records in old extents rarely
     /// die by themselves.
     CostBenefit,
@@ -26,20 +26,20 @@ pub enum Policy {
     Greedy,
     /// The same, for space in the pool: skips extents whose space a guard would pin
     /// ([`Log::defer_recall`]).
-    GreedyUnkept,
+    GreedyUnpinned,
 }
 
 /// The position of a walk over an extent's records. It pins nothing: if the extent is freed
 /// meanwhile, the walk ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Walk {
+pub struct ExtentWalk {
     pub(super) extent: ExtentId,
     pub(super) sequence: u64,
     pub(super) next: u64,
     pub(super) ordinal: u64,
 }
 
-impl Walk {
+impl ExtentWalk {
     /// The extent that is being walked.
     pub const fn extent(&self) -> ExtentId {
         self.extent
@@ -54,7 +54,7 @@ impl Walk {
 
 /// A record that a walk visits, dead or live.
 #[derive(Clone, Copy, Debug)]
-pub struct Found<'a> {
+pub struct WalkedRecord<'a> {
     /// Its offset.
     pub offset: PoolOffset,
     /// Its version: the explicit one, or its extent's base plus its ordinal.
@@ -70,52 +70,52 @@ impl Log {
     /// and the surviving log is a prefix of the original. If a previous process left an extent half
     /// empty, its unused part also counts as dead.
     ///
-    /// [`Policy::CostBenefit`] skips extents that a guard pins ([`Log::spares_kept`]). Their space
-    /// stays in use, so the copies would only add to it.
-    pub fn victim(&self, policy: Policy, dead_percent_min: u8) -> Option<ExtentId> {
+    /// [`CompactionPolicy::CostBenefit`] skips extents that a guard pins ([`Log::skips_pinned`]).
+    /// Their space stays in use, so the copies would only add to it.
+    pub fn pick_victim(&self, policy: CompactionPolicy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
         let floors = self.floors();
-        let spares_kept = match policy {
-            Policy::CostBenefit => self.spares_kept(),
-            Policy::Greedy => false,
-            Policy::GreedyUnkept => self.has_deferred_guard(),
+        let skips_pinned = match policy {
+            CompactionPolicy::CostBenefit => self.skips_pinned(),
+            CompactionPolicy::Greedy => false,
+            CompactionPolicy::GreedyUnpinned => self.has_deferred_guard(),
         };
-        let worth = |id: ExtentId, extent: &Extent| {
+        let score = |id: ExtentId, extent: &Extent| {
             let dead = floors.bytes_dead(id, extent);
             let (live, dead) = (extent.used - dead, dead + self.bytes_unused(extent));
             match policy {
-                Policy::CostBenefit => {
+                CompactionPolicy::CostBenefit => {
                     let age = (next_sequence - extent.sequence) as f64;
                     age * dead as f64 / live.max(1) as f64
                 }
-                Policy::Greedy | Policy::GreedyUnkept => dead as f64,
+                CompactionPolicy::Greedy | CompactionPolicy::GreedyUnpinned => dead as f64,
             }
         };
-        let wanted = |id: ExtentId, extent: &Extent| {
+        let is_candidate = |id: ExtentId, extent: &Extent| {
             let unused = self.bytes_unused(extent);
             let dead = floors.bytes_dead(id, extent) + unused;
             self.may_compact(extent)
-                && !(spares_kept && self.keeping.keeps(extent.sequence))
+                && !(skips_pinned && self.pins.is_pinned(extent.sequence))
                 && dead > 0
                 && dead * 100 >= (extent.used + unused) * u64::from(dead_percent_min)
         };
-        let candidates = self.extents.iter().filter(|(id, extent)| wanted(*id, extent));
-        candidates.max_by(|a, b| worth(a.0, a.1).total_cmp(&worth(b.0, b.1))).map(|(id, _)| id)
+        let candidates = self.extents.iter().filter(|(id, extent)| is_candidate(*id, extent));
+        candidates.max_by(|a, b| score(a.0, a.1).total_cmp(&score(b.0, b.1))).map(|(id, _)| id)
     }
 
     /// The bytes that a previous process left unused in an extent, if it is underfilled.
     fn bytes_unused(&self, extent: &Extent) -> u64 {
-        if extent.is_short { self.extents.payload() - extent.used } else { 0 }
+        if extent.is_underfilled { self.extents.payload() - extent.used } else { 0 }
     }
 
     /// Whether any extent that a previous process left half empty can be compacted.
-    pub fn has_short_extents(&self) -> bool {
-        self.extents.iter().any(|(_, extent)| extent.is_short && self.may_compact(extent))
+    pub fn has_underfilled_extents(&self) -> bool {
+        self.extents.iter().any(|(_, extent)| extent.is_underfilled && self.may_compact(extent))
     }
 
     /// Starts a walk over the records of an extent.
-    pub fn walk(&self, extent: ExtentId) -> Walk {
-        Walk {
+    pub fn walk(&self, extent: ExtentId) -> ExtentWalk {
+        ExtentWalk {
             extent,
             sequence: self.extents.get(extent).sequence,
             next: self.extents.records_start(extent),
@@ -124,7 +124,7 @@ impl Log {
     }
 
     /// The next record of a walk. `None` after the last one, or if the extent was freed.
-    pub fn step(&self, walk: &mut Walk) -> Option<Found<'_>> {
+    pub fn walk_next(&self, walk: &mut ExtentWalk) -> Option<WalkedRecord<'_>> {
         let extent = self.extents.get(walk.extent);
         if extent.sequence != walk.sequence || walk.next >= self.extents.records_end(walk.extent) {
             return None;
@@ -134,12 +134,12 @@ impl Log {
         let version = record.version().unwrap_or(extent.version_base + walk.ordinal);
         walk.next += record.bytes_on_medium() as u64;
         walk.ordinal += record.ordinals();
-        Some(Found { offset, version, record })
+        Some(WalkedRecord { offset, version, record })
     }
 
     /// The size of the records that a walk has passed. They are all dead or moved, and their space
     /// is freed when the walk ends. 0 once the extent is freed.
-    pub fn bytes_passed(&self, walk: &Walk) -> u64 {
+    pub fn bytes_passed(&self, walk: &ExtentWalk) -> u64 {
         if self.extents.get(walk.extent).sequence == walk.sequence {
             walk.next - self.extents.records_start(walk.extent)
         } else {
@@ -149,12 +149,12 @@ impl Log {
 
     /// Seals the open extents whose written bytes are at least `dead_percent_min` dead, so that
     /// they can be compacted. Returns whether it sealed any. Does nothing within a group.
-    pub fn seal_dead(&mut self, dead_percent_min: u8) -> bool {
+    pub fn seal_if_mostly_dead(&mut self, dead_percent_min: u8) -> bool {
         if self.group.is_some() {
             return false;
         }
         let mut any = false;
-        for lane in [Lane::Appended, Lane::Compacted] {
+        for lane in [AppendLane::Appended, AppendLane::Compacted] {
             let cursor = &self.lanes[lane as usize];
             if cursor.is_closed() {
                 continue;
@@ -162,7 +162,7 @@ impl Log {
             let extent = self.extents.get(cursor.extent);
             let dead = extent.used - extent.live;
             if dead > 0 && dead * 100 >= extent.used * u64::from(dead_percent_min) {
-                self.seal(lane);
+                self.seal_extent(lane);
                 any = true;
             }
         }
@@ -172,7 +172,9 @@ impl Log {
     /// All records of an extent with their offsets, dead or live, in offset order.
     pub fn records(&self, extent: ExtentId) -> impl Iterator<Item = (PoolOffset, Record<'_>)> {
         let mut walk = self.walk(extent);
-        std::iter::from_fn(move || self.step(&mut walk).map(|found| (found.offset, found.record)))
+        std::iter::from_fn(move || {
+            self.walk_next(&mut walk).map(|found| (found.offset, found.record))
+        })
     }
 
     /// Moves a live record to the compaction extent, kills the original, and returns the new
@@ -181,9 +183,9 @@ impl Log {
     ///
     /// # Errors
     /// If there is no space, not even in the reserve. Nothing was changed.
-    pub fn relocate(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, Full> {
-        if !self.is_summed(offset) {
-            self.sum_all();
+    pub fn relocate(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, LogFull> {
+        if !self.is_checksummed(offset) {
+            self.checksum_all();
         }
         let record = self.read(offset);
         let len = record.bytes_on_medium();
@@ -192,46 +194,47 @@ impl Log {
         } else {
             self.move_verbatim(offset, len)?
         };
-        if self.replayed && self.read(offset).kind() == Kind::Tombstone {
-            self.forget_tombstone(offset, len as u64);
+        if self.replayed && self.read(offset).kind() == RecordKind::Tombstone {
+            self.uncount_tombstone(offset, len as u64);
             let moved_len = self.read(moved).bytes_on_medium();
-            self.note_tombstone(&self.place_of(moved), moved_len, Some(version));
+            self.count_tombstone(&self.slot_of(moved), moved_len, Some(version));
         }
         self.kill_bytes(offset, len as u64);
         Ok(moved)
     }
 
     /// Copies a record byte for byte; only the checksum's seed changes.
-    fn move_verbatim(&mut self, offset: PoolOffset, len: usize) -> Result<PoolOffset, Full> {
+    fn move_verbatim(&mut self, offset: PoolOffset, len: usize) -> Result<PoolOffset, LogFull> {
         self.reserve_to_move(len)?;
-        let old_seed = self.place_of(offset).seed.at(offset);
-        let place = self.claim(Lane::Compacted, len);
-        let (record, bytes) = self.record_beside(offset, place.offset, len);
+        let old_seed = self.slot_of(offset).seed.at(offset);
+        let slot = self.allocate_record(AppendLane::Compacted, len);
+        let (record, bytes) = self.record_and_buffer(offset, slot.offset, len);
         bytes.copy_from_slice(record.as_bytes());
-        let crc = record.crc() ^ old_seed ^ place.seed.at(place.offset);
+        let crc = record.crc() ^ old_seed ^ slot.seed.at(slot.offset);
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&crc.to_le_bytes());
-        self.note_summed(Lane::Compacted);
-        Ok(place.offset)
+        self.mark_checksummed(AppendLane::Compacted);
+        Ok(slot.offset)
     }
 
     /// Re-encodes a record with an explicit version, and as the last of its group.
-    fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, Full> {
-        let old_seed = self.place_of(offset).seed;
+    fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, LogFull> {
+        let old_seed = self.slot_of(offset).seed;
         let record = self.read(offset);
-        let damage = record.damage(&self.checksum, old_seed, offset);
-        let shape = Shape::of(&record.parts(), record.value().len(), Some(version));
+        let damage = record.checksum_error_bits(&self.hasher, old_seed, offset);
+        let shape = RecordLayout::of(&record.parts(), record.value().len(), Some(version));
         self.reserve_to_move(shape.len)?;
-        let place = self.claim(Lane::Compacted, shape.len);
-        let (record, bytes) = self.record_beside(offset, place.offset, shape.len);
+        let slot = self.allocate_record(AppendLane::Compacted, shape.len);
+        let (record, bytes) = self.record_and_buffer(offset, slot.offset, shape.len);
         shape.write(&record.parts(), bytes).copy_from_slice(record.value());
-        self.write_checksum(place, shape.len);
-        let at = place.offset.byte() + record_header::CRC as u64;
-        for (byte, wrong) in self.mapping.bytes_mut(at..at + 4).iter_mut().zip(damage.to_le_bytes())
+        self.write_checksum(slot, shape.len);
+        let at = slot.offset.byte() + record_header::CRC as u64;
+        for (byte, error_bits) in
+            self.mapping.bytes_mut(at..at + 4).iter_mut().zip(damage.to_le_bytes())
         {
-            *byte ^= wrong;
+            *byte ^= error_bits;
         }
-        self.note_summed(Lane::Compacted);
-        Ok(place.offset)
+        self.mark_checksummed(AppendLane::Compacted);
+        Ok(slot.offset)
     }
 }
 
@@ -239,7 +242,7 @@ impl Log {
 mod tests {
     use super::*;
     use crate::ExtentState;
-    use crate::{Kind, LogConfig, RecordParts};
+    use crate::{LogConfig, RecordKind, RecordParts};
 
     const EXTENT: usize = 64 << 10;
 
@@ -249,28 +252,34 @@ mod tests {
             LogConfig { extent_bytes: EXTENT, replayed, ..LogConfig::new(1, 64 * EXTENT as u64) };
         let mut log = Log::anonymous(config).unwrap();
         let all: Vec<PoolOffset> = (0..3000_u32)
-            .map(|i| log.append(&RecordParts::new(Kind::String, &i.to_le_bytes(), &[&[1; 64]])))
+            .map(|i| {
+                log.append(&RecordParts::new(RecordKind::String, &i.to_le_bytes(), &[&[1; 64]]))
+            })
             .collect();
-        let lives = |i: usize| i.is_multiple_of(nth);
-        let dead = all.iter().enumerate().filter(|(i, _)| !lives(*i));
+        let is_live = |i: usize| i.is_multiple_of(nth);
+        let dead = all.iter().enumerate().filter(|(i, _)| !is_live(*i));
         dead.for_each(|(_, offset)| log.kill(*offset));
-        let live =
-            all.iter().enumerate().filter(|(i, _)| lives(*i)).map(|(_, offset)| *offset).collect();
+        let live = all
+            .iter()
+            .enumerate()
+            .filter(|(i, _)| is_live(*i))
+            .map(|(_, offset)| *offset)
+            .collect();
         (log, live)
     }
 
     #[test]
-    fn an_extent_is_freed_by_moving_what_lives() {
+    fn an_extent_is_freed_by_moving_its_live_records() {
         // Each walk runs in slices of three records and ends automatically. The moved records read
         // back unchanged.
         for replayed in [false, true] {
             let (mut log, mut live) = log(replayed, 4);
             let before = log.usage();
-            while let Some(victim) = log.victim(Policy::CostBenefit, 20) {
+            while let Some(victim) = log.pick_victim(CompactionPolicy::CostBenefit, 20) {
                 let mut walk = log.walk(victim);
                 loop {
                     let slice: Vec<_> = std::iter::from_fn(|| {
-                        log.step(&mut walk).map(|found| (found.offset, found.version))
+                        log.walk_next(&mut walk).map(|found| (found.offset, found.version))
                     })
                     .take(3)
                     .collect();
@@ -303,18 +312,18 @@ mod tests {
         let (mut log, live) = log(false, 1);
         let victim = log.extent_of(live[0]);
         let mut walk = log.walk(victim);
-        assert!(log.step(&mut walk).is_some());
+        assert!(log.walk_next(&mut walk).is_some());
         for offset in &live {
             if log.extent_of(*offset) == victim {
                 log.kill(*offset);
             }
         }
-        assert!(log.step(&mut walk).is_none());
+        assert!(log.walk_next(&mut walk).is_none());
         while log.extents().all(|(id, _)| id != victim) {
-            log.append(&RecordParts::new(Kind::String, b"key", &[&[1; 64]]));
+            log.append(&RecordParts::new(RecordKind::String, b"key", &[&[1; 64]]));
         }
-        assert!(log.step(&mut walk).is_none());
-        assert!(log.step(&mut log.walk(victim)).is_some());
+        assert!(log.walk_next(&mut walk).is_none());
+        assert!(log.walk_next(&mut log.walk(victim)).is_some());
     }
 
     #[test]
@@ -322,17 +331,17 @@ mod tests {
         // It is sealed only once enough of it is dead. A walk's progress is known until the extent
         // is freed.
         let (mut log, _) = log(false, 1);
-        let last = log.append(&RecordParts::new(Kind::String, b"last", &[&[1; 64]]));
+        let last = log.append(&RecordParts::new(RecordKind::String, b"last", &[&[1; 64]]));
         let open = log.extent_of(last);
-        assert!(!log.seal_dead(2));
+        assert!(!log.seal_if_mostly_dead(2));
         let records: Vec<_> = log.records(open).map(|(offset, _)| offset).collect();
         for offset in &records[..records.len() / 2] {
             log.kill(*offset);
         }
-        assert!(!log.seal_dead(60) && log.extent(open).state() == ExtentState::Open);
-        assert!(log.seal_dead(40) && log.extent(open).state() == ExtentState::Sealed);
+        assert!(!log.seal_if_mostly_dead(60) && log.extent(open).state() == ExtentState::Open);
+        assert!(log.seal_if_mostly_dead(40) && log.extent(open).state() == ExtentState::Sealed);
         let (mut walk, mut passed) = (log.walk(open), 0);
-        while let Some(found) = log.step(&mut walk) {
+        while let Some(found) = log.walk_next(&mut walk) {
             let (offset, version, len) =
                 (found.offset, found.version, found.record.bytes_on_medium());
             passed += len as u64;
@@ -349,8 +358,11 @@ mod tests {
         // With equal dead fractions, cost-benefit picks the oldest extent. Greedy picks the one
         // with the most dead bytes.
         let (mut log, live) = log(false, 2);
-        assert_eq!(log.victim(Policy::CostBenefit, 20), Some(log.extent_of(live[0])));
-        assert_eq!(log.victim(Policy::CostBenefit, 60), None);
+        assert_eq!(
+            log.pick_victim(CompactionPolicy::CostBenefit, 20),
+            Some(log.extent_of(live[0]))
+        );
+        assert_eq!(log.pick_victim(CompactionPolicy::CostBenefit, 60), None);
         let young = log.extent_of(live[1000]);
         let more: Vec<_> = live
             .iter()
@@ -359,7 +371,7 @@ mod tests {
             .copied()
             .collect();
         more.iter().for_each(|offset| log.kill(*offset));
-        assert_eq!(log.victim(Policy::Greedy, 20), Some(young));
+        assert_eq!(log.pick_victim(CompactionPolicy::Greedy, 20), Some(young));
     }
 
     #[test]
@@ -368,7 +380,7 @@ mod tests {
         let (mut log, live) = log(false, 2);
         log.set_limit(log.usage().bytes);
         assert!(log.reserve(EXTENT).is_err());
-        let victim = log.victim(Policy::CostBenefit, 20).unwrap();
+        let victim = log.pick_victim(CompactionPolicy::CostBenefit, 20).unwrap();
         let moved: Vec<_> =
             live.iter().filter(|offset| log.extent_of(**offset) == victim).copied().collect();
         for offset in moved {

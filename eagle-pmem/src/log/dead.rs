@@ -12,13 +12,13 @@
 //! longer than its extent, or an internal record. The bitmap takes 1/64 of each extent that has
 //! dead records, and is freed with it.
 
-use super::{Log, Walk, prefetch_line};
+use super::{ExtentWalk, Log, prefetch_line};
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use std::ops::Range;
 
 /// The bytes that one bit represents.
-const BYTES_A_BIT: u64 = RECORD_ALIGN as u64;
+const BYTES_PER_BIT: u64 = RECORD_ALIGN as u64;
 /// Bits per word.
 const BITS: usize = u64::BITS as usize;
 /// Every record spans at least two bits: one that is set when it dies, and one that is not.
@@ -29,14 +29,14 @@ pub(super) struct DeadMarks {
     /// One bitmap per extent; `None` if nothing was marked.
     extents: Vec<Option<Box<[u64]>>>,
     bytes: u64,
-    words_an_extent: usize,
+    words_per_extent: usize,
 }
 
 impl DeadMarks {
     /// Creates empty bitmaps for a log with this extent size.
     pub(super) fn new(extent_bytes: usize) -> Self {
-        let words_an_extent = extent_bytes.div_ceil(RECORD_ALIGN * BITS);
-        Self { extents: Vec::new(), bytes: 0, words_an_extent }
+        let words_per_extent = extent_bytes.div_ceil(RECORD_ALIGN * BITS);
+        Self { extents: Vec::new(), bytes: 0, words_per_extent }
     }
 
     /// The memory used by the bitmaps, in bytes.
@@ -46,7 +46,7 @@ impl DeadMarks {
     }
 
     /// Drops the bitmaps of these extents, which are now empty.
-    pub(super) fn forget(&mut self, extents: Range<u32>) {
+    pub(super) fn clear_extents(&mut self, extents: Range<u32>) {
         for index in extents {
             if let Some(marks) = self.extents.get_mut(index as usize).and_then(Option::take) {
                 self.bytes -= size_of_val(&*marks) as u64;
@@ -55,16 +55,16 @@ impl DeadMarks {
     }
 
     #[cold]
-    fn make(&mut self, index: usize) -> &mut [u64] {
+    fn allocate(&mut self, index: usize) -> &mut [u64] {
         self.extents.resize_with(self.extents.len().max(index + 1), || None);
-        self.bytes += (self.words_an_extent * size_of::<u64>()) as u64;
-        self.extents[index].insert(vec![0; self.words_an_extent].into_boxed_slice())
+        self.bytes += (self.words_per_extent * size_of::<u64>()) as u64;
+        self.extents[index].insert(vec![0; self.words_per_extent].into_boxed_slice())
     }
 }
 
 /// Sets `count` bits, starting at `first`.
 #[inline(always)]
-fn set(marks: &mut [u64], first: usize, count: usize) {
+fn set_bits(marks: &mut [u64], first: usize, count: usize) {
     let (word, shift) = (first / BITS, first % BITS);
     if shift + count <= BITS {
         marks[word] |= (u64::MAX >> (BITS - count)) << shift;
@@ -86,11 +86,15 @@ fn set_across(marks: &mut [u64], first: usize, count: usize) {
 fn count_set(marks: &[u64], first: usize) -> usize {
     let shift = first % BITS;
     let Some(word) = marks.get(first / BITS) else { return 0 };
-    let here = (word >> shift).trailing_ones() as usize;
-    if here + shift < BITS { here } else { here + count_set_on(marks, first / BITS + 1) }
+    let in_word = (word >> shift).trailing_ones() as usize;
+    if in_word + shift < BITS {
+        in_word
+    } else {
+        in_word + count_set_from_word(marks, first / BITS + 1)
+    }
 }
 
-fn count_set_on(marks: &[u64], word: usize) -> usize {
+fn count_set_from_word(marks: &[u64], word: usize) -> usize {
     let full = marks[word..].iter().take_while(|word| **word == u64::MAX).count();
     full * BITS + marks.get(word + full).map_or(0, |word| word.trailing_ones() as usize)
 }
@@ -98,9 +102,9 @@ fn count_set_on(marks: &[u64], word: usize) -> usize {
 /// Counts the consecutive clear bits, starting at `first`.
 fn count_clear(marks: &[u64], first: usize) -> usize {
     let (word, shift) = (first / BITS, first % BITS);
-    let here = (marks[word] >> shift).trailing_zeros() as usize;
-    if here + shift < BITS {
-        return here;
+    let in_word = (marks[word] >> shift).trailing_zeros() as usize;
+    if in_word + shift < BITS {
+        return in_word;
     }
     let empty = marks[word + 1..].iter().take_while(|word| **word == 0).count();
     let last = marks.get(word + 1 + empty).map_or(0, |word| word.trailing_zeros() as usize);
@@ -112,23 +116,23 @@ impl Log {
     #[inline]
     pub(super) fn mark_dead(&mut self, offset: PoolOffset) {
         let record = self.read(offset);
-        let (len, is_own) = (record.bytes_on_medium() as u64, record.is_own());
+        let (len, is_internal) = (record.bytes_on_medium() as u64, record.is_internal());
         let (extent, first) = self.mark_of(offset.byte());
         // A record that stands for several, or that extends into the next extent, is not marked, so
         // every walk visits it.
-        if is_own || first as u64 * BYTES_A_BIT + len > self.extents.bytes() {
+        if is_internal || first as u64 * BYTES_PER_BIT + len > self.extents.bytes() {
             return;
         }
         let marks = match self.dead_marks.extents.get_mut(extent) {
             Some(Some(marks)) => marks,
-            _ => self.dead_marks.make(extent),
+            _ => self.dead_marks.allocate(extent),
         };
-        set(marks, first, (len / BYTES_A_BIT) as usize - 1);
+        set_bits(marks, first, (len / BYTES_PER_BIT) as usize - 1);
     }
 
     /// Advances a walk past up to `records_max` records that are marked dead. Returns their count
     /// and size.
-    pub fn pass_dead(&self, walk: &mut Walk, records_max: usize) -> (usize, usize) {
+    pub fn skip_dead(&self, walk: &mut ExtentWalk, records_max: usize) -> (usize, usize) {
         let (mut records, start) = (0, walk.next);
         if self.extents.get(walk.extent).sequence != walk.sequence {
             return (0, 0);
@@ -140,7 +144,7 @@ impl Log {
             if bits == 0 {
                 break;
             }
-            walk.next += (bits as u64 + 1) * BYTES_A_BIT;
+            walk.next += (bits as u64 + 1) * BYTES_PER_BIT;
             walk.ordinal += 1;
             records += 1;
         }
@@ -149,9 +153,9 @@ impl Log {
 
     /// Prefetches what a walk will read within its next `records` records: the first record of each
     /// unmarked stretch. This uses only the bitmap.
-    pub fn prefetch_unmarked(&self, walk: &Walk, records: usize) {
+    pub fn prefetch_unmarked(&self, walk: &ExtentWalk, records: usize) {
         let (marks, mut bit) = self.marks_at(walk.next);
-        let start = walk.next - bit as u64 * BYTES_A_BIT;
+        let start = walk.next - bit as u64 * BYTES_PER_BIT;
         let mut passed = 0;
         while passed < records && bit < marks.len() * BITS {
             let dead = count_set(marks, bit);
@@ -159,7 +163,7 @@ impl Log {
                 bit += dead + 1;
             } else {
                 prefetch_line(
-                    self.mapping.base().wrapping_add((start + bit as u64 * BYTES_A_BIT) as usize),
+                    self.mapping.base().wrapping_add((start + bit as u64 * BYTES_PER_BIT) as usize),
                 );
                 bit += count_clear(marks, bit);
             }
@@ -190,24 +194,24 @@ impl Log {
     fn mark_of(&self, byte: u64) -> (usize, usize) {
         let extent = self.extents.index_of(byte);
         let start = self.extents.start(crate::extent::ExtentId::from_index(extent));
-        (extent as usize, ((byte - start) / BYTES_A_BIT) as usize)
+        (extent as usize, ((byte - start) / BYTES_PER_BIT) as usize)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig, RecordParts};
+    use crate::{LogConfig, RecordKind, RecordParts};
     use std::collections::BTreeSet;
 
     /// Whether a walk skips the record at this offset.
-    fn is_passed(log: &Log, offset: PoolOffset) -> bool {
-        let mut walk = Walk { next: offset.byte(), ..log.walk(log.extent_of(offset)) };
-        log.pass_dead(&mut walk, 1).0 == 1
+    fn is_skipped(log: &Log, offset: PoolOffset) -> bool {
+        let mut walk = ExtentWalk { next: offset.byte(), ..log.walk(log.extent_of(offset)) };
+        log.skip_dead(&mut walk, 1).0 == 1
     }
 
     #[test]
-    fn the_dead_are_marked_and_nobody_else() {
+    fn exactly_the_dead_records_are_marked() {
         // A third of many records of various lengths die. A reused extent has no marks.
         let config =
             LogConfig { extent_bytes: 64 << 10, replayed: true, ..LogConfig::new(1, 16 << 20) };
@@ -215,14 +219,14 @@ mod tests {
         let value = [7; 3000];
         let append = |log: &mut Log, number: usize| {
             let len = if number.is_multiple_of(50) { number % value.len() } else { number % 100 };
-            log.append(&RecordParts::new(Kind::String, b"k", &[&value[..len]]))
+            log.append(&RecordParts::new(RecordKind::String, b"k", &[&value[..len]]))
         };
         let all: Vec<_> = (0..20_000).map(|number| append(&mut log, number)).collect();
         for offset in all.iter().step_by(3) {
             log.kill(*offset);
         }
         for (number, offset) in all.iter().enumerate() {
-            assert_eq!(is_passed(&log, *offset), number % 3 == 0, "record {number}");
+            assert_eq!(is_skipped(&log, *offset), number % 3 == 0, "record {number}");
         }
         assert!(log.dead_marks.bytes() > 0);
         for (_, offset) in all.iter().enumerate().filter(|(number, _)| number % 3 != 0) {
@@ -230,11 +234,11 @@ mod tests {
         }
         let again: Vec<_> = (0..20_000).map(|number| append(&mut log, number)).collect();
         assert!(again.iter().any(|offset| all.contains(offset)));
-        assert!(again.iter().all(|offset| !is_passed(&log, *offset)));
+        assert!(again.iter().all(|offset| !is_skipped(&log, *offset)));
     }
 
     #[test]
-    fn a_walk_counts_the_dead_that_it_passes() {
+    fn a_walk_counts_the_dead_records_that_it_skips() {
         // It skips no more than the limit, and live records keep their versions wherever the dead
         // ones are.
         let config =
@@ -243,29 +247,33 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(7);
         let all: Vec<_> = (0..20_000)
             .map(|_| {
-                log.append(&RecordParts::new(Kind::String, b"k", &[&[1; 80][..rng.usize(..80)]]))
+                log.append(&RecordParts::new(
+                    RecordKind::String,
+                    b"k",
+                    &[&[1; 80][..rng.usize(..80)]],
+                ))
             })
             .collect();
         let dead: BTreeSet<_> = all.iter().copied().filter(|_| rng.u8(..5) > 0).collect();
         dead.iter().for_each(|offset| log.kill(*offset));
         let extent = log.extent_of(all[0]);
         let (mut walk, mut plain) = (log.walk(extent), log.walk(extent));
-        let met: Vec<_> = std::iter::from_fn(|| log.step(&mut plain))
+        let visited: Vec<_> = std::iter::from_fn(|| log.walk_next(&mut plain))
             .map(|found| (found.offset, found.version))
             .collect();
-        let mut living = Vec::new();
+        let mut live = Vec::new();
         loop {
             log.prefetch_unmarked(&walk, 16);
-            let (passed, bytes) = log.pass_dead(&mut walk, 3);
+            let (passed, bytes) = log.skip_dead(&mut walk, 3);
             assert!(passed <= 3 && (passed == 0) == (bytes == 0));
             if passed < 3 {
-                let Some(found) = log.step(&mut walk) else { break };
-                living.push((found.offset, found.version));
+                let Some(found) = log.walk_next(&mut walk) else { break };
+                live.push((found.offset, found.version));
             }
         }
         assert_eq!(
-            living,
-            met.into_iter().filter(|(offset, _)| !dead.contains(offset)).collect::<Vec<_>>()
+            live,
+            visited.into_iter().filter(|(offset, _)| !dead.contains(offset)).collect::<Vec<_>>()
         );
     }
 
@@ -276,7 +284,7 @@ mod tests {
             (0..130).flat_map(|first| (1..=192 - first).map(move |count| (first, count)))
         {
             let mut marks = [0; 3];
-            set(&mut marks, first, count);
+            set_bits(&mut marks, first, count);
             assert_eq!(marks.iter().map(|word| word.count_ones() as usize).sum::<usize>(), count);
             assert_eq!(
                 (count_set(&marks, first), count_set(&marks, first + count)),

@@ -7,7 +7,7 @@
 //! transaction, may continue in the next extent. Recovery ends the log before an incomplete group,
 //! in whichever extent that started.
 
-use super::{Group, Lane, Log};
+use super::{AppendLane, Log, OpenGroup};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
 
@@ -20,34 +20,34 @@ impl Log {
     /// Appending more than `bytes` to it panics.
     pub fn begin_group(&mut self, bytes: usize) {
         if let Some(outer) = &mut self.group {
-            outer.within += 1;
+            outer.nested += 1;
             return;
         }
         if !self.replayed {
             return;
         }
-        if bytes as u64 > self.lanes[Lane::Appended as usize].room() {
-            self.open_next(Lane::Appended, bytes as u64);
+        if bytes as u64 > self.lanes[AppendLane::Appended as usize].remaining() {
+            self.open_next_extent(AppendLane::Appended, bytes as u64);
         }
-        self.group = Some(Group { is_bounded: true, ..Group::new(self.position) });
+        self.group = Some(OpenGroup { is_bounded: true, ..OpenGroup::new(self.position) });
     }
 
     /// Starts a group of any size, which may continue in the next extent. Space is reserved as for
     /// ungrouped records. Nested groups are part of it.
-    pub fn begin_group_of_any_size(&mut self) {
+    pub fn begin_unbounded_group(&mut self) {
         if let Some(outer) = &mut self.group {
-            outer.within += 1;
+            outer.nested += 1;
         } else if self.replayed {
-            self.group = Some(Group::new(self.position));
+            self.group = Some(OpenGroup::new(self.position));
         }
     }
 
     /// Ends the group at the last appended record.
     pub fn end_group(&mut self) {
         if let Some(outer) = &mut self.group
-            && outer.within > 0
+            && outer.nested > 0
         {
-            outer.within -= 1;
+            outer.nested -= 1;
             return;
         }
         let Some(group) = self.group.take() else {
@@ -61,7 +61,7 @@ impl Log {
 
     /// Frees the extents of a run that its group did not need.
     fn shorten_run(&mut self) {
-        let cursor = &mut self.lanes[Lane::Appended as usize];
+        let cursor = &mut self.lanes[AppendLane::Appended as usize];
         if cursor.is_closed() {
             return;
         }
@@ -70,14 +70,14 @@ impl Log {
         if count < self.extents.get(id).run {
             let freed = self.extents.shorten_run(id, count);
             cursor.set_end(self.extents.records_stop(id));
-            self.unopen(freed);
+            self.free_unwritten(freed);
             if let Some(sync) = &mut self.sync {
                 sync.shorten_run(id.raw(), count);
             }
             // On persistent memory a header cannot be rewritten atomically, and without it the body
             // extents would show no trace of their use. So it stays, and any extent that is later
             // opened in the freed part of its run has a higher sequence.
-            if !self.domain.is_in_place() {
+            if !self.domain.is_dax() {
                 self.write_header(id);
             }
         }
@@ -85,7 +85,7 @@ impl Log {
 
     /// Flags a record as part of the group, and provisionally as not its last.
     #[cold]
-    pub(super) fn appended_in_group(&mut self, offset: PoolOffset) {
+    pub(super) fn add_to_group(&mut self, offset: PoolOffset) {
         *self.flags_mut(offset) |= record_header::MORE;
         let sequence = self.extents.get(self.extent_of(offset)).sequence;
         if let Some(group) = &mut self.group {
@@ -103,7 +103,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ExtentState, Kind, LogConfig, RecordParts};
+    use crate::{ExtentState, LogConfig, RecordKind, RecordParts};
 
     const EXTENT: usize = 64 << 10;
 
@@ -115,17 +115,17 @@ mod tests {
 
     fn append(log: &mut Log, value: &[u8]) -> PoolOffset {
         let pieces = [value];
-        log.append(&RecordParts::new(Kind::String, b"key", &pieces))
+        log.append(&RecordParts::new(RecordKind::String, b"key", &pieces))
     }
 
     fn append_group(
         log: &mut Log,
         records: usize,
         value: &[u8],
-        bytes_said: usize,
+        declared_bytes: usize,
     ) -> Vec<PoolOffset> {
-        log.reserve(bytes_said).unwrap();
-        log.begin_group(bytes_said);
+        log.reserve(declared_bytes).unwrap();
+        log.begin_group(declared_bytes);
         let offsets = (0..records).map(|_| append(log, value)).collect();
         log.end_group();
         offsets
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn all_but_the_last_say_that_more_follows() {
+    fn all_but_the_last_record_have_the_more_flag() {
         // A single record, or a group of one or none, has no such flag.
         let mut log = log(true);
         let alone = append(&mut log, b"alone");
@@ -193,13 +193,13 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a group exceeds what it said it would take")]
-    fn a_group_that_grows_beyond_its_word_is_a_mistake() {
+    fn exceeding_the_declared_group_size_panics() {
         // Otherwise it would cross an extent, and half of it could survive a crash.
         append_group(&mut log(true), 2000, &[1; 299], 1000);
     }
 
     #[test]
-    fn groups_cost_nothing_where_nobody_replays() {
+    fn groups_cost_nothing_if_the_log_is_not_replayed() {
         // No flag is set, and the declared size is ignored.
         let mut log = log(false);
         let group = append_group(&mut log, 3, b"value", 0);

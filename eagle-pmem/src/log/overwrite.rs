@@ -5,7 +5,7 @@ use super::Log;
 use super::append::copy_pieces;
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
-use crate::record::{EXPIRY_MS_MAX, RecordParts, Shape};
+use crate::record::{EXPIRY_MS_MAX, RecordLayout, RecordParts};
 
 impl Log {
     /// Replaces a record's value in place, if the log allows it and the record's stored size stays
@@ -16,7 +16,11 @@ impl Log {
             (record.key_at(), record.key().len(), record.bytes_on_medium());
         let value_len: usize = value.iter().map(|piece| piece.len()).sum();
         let fits = (key_at + key_len + value_len).next_multiple_of(RECORD_ALIGN) == len;
-        if self.is_fixed(offset) || record.is_long() || value_len > usize::from(u16::MAX) || !fits {
+        if self.is_immutable(offset)
+            || record.is_long()
+            || value_len > usize::from(u16::MAX)
+            || !fits
+        {
             return false;
         }
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
@@ -24,7 +28,7 @@ impl Log {
         bytes[record_header::VALUE_LEN..record_header::BYTES]
             .copy_from_slice(&(value_len as u16).to_le_bytes());
         copy_pieces(value, &mut bytes[key_at + key_len..key_at + key_len + value_len]);
-        self.changed_in_place(offset, len);
+        self.finish_in_place(offset, len);
         true
     }
 
@@ -32,41 +36,46 @@ impl Log {
     /// Otherwise changes nothing and returns false.
     #[inline]
     pub fn overwrite(&mut self, offset: PoolOffset, parts: &RecordParts<'_>) -> bool {
-        !self.is_fixed(offset) && self.overwrite_in_place(offset, parts)
+        !self.is_immutable(offset) && self.overwrite_in_place(offset, parts)
     }
 
     fn overwrite_in_place(&mut self, offset: PoolOffset, parts: &RecordParts<'_>) -> bool {
         let len = self.read(offset).bytes_on_medium();
-        let shape = Shape::of(parts, parts.value_len(), None);
+        let shape = RecordLayout::of(parts, parts.value_len(), None);
         if shape.len != len {
             return false;
         }
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
         copy_pieces(parts.value, shape.write(parts, bytes));
-        self.changed_in_place(offset, len);
+        self.finish_in_place(offset, len);
         true
     }
 
     /// Reuses an unreferenced record for another of the same size, if the log allows it. Otherwise
     /// changes nothing and returns false. The old value stays until it is filled
     /// ([`Log::fill_value`]), and the checksum is deferred as in [`Log::append_long`].
-    pub fn reuse(&mut self, offset: PoolOffset, parts: &RecordParts<'_>, value_len: usize) -> bool {
+    pub fn reuse_record(
+        &mut self,
+        offset: PoolOffset,
+        parts: &RecordParts<'_>,
+        value_len: usize,
+    ) -> bool {
         let len = self.read(offset).bytes_on_medium();
-        let shape = Shape::of(parts, value_len, None);
-        if self.is_fixed(offset) || shape.len != len {
+        let shape = RecordLayout::of(parts, value_len, None);
+        if self.is_immutable(offset) || shape.len != len {
             return false;
         }
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
         shape.write(parts, bytes);
-        *self.flags_mut(offset) |= record_header::LATE;
-        self.changed_in_place(offset, len);
+        *self.flags_mut(offset) |= record_header::DEFERRED_CRC;
+        self.finish_in_place(offset, len);
         true
     }
 
     /// Lets `change` alter the value of a record in place, if the log allows it. Otherwise changes
     /// nothing and returns false.
     pub fn change_value(&mut self, offset: PoolOffset, change: impl FnOnce(&mut [u8])) -> bool {
-        if self.is_fixed(offset) {
+        if self.is_immutable(offset) {
             return false;
         }
         let record = self.read(offset);
@@ -74,7 +83,7 @@ impl Log {
             (record.bytes_on_medium(), record.key_at() + record.key().len(), record.value().len());
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
         change(&mut bytes[at..at + value_len]);
-        self.changed_in_place(offset, len);
+        self.finish_in_place(offset, len);
         true
     }
 
@@ -94,7 +103,7 @@ impl Log {
             (record.bytes_on_medium(), record.key_at() + record.key().len(), record.value().len());
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
         let filled = fill(&mut bytes[at..at + value_len]);
-        self.changed_in_place(offset, len);
+        self.finish_in_place(offset, len);
         filled
     }
 
@@ -106,32 +115,32 @@ impl Log {
     pub fn set_expiry(&mut self, offset: PoolOffset, expiry: u64) -> bool {
         assert!(expiry <= EXPIRY_MS_MAX, "an expiry has 48 bits");
         let record = self.read(offset);
-        if self.is_fixed(offset) || record.expiry().is_none() {
+        if self.is_immutable(offset) || record.expiry().is_none() {
             return false;
         }
         let len = record.bytes_on_medium();
         let bytes = self.mapping.bytes_mut(offset.byte()..offset.byte() + len as u64);
         bytes[record_header::BYTES..][..record_header::EXPIRY_BYTES]
             .copy_from_slice(&expiry.to_le_bytes()[..record_header::EXPIRY_BYTES]);
-        self.changed_in_place(offset, len);
+        self.finish_in_place(offset, len);
         true
     }
 
     /// Whether a record must not be changed, because the log is replayed or a snapshot reads it.
     #[inline(always)]
-    pub(super) fn is_fixed(&self, offset: PoolOffset) -> bool {
-        self.replayed || self.keeping.has_floor() && self.is_kept(offset)
+    pub(super) fn is_immutable(&self, offset: PoolOffset) -> bool {
+        self.replayed || self.pins.has_floor() && self.is_pinned(offset)
     }
 
     #[cold]
-    fn is_kept(&self, offset: PoolOffset) -> bool {
-        self.keeping.keeps(self.extents.get(self.extent_of(offset)).sequence)
+    fn is_pinned(&self, offset: PoolOffset) -> bool {
+        self.pins.is_pinned(self.extents.get(self.extent_of(offset)).sequence)
     }
 
     #[inline(always)]
-    fn changed_in_place(&mut self, offset: PoolOffset, len: usize) {
-        if self.is_summed(offset) && !self.read(offset).is_late() {
-            self.write_checksum(self.place_of(offset), len);
+    fn finish_in_place(&mut self, offset: PoolOffset, len: usize) {
+        if self.is_checksummed(offset) && !self.read(offset).is_crc_deferred() {
+            self.write_checksum(self.slot_of(offset), len);
         }
         self.position.advance(len as u64);
     }
@@ -140,7 +149,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig};
+    use crate::{LogConfig, RecordKind};
 
     fn log(replayed: bool) -> Log {
         Log::anonymous(LogConfig { replayed, ..LogConfig::new(1, 4 << 20) }).unwrap()
@@ -153,7 +162,7 @@ mod tests {
         for committed in [false, true] {
             let mut log = log(false);
             let offset =
-                log.append(&RecordParts::new(Kind::String, b"a key of 14 by", &[&[1; 64]]));
+                log.append(&RecordParts::new(RecordKind::String, b"a key of 14 by", &[&[1; 64]]));
             if committed {
                 log.commit();
             }
@@ -178,7 +187,7 @@ mod tests {
     fn a_tiny_record_is_overwritten_without_harm_to_its_key() {
         // The padding that is cleared may start in the last word of the key.
         let mut log = log(false);
-        let offset = log.append(&RecordParts::new(Kind::String, b"abc", &[b"xyz"]));
+        let offset = log.append(&RecordParts::new(RecordKind::String, b"abc", &[b"xyz"]));
         for value in [&b""[..], b"1", b"12", b"123"] {
             assert!(log.overwrite_value(offset, &[value]));
             assert_eq!((log.read(offset).key(), log.read(offset).value()), (&b"abc"[..], value));
@@ -192,17 +201,20 @@ mod tests {
     fn a_record_of_the_same_size_goes_in_place() {
         // The header fields may differ.
         let mut log = log(false);
-        let offset = log.append(&RecordParts::new(Kind::String, b"key", &[&[1; 64]]));
+        let offset = log.append(&RecordParts::new(RecordKind::String, b"key", &[&[1; 64]]));
         let parts = RecordParts {
             tag: 9,
             expiry: Some(77),
-            ..RecordParts::new(Kind::Packed, b"key", &[&[2; 58]])
+            ..RecordParts::new(RecordKind::Packed, b"key", &[&[2; 58]])
         };
         assert!(log.overwrite(offset, &parts));
         let record = log.read(offset);
-        assert_eq!((record.kind(), record.tag(), record.expiry()), (Kind::Packed, 9, Some(77)));
+        assert_eq!(
+            (record.kind(), record.tag(), record.expiry()),
+            (RecordKind::Packed, 9, Some(77))
+        );
         assert_eq!(record.value(), [2; 58]);
-        assert!(!log.overwrite(offset, &RecordParts::new(Kind::Packed, b"key", &[&[2; 75]])));
+        assert!(!log.overwrite(offset, &RecordParts::new(RecordKind::Packed, b"key", &[&[2; 75]])));
         log.commit();
         log.check(|_| true).unwrap();
     }
@@ -211,7 +223,7 @@ mod tests {
     fn an_expiry_is_changed_where_there_is_one() {
         // An expiry cannot be added in place.
         let mut log = log(false);
-        let without = log.append(&RecordParts::new(Kind::String, b"key", &[b"value"]));
+        let without = log.append(&RecordParts::new(RecordKind::String, b"key", &[b"value"]));
         let with = log.append(&RecordParts { expiry: Some(1), ..log_parts() });
         log.commit();
         assert!(!log.set_expiry(without, 5));
@@ -233,6 +245,6 @@ mod tests {
     }
 
     fn log_parts() -> RecordParts<'static> {
-        RecordParts::new(Kind::String, b"key", &[b"value"])
+        RecordParts::new(RecordKind::String, b"key", &[b"value"])
     }
 }

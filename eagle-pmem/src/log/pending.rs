@@ -4,14 +4,14 @@
 //! Their space is reclaimed without further action. A shard counts it, so that it does not evict
 //! more keys for the same space.
 
-use super::{Lane, Log};
+use super::{AppendLane, Log};
 use crate::layout::ExtentKind;
 
 impl Log {
     /// Bytes that will become free without another record dying: dead records that cannot be
     /// compacted yet, and freed extents whose memory is not released yet.
     #[inline]
-    pub fn bytes_awaiting(&self) -> u64 {
+    pub fn bytes_reclaim_pending(&self) -> u64 {
         self.bytes_dead_pending() + self.bytes_unreleased()
     }
 
@@ -28,7 +28,8 @@ impl Log {
 
     /// The part of those bytes that is in sealed extents. The rest also waits for further writes.
     pub fn bytes_dead_pending_sealed(&self) -> u64 {
-        let cursors = [Lane::Appended, Lane::Compacted].map(|lane| &self.lanes[lane as usize]);
+        let cursors =
+            [AppendLane::Appended, AppendLane::Compacted].map(|lane| &self.lanes[lane as usize]);
         let open = cursors.into_iter().filter(|cursor| !cursor.is_closed());
         let open = open.map(|cursor| self.extents.get(cursor.extent));
         self.bytes_dead_pending().saturating_sub(open.map(|open| open.used - open.live).sum())

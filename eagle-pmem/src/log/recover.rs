@@ -18,38 +18,38 @@
 //! carries its version ([`Log::is_newer`]).
 //!
 //! Dropped data must stay dropped. First the headers of dropped extents are invalidated. Once that
-//! is synced, the extents that ended early get their seals ([`Log::is_settled`]), and extents
+//! is synced, the extents that ended early get their seals ([`Log::is_recovered`]), and extents
 //! without a header get an invalid one. This must wait because, after a process was killed,
 //! recovery may read cached data that a power loss can still undo. The header of a run that looks
 //! freed may then reappear, and its records must still be intact. So an extent that looks free is
 //! written only once nothing can reappear.
 
-mod ending;
-mod found;
+mod finish;
 mod headers;
+mod liveness;
 mod plan;
 mod reader;
 mod report;
 
-pub use plan::Verdict;
-pub use report::{Damage, DamageKind, EXTENT_KINDS, KINDS, RecoveryReport};
+pub use plan::RecoveryVerdict;
+pub use report::{DamageKind, DamagedRange, EXTENT_KINDS, RECORD_KINDS, RecoveryReport};
 
-use super::facts::Facts;
-use super::state::{KnownExtent, LogState, Stale};
-use super::{Log, LogConfig, Place};
-use crate::domain::{Domain, MapMode, Persistence, WriteBack, write_back_of};
+use super::state::{KnownExtent, LogState, StaleExtents};
+use super::superblock_state::SuperblockState;
+use super::{Log, LogConfig, RecordSlot};
+use crate::domain::{MapMode, PersistenceDomain, SimulatedPmem, WriteBack, detect_write_back};
 use crate::error::PoolError;
-use crate::extent::{ExtentId, Extents};
+use crate::extent::{ExtentId, ExtentTable};
 use crate::layout::{ExtentHeader, ExtentKind, PAGE_BYTES, SUPERBLOCKS_BYTES, meta};
-use crate::log::Found;
-use crate::mapping::{Mapping, Sharing};
+use crate::log::WalkedRecord;
+use crate::mapping::{PoolMapping, Sharing};
 use crate::pool::PoolFile;
-use crate::record::{Kind, Record};
+use crate::record::{Record, RecordKind};
 use crate::superblock::Superblock;
-use crate::sync::Synced;
-use headers::{Headerless, Headers};
-use plan::Ending;
-use reader::{End, Reader, Step};
+use crate::sync::SyncPoint;
+use headers::{ExtentHeaders, HeaderlessExtent};
+use plan::TailSurvey;
+use reader::{ExtentEnd, ExtentReader, ReadStep};
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -59,7 +59,7 @@ const SEQUENCES_SKIPPED: u64 = 1 << 16;
 
 /// The part of an extent to read.
 #[derive(Clone, Copy, Debug)]
-struct Planned {
+struct PlannedRead {
     id: ExtentId,
     /// The number of record bytes that must be valid; `None` for all up to the seal.
     durable: Option<u64>,
@@ -71,7 +71,7 @@ struct Planned {
 
 /// A range of damaged records between valid ones.
 #[derive(Clone, Copy, Debug)]
-struct Gap {
+struct DamagedGap {
     id: ExtentId,
     byte: u64,
     len: u64,
@@ -81,25 +81,25 @@ struct Gap {
 
 /// The state of a recovery in progress.
 #[derive(Debug)]
-pub struct Scan {
+pub struct RecoveryScan {
     /// The surveyed tail, until it is decided which of its records are valid.
-    ending: Option<Box<Ending>>,
-    planned: Vec<Planned>,
-    at: usize,
-    reader: Option<Reader>,
+    tail_survey: Option<Box<TailSurvey>>,
+    planned: Vec<PlannedRead>,
+    next_planned: usize,
+    reader: Option<ExtentReader>,
     /// Extents after the end of the log.
     dropped: Vec<ExtentId>,
     /// Extents that were free when the checkpoint was taken, but still have valid headers.
-    left_over: Vec<ExtentId>,
+    already_freed: Vec<ExtentId>,
     /// Extents that end without a seal.
     unsealed: Vec<ExtentId>,
     /// The one among them that ends before a transaction that others had seen.
     cut: Option<ExtentId>,
     /// Byte ranges of records that belong to incomplete transactions.
     void: Vec<Range<u64>>,
-    gaps: Vec<Gap>,
+    gaps: Vec<DamagedGap>,
     /// Extents whose headers were torn or damaged. They get a deliberately invalid one.
-    headerless: Vec<Headerless>,
+    headerless: Vec<HeaderlessExtent>,
     /// The bodies of freed runs, which also get such a header before any extent is opened.
     bodies: Vec<ExtentId>,
     version_max: u64,
@@ -108,20 +108,20 @@ pub struct Scan {
     /// All extents of the pool are zeros.
     is_untouched: bool,
     /// No extent was opened since the checkpoint.
-    is_as_it_was: bool,
+    is_unchanged: bool,
     report: RecoveryReport,
     bytes_total: u64,
     bytes_done: u64,
     /// Extents that a checkpoint covers, in part or fully.
     known: HashMap<ExtentId, KnownExtent>,
-    stale: Stale,
+    stale: StaleExtents,
     /// Extents with lower sequences are covered by the checkpoint, or were free.
     known_before: u64,
     /// Record ordinals by offset, for the extents in which they were needed.
     ordinals: HashMap<ExtentId, HashMap<u64, u64>>,
 }
 
-impl Scan {
+impl RecoveryScan {
     /// The findings so far.
     pub const fn report(&self) -> &RecoveryReport {
         &self.report
@@ -133,7 +133,7 @@ impl Scan {
     }
 
     /// The extents that have been freed or reused since the checkpoint.
-    pub const fn stale(&self) -> &Stale {
+    pub const fn stale(&self) -> &StaleExtents {
         &self.stale
     }
 
@@ -151,145 +151,158 @@ impl Log {
     /// # Errors
     /// If the capacity is invalid, the address space cannot be reserved, or the requested mapping
     /// mode is unavailable.
-    pub fn of_file(
+    pub fn from_file(
         file: PoolFile,
         config: LogConfig,
         state: Option<&LogState>,
-    ) -> Result<(Self, Scan), PoolError> {
+    ) -> Result<(Self, RecoveryScan), PoolError> {
         let write_back = match config.map {
             MapMode::File => None,
             _ if !file.may_write() => None,
-            MapMode::Auto => write_back_of(file.file()).ok(),
+            MapMode::Auto => detect_write_back(file.file()).ok(),
             MapMode::Dax => {
-                let refused = |source| PoolError::NotDax { path: file.path().to_owned(), source };
-                Some(write_back_of(file.file()).map_err(refused)?)
+                let not_dax = |source| PoolError::NotDax { path: file.path().to_owned(), source };
+                Some(detect_write_back(file.file()).map_err(not_dax)?)
             }
         };
         let log = match write_back {
-            Some(write_back) => Self::of_memory(file, config, write_back, Sharing::Sync),
-            None => Self::of_ordinary_file(file, config),
+            Some(write_back) => Self::from_dax_file(file, config, write_back, Sharing::Sync),
+            None => Self::from_ordinary_file(file, config),
         };
         Ok(log?.begin_scan(state))
     }
 
     /// Opens the log of a file on persistent memory.
-    pub(super) fn of_memory(
+    pub(super) fn from_dax_file(
         mut file: PoolFile,
         config: LogConfig,
         write_back: WriteBack,
         sharing: Sharing,
     ) -> Result<Self, PoolError> {
-        let config = config.of_pool(file.superblock());
+        let config = config.with_superblock(file.superblock());
         let addressable = config.addressable_on_medium(file.bytes())?;
         let len = config.mapped_bytes(addressable);
-        let bytes = file.make_whole()?;
-        let mut mapping = Mapping::anonymous(len, config.huge_pages)?;
+        let bytes = file.prepare_for_dax()?;
+        let mut mapping = PoolMapping::anonymous(len, config.huge_pages)?;
         mapping
             .map_shared(file.file(), 0..bytes, sharing)
             .map_err(|source| PoolError::Map { bytes, source })?;
-        let mut log = Self::on_medium(config, mapping, addressable, bytes, Domain::Dax(write_back));
+        let mut log = Self::on_medium(
+            config,
+            mapping,
+            addressable,
+            bytes,
+            PersistenceDomain::Dax(write_back),
+        );
         log.sharing = sharing;
-        log.facts = Some(Box::new(Facts::new(file.superblock())));
+        log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
         log.file = Some(file);
         Ok(log)
     }
 
-    fn of_ordinary_file(file: PoolFile, config: LogConfig) -> Result<Self, PoolError> {
-        let config = config.of_pool(file.superblock());
+    fn from_ordinary_file(file: PoolFile, config: LogConfig) -> Result<Self, PoolError> {
+        let config = config.with_superblock(file.superblock());
         let bytes = file.bytes();
         let addressable = config.addressable_on_medium(bytes)?;
-        let mut mapping = Mapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
+        let mut mapping =
+            PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
         #[cfg(not(miri))]
         if !file.is_new() {
             file.read_headers_ahead();
             mapping.map_file(file.file(), bytes.next_multiple_of(PAGE_BYTES))?;
         }
-        let mut log = Self::on_medium(config, mapping, addressable, bytes, Domain::File);
+        let mut log = Self::on_medium(config, mapping, addressable, bytes, PersistenceDomain::File);
         let holes = file.holes()?;
-        log.extents.found_holes(&holes);
-        if crate::place::is_in_memory(file.file()) {
+        log.extents.register_holes(&holes);
+        if crate::filesystem::is_on_tmpfs(file.file()) {
             // Holes read as zeros anyway.
-            holes.into_iter().for_each(|hole| log.mapping.give_back(hole));
+            holes.into_iter().for_each(|hole| log.mapping.release_pages(hole));
         }
-        log.facts = Some(Box::new(Facts::new(file.superblock())));
+        log.superblock_state = Some(Box::new(SuperblockState::new(file.superblock())));
         log.file = Some(file);
-        log.look_at_room();
+        log.check_free_space();
         Ok(log)
     }
 
     /// Opens the log of a pool from an image of its file, including the superblocks.
     ///
     /// # Errors
-    /// As [`Log::of_file`].
-    pub fn of_image(
+    /// As [`Log::from_file`].
+    pub fn from_image(
         image: &[u8],
         config: LogConfig,
         state: Option<&LogState>,
-    ) -> Result<(Self, Scan), PoolError> {
-        Ok(Self::of_bytes(image, config, Domain::File)?.begin_scan(state))
+    ) -> Result<(Self, RecoveryScan), PoolError> {
+        Ok(Self::from_bytes(image, config, PersistenceDomain::File)?.begin_scan(state))
     }
 
     /// Opens the log of a pool on simulated persistent memory, from an image of its superblocks and
     /// whole extents.
     ///
     /// # Errors
-    /// As [`Log::of_file`].
-    pub fn of_simulated(
+    /// As [`Log::from_file`].
+    pub fn from_simulated(
         image: &[u8],
         config: LogConfig,
         state: Option<&LogState>,
-        medium: Box<dyn Persistence>,
-    ) -> Result<(Self, Scan), PoolError> {
-        Ok(Self::of_bytes(image, config, Domain::Simulated(medium))?.begin_scan(state))
+        medium: Box<dyn SimulatedPmem>,
+    ) -> Result<(Self, RecoveryScan), PoolError> {
+        Ok(Self::from_bytes(image, config, PersistenceDomain::Simulated(medium))?.begin_scan(state))
     }
 
-    fn of_bytes(image: &[u8], config: LogConfig, domain: Domain) -> Result<Self, PoolError> {
+    fn from_bytes(
+        image: &[u8],
+        config: LogConfig,
+        domain: PersistenceDomain,
+    ) -> Result<Self, PoolError> {
         let config = LogConfig { replayed: true, ..config };
         let bytes = image.len() as u64;
         let addressable = config.addressable_on_medium(bytes)?;
-        let mut mapping = Mapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
+        let mut mapping =
+            PoolMapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
         mapping.bytes_mut(0..bytes).copy_from_slice(image);
         let mut log = Self::on_medium(config, mapping, addressable, bytes, domain);
         let superblocks = image.first_chunk().and_then(|bytes| Superblock::newest(bytes).ok());
-        log.facts = superblocks.map(|superblock| Box::new(Facts::new(&superblock)));
+        log.superblock_state =
+            superblocks.map(|superblock| Box::new(SuperblockState::new(&superblock)));
         Ok(log)
     }
 
     fn on_medium(
         config: LogConfig,
-        mapping: Mapping,
+        mapping: PoolMapping,
         addressable: usize,
         bytes: u64,
-        domain: Domain,
+        domain: PersistenceDomain,
     ) -> Self {
         let extents = bytes
             .saturating_sub(SUPERBLOCKS_BYTES as u64)
             .div_ceil(config.extent_bytes as u64) as usize;
-        let mut extents = Extents::on_medium(
+        let mut extents = ExtentTable::on_medium(
             config.pool_id,
             config.extent_bytes,
             addressable,
             extents,
-            domain.is_in_place(),
+            domain.is_dax(),
         );
         extents.set_growth_min(config.growth_bytes_min);
-        let mut log = Self::of_parts(config, mapping, extents);
-        log.extents.set_places((config.capacity_bytes / config.extent_bytes as u64) as usize);
+        let mut log = Self::from_parts(config, mapping, extents);
+        log.extents.set_writer_limit((config.capacity_bytes / config.extent_bytes as u64) as usize);
         log.extents_max_privileged = addressable;
         log.sync = Some(Box::default());
         log.domain = domain;
-        log.medium_bytes_seen = bytes;
+        log.medium_bytes_allocated = bytes;
         log
     }
 
-    pub(super) fn begin_scan(mut self, state: Option<&LogState>) -> (Self, Scan) {
-        let mut scan = Scan {
-            ending: None,
+    pub(super) fn begin_scan(mut self, state: Option<&LogState>) -> (Self, RecoveryScan) {
+        let mut scan = RecoveryScan {
+            tail_survey: None,
             planned: Vec::new(),
-            at: 0,
+            next_planned: 0,
             reader: None,
             dropped: Vec::new(),
-            left_over: Vec::new(),
+            already_freed: Vec::new(),
             unsealed: Vec::new(),
             cut: None,
             void: Vec::new(),
@@ -300,19 +313,19 @@ impl Log {
             hint: 0,
             id_max: 0,
             is_untouched: false,
-            is_as_it_was: false,
+            is_unchanged: false,
             report: RecoveryReport::default(),
             bytes_total: 0,
             bytes_done: 0,
             known: HashMap::new(),
-            stale: Stale::default(),
+            stale: StaleExtents::default(),
             known_before: 0,
             ordinals: HashMap::new(),
         };
         let headers = self.find_headers();
-        let found = &headers.found;
+        let found = &headers.valid;
         for (id, header) in found {
-            self.extents.found(*id, header);
+            self.extents.add_recovered(*id, header);
             scan.version_max = scan.version_max.max(header.version_base.saturating_sub(1));
         }
         let appended = found.iter().filter(|(_, header)| header.kind != ExtentKind::Compacted);
@@ -324,37 +337,38 @@ impl Log {
         scan.report.extents = found.len() as u64;
         scan.hint = found.first().map_or(0, |(_, newest)| newest.hint);
         scan.report.extents_all = self.extents.len() as u64;
-        scan.report.extents_freed = headers.freed();
+        scan.report.extents_freed = headers.freed_count();
         for (_, header) in found {
             scan.report.extent_kinds[header.kind as usize] += 1;
         }
         if let Some(state) = state {
-            self.take_state(state, &headers, &mut scan);
+            self.apply_checkpoint(state, &headers, &mut scan);
         }
         scan.bodies.clone_from(&headers.bodies);
-        scan.bytes_total = headers.found.len() as u64 * self.extents.bytes();
-        scan.is_as_it_was =
+        scan.bytes_total = headers.valid.len() as u64 * self.extents.bytes();
+        scan.is_unchanged =
             state.is_some_and(|state| self.extents.next_sequence() <= state.next_sequence);
-        let ending = self.survey_end(headers, &mut scan);
-        scan.ending = Some(Box::new(ending));
+        let tail = self.survey_tail(headers, &mut scan);
+        scan.tail_survey = Some(Box::new(tail));
         (self, scan)
     }
 
     /// Decides which records are valid, given the verdict on the transactions that all shards found
-    /// ([`Scan::marks`]). This is not needed if there are none.
+    /// ([`RecoveryScan::marks`]). This is not needed if there are none.
     ///
     /// # Panics
     /// If it was already decided.
-    pub fn decide(&mut self, scan: &mut Scan, verdict: &Verdict) {
-        let ending = scan.ending.take().expect("a recovery is decided once");
-        self.plan(&ending, verdict, scan);
+    pub fn apply_verdict(&mut self, scan: &mut RecoveryScan, verdict: &RecoveryVerdict) {
+        let tail = scan.tail_survey.take().expect("a recovery is decided once");
+        self.plan_reads(&tail, verdict, scan);
         scan.bytes_total = scan.planned.len() as u64 * self.extents.bytes();
-        let is_whole = scan.dropped.is_empty() && scan.left_over.is_empty();
-        let is_clean = is_whole && scan.headerless.is_empty() && scan.report.damage.is_empty();
-        if scan.is_as_it_was && scan.planned.is_empty() && is_clean {
+        let drops_nothing = scan.dropped.is_empty() && scan.already_freed.is_empty();
+        let is_clean = drops_nothing && scan.headerless.is_empty() && scan.report.damage.is_empty();
+        if scan.is_unchanged && scan.planned.is_empty() && is_clean {
             // Nothing was written after the checkpoint, which covers only synced data.
             let sync = self.sync.as_mut().expect("a log that is recovered has a medium");
-            sync.synced = Synced { next_sequence: self.extents.next_sequence(), open: [(0, 0); 2] };
+            sync.synced =
+                SyncPoint { next_sequence: self.extents.next_sequence(), open: [(0, 0); 2] };
             // One sync is still awaited, because the invalidation of a free extent's header may be
             // only cached.
         }
@@ -367,7 +381,12 @@ impl Log {
     }
 
     /// Applies a checkpoint's accounting to the extents that still exist.
-    fn take_state(&mut self, state: &LogState, headers: &Headers, scan: &mut Scan) {
+    fn apply_checkpoint(
+        &mut self,
+        state: &LogState,
+        headers: &ExtentHeaders,
+        scan: &mut RecoveryScan,
+    ) {
         scan.version_max = scan.version_max.max(state.next_version.saturating_sub(1));
         (scan.known, scan.stale) = self.known_extents(state);
         scan.known_before = state.next_sequence;
@@ -380,41 +399,41 @@ impl Log {
         let is_gone = |index: &u32| !scan.known.contains_key(&ExtentId::from_index(*index));
         let lost = state.extents.iter().filter(|(index, _)| is_gone(index));
         let lost = lost.filter(|(index, known)| !headers.was_written((known.sequence, *index)));
-        scan.report.damage.extend(lost.map(|(index, known)| Damage {
+        scan.report.damage.extend(lost.map(|(index, known)| DamagedRange {
             extent: *index,
             byte: self.extents.start(ExtentId::from_index(*index)),
             len: known.used,
-            what: DamageKind::Header,
+            kind: DamageKind::Header,
         }));
         self.extents.skip_sequences(state.next_sequence);
     }
 
     /// The next valid record before the end of the log, or `None` when all are read. Damage is
-    /// added to the report and skipped. The record counts as dead until [`Log::found_live`].
+    /// added to the report and skipped. The record counts as dead until [`Log::recovered_live`].
     ///
     /// # Panics
-    /// If there are undecided transactions ([`Log::decide`]).
-    pub fn scan_next(&mut self, scan: &mut Scan) -> Option<Found<'_>> {
-        if scan.ending.is_some() {
+    /// If there are undecided transactions ([`Log::apply_verdict`]).
+    pub fn scan_next(&mut self, scan: &mut RecoveryScan) -> Option<WalkedRecord<'_>> {
+        if scan.tail_survey.is_some() {
             assert!(!scan.has_marks(), "transactions are decided first");
-            self.decide(scan, &Verdict::default());
+            self.apply_verdict(scan, &RecoveryVerdict::default());
         }
         loop {
             let mut reader = match scan.reader.take() {
                 Some(reader) => reader,
                 None => {
-                    let planned = *scan.planned.get(scan.at)?;
-                    scan.at += 1;
+                    let planned = *scan.planned.get(scan.next_planned)?;
+                    scan.next_planned += 1;
                     let (used, records) = planned.known;
-                    Reader::new(self, planned.id, planned.durable, planned.until)
-                        .behind(used, records)
+                    ExtentReader::new(self, planned.id, planned.durable, planned.until)
+                        .skip_known(used, records)
                 }
             };
-            match reader.step(self) {
-                Step::Record { offset, version } => {
+            match reader.read_next(self) {
+                ReadStep::Record { offset, version } => {
                     let record = self.read(offset);
                     let (len, id) = (record.bytes_on_medium() as u64, record.id());
-                    let is_own = record.is_own() || scan.is_void(offset);
+                    let is_internal = record.is_internal() || scan.is_void(offset);
                     scan.id_max = scan.id_max.max(id.map_or(0, |id| id.raw()));
                     scan.version_max = scan.version_max.max(version);
                     scan.report.records += 1;
@@ -422,23 +441,23 @@ impl Log {
                     scan.report.bytes += len;
                     self.count_read(&reader);
                     scan.reader = Some(reader);
-                    if !is_own {
-                        return Some(Found { offset, version, record: self.read(offset) });
+                    if !is_internal {
+                        return Some(WalkedRecord { offset, version, record: self.read(offset) });
                     }
                 }
-                Step::Gap { byte, len, missing } => {
+                ReadStep::Gap { byte, len, missing } => {
                     let extent = reader.id().raw();
-                    scan.report.damage.push(Damage {
+                    scan.report.damage.push(DamagedRange {
                         extent,
                         byte,
                         len,
-                        what: DamageKind::Records,
+                        kind: DamageKind::Records,
                     });
-                    scan.gaps.push(Gap { id: reader.id(), byte, len, missing });
+                    scan.gaps.push(DamagedGap { id: reader.id(), byte, len, missing });
                     scan.reader = Some(reader);
                 }
-                Step::End(end) => {
-                    self.end_of_extent(&reader, end, scan);
+                ReadStep::ExtentEnd(end) => {
+                    self.finish_extent(&reader, end, scan);
                     scan.bytes_done += self.extents.bytes();
                 }
             }
@@ -447,36 +466,46 @@ impl Log {
 
     /// Counts the bytes read so far as used. This happens before a record can be marked live, so
     /// that the usage is always consistent.
-    fn count_read(&mut self, reader: &Reader) {
+    fn count_read(&mut self, reader: &ExtentReader) {
         let extent = self.extents.get_mut(reader.id());
         self.bytes_used += reader.used() - extent.used;
         extent.used = reader.used();
         extent.records = reader.ordinal();
     }
 
-    fn end_of_extent(&mut self, reader: &Reader, end: End, scan: &mut Scan) {
+    fn finish_extent(&mut self, reader: &ExtentReader, end: ExtentEnd, scan: &mut RecoveryScan) {
         self.count_read(reader);
         let extent = reader.id().raw();
         match end {
-            End::Sealed | End::Whole => {}
-            End::Damaged { byte, len } => {
-                scan.report.damage.push(Damage { extent, byte, len, what: DamageKind::Records });
+            ExtentEnd::Sealed | ExtentEnd::Complete => {}
+            ExtentEnd::Damaged { byte, len } => {
+                scan.report.damage.push(DamagedRange {
+                    extent,
+                    byte,
+                    len,
+                    kind: DamageKind::Records,
+                });
             }
-            End::Unsealed { byte } => {
-                scan.report.damage.push(Damage { extent, byte, len: 0, what: DamageKind::Seal });
+            ExtentEnd::Unsealed { byte } => {
+                scan.report.damage.push(DamagedRange {
+                    extent,
+                    byte,
+                    len: 0,
+                    kind: DamageKind::Seal,
+                });
             }
         }
-        let needs_seal =
-            !matches!(end, End::Sealed | End::Whole) && !scan.unsealed.contains(&reader.id());
+        let needs_seal = !matches!(end, ExtentEnd::Sealed | ExtentEnd::Complete)
+            && !scan.unsealed.contains(&reader.id());
         if needs_seal {
             scan.unsealed.push(reader.id());
         }
     }
 }
 
-impl Scan {
+impl RecoveryScan {
     /// Whether a checkpoint covers the whole extent.
-    fn is_known_whole(&self, id: ExtentId) -> bool {
+    fn is_fully_checkpointed(&self, id: ExtentId) -> bool {
         self.known.get(&id).is_some_and(|known| known.is_sealed)
     }
 
@@ -493,9 +522,9 @@ impl Scan {
     }
 }
 
-fn marker_of(record: Record<'_>) -> Option<Synced> {
-    let is_marker = record.kind() == Kind::Meta && record.tag() == meta::MARKER;
-    if is_marker { Synced::parse(record.value()) } else { None }
+fn parse_marker(record: Record<'_>) -> Option<SyncPoint> {
+    let is_marker = record.kind() == RecordKind::Meta && record.tag() == meta::MARKER;
+    if is_marker { SyncPoint::parse(record.value()) } else { None }
 }
 
 #[cfg(test)]

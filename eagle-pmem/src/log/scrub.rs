@@ -14,7 +14,7 @@ use crate::record::RecordError;
 
 /// The position of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ScrubPlace {
+pub struct ScrubCursor {
     extent: u32,
     sequence: u64,
     next: u64,
@@ -22,7 +22,7 @@ pub struct ScrubPlace {
 
 /// The result of one slice of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Scrubbed {
+pub struct ScrubResult {
     /// The number of records that were read.
     pub records: u64,
     /// Their total size.
@@ -30,53 +30,54 @@ pub struct Scrubbed {
     /// An invalid record and the sequence of its extent. The slice ended there.
     pub damage: Option<(PoolOffset, u64, RecordError)>,
     /// The pass is complete; the next slice starts at the first extent.
-    pub is_over: bool,
+    pub is_pass_done: bool,
 }
 
 impl Log {
     /// Continues the scrub for about `bytes` of records.
-    pub fn scrub(&mut self, place: &mut ScrubPlace, bytes: u64) -> Scrubbed {
-        let mut done = Scrubbed::default();
-        while done.bytes < bytes {
-            if place.extent as usize >= self.extents.len() {
-                *place = ScrubPlace::default();
-                done.is_over = true;
+    pub fn scrub(&mut self, cursor: &mut ScrubCursor, bytes: u64) -> ScrubResult {
+        let mut result = ScrubResult::default();
+        while result.bytes < bytes {
+            if cursor.extent as usize >= self.extents.len() {
+                *cursor = ScrubCursor::default();
+                result.is_pass_done = true;
                 break;
             }
-            let id = ExtentId::from_index(place.extent);
+            let id = ExtentId::from_index(cursor.extent);
             let extent = self.extents.get(id);
-            if place.next == 0 {
-                (place.sequence, place.next) = (extent.sequence, self.extents.records_start(id));
+            if cursor.next == 0 {
+                (cursor.sequence, cursor.next) = (extent.sequence, self.extents.records_start(id));
             }
-            let is_there = extent.state == ExtentState::Sealed && extent.sequence == place.sequence;
-            if !is_there || place.next >= self.extents.records_end(id) {
-                *place = ScrubPlace { extent: place.extent + 1, ..ScrubPlace::default() };
+            let is_current =
+                extent.state == ExtentState::Sealed && extent.sequence == cursor.sequence;
+            if !is_current || cursor.next >= self.extents.records_end(id) {
+                *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 continue;
             }
-            let offset = PoolOffset::from_byte(place.next);
+            let offset = PoolOffset::from_byte(cursor.next);
             if let Err(error) = self.verify(offset) {
-                done.damage = Some((offset, extent.sequence, error));
-                *place = ScrubPlace { extent: place.extent + 1, ..ScrubPlace::default() };
+                result.damage = Some((offset, extent.sequence, error));
+                *cursor = ScrubCursor { extent: cursor.extent + 1, ..ScrubCursor::default() };
                 break;
             }
             let record = self.read(offset);
             let len = record.bytes_on_medium().max(RECORD_ALIGN) as u64;
-            if record.is_late() && !self.is_fixed(offset) {
-                *self.flags_mut(offset) &= !record_header::LATE;
-                self.write_checksum(self.place_of(offset), len as usize);
+            if record.is_crc_deferred() && !self.is_immutable(offset) {
+                *self.flags_mut(offset) &= !record_header::DEFERRED_CRC;
+                self.write_checksum(self.slot_of(offset), len as usize);
             }
-            place.next += len;
-            done.records += 1;
-            done.bytes += len;
+            cursor.next += len;
+            result.records += 1;
+            result.bytes += len;
         }
-        done
+        result
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig, RecordParts};
+    use crate::{LogConfig, RecordKind, RecordParts};
 
     #[test]
     fn a_flipped_bit_is_found_in_the_next_pass() {
@@ -85,18 +86,20 @@ mod tests {
         let config = LogConfig { extent_bytes: 64 << 10, ..LogConfig::new(1, 4 << 20) };
         let mut log = Log::anonymous(config).unwrap();
         let all: Vec<_> = (0..3000_u32)
-            .map(|nth| log.append(&RecordParts::new(Kind::String, &nth.to_le_bytes(), &[&[1; 40]])))
+            .map(|nth| {
+                log.append(&RecordParts::new(RecordKind::String, &nth.to_le_bytes(), &[&[1; 40]]))
+            })
             .collect();
         log.commit();
         let open = log.extent_of(all[2999]);
         let sealed = all.iter().filter(|offset| log.extent_of(**offset) != open).count() as u64;
         let pass = |log: &mut Log| {
-            let (mut place, mut records, mut damage) = (ScrubPlace::default(), 0, Vec::new());
+            let (mut cursor, mut records, mut damage) = (ScrubCursor::default(), 0, Vec::new());
             loop {
-                let done = log.scrub(&mut place, 1000);
-                records += done.records;
-                damage.extend(done.damage.map(|(offset, ..)| offset));
-                if done.is_over {
+                let result = log.scrub(&mut cursor, 1000);
+                records += result.records;
+                damage.extend(result.damage.map(|(offset, ..)| offset));
+                if result.is_pass_done {
                     return (records, damage);
                 }
             }
@@ -116,7 +119,7 @@ mod tests {
         // in-place change updates the checksum. Records that a snapshot reads are left alone.
         let config = LogConfig { extent_bytes: 1 << 20, ..LogConfig::new(1, 16 << 20) };
         let mut log = Log::anonymous(config).unwrap();
-        let parts = RecordParts::new(Kind::Chunk, b"key", &[]);
+        let parts = RecordParts::new(RecordKind::Chunk, b"key", &[]);
         let offset = log.append_long(&parts, 65536, |value| value.fill(1));
         log.commit();
         log.append_long(&parts, 1_000_000, |value| value.fill(2));
@@ -128,12 +131,12 @@ mod tests {
             }),
             9
         );
-        let pass = |log: &mut Log| log.scrub(&mut ScrubPlace::default(), 1).damage;
-        let kept = log.keep();
-        assert!(pass(&mut log).is_none() && log.read(offset).is_late());
-        drop(kept);
+        let pass = |log: &mut Log| log.scrub(&mut ScrubCursor::default(), 1).damage;
+        let guard = log.pin_records();
+        assert!(pass(&mut log).is_none() && log.read(offset).is_crc_deferred());
+        drop(guard);
         log.commit();
-        assert!(pass(&mut log).is_none() && !log.read(offset).is_late());
+        assert!(pass(&mut log).is_none() && !log.read(offset).is_crc_deferred());
         assert!(log.change_value(offset, |value| value[7] = 4));
         assert!(pass(&mut log).is_none());
         let byte = offset.byte() + 5000;

@@ -1,7 +1,7 @@
 //! Space reservation in the log, and the limits that apply to it.
 
-use super::{Lane, Log, RESERVE_EXTENTS};
-use crate::error::Full;
+use super::{AppendLane, Log, RESERVE_EXTENTS};
+use crate::error::LogFull;
 use crate::layout::record_bytes_max;
 use crate::offset::PoolOffset;
 
@@ -11,10 +11,10 @@ impl Log {
     /// and deletes have caught up.
     pub fn set_limit(&mut self, bytes: u64) {
         let extents = (bytes / self.extents.bytes()) as usize;
-        let most = self.extents.addressable();
-        self.extents_max = extents.clamp(RESERVE_EXTENTS + 1, most);
+        let addressable = self.extents.addressable();
+        self.extents_max = extents.clamp(RESERVE_EXTENTS + 1, addressable);
         self.extents_max_privileged =
-            self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(most);
+            self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(addressable);
     }
 
     /// Ensures that records totaling `bytes` (at least their [`crate::RecordParts::bytes`]) can be
@@ -24,8 +24,8 @@ impl Log {
     /// # Errors
     /// If there is no space. Nothing was changed.
     #[inline]
-    pub fn reserve(&mut self, bytes: usize) -> Result<(), Full> {
-        if bytes as u64 + self.promised <= self.room() {
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), LogFull> {
+        if bytes as u64 + self.internal_reserve <= self.open_remaining() {
             Ok(())
         } else {
             self.reserve_extents(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
@@ -36,16 +36,16 @@ impl Log {
     ///
     /// # Errors
     /// If there is no space. Nothing was changed.
-    pub fn reserve_apart(&mut self, bytes: usize) -> Result<(), Full> {
-        self.obtain_apart(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
+    pub fn reserve_scattered(&mut self, bytes: usize) -> Result<(), LogFull> {
+        self.obtain_scattered(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
     }
 
     /// The same, with the privileges of [`Log::reserve_privileged`].
     ///
     /// # Errors
     /// If there is no space even then.
-    pub fn reserve_apart_privileged(&mut self, bytes: usize) -> Result<(), Full> {
-        self.obtain_apart(bytes, self.extents_max_privileged - 1, 1)
+    pub fn reserve_scattered_privileged(&mut self, bytes: usize) -> Result<(), LogFull> {
+        self.obtain_scattered(bytes, self.extents_max_privileged - 1, 1)
     }
 
     /// Like [`Log::reserve`], for writes that eventually free space. They may use an extent of the
@@ -54,8 +54,8 @@ impl Log {
     /// # Errors
     /// If there is no space even then.
     #[inline]
-    pub fn reserve_privileged(&mut self, bytes: usize) -> Result<(), Full> {
-        if bytes as u64 + self.promised <= self.room() {
+    pub fn reserve_privileged(&mut self, bytes: usize) -> Result<(), LogFull> {
+        if bytes as u64 + self.internal_reserve <= self.open_remaining() {
             Ok(())
         } else {
             self.reserve_extents(bytes, self.extents_max_privileged - 1, 1)
@@ -63,16 +63,16 @@ impl Log {
     }
 
     /// Holds space for later records that must not fail. Nothing else uses it until
-    /// [`Log::redeem`]. Returns false if there is no space, not even in the reserve for deletes and
-    /// compaction.
-    pub fn promise(&mut self, bytes: usize) -> bool {
-        self.promised += bytes as u64;
-        self.fits_open(0) || self.obtain_apart(0, self.extents_max_privileged, 0).is_ok()
+    /// [`Log::release_held`]. Returns false if there is no space, not even in the reserve for
+    /// deletes and compaction.
+    pub fn hold_space(&mut self, bytes: usize) -> bool {
+        self.internal_reserve += bytes as u64;
+        self.fits_open(0) || self.obtain_scattered(0, self.extents_max_privileged, 0).is_ok()
     }
 
     /// Releases held space, whose records were appended or are no longer needed.
-    pub fn redeem(&mut self, bytes: usize) {
-        self.promised -= bytes as u64;
+    pub fn release_held(&mut self, bytes: usize) {
+        self.internal_reserve -= bytes as u64;
     }
 
     /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not replayed.
@@ -95,7 +95,7 @@ impl Log {
     /// Like [`Log::is_nearly_full`], for writers that need `wanted` extents.
     pub fn lacks_extents(&self, wanted: usize) -> bool {
         let within_limit = self.extents_max.saturating_sub(self.extents.in_use());
-        let left = within_limit.min(self.extents.free_or_dying());
+        let left = within_limit.min(self.extents.free_or_pending());
         let usual = (self.extents.in_use() + left) / 16 + 2 * RESERVE_EXTENTS;
         left < usual.max(wanted + RESERVE_EXTENTS)
     }
@@ -106,8 +106,8 @@ impl Log {
     }
 
     /// Whether space is held for records that are not appended yet.
-    pub fn has_promised(&self) -> bool {
-        self.promised > 0
+    pub fn has_held_space(&self) -> bool {
+        self.internal_reserve > 0
     }
 
     /// The number of extents that should be free for records totaling `bytes`. A run needs adjacent
@@ -120,12 +120,12 @@ impl Log {
     }
 
     /// Whether records totaling `bytes` would fit if half of the pool were free.
-    pub fn has_place_for(&self, bytes: usize) -> bool {
+    pub fn can_ever_fit(&self, bytes: usize) -> bool {
         self.extents_for(bytes as u64) <= self.extents_max / 2
     }
 
     /// Whether any freed extent can be reused only after the medium is synced.
-    pub fn has_unclean(&self) -> bool {
+    pub fn has_pending_free(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| !sync.freed.is_empty())
     }
 
@@ -147,20 +147,25 @@ impl Log {
     /// regardless of concurrent compaction.
     #[inline]
     pub fn fits_open(&self, bytes: usize) -> bool {
-        bytes as u64 + self.promised <= self.room()
+        bytes as u64 + self.internal_reserve <= self.open_remaining()
     }
 
     #[inline(always)]
-    fn room(&self) -> u64 {
-        self.lanes[Lane::Appended as usize].room()
+    fn open_remaining(&self) -> u64 {
+        self.lanes[AppendLane::Appended as usize].remaining()
     }
 
-    fn obtain_apart(&mut self, bytes: usize, extents_max: usize, kept: usize) -> Result<(), Full> {
-        let bytes = bytes as u64 + self.promised;
-        if bytes <= self.room() {
+    fn obtain_scattered(
+        &mut self,
+        bytes: usize,
+        extents_max: usize,
+        reserve: usize,
+    ) -> Result<(), LogFull> {
+        let bytes = bytes as u64 + self.internal_reserve;
+        if bytes <= self.open_remaining() {
             return Ok(());
         }
-        self.obtainable(0, self.extents_for(bytes), extents_max, kept)
+        self.ensure_obtainable(0, self.extents_for(bytes), extents_max, reserve)
     }
 
     #[cold]
@@ -168,71 +173,79 @@ impl Log {
         &mut self,
         bytes: usize,
         extents_max: usize,
-        kept: usize,
-    ) -> Result<(), Full> {
+        reserve: usize,
+    ) -> Result<(), LogFull> {
         let bytes = bytes as u64;
-        self.obtainable(bytes, self.extents_for(bytes + self.promised), extents_max, kept)
+        self.ensure_obtainable(
+            bytes,
+            self.extents_for(bytes + self.internal_reserve),
+            extents_max,
+            reserve,
+        )
     }
 
     /// Ensures that a record of `len` bytes can be moved, using the whole reserve if needed.
-    pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), Full> {
-        if len as u64 <= self.lanes[Lane::Compacted as usize].room() {
+    pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), LogFull> {
+        if len as u64 <= self.lanes[AppendLane::Compacted as usize].remaining() {
             return Ok(());
         }
         // Held space may need the next extent, and deletes leave one more than they take.
-        let promised = if self.fits_open(0) { 0 } else { self.extents_for(self.promised) + 1 };
+        let held_extents =
+            if self.fits_open(0) { 0 } else { self.extents_for(self.internal_reserve) + 1 };
         let count = self.extents.count_for(len as u64) as usize;
-        self.obtainable(len as u64, count + promised, self.extents_max_privileged, 0)
+        self.ensure_obtainable(len as u64, count + held_extents, self.extents_max_privileged, 0)
     }
 
-    /// How many extents deletes may open, when they need `count` and leave `kept` for compaction.
+    /// How many extents deletes may open, when they need `count` and leave `reserve` for
+    /// compaction.
     ///
     /// They leave one more until the underfilled extents of earlier processes are compacted. A
     /// process may die while it moves their records into the last extent. The next process could
     /// then move nothing, and would reject all deletes.
-    fn openable_by_deletes(&self, count: usize, kept: usize) -> usize {
-        let openable = self.extents.openable().saturating_sub(kept);
+    fn openable_by_deletes(&self, count: usize, reserve: usize) -> usize {
+        let openable = self.extents.openable().saturating_sub(reserve);
         let is_last = openable == count;
-        openable - usize::from(is_last && self.extents.iter().any(|(_, extent)| extent.is_short))
+        openable
+            - usize::from(is_last && self.extents.iter().any(|(_, extent)| extent.is_underfilled))
     }
 
     /// Ensures that `count` extents can be opened with at most `extents_max` in use, and that they
-    /// are adjacent if `bytes` may be a single record. If the medium cannot grow, `kept` extents
+    /// are adjacent if `bytes` may be a single record. If the medium cannot grow, `reserve` extents
     /// are left free.
-    fn obtainable(
+    fn ensure_obtainable(
         &mut self,
         bytes: u64,
         count: usize,
         extents_max: usize,
-        kept: usize,
-    ) -> Result<(), Full> {
+        reserve: usize,
+    ) -> Result<(), LogFull> {
         let free = extents_max.saturating_sub(self.extents.in_use());
         // Space that is held for others need not be adjacent to it.
         let run =
             if bytes > self.extents.payload() { count.min(self.extents_for(bytes)) } else { 0 };
         loop {
             let is_held = self.extents.hold_run(run as u32);
-            let openable = match kept {
-                0 => self.extents.openable_by_moves(),
-                1..RESERVE_EXTENTS => self.openable_by_deletes(count, kept),
-                _ => self.extents.openable_by_writers(kept),
+            let openable = match reserve {
+                0 => self.extents.openable_by_compaction(),
+                1..RESERVE_EXTENTS => self.openable_by_deletes(count, reserve),
+                _ => self.extents.openable_by_writers(reserve),
             };
             if is_held && count <= free.min(openable) {
                 return Ok(());
             }
             let missing = if is_held { count.saturating_sub(openable) } else { run };
-            if count > free || !self.grow_now(missing, kept == RESERVE_EXTENTS) {
+            if count > free || !self.grow_now(missing, reserve == RESERVE_EXTENTS) {
                 break;
             }
         }
-        Err(Full { bytes_wanted: bytes, bytes_free: free as u64 * self.extents.payload() })
+        Err(LogFull { bytes_wanted: bytes, bytes_free: free as u64 * self.extents.payload() })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Kind, LogConfig, PoolError, RecordParts};
+    use crate::{LogConfig, PoolError, RecordKind, RecordParts};
 
     const EXTENT: usize = 64 << 10;
 
@@ -245,7 +258,7 @@ mod tests {
     }
 
     fn fill(log: &mut Log, len: usize, bytes: usize) -> usize {
-        let parts = RecordParts::new(Kind::Chunk, b"", &[]);
+        let parts = RecordParts::new(RecordKind::Chunk, b"", &[]);
         let record = record_bytes_max(0, len);
         let count = bytes / record;
         for _ in 0..count {
@@ -255,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reserved_can_be_appended() {
+    fn reserved_bytes_can_be_appended() {
         // This holds for any record size, including the most wasteful, until the log is full. The
         // reserve is available even then.
         for len in [
@@ -286,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_back_is_bounded_too() {
+    fn deletes_cannot_use_the_whole_reserve() {
         // Deletes may take one of the two reserved extents. The other is for compaction.
         let mut log = log(8);
         while log.reserve(1000).is_ok() {
@@ -301,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_leave_two_extents_while_there_are_short_ones() {
+    fn deletes_leave_two_extents_while_some_are_underfilled() {
         // Once the underfilled extent is compacted, they may take one of the two.
         let mut log = log(8);
         log.set_limit(u64::MAX);
@@ -309,24 +322,24 @@ mod tests {
             fill(&mut log, 900, 1000);
         }
         let (first, _) = log.extents.iter().next().expect("only two are free");
-        log.extents.get_mut(first).is_short = true;
+        log.extents.get_mut(first).is_underfilled = true;
         assert!(log.reserve_privileged(1000).is_err());
         log.reserve_to_move(1000).unwrap();
-        log.extents.get_mut(first).is_short = false;
+        log.extents.get_mut(first).is_underfilled = false;
         log.reserve_privileged(1000).unwrap();
     }
 
     #[test]
-    fn what_was_promised_fits_a_full_log() {
+    fn held_space_is_available_in_a_full_log() {
         // Deletes and moved records use up all other space, in either order.
-        const PROMISED: usize = 200;
-        let parts = RecordParts::new(Kind::Chunk, b"", &[]);
+        const HELD: usize = 200;
+        let parts = RecordParts::new(RecordKind::Chunk, b"", &[]);
         for moves_first in [true, false] {
             let (mut log, mut records) = (log(8), Vec::new());
             while log.reserve(1000).is_ok() {
                 records.push(log.append_with(&parts, 900, |_| {}));
             }
-            assert!(log.promise(PROMISED));
+            assert!(log.hold_space(HELD));
             // Each extent keeps half of its records, so that none is freed.
             let mut to_move = records.iter().step_by(2);
             for moves in [moves_first, !moves_first] {
@@ -335,8 +348,8 @@ mod tests {
                 }
                 while moves && log.relocate(*to_move.next().expect("a record"), 0).is_ok() {}
             }
-            log.redeem(PROMISED);
-            fill(&mut log, 100, PROMISED);
+            log.release_held(HELD);
+            fill(&mut log, 100, HELD);
         }
     }
 
@@ -354,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_logs_are_refused_with_the_facts() {
+    fn invalid_log_configs_are_rejected_with_details() {
         // Covers an invalid extent size, and a capacity that is too small or too large.
         let config = LogConfig::new(1, 1 << 30);
         let odd = Log::anonymous(LogConfig { extent_bytes: 100_000, ..config });

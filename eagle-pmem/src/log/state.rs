@@ -40,7 +40,7 @@ pub(super) struct KnownExtent {
 }
 
 impl KnownExtent {
-    fn of(extent: &Extent) -> Self {
+    fn from_extent(extent: &Extent) -> Self {
         Self {
             sequence: extent.sequence,
             used: extent.used,
@@ -95,7 +95,7 @@ impl LogState {
         }
         let mut extents = Vec::new();
         for _ in 0..count {
-            let place = words.next()?;
+            let packed = words.next()?;
             let mut next = || words.next();
             let known = KnownExtent {
                 sequence: next()?,
@@ -105,10 +105,10 @@ impl LogState {
                 tombstones: next()?,
                 tombstone_version_max: next()?,
                 first_death: next()?,
-                run: (place >> 33) as u32,
-                is_sealed: place >> 32 & 1 == 1,
+                run: (packed >> 33) as u32,
+                is_sealed: packed >> 32 & 1 == 1,
             };
-            extents.push((place as u32, known));
+            extents.push((packed as u32, known));
         }
         Some(Self { next_sequence, next_version, extents })
     }
@@ -122,14 +122,15 @@ impl Log {
     /// Within a group.
     pub fn log_state(&self) -> LogState {
         assert!(self.group.is_none(), "not allowed within a group");
-        let open = &self.lanes[super::Lane::Appended as usize];
+        let open = &self.lanes[super::AppendLane::Appended as usize];
         let next_version = if open.is_closed() {
             self.next_version
         } else {
             let extent = self.extents.get(open.extent);
             extent.version_base + extent.records
         };
-        let extents = self.extents.iter().map(|(id, extent)| (id.raw(), KnownExtent::of(extent)));
+        let extents =
+            self.extents.iter().map(|(id, extent)| (id.raw(), KnownExtent::from_extent(extent)));
         LogState {
             next_sequence: self.extents.next_sequence(),
             next_version,
@@ -143,8 +144,8 @@ impl Log {
     /// Within a group.
     pub fn seal_all(&mut self) {
         assert!(self.group.is_none(), "not allowed within a group");
-        self.seal(super::Lane::Appended);
-        self.seal(super::Lane::Compacted);
+        self.seal_extent(super::AppendLane::Appended);
+        self.seal_extent(super::AppendLane::Compacted);
         self.position.advance(crate::layout::RECORD_ALIGN as u64);
     }
 
@@ -162,12 +163,12 @@ impl Log {
 
 /// The extents of a checkpoint that have since been freed or reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Stale {
+pub struct StaleExtents {
     /// A flag per extent index, including the bodies of runs; empty if none is stale.
     pub(super) extents: Vec<bool>,
 }
 
-impl Stale {
+impl StaleExtents {
     /// Whether no extent is stale.
     pub fn is_empty(&self) -> bool {
         self.extents.is_empty()
@@ -176,7 +177,7 @@ impl Stale {
 
 impl Log {
     /// Whether a checkpoint's reference to a record at this offset is out of date.
-    pub fn is_stale(&self, stale: &Stale, offset: PoolOffset) -> bool {
+    pub fn is_stale(&self, stale: &StaleExtents, offset: PoolOffset) -> bool {
         stale.extents.get(self.index_of(offset) as usize).copied().unwrap_or(false)
     }
 
@@ -189,15 +190,15 @@ impl Log {
     pub(super) fn known_extents(
         &self,
         state: &LogState,
-    ) -> (HashMap<ExtentId, KnownExtent>, Stale) {
-        let (mut known, mut stale) = (HashMap::new(), Stale::default());
+    ) -> (HashMap<ExtentId, KnownExtent>, StaleExtents) {
+        let (mut known, mut stale) = (HashMap::new(), StaleExtents::default());
         for (index, extent) in &state.extents {
             let id = ExtentId::from_index(*index);
-            let is_there = self.extents.len() > id.index() && {
+            let is_current = self.extents.len() > id.index() && {
                 let found = self.extents.get(id);
                 found.sequence == extent.sequence && found.state == ExtentState::Sealed
             };
-            if is_there {
+            if is_current {
                 known.insert(id, *extent);
             } else {
                 let end = index.saturating_add(extent.run) as usize;

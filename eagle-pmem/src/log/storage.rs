@@ -3,28 +3,28 @@
 //!
 //! The runtime performs the I/O. The log only names the byte ranges ([`Log::commit`],
 //! [`Log::next_growth`], [`Log::next_punch`]) and gets the results. It writes two kinds of internal
-//! records, both of [`Kind::Meta`] and dead from the start: the *seal* after the last record of a
-//! full extent, with the record count, and the *marker*, which records how far the medium was known
-//! to be synced. Invalid data before that point is damage; invalid data after it was never promised
-//! to be durable.
+//! records, both of [`RecordKind::Meta`] and dead from the start: the *seal* after the last record
+//! of a full extent, with the record count, and the *marker*, which records how far the medium was
+//! known to be synced. Invalid data before that point is damage; invalid data after it was never
+//! promised to be durable.
 //!
 //! On persistent memory, a commit itself writes, syncs and invalidates. As with a file, records may
 //! reach the medium partly and in any order before the commit's drain. Headers may not: each is
 //! drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
 //! extent proves that all earlier ones were written too.
 
-use super::{Lane, Log};
+use super::{AppendLane, Log};
 use crate::error::PoolError;
 use crate::extent::{Extent, ExtentId, ExtentState, GROWTH_BYTES_MAX};
 use crate::layout::{
     EXTENT_MAGIC, ExtentHeader, ExtentKind, PAGE_BYTES, RECORD_ALIGN, SEAL_BYTES, extent_header,
     meta,
 };
-use crate::offset::{PoolOffset, Position};
+use crate::offset::{LogPosition, PoolOffset};
 use crate::pool::PoolFile;
-use crate::record::{Kind, RecordParts, Shape};
+use crate::record::{RecordKind, RecordLayout, RecordParts};
 use crate::stage::Stage;
-use crate::sync::{SyncMark, Synced};
+use crate::sync::{SyncMark, SyncPoint};
 use std::ops::Range;
 
 impl Log {
@@ -40,8 +40,8 @@ impl Log {
 
     /// Whether a commit is complete when [`Log::commit`] returns, so that nothing needs to be
     /// written.
-    pub fn commits_at_once(&self) -> bool {
-        self.sync.is_none() || self.domain.commits_at_once()
+    pub fn commits_synchronously(&self) -> bool {
+        self.sync.is_none() || self.domain.commits_synchronously()
     }
 
     /// Sets the stage through which later commits survive a process crash.
@@ -59,15 +59,15 @@ impl Log {
         self.stage.as_ref().is_some_and(Stage::is_filled)
     }
 
-    /// Whether [`Log::commit_to_write`] has committed bytes whose write has not started.
+    /// Whether [`Log::commit_deferred`] has committed bytes whose write has not started.
     pub fn has_unwritten(&self) -> bool {
         !self.unwritten.is_empty()
     }
 
-    /// Starts writing everything that [`Log::commit_to_write`] has committed. Returns the position
+    /// Starts writing everything that [`Log::commit_deferred`] has committed. Returns the position
     /// that this reaches, and the pages in offset order. The caller gets their contents from
     /// [`Log::bytes`] and reports completion with [`Log::written`].
-    pub fn begin_write(&mut self) -> (Position, Vec<Range<u64>>) {
+    pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         let mut ranges = std::mem::take(&mut self.unwritten);
         to_pages(&mut ranges);
         if let Some(stage) = &mut self.stage {
@@ -80,9 +80,9 @@ impl Log {
     }
 
     /// Reports that the commit up to `position` is written, so it survives a process crash.
-    pub fn written(&mut self, position: Position) {
+    pub fn finish_write(&mut self, position: LogPosition) {
         if let Some(stage) = &mut self.stage {
-            stage.written();
+            stage.finish_write();
         }
         if let Some(sync) = &mut self.sync {
             sync.written(position);
@@ -93,20 +93,20 @@ impl Log {
     /// stage or no space in it, if the medium may lack space too, or if some of the bytes must not
     /// be written yet.
     pub(super) fn copy_to_stage(&mut self) -> bool {
-        let (mapping, medium_bytes) = (&self.mapping, self.medium_bytes_seen);
+        let (mapping, medium_bytes) = (&self.mapping, self.medium_bytes_allocated);
         let Some(stage) = &mut self.stage else {
             return false;
         };
         let waits = self.sync.as_ref().is_some_and(|sync| sync.has_runs_to_write());
         let fits = self.written.iter().all(|range| range.end <= medium_bytes);
-        !waits && fits && stage.take(&self.written, |range| mapping.bytes(range))
+        !waits && fits && stage.add_commit(&self.written, |range| mapping.bytes(range))
     }
 
     /// Reports the start of a sync. It covers every commit that was reported by [`Log::written`].
     pub fn begin_sync(&mut self) -> SyncMark {
         match &mut self.sync {
             Some(sync) => sync.begin_sync(),
-            None => crate::sync::Sync::default().begin_sync(),
+            None => crate::sync::MediumState::default().begin_sync(),
         }
     }
 
@@ -117,59 +117,60 @@ impl Log {
             return;
         };
         for index in sync.end_sync(mark) {
-            self.revive(index);
+            self.reuse_clean_extent(index);
         }
-        self.tend_facts();
+        self.update_superblock();
         self.recount_pending_dead();
         if self.sync.as_ref().is_some_and(|sync| sync.freed.has_to_invalidate()) {
             self.position.advance(RECORD_ALIGN as u64);
         }
-        self.settle();
-        if self.is_settled() && self.group.is_none() {
-            self.free_needless();
+        self.advance_recovery();
+        if self.is_recovered() && self.group.is_none() {
+            self.free_obsolete_tombstones();
         }
     }
 
     /// Whether the log cannot get past a written commit until a sync that starts now has finished.
     pub fn needs_sync(&self) -> bool {
-        self.sync.as_ref().is_some_and(|sync| sync.wants_to_announce())
+        self.sync.as_ref().is_some_and(|sync| sync.needs_header_sync())
     }
 
     /// Whether the log is waiting for a sync for its own purposes, rather than for a reply.
     pub fn wants_sync(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| {
             sync.freed.wants_sync()
-                || (sync.freed.waits_for_transactions() || !self.is_version_noted())
-                    && self.is_note_due()
+                || (sync.freed.waits_for_transactions() || !self.is_version_durable())
+                    && self.is_superblock_unsynced()
         })
     }
 
     /// The position up to which the medium is synced.
-    pub fn synced_position(&self) -> Position {
+    pub fn synced_position(&self) -> LogPosition {
         self.sync.as_ref().map_or(self.position, |sync| sync.synced_to)
     }
 
     /// The byte ranges to allocate and zero next, either to grow the medium or to fill holes. The
-    /// caller then calls [`Log::grown`] or [`Log::growth_failed`]; until then this returns `None`.
+    /// caller then calls [`Log::finish_growth`] or [`Log::growth_failed`]; until then this returns
+    /// `None`.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         // Nothing is overwritten until the recovered data is durably distinguished from the dropped
         // data.
-        let may_fill = self.extents.hole_count() == 0 || self.is_settled();
+        let may_fill = self.extents.hole_count() == 0 || self.is_recovered();
         if may_fill { self.extents.next_growth() } else { None }
     }
 
     /// The byte ranges to return to the file system, because more is free than will be needed soon.
-    /// The caller then calls [`Log::punched`]; until then this returns `None`. They belong to
+    /// The caller then calls [`Log::finish_punch`]; until then this returns `None`. They belong to
     /// extents whose headers are durably invalid, and are not used until they are zeroed again
     /// ([`Log::next_growth`]).
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
-        if self.is_settled() { self.extents.next_punch() } else { None }
+        if self.is_recovered() { self.extents.next_punch() } else { None }
     }
 
     /// Reports the result of a punch. If the file system could not do it, it is not requested
     /// again.
-    pub fn punched(&mut self, is_done: bool) {
-        self.extents.punched(is_done);
+    pub fn finish_punch(&mut self, is_done: bool) {
+        self.extents.finish_punch(is_done);
     }
 
     /// Reports a completed growth: the file has these bytes as written zeros, which on persistent
@@ -177,15 +178,15 @@ impl Log {
     ///
     /// # Errors
     /// If the new bytes of a persistent memory file cannot be mapped. The growth has then failed.
-    pub fn grown(&mut self) -> Result<(), PoolError> {
-        let range = self.extents.growing().expect("a growth is in progress");
+    pub fn finish_growth(&mut self) -> Result<(), PoolError> {
+        let range = self.extents.growth_range().expect("a growth is in progress");
         let end = range.end;
         let mapped = self.map_growth(range);
         match mapped {
             Ok(()) => {
-                self.medium_bytes_seen = self.medium_bytes_seen.max(end);
-                self.use_growth();
-                self.look_at_room();
+                self.medium_bytes_allocated = self.medium_bytes_allocated.max(end);
+                self.activate_growth();
+                self.check_free_space();
             }
             Err(_) => drop(self.extents.growth_failed()),
         }
@@ -210,9 +211,9 @@ impl Log {
 
     /// Checks whether the file system has so little free space that it may fill up before a growth
     /// fails.
-    pub(super) fn look_at_room(&mut self) {
-        let is_tight = self.file.as_ref().is_some_and(|file| file.lacks_room(GROWTH_BYTES_MAX));
-        self.extents.set_tight(is_tight);
+    pub(super) fn check_free_space(&mut self) {
+        let is_low = self.file.as_ref().is_some_and(|file| file.lacks_space(GROWTH_BYTES_MAX));
+        self.extents.set_low_on_space(is_low);
     }
 
     /// Grows persistent memory by `count` extents synchronously. This blocks on the file system,
@@ -222,27 +223,27 @@ impl Log {
         let Some(range) = self.extents.urgent_growth(count, is_for_writers) else {
             return false;
         };
-        let is_there = self.file.as_ref().is_none_or(|file| file.extend(range.clone()).is_ok());
-        let has_grown = is_there && self.map_growth(range).is_ok();
+        let is_extended = self.file.as_ref().is_none_or(|file| file.extend(range.clone()).is_ok());
+        let has_grown = is_extended && self.map_growth(range).is_ok();
         if has_grown {
-            self.extents.grown_urgently(count);
+            self.extents.finish_urgent_growth(count);
         }
         has_grown
     }
 
     /// Maps the newly added part of the file, on persistent memory.
     fn map_growth(&mut self, range: Range<u64>) -> Result<(), PoolError> {
-        if let (Some(file), true) = (&self.file, self.domain.is_in_place()) {
-            let fault = |source| PoolError::File {
+        if let (Some(file), true) = (&self.file, self.domain.is_dax()) {
+            let to_error = |source| PoolError::File {
                 path: file.path().to_owned(),
-                doing: "map what was added to",
+                operation: "map what was added to",
                 source,
             };
-            let len = file.file().metadata().map_err(fault)?.len();
+            let len = file.file().metadata().map_err(to_error)?.len();
             if len < range.end {
-                return Err(fault(std::io::ErrorKind::UnexpectedEof.into()));
+                return Err(to_error(std::io::ErrorKind::UnexpectedEof.into()));
             }
-            self.mapping.map_shared(file.file(), range, self.sharing).map_err(fault)?;
+            self.mapping.map_shared(file.file(), range, self.sharing).map_err(to_error)?;
         }
         Ok(())
     }
@@ -253,7 +254,7 @@ impl Log {
     }
 
     /// Sets the hint that the headers of new extents carry for the next recovery
-    /// ([`crate::Scan::hint`]).
+    /// ([`crate::RecoveryScan::hint`]).
     #[inline]
     pub fn set_hint(&mut self, hint: u64) {
         self.hint = hint;
@@ -273,16 +274,16 @@ impl Log {
     }
 
     /// The earliest `first_death` of the extents that were freed but are not clean yet.
-    pub(super) fn first_death_of_dying(&self) -> u64 {
+    pub(super) fn first_death_of_freed(&self) -> u64 {
         self.sync
             .as_ref()
             .map_or(u64::MAX, |sync| sync.freed.first_death())
-            .min(self.keeping.first_death())
+            .min(self.pins.first_death())
     }
 
     /// The memory of freed extents that stay resident while they are not clean yet, in bytes.
-    pub(super) fn bytes_kept(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.freed.kept() as u64 * self.extents.bytes())
+    pub(super) fn bytes_freed_resident(&self) -> u64 {
+        self.sync.as_ref().map_or(0, |sync| sync.freed.resident() as u64 * self.extents.bytes())
     }
 
     /// The memory of freed extents that is not released yet, in bytes.
@@ -294,7 +295,7 @@ impl Log {
 
     /// Records that an extent or run was freed. Its unwritten bytes are part of the next commit, so
     /// it waits for a position beyond the current one.
-    pub(super) fn note_freed(&mut self, freed: Range<u32>, extent: &Extent) {
+    pub(super) fn queue_freed(&mut self, freed: Range<u32>, extent: &Extent) {
         let &Extent { sequence, kind, first_death, used: bytes_used, .. } = extent;
         if let Some(pending) = self.pending_dead_of(sequence, kind) {
             *pending = pending.saturating_sub(bytes_used);
@@ -310,17 +311,17 @@ impl Log {
     }
 
     /// Frees extents that were opened but never written.
-    pub(super) fn unopen(&mut self, freed: Range<u32>) {
+    pub(super) fn free_unwritten(&mut self, freed: Range<u32>) {
         if self.sync.is_some() {
-            freed.for_each(|index| self.extents.revive(index));
+            freed.for_each(|index| self.extents.make_reusable(index));
         }
     }
 
     /// Processes the memory of a freed extent: releases a slice of it, keeps it resident, or skips
     /// it on persistent memory.
-    pub(super) fn release(&mut self) -> bool {
+    pub(super) fn release_freed(&mut self) -> bool {
         let extent_bytes = self.extents.bytes();
-        let in_place = self.domain.is_in_place();
+        let is_dax = self.domain.is_dax();
         let Some(sync) = self.sync.as_mut() else {
             return false;
         };
@@ -328,17 +329,17 @@ impl Log {
         // the page. Nor is that of a hole, which must be filled before it is reused.
         let is_worth_keeping = |index: u32| {
             let start = self.extents.start(ExtentId::from_index(index));
-            !in_place
+            !is_dax
                 && !self.extents.was_hole(index)
-                && (!self.mapping.is_of_file(start) || self.replaced.contains(&index))
+                && (!self.mapping.is_file_backed(start) || self.replaced.contains(&index))
         };
-        if sync.freed.next_whole().is_some_and(is_worth_keeping)
-            && self.extents.may_keep(sync.freed.kept())
+        if sync.freed.next_unreleased().is_some_and(is_worth_keeping)
+            && self.extents.may_stay_resident(sync.freed.resident())
         {
-            sync.keep_next();
+            sync.keep_next_resident();
             return true;
         }
-        let slice = if in_place { extent_bytes } else { super::commit::GIVE_BACK_BYTES };
+        let slice = if is_dax { extent_bytes } else { super::commit::RELEASE_BYTES_MAX };
         let Some((index, range)) = sync.next_to_release(extent_bytes, slice) else {
             return false;
         };
@@ -346,11 +347,11 @@ impl Log {
         // The first page stays resident, because it is written once more with only the header
         // changed.
         let range = start + range.start.max(PAGE_BYTES)..start + range.end;
-        if !in_place {
-            if self.mapping.is_of_file(range.start) && range.end == start + extent_bytes {
+        if !is_dax {
+            if self.mapping.is_file_backed(range.start) && range.end == start + extent_bytes {
                 self.replaced.insert(index);
             }
-            self.mapping.give_back(range);
+            self.mapping.release_pages(range);
         }
         true
     }
@@ -375,39 +376,39 @@ impl Log {
             } else {
                 self.invalidate_header(self.extents.start(id));
             }
-            self.note_in(id);
+            self.place_sequence_mark(id);
         }
     }
 
     /// Gives an unused extent an invalid header with this sequence, which records that it was used.
     pub(super) fn write_invalid_header(&mut self, id: ExtentId, sequence: u64) {
-        self.write_former(id, &ExtentHeader { sequence, ..self.extents.header_of_body() });
+        self.write_invalidated(id, &ExtentHeader { sequence, ..self.extents.header_of_body() });
     }
 
     /// Writes a header in invalidated form.
-    pub(super) fn write_former(&mut self, id: ExtentId, header: &ExtentHeader) {
+    pub(super) fn write_invalidated(&mut self, id: ExtentId, header: &ExtentHeader) {
         let start = self.extents.start(id);
-        if self.domain.is_in_place() {
-            self.unname_in_place(start);
+        if self.domain.is_dax() {
+            self.clear_magic_dax(start);
         }
-        let place = start + extent_header::POOL_ID as u64..start + extent_header::BYTES as u64;
+        let range = start + extent_header::POOL_ID as u64..start + extent_header::BYTES as u64;
         self.mapping
-            .bytes_mut(place.clone())
+            .bytes_mut(range.clone())
             .copy_from_slice(&header.to_bytes()[extent_header::POOL_ID..]);
-        self.note_written(place);
+        self.mark_written(range);
         self.invalidate_header(start);
     }
 
     /// Invalidates the header of an extent that recovery drops. It still records the run's length,
     /// but no predecessor, which may never have been written.
     pub(super) fn invalidate_dropped(&mut self, id: ExtentId, kind: ExtentKind) {
-        if self.domain.is_in_place() {
+        if self.domain.is_dax() {
             // The header has no predecessor anyway. It is not rewritten, because a torn rewrite
             // would lose the run's length.
-            return self.unname_in_place(self.extents.start(id));
+            return self.clear_magic_dax(self.extents.start(id));
         }
         let &Extent { sequence, run, .. } = self.extents.get(id);
-        self.write_former(
+        self.write_invalidated(
             id,
             &ExtentHeader { sequence, run, kind, ..self.extents.header_of_body() },
         );
@@ -415,22 +416,18 @@ impl Log {
 
     /// Durably writes an extent header on persistent memory. The first word is stored last, which
     /// makes the write atomic.
-    pub(super) fn write_header_in_place(
-        &mut self,
-        start: u64,
-        header: &[u8; extent_header::BYTES],
-    ) {
+    pub(super) fn write_header_dax(&mut self, start: u64, header: &[u8; extent_header::BYTES]) {
         let (word, rest) = header.split_at(extent_header::POOL_ID);
-        self.unname_in_place(start);
+        self.clear_magic_dax(start);
         self.persist(start + extent_header::POOL_ID as u64, rest);
         self.persist(start, word);
     }
 
     /// Ensures that a run's header is synced before its body is written to the file.
-    pub(super) fn announce_run(&mut self, id: ExtentId) {
+    pub(super) fn hold_run_body(&mut self, id: ExtentId) {
         let run = self.extents.get(id).run;
         if run > 1
-            && !self.domain.is_in_place()
+            && !self.domain.is_dax()
             && let Some(sync) = &mut self.sync
         {
             // This position is beyond every commit that was started earlier.
@@ -440,7 +437,7 @@ impl Log {
     }
 
     /// Durably clears the magic of the header at `start`.
-    fn unname_in_place(&mut self, start: u64) {
+    fn clear_magic_dax(&mut self, start: u64) {
         let word = [0; extent_header::POOL_ID];
         if self.mapping.bytes(start..start + word.len() as u64) != word {
             self.persist(start, &word);
@@ -465,11 +462,11 @@ impl Log {
     pub(super) fn invalidate_header(&mut self, start: u64) {
         let word = start..start + size_of_val(&EXTENT_MAGIC) as u64;
         self.mapping.bytes_mut(word.clone()).fill(0);
-        self.note_written(word);
+        self.mark_written(word);
     }
 
     /// The sync progress once everything appended so far is durable.
-    fn state(&self) -> Synced {
+    fn sync_progress(&self) -> SyncPoint {
         let open = self.lanes.map(|cursor| match cursor.is_closed() {
             true => (0, 0),
             false => {
@@ -477,18 +474,18 @@ impl Log {
                 (extent.sequence, extent.used)
             }
         });
-        Synced { next_sequence: self.extents.next_sequence(), open }
+        SyncPoint { next_sequence: self.extents.next_sequence(), open }
     }
 
     /// Rounds the ranges to write to pages, and omits those that wait for a run's header to be
     /// synced.
     pub(super) fn begin_commit(&mut self) {
-        let state = self.state();
+        let state = self.sync_progress();
         let Some(sync) = &mut self.sync else {
             return;
         };
         sync.begin_commit(state);
-        if self.domain.is_in_place() {
+        if self.domain.is_dax() {
             return;
         }
         let extents = &self.extents;
@@ -496,20 +493,20 @@ impl Log {
             let start = extents.start(ExtentId::from_index(index));
             start..start + PAGE_BYTES
         };
-        self.written.extend(std::mem::take(&mut sync.announced).into_iter().map(first_page));
+        self.written.extend(std::mem::take(&mut sync.bodies_due).into_iter().map(first_page));
         to_pages(&mut self.written);
-        for run in sync.unannounced() {
+        for run in sync.unsynced_runs() {
             (run.head + 1..run.head + run.run)
-                .for_each(|body| leave_out(&mut self.written, first_page(body)));
+                .for_each(|body| subtract_range(&mut self.written, first_page(body)));
         }
     }
 
     /// On persistent memory, marks the commit as durable, and advances the freed extents
     /// accordingly.
     pub(super) fn end_commit(&mut self) {
-        if self.domain.is_in_place() {
-            self.written(self.position);
-            while self.release() {}
+        if self.domain.is_dax() {
+            self.finish_write(self.position);
+            while self.release_freed() {}
             let mark = self.begin_sync();
             self.end_sync(mark);
         }
@@ -522,19 +519,20 @@ impl Log {
         };
         let bytes = sync.synced.to_bytes();
         let value: &[&[u8]] = &[&bytes];
-        let parts = RecordParts { tag: meta::MARKER, ..RecordParts::new(Kind::Meta, &[], value) };
-        let cursor = &self.lanes[Lane::Appended as usize];
-        if cursor.is_closed() || cursor.room() < parts.bytes() as u64 {
+        let parts =
+            RecordParts { tag: meta::MARKER, ..RecordParts::new(RecordKind::Meta, &[], value) };
+        let cursor = &self.lanes[AppendLane::Appended as usize];
+        if cursor.is_closed() || cursor.remaining() < parts.bytes() as u64 {
             return;
         }
-        self.append_own(&parts);
+        self.append_internal(&parts);
         if let Some(sync) = &mut self.sync {
             sync.marked = true;
         }
     }
 
     /// Writes the seal of an open extent after its last record.
-    pub(super) fn write_seal(&mut self, lane: Lane) {
+    pub(super) fn write_seal(&mut self, lane: AppendLane) {
         let cursor = self.lanes[lane as usize];
         if self.sync.is_none() || cursor.is_closed() {
             return;
@@ -549,38 +547,39 @@ impl Log {
         let count = u32::try_from(extent.records).unwrap_or(u32::MAX).to_le_bytes();
         let seed = extent.seed;
         let value: &[&[u8]] = &[&count];
-        let parts = RecordParts { tag: meta::SEAL, ..RecordParts::new(Kind::Meta, &[], value) };
-        let shape = Shape::of(&parts, count.len(), None);
+        let parts =
+            RecordParts { tag: meta::SEAL, ..RecordParts::new(RecordKind::Meta, &[], value) };
+        let shape = RecordLayout::of(&parts, count.len(), None);
         debug_assert!(
             shape.len == SEAL_BYTES
                 && at + SEAL_BYTES as u64 <= self.extents.records_stop(id) + SEAL_BYTES as u64
         );
-        let place = super::Place { offset: PoolOffset::from_byte(at), seed };
-        shape.write(&parts, self.mapping.bytes_mut(place.range(shape.len))).copy_from_slice(&count);
-        self.write_checksum(place, shape.len);
-        self.note_written(place.range(shape.len));
+        let slot = super::RecordSlot { offset: PoolOffset::from_byte(at), seed };
+        shape.write(&parts, self.mapping.bytes_mut(slot.range(shape.len))).copy_from_slice(&count);
+        self.write_checksum(slot, shape.len);
+        self.mark_written(slot.range(shape.len));
     }
 }
 
 /// Rounds ranges to whole pages, sorts them, and merges those that touch.
 fn to_pages(ranges: &mut Vec<Range<u64>>) {
     ranges.sort_unstable_by_key(|range| range.start);
-    let mut kept = 0;
+    let mut merged = 0;
     for at in 0..ranges.len() {
         let start = ranges[at].start / PAGE_BYTES * PAGE_BYTES;
         let end = ranges[at].end.next_multiple_of(PAGE_BYTES);
-        if kept > 0 && ranges[kept - 1].end >= start {
-            ranges[kept - 1].end = ranges[kept - 1].end.max(end);
+        if merged > 0 && ranges[merged - 1].end >= start {
+            ranges[merged - 1].end = ranges[merged - 1].end.max(end);
         } else {
-            ranges[kept] = start..end;
-            kept += 1;
+            ranges[merged] = start..end;
+            merged += 1;
         }
     }
-    ranges.truncate(kept);
+    ranges.truncate(merged);
 }
 
 /// Subtracts a range from a sorted list of ranges.
-fn leave_out(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
+fn subtract_range(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
     let first = ranges.partition_point(|range| range.end <= out.start);
     let end = ranges.partition_point(|range| range.start < out.end);
     let left: Vec<Range<u64>> = ranges[first..end]
@@ -595,49 +594,49 @@ fn leave_out(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
 mod tests {
     use super::*;
     #[cfg(not(miri))]
-    use crate::{LogConfig, Scan, Superblock, WriteBack, mapping::Sharing};
+    use crate::{LogConfig, RecoveryScan, Superblock, WriteBack, mapping::Sharing};
 
     /// Opens a file with a simulated DAX mapping. Returns its log and all its values.
     #[cfg(not(miri))]
-    fn log_in_place(file: PoolFile) -> (Log, Vec<Vec<u8>>) {
+    fn open_dax_log(file: PoolFile) -> (Log, Vec<Vec<u8>>) {
         let config = LogConfig { capacity_bytes: 32 << 20, ..LogConfig::new(0, 32 << 20) };
-        let log = Log::of_memory(file, config, WriteBack::Nothing, Sharing::Plain).unwrap();
+        let log = Log::from_dax_file(file, config, WriteBack::Eadr, Sharing::Plain).unwrap();
         let (mut log, mut scan) = log.begin_scan(None);
         let mut values = Vec::new();
         while let Some(found) = next(&mut log, &mut scan) {
             values.push(found);
         }
         assert_eq!(log.end_scan(scan).0.damage, []);
-        while !log.is_settled() {
+        while !log.is_recovered() {
             log.commit();
         }
         (log, values)
     }
 
     #[cfg(not(miri))]
-    fn next(log: &mut Log, scan: &mut Scan) -> Option<Vec<u8>> {
+    fn next(log: &mut Log, scan: &mut RecoveryScan) -> Option<Vec<u8>> {
         let found = log.scan_next(scan)?;
         let (offset, version, value) = (found.offset, found.version, found.record.value().to_vec());
-        log.found_live(offset, version);
+        log.recovered_live(offset, version);
         Some(value)
     }
 
     #[test]
     #[cfg(not(miri))]
-    fn what_is_stored_is_in_the_file_and_the_file_grows_under_it() {
+    fn dax_stores_reach_the_file_as_it_grows() {
         // Without any file write, records that exceed the file's initial size, both single and in
         // runs, are there after reopening. Background growth maps new bytes only if the file has
         // them.
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard-00.pool");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard-00.pool");
         let superblock = Superblock::sample();
-        let (mut log, none) = log_in_place(PoolFile::create(&path, &superblock).unwrap());
-        assert!(none.is_empty() && log.commits_at_once());
+        let (mut log, none) = open_dax_log(PoolFile::create(&path, &superblock).unwrap());
+        assert!(none.is_empty() && log.commits_synchronously());
         let values: Vec<Vec<u8>> =
             (0..300).map(|i| vec![i as u8; if i % 9 == 0 { 200_000 } else { 20_000 }]).collect();
         for value in &values {
             let value: &[&[u8]] = &[value];
-            let parts = RecordParts::new(Kind::String, b"key", value);
+            let parts = RecordParts::new(RecordKind::String, b"key", value);
             log.reserve(parts.bytes()).unwrap();
             log.append(&parts);
             log.commit();
@@ -646,17 +645,17 @@ mod tests {
         assert!(len > 8192 + (10 << 20) && len == log.medium_bytes());
         while log.next_growth().is_none() {
             log.reserve(60_000).unwrap();
-            log.append_with(&RecordParts::new(Kind::Chunk, b"", &[]), 60_000, |value| {
+            log.append_with(&RecordParts::new(RecordKind::Chunk, b"", &[]), 60_000, |value| {
                 value.fill(1);
             });
         }
-        assert!(log.grown().is_err(), "the file is as long as before");
+        assert!(log.finish_growth().is_err(), "the file is as long as before");
         let range = log.next_growth().expect("another is tried");
         log.file().unwrap().extend(range[0].clone()).unwrap();
-        log.grown().unwrap();
+        log.finish_growth().unwrap();
         assert_eq!(log.medium_bytes(), range[0].end);
         drop(log);
-        let (_, found) = log_in_place(PoolFile::open(&path).unwrap());
+        let (_, found) = open_dax_log(PoolFile::open(&path).unwrap());
         assert!(found.starts_with(&values));
     }
 
@@ -669,11 +668,11 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_left_out_of_others_wherever_it_lies() {
+    fn a_range_is_subtracted_at_any_position() {
         // The range may be inside one, at its ends, across several, or outside all.
         let left = |out| {
             let mut ranges = vec![10..20, 30..40, 50..60];
-            leave_out(&mut ranges, out);
+            subtract_range(&mut ranges, out);
             ranges
         };
         assert_eq!(left(12..15), [10..12, 15..20, 30..40, 50..60]);

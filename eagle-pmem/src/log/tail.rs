@@ -1,7 +1,7 @@
 //! The tail of a log, in a form that stays meaningful across restarts. A caller that remembers a
 //! durable tail can detect after a recovery that the pool is an older copy.
 
-use super::{Lane, Log};
+use super::{AppendLane, Log};
 
 /// Identifies the record that was appended last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -37,7 +37,7 @@ impl Log {
     /// appending.
     #[inline]
     pub fn tail(&self) -> Option<LogTail> {
-        let open = &self.lanes[Lane::Appended as usize];
+        let open = &self.lanes[AppendLane::Appended as usize];
         if open.is_closed() {
             return None;
         }

@@ -13,23 +13,23 @@
 //! it is clean ([`crate::sync`]).
 //!
 //! An extent whose only live records are obsolete tombstones is freed without a walk
-//! ([`Log::free_needless`]).
+//! ([`Log::free_obsolete_tombstones`]).
 
-use super::{Lane, Log, Place};
+use super::{AppendLane, Log, RecordSlot};
 use crate::extent::{Extent, ExtentId};
 use crate::offset::PoolOffset;
-use crate::record::Kind;
+use crate::record::RecordKind;
 
 impl Log {
     /// The earliest first death in any other extent. Tombstones with lower versions may be dropped
     /// from `except`.
-    pub fn floor(&self, except: ExtentId) -> u64 {
+    pub fn tombstone_floor(&self, except: ExtentId) -> u64 {
         let others = self.extents.iter().filter(|(id, _)| *id != except);
         others
             .map(|(_, extent)| extent.first_death)
             .min()
             .unwrap_or(u64::MAX)
-            .min(self.first_death_of_dying())
+            .min(self.first_death_of_freed())
     }
 
     /// The sealed extent with the earliest first death. It must be compacted before more tombstones
@@ -47,15 +47,15 @@ impl Log {
     /// If the record is not a tombstone.
     pub fn drop_tombstone(&mut self, offset: PoolOffset) {
         let record = self.read(offset);
-        assert_eq!(record.kind(), Kind::Tombstone);
+        assert_eq!(record.kind(), RecordKind::Tombstone);
         let len = record.bytes_on_medium() as u64;
-        self.forget_tombstone(offset, len);
+        self.uncount_tombstone(offset, len);
         self.kill_bytes(offset, len);
     }
 
-    /// Accounts for a tombstone of `len` bytes that was appended or moved to `place`.
-    pub(super) fn note_tombstone(&mut self, place: &Place, len: usize, version: Option<u64>) {
-        let id = self.extent_of(place.offset);
+    /// Accounts for a tombstone of `len` bytes that was appended or moved to `slot`.
+    pub(super) fn count_tombstone(&mut self, slot: &RecordSlot, len: usize, version: Option<u64>) {
+        let id = self.extent_of(slot.offset);
         let extent = self.extents.get_mut(id);
         let version = version.unwrap_or(extent.version_base + extent.records - 1);
         extent.tombstones += len as u64;
@@ -64,57 +64,57 @@ impl Log {
     }
 
     /// Accounts for a tombstone that was dropped or moved away from `offset`.
-    pub(super) fn forget_tombstone(&mut self, offset: PoolOffset, len: u64) {
+    pub(super) fn uncount_tombstone(&mut self, offset: PoolOffset, len: u64) {
         let id = self.extent_of(offset);
         self.extents.get_mut(id).tombstones -= len;
         self.bytes_tombstones -= len;
     }
 
     /// Frees the extents whose only live records are obsolete tombstones.
-    pub fn free_needless(&mut self) {
+    pub fn free_obsolete_tombstones(&mut self) {
         // The dead records of one such extent may have kept the tombstones of the next one needed.
-        while self.bytes_tombstones > 0 && self.free_needless_now() {}
+        while self.bytes_tombstones > 0 && self.free_obsolete_once() {}
     }
 
-    fn free_needless_now(&mut self) -> bool {
+    fn free_obsolete_once(&mut self) -> bool {
         let floors = self.floors();
-        let is_needless = |(id, extent): &(ExtentId, &Extent)| {
+        let is_obsolete = |(id, extent): &(ExtentId, &Extent)| {
             extent.live > 0
                 && extent.live == extent.tombstones
                 && self.may_compact(extent)
-                && extent.tombstone_version_max < floors.without(*id)
+                && extent.tombstone_version_max < floors.excluding(*id)
         };
-        let needless: Vec<ExtentId> =
-            self.extents.iter().filter(is_needless).map(|(id, _)| id).collect();
-        for id in &needless {
+        let obsolete: Vec<ExtentId> =
+            self.extents.iter().filter(is_obsolete).map(|(id, _)| id).collect();
+        for id in &obsolete {
             let extent = self.extents.get_mut(*id);
             let bytes = std::mem::take(&mut extent.live);
             extent.tombstones = 0;
             self.bytes_live -= bytes;
             self.bytes_tombstones -= bytes;
-            self.free(*id);
+            self.free_extent(*id);
         }
-        !needless.is_empty()
+        !obsolete.is_empty()
     }
 
     /// Seals the open extents whose only live records are tombstones, so that they can be freed.
     ///
     /// # Panics
     /// Within a group.
-    pub fn seal_spent(&mut self) {
+    pub fn seal_tombstone_only(&mut self) {
         assert!(self.group.is_none(), "not allowed within a group");
-        for lane in [Lane::Appended, Lane::Compacted] {
+        for lane in [AppendLane::Appended, AppendLane::Compacted] {
             let cursor = &self.lanes[lane as usize];
             let extent = (!cursor.is_closed()).then(|| self.extents.get(cursor.extent));
             if extent.is_some_and(|extent| extent.used > 0 && extent.live == extent.tombstones) {
-                self.seal(lane);
+                self.seal_extent(lane);
             }
         }
     }
 
     /// Accounts for the death of a record.
     #[inline]
-    pub(super) fn note_dead(&mut self, offset: PoolOffset) {
+    pub(super) fn record_death(&mut self, offset: PoolOffset) {
         self.mark_dead(offset);
         let id = self.extent_of(offset);
         if self.extents.get(id).first_death == u64::MAX && needs_tombstone(self.read(offset).kind())
@@ -124,7 +124,7 @@ impl Log {
     }
 
     /// Accounts for a record that recovery found dead.
-    pub(super) fn note_found_dead(&mut self, offset: PoolOffset) {
+    pub(super) fn record_recovered_death(&mut self, offset: PoolOffset) {
         self.mark_dead(offset);
         let record = self.read(offset);
         if !needs_tombstone(record.kind()) {
@@ -138,7 +138,7 @@ impl Log {
 
     /// The version of the record appended last.
     fn latest_version(&self) -> u64 {
-        let open = &self.lanes[Lane::Appended as usize];
+        let open = &self.lanes[AppendLane::Appended as usize];
         let next = if open.is_closed() {
             self.next_version
         } else {
@@ -150,16 +150,17 @@ impl Log {
 
     /// The two lowest first deaths of all extents, with the extent of the lower one. This gives
     /// `floor` for every extent at once.
-    pub(super) fn floors(&self) -> Floors {
+    pub(super) fn floors(&self) -> TombstoneFloors {
         let mut floors =
-            Floors { holder: None, lowest: self.first_death_of_dying(), second: u64::MAX };
+            TombstoneFloors { holder: None, lowest: self.first_death_of_freed(), second: u64::MAX };
         if self.bytes_tombstones == 0 {
             return floors;
         }
         for (id, extent) in self.extents.iter() {
             let version = extent.first_death;
             if version < floors.lowest {
-                floors = Floors { holder: Some(id), lowest: version, second: floors.lowest };
+                floors =
+                    TombstoneFloors { holder: Some(id), lowest: version, second: floors.lowest };
             } else {
                 floors.second = floors.second.min(version);
             }
@@ -170,37 +171,37 @@ impl Log {
 
 /// See [`Log::floors`].
 #[derive(Clone, Copy)]
-pub(super) struct Floors {
+pub(super) struct TombstoneFloors {
     holder: Option<ExtentId>,
     lowest: u64,
     second: u64,
 }
 
-impl Floors {
+impl TombstoneFloors {
     /// The bytes of an extent that a walk would find dead: dead records, plus its tombstones if all
     /// of them are obsolete.
     pub(super) fn bytes_dead(&self, id: ExtentId, extent: &Extent) -> u64 {
         let droppable =
-            if extent.tombstone_version_max < self.without(id) { extent.tombstones } else { 0 };
+            if extent.tombstone_version_max < self.excluding(id) { extent.tombstones } else { 0 };
         extent.used - extent.live + droppable
     }
 
     /// The earliest first death in any other extent.
-    fn without(&self, id: ExtentId) -> u64 {
+    fn excluding(&self, id: ExtentId) -> u64 {
         if self.holder == Some(id) { self.second } else { self.lowest }
     }
 }
 
 /// Whether a record of this kind can reappear without a tombstone. Chunks and patches die with
 /// their heads, and marks with the next one.
-const fn needs_tombstone(kind: Kind) -> bool {
-    matches!(kind, Kind::String | Kind::Packed | Kind::Head | Kind::Element)
+const fn needs_tombstone(kind: RecordKind) -> bool {
+    matches!(kind, RecordKind::String | RecordKind::Packed | RecordKind::Head | RecordKind::Element)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LogConfig, Policy, RecordParts};
+    use crate::{CompactionPolicy, LogConfig, RecordParts};
 
     fn log() -> Log {
         Log::anonymous(LogConfig {
@@ -213,7 +214,8 @@ mod tests {
 
     fn fill_extent(log: &mut Log, key: &[u8]) -> Vec<PoolOffset> {
         let value = [1; 2000];
-        let append = |log: &mut Log| log.append(&RecordParts::new(Kind::String, key, &[&value]));
+        let append =
+            |log: &mut Log| log.append(&RecordParts::new(RecordKind::String, key, &[&value]));
         let first = append(log);
         let (extent, mut offsets) = (log.extent_of(first), vec![first]);
         loop {
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_is_needed_while_what_it_kills_lies_somewhere() {
+    fn a_tombstone_is_needed_while_its_dead_record_exists() {
         // The tombstone's own extent does not count, since it is being emptied. The dead record's
         // extent counts until it is freed.
         let mut log = log();
@@ -237,12 +239,12 @@ mod tests {
         assert_ne!(old, tombstone);
         let version =
             log.records(tombstone).count() as u64 - 1 + log.extent(tombstone).version_base;
-        assert!(log.floor(tombstone) <= version);
+        assert!(log.tombstone_floor(tombstone) <= version);
         assert_eq!(log.floor_holder(), Some(old));
         for offset in &offsets[1..offsets.len() - 1] {
             log.kill(*offset);
         }
-        assert_eq!(log.floor(tombstone), u64::MAX);
+        assert_eq!(log.tombstone_floor(tombstone), u64::MAX);
         assert_eq!(log.usage().bytes_tombstones, 16);
     }
 
@@ -259,12 +261,12 @@ mod tests {
             log.delete(offset);
         }
         fill_extent(&mut log, b"other");
-        let victim = log.victim(Policy::Greedy, 50).expect("tombstones may go");
-        let (floor, mut walk) = (log.floor(victim), log.walk(victim));
-        while let Some(found) = log.step(&mut walk) {
+        let victim = log.pick_victim(CompactionPolicy::Greedy, 50).expect("tombstones may go");
+        let (limit, mut walk) = (log.tombstone_floor(victim), log.walk(victim));
+        while let Some(found) = log.walk_next(&mut walk) {
             let (offset, version, kind) = (found.offset, found.version, found.record.kind());
-            if kind == Kind::Tombstone {
-                assert!(version < floor);
+            if kind == RecordKind::Tombstone {
+                assert!(version < limit);
                 log.drop_tombstone(offset);
             }
         }
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dies_later_keeps_no_tombstone() {
+    fn later_deaths_do_not_keep_a_tombstone() {
         // The tombstone's key is gone from the medium. An old record that dies after the tombstone
         // was written does not keep it needed.
         let mut log = log();
@@ -285,21 +287,25 @@ mod tests {
         let tombstone = log.extent_of(*key.last().unwrap());
         let version = log.extent(tombstone).tombstone_version_max;
         log.delete(old[0]);
-        assert!(version < log.floor(tombstone));
+        assert!(version < log.tombstone_floor(tombstone));
     }
 
     #[test]
-    fn extents_of_needless_tombstones_are_freed_without_a_walk() {
+    fn extents_of_obsolete_tombstones_are_freed_without_a_walk() {
         // Enough keys to fill the log are deleted repeatedly, and tombstones never pile up.
         let mut log = log();
         for round in 0..20 {
             let all: Vec<_> = (0..10_000_u32)
                 .map(|number| {
-                    log.append(&RecordParts::new(Kind::String, &number.to_le_bytes(), &[&[1; 100]]))
+                    log.append(&RecordParts::new(
+                        RecordKind::String,
+                        &number.to_le_bytes(),
+                        &[&[1; 100]],
+                    ))
                 })
                 .collect();
             all.into_iter().for_each(|offset| log.delete(offset));
-            log.free_needless();
+            log.free_obsolete_tombstones();
             let usage = log.usage();
             assert!(
                 usage.extents <= 8 && usage.bytes_tombstones < 400 << 10,

@@ -10,22 +10,22 @@
 //! - headers of new extents do not claim that the record's extent is fully durable, so a recovery
 //!   surveys it.
 //!
-//! The node determines which transactions are stable, and reports it with [`Log::note_stable`]. The
-//! log first writes that to the superblock.
+//! The node determines which transactions are stable, and reports it with
+//! [`Log::set_stable_epoch`]. The log first writes that to the superblock.
 
 use super::Log;
 use crate::layout::record_bytes_max;
-use crate::offset::{PoolOffset, Position};
-use crate::record::{Kind, RecordParts};
-use crate::sync::Synced;
+use crate::offset::{LogPosition, PoolOffset};
+use crate::record::{RecordKind, RecordParts};
+use crate::sync::SyncPoint;
 use crate::transaction::{TransactionId, TransactionMark, TransactionStep};
 use std::collections::VecDeque;
 
 /// The start of a run of records of unstable transactions.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct UnstableStart {
     /// The log's position before the first record.
-    position: Position,
+    position: LogPosition,
     /// The sequence of its extent.
     sequence: u64,
     /// The highest epoch among their transactions.
@@ -35,26 +35,26 @@ struct Place {
 /// Transactions that are not known to be stable, in log order.
 #[derive(Debug, Default)]
 pub(super) struct UnstableTransactions {
-    places: VecDeque<Place>,
+    starts: VecDeque<UnstableStart>,
 }
 
 impl UnstableTransactions {
-    fn add(&mut self, place: Place) {
-        match self.places.back() {
-            Some(last) if (last.sequence, last.epoch) == (place.sequence, place.epoch) => {}
-            _ => self.places.push_back(place),
+    fn add(&mut self, start: UnstableStart) {
+        match self.starts.back() {
+            Some(last) if (last.sequence, last.epoch) == (start.sequence, start.epoch) => {}
+            _ => self.starts.push_back(start),
         }
     }
 
     /// Drops the transactions of lower epochs, which are now stable.
-    fn settle(&mut self, epoch: u64) {
-        while self.places.front().is_some_and(|place| u64::from(place.epoch) < epoch) {
-            self.places.pop_front();
+    fn drop_stable(&mut self, epoch: u64) {
+        while self.starts.front().is_some_and(|start| u64::from(start.epoch) < epoch) {
+            self.starts.pop_front();
         }
     }
 
-    fn first(&self) -> Option<&Place> {
-        self.places.front()
+    fn first(&self) -> Option<&UnstableStart> {
+        self.starts.front()
     }
 }
 
@@ -66,14 +66,14 @@ impl Log {
     /// If no group is open, or it is nested. Also as [`Log::append`]; holding [`mark_bytes_max`] is
     /// enough.
     pub fn end_group_with(&mut self, mark: &TransactionMark) {
-        let group = self.group.filter(|group| group.within == 0);
+        let group = self.group.filter(|group| group.nested == 0);
         let group = group.expect("a transaction piece is an outermost group");
         let is_empty = group.first.is_none();
         if !is_empty || matches!(mark.step, TransactionStep::Prepare(_)) {
             let offset = self.append_mark(mark);
             let (position, sequence) =
                 group.first.unwrap_or((group.position, self.sequence_of(offset)));
-            self.add_unstable(Place { position, sequence, epoch: mark.id.epoch });
+            self.add_unstable(UnstableStart { position, sequence, epoch: mark.id.epoch });
         }
         self.end_group();
     }
@@ -88,11 +88,11 @@ impl Log {
         let offset =
             self.append_mark(&TransactionMark { id: transaction, step: TransactionStep::Commit });
         let sequence = self.sequence_of(offset);
-        self.add_unstable(Place { position, sequence, epoch: transaction.epoch });
+        self.add_unstable(UnstableStart { position, sequence, epoch: transaction.epoch });
     }
 
     /// Whether anything was appended to the current group.
-    pub fn has_grouped(&self) -> bool {
+    pub fn group_has_records(&self) -> bool {
         self.group.is_some_and(|group| group.first.is_some())
     }
 
@@ -102,8 +102,8 @@ impl Log {
     }
 
     /// Whether everything before a position is stable.
-    pub fn is_stable(&self, position: Position) -> bool {
-        self.unstable.first().is_none_or(|place| place.position >= position)
+    pub fn is_stable(&self, position: LogPosition) -> bool {
+        self.unstable.first().is_none_or(|start| start.position >= position)
     }
 
     /// Whether there are records of transactions that are not known to be stable.
@@ -112,16 +112,16 @@ impl Log {
     }
 
     /// Registers the transaction records that recovery found, starting in this extent.
-    pub(super) fn found_transactions(&mut self, sequence: u64, epoch: u32) {
-        self.add_unstable(Place { position: Position::default(), sequence, epoch });
+    pub(super) fn add_recovered_unstable(&mut self, sequence: u64, epoch: u32) {
+        self.add_unstable(UnstableStart { position: LogPosition::default(), sequence, epoch });
     }
 
     /// Called once the superblock durably says that transactions of lower epochs are stable.
-    pub(super) fn settle_transactions(&mut self, epoch: u64) {
-        let before = self.unstable.places.len();
-        self.unstable.settle(epoch);
-        self.note_unstable();
-        if self.unstable.places.len() < before && self.bytes_dead_unstable() > 0 {
+    pub(super) fn mark_stable(&mut self, epoch: u64) {
+        let before = self.unstable.starts.len();
+        self.unstable.drop_stable(epoch);
+        self.update_stable_position();
+        if self.unstable.starts.len() < before && self.bytes_dead_unstable() > 0 {
             self.recount_pending_dead();
         }
     }
@@ -130,29 +130,29 @@ impl Log {
     /// transaction.
     #[inline]
     pub(super) fn is_before_unstable(&self, sequence: u64) -> bool {
-        self.unstable.first().is_none_or(|place| sequence < place.sequence)
+        self.unstable.first().is_none_or(|start| sequence < start.sequence)
     }
 
     /// The sync progress, limited to the stable part of the log.
-    pub(super) fn synced_and_stable(&self) -> Synced {
-        let synced = self.sync.as_ref().map_or(Synced::default(), |sync| sync.synced);
+    pub(super) fn synced_and_stable(&self) -> SyncPoint {
+        let synced = self.sync.as_ref().map_or(SyncPoint::default(), |sync| sync.synced);
         match self.unstable.first() {
-            Some(place) if place.sequence < synced.whole_before() => {
-                Synced { open: [(place.sequence, 0), synced.open[1]], ..synced }
+            Some(start) if start.sequence < synced.durable_before() => {
+                SyncPoint { open: [(start.sequence, 0), synced.open[1]], ..synced }
             }
             _ => synced,
         }
     }
 
-    fn add_unstable(&mut self, place: Place) {
+    fn add_unstable(&mut self, start: UnstableStart) {
         if self.sync.is_some() {
-            self.unstable.add(place);
-            self.note_unstable();
+            self.unstable.add(start);
+            self.update_stable_position();
         }
     }
 
-    fn note_unstable(&mut self) {
-        let stable_to = self.unstable.first().map(|place| place.position);
+    fn update_stable_position(&mut self) {
+        let stable_to = self.unstable.first().map(|start| start.position);
         if let Some(sync) = &mut self.sync {
             sync.freed.stable_to = stable_to;
         }
@@ -167,12 +167,15 @@ impl Log {
         let (kind, tag, value) = mark.to_record();
         let pieces: &[&[u8]] = &[&value];
         let parts = RecordParts { tag, ..RecordParts::new(kind, &[], pieces) };
-        self.append_own(&parts)
+        self.append_internal(&parts)
     }
 
     /// Appends an internal record, which is dead from the start.
-    pub(super) fn append_own(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
-        debug_assert!(matches!(parts.kind, Kind::Meta | Kind::Prepare | Kind::Commit));
+    pub(super) fn append_internal(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
+        debug_assert!(matches!(
+            parts.kind,
+            RecordKind::Meta | RecordKind::Prepare | RecordKind::Commit
+        ));
         let (offset, len) = (self.append(parts), parts.bytes() as u64);
         let id = self.extent_of(offset);
         self.extents.get_mut(id).live -= len;

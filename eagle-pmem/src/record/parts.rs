@@ -1,7 +1,7 @@
 //! The contents of a record to be written, and its layout: which fields it has and where, known
 //! before it is written.
 
-use super::Kind;
+use super::RecordKind;
 use crate::layout::RECORD_ALIGN;
 use crate::layout::record_header as header;
 use crate::offset::CollectionId;
@@ -16,7 +16,7 @@ pub(crate) const PART_BYTES_MAX: usize = 1 << 30;
 #[derive(Clone, Copy, Debug)]
 pub struct RecordParts<'a> {
     /// The record's kind.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// Defined by the shard: the value's type and encoding.
     pub tag: u8,
     /// The database number. Only numbers other than 0 take space.
@@ -34,7 +34,7 @@ pub struct RecordParts<'a> {
 impl<'a> RecordParts<'a> {
     /// A record of a kind, key and value: tag 0, database 0, no expiry, no collection.
     #[inline]
-    pub const fn new(kind: Kind, key: &'a [u8], value: &'a [&'a [u8]]) -> Self {
+    pub const fn new(kind: RecordKind, key: &'a [u8], value: &'a [&'a [u8]]) -> Self {
         Self { kind, tag: 0, db: 0, expiry: None, id: None, key, value }
     }
 
@@ -47,13 +47,13 @@ impl<'a> RecordParts<'a> {
     /// The record's stored size: a multiple of 8 bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
-        Shape::of(self, self.value_len(), None).len
+        RecordLayout::of(self, self.value_len(), None).len
     }
 }
 
 /// The field offsets and size of a record to be written.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct RecordLayout {
     flags: u8,
     key_len: usize,
     value_at: usize,
@@ -63,7 +63,7 @@ pub(crate) struct Shape {
     pub(crate) len: usize,
 }
 
-impl Shape {
+impl RecordLayout {
     #[inline(always)]
     pub(crate) fn of(parts: &RecordParts<'_>, value_len: usize, version: Option<u64>) -> Self {
         let key_len = parts.key.len();
@@ -85,8 +85,8 @@ impl Shape {
         Self { flags, key_len, value_at, value_len, version: version.unwrap_or(0), len }
     }
 
-    /// Writes everything but the value and checksum into `bytes`, which is [`Shape::len`] long.
-    /// Returns the slice for the value.
+    /// Writes everything but the value and checksum into `bytes`, which is [`RecordLayout::len`]
+    /// long. Returns the slice for the value.
     #[inline(always)]
     pub(crate) fn write<'b>(&self, parts: &RecordParts<'_>, bytes: &'b mut [u8]) -> &'b mut [u8] {
         let flags = self.flags;

@@ -6,7 +6,7 @@ use super::*;
 use fastrand::Rng;
 
 const SEED: ExtentSeed = ExtentSeed::new(3, 5);
-const PLACE: PoolOffset = PoolOffset::from_raw(77);
+const OFFSET: PoolOffset = PoolOffset::from_raw(77);
 
 fn rng() -> Rng {
     let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
@@ -17,18 +17,18 @@ fn rng() -> Rng {
 
 /// Encodes a record for the offset `PLACE`.
 fn encode(parts: &RecordParts<'_>, version: Option<u64>) -> Vec<u8> {
-    let shape = Shape::of(parts, parts.value_len(), version);
+    let shape = RecordLayout::of(parts, parts.value_len(), version);
     let mut bytes = vec![0xEE; shape.len];
     let value: Vec<u8> = parts.value.concat();
     shape.write(parts, &mut bytes).copy_from_slice(&value);
-    let crc = Checksum::new().of(&bytes[header::KIND..], SEED.at(PLACE));
+    let crc = RecordHasher::new().checksum(&bytes[header::KIND..], SEED.at(OFFSET));
     bytes[..header::KIND].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
 
 fn random_parts<'a>(rng: &mut Rng, key: &'a [u8], value: &'a [&'a [u8]]) -> RecordParts<'a> {
     RecordParts {
-        kind: Kind::from_byte(rng.u8(1..=13)).expect("a kind"),
+        kind: RecordKind::from_byte(rng.u8(1..=13)).expect("a kind"),
         tag: rng.u8(..),
         db: if rng.bool() { rng.u16(..) } else { 0 },
         expiry: rng.bool().then(|| rng.u64(..=EXPIRY_MS_MAX)),
@@ -45,7 +45,7 @@ fn random_bytes(rng: &mut Rng, lens: &[usize]) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn written_records_are_read_back() {
     // Random contents round-trip through both parsed and trusted reads, and the predicted size is
     // the stored one.
     let mut rng = rng();
@@ -61,7 +61,7 @@ fn what_is_written_is_read() {
         if version.is_none() {
             assert_eq!(bytes.len(), parts.bytes());
         }
-        let parsed = Record::parse(&bytes, SEED, PLACE).expect("a record");
+        let parsed = Record::parse(&bytes, SEED, OFFSET).expect("a record");
         // SAFETY: the bytes are a record.
         let trusted = unsafe { Record::trusted(bytes.as_ptr(), bytes.len()) };
         for record in [parsed, trusted] {
@@ -81,7 +81,7 @@ fn a_small_record_takes_no_more_than_promised() {
     // The target for per-key overhead depends on these sizes.
     let bytes = |value: usize, expiry| {
         let value = [0; 512].as_slice().split_at(value).0;
-        RecordParts { expiry, ..RecordParts::new(Kind::String, &[0; 14], &[value]) }.bytes()
+        RecordParts { expiry, ..RecordParts::new(RecordKind::String, &[0; 14], &[value]) }.bytes()
     };
     assert_eq!([bytes(8, None), bytes(64, None), bytes(512, None)], [32, 88, 536]);
     assert_eq!([bytes(8, Some(1)), bytes(64, Some(1)), bytes(512, Some(1))], [40, 96, 544]);
@@ -100,25 +100,25 @@ fn a_flipped_bit_never_verifies() {
             encode(&random_parts(&mut rng, &key, &pieces), (round % 2 == 0).then_some(9));
         for bit in 0..bytes.len() * 8 {
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(Record::parse(&bytes, SEED, PLACE).is_err(), "bit {bit}");
+            assert!(Record::parse(&bytes, SEED, OFFSET).is_err(), "bit {bit}");
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
-        assert!(Record::parse(&bytes, SEED, PLACE).is_ok());
+        assert!(Record::parse(&bytes, SEED, OFFSET).is_ok());
     }
 }
 
 #[test]
-fn a_record_is_only_right_in_its_place() {
+fn a_record_verifies_only_at_its_own_offset() {
     // The same bytes fail the checksum at another offset, with another extent sequence, or in
     // another pool.
-    let bytes = encode(&RecordParts::new(Kind::String, b"key", &[b"value"]), None);
+    let bytes = encode(&RecordParts::new(RecordKind::String, b"key", &[b"value"]), None);
     let elsewhere = [
         (SEED, PoolOffset::from_raw(78)),
-        (ExtentSeed::new(3, 6), PLACE),
-        (ExtentSeed::new(4, 5), PLACE),
+        (ExtentSeed::new(3, 6), OFFSET),
+        (ExtentSeed::new(4, 5), OFFSET),
     ];
-    for (seed, place) in elsewhere {
-        let error = Record::parse(&bytes, seed, place).expect_err("a wrong offset or seed");
+    for (seed, offset) in elsewhere {
+        let error = Record::parse(&bytes, seed, offset).expect_err("a wrong offset or seed");
         assert!(matches!(error, RecordError::Checksum { .. }));
     }
 }
@@ -129,9 +129,9 @@ fn garbage_is_an_error_and_never_a_panic() {
     let mut rng = rng();
     let rounds = if cfg!(miri) { 200 } else { 200_000 };
     let value = [7; 300];
-    let whole = encode(&RecordParts::new(Kind::Element, b"field", &[&value]), Some(1));
+    let whole = encode(&RecordParts::new(RecordKind::Element, b"field", &[&value]), Some(1));
     for cut in 0..whole.len() {
-        assert!(Record::parse(&whole[..cut], SEED, PLACE).is_err(), "cut at {cut}");
+        assert!(Record::parse(&whole[..cut], SEED, OFFSET).is_err(), "cut at {cut}");
     }
     for _ in 0..rounds {
         let mut bytes = random_bytes(&mut rng, &[64]);
@@ -143,12 +143,12 @@ fn garbage_is_an_error_and_never_a_panic() {
                 continue;
             }
         }
-        assert!(Record::parse(&bytes, SEED, PLACE).is_err());
+        assert!(Record::parse(&bytes, SEED, OFFSET).is_err());
     }
 }
 
 #[test]
-fn zeros_are_no_record() {
+fn zeros_are_not_a_record() {
     // A new extent holds zeros after its last record.
-    assert_eq!(Record::parse(&[0; 64], SEED, PLACE).err(), Some(RecordError::Kind(0)));
+    assert_eq!(Record::parse(&[0; 64], SEED, OFFSET).err(), Some(RecordError::RecordKind(0)));
 }

@@ -14,11 +14,11 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use crate::offset::Position;
+use crate::offset::LogPosition;
 
 /// The step that a freed extent is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum FreeStep {
     /// The records that superseded its own must be written, up to a position.
     Superseded,
     /// Its memory must be released.
@@ -37,47 +37,47 @@ enum Step {
     Head,
 }
 
-const STEPS: usize = Step::Head as usize + 1;
+const STEPS: usize = FreeStep::Head as usize + 1;
 
 /// A freed extent.
 #[derive(Clone, Copy, Debug)]
-struct Dying {
+struct FreedExtent {
     index: u32,
     /// For a body extent, the head of its run.
     body_of: Option<u32>,
     /// A lower bound on the log's version when any of its records died.
     first_death: u64,
     /// The log's position when it was freed.
-    freed_at: Position,
+    freed_at: LogPosition,
     /// The position or sync number that its step waits for; 0 if it waits for something else.
     until: u64,
 }
 
 /// The freed extents that are not clean yet.
 #[derive(Debug, Default)]
-pub(crate) struct Freed {
+pub(crate) struct FreedExtents {
     /// One queue per step.
-    steps: [VecDeque<Dying>; STEPS],
-    /// The bytes already released of the first extent in [`Step::Releasing`].
+    steps: [VecDeque<FreedExtent>; STEPS],
+    /// The bytes already released of the first extent in [`FreeStep::Releasing`].
     released: u64,
     /// Extents that stay resident while they are being cleaned, and afterwards.
-    kept: Vec<u32>,
+    resident: Vec<u32>,
     /// Transactions are stable up to here; `None` if all are.
-    pub(crate) stable_to: Option<Position>,
+    pub(crate) stable_to: Option<LogPosition>,
 }
 
-impl Freed {
-    fn first(&self, step: Step) -> Option<&Dying> {
+impl FreedExtents {
+    fn first(&self, step: FreeStep) -> Option<&FreedExtent> {
         self.steps[step as usize].front()
     }
 
-    fn push(&mut self, step: Step, until: u64, dying: Dying) {
-        self.steps[step as usize].push_back(Dying { until, ..dying });
+    fn push(&mut self, step: FreeStep, until: u64, extent: FreedExtent) {
+        self.steps[step as usize].push_back(FreedExtent { until, ..extent });
     }
 
     /// Pops the first extent of a step, if its condition is met.
-    fn take_due(&mut self, step: Step, has_come: impl Fn(u64) -> bool) -> Option<Dying> {
-        self.first(step).filter(|dying| has_come(dying.until))?;
+    fn take_due(&mut self, step: FreeStep, is_due: impl Fn(u64) -> bool) -> Option<FreedExtent> {
+        self.first(step).filter(|extent| is_due(extent.until))?;
         self.steps[step as usize].pop_front()
     }
 
@@ -88,46 +88,55 @@ impl Freed {
         index: u32,
         body_of: Option<u32>,
         first_death: u64,
-        position: Position,
+        position: LogPosition,
     ) {
-        let dying = Dying { index, body_of, first_death, freed_at: position, until: 0 };
-        self.push(Step::Superseded, position.raw(), dying);
+        let extent = FreedExtent { index, body_of, first_death, freed_at: position, until: 0 };
+        self.push(FreeStep::Superseded, position.raw(), extent);
     }
 
     /// Records that the commit up to `position` is written. `syncs` is the number of syncs started.
-    pub(crate) fn written(&mut self, position: Position, syncs: u64) {
-        while let Some(dying) = self.take_due(Step::Superseded, |until| until <= position.raw()) {
-            self.push(Step::Releasing, 0, dying);
+    pub(crate) fn on_written(&mut self, position: LogPosition, syncs: u64) {
+        while let Some(extent) =
+            self.take_due(FreeStep::Superseded, |until| until <= position.raw())
+        {
+            self.push(FreeStep::Releasing, 0, extent);
         }
-        while let Some(dying) = self.take_due(Step::Invalidating, |until| until <= position.raw()) {
-            self.push(Step::Invalidated, syncs, dying);
+        while let Some(extent) =
+            self.take_due(FreeStep::Invalidating, |until| until <= position.raw())
+        {
+            self.push(FreeStep::Invalidated, syncs, extent);
         }
     }
 
     /// Records that the sync with this number has completed. Returns the extents that are clean
     /// now.
-    pub(crate) fn synced(&mut self, number: u64) -> Vec<u32> {
+    pub(crate) fn on_synced(&mut self, number: u64) -> Vec<u32> {
         while !self.waits_for_transactions()
-            && let Some(dying) = self.take_due(Step::Released, |until| until < number)
+            && let Some(extent) = self.take_due(FreeStep::Released, |until| until < number)
         {
-            self.push(if dying.body_of.is_none() { Step::Invalid } else { Step::Body }, 0, dying);
+            self.push(
+                if extent.body_of.is_none() { FreeStep::Invalid } else { FreeStep::Body },
+                0,
+                extent,
+            );
         }
         let mut clean = Vec::new();
-        while let Some(dying) = self.take_due(Step::Invalidated, |until| until < number) {
-            if dying.body_of.is_none() && self.has_body_of(dying.index) {
-                self.push(Step::Head, 0, dying);
+        while let Some(extent) = self.take_due(FreeStep::Invalidated, |until| until < number) {
+            if extent.body_of.is_none() && self.has_body_of(extent.index) {
+                self.push(FreeStep::Head, 0, extent);
             } else {
-                clean.push(dying.index);
+                clean.push(extent.index);
             }
         }
-        for body in std::mem::take(&mut self.steps[Step::Body as usize]) {
-            let is_next =
-                self.steps[Step::Head as usize].iter().any(|head| body.body_of == Some(head.index));
-            self.push(if is_next { Step::Invalid } else { Step::Body }, 0, body);
+        for body in std::mem::take(&mut self.steps[FreeStep::Body as usize]) {
+            let is_next = self.steps[FreeStep::Head as usize]
+                .iter()
+                .any(|head| body.body_of == Some(head.index));
+            self.push(if is_next { FreeStep::Invalid } else { FreeStep::Body }, 0, body);
         }
-        for head in std::mem::take(&mut self.steps[Step::Head as usize]) {
+        for head in std::mem::take(&mut self.steps[FreeStep::Head as usize]) {
             if self.has_body_of(head.index) {
-                self.push(Step::Head, 0, head);
+                self.push(FreeStep::Head, 0, head);
             } else {
                 clean.push(head.index);
             }
@@ -137,7 +146,7 @@ impl Freed {
 
     /// Whether a body of the run with this head is not clean yet.
     fn has_body_of(&self, head: u32) -> bool {
-        self.steps.iter().flatten().any(|dying| dying.body_of == Some(head))
+        self.steps.iter().flatten().any(|extent| extent.body_of == Some(head))
     }
 
     /// The next range of memory to release: an extent and at most `bytes_max` of it. `syncs` is the
@@ -148,58 +157,61 @@ impl Freed {
         bytes_max: u64,
         syncs: u64,
     ) -> Option<(u32, Range<u64>)> {
-        let dying = *self.first(Step::Releasing)?;
+        let extent = *self.first(FreeStep::Releasing)?;
         let start = self.released;
         self.released = extent_bytes.min(start + bytes_max);
         let range = start..self.released;
         if self.released == extent_bytes {
             self.released = 0;
-            self.steps[Step::Releasing as usize].pop_front();
-            self.push(Step::Released, syncs, dying);
+            self.steps[FreeStep::Releasing as usize].pop_front();
+            self.push(FreeStep::Released, syncs, extent);
         }
-        Some((dying.index, range))
+        Some((extent.index, range))
     }
 
     /// The next extent to release, unless its release has already started.
-    pub(crate) fn next_whole(&self) -> Option<u32> {
-        self.first(Step::Releasing).filter(|_| self.released == 0).map(|dying| dying.index)
+    pub(crate) fn next_unreleased(&self) -> Option<u32> {
+        self.first(FreeStep::Releasing).filter(|_| self.released == 0).map(|extent| extent.index)
     }
 
     /// Keeps that extent resident instead.
-    pub(crate) fn keep_next(&mut self, syncs: u64) {
-        if let Some(dying) = self.take_due(Step::Releasing, |_| true) {
-            self.kept.push(dying.index);
-            self.push(Step::Released, syncs, dying);
+    pub(crate) fn keep_next_resident(&mut self, syncs: u64) {
+        if let Some(extent) = self.take_due(FreeStep::Releasing, |_| true) {
+            self.resident.push(extent.index);
+            self.push(FreeStep::Released, syncs, extent);
         }
     }
 
     /// The number of extents that stay resident and are not clean yet.
-    pub(crate) fn kept(&self) -> usize {
-        self.kept.len()
+    pub(crate) fn resident(&self) -> usize {
+        self.resident.len()
     }
 
     /// Whether an extent that is now clean has stayed resident.
-    pub(crate) fn take_kept(&mut self, index: u32) -> bool {
-        let at = self.kept.iter().position(|kept| *kept == index);
-        at.map(|at| self.kept.swap_remove(at)).is_some()
+    pub(crate) fn take_resident(&mut self, index: u32) -> bool {
+        let at = self.resident.iter().position(|resident| *resident == index);
+        at.map(|at| self.resident.swap_remove(at)).is_some()
     }
 
     /// The extents whose headers must be invalidated, and whether each is a body, which first needs
     /// a header. `position` is beyond those writes.
-    pub(crate) fn invalidate(&mut self, position: impl FnOnce() -> Position) -> Vec<(u32, bool)> {
+    pub(crate) fn invalidate(
+        &mut self,
+        position: impl FnOnce() -> LogPosition,
+    ) -> Vec<(u32, bool)> {
         if !self.has_to_invalidate() {
             return Vec::new();
         }
         let (position, mut indices) = (position().raw(), Vec::new());
-        while let Some(dying) = self.take_due(Step::Invalid, |_| true) {
-            indices.push((dying.index, dying.body_of.is_some()));
-            self.push(Step::Invalidating, position, dying);
+        while let Some(extent) = self.take_due(FreeStep::Invalid, |_| true) {
+            indices.push((extent.index, extent.body_of.is_some()));
+            self.push(FreeStep::Invalidating, position, extent);
         }
         indices
     }
 
     pub(crate) fn has_to_invalidate(&self) -> bool {
-        self.first(Step::Invalid).is_some()
+        self.first(FreeStep::Invalid).is_some()
     }
 
     /// Whether no freed extent is waiting.
@@ -209,19 +221,21 @@ impl Freed {
 
     /// Whether any extent is waiting for a sync.
     pub(crate) fn wants_sync(&self) -> bool {
-        self.first(Step::Released).is_some() && !self.waits_for_transactions()
-            || self.first(Step::Invalidated).is_some()
+        self.first(FreeStep::Released).is_some() && !self.waits_for_transactions()
+            || self.first(FreeStep::Invalidated).is_some()
     }
 
     /// Whether the first extent that could advance is waiting for transactions to become stable.
     pub(crate) fn waits_for_transactions(&self) -> bool {
-        let first = self.first(Step::Released);
-        first.is_some_and(|dying| self.stable_to.is_some_and(|position| position < dying.freed_at))
+        let first = self.first(FreeStep::Released);
+        first
+            .is_some_and(|extent| self.stable_to.is_some_and(|position| position < extent.freed_at))
     }
 
     /// The number of extents whose memory is not released yet.
     pub(crate) fn unreleased(&self) -> usize {
-        self.steps[Step::Superseded as usize].len() + self.steps[Step::Releasing as usize].len()
+        self.steps[FreeStep::Superseded as usize].len()
+            + self.steps[FreeStep::Releasing as usize].len()
     }
 
     /// The bytes of those extents that are already released.
@@ -231,7 +245,7 @@ impl Freed {
 
     /// The earliest `first_death` of the extents that recovery may still read.
     pub(crate) fn first_death(&self) -> u64 {
-        let readable = self.steps[..Step::Head as usize].iter().flatten();
-        readable.map(|dying| dying.first_death).min().unwrap_or(u64::MAX)
+        let readable = self.steps[..FreeStep::Head as usize].iter().flatten();
+        readable.map(|extent| extent.first_death).min().unwrap_or(u64::MAX)
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// The decoded requests as argument lists, the bytes consumed, and the error after them.
 #[derive(Debug, PartialEq)]
-struct Outcome {
+struct DecodedInput {
     requests: Vec<Vec<Vec<u8>>>,
     consumed: usize,
     error: Option<ProtocolError>,
@@ -15,18 +15,18 @@ struct Outcome {
 /// to another offset.
 fn decode(
     bytes: &[u8],
-    limits: &Limits,
+    limits: &DecodeLimits,
     pieces: impl Iterator<Item = usize>,
     max: usize,
-) -> Outcome {
+) -> DecodedInput {
     let mut decoder = Decoder::new();
-    let mut batch = Requests::new();
-    let mut outcome = Outcome { requests: Vec::new(), consumed: 0, error: None };
+    let mut batch = ArgsBatch::new();
+    let mut outcome = DecodedInput { requests: Vec::new(), consumed: 0, error: None };
     let mut rest = bytes;
     let mut buffer = Vec::new();
     for piece in pieces.chain([bytes.len()]) {
-        let (piece, behind) = rest.split_at(piece.min(rest.len()));
-        rest = behind;
+        let (piece, remaining) = rest.split_at(piece.min(rest.len()));
+        rest = remaining;
         let mut from = buffer.len() % 3;
         buffer.splice(..0, vec![b'?'; from]);
         buffer.extend_from_slice(piece);
@@ -51,12 +51,12 @@ fn decode(
     outcome
 }
 
-fn whole(bytes: &[u8], limits: &Limits) -> Outcome {
+fn decode_at_once(bytes: &[u8], limits: &DecodeLimits) -> DecodedInput {
     decode(bytes, limits, std::iter::empty(), usize::MAX)
 }
 
-fn words(request: &[&[u8]]) -> Vec<Vec<u8>> {
-    request.iter().map(|word| word.to_vec()).collect()
+fn owned_args(request: &[&[u8]]) -> Vec<Vec<u8>> {
+    request.iter().map(|arg| arg.to_vec()).collect()
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn every_boundary_gives_the_same_requests() {
                  *0\r\n*-1\r\n \r\n*12\r\n$3\r\ndel\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n$1\r\nd\r\n\
                  $1\r\ne\r\n$1\r\nf\r\n$1\r\ng\r\n$1\r\nh\r\n$1\r\ni\r\n$11\r\n\r\n$1\r\n\r\n\r\n\
                  *\r\n$1\r\nk\r\n*1\r\n$4\r\nPING\r\n";
-    let limits = Limits::default();
-    let all = whole(bytes, &limits);
+    let limits = DecodeLimits::default();
+    let all = decode_at_once(bytes, &limits);
     assert_eq!(all.requests.len(), 5);
-    assert_eq!(all.requests[0], words(&[b"SET", b"k", b""]));
-    assert_eq!(all.requests[1], words(&[b"PING"]));
-    assert_eq!(all.requests[2], words(&[b"set", b"a b", b"A\n"]));
+    assert_eq!(all.requests[0], owned_args(&[b"SET", b"k", b""]));
+    assert_eq!(all.requests[1], owned_args(&[b"PING"]));
+    assert_eq!(all.requests[2], owned_args(&[b"set", b"a b", b"A\n"]));
     assert_eq!(all.requests[3][10], b"\r\n$1\r\n\r\n\r\n*");
     assert_eq!(all.consumed, bytes.len());
     for at in 0..bytes.len() {
@@ -125,13 +125,13 @@ fn errors_are_those_of_redis() {
         (&[b"*1\r\n$", long.as_bytes()].concat(), BulkCountTooBig),
         (&[b"*1\r\nx", long.as_bytes(), b"\r\n"].concat(), BulkCountTooBig),
     ];
-    let limits = Limits::default();
+    let limits = DecodeLimits::default();
     for (bytes, error) in rows {
         let shown = bytes[..bytes.len().min(40)].escape_ascii();
         let bytes = [b"PING\r\n*1\r\n$4\r\nPING\r\n", *bytes].concat();
-        let outcome = whole(&bytes, &limits);
+        let outcome = decode_at_once(&bytes, &limits);
         assert_eq!(outcome.error, Some(*error), "{shown}");
-        assert_eq!(outcome.requests, [words(&[b"PING"]), words(&[b"PING"])], "{shown}");
+        assert_eq!(outcome.requests, [owned_args(&[b"PING"]), owned_args(&[b"PING"])], "{shown}");
         assert_eq!(outcome.consumed, 20);
         let step = if bytes.len() < 100 { 1 } else { 997 };
         let cut = decode(&bytes, &limits, std::iter::repeat_n(step, bytes.len()), usize::MAX);
@@ -144,35 +144,38 @@ fn limits_hold_to_the_byte() {
     // The longest line, the longest argument and the most arguments are accepted, and one more is
     // not.
     let limits =
-        Limits { bulk_len_max: 100, args_max: 12, inline_len_max: 50, authenticated: true };
+        DecodeLimits { bulk_len_max: 100, args_max: 12, inline_len_max: 50, authenticated: true };
     let inline = |len: usize| [vec![b'x'; len], b"\n".to_vec()].concat();
-    assert_eq!(whole(&inline(50), &limits).requests, [words(&[&[b'x'; 50]])]);
-    assert_eq!(whole(&inline(51), &limits).error, Some(ProtocolError::InlineTooBig));
-    assert_eq!(whole(b"*1\r\n$100\r\n", &limits).error, None);
-    assert_eq!(whole(b"*1\r\n$101\r\n", &limits).error, Some(ProtocolError::BulkLength));
-    assert_eq!(whole(b"*12\r\n", &limits).error, None);
-    assert_eq!(whole(b"*13\r\n", &limits).error, Some(ProtocolError::MultibulkLength));
-    let widest = Limits { bulk_len_max: usize::MAX, args_max: usize::MAX, ..limits };
+    assert_eq!(decode_at_once(&inline(50), &limits).requests, [owned_args(&[&[b'x'; 50]])]);
+    assert_eq!(decode_at_once(&inline(51), &limits).error, Some(ProtocolError::InlineTooBig));
+    assert_eq!(decode_at_once(b"*1\r\n$100\r\n", &limits).error, None);
+    assert_eq!(decode_at_once(b"*1\r\n$101\r\n", &limits).error, Some(ProtocolError::BulkLength));
+    assert_eq!(decode_at_once(b"*12\r\n", &limits).error, None);
+    assert_eq!(decode_at_once(b"*13\r\n", &limits).error, Some(ProtocolError::MultibulkLength));
+    let widest = DecodeLimits { bulk_len_max: usize::MAX, args_max: usize::MAX, ..limits };
     assert_eq!(
-        whole(b"*4294967295\r\n$4294967282\r\n", &widest).error,
+        decode_at_once(b"*4294967295\r\n$4294967282\r\n", &widest).error,
         Some(ProtocolError::BulkLength)
     );
-    assert_eq!(whole(b"*4294967295\r\n$4294967200\r\n", &widest).error, None);
-    assert_eq!(whole(b"*4294967296\r\n", &widest).error, Some(ProtocolError::MultibulkLength));
+    assert_eq!(decode_at_once(b"*4294967295\r\n$4294967200\r\n", &widest).error, None);
+    assert_eq!(
+        decode_at_once(b"*4294967296\r\n", &widest).error,
+        Some(ProtocolError::MultibulkLength)
+    );
 }
 
 #[test]
-fn strangers_may_say_little() {
+fn unauthenticated_clients_have_low_limits() {
     // Before authentication, a client may send at most 10 arguments of 16 KiB, which is enough for
     // AUTH.
-    let limits = Limits { authenticated: false, ..Limits::default() };
+    let limits = DecodeLimits { authenticated: false, ..DecodeLimits::default() };
     let mut auth = Vec::new();
     crate::Reply::new(&mut auth, crate::Protocol::Resp2).array(10);
     for _ in 0..10 {
         crate::Reply::new(&mut auth, crate::Protocol::Resp2).bulk(&[b'x'; 16 * 1024]);
     }
-    assert_eq!(whole(&auth, &limits).requests.len(), 1);
-    let error = |bytes: &[u8]| whole(bytes, &limits).error;
+    assert_eq!(decode_at_once(&auth, &limits).requests.len(), 1);
+    let error = |bytes: &[u8]| decode_at_once(bytes, &limits).error;
     assert_eq!(error(b"*11\r\n"), Some(ProtocolError::UnauthenticatedMultibulkLength));
     assert_eq!(error(b"*1\r\n$16385\r\n"), Some(ProtocolError::UnauthenticatedBulkLength));
     assert_eq!(error(b"*1048577\r\n"), Some(ProtocolError::MultibulkLength));
@@ -198,9 +201,9 @@ fn random_requests_come_out_as_they_went_in() {
                 _ => expected.push(push_multibulk(&mut bytes, &mut random)),
             }
         }
-        let outcome = Outcome { requests: expected, consumed: bytes.len(), error: None };
-        let limits = Limits::default();
-        assert_eq!(whole(&bytes, &limits), outcome);
+        let outcome = DecodedInput { requests: expected, consumed: bytes.len(), error: None };
+        let limits = DecodeLimits::default();
+        assert_eq!(decode_at_once(&bytes, &limits), outcome);
         let (longest, max) = (random.usize(1..40), random.usize(1..4));
         let mut pieces = random.fork();
         let pieces = (0..bytes.len()).map(|_| pieces.usize(..=longest));
@@ -258,9 +261,10 @@ fn a_byte_at_a_time_takes_linear_time() {
     let mut bytes = b"*100000\r\n".to_vec();
     bytes.extend_from_slice(&b"$1\r\nx\r\n".repeat(100_000));
     let mut decoder = Decoder::new();
-    let mut requests = Requests::new();
+    let mut requests = ArgsBatch::new();
     for end in 1..=bytes.len() {
-        let decoded = decoder.decode(&mut bytes[..end], 0, &Limits::default(), 1, &mut requests);
+        let decoded =
+            decoder.decode(&mut bytes[..end], 0, &DecodeLimits::default(), 1, &mut requests);
         assert_eq!(decoded.consumed, if end < 700_009 { 0 } else { end });
         assert!(decoder.memory() <= 32 + 3 * end, "{} bytes after {end}", decoder.memory());
     }
@@ -272,21 +276,27 @@ fn a_byte_at_a_time_takes_linear_time() {
 fn a_length_allocates_nothing() {
     // The largest allowed lengths use almost no memory until their bytes arrive.
     let mut decoder = Decoder::new();
-    let mut requests = Requests::new();
+    let mut requests = ArgsBatch::new();
     let mut bytes = b"*1048576\r\n$536870912\r\nx".to_vec();
-    let decoded = decoder.decode(&mut bytes, 0, &Limits::default(), 1, &mut requests);
-    assert_eq!(decoded, Decoded { consumed: 0, need: 536_870_912 + 1, error: None });
+    let decoded = decoder.decode(&mut bytes, 0, &DecodeLimits::default(), 1, &mut requests);
+    assert_eq!(decoded, DecodeResult { consumed: 0, need: 536_870_912 + 1, error: None });
     assert!(decoder.memory() <= 64 && requests.memory() == 0);
 }
 
 #[test]
-fn what_is_needed_is_told() {
+fn the_missing_bytes_are_reported() {
     // Within an argument, the number of missing bytes is exact. Otherwise it is unknown.
     let bytes = b"*2\r\n$3\r\nGET\r\n$5\r\nabcde\r\n";
     let needs: Vec<usize> = (0..bytes.len())
         .map(|len| {
             Decoder::new()
-                .decode(&mut bytes[..len].to_vec(), 0, &Limits::default(), 1, &mut Requests::new())
+                .decode(
+                    &mut bytes[..len].to_vec(),
+                    0,
+                    &DecodeLimits::default(),
+                    1,
+                    &mut ArgsBatch::new(),
+                )
                 .need
         })
         .collect();
@@ -299,16 +309,17 @@ fn unescaped_lines_are_restored_from_a_position_on() {
     // give the same arguments. An invalid line is left unchanged immediately.
     let sent = b"set a '1 2'\r\nset b \"3\\t4\"\r\nset c '5\"6'\r\nset d '7'8\r\n";
     let mut bytes = sent.to_vec();
-    let mut batch = Requests::new();
-    let decoded = Decoder::new().decode(&mut bytes, 0, &Limits::default(), usize::MAX, &mut batch);
+    let mut batch = ArgsBatch::new();
+    let decoded =
+        Decoder::new().decode(&mut bytes, 0, &DecodeLimits::default(), usize::MAX, &mut batch);
     assert_eq!((batch.len(), decoded.error), (3, Some(ProtocolError::UnbalancedQuotes)));
     assert_eq!(bytes[decoded.consumed..], sent[decoded.consumed..]);
     let done = batch.end(0);
     batch.restore(done, &mut bytes);
     assert_eq!(bytes[done..], sent[done..]);
     assert_ne!(bytes[..done], sent[..done], "executed requests are not restored");
-    let mut again = Requests::new();
-    Decoder::new().decode(&mut bytes, done, &Limits::default(), usize::MAX, &mut again);
+    let mut again = ArgsBatch::new();
+    Decoder::new().decode(&mut bytes, done, &DecodeLimits::default(), usize::MAX, &mut again);
     assert_eq!(
         again.args(0, &bytes).iter().collect::<Vec<_>>(),
         [b"set".as_slice(), b"b", b"3\t4"]

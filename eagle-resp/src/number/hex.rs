@@ -3,7 +3,7 @@
 use rustc_apfloat::{Float, Round, Status};
 
 /// Whether `text` starts with a hexadecimal prefix, after an optional sign.
-pub(super) fn begins(text: &[u8]) -> bool {
+pub(super) fn has_prefix(text: &[u8]) -> bool {
     matches!(text, [b'0', b'x' | b'X', ..] | [b'+' | b'-', b'0', b'x' | b'X', ..])
 }
 
@@ -22,8 +22,8 @@ pub(super) fn parse<F: Float>(text: &[u8]) -> Option<F> {
     }
     let parsed =
         F::from_str_r(&format!("{sign}0x{digits}p{exponent}"), Round::NearestTiesToEven).ok()?;
-    let is_spelt_zero = digits.bytes().all(|byte| matches!(byte, b'0' | b'.'));
+    let is_literal_zero = digits.bytes().all(|byte| matches!(byte, b'0' | b'.'));
     let is_out_of_range =
-        parsed.status.contains(Status::OVERFLOW) || parsed.value.is_zero() && !is_spelt_zero;
+        parsed.status.contains(Status::OVERFLOW) || parsed.value.is_zero() && !is_literal_zero;
     (!is_out_of_range).then_some(parsed.value)
 }

@@ -9,7 +9,7 @@
 use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float, Round, Status};
 
-use super::{hex, is_decimal, is_spelt_zero, spelt_infinity};
+use super::{hex, is_decimal, is_literal_zero, parse_infinity};
 
 /// The longest text that Redis parses as a long double, in bytes.
 const TEXT_LEN_MAX: usize = 5 * 1024 - 1;
@@ -33,10 +33,10 @@ impl LongDouble {
         if text.len() > TEXT_LEN_MAX {
             return None;
         }
-        if hex::begins(text) {
+        if hex::has_prefix(text) {
             return hex::parse(text).map(Self);
         }
-        if let Some(is_negative) = spelt_infinity(text) {
+        if let Some(is_negative) = parse_infinity(text) {
             let infinity = X87DoubleExtended::INFINITY;
             return Some(Self(if is_negative { -infinity } else { infinity }));
         }
@@ -46,7 +46,7 @@ impl LongDouble {
         let text = std::str::from_utf8(text).expect("digits are ASCII");
         let parsed = X87DoubleExtended::from_str_r(text, Round::NearestTiesToEven).ok()?;
         let is_out_of_range = parsed.status.contains(Status::OVERFLOW)
-            || parsed.value.is_zero() && !is_spelt_zero(text.as_bytes());
+            || parsed.value.is_zero() && !is_literal_zero(text.as_bytes());
         (!is_out_of_range).then_some(Self(parsed.value))
     }
 
@@ -158,7 +158,7 @@ fn write_integer(significand: u64, shift: u32, out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    fn written(n: LongDouble) -> String {
+    fn to_text(n: LongDouble) -> String {
         let mut out = Vec::new();
         n.write(&mut out);
         String::from_utf8(out).expect("digits")
@@ -175,7 +175,7 @@ mod tests {
             let mut word = || words.next().expect("three words");
             let (a, b, expected) = (word(), word(), word());
             let sum = match (LongDouble::parse(a.as_bytes()), LongDouble::parse(b.as_bytes())) {
-                (Some(a), Some(b)) => a.checked_add(b).map_or("not-finite".to_owned(), written),
+                (Some(a), Some(b)) => a.checked_add(b).map_or("not-finite".to_owned(), to_text),
                 _ => "not-a-float".to_owned(),
             };
             assert_eq!(sum, expected, "{a} + {b}");
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn the_largest_number_has_all_its_digits() {
         // The largest long double is written in full: (2^64 - 1) * 2^16320 has 4933 digits.
-        let text = written(LongDouble::parse(b"1.18973149535723176502e4932").expect("in range"));
+        let text = to_text(LongDouble::parse(b"1.18973149535723176502e4932").expect("in range"));
         assert_eq!(text.len(), 4933);
         assert!(text.starts_with(
             "118973149535723176502126385303097020516906332229462420044032373389173700"
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_and_odd_lengths_are_refused() {
+    fn whitespace_and_overlong_texts_are_rejected() {
         // Texts that C would parse only in part, or that have whitespace, are rejected. The longest
         // accepted text has 5119 bytes.
         for text in [&b""[..], b" 1", b"1 ", b"\t1", b"1\0", b"\xff"] {
@@ -213,7 +213,7 @@ mod tests {
         for _ in 0..10_000 {
             let n = random.u64(..) >> random.u32(..64);
             let parsed = LongDouble::parse(n.to_string().as_bytes()).expect("an integer");
-            assert_eq!(written(parsed), n.to_string());
+            assert_eq!(to_text(parsed), n.to_string());
         }
     }
 }

@@ -20,7 +20,7 @@ const HIDDEN_BIT: u64 = 1 << 52;
 
 /// Formats `n` as in a Redis 7.2 reply: `3`, `0.1`, `1e+30`, `-0`, `inf`, `-inf`, `nan`.
 pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
-    let mut text = Text { bytes: text, len: 0 };
+    let mut text = TextBuffer { bytes: text, len: 0 };
     if n.is_nan() {
         text.push(b"nan");
     } else {
@@ -33,14 +33,14 @@ pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
         } else if n <= INTEGER_MAX && n.fract() == 0.0 {
             text.push(itoa::Buffer::new().format(n as u64).as_bytes());
         } else {
-            lay_out(&Digits::of(n), &mut text);
+            write_decimal(&DecimalDigits::from_f64(n), &mut text);
         }
     }
     text.finish()
 }
 
 /// Places the decimal point: in plain notation unless that is much longer, else with an exponent.
-fn lay_out(digits: &Digits, text: &mut Text<'_>) {
+fn write_decimal(digits: &DecimalDigits, text: &mut TextBuffer<'_>) {
     let power = digits.power;
     let digits = &digits.digits[..digits.len];
     let len = digits.len() as i32;
@@ -73,7 +73,7 @@ fn lay_out(digits: &Digits, text: &mut Text<'_>) {
 }
 
 /// A decimal number: `digits` (ASCII) times ten to the `power`.
-struct Digits {
+struct DecimalDigits {
     digits: [u8; DIGITS_MAX + 1],
     len: usize,
     power: i32,
@@ -81,12 +81,12 @@ struct Digits {
 
 /// A binary number, `significand` * 2^`exponent`: the paper's "do-it-yourself floating point".
 #[derive(Clone, Copy)]
-struct Binary {
+struct DiyFloat {
     significand: u64,
     exponent: i32,
 }
 
-impl Binary {
+impl DiyFloat {
     /// Shifted so that the highest bit is set.
     fn normalised(self) -> Self {
         let shift = self.significand.leading_zeros();
@@ -100,23 +100,23 @@ impl Binary {
     }
 }
 
-impl Digits {
+impl DecimalDigits {
     /// The digits of a positive finite number.
-    fn of(n: f64) -> Self {
+    fn from_f64(n: f64) -> Self {
         let bits = n.to_bits();
         let fraction = bits & (HIDDEN_BIT - 1);
         let value = match (bits >> 52) as i32 {
-            0 => Binary { significand: fraction, exponent: 1 - 1075 },
-            biased => Binary { significand: fraction | HIDDEN_BIT, exponent: biased - 1075 },
+            0 => DiyFloat { significand: fraction, exponent: 1 - 1075 },
+            biased => DiyFloat { significand: fraction | HIDDEN_BIT, exponent: biased - 1075 },
         };
         // The midpoints to the adjacent numbers above and below, both with the exponent of the
         // upper one. Below a power of two, the adjacent number is half as far.
         let upper =
-            Binary { significand: (value.significand << 1) + 1, exponent: value.exponent - 1 }
+            DiyFloat { significand: (value.significand << 1) + 1, exponent: value.exponent - 1 }
                 .normalised();
         let closer = if value.significand == HIDDEN_BIT { 2 } else { 1 };
         let lower_exponent = value.exponent - closer;
-        let lower = Binary {
+        let lower = DiyFloat {
             significand: ((value.significand << closer) - 1) << (lower_exponent - upper.exponent),
             exponent: upper.exponent,
         };
@@ -132,7 +132,7 @@ impl Digits {
 
     /// Generates digits of `upper` until the remainder is within the distance to `lower`, then
     /// rounds the last digit towards `value`.
-    fn generate(&mut self, value: Binary, upper: Binary, lower: Binary) {
+    fn generate(&mut self, value: DiyFloat, upper: DiyFloat, lower: DiyFloat) {
         let shift = upper.exponent.unsigned_abs();
         let one = 1u64 << shift;
         let mut delta = upper.significand - lower.significand;
@@ -141,12 +141,12 @@ impl Digits {
         let mut whole = (upper.significand >> shift) as u32;
         let mut fraction = upper.significand & (one - 1);
         let mut unit = 1_000_000_000;
-        for place in (0..10).rev() {
+        for digit_power in (0..10).rev() {
             self.push(u64::from(whole / unit));
             whole %= unit;
             let rest = (u64::from(whole) << shift) + fraction;
             if rest <= delta {
-                self.power += place;
+                self.power += digit_power;
                 return self.round(delta, rest, u64::from(unit) << shift, distance);
             }
             unit /= 10;
@@ -187,13 +187,13 @@ impl Digits {
 
 /// The power of ten that scales a number with this binary exponent to one between -60 and -32, and
 /// its decimal exponent.
-fn cached_power(exponent: i32) -> (Binary, i32) {
+fn cached_power(exponent: i32) -> (DiyFloat, i32) {
     let estimate =
         (f64::from(-(exponent + POWERS.len() as i32)) * std::f64::consts::LOG10_2) as i32;
     let mut i = (estimate - POWER_FIRST) / POWER_STEP;
     loop {
         let power = POWER_FIRST + i * POWER_STEP;
-        let scale = Binary { significand: POWERS[i as usize], exponent: power_exponent(power) };
+        let scale = DiyFloat { significand: POWERS[i as usize], exponent: power_exponent(power) };
         match exponent + scale.exponent + 64 {
             ..-60 => i += 1,
             -31.. => i -= 1,
@@ -209,12 +209,12 @@ fn power_exponent(power: i32) -> i32 {
 }
 
 /// A fixed-size output buffer.
-struct Text<'a> {
+struct TextBuffer<'a> {
     bytes: &'a mut [u8; F64_TEXT_MAX],
     len: usize,
 }
 
-impl<'a> Text<'a> {
+impl<'a> TextBuffer<'a> {
     fn push(&mut self, more: &[u8]) {
         self.bytes[self.len..self.len + more.len()].copy_from_slice(more);
         self.len += more.len();
@@ -319,7 +319,7 @@ mod tests {
         // Each power in the table times its reciprocal is one, apart from the rounding of the three
         // significands.
         for i in 1..POWERS.len() as i32 {
-            let scale = |i: i32| Binary {
+            let scale = |i: i32| DiyFloat {
                 significand: POWERS[i as usize],
                 exponent: power_exponent(POWER_FIRST + i * POWER_STEP),
             };

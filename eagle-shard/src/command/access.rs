@@ -6,12 +6,12 @@
 use eagle_resp::Args;
 
 use super::args::is;
-use crate::spec::{KeyFlags, KeySpec, Spec};
+use crate::spec::{CommandSpec, KeyFlags, KeySpec};
 
 /// The access flags that a request needs for the keys of one key spec.
 #[must_use]
-pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
-    match spec.by_options {
+pub fn access(spec: &CommandSpec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
+    match spec.variable_flags {
         // Options follow the required arguments, so a value that reads `get` is not an option.
         Some(by_options) if keys.access.contains(KeyFlags::VARIABLE) => {
             by_options(&mut args.iter().skip(usize::from(spec.arity.unsigned_abs())))
@@ -21,34 +21,38 @@ pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
 }
 
 /// The key flags of `SET` with these options.
-pub(super) fn of_set(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
-    if options.map(shows).max() == Some(true) { KeyFlags::CHANGE_SHOWN } else { KeyFlags::REPLACE }
+pub(super) fn set_key_flags(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
+    if options.map(reveals_value).max() == Some(true) {
+        KeyFlags::CHANGE_SHOWN
+    } else {
+        KeyFlags::REPLACE
+    }
 }
 
 /// The key flags of `BITFIELD` with these operations.
-pub(super) fn of_bitfield(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
-    if only_reads(options) { KeyFlags::SHOW } else { KeyFlags::CHANGE_SHOWN }
+pub(super) fn bitfield_key_flags(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
+    if is_read_only(options) { KeyFlags::SHOW } else { KeyFlags::CHANGE_SHOWN }
 }
 
 /// The key flags of `DELEX` with or without a condition.
-pub(super) fn of_delex(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
+pub(super) fn delex_key_flags(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
     if options.next().is_none() { KeyFlags::REMOVE } else { KeyFlags::TAKE }
 }
 
 /// Whether an option of `SET` reveals anything about the old value.
-fn shows(option: &[u8]) -> bool {
+fn reveals_value(option: &[u8]) -> bool {
     ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(|word| is(option, word))
 }
 
 /// Whether all operations of a `BITFIELD` are `GET`.
-fn only_reads<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> bool {
-    while let Some(word) = words.next() {
+fn is_read_only<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> bool {
+    while let Some(word) = args.next() {
         let values = match word {
             _ if is(word, "GET") => 2,
             _ if is(word, "OVERFLOW") => 1,
             _ => return false,
         };
-        if words.by_ref().take(values).count() < values {
+        if args.by_ref().take(values).count() < values {
             return false;
         }
     }
@@ -63,7 +67,7 @@ mod tests {
     use crate::command::rows;
 
     #[test]
-    fn options_say_what_becomes_of_a_key() {
+    fn key_flags_depend_on_options() {
         // Redis' rules: a read needs no write permission, and a write that reveals the value needs
         // read permission.
         for (line, expected) in [

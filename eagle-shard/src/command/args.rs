@@ -6,12 +6,12 @@
 
 use eagle_resp::{Args, number};
 
-use super::compare::{Comparison, Test};
+use super::compare::{ConditionOp, ValueCondition};
 pub use crate::call::is;
 use crate::{
     call::{DbId, UnixMs},
     error::Error,
-    spec::Spec,
+    spec::CommandSpec,
 };
 
 /// A 64-bit integer.
@@ -33,12 +33,12 @@ pub fn database(arg: &[u8], count: u16) -> Result<DbId, Error> {
 
 /// An iterator over the optional arguments of a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Options<'a> {
+pub struct OptionParser<'a> {
     args: Args<'a>,
     next: usize,
 }
 
-impl<'a> Options<'a> {
+impl<'a> OptionParser<'a> {
     /// Starts at argument `first`.
     #[must_use]
     pub fn new(args: Args<'a>, first: usize) -> Self {
@@ -51,7 +51,7 @@ impl<'a> Options<'a> {
     }
 }
 
-impl<'a> Iterator for Options<'a> {
+impl<'a> Iterator for OptionParser<'a> {
     type Item = &'a [u8];
 
     #[inline]
@@ -64,50 +64,50 @@ impl<'a> Iterator for Options<'a> {
 
 /// The unit of an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unit {
+pub(super) enum TimeUnit {
     Seconds,
     Milliseconds,
 }
 
 /// The origin of an expiry time: now, or the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Since {
+pub(super) enum TimeOrigin {
     Now,
     Epoch,
 }
 
 /// The unit and origin of an expiry option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Clock {
-    pub(super) unit: Unit,
-    pub(super) since: Since,
+pub(super) struct ExpiryFormat {
+    pub(super) unit: TimeUnit,
+    pub(super) origin: TimeOrigin,
 }
 
-impl Clock {
+impl ExpiryFormat {
     /// `EX`
-    pub(super) const EX: Self = Self { unit: Unit::Seconds, since: Since::Now };
+    pub(super) const EX: Self = Self { unit: TimeUnit::Seconds, origin: TimeOrigin::Now };
     /// `PX`
-    pub(super) const PX: Self = Self { unit: Unit::Milliseconds, since: Since::Now };
+    pub(super) const PX: Self = Self { unit: TimeUnit::Milliseconds, origin: TimeOrigin::Now };
     /// `EXAT`
-    pub(super) const EXAT: Self = Self { unit: Unit::Seconds, since: Since::Epoch };
+    pub(super) const EXAT: Self = Self { unit: TimeUnit::Seconds, origin: TimeOrigin::Epoch };
     /// `PXAT`
-    pub(super) const PXAT: Self = Self { unit: Unit::Milliseconds, since: Since::Epoch };
+    pub(super) const PXAT: Self = Self { unit: TimeUnit::Milliseconds, origin: TimeOrigin::Epoch };
 
-    pub(crate) fn of(word: &[u8]) -> Option<Self> {
-        let words =
+    pub(crate) fn from_option(keyword: &[u8]) -> Option<Self> {
+        let keywords =
             [("EX", Self::EX), ("PX", Self::PX), ("EXAT", Self::EXAT), ("PXAT", Self::PXAT)];
-        words.into_iter().find(|(known, _)| is(word, known)).map(|(_, clock)| clock)
+        keywords.into_iter().find(|(known, _)| is(keyword, known)).map(|(_, format)| format)
     }
 
     /// Converts `amount` to Unix milliseconds. `None` on 64-bit overflow.
-    pub(super) fn time(self, amount: i64, now: UnixMs) -> Option<i64> {
+    pub(super) fn to_unix_ms(self, amount: i64, now: UnixMs) -> Option<i64> {
         let ms = match self.unit {
-            Unit::Seconds => amount.checked_mul(1000)?,
-            Unit::Milliseconds => amount,
+            TimeUnit::Seconds => amount.checked_mul(1000)?,
+            TimeUnit::Milliseconds => amount,
         };
-        match self.since {
-            Since::Now => ms.checked_add_unsigned(now.0),
-            Since::Epoch => Some(ms),
+        match self.origin {
+            TimeOrigin::Now => ms.checked_add_unsigned(now.0),
+            TimeOrigin::Epoch => Some(ms),
         }
     }
 }
@@ -115,17 +115,17 @@ impl Clock {
 /// An unparsed expiry of `SET`, `SETEX` or `GETEX`. It is validated later, because these commands
 /// check other things first.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Expiry<'a> {
-    pub(super) clock: Clock,
+pub(super) struct ExpiryArg<'a> {
+    pub(super) format: ExpiryFormat,
     pub(super) amount: &'a [u8],
 }
 
-impl Expiry<'_> {
+impl ExpiryArg<'_> {
     /// The absolute expiry time: after the epoch, and capped at the maximum that a record can
     /// store.
-    pub(super) fn time(self, now: UnixMs, spec: &Spec) -> Result<UnixMs, Error> {
+    pub(super) fn resolve(self, now: UnixMs, spec: &CommandSpec) -> Result<UnixMs, Error> {
         let amount = integer(self.amount)?;
-        let time = if amount > 0 { self.clock.time(amount, now) } else { None };
+        let time = if amount > 0 { self.format.to_unix_ms(amount, now) } else { None };
         time.map(unix_ms).ok_or(Error::InvalidExpire(spec.name))
     }
 }
@@ -137,34 +137,34 @@ pub(super) fn unix_ms(ms: i64) -> UnixMs {
 
 /// How a command changes the expiry of a key.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Lifetime<'a> {
+pub(super) enum TtlOption<'a> {
     /// No option was given.
     #[default]
-    Unsaid,
+    Unspecified,
     /// `KEEPTTL`.
     Keep,
     /// `PERSIST`.
     Persist,
     /// `EX`, `PX`, `EXAT` or `PXAT`.
-    Until(Expiry<'a>),
+    Expire(ExpiryArg<'a>),
 }
 
-impl<'a> Lifetime<'a> {
+impl<'a> TtlOption<'a> {
     /// Parses `EX`, `PX`, `EXAT` or `PXAT` with its value.
-    fn until(self, word: &[u8], options: &mut Options<'a>) -> Result<Self, Error> {
-        let clock = Clock::of(word).ok_or(Error::Syntax)?;
+    fn parse_expiry(self, keyword: &[u8], options: &mut OptionParser<'a>) -> Result<Self, Error> {
+        let format = ExpiryFormat::from_option(keyword).ok_or(Error::Syntax)?;
         match self {
-            Self::Unsaid => {}
-            Self::Until(before) if before.clock == clock => {}
+            Self::Unspecified => {}
+            Self::Expire(before) if before.format == format => {}
             _ => return Err(Error::Syntax),
         }
-        Ok(Self::Until(Expiry { clock, amount: options.value()? }))
+        Ok(Self::Expire(ExpiryArg { format, amount: options.value()? }))
     }
 }
 
 /// The condition under which a key is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Condition<'a> {
+pub(super) enum SetCondition<'a> {
     /// Always.
     #[default]
     Always,
@@ -173,17 +173,21 @@ pub(super) enum Condition<'a> {
     /// `XX`: if it exists.
     IfPresent,
     /// `IFEQ` and similar: if its value passes the comparison.
-    If(Comparison<'a>),
+    If(ValueCondition<'a>),
 }
 
-impl<'a> Condition<'a> {
+impl<'a> SetCondition<'a> {
     /// Parses a condition and its value, if any. Returns false if the argument is not a condition.
     /// Only the same condition may be repeated.
-    fn take(&mut self, word: &[u8], options: &mut Options<'a>) -> Result<bool, Error> {
-        let condition = match Test::parse(word) {
-            Some(test) => Self::If(test.with(options.value()?)),
-            None if is(word, "NX") => Self::IfAbsent,
-            None if is(word, "XX") => Self::IfPresent,
+    fn parse_option(
+        &mut self,
+        keyword: &[u8],
+        options: &mut OptionParser<'a>,
+    ) -> Result<bool, Error> {
+        let condition = match ConditionOp::parse(keyword) {
+            Some(test) => Self::If(test.with_operand(options.value()?)),
+            None if is(keyword, "NX") => Self::IfAbsent,
+            None if is(keyword, "XX") => Self::IfPresent,
             None => return Ok(false),
         };
         let is_same = match (*self, condition) {
@@ -199,24 +203,24 @@ impl<'a> Condition<'a> {
 /// The options of `SET`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SetOptions<'a> {
-    pub(super) condition: Condition<'a>,
+    pub(super) condition: SetCondition<'a>,
     pub(super) get: bool,
-    pub(super) lifetime: Lifetime<'a>,
+    pub(super) ttl: TtlOption<'a>,
 }
 
 impl<'a> SetOptions<'a> {
-    pub(super) fn parse(mut options: Options<'a>) -> Result<Self, Error> {
+    pub(super) fn parse(mut options: OptionParser<'a>) -> Result<Self, Error> {
         let mut set = Self::default();
-        while let Some(word) = options.next() {
-            if set.condition.take(word, &mut options)? {
+        while let Some(keyword) = options.next() {
+            if set.condition.parse_option(keyword, &mut options)? {
                 continue;
             }
-            match set.lifetime {
-                _ if is(word, "GET") => set.get = true,
-                Lifetime::Unsaid | Lifetime::Keep if is(word, "KEEPTTL") => {
-                    set.lifetime = Lifetime::Keep;
+            match set.ttl {
+                _ if is(keyword, "GET") => set.get = true,
+                TtlOption::Unspecified | TtlOption::Keep if is(keyword, "KEEPTTL") => {
+                    set.ttl = TtlOption::Keep;
                 }
-                lifetime => set.lifetime = lifetime.until(word, &mut options)?,
+                ttl => set.ttl = ttl.parse_expiry(keyword, &mut options)?,
             }
         }
         Ok(set)
@@ -224,15 +228,17 @@ impl<'a> SetOptions<'a> {
 }
 
 /// The options of `GETEX`.
-pub(super) fn getex_options(mut options: Options<'_>) -> Result<Lifetime<'_>, Error> {
-    let mut lifetime = Lifetime::Unsaid;
-    while let Some(word) = options.next() {
-        lifetime = match lifetime {
-            Lifetime::Unsaid | Lifetime::Persist if is(word, "PERSIST") => Lifetime::Persist,
-            lifetime => lifetime.until(word, &mut options)?,
+pub(super) fn parse_getex_options(mut options: OptionParser<'_>) -> Result<TtlOption<'_>, Error> {
+    let mut ttl = TtlOption::Unspecified;
+    while let Some(keyword) = options.next() {
+        ttl = match ttl {
+            TtlOption::Unspecified | TtlOption::Persist if is(keyword, "PERSIST") => {
+                TtlOption::Persist
+            }
+            ttl => ttl.parse_expiry(keyword, &mut options)?,
         };
     }
-    Ok(lifetime)
+    Ok(ttl)
 }
 
 #[cfg(test)]
@@ -242,23 +248,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiries_are_checked_before_and_after_they_are_added_up() {
+    fn invalid_and_overflowing_expiries_are_rejected() {
         // Zero, negative and overflowing amounts are rejected. Distant times are clamped.
         let now = UnixMs(1_000_000);
-        let time = |clock, amount: &str| {
-            Expiry { clock, amount: amount.as_bytes() }.time(now, &Spec::BLANK)
+        let time = |format, amount: &str| {
+            ExpiryArg { format, amount: amount.as_bytes() }.resolve(now, &CommandSpec::BLANK)
         };
         let refused = Err(Error::InvalidExpire(""));
-        assert_eq!(time(Clock::EX, "10"), Ok(UnixMs(1_010_000)));
-        assert_eq!(time(Clock::PX, "10"), Ok(UnixMs(1_000_010)));
-        assert_eq!(time(Clock::EXAT, "10"), Ok(UnixMs(10_000)));
-        assert_eq!(time(Clock::PXAT, "10"), Ok(UnixMs(10)));
-        assert_eq!(time(Clock::EX, "0"), refused);
-        assert_eq!(time(Clock::PXAT, "-1"), refused);
-        assert_eq!(time(Clock::EX, "9223372036854775"), refused);
-        assert_eq!(time(Clock::PX, "9223372036854775807"), refused);
-        assert_eq!(time(Clock::PXAT, "9223372036854775807"), Ok(UnixMs::MAX));
-        assert_eq!(time(Clock::PX, "x"), Err(Error::NotInteger));
+        assert_eq!(time(ExpiryFormat::EX, "10"), Ok(UnixMs(1_010_000)));
+        assert_eq!(time(ExpiryFormat::PX, "10"), Ok(UnixMs(1_000_010)));
+        assert_eq!(time(ExpiryFormat::EXAT, "10"), Ok(UnixMs(10_000)));
+        assert_eq!(time(ExpiryFormat::PXAT, "10"), Ok(UnixMs(10)));
+        assert_eq!(time(ExpiryFormat::EX, "0"), refused);
+        assert_eq!(time(ExpiryFormat::PXAT, "-1"), refused);
+        assert_eq!(time(ExpiryFormat::EX, "9223372036854775"), refused);
+        assert_eq!(time(ExpiryFormat::PX, "9223372036854775807"), refused);
+        assert_eq!(time(ExpiryFormat::PXAT, "9223372036854775807"), Ok(UnixMs::MAX));
+        assert_eq!(time(ExpiryFormat::PX, "x"), Err(Error::NotInteger));
     }
 
     #[test]
@@ -266,7 +272,7 @@ mod tests {
         // Repeating an option is fine. Mutually exclusive options and missing values are errors.
         let parse = |line: &str| {
             let owned: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-            SetOptions::parse(Options::new(owned.as_args(), 0)).map(|_| ())
+            SetOptions::parse(OptionParser::new(owned.as_args(), 0)).map(|_| ())
         };
         for fine in [
             "NX",

@@ -9,52 +9,52 @@ use super::{STRING, access, args::is, first_key};
 use crate::{
     call::Call,
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
     value::StringRef,
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "digest",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "8.4.0",
         complexity: "O(N) where N is the length of the string value.",
         summary: "Returns the XXH3 hash of a string value.",
-        run: Run::Shard(digest),
+        run: CommandRunner::Shard(digest),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "delex",
-        effect: Effect::Expiry,
-        by_options: Some(access::of_delex),
+        effect: ReplEffect::Expiry,
+        variable_flags: Some(access::delex_key_flags),
         syntax: "key [condition: IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE \
                  ifdne-digest]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE).union(KeyFlags::VARIABLE))],
         since: "8.4.0",
         complexity: "O(1) for IFEQ/IFNE, O(N) for IFDEQ/IFDNE where N is the length of the string \
                      value.",
         summary: "Conditionally removes the specified key based on value or digest comparison.",
-        run: Run::Shard(delex),
+        run: CommandRunner::Shard(delex),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "delifeq",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key value",
         arity: 3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "9.0.0",
         complexity: "O(1)",
         summary: "Deletes the key if its value matches the given string.",
-        run: Run::Shard(delifeq),
+        run: CommandRunner::Shard(delifeq),
         ..STRING
     },
 ];
@@ -63,57 +63,57 @@ const DIGEST_LEN: usize = 16;
 
 const BAD_CONDITION: Error = Error::Line("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
 const BAD_DIGEST: Error = Error::Line("ERR must be exactly 16 hexadecimal characters");
-const NO_STRING: Error =
+const NOT_A_STRING: Error =
     Error::Line("ERR Key should be of string type if conditions are specified");
 
 /// A comparison operator and its operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Comparison<'a> {
-    pub(crate) test: Test,
-    with: &'a [u8],
+pub(super) struct ValueCondition<'a> {
+    pub(crate) test: ConditionOp,
+    operand: &'a [u8],
 }
 
 /// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Test {
+pub(super) enum ConditionOp {
     /// `IFEQ`: the value equals the operand.
-    Value,
+    ValueEq,
     /// `IFNE`: the value differs.
-    OtherValue,
+    ValueNe,
     /// `IFDEQ`: the digest equals the operand.
-    Digest,
+    DigestEq,
     /// `IFDNE`: the digest differs.
-    OtherDigest,
+    DigestNe,
 }
 
-impl Test {
-    pub(super) fn parse(word: &[u8]) -> Option<Self> {
-        let words = [
-            ("IFEQ", Self::Value),
-            ("IFNE", Self::OtherValue),
-            ("IFDEQ", Self::Digest),
-            ("IFDNE", Self::OtherDigest),
+impl ConditionOp {
+    pub(super) fn parse(option: &[u8]) -> Option<Self> {
+        let keywords = [
+            ("IFEQ", Self::ValueEq),
+            ("IFNE", Self::ValueNe),
+            ("IFDEQ", Self::DigestEq),
+            ("IFDNE", Self::DigestNe),
         ];
-        words.into_iter().find(|(known, _)| is(word, known)).map(|(_, test)| test)
+        keywords.into_iter().find(|(known, _)| is(option, known)).map(|(_, test)| test)
     }
 
-    pub(super) fn with(self, with: &[u8]) -> Comparison<'_> {
-        Comparison { test: self, with }
+    pub(super) fn with_operand(self, operand: &[u8]) -> ValueCondition<'_> {
+        ValueCondition { test: self, operand }
     }
 }
 
-impl Comparison<'_> {
+impl ValueCondition<'_> {
     /// Whether a string satisfies the comparison. A missing key differs from every value.
     ///
     /// # Errors
     /// The operand is a digest that does not have 16 digits.
-    pub(super) fn holds(self, string: Option<StringRef<'_>>) -> Result<bool, Error> {
-        let wants_equal = matches!(self.test, Test::Value | Test::Digest);
+    pub(super) fn matches(self, string: Option<StringRef<'_>>) -> Result<bool, Error> {
+        let wants_equal = matches!(self.test, ConditionOp::ValueEq | ConditionOp::DigestEq);
         let Some(string) = string else { return Ok(!wants_equal) };
         let is_equal = match self.test {
-            Test::Value | Test::OtherValue => is_equal(string, self.with),
-            _ if self.with.len() != DIGEST_LEN => return Err(BAD_DIGEST),
-            _ => digest_of(string).as_bytes().eq_ignore_ascii_case(self.with),
+            ConditionOp::ValueEq | ConditionOp::ValueNe => is_equal(string, self.operand),
+            _ if self.operand.len() != DIGEST_LEN => return Err(BAD_DIGEST),
+            _ => digest_of(string).as_bytes().eq_ignore_ascii_case(self.operand),
         };
         Ok(is_equal == wants_equal)
     }
@@ -139,7 +139,7 @@ fn digest_of(string: StringRef<'_>) -> String {
 
 fn digest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    match shard.find_read(call.db, key, call.now) {
+    match shard.find_for_read(call.db, key, call.now) {
         Some(found) => call.reply.bulk(digest_of(shard.string(found)?).as_bytes()),
         None => call.reply.null(),
     }
@@ -152,23 +152,26 @@ fn delex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Arity(call.spec.name));
     }
     // A condition reads the value.
-    let find = if call.args.len() == 4 { Shard::find_read } else { Shard::find };
+    let find = if call.args.len() == 4 { Shard::find_for_read } else { Shard::find };
     let Some(found) = find(shard, call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
     };
-    let leaves = match call.args.get(2) {
+    let should_delete = match call.args.get(2) {
         None => true,
-        Some(word) => {
-            let string = shard.string(found).map_err(|_| NO_STRING)?;
-            Test::parse(word).ok_or(BAD_CONDITION)?.with(call.arg(3)?).holds(Some(string))?
+        Some(option) => {
+            let string = shard.string(found).map_err(|_| NOT_A_STRING)?;
+            ConditionOp::parse(option)
+                .ok_or(BAD_CONDITION)?
+                .with_operand(call.arg(3)?)
+                .matches(Some(string))?
         }
     };
-    if leaves {
+    if should_delete {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::DEL);
+        shard.notify(call.db, key, KeyEvent::DEL);
     }
-    call.reply.integer(i64::from(leaves));
+    call.reply.integer(i64::from(should_delete));
     Ok(())
 }
 
@@ -176,14 +179,14 @@ fn delifeq(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let string = found.map(|found| shard.string(found)).transpose()?;
-    let leaves = Test::Value.with(call.arg(2)?).holds(string)?;
+    let should_delete = ConditionOp::ValueEq.with_operand(call.arg(2)?).matches(string)?;
     if let Some(found) = found
-        && leaves
+        && should_delete
     {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::DEL);
+        shard.notify(call.db, key, KeyEvent::DEL);
     }
-    call.reply.integer(i64::from(leaves));
+    call.reply.integer(i64::from(should_delete));
     Ok(())
 }
 
@@ -207,19 +210,23 @@ mod tests {
     fn a_missing_key_differs_from_every_value() {
         // This holds for every operator, even with a digest of the wrong length.
         for (test, expected) in [
-            (Test::Value, false),
-            (Test::OtherValue, true),
-            (Test::Digest, false),
-            (Test::OtherDigest, true),
+            (ConditionOp::ValueEq, false),
+            (ConditionOp::ValueNe, true),
+            (ConditionOp::DigestEq, false),
+            (ConditionOp::DigestNe, true),
         ] {
-            assert_eq!(test.with(b"").holds(None), Ok(expected), "{test:?}");
+            assert_eq!(test.with_operand(b"").matches(None), Ok(expected), "{test:?}");
         }
         assert_eq!(
-            Test::Digest.with(b"b6acb9d84a38ff7").holds(Some(StringRef::Whole(b"x"))),
+            ConditionOp::DigestEq
+                .with_operand(b"b6acb9d84a38ff7")
+                .matches(Some(StringRef::Whole(b"x"))),
             Err(BAD_DIGEST)
         );
         assert_eq!(
-            Test::Digest.with(b"B6ACB9D84A38FF74").holds(Some(StringRef::Whole(b"Hello world"))),
+            ConditionOp::DigestEq
+                .with_operand(b"B6ACB9D84A38FF74")
+                .matches(Some(StringRef::Whole(b"Hello world"))),
             Ok(true)
         );
     }

@@ -9,103 +9,103 @@ use super::{STRING, args, first_key};
 use crate::{
     call::Call,
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::{Encoding, StringRef},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::{StringEncoding, StringRef},
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "incr",
         syntax: "key",
         arity: 2,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Increments the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
-        run: Run::Shard(incr),
+        run: CommandRunner::Shard(incr),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "decr",
         syntax: "key",
         arity: 2,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Decrements the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
-        run: Run::Shard(decr),
+        run: CommandRunner::Shard(decr),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "incrby",
         syntax: "key increment",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Increments the integer value of a key by a number. Uses 0 as initial value if \
                   the key doesn't exist.",
-        run: Run::Shard(incrby),
+        run: CommandRunner::Shard(incrby),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "decrby",
         syntax: "key decrement",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Decrements a number from the integer value of a key. Uses 0 as initial value if \
                   the key doesn't exist.",
-        run: Run::Shard(decrby),
+        run: CommandRunner::Shard(decrby),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "incrbyfloat",
-        effect: Effect::Strings,
+        effect: ReplEffect::Strings,
         syntax: "key increment:double",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Increment the floating point value of a key by a number. Uses 0 as initial value \
                   if the key doesn't exist.",
-        run: Run::Shard(incrbyfloat),
+        run: CommandRunner::Shard(incrbyfloat),
         ..STRING
     },
 ];
 
 fn incr(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    add(shard, call, 1)
+    increment_by(shard, call, 1)
 }
 
 fn decr(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    add(shard, call, -1)
+    increment_by(shard, call, -1)
 }
 
 fn incrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let by = args::integer(call.arg(2)?)?;
-    add(shard, call, by)
+    increment_by(shard, call, by)
 }
 
 fn decrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let by = args::integer(call.arg(2)?)?;
-    add(shard, call, by.checked_neg().ok_or(Error::DecrementOverflow)?)
+    increment_by(shard, call, by.checked_neg().ok_or(Error::DecrementOverflow)?)
 }
 
-fn add(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), Error> {
+fn increment_by(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let (value, until) = match old {
+    let (value, expires_at) = match old {
         Some(found) => {
             let value = shard.string(found)?.integer().ok_or(Error::NotInteger)?;
             (value, shard.expiry(found))
@@ -115,8 +115,8 @@ fn add(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), Error> {
     let sum = value.checked_add(by).ok_or(Error::Overflow)?;
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(sum).as_bytes();
-    shard.put_string(call.db, key, old, digits, until, Encoding::Natural)?;
-    shard.changed(call.db, key, Event::INCRBY);
+    shard.put_string(call.db, key, old, digits, expires_at, StringEncoding::Auto)?;
+    shard.notify(call.db, key, KeyEvent::INCRBY);
     call.reply.integer(sum);
     Ok(())
 }
@@ -124,8 +124,8 @@ fn add(shard: &mut Shard, call: &mut Call<'_>, by: i64) -> Result<(), Error> {
 fn incrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let (value, until) = match old {
-        Some(found) => (Some(float(shard.string(found)?)?), shard.expiry(found)),
+    let (value, expires_at) = match old {
+        Some(found) => (Some(parse_float(shard.string(found)?)?), shard.expiry(found)),
         None => (None, None),
     };
     let by = LongDouble::parse(call.arg(2)?).ok_or(Error::NotFloat)?;
@@ -136,13 +136,13 @@ fn incrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let sum = sum.ok_or(Error::NanOrInfinity)?;
     let mut digits = Vec::new();
     sum.write(&mut digits);
-    shard.put_string(call.db, key, old, &digits, until, Encoding::Text)?;
-    shard.changed(call.db, key, Event::INCRBYFLOAT);
+    shard.put_string(call.db, key, old, &digits, expires_at, StringEncoding::Text)?;
+    shard.notify(call.db, key, KeyEvent::INCRBYFLOAT);
     call.reply.bulk(&digits);
     Ok(())
 }
 
-pub(super) fn float(string: StringRef<'_>) -> Result<LongDouble, Error> {
+pub(super) fn parse_float(string: StringRef<'_>) -> Result<LongDouble, Error> {
     match string {
         StringRef::Whole(text) => LongDouble::parse(text).ok_or(Error::NotFloat),
         StringRef::Chunks(_) => Err(Error::NotFloat),

@@ -8,32 +8,35 @@ use crate::{
     call::{Call, DbId},
     error::Error,
     shard::Shard,
-    spec::{Categories, Databases, Flags, Group, Merge, Route, Run, Spec},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        DatabaseAccess, ReplyMerge,
+    },
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "dbsize",
         arity: 1,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         tips: &["request_policy:all_shards", "response_policy:agg_sum"],
-        route: Route::Every(Merge::Sum),
-        group: Group::Server,
+        route: CommandRoute::Broadcast(ReplyMerge::Sum),
+        group: CommandGroup::Server,
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the number of keys in the database.",
-        run: Run::Shard(dbsize),
+        run: CommandRunner::Shard(dbsize),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "flushdb",
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
         arity: -1,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        route: Route::Every(Merge::Ok),
-        group: Group::Server,
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        route: CommandRoute::Broadcast(ReplyMerge::Ok),
+        group: CommandGroup::Server,
         since: "1.0.0",
         complexity: "O(N) where N is the number of keys in the selected database",
         summary: "Remove all keys from the current database.",
@@ -41,19 +44,19 @@ pub(super) const ROWS: &[Spec] = &[
             ("4.0.0", "Added the `ASYNC` flushing mode modifier."),
             ("6.2.0", "Added the `SYNC` flushing mode modifier."),
         ],
-        run: Run::Shard(flushdb),
+        run: CommandRunner::Shard(flushdb),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "flushall",
-        databases: Databases::All,
+        databases: DatabaseAccess::All,
         syntax: "[flush-type: ASYNC@4.0.0 | SYNC@6.2.0]",
         arity: -1,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        route: Route::Every(Merge::Ok),
-        group: Group::Server,
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        route: CommandRoute::Broadcast(ReplyMerge::Ok),
+        group: CommandGroup::Server,
         since: "1.0.0",
         complexity: "O(N) where N is the total number of keys in all databases",
         summary: "Removes all keys from all databases.",
@@ -61,31 +64,31 @@ pub(super) const ROWS: &[Spec] = &[
             ("4.0.0", "Added the `ASYNC` flushing mode modifier."),
             ("6.2.0", "Added the `SYNC` flushing mode modifier."),
         ],
-        run: Run::Shard(flushall),
+        run: CommandRunner::Shard(flushall),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "swapdb",
-        databases: Databases::Named(&[1, 2]),
-        in_cluster: Some(|_| Some("ERR SWAPDB is not allowed in cluster mode")),
+        databases: DatabaseAccess::Named(&[1, 2]),
+        cluster_check: Some(|_| Some("ERR SWAPDB is not allowed in cluster mode")),
         syntax: "index1:integer index2:integer",
         arity: 3,
-        flags: Flags::WRITE_FAST,
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        route: Route::Every(Merge::Ok),
-        group: Group::Server,
+        flags: CommandFlags::WRITE_FAST,
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        route: CommandRoute::Broadcast(ReplyMerge::Ok),
+        group: CommandGroup::Server,
         since: "4.0.0",
         complexity: "O(N) where N is the count of clients watching or blocking on keys from both \
                      databases.",
         summary: "Swaps two Redis databases.",
-        run: Run::Shard(swapdb),
+        run: CommandRunner::Shard(swapdb),
         ..GENERIC
     },
 ];
 
 fn dbsize(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    shard.count_away(call.db);
-    call.reply.integer(shard.len_shown(call.db) as i64);
+    shard.count_foreign_keys(call.db);
+    call.reply.integer(shard.visible_len(call.db) as i64);
     Ok(())
 }
 

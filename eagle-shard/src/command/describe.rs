@@ -6,11 +6,11 @@
 
 use eagle_resp::Reply;
 
-use super::syntax::{self, Argument, Kind};
-use crate::spec::{Categories, Flags, KeyFlags, KeySpec, Spec};
+use super::syntax::{self, ArgKind, ArgSyntax};
+use crate::spec::{AclCategories, CommandFlags, CommandSpec, KeyFlags, KeySpec};
 
 /// Writes the `COMMAND INFO` entry of one command.
-pub fn info(spec: &Spec, reply: &mut Reply<'_>) {
+pub fn write_info(spec: &CommandSpec, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(spec.name.as_bytes());
     reply.integer(i64::from(spec.arity));
@@ -34,20 +34,20 @@ pub fn info(spec: &Spec, reply: &mut Reply<'_>) {
     }
     reply.set(keys.len());
     for keys in keys {
-        key_spec(keys, reply);
+        write_key_spec(keys, reply);
     }
     if spec.subcommands.is_empty() {
         return reply.set(0);
     }
     reply.array(spec.subcommands.len());
     for subcommand in spec.subcommands {
-        info(subcommand, reply);
+        write_info(subcommand, reply);
     }
 }
 
 /// Writes the `COMMAND DOCS` entry of one command: its name and a map of its fields, as one pair of
 /// the outer map.
-pub fn docs(spec: &Spec, reply: &mut Reply<'_>) {
+pub fn write_docs(spec: &CommandSpec, reply: &mut Reply<'_>) {
     let arguments = syntax::parse(spec.syntax);
     let has = [
         !spec.complexity.is_empty(),
@@ -60,11 +60,11 @@ pub fn docs(spec: &Spec, reply: &mut Reply<'_>) {
     let deprecated = usize::from(!flags.is_empty()) + if spec.deprecated.is_some() { 2 } else { 0 };
     reply.bulk(spec.name.as_bytes());
     reply.map(3 + deprecated + has.iter().filter(|&&has| has).count());
-    text("summary", spec.summary, reply);
-    text("since", spec.since, reply);
-    text("group", spec.group.name(), reply);
+    write_text_field("summary", spec.summary, reply);
+    write_text_field("since", spec.since, reply);
+    write_text_field("group", spec.group.name(), reply);
     if !spec.complexity.is_empty() {
-        text("complexity", spec.complexity, reply);
+        write_text_field("complexity", spec.complexity, reply);
     }
     if !flags.is_empty() {
         reply.bulk(b"doc_flags");
@@ -72,65 +72,66 @@ pub fn docs(spec: &Spec, reply: &mut Reply<'_>) {
         flags.iter().for_each(|flag| reply.simple(flag));
     }
     if let Some(deprecated) = spec.deprecated {
-        text("deprecated_since", deprecated.since, reply);
-        text("replaced_by", deprecated.replaced_by, reply);
+        write_text_field("deprecated_since", deprecated.since, reply);
+        write_text_field("replaced_by", deprecated.replaced_by, reply);
     }
     if !spec.history.is_empty() {
         reply.bulk(b"history");
         reply.set(spec.history.len());
         for (version, change) in spec.history {
             reply.array(2);
-            text(version, change, reply);
+            write_text_field(version, change, reply);
         }
     }
     if !arguments.is_empty() {
         reply.bulk(b"arguments");
-        let mut keys = NextKey::new(spec);
-        argument_list(&arguments, &mut keys, reply);
+        let mut keys = KeySpecCursor::new(spec);
+        write_arguments(&arguments, &mut keys, reply);
     }
     if !spec.subcommands.is_empty() {
         reply.bulk(b"subcommands");
         reply.map(spec.subcommands.len());
         for subcommand in spec.subcommands {
-            docs(subcommand, reply);
+            write_docs(subcommand, reply);
         }
     }
 }
 
 /// The ACL categories of a command, without `@`, in Redis' order.
 #[must_use]
-pub fn categories(spec: &Spec) -> Vec<&'static str> {
-    let has = |flag: Flags| spec.flags.contains(flag);
-    let own = |category: Categories| spec.categories.contains(category);
-    let is_unread = spec.categories.intersects(Categories::SCRIPTING | Categories::SHOWS_NO_KEYS);
+pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
+    let has = |flag: CommandFlags| spec.flags.contains(flag);
+    let own = |category: AclCategories| spec.categories.contains(category);
+    let skips_read_category =
+        spec.categories.intersects(AclCategories::SCRIPTING | AclCategories::SHOWS_NO_KEYS);
     let all = [
-        ("keyspace", own(Categories::KEYSPACE)),
-        ("read", has(Flags::READONLY) && !is_unread),
-        ("write", has(Flags::WRITE)),
-        ("set", own(Categories::SET)),
-        ("sortedset", own(Categories::SORTEDSET)),
-        ("list", own(Categories::LIST)),
-        ("hash", own(Categories::HASH)),
-        ("string", own(Categories::STRING)),
-        ("bitmap", own(Categories::BITMAP)),
-        ("hyperloglog", own(Categories::HYPERLOGLOG)),
-        ("geo", own(Categories::GEO)),
-        ("stream", own(Categories::STREAM)),
-        ("pubsub", has(Flags::PUBSUB)),
-        ("admin", has(Flags::ADMIN) || own(Categories::ADMIN)),
-        ("fast", has(Flags::FAST)),
-        ("slow", !has(Flags::FAST)),
-        ("blocking", has(Flags::BLOCKING)),
-        ("dangerous", has(Flags::ADMIN) || own(Categories::DANGEROUS)),
-        ("connection", own(Categories::CONNECTION)),
-        ("transaction", own(Categories::TRANSACTION)),
-        ("scripting", own(Categories::SCRIPTING)),
-        ("json", own(Categories::JSON)),
-        ("bloom", own(Categories::BLOOM)),
-        ("search", own(Categories::SEARCH)),
+        ("keyspace", own(AclCategories::KEYSPACE)),
+        ("read", has(CommandFlags::READONLY) && !skips_read_category),
+        ("write", has(CommandFlags::WRITE)),
+        ("set", own(AclCategories::SET)),
+        ("sortedset", own(AclCategories::SORTEDSET)),
+        ("list", own(AclCategories::LIST)),
+        ("hash", own(AclCategories::HASH)),
+        ("string", own(AclCategories::STRING)),
+        ("bitmap", own(AclCategories::BITMAP)),
+        ("hyperloglog", own(AclCategories::HYPERLOGLOG)),
+        ("geo", own(AclCategories::GEO)),
+        ("stream", own(AclCategories::STREAM)),
+        ("pubsub", has(CommandFlags::PUBSUB)),
+        ("admin", has(CommandFlags::ADMIN) || own(AclCategories::ADMIN)),
+        ("fast", has(CommandFlags::FAST)),
+        ("slow", !has(CommandFlags::FAST)),
+        ("blocking", has(CommandFlags::BLOCKING)),
+        ("dangerous", has(CommandFlags::ADMIN) || own(AclCategories::DANGEROUS)),
+        ("connection", own(AclCategories::CONNECTION)),
+        ("transaction", own(AclCategories::TRANSACTION)),
+        ("scripting", own(AclCategories::SCRIPTING)),
+        ("json", own(AclCategories::JSON)),
+        ("bloom", own(AclCategories::BLOOM)),
+        ("search", own(AclCategories::SEARCH)),
     ];
-    let those = all.into_iter().filter(|(_, is)| *is);
-    those.map(|(name, _)| name).collect()
+    let enabled = all.into_iter().filter(|(_, is)| *is);
+    enabled.map(|(name, _)| name).collect()
 }
 
 /// The legacy first key, last key and step of `COMMAND INFO`, for clients that do not know key
@@ -143,7 +144,7 @@ fn key_range(keys: &[KeySpec]) -> (i64, i64, i64) {
         return (0, 0, 0);
     };
     let last = |range: &KeySpec| match range.last {
-        KeySpec::MOVED => i64::from(range.first),
+        KeySpec::MIGRATE => i64::from(range.first),
         from_end @ ..0 => i64::from(from_end),
         from_first => i64::from(range.first) + i64::from(from_first),
     };
@@ -153,10 +154,10 @@ fn key_range(keys: &[KeySpec]) -> (i64, i64, i64) {
 }
 
 /// Writes the access flags of a key, as `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` name them.
-pub fn access(access: KeyFlags, reply: &mut Reply<'_>) {
+pub fn write_key_flags(flags: KeyFlags, reply: &mut Reply<'_>) {
     let kinds = KeyFlags::RO | KeyFlags::RW | KeyFlags::OW | KeyFlags::RM;
-    reply.set(access.iter_names().count());
-    for (name, flag) in access.iter_names() {
+    reply.set(flags.iter_names().count());
+    for (name, flag) in flags.iter_names() {
         match flag {
             KeyFlags::VARIABLE => reply.simple("variable_flags"),
             kind if kinds.contains(kind) => reply.simple(name),
@@ -165,76 +166,76 @@ pub fn access(access: KeyFlags, reply: &mut Reply<'_>) {
     }
 }
 
-fn key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
+fn write_key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
     reply.map(if keys.notes.is_empty() { 3 } else { 4 });
     if !keys.notes.is_empty() {
-        text("notes", keys.notes, reply);
+        write_text_field("notes", keys.notes, reply);
     }
     reply.bulk(b"flags");
-    access(keys.access, reply);
+    write_key_flags(keys.access, reply);
     reply.bulk(b"begin_search");
     reply.map(2);
     if keys.last == KeySpec::OPTION && !keys.notes.is_empty() {
         // Redis reports the position of such a key as unknown.
-        text("type", "unknown", reply);
+        write_text_field("type", "unknown", reply);
         reply.bulk(b"spec");
         reply.map(0);
         reply.bulk(b"find_keys");
         reply.map(2);
-        text("type", "unknown", reply);
+        write_text_field("type", "unknown", reply);
         reply.bulk(b"spec");
         return reply.map(0);
     }
     if [KeySpec::STREAMS, KeySpec::OPTION].contains(&keys.last) {
         let is_option = keys.last == KeySpec::OPTION;
-        text("type", "keyword", reply);
+        write_text_field("type", "keyword", reply);
         reply.bulk(b"spec");
         reply.map(2);
-        text("keyword", if is_option { keys.option } else { "STREAMS" }, reply);
-        number("startfrom", i64::from(keys.first), reply);
+        write_text_field("keyword", if is_option { keys.option } else { "STREAMS" }, reply);
+        write_integer_field("startfrom", i64::from(keys.first), reply);
         let (last, limit) = if is_option { (0, 0) } else { (-1, 2) };
-        return found_keys(last, keys.step, limit, reply);
+        return write_find_keys(last, keys.step, limit, reply);
     }
-    text("type", "index", reply);
+    write_text_field("type", "index", reply);
     let is_counted = keys.last == KeySpec::COUNTED;
     reply.bulk(b"spec");
     reply.map(1);
-    number("index", i64::from(keys.first) - i64::from(is_counted), reply);
+    write_integer_field("index", i64::from(keys.first) - i64::from(is_counted), reply);
     if is_counted {
         reply.bulk(b"find_keys");
         reply.map(2);
-        text("type", "keynum", reply);
+        write_text_field("type", "keynum", reply);
         reply.bulk(b"spec");
         reply.map(3);
-        number("keynumidx", 0, reply);
-        number("firstkey", 1, reply);
-        return number("keystep", i64::from(keys.step), reply);
+        write_integer_field("keynumidx", 0, reply);
+        write_integer_field("firstkey", 1, reply);
+        return write_integer_field("keystep", i64::from(keys.step), reply);
     }
-    let last = if keys.last == KeySpec::MOVED { 0 } else { keys.last };
-    found_keys(last, keys.step, 0, reply);
+    let last = if keys.last == KeySpec::MIGRATE { 0 } else { keys.last };
+    write_find_keys(last, keys.step, 0, reply);
 }
 
 /// Writes a `find_keys` range. A limit of 2 means half of the arguments.
-fn found_keys(last: i8, step: u8, limit: i64, reply: &mut Reply<'_>) {
+fn write_find_keys(last: i8, step: u8, limit: i64, reply: &mut Reply<'_>) {
     reply.bulk(b"find_keys");
     reply.map(2);
-    text("type", "range", reply);
+    write_text_field("type", "range", reply);
     reply.bulk(b"spec");
     reply.map(3);
-    number("lastkey", i64::from(last), reply);
-    number("keystep", i64::from(step), reply);
-    number("limit", limit, reply);
+    write_integer_field("lastkey", i64::from(last), reply);
+    write_integer_field("keystep", i64::from(step), reply);
+    write_integer_field("limit", limit, reply);
 }
 
 /// Maps each key argument to its key spec, visiting the arguments in order.
-struct NextKey<'a> {
-    spec: &'a Spec,
+struct KeySpecCursor<'a> {
+    spec: &'a CommandSpec,
     /// The index of the next argument in a request, valid while no earlier argument is optional.
     position: usize,
 }
 
-impl<'a> NextKey<'a> {
-    fn new(spec: &'a Spec) -> Self {
+impl<'a> KeySpecCursor<'a> {
+    fn new(spec: &'a CommandSpec) -> Self {
         // Starts after the command name, which is two arguments for a subcommand.
         let position = spec.name.split('|').count();
         Self { spec, position }
@@ -243,39 +244,39 @@ impl<'a> NextKey<'a> {
     /// The index of the key spec for the key at the current position, or for the value of an
     /// option.
     fn index(&self, option: Option<&str>) -> Option<i64> {
-        let is_it = |range: &KeySpec| match range.last {
+        let is_match = |range: &KeySpec| match range.last {
             KeySpec::OPTION => option == Some(range.option),
             _ => option.is_none() && usize::from(range.first) <= self.position,
         };
-        let found = self.spec.keys.iter().rposition(is_it)?;
+        let found = self.spec.keys.iter().rposition(is_match)?;
         i64::try_from(found).ok()
     }
 }
 
-impl NextKey<'_> {
+impl KeySpecCursor<'_> {
     /// The index of the key spec for keys that a pattern derives from elements.
-    fn derived(&self) -> Option<i64> {
+    fn derived_index(&self) -> Option<i64> {
         let found = self.spec.keys.iter().position(KeySpec::is_derived)?;
         i64::try_from(found).ok()
     }
 }
 
-fn argument_list(arguments: &[Argument], keys: &mut NextKey<'_>, reply: &mut Reply<'_>) {
+fn write_arguments(arguments: &[ArgSyntax], keys: &mut KeySpecCursor<'_>, reply: &mut Reply<'_>) {
     reply.array(arguments.len());
     for argument in arguments {
         describe_argument(argument, keys, reply);
     }
 }
 
-fn describe_argument(argument: &Argument, keys: &mut NextKey<'_>, reply: &mut Reply<'_>) {
-    let is_group = matches!(argument.kind, Kind::OneOf | Kind::Block);
+fn describe_argument(argument: &ArgSyntax, keys: &mut KeySpecCursor<'_>, reply: &mut Reply<'_>) {
+    let is_group = matches!(argument.kind, ArgKind::OneOf | ArgKind::Block);
     let key = match argument.kind {
-        Kind::Key => keys.index(argument.token),
-        Kind::Pattern => keys.derived(),
+        ArgKind::Key => keys.index(argument.token),
+        ArgKind::Pattern => keys.derived_index(),
         _ => None,
     };
     let name = match argument.kind {
-        Kind::PureToken => argument.name.to_ascii_lowercase(),
+        ArgKind::PureToken => argument.name.to_ascii_lowercase(),
         _ => argument.name.to_owned(),
     };
     let flags = [
@@ -288,19 +289,19 @@ fn describe_argument(argument: &Argument, keys: &mut NextKey<'_>, reply: &mut Re
     let has =
         [key.is_some(), argument.token.is_some(), argument.since.is_some(), !flags.is_empty()];
     reply.map(3 + has.iter().filter(|&&has| has).count());
-    text("name", &name, reply);
-    text("type", argument.kind.name(), reply);
+    write_text_field("name", &name, reply);
+    write_text_field("type", argument.kind.name(), reply);
     if !is_group {
-        text("display_text", &name, reply);
+        write_text_field("display_text", &name, reply);
     }
     if let Some(key) = key {
-        number("key_spec_index", key, reply);
+        write_integer_field("key_spec_index", key, reply);
     }
     if let Some(token) = argument.token {
-        text("token", token, reply);
+        write_text_field("token", token, reply);
     }
     if let Some(since) = argument.since {
-        text("since", since, reply);
+        write_text_field("since", since, reply);
     }
     if !flags.is_empty() {
         reply.bulk(b"flags");
@@ -310,8 +311,8 @@ fn describe_argument(argument: &Argument, keys: &mut NextKey<'_>, reply: &mut Re
     if is_group {
         let position = keys.position;
         reply.bulk(b"arguments");
-        argument_list(&argument.within, keys, reply);
-        if argument.kind == Kind::OneOf {
+        write_arguments(&argument.children, keys, reply);
+        if argument.kind == ArgKind::OneOf {
             keys.position = position + 1;
         }
     } else {
@@ -319,14 +320,14 @@ fn describe_argument(argument: &Argument, keys: &mut NextKey<'_>, reply: &mut Re
     }
 }
 
-fn text(name: &str, fact: &str, reply: &mut Reply<'_>) {
+fn write_text_field(name: &str, value: &str, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
-    reply.bulk(fact.as_bytes());
+    reply.bulk(value.as_bytes());
 }
 
-fn number(name: &str, fact: i64, reply: &mut Reply<'_>) {
+fn write_integer_field(name: &str, value: i64, reply: &mut Reply<'_>) {
     reply.bulk(name.as_bytes());
-    reply.integer(fact);
+    reply.integer(value);
 }
 
 #[cfg(test)]
@@ -337,10 +338,10 @@ mod tests {
     use crate::command;
 
     /// The RESP3 output of a function for a command, with spaces for line ends.
-    fn said(name: &str, say: fn(&Spec, &mut Reply<'_>)) -> String {
+    fn render(name: &str, write: fn(&CommandSpec, &mut Reply<'_>)) -> String {
         let row = command::rows().find(|row| row.name == name).unwrap();
         let mut out = Vec::new();
-        say(row, &mut Reply::new(&mut out, Protocol::Resp3));
+        write(row, &mut Reply::new(&mut out, Protocol::Resp3));
         String::from_utf8(out).unwrap().replace("\r\n", " ")
     }
 
@@ -358,14 +359,14 @@ mod tests {
                         destination-db $5 token $2 DB $5 flags ~1 +optional %5 $4 name $7 replace \
                         $4 type $10 pure-token $12 display_text $7 replace $5 token $7 REPLACE $5 \
                         flags ~1 +optional ";
-        assert_eq!(said("copy", docs), expected);
+        assert_eq!(render("copy", write_docs), expected);
     }
 
     #[test]
-    fn docs_tell_history_groups_and_deprecation() {
+    fn docs_include_history_groups_and_deprecation() {
         // Covers the versioned one-of and history of FLUSHALL, the replacement of SUBSTR, and the
         // subcommands of OBJECT.
-        let flushall = said("flushall", docs);
+        let flushall = render("flushall", write_docs);
         assert!(flushall.contains(
             "$7 history ~2 *2 $5 4.0.0 $41 Added the `ASYNC` flushing mode modifier. *2 $5 6.2.0 "
         ));
@@ -375,8 +376,8 @@ mod tests {
         assert!(flushall.contains("$5 token $5 ASYNC $5 since $5 4.0.0 "));
         let deprecated = "$9 doc_flags ~1 +deprecated $16 deprecated_since $5 2.0.0 $11 \
                           replaced_by $10 `GETRANGE` ";
-        assert!(said("substr", docs).contains(deprecated));
-        let object = said("object", docs);
+        assert!(render("substr", write_docs).contains(deprecated));
+        let object = render("object", write_docs);
         assert!(object.contains("$11 subcommands %5 $15 object|refcount %5 "));
         assert!(object.contains(
             "$4 name $3 key $4 type $3 key $12 display_text $3 key $14 key_spec_index :0 "
@@ -392,14 +393,17 @@ mod tests {
                         flags ~4 +RW +access +update +variable_flags $12 begin_search %2 $4 type \
                         $5 index $4 spec %1 $5 index :1 $9 find_keys %2 $4 type $5 range $4 spec \
                         %3 $7 lastkey :0 $7 keystep :1 $5 limit :0 ~0 ";
-        assert_eq!(said("set", info), expected);
-        let head = |name: &str| said(name, info).split(" ~").next().unwrap().to_owned();
+        assert_eq!(render("set", write_info), expected);
+        let head = |name: &str| render(name, write_info).split(" ~").next().unwrap().to_owned();
         assert_eq!(head("object"), "*10 $6 object :-2");
-        let mset = said("mset", info);
+        let mset = render("mset", write_info);
         assert!(mset.contains(" :1 :-1 :2 ~3 "), "{mset}");
-        assert!(said("rename", info).contains(" :1 :2 :1 ~3 +@keyspace +@write +@slow ~0 ~2 %3 "));
         assert!(
-            said("dbsize", info)
+            render("rename", write_info)
+                .contains(" :1 :2 :1 ~3 +@keyspace +@write +@slow ~0 ~2 %3 ")
+        );
+        assert!(
+            render("dbsize", write_info)
                 .contains(" ~2 $25 request_policy:all_shards $23 response_policy:agg_sum ~0 ~0 ")
         );
     }

@@ -5,25 +5,28 @@
 
 use super::{
     GENERIC,
-    args::{Options, integer, is, unix_ms},
+    args::{OptionParser, integer, is, unix_ms},
     first_key,
 };
 use crate::{
     call::Call,
     error::Error,
-    keyspace::change::Event,
-    memory::access_time::Used,
-    rdb::{self, Refused},
+    keyspace::change::KeyEvent,
+    memory::access_time::AccessInfo,
+    rdb::{self, PayloadError},
     shard::Shard,
-    spec::{Categories, Effect, Flags, Group, KeyFlags, KeySpec, Run, Spec},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        ReplEffect,
+    },
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "dump",
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
@@ -32,46 +35,46 @@ pub(super) const ROWS: &[Spec] = &[
                      string values the time complexity is thus O(1)+O(1*M) where M is small, so \
                      simply O(1).",
         summary: "Returns a serialized representation of the value stored at a key.",
-        run: Run::Shard(dump),
+        run: CommandRunner::Shard(dump),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "restore",
-        effect: Effect::Payload,
-        syntax: RESTORED,
+        effect: ReplEffect::Payload,
+        syntax: RESTORE_SYNTAX,
         arity: -4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
         since: "2.6.0",
-        complexity: RESTORING,
+        complexity: RESTORE_COMPLEXITY,
         summary: "Creates a key from the serialized representation of a value.",
         history: RESTORE_HISTORY,
-        run: Run::Shard(restore),
+        run: CommandRunner::Shard(restore),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "restore-asking",
-        effect: Effect::Payload,
-        syntax: RESTORED,
+        effect: ReplEffect::Payload,
+        syntax: RESTORE_SYNTAX,
         arity: -4,
-        flags: Flags::GROW.union(Flags::ASKING),
+        flags: CommandFlags::GROW.union(CommandFlags::ASKING),
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        group: Group::Server,
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        group: CommandGroup::Server,
         since: "3.0.0",
-        complexity: RESTORING,
+        complexity: RESTORE_COMPLEXITY,
         summary: "An internal command for migrating keys in a cluster.",
         history: RESTORE_HISTORY,
         is_internal: true,
-        run: Run::Shard(restore),
+        run: CommandRunner::Shard(restore),
         ..GENERIC
     },
 ];
 
-const RESTORED: &str = "key ttl:integer serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] \
+const RESTORE_SYNTAX: &str = "key ttl:integer serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] \
     [IDLETIME@5.0.0 seconds] [FREQ@5.0.0 frequency:integer]";
-const RESTORING: &str = "O(1) to create the new key and additional O(N*M) to reconstruct the \
+const RESTORE_COMPLEXITY: &str = "O(1) to create the new key and additional O(N*M) to reconstruct the \
                          serialized value, where N is the number of objects composing the value \
                          and M their average size. For small string values the time complexity is \
                          thus O(1)+O(1*M) where M is small, so simply O(1). However for sorted set \
@@ -85,9 +88,9 @@ const RESTORE_HISTORY: &[(&str, &str)] = &[
 
 fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let found = match shard.find_read(call.db, key, call.now) {
+    let found = match shard.find_for_read(call.db, key, call.now) {
         Some(found) if Shard::is_timed(found) => {
-            shard.without_expired(call.db, key, found, std::iter::empty())
+            shard.remove_expired_fields(call.db, key, found, std::iter::empty())
         }
         found => found,
     };
@@ -102,42 +105,48 @@ fn dump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Restoring {
+struct RestoreOptions {
     replaces: bool,
     is_absolute: bool,
-    used: Option<Used>,
+    usage: Option<AccessInfo>,
 }
 
-impl Restoring {
-    fn parse(mut options: Options<'_>) -> Result<Self, Error> {
-        let mut restoring = Self::default();
-        while let Some(word) = options.next() {
-            match word {
-                word if is(word, "REPLACE") => restoring.replaces = true,
-                word if is(word, "ABSTTL") => restoring.is_absolute = true,
-                word if is(word, "IDLETIME") && !matches!(restoring.used, Some(Used::Often(_))) => {
+impl RestoreOptions {
+    fn parse(mut options: OptionParser<'_>) -> Result<Self, Error> {
+        let mut parsed = Self::default();
+        while let Some(option) = options.next() {
+            match option {
+                option if is(option, "REPLACE") => parsed.replaces = true,
+                option if is(option, "ABSTTL") => parsed.is_absolute = true,
+                option
+                    if is(option, "IDLETIME")
+                        && !matches!(parsed.usage, Some(AccessInfo::LfuCount(_))) =>
+                {
                     let seconds = u64::try_from(integer(options.value()?)?)
                         .map_err(|_| Error::Line("ERR Invalid IDLETIME value, must be >= 0"))?;
-                    restoring.used = Some(Used::Idle(seconds));
+                    parsed.usage = Some(AccessInfo::IdleSeconds(seconds));
                 }
-                word if is(word, "FREQ") && !matches!(restoring.used, Some(Used::Idle(_))) => {
+                option
+                    if is(option, "FREQ")
+                        && !matches!(parsed.usage, Some(AccessInfo::IdleSeconds(_))) =>
+                {
                     let count = u8::try_from(integer(options.value()?)?).map_err(|_| {
                         Error::Line("ERR Invalid FREQ value, must be >= 0 and <= 255")
                     })?;
-                    restoring.used = Some(Used::Often(count));
+                    parsed.usage = Some(AccessInfo::LfuCount(count));
                 }
                 _ => return Err(Error::Syntax),
             }
         }
-        Ok(restoring)
+        Ok(parsed)
     }
 }
 
 fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let restoring = Restoring::parse(Options::new(call.args, 4))?;
+    let parsed = RestoreOptions::parse(OptionParser::new(call.args, 4))?;
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    if old.is_some() && !restoring.replaces {
+    if old.is_some() && !parsed.replaces {
         return Err(Error::Line("BUSYKEY Target key name already exists."));
     }
     let ttl = integer(call.arg(2)?)?;
@@ -145,28 +154,28 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Line("ERR Invalid TTL value, must be >= 0"));
     }
     // The idle time is recorded on the shard that owns the key, so that case is not offloaded.
-    if restoring.used.is_none() && rdb::is_document(call.arg(3)?) {
+    if parsed.usage.is_none() && rdb::is_document(call.arg(3)?) {
         shard.offload_text(call.arg(3)?, false)?;
     }
-    let value = rdb::load(call.arg(3)?).map_err(|refused| match refused {
-        Refused::Checksum => Error::Line("ERR DUMP payload version or checksum are wrong"),
-        Refused::Format => Error::Line("ERR Bad data format"),
+    let value = rdb::load(call.arg(3)?).map_err(|error| match error {
+        PayloadError::Checksum => Error::Line("ERR DUMP payload version or checksum are wrong"),
+        PayloadError::Malformed => Error::Line("ERR Bad data format"),
     })?;
-    let base = if restoring.is_absolute { 0 } else { call.now.0 as i64 };
+    let base = if parsed.is_absolute { 0 } else { call.now.0 as i64 };
     let expiry = (ttl > 0).then(|| unix_ms(ttl.saturating_add(base)));
-    if expiry.is_some_and(|expiry| expiry <= call.now) && !shard.manner.replays {
+    if expiry.is_some_and(|expiry| expiry <= call.now) && !shard.exec_options.is_replicated {
         if let Some(found) = old {
             shard.remove(call.db, key, found);
-            shard.changed(call.db, key, Event::DEL);
+            shard.notify(call.db, key, KeyEvent::DEL);
         }
     } else {
         shard.put_value(call.db, key, old, &value, expiry)?;
-        if let Some(used) = restoring.used {
-            shard.note_use(call.db, key, used);
+        if let Some(usage) = parsed.usage {
+            shard.set_access_info(call.db, key, usage);
         }
-        shard.replaced((call.db, key), old);
-        shard.changed(call.db, key, Event::RESTORE);
-        shard.overwrote(call.db, key, old);
+        shard.notify_replaced((call.db, key), old);
+        shard.notify(call.db, key, KeyEvent::RESTORE);
+        shard.notify_overwrite(call.db, key, old);
     }
     call.reply.ok();
     Ok(())

@@ -2,7 +2,7 @@
 //! the same state: the command itself if it is deterministic, or else a rewrite that states the
 //! result.
 //!
-//! Each spec declares its [`Effect`].
+//! Each spec declares its [`ReplEffect`].
 //!
 //! | command                         | effect                                     |
 //! | ------------------------------- | ------------------------------------------ |
@@ -18,82 +18,86 @@
 //! | others, such as `SORT ... BY`   | `RESTORE` of each key that was changed     |
 //!
 //! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`, and would abort a transaction
-//! that contains it. So it is buffered separately ([`Commands::newer`]), and the node decides where
-//! to send it based on its replicas.
+//! that contains it. So it is buffered separately ([`EffectBuffer::newer_only`]), and the node
+//! decides where to send it based on its replicas.
 //!
 //! Based on `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
 
 use std::collections::BTreeMap;
 
-use eagle_resp::{Args, Value, encode_into, number::parse_u64};
+use eagle_resp::{Args, RespValue, encode_into, number::parse_u64};
 
-use super::{args::is, list::pass::Pass, stream};
+use super::{args::is, list::lmove::ListMove, stream};
 use crate::{
-    call::{DbId, Key, UnixMs},
-    keyspace::{Found, change::Loss},
-    rdb::{self, Format},
+    call::{DbId, KeyRef, UnixMs},
+    keyspace::{FoundKey, change::AutoRemoval},
+    rdb::{self, RdbFormat},
     shard::Shard,
-    spec::{Effect, Spec},
-    value::Entries,
+    spec::{CommandSpec, ReplEffect},
+    value::CollectionView,
 };
 
 /// A buffer of RESP-encoded commands for replicas.
 #[derive(Debug, Default)]
-pub struct Commands {
+pub struct EffectBuffer {
     /// The encoded commands.
     pub bytes: Vec<u8>,
     /// The number of commands in `bytes`.
     pub count: u32,
     /// Commands that follow those, and that only newer servers know. Each is independent.
-    pub newer: Vec<u8>,
+    pub newer_only: Vec<u8>,
 }
 
-impl Commands {
+impl EffectBuffer {
     /// Adds a command.
-    pub fn add(&mut self, words: &[&[u8]]) {
-        encode_into(&mut self.bytes, words.iter().copied());
+    pub fn add(&mut self, argv: &[&[u8]]) {
+        encode_into(&mut self.bytes, argv.iter().copied());
         self.count += 1;
     }
 
     /// Adds a command that only newer servers know.
-    pub fn add_apart(&mut self, words: &[&[u8]]) {
-        encode_into(&mut self.newer, words.iter().copied());
+    pub fn add_newer_only(&mut self, argv: &[&[u8]]) {
+        encode_into(&mut self.newer_only, argv.iter().copied());
     }
 
     /// Adds commands that set the expiry times of hash fields.
-    fn add_times<'f>(&mut self, key: &[u8], fields: impl Iterator<Item = (&'f [u8], UnixMs)>) {
+    fn add_field_expiries<'f>(
+        &mut self,
+        key: &[u8],
+        fields: impl Iterator<Item = (&'f [u8], UnixMs)>,
+    ) {
         // One command for all fields with the same time.
         let mut times: BTreeMap<UnixMs, Vec<&[u8]>> = BTreeMap::new();
         fields.for_each(|(field, time)| times.entry(time).or_default().push(field));
         for (UnixMs(time), fields) in times {
             let (time, count) = (time.to_string(), fields.len().to_string());
             let head = [b"HPEXPIREAT", key, time.as_bytes(), b"FIELDS", count.as_bytes()];
-            self.add_apart(&[&head[..], &fields[..]].concat());
+            self.add_newer_only(&[&head[..], &fields[..]].concat());
         }
     }
 
     /// Adds a command verbatim, under its canonical name.
-    pub fn repeat(&mut self, spec: &Spec, args: Args<'_>) {
+    pub fn add_verbatim(&mut self, spec: &CommandSpec, args: Args<'_>) {
         let name = spec.name.split('|').next().unwrap_or_default().as_bytes();
-        let words: Vec<&[u8]> = std::iter::once(name).chain(args.iter().skip(1)).collect();
-        self.add(&words);
+        let argv: Vec<&[u8]> = std::iter::once(name).chain(args.iter().skip(1)).collect();
+        self.add(&argv);
     }
 
     /// Adds the `DEL` or `HDEL` that propagates a key or fields that the shard removed.
-    pub fn lose(&mut self, loss: &Loss<'_>) {
-        if loss.fields.is_empty() {
-            self.add(&[b"DEL", loss.key]);
+    pub fn add_removal(&mut self, removal: &AutoRemoval<'_>) {
+        if removal.fields.is_empty() {
+            self.add(&[b"DEL", removal.key]);
         } else {
-            self.add(&[&[b"HDEL", loss.key], &loss.fields[..]].concat());
+            self.add(&[&[b"HDEL", removal.key], &removal.fields[..]].concat());
         }
     }
 }
 
 /// A command that a shard has just executed.
 #[derive(Clone, Copy, Debug)]
-pub struct Done<'a> {
+pub struct ExecutedCommand<'a> {
     /// Its spec.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// Its arguments.
     pub args: Args<'a>,
     /// Its database.
@@ -104,102 +108,113 @@ pub struct Done<'a> {
 
 /// Whether the command is propagated verbatim.
 #[must_use]
-pub fn is_repeated(spec: &Spec, args: Args<'_>) -> bool {
+pub fn is_verbatim(spec: &CommandSpec, args: Args<'_>) -> bool {
     match spec.effect {
-        Effect::Same => true,
-        Effect::SameWithout(words) => {
-            !args.iter().any(|arg| words.iter().any(|word| is(arg, word)))
+        ReplEffect::Verbatim => true,
+        ReplEffect::VerbatimUnless(argv) => {
+            !args.iter().any(|arg| argv.iter().any(|part| is(arg, part)))
         }
         _ => false,
     }
 }
 
 /// Whether the command inside a `#combine` is propagated verbatim.
-fn is_repeated_within(done: &Done<'_>) -> bool {
-    let at = 3 + done.spec.key_indices(done.args).count();
-    let name = done.args.get(at).unwrap_or_default();
+fn is_inner_verbatim(executed: &ExecutedCommand<'_>) -> bool {
+    let at = 3 + executed.spec.key_indices(executed.args).count();
+    let name = executed.args.get(at).unwrap_or_default();
     let spec = super::rows().find(|row| is(name, row.name));
-    spec.is_some_and(|spec| is_repeated(spec, done.args.from(at)))
+    spec.is_some_and(|spec| is_verbatim(spec, executed.args.from(at)))
 }
 
 impl Shard {
     /// Adds the effect of a command that has just modified this shard. Call it before
     /// [`Shard::take_changes`].
-    pub fn effect(&self, done: &Done<'_>, out: &mut Commands) {
-        let args = done.args;
-        match done.spec.effect {
-            Effect::Nothing => {}
+    pub fn write_effect(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
+        let args = executed.args;
+        match executed.spec.effect {
+            ReplEffect::Nothing => {}
             // The command failed after a change. On a replica, its error would mean divergence.
-            _ if done.reply.starts_with(b"-") => self.tell_changed(done.db, out),
-            Effect::Within if is_repeated_within(done) => {}
-            Effect::Same | Effect::SameWithout(_) if is_repeated(done.spec, args) => {
-                out.repeat(done.spec, args);
+            _ if executed.reply.starts_with(b"-") => self.propagate_changed_keys(executed.db, out),
+            ReplEffect::Nested if is_inner_verbatim(executed) => {}
+            ReplEffect::Verbatim | ReplEffect::VerbatimUnless(_)
+                if is_verbatim(executed.spec, args) =>
+            {
+                out.add_verbatim(executed.spec, args);
             }
-            Effect::Same | Effect::SameWithout(_) | Effect::Within | Effect::Keys => {
-                self.tell_changed(done.db, out);
+            ReplEffect::Verbatim
+            | ReplEffect::VerbatimUnless(_)
+            | ReplEffect::Nested
+            | ReplEffect::Keys => {
+                self.propagate_changed_keys(executed.db, out);
             }
-            Effect::Renamed { name, without } => {
-                let words = args.iter().enumerate().filter(|(at, _)| *at != without && *at > 0);
-                let words: Vec<&[u8]> =
-                    std::iter::once(name.as_bytes()).chain(words.map(|(_, word)| word)).collect();
-                out.add(&words);
+            ReplEffect::Renamed { name, without } => {
+                let argv = args.iter().enumerate().filter(|(at, _)| *at != without && *at > 0);
+                let argv: Vec<&[u8]> =
+                    std::iter::once(name.as_bytes()).chain(argv.map(|(_, part)| part)).collect();
+                out.add(&argv);
             }
-            Effect::Strings => {
-                done.spec
+            ReplEffect::Strings => {
+                executed
+                    .spec
                     .key_indices(args)
-                    .for_each(|at| self.tell_string(done.db, &args[at], out));
+                    .for_each(|at| self.propagate_string(executed.db, &args[at], out));
             }
-            Effect::Expiry => self.tell_expiry(done.db, &args[1], out),
-            Effect::Taken(name) => {
-                if let Some(change) = self.changes.changed().next() {
+            ReplEffect::Expiry => self.propagate_expiry(executed.db, &args[1], out),
+            ReplEffect::Popped(name) => {
+                if let Some(change) = self.changes.modified().next() {
                     out.add(&[name.as_bytes(), change.key]);
                 }
             }
-            Effect::Passed => self.tell_passed(done, out),
-            Effect::Members => match members(done.reply) {
-                Some(members) => {
-                    let members = members.iter().map(Vec::as_slice);
-                    let words: Vec<&[u8]> =
-                        [&b"SREM"[..], &args[1]].into_iter().chain(members).collect();
-                    out.add(&words);
+            ReplEffect::ItemsMoved => self.propagate_list_move(executed, out),
+            ReplEffect::MembersRemoved => match parse_members(executed.reply) {
+                Some(popped) => {
+                    let popped = popped.iter().map(Vec::as_slice);
+                    let argv: Vec<&[u8]> =
+                        [&b"SREM"[..], &args[1]].into_iter().chain(popped).collect();
+                    out.add(&argv);
                 }
-                None => self.tell_key(done.db, &args[1], out),
+                None => self.propagate_key(executed.db, &args[1], out),
             },
-            Effect::Fields { step } => self.tell_fields(done, step, out),
-            Effect::Payload => match self.seen(done.db, &args[1]) {
-                (_, Some(found)) if rdb::is_for_all(&args[3]) => {
-                    let is_use = |at: &usize| is(&args[*at], "IDLETIME") || is(&args[*at], "FREQ");
-                    let used = (4..args.len() - 1).find(is_use);
-                    let used = used.map(|at| [&args[at], &args[at + 1]]);
-                    self.tell_payload(found, &args[1], &args[3], used, out);
+            ReplEffect::Fields { step } => self.propagate_fields(executed, step, out),
+            ReplEffect::Payload => match self.peek_bytes(executed.db, &args[1]) {
+                (_, Some(found)) if rdb::is_portable(&args[3]) => {
+                    let is_usage_option =
+                        |at: &usize| is(&args[*at], "IDLETIME") || is(&args[*at], "FREQ");
+                    let usage = (4..args.len() - 1).find(is_usage_option);
+                    let usage = usage.map(|at| [&args[at], &args[at + 1]]);
+                    self.propagate_payload(found, &args[1], &args[3], usage, out);
                 }
-                _ => self.tell_key(done.db, &args[1], out),
+                _ => self.propagate_key(executed.db, &args[1], out),
             },
-            Effect::SameApart => {
-                let name = done.spec.name.as_bytes();
-                let words = std::iter::once(name).chain(args.iter().skip(1));
-                out.add_apart(&words.collect::<Vec<_>>());
+            ReplEffect::VerbatimSeparate => {
+                let name = executed.spec.name.as_bytes();
+                let argv = std::iter::once(name).chain(args.iter().skip(1));
+                out.add_newer_only(&argv.collect::<Vec<_>>());
             }
-            Effect::Added
-            | Effect::Trimmed
-            | Effect::Read
-            | Effect::Claimed { .. }
-            | Effect::Deleted { .. } => stream::effect::tell(self, done, out),
+            ReplEffect::StreamAdd
+            | ReplEffect::StreamTrim
+            | ReplEffect::GroupRead
+            | ReplEffect::Claimed { .. }
+            | ReplEffect::Deleted { .. } => stream::effect::propagate(self, executed, out),
         }
     }
 
     /// Hashes a key and looks it up without side effects.
-    pub(super) fn seen<'k>(&self, db: DbId, bytes: &'k [u8]) -> (Key<'k>, Option<Found>) {
+    pub(super) fn peek_bytes<'k>(
+        &self,
+        db: DbId,
+        bytes: &'k [u8],
+    ) -> (KeyRef<'k>, Option<FoundKey>) {
         let key = self.key(bytes);
         (key, self.peek(db, key))
     }
 
     /// Propagates the current value of a string.
-    fn tell_string(&self, db: DbId, key: &[u8], out: &mut Commands) {
-        let Some(found) = self.seen(db, key).1 else { return out.add(&[b"DEL", key]) };
-        let Ok(string) = self.string(found) else { return self.tell_key(db, key, out) };
+    fn propagate_string(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
+        let Some(found) = self.peek_bytes(db, key).1 else { return out.add(&[b"DEL", key]) };
+        let Ok(string) = self.string(found) else { return self.propagate_key(db, key, out) };
         let mut buffer = Vec::new();
-        let value = string.in_one_piece(&mut buffer);
+        let value = string.as_contiguous(&mut buffer);
         match self.expiry(found) {
             Some(UnixMs(time)) => {
                 out.add(&[b"SET", key, value, b"PXAT", time.to_string().as_bytes()]);
@@ -209,8 +224,8 @@ impl Shard {
     }
 
     /// Propagates the expiry of a key, or its deletion.
-    fn tell_expiry(&self, db: DbId, key: &[u8], out: &mut Commands) {
-        match self.seen(db, key).1.map(|found| self.expiry(found)) {
+    fn propagate_expiry(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
+        match self.peek_bytes(db, key).1.map(|found| self.expiry(found)) {
             None => out.add(&[b"DEL", key]),
             Some(Some(UnixMs(time))) => out.add(&[b"PEXPIREAT", key, time.to_string().as_bytes()]),
             Some(None) => out.add(&[b"PERSIST", key]),
@@ -218,69 +233,89 @@ impl Shard {
     }
 
     /// Propagates the items that moved from one list to another.
-    fn tell_passed(&self, done: &Done<'_>, out: &mut Commands) {
-        let (source, destination) = (&done.args[1], &done.args[2]);
-        let pass = Pass::parse(done.spec, done.args).ok().filter(|_| source != destination);
-        let Some((pass, items)) = pass.zip(members(done.reply)) else {
-            return self.tell_changed(done.db, out);
+    fn propagate_list_move(&self, executed: &ExecutedCommand<'_>, out: &mut EffectBuffer) {
+        let (source, destination) = (&executed.args[1], &executed.args[2]);
+        let list_move =
+            ListMove::parse(executed.spec, executed.args).ok().filter(|_| source != destination);
+        let Some((list_move, items)) = list_move.zip(parse_members(executed.reply)) else {
+            return self.propagate_changed_keys(executed.db, out);
         };
         let items: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
-        let (push, items) = pass.push(&items);
-        let (push, pop) = (push.to_uppercase(), pass.pop().to_uppercase());
+        let (push, items) = list_move.push_command(&items);
+        let (push, pop) = (push.to_uppercase(), list_move.pop_command().to_uppercase());
         let count = items.len().to_string();
         out.add(&[&[push.as_bytes(), destination], &items[..]].concat());
         out.add(&[pop.as_bytes(), source, count.as_bytes()]);
     }
 
     /// Propagates the current state of the hash fields that a command names.
-    fn tell_fields(&self, done: &Done<'_>, step: usize, out: &mut Commands) {
-        let (args, key) = (done.args, &done.args[1]);
-        let Some(found) = self.seen(done.db, key).1 else { return out.add(&[b"DEL", key]) };
+    fn propagate_fields(
+        &self,
+        executed: &ExecutedCommand<'_>,
+        step: usize,
+        out: &mut EffectBuffer,
+    ) {
+        let (args, key) = (executed.args, &executed.args[1]);
+        let Some(found) = self.peek_bytes(executed.db, key).1 else {
+            return out.add(&[b"DEL", key]);
+        };
         let Ok(hash) = self.entries(&crate::value::HASH, found) else {
-            return self.tell_key(done.db, key, out);
+            return self.propagate_key(executed.db, key, out);
         };
         let fields = named_fields(args, step);
-        let (mut gone, mut set) = (Vec::new(), Vec::new());
+        let (mut deleted, mut set) = (Vec::new(), Vec::new());
         for field in &fields {
             match hash.get(field) {
                 Some(value) => set.extend([*field, value]),
-                None => gone.push(*field),
+                None => deleted.push(*field),
             }
         }
-        if !gone.is_empty() {
-            out.add(&[&[b"HDEL", key], &gone[..]].concat());
+        if !deleted.is_empty() {
+            out.add(&[&[b"HDEL", key], &deleted[..]].concat());
         }
         if !set.is_empty() {
             // `HSET` clears the TTL of a field.
             out.add(&[&[b"HSET", key], &set[..]].concat());
         }
-        let timed = fields.iter().filter_map(|field| Some((*field, hash.time(field)??)));
-        out.add_times(key, timed);
+        let timed = fields.iter().filter_map(|field| Some((*field, hash.field_expiry(field)??)));
+        out.add_field_expiries(key, timed);
     }
 
     /// Propagates the current value of each changed key of a database.
-    fn tell_changed(&self, db: DbId, out: &mut Commands) {
-        let mut told: Vec<&[u8]> = Vec::new();
-        for change in self.changes.changed().filter(|change| change.db == db) {
-            if !told.contains(&change.key) {
-                told.push(change.key);
-                self.tell_key(db, change.key, out);
+    fn propagate_changed_keys(&self, db: DbId, out: &mut EffectBuffer) {
+        let mut propagated: Vec<&[u8]> = Vec::new();
+        for change in self.changes.modified().filter(|change| change.db == db) {
+            if !propagated.contains(&change.key) {
+                propagated.push(change.key);
+                self.propagate_key(db, change.key, out);
             }
         }
     }
 
     /// Propagates the current value of a key of any type.
-    pub(super) fn tell_key(&self, db: DbId, key: &[u8], out: &mut Commands) {
-        let Some(found) = self.seen(db, key).1 else { return out.add(&[b"DEL", key]) };
+    pub(super) fn propagate_key(&self, db: DbId, key: &[u8], out: &mut EffectBuffer) {
+        let Some(found) = self.peek_bytes(db, key).1 else { return out.add(&[b"DEL", key]) };
         match self.entries(&crate::value::TIMED_HASH, found) {
-            Ok(hash) => self.tell_timed_hash(found, key, hash.shown_at(UnixMs(0)), out),
-            Err(_) => self.tell_payload(found, key, &self.dump_in(found, Format::Plain), None, out),
+            Ok(hash) => self.propagate_ttl_hash(found, key, hash.visible_at(UnixMs(0)), out),
+            Err(_) => self.propagate_payload(
+                found,
+                key,
+                &self.dump_as(found, RdbFormat::Plain),
+                None,
+                out,
+            ),
         }
     }
 
     /// Propagates a hash with field TTLs, including expired fields that are not deleted yet: they
     /// keep the key alive here, and a hash with no other fields has no `DUMP` payload.
-    fn tell_timed_hash(&self, found: Found, key: &[u8], hash: Entries<'_>, out: &mut Commands) {
+    fn propagate_ttl_hash(
+        &self,
+        found: FoundKey,
+        key: &[u8],
+        hash: CollectionView<'_>,
+        out: &mut EffectBuffer,
+    ) {
         let mut fields = Vec::new();
         hash.for_each_timed(|(field, value), time| {
             fields.push((field.to_vec(), value.to_vec(), time));
@@ -292,21 +327,21 @@ impl Shard {
             out.add(&[b"PEXPIREAT", key, time.to_string().as_bytes()]);
         }
         let timed = fields.iter().filter_map(|(field, _, time)| Some((&field[..], (*time)?)));
-        out.add_times(key, timed);
+        out.add_field_expiries(key, timed);
     }
 
-    /// Propagates a payload with `RESTORE`. `used` is the `IDLETIME` or `FREQ` option.
-    fn tell_payload(
+    /// Propagates a payload with `RESTORE`. `usage` is the `IDLETIME` or `FREQ` option.
+    fn propagate_payload(
         &self,
-        found: Found,
+        found: FoundKey,
         key: &[u8],
         payload: &[u8],
-        used: Option<[&[u8]; 2]>,
-        out: &mut Commands,
+        usage: Option<[&[u8]; 2]>,
+        out: &mut EffectBuffer,
     ) {
-        let until = self.expiry(found).map_or(0, |time| time.0).to_string();
-        let words = [b"RESTORE", key, until.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
-        out.add(&[&words[..], used.as_ref().map_or(&[][..], |used| &used[..])].concat());
+        let expires_at = self.expiry(found).map_or(0, |time| time.0).to_string();
+        let argv = [b"RESTORE", key, expires_at.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
+        out.add(&[&argv[..], usage.as_ref().map_or(&[][..], |usage| &usage[..])].concat());
     }
 }
 
@@ -321,12 +356,13 @@ fn named_fields(args: Args<'_>, step: usize) -> Vec<&[u8]> {
 }
 
 /// The members in a reply to `SPOP`. `None` if it has none that can be parsed.
-fn members(reply: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (value, _) = Value::parse(reply).ok().flatten()?;
-    let bytes = |value: Value| if let Value::Bulk(bytes) = value { Some(bytes) } else { None };
+fn parse_members(reply: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (value, _) = RespValue::parse(reply).ok().flatten()?;
+    let bytes =
+        |value: RespValue| if let RespValue::Bulk(bytes) = value { Some(bytes) } else { None };
     match value {
-        Value::Array(members) | Value::Set(members) if !members.is_empty() => {
-            members.into_iter().map(bytes).collect()
+        RespValue::Array(items) | RespValue::Set(items) if !items.is_empty() => {
+            items.into_iter().map(bytes).collect()
         }
         member => Some(vec![bytes(member)?]),
     }

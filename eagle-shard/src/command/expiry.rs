@@ -5,190 +5,194 @@
 
 use super::{
     GENERIC,
-    args::{self, Clock, Options, Unit, is, unix_ms},
-    first_key, look,
-    refusal::quoted,
+    args::{self, ExpiryFormat, OptionParser, TimeUnit, is, unix_ms},
+    first_key, peek_key,
+    request_check::quoted,
 };
 use crate::{
     call::{Call, UnixMs},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "expire",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Sets the expiration time of a key in seconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
-        run: Run::Shard(expire),
+        run: CommandRunner::Shard(expire),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "pexpire",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Sets the expiration time of a key in milliseconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
-        run: Run::Shard(pexpire),
+        run: CommandRunner::Shard(pexpire),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "expireat",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key unix-time-seconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.2.0",
         complexity: "O(1)",
         summary: "Sets the expiration time of a key to a Unix timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
-        run: Run::Shard(expireat),
+        run: CommandRunner::Shard(expireat),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "pexpireat",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key unix-time-milliseconds [condition@7.0.0: NX | XX | GT | LT]",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Sets the expiration time of a key to a Unix milliseconds timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
-        run: Run::Shard(pexpireat),
+        run: CommandRunner::Shard(pexpireat),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "ttl",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output"],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the expiration time in seconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
-        run: Run::Shard(ttl),
+        run: CommandRunner::Shard(ttl),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "pttl",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Returns the expiration time in milliseconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
-        run: Run::Shard(pttl),
+        run: CommandRunner::Shard(pttl),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "expiretime",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "7.0.0",
         complexity: "O(1)",
         summary: "Returns the expiration time of a key as a Unix timestamp.",
-        run: Run::Shard(expiretime),
+        run: CommandRunner::Shard(expiretime),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "pexpiretime",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "7.0.0",
         complexity: "O(1)",
         summary: "Returns the expiration time of a key as a Unix milliseconds timestamp.",
-        run: Run::Shard(pexpiretime),
+        run: CommandRunner::Shard(pexpiretime),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "persist",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key",
         arity: 2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.2.0",
         complexity: "O(1)",
         summary: "Removes the expiration time of a key.",
-        run: Run::Shard(persist),
+        run: CommandRunner::Shard(persist),
         ..GENERIC
     },
 ];
 
 fn expire(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    expire_on(shard, call, Clock::EX)
+    expire_generic(shard, call, ExpiryFormat::EX)
 }
 
 fn pexpire(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    expire_on(shard, call, Clock::PX)
+    expire_generic(shard, call, ExpiryFormat::PX)
 }
 
 fn expireat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    expire_on(shard, call, Clock::EXAT)
+    expire_generic(shard, call, ExpiryFormat::EXAT)
 }
 
 fn pexpireat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    expire_on(shard, call, Clock::PXAT)
+    expire_generic(shard, call, ExpiryFormat::PXAT)
 }
 
-fn expire_on(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(), Error> {
+fn expire_generic(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    format: ExpiryFormat,
+) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let conditions = match Conditions::parse(Options::new(call.args, 3)) {
+    let conditions = match ExpireConditions::parse(OptionParser::new(call.args, 3)) {
         Ok(conditions) => conditions,
-        Err(Refused::Unknown(word)) => {
+        Err(ConditionError::Unknown(option)) => {
             let line: Vec<u8> = b"ERR Unsupported option "
                 .iter()
                 .copied()
-                .chain(quoted(word, usize::MAX))
+                .chain(quoted(option, usize::MAX))
                 .collect();
             call.reply.error_bytes(&line);
             return Ok(());
         }
-        Err(Refused::Conflict(error)) => return Err(error),
+        Err(ConditionError::Conflict(error)) => return Err(error),
     };
     let amount = args::integer(call.arg(2)?)?;
-    let time = clock.time(amount, call.now).ok_or(Error::InvalidExpire(call.spec.name))?;
+    let time = format.to_unix_ms(amount, call.now).ok_or(Error::InvalidExpire(call.spec.name))?;
     let Some(found) = shard.find(call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
     };
-    let until = unix_ms(time);
-    if !conditions.hold(shard.expiry(found), until) {
+    let expires_at = unix_ms(time);
+    if !conditions.allow(shard.expiry(found), expires_at) {
         call.reply.integer(0);
         return Ok(());
     }
-    if until <= call.now && !shard.manner.replays {
+    if expires_at <= call.now && !shard.exec_options.is_replicated {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::DEL);
+        shard.notify(call.db, key, KeyEvent::DEL);
     } else {
-        shard.set_expiry(call.db, key, found, Some(until))?;
-        shard.changed(call.db, key, Event::EXPIRE);
+        shard.set_expiry(call.db, key, found, Some(expires_at))?;
+        shard.notify(call.db, key, KeyEvent::EXPIRE);
     }
     call.reply.integer(1);
     Ok(())
@@ -196,98 +200,102 @@ fn expire_on(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(),
 
 /// The `NX`, `XX`, `GT` and `LT` options of `EXPIRE`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Conditions {
+pub(super) struct ExpireConditions {
     /// `NX`: there is no expiry.
-    none: bool,
+    nx: bool,
     /// `XX`: there is one.
-    some: bool,
+    xx: bool,
     /// `GT`: the new one is later. No expiry counts as infinite.
-    later: bool,
+    gt: bool,
     /// `LT`: the new one is earlier.
-    earlier: bool,
+    lt: bool,
 }
 
 /// An error in the conditions.
 #[derive(Clone, Copy, Debug)]
-enum Refused<'a> {
+enum ConditionError<'a> {
     Unknown(&'a [u8]),
     Conflict(Error),
 }
 
-impl Conditions {
+impl ExpireConditions {
     /// Parses a single condition.
-    pub(crate) fn of(word: &[u8]) -> Self {
+    pub(crate) fn from_option(option: &[u8]) -> Self {
         Self {
-            none: is(word, "NX"),
-            some: is(word, "XX"),
-            later: is(word, "GT"),
-            earlier: is(word, "LT"),
+            nx: is(option, "NX"),
+            xx: is(option, "XX"),
+            gt: is(option, "GT"),
+            lt: is(option, "LT"),
         }
     }
 
-    fn parse(options: Options<'_>) -> Result<Self, Refused<'_>> {
+    fn parse(options: OptionParser<'_>) -> Result<Self, ConditionError<'_>> {
         const NX: &str = "ERR NX and XX, GT or LT options at the same time are not compatible";
         const GT_LT: &str = "ERR GT and LT options at the same time are not compatible";
         let mut conditions = Self::default();
-        for word in options {
-            match word {
-                _ if is(word, "NX") => conditions.none = true,
-                _ if is(word, "XX") => conditions.some = true,
-                _ if is(word, "GT") => conditions.later = true,
-                _ if is(word, "LT") => conditions.earlier = true,
-                _ => return Err(Refused::Unknown(word)),
+        for option in options {
+            match option {
+                _ if is(option, "NX") => conditions.nx = true,
+                _ if is(option, "XX") => conditions.xx = true,
+                _ if is(option, "GT") => conditions.gt = true,
+                _ if is(option, "LT") => conditions.lt = true,
+                _ => return Err(ConditionError::Unknown(option)),
             }
         }
-        let Self { none, some, later, earlier } = conditions;
+        let Self { nx, xx, gt, lt } = conditions;
         match () {
-            () if none && (some || later || earlier) => Err(Refused::Conflict(Error::Line(NX))),
-            () if later && earlier => Err(Refused::Conflict(Error::Line(GT_LT))),
+            () if nx && (xx || gt || lt) => Err(ConditionError::Conflict(Error::Line(NX))),
+            () if gt && lt => Err(ConditionError::Conflict(Error::Line(GT_LT))),
             () => Ok(conditions),
         }
     }
 
-    pub(super) fn hold(self, old: Option<UnixMs>, new: UnixMs) -> bool {
-        let none = !self.none || old.is_none();
-        let some = !self.some || old.is_some();
-        let later = !self.later || old.is_some_and(|old| new > old);
-        let earlier = !self.earlier || old.is_none_or(|old| new < old);
-        none && some && later && earlier
+    pub(super) fn allow(self, old: Option<UnixMs>, new: UnixMs) -> bool {
+        let nx = !self.nx || old.is_none();
+        let xx = !self.xx || old.is_some();
+        let gt = !self.gt || old.is_some_and(|old| new > old);
+        let lt = !self.lt || old.is_none_or(|old| new < old);
+        nx && xx && gt && lt
     }
 }
 
 fn ttl(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    tell(shard, call, Unit::Seconds, |until, now| until.0.saturating_sub(now.0))
+    reply_ttl(shard, call, TimeUnit::Seconds, |expires_at, now| expires_at.0.saturating_sub(now.0))
 }
 
 fn pttl(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    tell(shard, call, Unit::Milliseconds, |until, now| until.0.saturating_sub(now.0))
+    reply_ttl(shard, call, TimeUnit::Milliseconds, |expires_at, now| {
+        expires_at.0.saturating_sub(now.0)
+    })
 }
 
 fn expiretime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    tell(shard, call, Unit::Seconds, |until, _| until.0)
+    reply_ttl(shard, call, TimeUnit::Seconds, |expires_at, _| expires_at.0)
 }
 
 fn pexpiretime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    tell(shard, call, Unit::Milliseconds, |until, _| until.0)
+    reply_ttl(shard, call, TimeUnit::Milliseconds, |expires_at, _| expires_at.0)
 }
 
 /// Replies with the expiry of a key: -2 if the key is missing, -1 if it has none, or else the
 /// result of `ms` in this unit.
 #[inline]
-fn tell(
+fn reply_ttl(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    unit: Unit,
+    unit: TimeUnit,
     ms: impl FnOnce(UnixMs, UnixMs) -> u64,
 ) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let until = look(shard, call, key).map(|found| shard.expiry(found));
-    call.reply.integer(match (until, unit) {
+    let expires_at = peek_key(shard, call, key).map(|found| shard.expiry(found));
+    call.reply.integer(match (expires_at, unit) {
         (None, _) => -2,
         (Some(None), _) => -1,
         // Times have 48 bits, so they fit. Seconds are rounded, so a new TTL reads as it was set.
-        (Some(Some(until)), Unit::Milliseconds) => ms(until, call.now) as i64,
-        (Some(Some(until)), Unit::Seconds) => ((ms(until, call.now) + 500) / 1000) as i64,
+        (Some(Some(expires_at)), TimeUnit::Milliseconds) => ms(expires_at, call.now) as i64,
+        (Some(Some(expires_at)), TimeUnit::Seconds) => {
+            ((ms(expires_at, call.now) + 500) / 1000) as i64
+        }
     });
     Ok(())
 }
@@ -298,7 +306,7 @@ fn persist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = found.filter(|found| shard.expiry(*found).is_some());
     if let Some(found) = found {
         shard.set_expiry(call.db, key, found, None)?;
-        shard.changed(call.db, key, Event::PERSIST);
+        shard.notify(call.db, key, KeyEvent::PERSIST);
     }
     call.reply.integer(i64::from(found.is_some()));
     Ok(())

@@ -12,116 +12,116 @@ use eagle_resp::{
 
 use super::{
     STRING,
-    args::{Clock, Expiry, Options, is},
-    counter::float,
+    args::{ExpiryArg, ExpiryFormat, OptionParser, is},
+    counter::parse_float,
     first_key,
 };
 use crate::{
-    call::{Call, Key, UnixMs},
+    call::{Call, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::{Encoding, StringRef},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::{StringEncoding, StringRef},
 };
 
-pub(super) const ROWS: &[Spec] = &[Spec {
+pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "increx",
-    effect: Effect::Strings,
+    effect: ReplEffect::Strings,
     syntax: "key [increment: BYFLOAT float:double | BYINT integer:integer] [SATURATE] [LBOUND \
              lowerbound] [UBOUND upperbound] [expiration: EX seconds | PX milliseconds | EXAT \
              unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
     arity: -2,
-    flags: Flags::GROW_FAST,
+    flags: CommandFlags::GROW_FAST,
     keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
     since: "8.8.0",
     complexity: "O(1)",
     summary: "Increments the numeric value of a key by a number and sets its expiration time. Uses \
               0 as initial value if the key doesn't exist.",
-    run: Run::Shard(increx),
+    run: CommandRunner::Shard(increx),
     ..STRING
 }];
 
 /// The options, with their values unparsed.
 #[derive(Default)]
-struct Words<'a> {
+struct IncrexOptions<'a> {
     /// The increment, and whether it is a float.
     by: Option<(&'a [u8], bool)>,
     lower: Option<&'a [u8]>,
     upper: Option<&'a [u8]>,
     saturates: bool,
-    expiry: Option<Expiry<'a>>,
+    expiry: Option<ExpiryArg<'a>>,
     persists: bool,
     /// `ENX`: an existing expiry is kept.
     keeps_expiry: bool,
 }
 
-impl<'a> Words<'a> {
+impl<'a> IncrexOptions<'a> {
     /// Each option may appear once.
-    fn parse(mut options: Options<'a>) -> Result<Self, Error> {
-        let mut words = Self::default();
-        while let Some(word) = options.next() {
-            let is_again = match word {
-                _ if is(word, "BYINT") => words.by.replace((options.value()?, false)).is_some(),
-                _ if is(word, "BYFLOAT") => words.by.replace((options.value()?, true)).is_some(),
-                _ if is(word, "LBOUND") => words.lower.replace(options.value()?).is_some(),
-                _ if is(word, "UBOUND") => words.upper.replace(options.value()?).is_some(),
-                _ if is(word, "SATURATE") => std::mem::replace(&mut words.saturates, true),
-                _ if is(word, "PERSIST") => std::mem::replace(&mut words.persists, true),
-                _ if is(word, "ENX") => std::mem::replace(&mut words.keeps_expiry, true),
+    fn parse(mut options: OptionParser<'a>) -> Result<Self, Error> {
+        let mut parsed = Self::default();
+        while let Some(option) = options.next() {
+            let is_repeated = match option {
+                _ if is(option, "BYINT") => parsed.by.replace((options.value()?, false)).is_some(),
+                _ if is(option, "BYFLOAT") => parsed.by.replace((options.value()?, true)).is_some(),
+                _ if is(option, "LBOUND") => parsed.lower.replace(options.value()?).is_some(),
+                _ if is(option, "UBOUND") => parsed.upper.replace(options.value()?).is_some(),
+                _ if is(option, "SATURATE") => std::mem::replace(&mut parsed.saturates, true),
+                _ if is(option, "PERSIST") => std::mem::replace(&mut parsed.persists, true),
+                _ if is(option, "ENX") => std::mem::replace(&mut parsed.keeps_expiry, true),
                 _ => {
-                    let clock = Clock::of(word).ok_or(Error::Syntax)?;
-                    words.expiry.replace(Expiry { clock, amount: options.value()? }).is_some()
+                    let format = ExpiryFormat::from_option(option).ok_or(Error::Syntax)?;
+                    parsed.expiry.replace(ExpiryArg { format, amount: options.value()? }).is_some()
                 }
             };
-            if is_again {
+            if is_repeated {
                 return Err(Error::Syntax);
             }
         }
-        let excludes = words.persists && (words.expiry.is_some() || words.keeps_expiry);
-        if excludes { Err(Error::Syntax) } else { Ok(words) }
+        let conflicts = parsed.persists && (parsed.expiry.is_some() || parsed.keeps_expiry);
+        if conflicts { Err(Error::Syntax) } else { Ok(parsed) }
     }
 }
 
 /// The numeric type of a counter.
-trait Number: Copy + PartialOrd {
+trait CounterValue: Copy + PartialOrd {
     const BAD_INCREMENT: Error;
     const BAD_LOWER: Error;
     const BAD_UPPER: Error;
-    const ENCODING: Encoding;
-    const EVENT: Event;
+    const ENCODING: StringEncoding;
+    const EVENT: KeyEvent;
 
     fn parse(text: &[u8]) -> Option<Self>;
     /// Parses the increment, which must be finite.
-    fn increment(text: &[u8]) -> Result<Self, Error>;
+    fn parse_increment(text: &[u8]) -> Result<Self, Error>;
     /// Parses the stored value, which must be finite.
-    fn stored(string: StringRef<'_>) -> Result<Self, Error>;
+    fn parse_stored(string: StringRef<'_>) -> Result<Self, Error>;
     /// The range of values that can be stored.
     fn range() -> RangeInclusive<Self>;
     /// The sum, if it is within that range.
-    fn plus(self, by: Self) -> Option<Self>;
+    fn try_add(self, by: Self) -> Option<Self>;
     /// The difference, or an error if it overflows.
-    fn minus(self, old: Self) -> Result<Self, Error>;
+    fn try_sub(self, old: Self) -> Result<Self, Error>;
     fn write(self, out: &mut Vec<u8>);
-    fn tell(self, reply: &mut Reply<'_>);
+    fn write_reply(self, reply: &mut Reply<'_>);
 }
 
-impl Number for i64 {
+impl CounterValue for i64 {
     const BAD_INCREMENT: Error = Error::Line("ERR Increment is not an integer or out of range");
     const BAD_LOWER: Error = Error::Line("ERR LBOUND is not an integer or out of range");
     const BAD_UPPER: Error = Error::Line("ERR UBOUND is not an integer or out of range");
-    const ENCODING: Encoding = Encoding::Natural;
-    const EVENT: Event = Event::INCRBY;
+    const ENCODING: StringEncoding = StringEncoding::Auto;
+    const EVENT: KeyEvent = KeyEvent::INCRBY;
 
     fn parse(text: &[u8]) -> Option<Self> {
         parse_i64(text)
     }
 
-    fn increment(text: &[u8]) -> Result<Self, Error> {
+    fn parse_increment(text: &[u8]) -> Result<Self, Error> {
         parse_i64(text).ok_or(Self::BAD_INCREMENT)
     }
 
-    fn stored(string: StringRef<'_>) -> Result<Self, Error> {
+    fn parse_stored(string: StringRef<'_>) -> Result<Self, Error> {
         string.integer().ok_or(Error::NotInteger)
     }
 
@@ -129,11 +129,11 @@ impl Number for i64 {
         Self::MIN..=Self::MAX
     }
 
-    fn plus(self, by: Self) -> Option<Self> {
+    fn try_add(self, by: Self) -> Option<Self> {
         self.checked_add(by)
     }
 
-    fn minus(self, old: Self) -> Result<Self, Error> {
+    fn try_sub(self, old: Self) -> Result<Self, Error> {
         self.checked_sub(old).ok_or(Error::Line("ERR applied increment would overflow"))
     }
 
@@ -141,30 +141,30 @@ impl Number for i64 {
         out.extend_from_slice(itoa::Buffer::new().format(self).as_bytes());
     }
 
-    fn tell(self, reply: &mut Reply<'_>) {
+    fn write_reply(self, reply: &mut Reply<'_>) {
         reply.integer(self);
     }
 }
 
-impl Number for LongDouble {
+impl CounterValue for LongDouble {
     const BAD_INCREMENT: Error = Error::Line("ERR Increment is not a valid float");
     const BAD_LOWER: Error = Error::Line("ERR LBOUND is not a valid float");
     const BAD_UPPER: Error = Error::Line("ERR UBOUND is not a valid float");
-    const ENCODING: Encoding = Encoding::Text;
-    const EVENT: Event = Event::INCRBYFLOAT;
+    const ENCODING: StringEncoding = StringEncoding::Text;
+    const EVENT: KeyEvent = KeyEvent::INCRBYFLOAT;
 
     fn parse(text: &[u8]) -> Option<Self> {
         Self::parse(text)
     }
 
-    fn increment(text: &[u8]) -> Result<Self, Error> {
+    fn parse_increment(text: &[u8]) -> Result<Self, Error> {
         const INFINITE: Error = Error::Line("ERR BYFLOAT increment cannot be Infinity");
         let by = Self::parse(text).ok_or(Self::BAD_INCREMENT)?;
         if by.is_finite() { Ok(by) } else { Err(INFINITE) }
     }
 
-    fn stored(string: StringRef<'_>) -> Result<Self, Error> {
-        let value = float(string)?;
+    fn parse_stored(string: StringRef<'_>) -> Result<Self, Error> {
+        let value = parse_float(string)?;
         if value.is_finite() { Ok(value) } else { Err(Error::Line("ERR value cannot be Infinity")) }
     }
 
@@ -172,11 +172,11 @@ impl Number for LongDouble {
         Self::smallest()..=Self::largest()
     }
 
-    fn plus(self, by: Self) -> Option<Self> {
+    fn try_add(self, by: Self) -> Option<Self> {
         self.checked_add(by)
     }
 
-    fn minus(self, old: Self) -> Result<Self, Error> {
+    fn try_sub(self, old: Self) -> Result<Self, Error> {
         self.checked_sub(old).ok_or(Error::Line("ERR applied increment would be Infinity"))
     }
 
@@ -184,83 +184,85 @@ impl Number for LongDouble {
         Self::write(self, out);
     }
 
-    fn tell(self, reply: &mut Reply<'_>) {
+    fn write_reply(self, reply: &mut Reply<'_>) {
         let mut digits = Vec::new();
         Self::write(self, &mut digits);
-        reply.digits(&digits);
+        reply.double_text(&digits);
     }
 }
 
 fn increx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let words = Words::parse(Options::new(call.args, 2))?;
-    match words.by {
-        Some((by, true)) => count::<LongDouble>(shard, call, &words, by),
-        Some((by, false)) => count::<i64>(shard, call, &words, by),
-        None => count::<i64>(shard, call, &words, b"1"),
+    let parsed = IncrexOptions::parse(OptionParser::new(call.args, 2))?;
+    match parsed.by {
+        Some((by, true)) => increment_counter::<LongDouble>(shard, call, &parsed, by),
+        Some((by, false)) => increment_counter::<i64>(shard, call, &parsed, by),
+        None => increment_counter::<i64>(shard, call, &parsed, b"1"),
     }
 }
 
 /// The bounds of the result, clamped to the range that can be stored.
-fn bounds<N: Number>(words: &Words<'_>) -> Result<RangeInclusive<N>, Error> {
-    let (least, most) = N::range().into_inner();
+fn bounds<N: CounterValue>(parsed: &IncrexOptions<'_>) -> Result<RangeInclusive<N>, Error> {
+    let (min, max) = N::range().into_inner();
     let bound =
         |text: Option<&[u8]>, error| text.map(|text| N::parse(text).ok_or(error)).transpose();
-    let lower = bound(words.lower, N::BAD_LOWER)?.unwrap_or(least);
-    let upper = bound(words.upper, N::BAD_UPPER)?.unwrap_or(most);
+    let lower = bound(parsed.lower, N::BAD_LOWER)?.unwrap_or(min);
+    let upper = bound(parsed.upper, N::BAD_UPPER)?.unwrap_or(max);
     if lower > upper {
         return Err(Error::Line("ERR LBOUND can't be greater than UBOUND"));
     }
-    Ok(if lower < least { least } else { lower }..=if upper > most { most } else { upper })
+    Ok(if lower < min { min } else { lower }..=if upper > max { max } else { upper })
 }
 
-fn count<N: Number>(
+fn increment_counter<N: CounterValue>(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    words: &Words<'_>,
+    parsed: &IncrexOptions<'_>,
     by: &[u8],
 ) -> Result<(), Error> {
-    let by = N::increment(by)?;
-    let bounds = bounds::<N>(words)?;
-    if words.keeps_expiry && words.expiry.is_none() {
+    let by = N::parse_increment(by)?;
+    let bounds = bounds::<N>(parsed)?;
+    if parsed.keeps_expiry && parsed.expiry.is_none() {
         return Err(Error::Line("ERR ENX flag requires an expiration"));
     }
-    let until = words.expiry.map(|expiry| expiry.time(call.now, call.spec)).transpose()?;
+    let expires_at = parsed.expiry.map(|expiry| expiry.resolve(call.now, call.spec)).transpose()?;
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
-    let zero = N::increment(b"0")?;
-    let value = old.map_or(Ok(zero), |found| N::stored(shard.string(found)?))?;
-    let new = match value.plus(by) {
+    let zero = N::parse_increment(b"0")?;
+    let value = old.map_or(Ok(zero), |found| N::parse_stored(shard.string(found)?))?;
+    let new = match value.try_add(by) {
         Some(sum) if bounds.contains(&sum) => Some(sum),
-        _ if !words.saturates => None,
+        _ if !parsed.saturates => None,
         sum => {
             let is_below = sum.map_or(by < zero, |sum| sum < *bounds.start());
             Some(if is_below { *bounds.start() } else { *bounds.end() })
         }
     };
-    let step = new.map_or(Ok(zero), |new| new.minus(value))?;
+    let applied = new.map_or(Ok(zero), |new| new.try_sub(value))?;
     if let Some(new) = new {
         let had_expiry = old.is_some_and(|found| shard.expiry(found).is_some());
-        let until = until.filter(|_| !(words.keeps_expiry && had_expiry));
-        put(shard, call, (key, old), new, (until, words.persists))?;
+        let expires_at = expires_at.filter(|_| !(parsed.keeps_expiry && had_expiry));
+        store_counter(shard, call, (key, old), new, (expires_at, parsed.persists))?;
     }
     call.reply.array(2);
-    new.unwrap_or(value).tell(&mut call.reply);
-    step.tell(&mut call.reply);
+    new.unwrap_or(value).write_reply(&mut call.reply);
+    applied.write_reply(&mut call.reply);
     Ok(())
 }
 
 /// Stores a counter. Its expiry is kept, unless a new one is given or `persists` is set.
-fn put<N: Number>(
+fn store_counter<N: CounterValue>(
     shard: &mut Shard,
     call: &Call<'_>,
-    (key, old): (Key<'_>, Option<Found>),
+    (key, old): (KeyRef<'_>, Option<FoundKey>),
     value: N,
-    (until, persists): (Option<UnixMs>, bool),
+    (expires_at, persists): (Option<UnixMs>, bool),
 ) -> Result<(), Error> {
-    if until.is_some_and(|until| until <= call.now) && !shard.manner.replays {
+    if expires_at.is_some_and(|expires_at| expires_at <= call.now)
+        && !shard.exec_options.is_replicated
+    {
         if let Some(found) = old {
             shard.remove(call.db, key, found);
-            shard.changed(call.db, key, Event::DEL);
+            shard.notify(call.db, key, KeyEvent::DEL);
         }
         return Ok(());
     }
@@ -268,11 +270,11 @@ fn put<N: Number>(
     let kept = before.filter(|_| !persists);
     let mut digits = Vec::new();
     value.write(&mut digits);
-    shard.put_string(call.db, key, old, &digits, until.or(kept), N::ENCODING)?;
-    shard.changed(call.db, key, N::EVENT);
-    match until {
-        Some(_) => shard.changed(call.db, key, Event::EXPIRE),
-        None if persists && before.is_some() => shard.changed(call.db, key, Event::PERSIST),
+    shard.put_string(call.db, key, old, &digits, expires_at.or(kept), N::ENCODING)?;
+    shard.notify(call.db, key, N::EVENT);
+    match expires_at {
+        Some(_) => shard.notify(call.db, key, KeyEvent::EXPIRE),
+        None if persists && before.is_some() => shard.notify(call.db, key, KeyEvent::PERSIST),
         None => {}
     }
     Ok(())

@@ -4,115 +4,118 @@ use eagle_resp::Args;
 
 use super::{
     GENERIC,
-    args::{self, Options, is},
-    each_key, first_key, look,
+    args::{self, OptionParser, is},
+    first_key, for_each_key, peek_key,
 };
 use crate::{
     call::{Call, DbId},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Databases, Flags, KeyFlags, KeySpec, Merge, Route, Run, Spec, Steps, Traits},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, DatabaseAccess,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge,
+    },
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "del",
         syntax: "key...",
         arity: -2,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::rest(1, 1, KeyFlags::REMOVE)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        route: Route::Split(Merge::Sum),
+        route: CommandRoute::Split(ReplyMerge::Sum),
         since: "1.0.0",
         complexity: "O(N) where N is the number of keys that will be removed. When a key to remove \
                      holds a value other than a string, the individual complexity for this key is \
                      O(M) where M is the number of elements in the list, set, sorted set or hash. \
                      Removing a single key that holds a string value is O(1).",
         summary: "Deletes one or more keys.",
-        run: Run::Shard(del),
+        run: CommandRunner::Shard(del),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "unlink",
         syntax: "key...",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::rest(1, 1, KeyFlags::REMOVE)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        route: Route::Split(Merge::Sum),
+        route: CommandRoute::Split(ReplyMerge::Sum),
         since: "4.0.0",
         complexity: "O(1) for each key removed regardless of its size. Then the command does O(N) \
                      work in a different thread in order to reclaim memory, where N is the number \
                      of allocations the deleted objects where composed of.",
         summary: "Asynchronously deletes one or more keys.",
-        run: Run::Shard(unlink),
+        run: CommandRunner::Shard(unlink),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "exists",
         syntax: "key...",
         arity: -2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::rest(1, 1, KeyFlags::RO)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        route: Route::Split(Merge::Sum),
+        route: CommandRoute::Split(ReplyMerge::Sum),
         since: "1.0.0",
         complexity: "O(N) where N is the number of keys to check.",
         summary: "Determines whether one or more keys exist.",
         history: &[("3.0.3", "Accepts multiple `key` arguments.")],
-        run: Run::Shard(exists),
+        run: CommandRunner::Shard(exists),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "touch",
-        traits: Traits::ALWAYS_TOUCHES,
+        traits: CommandTraits::ALWAYS_TOUCHES,
         syntax: "key...",
         arity: -2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::rest(1, 1, KeyFlags::RO)],
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        route: Route::Split(Merge::Sum),
+        route: CommandRoute::Split(ReplyMerge::Sum),
         since: "3.2.1",
         complexity: "O(N) where N is the number of keys that will be touched.",
         summary: "Returns the number of existing keys out of those specified after updating the \
                   time they were last accessed.",
-        run: Run::Shard(touch),
+        run: CommandRunner::Shard(touch),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "type",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Determines the type of value stored at a key.",
-        run: Run::Shard(type_of),
+        run: CommandRunner::Shard(type_of),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "rename",
         syntax: "key newkey",
         arity: 3,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::REPLACE)],
-        route: Route::Keys(Steps::Move),
+        route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Renames a key and overwrites the destination.",
-        run: Run::Shard(rename),
+        run: CommandRunner::Shard(rename),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "renamenx",
-        traits: Traits::KEEPS_OLD,
+        traits: CommandTraits::NO_OVERWRITE,
         syntax: "key newkey",
         arity: 3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::CREATE)],
-        route: Route::Keys(Steps::Move),
+        route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Renames a key only when the target key name doesn't exist.",
@@ -121,41 +124,41 @@ pub(super) const ROWS: &[Spec] = &[
             "The command no longer returns an error when source and destination names are the \
              same.",
         )],
-        run: Run::Shard(renamenx),
+        run: CommandRunner::Shard(renamenx),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "copy",
-        databases: Databases::Option("DB"),
-        in_cluster: Some(|args| {
-            let at = args.iter().skip(3).position(|word| word.eq_ignore_ascii_case(b"DB"))?;
+        databases: DatabaseAccess::Option("DB"),
+        cluster_check: Some(|args| {
+            let at = args.iter().skip(3).position(|option| option.eq_ignore_ascii_case(b"DB"))?;
             let is_other = args.get(at + 4).is_some_and(|db| db != b"0");
             is_other.then_some("ERR Copying to another database is not allowed in cluster mode")
         }),
         syntax: "source destination [DB destination-db] [REPLACE]",
         arity: -3,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::SHOW), KeySpec::one(2, KeyFlags::REPLACE)],
-        route: Route::Keys(Steps::Copy),
+        route: CommandRoute::Keys(MultiKeyPlan::Copy),
         since: "6.2.0",
         complexity: "O(N) worst case for collections, where N is the number of nested items. O(1) \
                      for string values.",
         summary: "Copies the value of a key to a new key.",
-        run: Run::Shard(copy),
+        run: CommandRunner::Shard(copy),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "move",
-        databases: Databases::Named(&[2]),
-        in_cluster: Some(|_| Some("ERR MOVE is not allowed in cluster mode")),
+        databases: DatabaseAccess::Named(&[2]),
+        cluster_check: Some(|_| Some("ERR MOVE is not allowed in cluster mode")),
         syntax: "key db:integer",
         arity: 3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Moves a key to another database.",
-        run: Run::Shard(move_key),
+        run: CommandRunner::Shard(move_key),
         ..GENERIC
     },
 ];
@@ -167,10 +170,10 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if is_group {
         shard.begin_tombstones(call);
     }
-    let done = each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+    let result = for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
         if let Some(found) = shard.find(db, key, now) {
             shard.remove(db, key, found);
-            shard.changed(db, key, Event::DEL);
+            shard.notify(db, key, KeyEvent::DEL);
             count += 1;
         }
         Ok(())
@@ -178,7 +181,7 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if is_group {
         shard.end_tombstones();
     }
-    done?;
+    result?;
     call.reply.integer(count);
     Ok(())
 }
@@ -189,8 +192,8 @@ fn unlink(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut count = 0;
-    each_key(shard, call.db, call.args, call.first, 1, |shard, _, key| {
-        count += i64::from(look(shard, call, key).is_some());
+    for_each_key(shard, call.db, call.args, call.first, 1, |shard, _, key| {
+        count += i64::from(peek_key(shard, call, key).is_some());
         Ok(())
     })?;
     call.reply.integer(count);
@@ -200,8 +203,8 @@ fn exists(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn touch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now) = (call.db, call.now);
     let mut count = 0;
-    each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
-        count += i64::from(shard.find_read(db, key, now).is_some());
+    for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+        count += i64::from(shard.find_for_read(db, key, now).is_some());
         Ok(())
     })?;
     call.reply.integer(count);
@@ -210,7 +213,7 @@ fn touch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn type_of(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    match look(shard, call, key) {
+    match peek_key(shard, call, key) {
         Some(found) => call.reply.simple(shard.type_name(found)),
         None => call.reply.simple("none"),
     }
@@ -222,11 +225,11 @@ fn rename(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let new = shard.key(call.arg(2)?);
     let found = shard.find(db, key, call.now).ok_or(Error::NoSuchKey)?;
     if key.bytes != new.bytes {
-        let old = shard.shown(db, new, call.now);
+        let old = shard.find_visible(db, new, call.now);
         shard.move_key((db, key), found, (db, new))?;
-        shard.changed(db, key, Event::RENAME_FROM);
-        shard.changed(db, new, Event::RENAME_TO);
-        shard.overwrote(db, new, old);
+        shard.notify(db, key, KeyEvent::RENAME_FROM);
+        shard.notify(db, new, KeyEvent::RENAME_TO);
+        shard.notify_overwrite(db, new, old);
     }
     call.reply.ok();
     Ok(())
@@ -238,13 +241,13 @@ fn renamenx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if shard.find(db, key, call.now).is_none() {
         return Err(Error::NoSuchKey);
     }
-    let moves = !shard.exists(db, new, call.now);
-    if moves && let Some(found) = shard.find(db, key, call.now) {
+    let can_rename = !shard.exists(db, new, call.now);
+    if can_rename && let Some(found) = shard.find(db, key, call.now) {
         shard.move_key((db, key), found, (db, new))?;
-        shard.changed(db, key, Event::RENAME_FROM);
-        shard.changed(db, new, Event::RENAME_TO);
+        shard.notify(db, key, KeyEvent::RENAME_FROM);
+        shard.notify(db, new, KeyEvent::RENAME_TO);
     }
-    call.reply.integer(i64::from(moves));
+    call.reply.integer(i64::from(can_rename));
     Ok(())
 }
 
@@ -260,11 +263,11 @@ pub struct CopyOptions {
 /// Parses the options of `COPY`. `db` is the connection's database, and `databases` their number.
 pub fn parse_copy(args: Args<'_>, db: DbId, databases: u16) -> Result<CopyOptions, Error> {
     let mut copy = CopyOptions { db, replace: false };
-    let mut options = Options::new(args, 3);
-    while let Some(word) = options.next() {
-        match word {
-            _ if is(word, "REPLACE") => copy.replace = true,
-            _ if is(word, "DB") => copy.db = args::database(options.value()?, databases)?,
+    let mut options = OptionParser::new(args, 3);
+    while let Some(option) = options.next() {
+        match option {
+            _ if is(option, "REPLACE") => copy.replace = true,
+            _ if is(option, "DB") => copy.db = args::database(options.value()?, databases)?,
             _ => return Err(Error::Syntax),
         }
     }
@@ -278,13 +281,13 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if to.db == db && key.bytes == new.bytes {
         return Err(Error::SameObject);
     }
-    let free = to.replace || !shard.exists(to.db, new, call.now);
-    let found = shard.find_read(db, key, call.now).filter(|_| free);
+    let is_available = to.replace || !shard.exists(to.db, new, call.now);
+    let found = shard.find_for_read(db, key, call.now).filter(|_| is_available);
     if let Some(found) = found {
-        let old = shard.shown(to.db, new, call.now);
+        let old = shard.find_visible(to.db, new, call.now);
         shard.copy_key((db, key), found, (to.db, new))?;
-        shard.changed(to.db, new, Event::COPY_TO);
-        shard.overwrote(to.db, new, old);
+        shard.notify(to.db, new, KeyEvent::COPY_TO);
+        shard.notify_overwrite(to.db, new, old);
     }
     call.reply.integer(i64::from(found.is_some()));
     Ok(())
@@ -296,12 +299,12 @@ fn move_key(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if to == db {
         return Err(Error::SameObject);
     }
-    let free = !shard.exists(to, key, call.now);
-    let found = shard.find(db, key, call.now).filter(|_| free);
+    let is_available = !shard.exists(to, key, call.now);
+    let found = shard.find(db, key, call.now).filter(|_| is_available);
     if let Some(found) = found {
         shard.move_key((db, key), found, (to, key))?;
-        shard.changed(db, key, Event::MOVE_FROM);
-        shard.changed(to, key, Event::MOVE_TO);
+        shard.notify(db, key, KeyEvent::MOVE_FROM);
+        shard.notify(to, key, KeyEvent::MOVE_TO);
     }
     call.reply.integer(i64::from(found.is_some()));
     Ok(())

@@ -9,27 +9,29 @@ use eagle_resp::{Args, Reply};
 
 use super::{
     STRING,
-    args::{self, Options, is},
+    args::{self, OptionParser, is},
     internal::sources,
 };
 use crate::{
     call::Call,
     error::Error,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
 };
 
-pub(super) const ROWS: &[Spec] = &[Spec {
+pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "lcs",
     syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len:integer] [WITHMATCHLEN]",
     arity: -3,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec { last: 1, ..KeySpec::one(1, KeyFlags::SHOW) }],
-    route: Route::Keys(Steps::Fetch),
+    route: CommandRoute::Keys(MultiKeyPlan::Fetch),
     since: "7.0.0",
     complexity: "O(N*M) where N and M are the lengths of s1 and s2, respectively",
     summary: "Finds the longest common substring.",
-    run: Run::Shard(lcs),
+    run: CommandRunner::Shard(lcs),
     ..STRING
 }];
 
@@ -47,54 +49,54 @@ fn lcs(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     });
     let (a, b) = (both.next().ok_or(Error::Syntax)??, both.next().ok_or(Error::Syntax)??);
     drop(both);
-    compare(&a, &b, call.args, shard.config().string_len_max, &mut call.reply)
+    write_lcs(&a, &b, call.args, shard.config().string_len_max, &mut call.reply)
 }
 
 /// The options of `LCS`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Wanted {
+struct LcsOptions {
     len: bool,
     ranges: bool,
     range_len_min: usize,
     with_range_len: bool,
 }
 
-impl Wanted {
-    fn parse(mut options: Options<'_>) -> Result<Self, Error> {
-        let mut wanted = Self::default();
-        while let Some(word) = options.next() {
-            match word {
-                _ if is(word, "IDX") => wanted.ranges = true,
-                _ if is(word, "LEN") => wanted.len = true,
-                _ if is(word, "WITHMATCHLEN") => wanted.with_range_len = true,
-                _ if is(word, "MINMATCHLEN") => {
+impl LcsOptions {
+    fn parse(mut options: OptionParser<'_>) -> Result<Self, Error> {
+        let mut parsed = Self::default();
+        while let Some(option) = options.next() {
+            match option {
+                _ if is(option, "IDX") => parsed.ranges = true,
+                _ if is(option, "LEN") => parsed.len = true,
+                _ if is(option, "WITHMATCHLEN") => parsed.with_range_len = true,
+                _ if is(option, "MINMATCHLEN") => {
                     let min = args::integer(options.value()?)?;
-                    wanted.range_len_min = usize::try_from(min).unwrap_or(0);
+                    parsed.range_len_min = usize::try_from(min).unwrap_or(0);
                 }
                 _ => return Err(Error::Syntax),
             }
         }
-        if wanted.len && wanted.ranges { Err(LEN_AND_IDX) } else { Ok(wanted) }
+        if parsed.len && parsed.ranges { Err(LEN_AND_IDX) } else { Ok(parsed) }
     }
 }
 
-fn compare(
+fn write_lcs(
     a: &[u8],
     b: &[u8],
     args: Args<'_>,
     string_len_max: usize,
     reply: &mut Reply<'_>,
 ) -> Result<(), Error> {
-    let wanted = Wanted::parse(Options::new(args, 3))?;
-    let table = Table::new(a, b, string_len_max)?;
+    let parsed = LcsOptions::parse(OptionParser::new(args, 3))?;
+    let table = LcsTable::new(a, b, string_len_max)?;
     let len = table.at(a.len(), b.len());
-    if wanted.len {
+    if parsed.len {
         reply.integer(i64::from(len));
         return Ok(());
     }
     let mut subsequence = vec![0; len as usize];
-    if !wanted.ranges {
-        table.walk_back(a, b, &mut subsequence, |_| {});
+    if !parsed.ranges {
+        table.backtrack(a, b, &mut subsequence, |_| {});
         reply.bulk(&subsequence);
         return Ok(());
     }
@@ -102,9 +104,9 @@ fn compare(
     reply.bulk(b"matches");
     let matches = reply.deferred();
     let mut count = 0;
-    table.walk_back(a, b, &mut subsequence, |range| {
-        if range.len >= wanted.range_len_min {
-            range.write(wanted.with_range_len, reply);
+    table.backtrack(a, b, &mut subsequence, |range| {
+        if range.len >= parsed.range_len_min {
+            range.write(parsed.with_range_len, reply);
             count += 1;
         }
     });
@@ -116,13 +118,13 @@ fn compare(
 
 /// A run of equal bytes, and its start in both strings.
 #[derive(Clone, Copy, Debug)]
-struct Match {
+struct LcsMatch {
     a: usize,
     b: usize,
     len: usize,
 }
 
-impl Match {
+impl LcsMatch {
     fn write(self, with_len: bool, reply: &mut Reply<'_>) {
         reply.array(if with_len { 3 } else { 2 });
         for start in [self.a, self.b] {
@@ -137,12 +139,12 @@ impl Match {
 }
 
 /// Lengths of the longest common subsequences of all prefixes of two strings.
-struct Table {
+struct LcsTable {
     lens: Vec<u32>,
     width: usize,
 }
 
-impl Table {
+impl LcsTable {
     fn new(a: &[u8], b: &[u8], string_len_max: usize) -> Result<Self, Error> {
         let len_max = u32::MAX as usize - 1;
         if a.len() >= len_max || b.len() >= len_max {
@@ -170,24 +172,30 @@ impl Table {
     }
 
     /// Backtracks through the table, fills in the subsequence, and reports its runs, last first.
-    fn walk_back(&self, a: &[u8], b: &[u8], subsequence: &mut [u8], mut tell: impl FnMut(Match)) {
+    fn backtrack(
+        &self,
+        a: &[u8],
+        b: &[u8],
+        subsequence: &mut [u8],
+        mut on_match: impl FnMut(LcsMatch),
+    ) {
         let (mut i, mut j, mut left) = (a.len(), b.len(), subsequence.len());
-        let mut stretch: Option<Match> = None;
+        let mut current: Option<LcsMatch> = None;
         while i > 0 && j > 0 {
             if a[i - 1] == b[j - 1] {
                 (i, j, left) = (i - 1, j - 1, left - 1);
                 subsequence[left] = a[i];
-                let len = stretch.map_or(0, |stretch| stretch.len) + 1;
-                stretch = Some(Match { a: i, b: j, len });
+                let len = current.map_or(0, |current| current.len) + 1;
+                current = Some(LcsMatch { a: i, b: j, len });
             } else {
                 if self.at(i - 1, j) > self.at(i, j - 1) {
                     i -= 1;
                 } else {
                     j -= 1;
                 }
-                stretch.take().into_iter().for_each(&mut tell);
+                current.take().into_iter().for_each(&mut on_match);
             }
         }
-        stretch.into_iter().for_each(tell);
+        current.into_iter().for_each(on_match);
     }
 }

@@ -10,16 +10,16 @@
 //! the heads are equal, so a lookup takes a few nanoseconds and copies nothing. Containers have few
 //! subcommands, which are searched linearly.
 
-use crate::spec::Spec;
+use crate::spec::CommandSpec;
 
 /// No command has a longer name.
 const NAME_LEN_MAX: usize = 32;
 
 /// Command specs by name.
 #[derive(Debug)]
-pub struct Lookup {
+pub struct SpecLookup {
     /// The slots of the table. Their number is a power of two.
-    places: Box<[LookupEntry]>,
+    slots: Box<[LookupEntry]>,
     /// The shift that turns a hash into an index of this table; see [`place`].
     shift: u32,
 }
@@ -28,20 +28,20 @@ pub struct Lookup {
 #[derive(Clone, Copy, Debug)]
 struct LookupEntry {
     head: u64,
-    row: Option<&'static Spec>,
+    row: Option<&'static CommandSpec>,
     /// The index of the spec.
     index: u16,
 }
 
-impl Lookup {
+impl SpecLookup {
     /// Builds the table. Panics if two specs have the same name, or if a name is longer than 32
     /// bytes or not in lower case.
     #[must_use]
-    pub fn new(rows: impl IntoIterator<Item = &'static Spec>) -> Self {
+    pub fn new(rows: impl IntoIterator<Item = &'static CommandSpec>) -> Self {
         let rows: Vec<_> = rows.into_iter().collect();
         let len = (rows.len() * 4).next_power_of_two().max(2);
         let mut lookup = Self {
-            places: vec![LookupEntry { head: 0, row: None, index: 0 }; len].into_boxed_slice(),
+            slots: vec![LookupEntry { head: 0, row: None, index: 0 }; len].into_boxed_slice(),
             shift: u64::BITS - len.ilog2(),
         };
         for (index, row) in rows.into_iter().enumerate() {
@@ -54,11 +54,11 @@ impl Lookup {
             assert!(name.iter().all(|byte| !byte.is_ascii_uppercase()), "lower case: {}", row.name);
             assert!(lookup.find(name).is_none(), "two commands are named {}", row.name);
             let head = head(name);
-            let mut at = place(head, name.len(), lookup.shift);
-            while lookup.places[at].row.is_some() {
+            let mut at = home_slot(head, name.len(), lookup.shift);
+            while lookup.slots[at].row.is_some() {
                 at = (at + 1) % len;
             }
-            lookup.places[at] = LookupEntry { head, row: Some(row), index: index as u16 };
+            lookup.slots[at] = LookupEntry { head, row: Some(row), index: index as u16 };
         }
         lookup
     }
@@ -66,26 +66,26 @@ impl Lookup {
     /// The spec of the command `name`, ignoring case.
     #[inline]
     #[must_use]
-    pub fn find(&self, name: &[u8]) -> Option<&'static Spec> {
-        self.place(name)?.row
+    pub fn find(&self, name: &[u8]) -> Option<&'static CommandSpec> {
+        self.find_entry(name)?.row
     }
 
     /// The index of the command `name`, ignoring case, among the specs given to [`Self::new`].
     #[inline]
     #[must_use]
     pub fn position(&self, name: &[u8]) -> Option<usize> {
-        self.place(name).map(|place| usize::from(place.index))
+        self.find_entry(name).map(|entry| usize::from(entry.index))
     }
 
     #[inline]
-    fn place(&self, name: &[u8]) -> Option<&LookupEntry> {
+    fn find_entry(&self, name: &[u8]) -> Option<&LookupEntry> {
         if name.len() > NAME_LEN_MAX {
             return None;
         }
         let head = head(name);
-        let mut at = place(head, name.len(), self.shift);
+        let mut at = home_slot(head, name.len(), self.shift);
         loop {
-            let found = &self.places[at];
+            let found = &self.slots[at];
             let row = found.row?;
             // The head covers a whole name of up to eight bytes.
             let same = found.head == head && row.name.len() == name.len();
@@ -94,14 +94,14 @@ impl Lookup {
             {
                 return Some(found);
             }
-            at = (at + 1) % self.places.len();
+            at = (at + 1) % self.slots.len();
         }
     }
 }
 
 /// The spec of the subcommand `name` of a container, ignoring case.
 #[must_use]
-pub fn subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec> {
+pub fn subcommand(container: &'static CommandSpec, name: &[u8]) -> Option<&'static CommandSpec> {
     // After the container's name and the bar.
     let start = container.name.len() + 1;
     container.subcommands.iter().find(|row| row.name.as_bytes()[start..].eq_ignore_ascii_case(name))
@@ -142,7 +142,7 @@ const fn lower_case(bytes: u64) -> u64 {
 
 /// The first slot to probe.
 #[inline]
-fn place(head: u64, len: usize, shift: u32) -> usize {
+fn home_slot(head: u64, len: usize, shift: u32) -> usize {
     // Fibonacci hashing: the high bits of the product depend on all bits of the word.
     ((head ^ len as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> shift) as usize
 }
@@ -151,15 +151,15 @@ fn place(head: u64, len: usize, shift: u32) -> usize {
 mod tests {
     use super::*;
 
-    static ROWS: [Spec; 5] = [
-        Spec { name: "get", ..Spec::BLANK },
-        Spec { name: "incrby", ..Spec::BLANK },
-        Spec { name: "incrbyfloat", ..Spec::BLANK },
-        Spec { name: "pexpiretime", ..Spec::BLANK },
-        Spec {
+    static ROWS: [CommandSpec; 5] = [
+        CommandSpec { name: "get", ..CommandSpec::BLANK },
+        CommandSpec { name: "incrby", ..CommandSpec::BLANK },
+        CommandSpec { name: "incrbyfloat", ..CommandSpec::BLANK },
+        CommandSpec { name: "pexpiretime", ..CommandSpec::BLANK },
+        CommandSpec {
             name: "object",
-            subcommands: &[Spec { name: "object|freq", ..Spec::BLANK }],
-            ..Spec::BLANK
+            subcommands: &[CommandSpec { name: "object|freq", ..CommandSpec::BLANK }],
+            ..CommandSpec::BLANK
         },
     ];
 
@@ -167,7 +167,7 @@ mod tests {
     fn names_are_found_in_any_case() {
         // Every spec is found by its name in lower, upper and mixed case. Names with the same head
         // and long names are distinguished.
-        let lookup = Lookup::new(&ROWS);
+        let lookup = SpecLookup::new(&ROWS);
         let find = |name: &str| lookup.find(name.as_bytes()).map(|row| row.name);
         for row in &ROWS {
             assert_eq!(find(row.name), Some(row.name));
@@ -181,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn eight_bytes_are_put_in_lower_case_as_each_would_be() {
+    fn swar_lower_case_matches_bytewise_conversion() {
         // Every byte value, at every position.
         for byte in 0..=u8::MAX {
-            for place in 0..8 {
+            for position in 0..8 {
                 let mut bytes = *b"aZ\x80[@z\xc1A";
-                bytes[place] = byte;
+                bytes[position] = byte;
                 let expected = bytes.map(|byte| byte.to_ascii_lowercase());
                 assert_eq!(lower_case(u64::from_le_bytes(bytes)).to_le_bytes(), expected);
             }
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "two commands are named get")]
-    fn a_name_is_given_once() {
-        let _ = Lookup::new(ROWS.iter().chain(&ROWS));
+    fn a_duplicate_command_name_panics() {
+        let _ = SpecLookup::new(ROWS.iter().chain(&ROWS));
     }
 }

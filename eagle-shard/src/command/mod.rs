@@ -7,13 +7,13 @@
 //! The node takes care of commands over several shards. It splits a command by key, or moves values
 //! with the rows whose names begin with `#` ([`internal::transfer`]). No client can call those.
 //!
-//! - [`string`], [`compare`], [`many`], [`counter`], [`increx`], [`range`], [`lcs`]: strings;
+//! - [`string`], [`compare`], [`multi_key`], [`counter`], [`increx`], [`range`], [`lcs`]: strings;
 //! - [`throttle`]: rate limits;
 //! - [`bitmap`] and [`hyperloglog`]: bit operations and cardinality estimates on strings;
 //! - [`hash`]: hashes; [`set`]: sets;
 //! - [`list`]: lists; [`sorted_set`]: sorted sets;
 //! - [`geo`]: geospatial commands on sorted sets;
-//! - [`waiting`]: blocking commands for lists and sorted sets;
+//! - [`blocking`]: blocking commands for lists and sorted sets;
 //! - [`stream`]: streams;
 //! - [`json`]: JSON documents;
 //! - [`sort`]: `SORT` for lists, sets and sorted sets;
@@ -32,17 +32,18 @@ use eagle_resp::Args;
 use smallvec::SmallVec;
 
 use crate::{
-    call::{Call, DbId, Key},
-    dash::{Hashed, Located},
+    call::{Call, DbId, KeyRef},
+    dash::{HashedKey, LookupHint},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
-    spec::{Categories, Group, Route, Spec, Steps},
+    spec::{AclCategories, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 pub mod access;
 pub mod args;
 pub mod bitmap;
+pub mod blocking;
 pub mod bloom;
 pub mod compare;
 pub mod counter;
@@ -62,11 +63,11 @@ pub mod key;
 pub mod lcs;
 pub mod list;
 pub mod lookup;
-pub mod many;
 pub mod memory;
+pub mod multi_key;
 pub mod object;
 pub mod range;
-pub mod refusal;
+pub mod request_check;
 pub mod scan;
 pub mod search;
 pub mod set;
@@ -77,7 +78,6 @@ pub mod string;
 mod suggest;
 pub mod syntax;
 pub mod throttle;
-pub mod waiting;
 
 pub use access::access;
 pub use internal::sources::{COMBINE, COMPUTE, FETCH};
@@ -85,13 +85,13 @@ pub use internal::transfer::{ABANDON, COPY, CUT, EXPORT, IMPORT, MOVED};
 pub use json::put::CHECK as CHECK_JSON;
 pub use key::{CopyOptions, parse_copy};
 pub use scan::{RANDOM, SCAN};
-pub use search::SEARCH_SHARE;
+pub use search::SHARD_SEARCH;
 
 /// Families in the order of the command reference.
-const FAMILIES: [&[Spec]; 57] = [
+const FAMILIES: [&[CommandSpec]; 57] = [
     string::ROWS,
     compare::ROWS,
-    many::ROWS,
+    multi_key::ROWS,
     counter::ROWS,
     increx::ROWS,
     throttle::ROWS,
@@ -104,24 +104,24 @@ const FAMILIES: [&[Spec]; 57] = [
     hyperloglog::debug::ROWS,
     hash::ROWS,
     hash::counter::ROWS,
-    hash::walk::ROWS,
+    hash::scan::ROWS,
     hash::expiry::ROWS,
     list::ROWS,
     list::pop::ROWS,
-    list::pass::ROWS,
+    list::lmove::ROWS,
     list::search::ROWS,
     set::ROWS,
-    set::walk::ROWS,
+    set::scan::ROWS,
     set::algebra::ROWS,
-    set::shift::ROWS,
+    set::smove::ROWS,
     sorted_set::ROWS,
     sorted_set::range::ROWS,
     sorted_set::pop::ROWS,
     sorted_set::algebra::ROWS,
-    sorted_set::walk::ROWS,
+    sorted_set::scan::ROWS,
     geo::ROWS,
     geo::search::ROWS,
-    waiting::ROWS,
+    blocking::ROWS,
     stream::ROWS,
     stream::range::ROWS,
     stream::read::ROWS,
@@ -133,7 +133,7 @@ const FAMILIES: [&[Spec]; 57] = [
     stream::producers::ROWS,
     stream::info::ROWS,
     json::put::ROWS,
-    json::show::ROWS,
+    json::get::ROWS,
     json::array::ROWS,
     json::scalar::ROWS,
     bloom::ROWS,
@@ -149,22 +149,22 @@ const FAMILIES: [&[Spec]; 57] = [
 ];
 
 /// The specs of all shard commands. A container command is one spec that holds its subcommands.
-pub fn rows() -> impl Iterator<Item = &'static Spec> {
+pub fn rows() -> impl Iterator<Item = &'static CommandSpec> {
     FAMILIES.into_iter().flatten()
 }
 
 /// `DEL`, for commands that delete keys on several shards.
-pub static DEL: &Spec = row(key::ROWS, "del");
+pub static DEL: &CommandSpec = find_spec(key::ROWS, "del");
 /// `EXISTS`, for commands that look for keys on several shards.
-pub static EXISTS: &Spec = row(key::ROWS, "exists");
+pub static EXISTS: &CommandSpec = find_spec(key::ROWS, "exists");
 /// `MSET`, for commands that set keys on several shards.
-pub static MSET: &Spec = row(many::ROWS, "mset");
+pub static MSET: &CommandSpec = find_spec(multi_key::ROWS, "mset");
 
 /// Finds a spec by name at compile time.
-const fn row(rows: &'static [Spec], name: &str) -> &'static Spec {
+const fn find_spec(rows: &'static [CommandSpec], name: &str) -> &'static CommandSpec {
     let mut i = 0;
     while i < rows.len() {
-        if same(rows[i].name.as_bytes(), name.as_bytes()) {
+        if bytes_eq(rows[i].name.as_bytes(), name.as_bytes()) {
             return &rows[i];
         }
         i += 1;
@@ -172,7 +172,7 @@ const fn row(rows: &'static [Spec], name: &str) -> &'static Spec {
     panic!("no command has this name")
 }
 
-const fn same(a: &[u8], b: &[u8]) -> bool {
+const fn bytes_eq(a: &[u8], b: &[u8]) -> bool {
     let mut i = 0;
     while i < a.len() && i < b.len() && a[i] == b[i] {
         i += 1;
@@ -181,86 +181,88 @@ const fn same(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Spec defaults for string commands.
-const STRING: Spec = Spec {
-    categories: Categories::STRING,
-    route: Route::Keys(Steps::Single),
-    group: Group::String,
-    ..Spec::BLANK
+const STRING: CommandSpec = CommandSpec {
+    categories: AclCategories::STRING,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::String,
+    ..CommandSpec::BLANK
 };
 
 /// Spec defaults for commands on keys of any type.
-const GENERIC: Spec = Spec {
-    categories: Categories::KEYSPACE,
-    route: Route::Keys(Steps::Single),
-    group: Group::Generic,
-    ..Spec::BLANK
+const GENERIC: CommandSpec = CommandSpec {
+    categories: AclCategories::KEYSPACE,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Generic,
+    ..CommandSpec::BLANK
 };
 
 /// The first key, which is the argument at `index`. Reuses its hash if the router computed it.
 #[inline]
-fn first_key<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<Key<'a>, Error> {
+fn first_key<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<KeyRef<'a>, Error> {
     let bytes = call.arg(index)?;
     Ok(match call.first {
-        Some(hashed) => Key { bytes, hashed },
+        Some(hashed) => KeyRef { bytes, hashed },
         None => shard.key(bytes),
     })
 }
 
 /// Looks up a key without updating its access statistics. Counts a hit or a miss.
 #[inline]
-fn look(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
+fn peek_key(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<FoundKey> {
     let found = shard.find(call.db, key, call.now);
     match found {
         Some(_) => shard.stats.hits += 1,
-        None => shard.missed(call.db, key),
+        None => shard.record_miss(call.db, key),
     }
     found
 }
 
-/// Discards the reply written since `begin`, for a command that fails after it started to reply.
+/// Discards the reply written since `reply_start`, for a command that fails after it started to
+/// reply.
 #[cold]
-fn unsay(call: &mut Call<'_>, begin: usize, error: Error) -> Error {
-    call.reply.out.truncate(begin);
+fn discard_reply(call: &mut Call<'_>, reply_start: usize, error: Error) -> Error {
+    call.reply.out.truncate(reply_start);
     error
 }
 
 /// The number of keys that are prefetched together.
-const ROUND: usize = 16;
+const PREFETCH_BATCH: usize = 16;
 
-/// Calls `act` with the index and the key of arguments 1, 1 + `step`, and so on. Prefetches each
+/// Calls `visit` with the index and the key of arguments 1, 1 + `step`, and so on. Prefetches each
 /// batch of keys before its first lookup. Stops at the first error.
-fn each_key<'a>(
+fn for_each_key<'a>(
     shard: &mut Shard,
     db: DbId,
     args: Args<'a>,
-    first: Option<Hashed>,
+    first: Option<HashedKey>,
     step: usize,
-    mut act: impl FnMut(&mut Shard, usize, Key<'a>) -> Result<(), Error>,
+    mut visit: impl FnMut(&mut Shard, usize, KeyRef<'a>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     if args.len() <= 1 + step {
         // A single key needs no prefetching.
         let bytes = args.get(1).ok_or(Error::Syntax)?;
         let hashed = first.unwrap_or_else(|| shard.key(bytes).hashed);
-        return act(shard, 1, Key { bytes, hashed });
+        return visit(shard, 1, KeyRef { bytes, hashed });
     }
     let mut keys = args.iter().enumerate().skip(1).step_by(step);
     let mut first = first;
     loop {
-        let mut round: SmallVec<[(usize, Key<'a>, Located); ROUND]> = SmallVec::new();
-        for (index, bytes) in keys.by_ref().take(ROUND) {
+        let mut batch: SmallVec<[(usize, KeyRef<'a>, LookupHint); PREFETCH_BATCH]> =
+            SmallVec::new();
+        for (index, bytes) in keys.by_ref().take(PREFETCH_BATCH) {
             let hashed = first.take().unwrap_or_else(|| shard.key(bytes).hashed);
-            round.push((index, Key { bytes, hashed }, shard.prefetch_bucket(db, hashed)));
+            batch.push((index, KeyRef { bytes, hashed }, shard.prefetch_bucket(db, hashed)));
         }
-        for (_, _, at) in &round {
+        for (_, _, at) in &batch {
             shard.prefetch_words(db, *at);
         }
-        for (_, _, at) in &round {
+        for (_, _, at) in &batch {
             shard.prefetch_record(db, *at);
         }
-        for (index, key, _) in &round {
-            act(shard, *index, *key)?;
+        for (index, key, _) in &batch {
+            visit(shard, *index, *key)?;
         }
-        if round.len() < ROUND {
+        if batch.len() < PREFETCH_BATCH {
             return Ok(());
         }
     }

@@ -7,9 +7,11 @@ use super::{GENERIC, first_key};
 use crate::{
     call::Call,
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
-    spec::{Categories, Flags, KeyFlags, KeySpec, Route, Run, Spec},
+    spec::{
+        AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+    },
 };
 
 /// Integers below this are shared in Redis (`OBJ_SHARED_INTEGERS`).
@@ -46,86 +48,86 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-pub(super) const ROWS: &[Spec] = &[Spec {
+pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "object",
     arity: -2,
-    flags: Flags::empty(),
-    categories: Categories::empty(),
-    route: Route::Home,
+    flags: CommandFlags::empty(),
+    categories: AclCategories::empty(),
+    route: CommandRoute::Local,
     since: "2.2.3",
     complexity: "Depends on subcommand.",
     summary: "A container for object introspection commands.",
     subcommands: &[
-        Spec {
+        CommandSpec {
             name: "object|refcount",
             syntax: "key",
             arity: 3,
-            flags: Flags::READONLY,
+            flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
             summary: "Returns the reference count of a value of a key.",
-            run: Run::Shard(refcount),
+            run: CommandRunner::Shard(refcount),
             ..GENERIC
         },
-        Spec {
+        CommandSpec {
             name: "object|encoding",
             syntax: "key",
             arity: 3,
-            flags: Flags::READONLY,
+            flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
             summary: "Returns the internal encoding of a Redis object.",
-            run: Run::Shard(encoding),
+            run: CommandRunner::Shard(encoding),
             ..GENERIC
         },
-        Spec {
+        CommandSpec {
             name: "object|idletime",
             syntax: "key",
             arity: 3,
-            flags: Flags::READONLY,
+            flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
             summary: "Returns the time since the last access to a Redis object.",
-            run: Run::Shard(idletime),
+            run: CommandRunner::Shard(idletime),
             ..GENERIC
         },
-        Spec {
+        CommandSpec {
             name: "object|freq",
             syntax: "key",
             arity: 3,
-            flags: Flags::READONLY,
+            flags: CommandFlags::READONLY,
             keys: &[KeySpec::one(2, KeyFlags::RO)],
             tips: &["nondeterministic_output"],
             since: "4.0.0",
             complexity: "O(1)",
             summary: "Returns the logarithmic access frequency counter of a Redis object.",
-            run: Run::Shard(freq),
+            run: CommandRunner::Shard(freq),
             ..GENERIC
         },
-        Spec {
+        CommandSpec {
             name: "object|help",
             arity: 2,
-            flags: Flags::LOADING.union(Flags::STALE),
-            route: Route::Home,
+            flags: CommandFlags::LOADING.union(CommandFlags::STALE),
+            route: CommandRoute::Local,
             since: "6.2.0",
             complexity: "O(1)",
             summary: "Returns helpful text about the different subcommands.",
-            run: Run::Shard(help),
+            run: CommandRunner::Shard(help),
             ..GENERIC
         },
     ],
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..GENERIC
 }];
 
 fn refcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Some(found) = object(shard, call)? else {
+    let Some(found) = find_object(shard, call)? else {
         return Ok(());
     };
     let is_shared = |n: i64| (0..SHARED_INTEGERS).contains(&n);
@@ -136,14 +138,14 @@ fn refcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn encoding(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if let Some(found) = object(shard, call)? {
+    if let Some(found) = find_object(shard, call)? {
         call.reply.bulk(shard.encoding_name(found).as_bytes());
     }
     Ok(())
 }
 
 fn idletime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if let Some(found) = object(shard, call)? {
+    if let Some(found) = find_object(shard, call)? {
         let idle_ms = shard.idle_ms(found).ok_or(NO_LRU)?;
         call.reply.integer((idle_ms / 1000) as i64);
     }
@@ -151,7 +153,7 @@ fn idletime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn freq(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if let Some(found) = object(shard, call)? {
+    if let Some(found) = find_object(shard, call)? {
         let count = shard.frequency(found).ok_or(NO_LFU)?;
         call.reply.integer(i64::from(count));
     }
@@ -165,7 +167,7 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// Looks up the subcommand's key. Replies with null if it is missing.
-fn object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<Found>, Error> {
+fn find_object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<FoundKey>, Error> {
     let key = first_key(shard, call, 2)?;
     // A miss is counted, but emits no keyspace event.
     let found = shard.find(call.db, key, call.now);

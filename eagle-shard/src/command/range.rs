@@ -2,20 +2,22 @@
 
 use super::{STRING, args, first_key};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Deprecated, Flags, KeyFlags, KeySpec, Run, Spec, Traits},
-    value::Encoding,
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags, KeySpec,
+    },
+    value::StringEncoding,
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "append",
         syntax: "key value",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.0.0",
         complexity: "O(1). The amortized time complexity is O(1) assuming the appended value is \
@@ -23,26 +25,26 @@ pub(super) const ROWS: &[Spec] = &[
                      library used by Redis will double the free space available on every \
                      reallocation.",
         summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
-        run: Run::Shard(append),
+        run: CommandRunner::Shard(append),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "strlen",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.2.0",
         complexity: "O(1)",
         summary: "Returns the length of a string value.",
-        run: Run::Shard(strlen),
+        run: CommandRunner::Shard(strlen),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "getrange",
         syntax: "key start end",
         arity: 4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.4.0",
         complexity: "O(N) where N is the length of the returned string. The complexity is \
@@ -50,15 +52,15 @@ pub(super) const ROWS: &[Spec] = &[
                      substring from an existing string is very cheap, it can be considered O(1) \
                      for small strings.",
         summary: "Returns a substring of the string stored at a key.",
-        traits: Traits::SHOWS_STRING,
-        run: Run::Shard(getrange),
+        traits: CommandTraits::RETURNS_STRING,
+        run: CommandRunner::Shard(getrange),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "substr",
         syntax: "key start end",
         arity: 4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.0.0",
         complexity: "O(N) where N is the length of the returned string. The complexity is \
@@ -66,16 +68,16 @@ pub(super) const ROWS: &[Spec] = &[
                      substring from an existing string is very cheap, it can be considered O(1) \
                      for small strings.",
         summary: "Returns a substring from a string value.",
-        deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "`GETRANGE`" }),
-        traits: Traits::SHOWS_STRING,
-        run: Run::Shard(substr),
+        deprecated: Some(DeprecationInfo { since: "2.0.0", replaced_by: "`GETRANGE`" }),
+        traits: CommandTraits::RETURNS_STRING,
+        run: CommandRunner::Shard(substr),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "setrange",
         syntax: "key offset value",
         arity: 4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.2.0",
         complexity: "O(1), not counting the time taken to copy the new string in place. Usually, \
@@ -83,7 +85,7 @@ pub(super) const ROWS: &[Spec] = &[
                      complexity is O(M) with M being the length of the value argument.",
         summary: "Overwrites a part of a string value with another by an offset. Creates the key \
                   if it doesn't exist.",
-        run: Run::Shard(setrange),
+        run: CommandRunner::Shard(setrange),
         ..STRING
     },
 ];
@@ -96,7 +98,7 @@ fn append(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(found) if tail.is_empty() => make_raw(shard, call, key, found)?,
         _ => shard.append(call.db, key, old, tail)?,
     };
-    shard.changed(call.db, key, Event::APPEND);
+    shard.notify(call.db, key, KeyEvent::APPEND);
     call.reply.integer(len as i64);
     Ok(())
 }
@@ -105,21 +107,21 @@ fn append(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn make_raw(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-    found: Found,
+    key: KeyRef<'_>,
+    found: FoundKey,
 ) -> Result<usize, Error> {
     let string = shard.string(found)?;
-    if shard.encoding(found) == Encoding::Raw {
+    if shard.encoding(found) == StringEncoding::Raw {
         return Ok(string.len());
     }
-    let (value, until) = (string.to_vec(), shard.expiry(found));
-    shard.put_string(call.db, key, Some(found), &value, until, Encoding::Raw)?;
+    let (value, expires_at) = (string.to_vec(), shard.expiry(found));
+    shard.put_string(call.db, key, Some(found), &value, expires_at, StringEncoding::Raw)?;
     Ok(value.len())
 }
 
 fn strlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let len = match shard.find_read(call.db, key, call.now) {
+    let len = match shard.find_for_read(call.db, key, call.now) {
         Some(found) => shard.string_len(found)?,
         None => 0,
     };
@@ -130,12 +132,12 @@ fn strlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn getrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let (start, end) = (args::integer(call.arg(2)?)?, args::integer(call.arg(3)?)?);
-    let Some(found) = shard.find_read(call.db, key, call.now) else {
+    let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.bulk(b"");
         return Ok(());
     };
     let string = shard.string(found)?;
-    match within(start, end, string.len()) {
+    match clamp_range(start, end, string.len()) {
         Some((start, end)) => string.slice(start, end).write_bulk(&mut call.reply),
         None => call.reply.bulk(b""),
     }
@@ -144,15 +146,15 @@ fn getrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// Converts an inclusive range, whose negative indices count from the end, to a half-open range
 /// within a string of this length. `None` if it is empty.
-fn within(start: i64, end: i64, len: usize) -> Option<(usize, usize)> {
+fn clamp_range(start: i64, end: i64, len: usize) -> Option<(usize, usize)> {
     let len = i64::try_from(len).ok()?;
     if start < 0 && end < 0 && start > end {
         return None;
     }
-    let place = |at: i64| {
+    let resolve = |at: i64| {
         if at < 0 { (len + at.max(-len)).max(0) } else { at }
     };
-    let (start, end) = (place(start), place(end).min(len - 1));
+    let (start, end) = (resolve(start), resolve(end).min(len - 1));
     if start > end {
         return None;
     }
@@ -170,7 +172,7 @@ fn setrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let len = shard.set_range(call.db, key, old, at, bytes)?;
     if !bytes.is_empty() {
-        shard.changed(call.db, key, Event::SETRANGE);
+        shard.notify(call.db, key, KeyEvent::SETRANGE);
     }
     call.reply.integer(len as i64);
     Ok(())
@@ -181,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_to_the_string() {
+    fn ranges_are_clamped_to_the_string() {
         // Redis' rules, case by case, for a string of 5 bytes; `None` is the empty string.
         for (start, end, expected) in [
             (0, -1, Some((0, 5))),
@@ -197,8 +199,8 @@ mod tests {
             (-100, -50, Some((0, 1))),
             (i64::MIN, i64::MAX, Some((0, 5))),
         ] {
-            assert_eq!(within(start, end, 5), expected, "{start} {end}");
+            assert_eq!(clamp_range(start, end, 5), expected, "{start} {end}");
         }
-        assert_eq!(within(0, -1, 0), None);
+        assert_eq!(clamp_range(0, -1, 0), None);
     }
 }

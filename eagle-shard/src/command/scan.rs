@@ -9,79 +9,79 @@ use eagle_resp::{Args, Reply};
 
 use super::{
     GENERIC,
-    args::{self, Options, is},
+    args::{self, OptionParser, is},
 };
 use crate::{
     call::{Call, DbId, UnixMs},
-    dash::{CURSOR_BITS, Cursor},
+    dash::{CURSOR_BITS, DashCursor},
     error::Error,
-    glob::{self, Case},
+    glob::{self, MatchCase},
     shard::Shard,
     slot::SlotId,
-    spec::{Categories, Flags, Merge, Route, Run, Spec},
+    spec::{AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, ReplyMerge},
 };
 
 // With 11 bits for the shard number, cursors stay exact in clients that only have doubles.
 const _: () = assert!(CURSOR_BITS + 11 <= 53);
 
 /// The default of the COUNT option.
-const COUNT: usize = 10;
+const DEFAULT_COUNT: usize = 10;
 /// The number of buckets that a call may visit, however few keys it asks for, so that a single call
 /// returns all keys of a small shard. That takes about 50 us.
-const BUCKETS: usize = 4096;
+const BUCKET_BUDGET_MIN: usize = 4096;
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "keys",
         syntax: "pattern",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         tips: &["nondeterministic_output_order", "request_policy:all_shards"],
-        categories: Categories::KEYSPACE.union(Categories::DANGEROUS),
-        route: Route::Every(Merge::Concat),
+        categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
+        route: CommandRoute::Broadcast(ReplyMerge::Concat),
         since: "1.0.0",
         complexity: "O(N) with N being the number of keys in the database, under the assumption \
                      that the key names in the database and the given pattern have limited length.",
         summary: "Returns all key names that match a pattern.",
-        run: Run::Shard(keys),
+        run: CommandRunner::Shard(keys),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "scan",
         syntax: "cursor [MATCH pattern] [COUNT count] [TYPE@6.0.0 type]",
         arity: -2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
-        route: Route::Cursor,
+        route: CommandRoute::Cursor,
         since: "2.8.0",
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements inside \
                      the collection.",
         summary: "Iterates over the key names in the database.",
         history: &[("6.0.0", "Added the `TYPE` subcommand.")],
-        run: Run::Shard(scan),
+        run: CommandRunner::Shard(scan),
         ..GENERIC
     },
-    Spec {
+    CommandSpec {
         name: "randomkey",
         arity: 1,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-        route: Route::Random,
+        route: CommandRoute::Random,
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns a random key name from the database.",
-        run: Run::Shard(randomkey),
+        run: CommandRunner::Shard(randomkey),
         ..GENERIC
     },
 ];
 
 fn keys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let filter = Filter { pattern: pattern(call.arg(1)?), ..Filter::default() };
+    let filter = ScanFilter { pattern: pattern(call.arg(1)?), ..ScanFilter::default() };
     let reply = &mut call.reply;
     let (header, mut count) = (reply.deferred(), 0);
     shard.for_each_key(call.db, call.now, |key, kind| {
-        if filter.takes(key, kind) {
+        if filter.matches_key(key, kind) {
             reply.bulk(key);
             count += 1;
         }
@@ -92,23 +92,23 @@ fn keys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn scan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    go_on(shard, call, |_, _| {})
+    continue_scan(shard, call, |_, _| {})
 }
 
 /// A shard's part of `SCAN`. Replies with the number of keys visited, then the reply of `SCAN`.
-pub static SCAN: Spec = Spec {
+pub static SCAN: CommandSpec = CommandSpec {
     name: "#scan",
     arity: -2,
-    flags: Flags::READONLY,
-    route: Route::Cursor,
-    run: Run::Shard(scan_part),
+    flags: CommandFlags::READONLY,
+    route: CommandRoute::Cursor,
+    run: CommandRunner::Shard(scan_part),
     ..GENERIC
 };
 
 fn scan_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    go_on(shard, call, |reply, looked_at| {
+    continue_scan(shard, call, |reply, examined| {
         reply.array(2);
-        reply.integer(looked_at as i64);
+        reply.integer(examined as i64);
     })
 }
 
@@ -116,41 +116,41 @@ fn scan_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 ///
 /// # Errors
 /// The arguments are invalid.
-pub fn keys_wanted(args: Args<'_>) -> Result<usize, Error> {
-    Filter::parse(Options::new(args, 2), false).map(|(_, wanted)| wanted)
+pub fn parse_count(args: Args<'_>) -> Result<usize, Error> {
+    ScanFilter::parse(OptionParser::new(args, 2), false).map(|(_, wanted)| wanted)
 }
 
 /// The slot of all keys that a `SCAN` with these arguments can return, if its pattern names one.
 #[must_use]
-pub fn slot_matched(args: Args<'_>) -> Option<SlotId> {
-    let (filter, _) = Filter::parse(Options::new(args, 2), false).ok()?;
+pub fn pattern_slot(args: Args<'_>) -> Option<SlotId> {
+    let (filter, _) = ScanFilter::parse(OptionParser::new(args, 2), false).ok()?;
     SlotId::of_pattern(filter.pattern?)
 }
 
-/// Continues a scan. `begin` writes a prefix of the reply, given the number of keys visited.
-fn go_on(
+/// Continues a scan. `write_prefix` writes a prefix of the reply, given the number of keys visited.
+fn continue_scan(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    begin: impl FnOnce(&mut Reply<'_>, usize),
+    write_prefix: impl FnOnce(&mut Reply<'_>, usize),
 ) -> Result<(), Error> {
     let cursor = parse_cursor(call.arg(1)?).ok_or(Error::InvalidCursor)?;
-    let (filter, wanted) = Filter::parse(Options::new(call.args, 2), false)?;
+    let (filter, wanted) = ScanFilter::parse(OptionParser::new(call.args, 2), false)?;
     let reply = &mut call.reply;
-    let (header, mut shown, mut looked_at) = (reply.deferred(), 0, 0);
-    let next = visit(cursor, wanted, |cursor, visited| {
+    let (header, mut written, mut examined) = (reply.deferred(), 0, 0);
+    let next = visit_buckets(cursor, wanted, |cursor, visited| {
         let next = shard.scan(call.db, cursor, call.now, |key, kind| {
             *visited += 1;
-            if filter.takes(key, kind) {
+            if filter.matches_key(key, kind) {
                 reply.bulk(key);
-                shown += 1;
+                written += 1;
             }
         });
-        looked_at = *visited;
+        examined = *visited;
         reply.flow().map_continue(|()| next)
     });
     reply.put_at(header, |reply| {
-        begin(reply, looked_at);
-        write_header(reply, next, shown);
+        write_prefix(reply, examined);
+        write_header(reply, next, written);
     });
     Ok(())
 }
@@ -167,21 +167,21 @@ pub fn scan_slot(
     now: UnixMs,
 ) -> Result<(u64, Vec<Vec<u8>>), Error> {
     let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
-    let (filter, wanted) = Filter::parse(Options::new(args, 2), false)?;
-    let (mut keys, mut looked_at) = (Vec::new(), 0);
-    let mut cursor = Cursor::from_raw(cursor).filter(|cursor| *cursor != Cursor::START);
-    for _ in 0..BUCKETS {
+    let (filter, wanted) = ScanFilter::parse(OptionParser::new(args, 2), false)?;
+    let (mut keys, mut examined) = (Vec::new(), 0);
+    let mut cursor = DashCursor::from_raw(cursor).filter(|cursor| *cursor != DashCursor::START);
+    for _ in 0..BUCKET_BUDGET_MIN {
         cursor = shard.scan_slot(db, slot, cursor, now, |key, kind| {
-            looked_at += 1;
-            if filter.takes(key, kind) {
+            examined += 1;
+            if filter.matches_key(key, kind) {
                 keys.push(key.to_vec());
             }
         });
-        if cursor.is_none() || looked_at >= wanted {
+        if cursor.is_none() || examined >= wanted {
             break;
         }
     }
-    Ok((cursor.map_or(0, Cursor::raw), keys))
+    Ok((cursor.map_or(0, DashCursor::raw), keys))
 }
 
 /// Like [`scan_slot`] for a range of slots: scans all keys once, and skips those of other slots.
@@ -195,12 +195,12 @@ pub fn scan_slots(
     now: UnixMs,
 ) -> Result<(u64, Vec<Vec<u8>>), Error> {
     let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
-    let (filter, wanted) = Filter::parse(Options::new(args, 2), false)?;
+    let (filter, wanted) = ScanFilter::parse(OptionParser::new(args, 2), false)?;
     let mut keys = Vec::new();
-    let next = visit(cursor, wanted, |cursor, visited| {
+    let next = visit_buckets(cursor, wanted, |cursor, visited| {
         ControlFlow::Continue(shard.scan(db, cursor, now, |key, kind| {
             *visited += 1;
-            if slots.contains(&SlotId::of(key)) && filter.takes(key, kind) {
+            if slots.contains(&SlotId::of(key)) && filter.matches_key(key, kind) {
                 keys.push(key.to_vec());
             }
         }))
@@ -210,31 +210,31 @@ pub fn scan_slots(
 
 /// Drives a scan. `step` visits one bucket, adds its entry count to its second argument, and
 /// returns the next cursor. Stops once `wanted` entries were visited, at the end, or when `step`
-/// breaks. Visits at most ten times `wanted` buckets, as in Redis, or [`BUCKETS`] if that is more.
-/// An invalid cursor counts as the end, like a cursor beyond the table in Redis.
-pub(super) fn visit(
+/// breaks. Visits at most ten times `wanted` buckets, as in Redis, or [`BUCKET_BUDGET_MIN`] if that
+/// is more. An invalid cursor counts as the end, like a cursor beyond the table in Redis.
+pub(super) fn visit_buckets(
     cursor: u64,
     wanted: usize,
-    mut step: impl FnMut(Cursor, &mut usize) -> ControlFlow<(), Cursor>,
-) -> Cursor {
-    let (mut cursor, mut visited) = (Cursor::from_raw(cursor), 0);
-    for _ in 0..wanted.saturating_mul(10).max(BUCKETS) {
+    mut step: impl FnMut(DashCursor, &mut usize) -> ControlFlow<(), DashCursor>,
+) -> DashCursor {
+    let (mut cursor, mut visited) = (DashCursor::from_raw(cursor), 0);
+    for _ in 0..wanted.saturating_mul(10).max(BUCKET_BUDGET_MIN) {
         let Some(at) = cursor else {
             break;
         };
         let ControlFlow::Continue(next) = step(at, &mut visited) else {
             break;
         };
-        cursor = Some(next).filter(|next| *next != Cursor::START);
+        cursor = Some(next).filter(|next| *next != DashCursor::START);
         if visited >= wanted {
             break;
         }
     }
-    cursor.unwrap_or(Cursor::START)
+    cursor.unwrap_or(DashCursor::START)
 }
 
 /// Writes the start of a scan reply: the next cursor and the number of elements.
-pub(super) fn write_header(reply: &mut Reply<'_>, next: Cursor, count: usize) {
+pub(super) fn write_header(reply: &mut Reply<'_>, next: DashCursor, count: usize) {
     reply.array(2);
     reply.bulk(itoa::Buffer::new().format(next.raw()).as_bytes());
     let header = reply.deferred();
@@ -265,18 +265,18 @@ const NOT_A_HASH: Error = Error::Line("ERR NOVALUES option can only be used in H
 
 /// Selects the keys, fields or members that a scan returns.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Filter<'a> {
+pub(super) struct ScanFilter<'a> {
     pattern: Option<&'a [u8]>,
     /// `TYPE`: the name of a type.
     kind: Option<&'a [u8]>,
     /// `NOVALUES`: return fields without their values.
-    pub(super) hides_values: bool,
+    pub(super) no_values: bool,
 }
 
-impl<'a> Filter<'a> {
+impl<'a> ScanFilter<'a> {
     /// Parses the filter and count of `HSCAN`, `SSCAN` or `ZSCAN`.
     pub(super) fn parse_elements(
-        options: Options<'a>,
+        options: OptionParser<'a>,
         is_hash: bool,
     ) -> Result<(Self, usize), Error> {
         let (filter, count) = Self::parse(options, is_hash)?;
@@ -284,34 +284,34 @@ impl<'a> Filter<'a> {
     }
 
     /// Parses the filter and count of `SCAN`.
-    fn parse(mut options: Options<'a>, is_hash: bool) -> Result<(Self, usize), Error> {
-        let (mut filter, mut count) = (Self::default(), COUNT);
-        while let Some(word) = options.next() {
-            match word {
-                _ if is(word, "COUNT") => {
+    fn parse(mut options: OptionParser<'a>, is_hash: bool) -> Result<(Self, usize), Error> {
+        let (mut filter, mut count) = (Self::default(), DEFAULT_COUNT);
+        while let Some(option) = options.next() {
+            match option {
+                _ if is(option, "COUNT") => {
                     let wanted = args::integer(options.value()?)?;
                     count = usize::try_from(wanted)
                         .ok()
                         .filter(|count| *count > 0)
                         .ok_or(Error::Syntax)?;
                 }
-                _ if is(word, "MATCH") => filter.pattern = pattern(options.value()?),
-                _ if is(word, "TYPE") => filter.kind = Some(options.value()?),
-                _ if is(word, "NOVALUES") && is_hash => filter.hides_values = true,
-                _ if is(word, "NOVALUES") => return Err(NOT_A_HASH),
+                _ if is(option, "MATCH") => filter.pattern = pattern(options.value()?),
+                _ if is(option, "TYPE") => filter.kind = Some(options.value()?),
+                _ if is(option, "NOVALUES") && is_hash => filter.no_values = true,
+                _ if is(option, "NOVALUES") => return Err(NOT_A_HASH),
                 _ => return Err(Error::Syntax),
             }
         }
         Ok((filter, count))
     }
 
-    fn takes(&self, key: &[u8], kind: &'static str) -> bool {
-        let kind_fits = self.kind.is_none_or(|wanted| is(wanted, kind));
-        kind_fits && self.takes_name(key)
+    fn matches_key(&self, key: &[u8], kind: &'static str) -> bool {
+        let type_matches = self.kind.is_none_or(|wanted| is(wanted, kind));
+        type_matches && self.matches_name(key)
     }
 
-    pub(super) fn takes_name(&self, name: &[u8]) -> bool {
-        self.pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Sensitive))
+    pub(super) fn matches_name(&self, name: &[u8]) -> bool {
+        self.pattern.is_none_or(|pattern| glob::matches(pattern, name, MatchCase::Sensitive))
     }
 }
 
@@ -321,12 +321,12 @@ fn pattern(arg: &[u8]) -> Option<&[u8]> {
 }
 
 /// A shard's part of `RANDOMKEY`. Replies with its key count and a random key.
-pub static RANDOM: Spec = Spec {
+pub static RANDOM: CommandSpec = CommandSpec {
     name: "#random",
     arity: 1,
-    flags: Flags::READONLY,
-    route: Route::Random,
-    run: Run::Shard(random_part),
+    flags: CommandFlags::READONLY,
+    route: CommandRoute::Random,
+    run: CommandRunner::Shard(random_part),
     ..GENERIC
 };
 
@@ -337,7 +337,7 @@ fn random_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn randomkey(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    match shard.random(call.db, call.now) {
+    match shard.random_key(call.db, call.now) {
         Some(key) => call.reply.bulk(key),
         None => call.reply.null(),
     }

@@ -2,34 +2,37 @@
 //! commands that change indexes belong to the node.
 
 use crate::{
-    search::{converse, exec::shard_commands},
-    spec::{Categories, Flags, Group, Indexes, Route, Run, SearchTopic, Spec},
+    search::{exec::shard_commands, search_single_shard},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        IndexAccess, SearchKind,
+    },
 };
 
 /// Spec defaults for search commands.
-const SEARCH: Spec = Spec {
-    categories: Categories::SEARCH,
-    flags: Flags::READONLY,
-    route: Route::Home,
-    group: Group::Search,
+const SEARCH: CommandSpec = CommandSpec {
+    categories: AclCategories::SEARCH,
+    flags: CommandFlags::READONLY,
+    route: CommandRoute::Local,
+    group: CommandGroup::Search,
     complexity: "O(1)",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 /// `#search question ...`: the request that a search coordinator sends to a shard.
-pub static SEARCH_SHARE: Spec = Spec {
+pub static SHARD_SEARCH: CommandSpec = CommandSpec {
     name: "#search",
     syntax: "question [argument]...",
     arity: -2,
-    run: Run::Shard(shard_commands::share),
+    run: CommandRunner::Shard(shard_commands::shard_search),
     ..SEARCH
 };
 
 const QUERY_OPTIONS: &str = "index query [PARAMS {params: nargs:integer {param: name value}...}] \
                              [DIALECT dialect:integer]";
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "ft.search",
         syntax: "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] \
                  [WITHSORTKEYS] [FILTER {filter: numeric-field min:double max:double}]... \
@@ -41,15 +44,15 @@ pub(super) const ROWS: &[Spec] = &[
                  offset num:integer}] [PARAMS {params: nargs:integer {param: name value}...}] \
                  [DIALECT dialect:integer]",
         arity: -3,
-        route: Route::Search(SearchTopic::Documents),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Documents),
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         complexity: "O(N) where N is the number of documents that may match",
         summary: "Searches the index with a textual query, returning either documents or just ids",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.aggregate",
         syntax: "index query [VERBATIM] [ADDSCORES] [LOAD {load: count field...}] [TIMEOUT \
                  timeout:integer] [GROUPBY {groupby: nargs:integer property... [REDUCE {reduce: \
@@ -59,171 +62,171 @@ pub(super) const ROWS: &[Spec] = &[
                  read-size:integer] [MAXIDLE idle-time:integer] [PARAMS {params: nargs:integer \
                  {param: name value}...}] [SCORER scorer] [DIALECT dialect:integer]",
         arity: -3,
-        route: Route::Search(SearchTopic::Rows),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Rows),
+        indexes: IndexAccess::FIRST,
         since: "1.1.0",
         complexity: "O(N) where N is the number of documents that match",
         summary: "Run a search query on an index and perform aggregate transformations on the \
                   results",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.hybrid",
         syntax: "index SEARCH query VSIM field vector [option]...",
         arity: -7,
-        route: Route::Search(SearchTopic::Hybrid),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Hybrid),
+        indexes: IndexAccess::FIRST,
         since: "8.4.0",
         complexity: "O(N+M) where N is the complexity of the text search and M is the complexity \
                      of the vector search",
         summary: "Performs hybrid search combining text search and vector similarity search",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.profile",
         syntax: "index {querytype: SEARCH | AGGREGATE} [LIMITED] QUERY query [option]...",
         arity: -5,
-        route: Route::Search(SearchTopic::Profile),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Profile),
+        indexes: IndexAccess::FIRST,
         since: "2.2.0",
         complexity: "O(N)",
         summary: "Performs a `FT.SEARCH` or `FT.AGGREGATE` command and collects performance \
                   information",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.explain",
         syntax: QUERY_OPTIONS,
         arity: -3,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
-        run: Run::Shard(shard_commands::explain),
+        run: CommandRunner::Shard(shard_commands::explain),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.explaincli",
         syntax: QUERY_OPTIONS,
         arity: -3,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
-        run: Run::Shard(shard_commands::explain_lines),
+        run: CommandRunner::Shard(shard_commands::explain_lines),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.info",
         syntax: "index",
         arity: 2,
-        categories: Categories::SEARCH.union(Categories::SHOWS_NO_KEYS),
-        route: Route::Search(SearchTopic::Facts),
-        indexes: Indexes::FIRST,
+        categories: AclCategories::SEARCH.union(AclCategories::SHOWS_NO_KEYS),
+        route: CommandRoute::Search(SearchKind::Info),
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         summary: "Returns information and statistics on the index",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft._list",
         syntax: "",
         arity: 1,
-        categories: Categories::SEARCH.union(Categories::ADMIN),
+        categories: AclCategories::SEARCH.union(AclCategories::ADMIN),
         since: "2.0.0",
         summary: "Returns a list of all existing indexes",
-        run: Run::Shard(shard_commands::list),
+        run: CommandRunner::Shard(shard_commands::list_indexes),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.aliaslist",
         syntax: "index",
         arity: 2,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "8.10.0",
         complexity: "O(N) where N is the number of aliases",
         summary: "Returns the aliases of an index",
-        run: Run::Shard(shard_commands::aliases),
+        run: CommandRunner::Shard(shard_commands::aliases),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.tagvals",
         syntax: "index field-name",
         arity: 3,
-        route: Route::Search(SearchTopic::Tags),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Tags),
+        indexes: IndexAccess::FIRST,
         since: "1.0.0",
         complexity: "O(N) where N is the number of distinct tags",
         summary: "Returns the distinct tags indexed in a Tag field",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.spellcheck",
         syntax: "index query [DISTANCE distance:integer] [TERMS {terms: {inclusion: INCLUDE | \
                  EXCLUDE} dictionary}]... [DIALECT dialect:integer]",
         arity: -3,
-        route: Route::Search(SearchTopic::Spelling),
-        indexes: Indexes::FIRST,
+        route: CommandRoute::Search(SearchKind::Spelling),
+        indexes: IndexAccess::FIRST,
         since: "1.4.0",
         complexity: "O(N) where N is the number of distinct words",
         summary: "Performs spelling correction on a query, returning suggestions for misspelled \
                   terms",
-        run: Run::Shard(converse),
+        run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.dictdump",
         syntax: "dict",
         arity: 2,
         since: "1.4.0",
         complexity: "O(N), where N is the size of the dictionary",
         summary: "Dumps all terms in the given dictionary",
-        run: Run::Shard(shard_commands::dictionary),
+        run: CommandRunner::Shard(shard_commands::dictdump),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.syndump",
         syntax: "index",
         arity: 2,
-        indexes: Indexes::FIRST,
+        indexes: IndexAccess::FIRST,
         since: "1.2.0",
         complexity: "O(N) where N is the number of synonyms",
         summary: "Dumps the contents of a synonym group",
-        run: Run::Shard(shard_commands::synonyms),
+        run: CommandRunner::Shard(shard_commands::synonyms),
         ..SEARCH
     },
-    Spec {
+    CommandSpec {
         name: "ft.cursor",
         arity: -2,
-        flags: Flags::empty(),
-        categories: Categories::empty(),
+        flags: CommandFlags::empty(),
+        categories: AclCategories::empty(),
         since: "1.1.0",
         complexity: "Depends on subcommand.",
         summary: "A container for the commands of cursors",
-        run: Run::Container,
+        run: CommandRunner::Container,
         subcommands: &[
-            Spec {
+            CommandSpec {
                 name: "ft.cursor|read",
                 syntax: "index cursor-id:integer [COUNT read-size:integer]",
                 arity: -4,
-                route: Route::Search(SearchTopic::NextRows),
-                indexes: Indexes::Named(&[2]),
+                route: CommandRoute::Search(SearchKind::NextRows),
+                indexes: IndexAccess::Named(&[2]),
                 since: "1.1.0",
                 summary: "Reads from a cursor",
-                run: Run::Shard(converse),
+                run: CommandRunner::Shard(search_single_shard),
                 ..SEARCH
             },
-            Spec {
+            CommandSpec {
                 name: "ft.cursor|del",
                 syntax: "index cursor-id:integer",
                 arity: 4,
-                route: Route::Search(SearchTopic::ForgetRows),
-                indexes: Indexes::Named(&[2]),
+                route: CommandRoute::Search(SearchKind::DeleteCursor),
+                indexes: IndexAccess::Named(&[2]),
                 since: "1.1.0",
                 summary: "Deletes a cursor",
-                run: Run::Shard(converse),
+                run: CommandRunner::Shard(search_single_shard),
                 ..SEARCH
             },
         ],

@@ -2,8 +2,9 @@
 //! other keys.
 //!
 //! `BY` and `GET` name other keys by a pattern, in which an element replaces the `*`. These keys
-//! may be on any shard. The node then locks all shards, fetches the elements and the [`derived`]
-//! keys, and runs the command on the fetched values ([`super::internal::sources`]).
+//! may be on any shard. The node then locks all shards, fetches the elements and the
+//! [`derived_keys`] keys, and runs the command on the fetched values
+//! ([`super::internal::sources`]).
 //!
 //! Based on `sort.c` of Redis 7.2. Strings are compared byte by byte, as Redis does in the C
 //! locale.
@@ -14,21 +15,24 @@ use eagle_resp::{Args, number::parse_f64};
 
 use super::{
     GENERIC,
-    args::{self, Options, is},
+    args::{self, OptionParser, is},
     internal::sources,
     set, sorted_set,
 };
 use crate::{
     call::Call,
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
     slot::SlotId,
-    spec::{Categories, Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{self, packed::Items},
+    spec::{
+        AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect,
+    },
+    value::{self, packed::PackedItems},
 };
 
-const DERIVED: KeySpec = KeySpec::behind("", 2, KeyFlags::SHOW).noted(
+const DERIVED: KeySpec = KeySpec::after_option("", 2, KeyFlags::SHOW).with_notes(
     "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the \
      content of the key we sort",
 );
@@ -36,19 +40,19 @@ const COMPLEXITY: &str = "O(N+M*log(M)) where N is the number of elements in the
                           sort, and M the number of returned elements. When the elements are not \
                           sorted, complexity is O(N).";
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "sort",
-        effect: Effect::SameWithout(&["BY", "GET"]),
-        in_cluster: Some(why_not_in_cluster),
+        effect: ReplEffect::VerbatimUnless(&["BY", "GET"]),
+        cluster_check: Some(cluster_error),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting] [STORE destination]",
         arity: -2,
-        flags: Flags::GROW.union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
         keys: &[
             KeySpec::one(1, KeyFlags::SHOW),
             DERIVED,
-            KeySpec::behind("STORE", 2, KeyFlags::REPLACE).noted(
+            KeySpec::after_option("STORE", 2, KeyFlags::REPLACE).with_notes(
                 "For the optional STORE keyword. It is marked 'unknown' because the keyword can \
                  appear anywhere in the argument array",
             ),
@@ -58,13 +62,13 @@ pub(super) const ROWS: &[Spec] = &[
         since: "1.0.0",
         ..SORT
     },
-    Spec {
+    CommandSpec {
         name: "sort_ro",
-        in_cluster: Some(why_not_in_cluster),
+        cluster_check: Some(cluster_error),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting]",
         arity: -2,
-        flags: Flags::READONLY.union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::READONLY.union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::one(1, KeyFlags::SHOW), DERIVED],
         summary: "Returns the sorted elements of a list, a set, or a sorted set.",
         since: "7.0.0",
@@ -72,80 +76,80 @@ pub(super) const ROWS: &[Spec] = &[
     },
 ];
 
-const SORT: Spec = Spec {
-    categories: Categories::SET
-        .union(Categories::SORTEDSET)
-        .union(Categories::LIST)
-        .union(Categories::DANGEROUS),
+const SORT: CommandSpec = CommandSpec {
+    categories: AclCategories::SET
+        .union(AclCategories::SORTEDSET)
+        .union(AclCategories::LIST)
+        .union(AclCategories::DANGEROUS),
     complexity: COMPLEXITY,
-    route: Route::Keys(Steps::Fetch),
-    run: Run::Shard(sort),
+    route: CommandRoute::Keys(MultiKeyPlan::Fetch),
+    run: CommandRunner::Shard(sort),
     ..GENERIC
 };
 
 /// `#values key field...`
 ///
 /// Replies with the string under each key or, where a field is named, with that field of a hash.
-pub static VALUES: Spec = Spec {
+pub static VALUES: CommandSpec = CommandSpec {
     name: "#values",
     syntax: "{data: key field}...",
     arity: -3,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::rest(1, 2, KeyFlags::SHOW)],
-    run: Run::Shard(values),
+    run: CommandRunner::Shard(values),
     ..GENERIC
 };
 
 /// The options of `SORT`.
 #[derive(Debug, Default)]
-struct Query<'a> {
+struct SortOptions<'a> {
     by: Option<&'a [u8]>,
     /// `BY` has a pattern without `*`, so the elements keep their order.
     is_unsorted: bool,
     get: Vec<&'a [u8]>,
     limit: Option<(i64, i64)>,
     is_reversed: bool,
-    is_text: bool,
+    is_alpha: bool,
     /// The argument index of the destination key.
     destination: Option<usize>,
 }
 
-impl<'a> Query<'a> {
+impl<'a> SortOptions<'a> {
     fn parse(args: Args<'a>, may_store: bool) -> Result<Self, Error> {
         let mut query = Self::default();
         let mut at = 2;
-        while let Some(word) = args.get(at) {
-            let mut values = Options::new(args, at + 1);
-            at += match word {
-                word if is(word, "ASC") => {
+        while let Some(option) = args.get(at) {
+            let mut values = OptionParser::new(args, at + 1);
+            at += match option {
+                option if is(option, "ASC") => {
                     query.is_reversed = false;
                     1
                 }
-                word if is(word, "DESC") => {
+                option if is(option, "DESC") => {
                     query.is_reversed = true;
                     1
                 }
-                word if is(word, "ALPHA") => {
-                    query.is_text = true;
+                option if is(option, "ALPHA") => {
+                    query.is_alpha = true;
                     1
                 }
-                word if is(word, "LIMIT") => {
+                option if is(option, "LIMIT") => {
                     let (offset, count) = (values.value()?, values.value()?);
                     query.limit = Some((args::integer(offset)?, args::integer(count)?));
                     3
                 }
-                word if may_store && is(word, "STORE") => {
+                option if may_store && is(option, "STORE") => {
                     values.value()?;
                     query.destination = Some(at + 1);
                     2
                 }
-                word if is(word, "BY") => {
+                option if is(option, "BY") => {
                     let pattern = values.value()?;
                     query.by = Some(pattern);
                     query.is_unsorted |= !pattern.contains(&b'*');
                     2
                 }
-                word if is(word, "GET") => {
+                option if is(option, "GET") => {
                     query.get.push(values.value()?);
                     2
                 }
@@ -163,14 +167,14 @@ impl<'a> Query<'a> {
 
 /// A key derived from an element by a pattern, with a hash field that is empty for a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Derived {
+pub struct DerivedKey {
     /// The key.
     pub key: Vec<u8>,
     /// The field.
     pub field: Vec<u8>,
 }
 
-impl Derived {
+impl DerivedKey {
     /// Applies a pattern to an element. `None` if the pattern has no `*`.
     fn new(pattern: &[u8], element: &[u8]) -> Option<Self> {
         let star = pattern.iter().position(|byte| *byte == b'*')?;
@@ -187,7 +191,7 @@ impl Derived {
     }
 }
 
-impl Spec {
+impl CommandSpec {
     /// The option with which a command reads keys that are not in its arguments.
     #[must_use]
     pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
@@ -198,26 +202,31 @@ impl Spec {
     /// Whether the command may use keys that are not in its arguments.
     #[must_use]
     pub fn uses_any_key(&self, args: Args<'_>) -> bool {
-        matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
-            || self.deriving_option(args).is_some()
+        matches!(
+            self.route,
+            CommandRoute::Broadcast(_)
+                | CommandRoute::Cursor
+                | CommandRoute::Random
+                | CommandRoute::Search(_)
+        ) || self.deriving_option(args).is_some()
     }
 }
 
 /// The option, if any, that makes the command read keys that no argument names.
 #[must_use]
 pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {
-    let query = Query::parse(args, true).ok()?;
+    let query = SortOptions::parse(args, true).ok()?;
     let by = query.by.filter(|by| by.contains(&b'*')).map(|_| "BY");
     by.or_else(|| query.get.iter().any(|pattern| *pattern != b"#").then_some("GET"))
 }
 
 /// In a cluster, derived keys must be in the slot of the sorted key.
-fn why_not_in_cluster(args: Args<'_>) -> Option<&'static str> {
+fn cluster_error(args: Args<'_>) -> Option<&'static str> {
     const BY: &str = "ERR BY option of SORT denied in Cluster mode when keys formed by the pattern \
                       may be in different slots.";
     const GET: &str = "ERR GET option of SORT denied in Cluster mode when keys formed by the \
                        pattern may be in different slots.";
-    let query = Query::parse(args, true).ok()?;
+    let query = SortOptions::parse(args, true).ok()?;
     let slot = SlotId::of(args.get(1)?);
     let is_foreign = |pattern: &[u8]| SlotId::of_pattern(pattern) != Some(slot);
     if query.by.is_some_and(|by| by.contains(&b'*') && is_foreign(by)) {
@@ -229,51 +238,54 @@ fn why_not_in_cluster(args: Args<'_>) -> Option<&'static str> {
 /// The keys that a command reads besides those that it names. `value` is the fetched value of the
 /// sorted key.
 #[must_use]
-pub fn derived(args: Args<'_>, value: &[u8]) -> Vec<Derived> {
-    let (Ok(query), Some((_, elements))) = (Query::parse(args, true), fetched(value)) else {
+pub fn derived_keys(args: Args<'_>, value: &[u8]) -> Vec<DerivedKey> {
+    let (Ok(query), Some((_, elements))) = (SortOptions::parse(args, true), decode_fetched(value))
+    else {
         return Vec::new();
     };
     let patterns: Vec<&[u8]> =
         query.weights().into_iter().chain(query.get.iter().copied()).collect();
     elements
         .iter()
-        .flat_map(|element| patterns.iter().filter_map(|pattern| Derived::new(pattern, element)))
+        .flat_map(|element| patterns.iter().filter_map(|pattern| DerivedKey::new(pattern, element)))
         .collect()
 }
 
 /// The order of the elements before sorting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lie {
+enum SourceOrder {
     /// A meaningful order, as in a list or sorted set.
-    InOrder,
+    Ordered,
     /// The arbitrary order of a set.
-    Anyhow,
+    Unordered,
 }
 
 /// The elements of a fetched value, if it can be sorted.
-fn fetched(value: &[u8]) -> Option<(Lie, Vec<Vec<u8>>)> {
-    let (letter, elements) = match value {
-        [] => return Some((Lie::InOrder, Vec::new())),
-        [letter, elements @ ..] => (*letter, elements),
+fn decode_fetched(value: &[u8]) -> Option<(SourceOrder, Vec<Vec<u8>>)> {
+    let (tag, elements) = match value {
+        [] => return Some((SourceOrder::Ordered, Vec::new())),
+        [tag, elements @ ..] => (*tag, elements),
     };
     // Skip the element count.
-    let elements = || Items::from(elements, 8).map(<[u8]>::to_vec);
-    match letter {
-        sources::LIST => Some((Lie::InOrder, elements().collect())),
-        set::source::LETTER => Some((Lie::Anyhow, elements().collect())),
-        sorted_set::source::LETTER => Some((Lie::InOrder, elements().step_by(2).collect())),
+    let elements = || PackedItems::from(elements, 8).map(<[u8]>::to_vec);
+    match tag {
+        sources::LIST_TAG => Some((SourceOrder::Ordered, elements().collect())),
+        set::source::TYPE_TAG => Some((SourceOrder::Unordered, elements().collect())),
+        sorted_set::source::TYPE_TAG => {
+            Some((SourceOrder::Ordered, elements().step_by(2).collect()))
+        }
         _ => None,
     }
 }
 
 /// The elements of the key that is sorted.
-fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(Lie, Vec<Vec<u8>>), Error> {
+fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(SourceOrder, Vec<Vec<u8>>), Error> {
     let found = sources::find_all(shard, call, 1..2).pop().flatten();
     if let Some(value) = shard.fetched.get(1) {
-        return fetched(value).ok_or(Error::WrongType);
+        return decode_fetched(value).ok_or(Error::WrongType);
     }
-    let (mut elements, mut lie) = (Vec::new(), Lie::InOrder);
-    let Some(found) = found else { return Ok((lie, elements)) };
+    let (mut elements, mut source_order) = (Vec::new(), SourceOrder::Ordered);
+    let Some(found) = found else { return Ok((source_order, elements)) };
     if let Ok(list) = shard.entries(&value::LIST, found) {
         list.items(0, false, |item| {
             elements.push(item.to_vec());
@@ -281,45 +293,51 @@ fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(Lie, Vec<Vec<u8>>), E
         });
     } else if let Ok(set) = shard.entries(&value::SET, found) {
         set.for_each(|(member, _)| elements.push(member.to_vec()));
-        lie = Lie::Anyhow;
+        source_order = SourceOrder::Unordered;
     } else {
         shard.entries(&value::SORTED_SET, found)?.walk(0, false, |(member, _)| {
             elements.push(member.to_vec());
             ControlFlow::Continue(())
         });
     }
-    Ok((lie, elements))
+    Ok((source_order, elements))
 }
 
 /// The value that a pattern refers to for an element.
-fn look_up(shard: &mut Shard, call: &Call<'_>, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
+fn resolve_pattern(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    pattern: &[u8],
+    element: &[u8],
+) -> Option<Vec<u8>> {
     if pattern == b"#" {
         return Some(element.to_vec());
     }
-    let derived = Derived::new(pattern, element)?;
-    match shard.fetched.derived(&derived.name()) {
+    let derived_key = DerivedKey::new(pattern, element)?;
+    match shard.fetched.derived(&derived_key.name()) {
         Some(value) => value.split_first().map(|(_, value)| value.to_vec()),
-        None => read(shard, call, &derived),
+        None => read_derived(shard, call, &derived_key),
     }
 }
 
 /// The value under a derived key of this shard.
-fn read(shard: &mut Shard, call: &Call<'_>, derived: &Derived) -> Option<Vec<u8>> {
-    let found = shard.find_read(call.db, shard.key(&derived.key), call.now)?;
-    if derived.field.is_empty() {
+fn read_derived(shard: &mut Shard, call: &Call<'_>, derived_key: &DerivedKey) -> Option<Vec<u8>> {
+    let found = shard.find_for_read(call.db, shard.key(&derived_key.key), call.now)?;
+    if derived_key.field.is_empty() {
         let mut bytes = Vec::new();
         shard.string(found).ok()?.for_each(|piece| bytes.extend_from_slice(piece));
         return Some(bytes);
     }
-    shard.entries(&value::HASH, found).ok()?.get(&derived.field).map(<[u8]>::to_vec)
+    shard.entries(&value::HASH, found).ok()?.get(&derived_key.field).map(<[u8]>::to_vec)
 }
 
 fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let pairs = call.args.len() / 2;
     call.reply.array(pairs);
     for at in (1..call.args.len() - 1).step_by(2) {
-        let derived = Derived { key: call.args[at].to_vec(), field: call.args[at + 1].to_vec() };
-        match read(shard, call, &derived) {
+        let derived_key =
+            DerivedKey { key: call.args[at].to_vec(), field: call.args[at + 1].to_vec() };
+        match read_derived(shard, call, &derived_key) {
             Some(value) => call.reply.bulk(&value),
             None => call.reply.null(),
         }
@@ -328,7 +346,7 @@ fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// Parses a number as C does: leading whitespace is allowed, and an empty string is 0.
-fn weight(text: &[u8]) -> Result<f64, Error> {
+fn parse_weight(text: &[u8]) -> Result<f64, Error> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let number = if text.is_empty() { Some(0.0) } else { parse_f64(text.trim_ascii_start()) };
     let number = number.filter(|number| !number.is_nan());
@@ -336,15 +354,15 @@ fn weight(text: &[u8]) -> Result<f64, Error> {
 }
 
 /// Sorts the elements as the options require.
-fn arrange(
+fn sort_elements(
     shard: &mut Shard,
     call: &Call<'_>,
-    query: &Query<'_>,
+    query: &SortOptions<'_>,
     elements: &mut Vec<Vec<u8>>,
 ) -> Result<(), Error> {
     let values: Vec<Option<Vec<u8>>> = match query.weights() {
         Some(pattern) => {
-            elements.iter().map(|element| look_up(shard, call, pattern, element)).collect()
+            elements.iter().map(|element| resolve_pattern(shard, call, pattern, element)).collect()
         }
         None => Vec::new(),
     };
@@ -352,36 +370,36 @@ fn arrange(
         Some(_) => values[at].clone(),
         None => Some(element.to_vec()),
     };
-    let direct = |order: Ordering| if query.is_reversed { order.reverse() } else { order };
+    let directed = |order: Ordering| if query.is_reversed { order.reverse() } else { order };
     let all = std::mem::take(elements).into_iter().enumerate();
-    if query.is_text {
+    if query.is_alpha {
         let mut all: Vec<_> = all.map(|(at, element)| (value(at, &element), element)).collect();
-        all.sort_by(|a, b| direct(a.0.cmp(&b.0)));
+        all.sort_by(|a, b| directed(a.0.cmp(&b.0)));
         elements.extend(all.into_iter().map(|(_, element)| element));
         return Ok(());
     }
     let weighed = all.map(|(at, element)| {
-        Ok((value(at, &element).map_or(Ok(0.0), |text| weight(&text))?, element))
+        Ok((value(at, &element).map_or(Ok(0.0), |text| parse_weight(&text))?, element))
     });
     let mut all = weighed.collect::<Result<Vec<(f64, Vec<u8>)>, Error>>()?;
     let compare = |a: &(f64, Vec<u8>), b: &(f64, Vec<u8>)| {
         a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(&b.1))
     };
-    all.sort_by(|a, b| direct(compare(a, b)));
+    all.sort_by(|a, b| directed(compare(a, b)));
     elements.extend(all.into_iter().map(|(_, element)| element));
     Ok(())
 }
 
 fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let mut query = Query::parse(call.args, call.spec.writes())?;
-    let (lie, mut elements) = elements(shard, call)?;
-    if query.is_unsorted && lie == Lie::Anyhow && query.destination.is_some() {
+    let mut query = SortOptions::parse(call.args, call.spec.writes())?;
+    let (source_order, mut elements) = elements(shard, call)?;
+    if query.is_unsorted && source_order == SourceOrder::Unordered && query.destination.is_some() {
         // The stored result should not depend on the internal order of a set.
-        query = Query { by: None, is_unsorted: false, is_text: true, ..query };
+        query = SortOptions { by: None, is_unsorted: false, is_alpha: true, ..query };
     }
     if !query.is_unsorted {
-        arrange(shard, call, &query, &mut elements)?;
-    } else if query.is_reversed && lie == Lie::InOrder {
+        sort_elements(shard, call, &query, &mut elements)?;
+    } else if query.is_reversed && source_order == SourceOrder::Ordered {
         elements.reverse();
     }
     if let Some((offset, count)) = query.limit {
@@ -390,7 +408,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         elements.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     }
     if let Some(destination) = query.destination {
-        return store(shard, call, &query, destination, elements);
+        return store_result(shard, call, &query, destination, elements);
     }
     call.reply.array(elements.len() * query.get.len().max(1));
     for element in &elements {
@@ -398,7 +416,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             call.reply.bulk(element);
         }
         for pattern in &query.get {
-            match look_up(shard, call, pattern, element) {
+            match resolve_pattern(shard, call, pattern, element) {
                 Some(value) => call.reply.bulk(&value),
                 None => call.reply.null(),
             }
@@ -411,10 +429,10 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// Stores the result as a list, replacing any value. An empty result deletes the key.
-fn store(
+fn store_result(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    query: &Query<'_>,
+    query: &SortOptions<'_>,
     destination: usize,
     mut elements: Vec<Vec<u8>>,
 ) -> Result<(), Error> {
@@ -423,7 +441,9 @@ fn store(
             .iter()
             .flat_map(|element| query.get.iter().map(move |pattern| (element, *pattern)));
         elements = values
-            .map(|(element, pattern)| look_up(shard, call, pattern, element).unwrap_or_default())
+            .map(|(element, pattern)| {
+                resolve_pattern(shard, call, pattern, element).unwrap_or_default()
+            })
             .collect();
     }
     let items: Vec<&[u8]> = elements.iter().map(Vec::as_slice).collect();
@@ -431,12 +451,12 @@ fn store(
     match shard.find(call.db, key, call.now) {
         Some(found) if items.is_empty() => {
             shard.remove(call.db, key, found);
-            shard.changed(call.db, key, Event::DEL);
+            shard.notify(call.db, key, KeyEvent::DEL);
         }
         old if !items.is_empty() => {
             shard.replace_list(call.db, key, old, &items)?;
-            shard.overwrote(call.db, key, old);
-            shard.changed(call.db, key, Event::SORTSTORE);
+            shard.notify_overwrite(call.db, key, old);
+            shard.notify(call.db, key, KeyEvent::SORTSTORE);
         }
         _ => {}
     }
@@ -452,8 +472,11 @@ mod tests {
     fn patterns_name_keys_and_fields() {
         // The element replaces the first star. An arrow without a field is part of the key.
         let name = |pattern: &str| {
-            let derived = Derived::new(pattern.as_bytes(), b"7")?;
-            Some([derived.key, derived.field].map(|text| String::from_utf8(text).expect("ASCII")))
+            let derived_key = DerivedKey::new(pattern.as_bytes(), b"7")?;
+            Some(
+                [derived_key.key, derived_key.field]
+                    .map(|text| String::from_utf8(text).expect("ASCII")),
+            )
         };
         for (pattern, expected) in [
             ("weight_*", Some(["weight_7", ""])),

@@ -5,44 +5,50 @@
 
 use super::{
     STRING, access,
-    args::{Clock, Condition, Expiry, Lifetime, Options, SetOptions, getex_options},
-    first_key, unsay,
+    args::{
+        ExpiryArg, ExpiryFormat, OptionParser, SetCondition, SetOptions, TtlOption,
+        parse_getex_options,
+    },
+    discard_reply, first_key,
 };
 use crate::{
-    call::{Call, Key, UnixMs},
+    call::{Call, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Deprecated, Effect, Flags, KeyFlags, KeySpec, Run, Spec, Traits},
-    value::Encoding,
+    spec::{
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
+        KeySpec, ReplEffect,
+    },
+    value::StringEncoding,
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "get",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the string value of a key.",
-        traits: Traits::SHOWS_STRING,
-        run: Run::Shard(get),
+        traits: CommandTraits::RETURNS_STRING,
+        run: CommandRunner::Shard(get),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "set",
-        effect: Effect::Strings,
-        by_options: Some(access::of_set),
+        effect: ReplEffect::Strings,
+        variable_flags: Some(access::set_key_flags),
         syntax: "key value [condition@2.6.12: NX | XX | IFEQ@8.4.0 ifeq-value | IFNE@8.4.0 \
                  ifne-value | IFDEQ@8.4.0 ifdeq-digest | IFDNE@8.4.0 ifdne-digest] [GET@6.2.0] \
                  [expiration: EX@2.6.12 seconds | PX@2.6.12 milliseconds | EXAT@6.2.0 \
                  unix-time-seconds | PXAT@6.2.0 unix-time-milliseconds | KEEPTTL@6.0.0]",
         arity: -3,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN.union(KeyFlags::VARIABLE))
-            .noted("RW and ACCESS due to the optional `GET` argument")],
+            .with_notes("RW and ACCESS due to the optional `GET` argument")],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Sets the string value of a key, ignoring its type. The key is created if it \
@@ -54,117 +60,117 @@ pub(super) const ROWS: &[Spec] = &[
             ("7.0.0", "Allowed the `NX` and `GET` options to be used together."),
             ("8.4.0", "Added 'IFEQ', 'IFNE', 'IFDEQ', 'IFDNE' options."),
         ],
-        traits: Traits::TAKES_STRING,
-        run: Run::Shard(set),
+        traits: CommandTraits::STORES_STRING,
+        run: CommandRunner::Shard(set),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "getset",
-        effect: Effect::Strings,
+        effect: ReplEffect::Strings,
         syntax: "key value",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the previous string value of a key after setting it to a new value.",
-        deprecated: Some(Deprecated {
+        deprecated: Some(DeprecationInfo {
             since: "6.2.0",
             replaced_by: "`SET` with the `!GET` argument",
         }),
-        traits: Traits::TAKES_STRING,
-        run: Run::Shard(getset),
+        traits: CommandTraits::STORES_STRING,
+        run: CommandRunner::Shard(getset),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "setnx",
-        effect: Effect::Strings,
+        effect: ReplEffect::Strings,
         syntax: "key value",
         arity: 3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CREATE)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Set the string value of a key only when the key doesn't exist.",
-        deprecated: Some(Deprecated {
+        deprecated: Some(DeprecationInfo {
             since: "2.6.12",
             replaced_by: "`SET` with the `NX` argument",
         }),
-        traits: Traits::TAKES_STRING,
-        run: Run::Shard(setnx),
+        traits: CommandTraits::STORES_STRING,
+        run: CommandRunner::Shard(setnx),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "setex",
-        effect: Effect::Strings,
+        effect: ReplEffect::Strings,
         syntax: "key seconds value",
         arity: 4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Sets the string value and expiration time of a key. Creates the key if it \
                   doesn't exist.",
-        deprecated: Some(Deprecated {
+        deprecated: Some(DeprecationInfo {
             since: "2.6.12",
             replaced_by: "`SET` with the `EX` argument",
         }),
-        traits: Traits::TAKES_STRING,
-        run: Run::Shard(setex),
+        traits: CommandTraits::STORES_STRING,
+        run: CommandRunner::Shard(setex),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "psetex",
-        effect: Effect::Strings,
+        effect: ReplEffect::Strings,
         syntax: "key milliseconds value",
         arity: 4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Sets both string value and expiration time in milliseconds of a key. The key is \
                   created if it doesn't exist.",
-        deprecated: Some(Deprecated {
+        deprecated: Some(DeprecationInfo {
             since: "2.6.12",
             replaced_by: "`SET` with the `PX` argument",
         }),
-        traits: Traits::TAKES_STRING,
-        run: Run::Shard(psetex),
+        traits: CommandTraits::STORES_STRING,
+        run: CommandRunner::Shard(psetex),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "getdel",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key",
         arity: 2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "6.2.0",
         complexity: "O(1)",
         summary: "Returns the string value of a key after deleting the key.",
-        run: Run::Shard(getdel),
+        run: CommandRunner::Shard(getdel),
         ..STRING
     },
-    Spec {
+    CommandSpec {
         name: "getex",
-        effect: Effect::Expiry,
+        effect: ReplEffect::Expiry,
         syntax: "key [expiration: EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT \
                  unix-time-milliseconds | PERSIST]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)
-            .noted("RW and UPDATE because it changes the TTL")],
+            .with_notes("RW and UPDATE because it changes the TTL")],
         since: "6.2.0",
         complexity: "O(1)",
         summary: "Returns the string value of a key after setting its expiration time.",
-        run: Run::Shard(getex),
+        run: CommandRunner::Shard(getex),
         ..STRING
     },
 ];
 
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    match shard.find_read(call.db, key, call.now) {
+    match shard.find_for_read(call.db, key, call.now) {
         Some(found) => shard.string(found)?.write_bulk(&mut call.reply),
         None => call.reply.null(),
     }
@@ -178,9 +184,9 @@ fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return set_with_options(shard, call, key, value);
     }
     let old = shard.find(call.db, key, call.now);
-    shard.put_string(call.db, key, old, value, None, Encoding::Natural)?;
-    shard.overwrote(call.db, key, old);
-    shard.changed(call.db, key, Event::STORED);
+    shard.put_string(call.db, key, old, value, None, StringEncoding::Auto)?;
+    shard.notify_overwrite(call.db, key, old);
+    shard.notify(call.db, key, KeyEvent::STORED);
     call.reply.ok();
     Ok(())
 }
@@ -188,24 +194,27 @@ fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn set_with_options(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    key: Key<'_>,
+    key: KeyRef<'_>,
     value: &[u8],
 ) -> Result<(), Error> {
-    let options = SetOptions::parse(Options::new(call.args, 3))?;
-    let until = match options.lifetime {
-        Lifetime::Until(expiry) => Some(expiry.time(call.now, call.spec)?),
+    let options = SetOptions::parse(OptionParser::new(call.args, 3))?;
+    let expires_at = match options.ttl {
+        TtlOption::Expire(expiry) => Some(expiry.resolve(call.now, call.spec)?),
         _ => None,
     };
-    let begin = call.reply.out.len();
-    let old =
-        if options.get { show(shard, call, key)? } else { shard.find(call.db, key, call.now) };
+    let reply_start = call.reply.out.len();
+    let old = if options.get {
+        reply_old_value(shard, call, key)?
+    } else {
+        shard.find(call.db, key, call.now)
+    };
     let sets = match options.condition {
-        Condition::Always => true,
-        Condition::IfAbsent => old.is_none(),
-        Condition::IfPresent => old.is_some(),
-        Condition::If(comparison) => {
+        SetCondition::Always => true,
+        SetCondition::IfAbsent => old.is_none(),
+        SetCondition::IfPresent => old.is_some(),
+        SetCondition::If(comparison) => {
             let string = old.map(|found| shard.string(found)).transpose()?;
-            comparison.holds(string).map_err(|error| unsay(call, begin, error))?
+            comparison.matches(string).map_err(|error| discard_reply(call, reply_start, error))?
         }
     };
     if !sets {
@@ -214,13 +223,13 @@ fn set_with_options(
         }
         return Ok(());
     }
-    let until = match options.lifetime {
-        Lifetime::Keep => old.and_then(|found| shard.expiry(found)),
-        _ => until,
+    let expires_at = match options.ttl {
+        TtlOption::Keep => old.and_then(|found| shard.expiry(found)),
+        _ => expires_at,
     };
-    let expires = matches!(options.lifetime, Lifetime::Until(_));
-    put(shard, call, key, old, value, (until, expires))
-        .map_err(|error| unsay(call, begin, error))?;
+    let expires = matches!(options.ttl, TtlOption::Expire(_));
+    store_string(shard, call, key, old, value, (expires_at, expires))
+        .map_err(|error| discard_reply(call, reply_start, error))?;
     if !options.get {
         call.reply.ok();
     }
@@ -230,9 +239,10 @@ fn set_with_options(
 fn getset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let value = call.arg(2)?;
-    let begin = call.reply.out.len();
-    let old = show(shard, call, key)?;
-    put(shard, call, key, old, value, (None, false)).map_err(|error| unsay(call, begin, error))
+    let reply_start = call.reply.out.len();
+    let old = reply_old_value(shard, call, key)?;
+    store_string(shard, call, key, old, value, (None, false))
+        .map_err(|error| discard_reply(call, reply_start, error))
 }
 
 fn setnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -240,73 +250,85 @@ fn setnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let value = call.arg(2)?;
     let absent = shard.find(call.db, key, call.now).is_none();
     if absent {
-        put(shard, call, key, None, value, (None, false))?;
+        store_string(shard, call, key, None, value, (None, false))?;
     }
     call.reply.integer(i64::from(absent));
     Ok(())
 }
 
 fn setex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    set_until(shard, call, Clock::EX)
+    set_with_expiry(shard, call, ExpiryFormat::EX)
 }
 
 fn psetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    set_until(shard, call, Clock::PX)
+    set_with_expiry(shard, call, ExpiryFormat::PX)
 }
 
-fn set_until(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(), Error> {
+fn set_with_expiry(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    format: ExpiryFormat,
+) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let (amount, value) = (call.arg(2)?, call.arg(3)?);
-    let until = Expiry { clock, amount }.time(call.now, call.spec)?;
+    let expires_at = ExpiryArg { format, amount }.resolve(call.now, call.spec)?;
     let old = shard.find(call.db, key, call.now);
-    put(shard, call, key, old, value, (Some(until), true))?;
+    store_string(shard, call, key, old, value, (Some(expires_at), true))?;
     call.reply.ok();
     Ok(())
 }
 
 fn getdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    if let Some(found) = show(shard, call, key)? {
+    if let Some(found) = reply_old_value(shard, call, key)? {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::DEL);
+        shard.notify(call.db, key, KeyEvent::DEL);
     }
     Ok(())
 }
 
 fn getex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let lifetime = getex_options(Options::new(call.args, 2))?;
-    let begin = call.reply.out.len();
+    let ttl = parse_getex_options(OptionParser::new(call.args, 2))?;
+    let reply_start = call.reply.out.len();
     // A missing key or a wrong type is reported first. The expiry is validated later.
-    let Some(found) = show(shard, call, key)? else {
+    let Some(found) = reply_old_value(shard, call, key)? else {
         return Ok(());
     };
-    let until = match lifetime {
-        Lifetime::Unsaid | Lifetime::Keep => return Ok(()),
-        Lifetime::Persist => None,
-        Lifetime::Until(expiry) => match expiry.time(call.now, call.spec) {
-            Ok(until) => Some(until),
-            Err(error) => return Err(unsay(call, begin, error)),
+    let expires_at = match ttl {
+        TtlOption::Unspecified | TtlOption::Keep => return Ok(()),
+        TtlOption::Persist => None,
+        TtlOption::Expire(expiry) => match expiry.resolve(call.now, call.spec) {
+            Ok(expires_at) => Some(expires_at),
+            Err(error) => return Err(discard_reply(call, reply_start, error)),
         },
     };
-    if until.is_some_and(|until| until <= call.now) && !shard.manner.replays {
+    if expires_at.is_some_and(|expires_at| expires_at <= call.now)
+        && !shard.exec_options.is_replicated
+    {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::DEL);
+        shard.notify(call.db, key, KeyEvent::DEL);
         return Ok(());
     }
     let had_expiry = shard.expiry(found).is_some();
-    shard.set_expiry(call.db, key, found, until).map_err(|error| unsay(call, begin, error))?;
-    match until {
-        Some(_) => shard.changed(call.db, key, Event::EXPIRE),
-        None if had_expiry => shard.changed(call.db, key, Event::PERSIST),
+    shard
+        .set_expiry(call.db, key, found, expires_at)
+        .map_err(|error| discard_reply(call, reply_start, error))?;
+    match expires_at {
+        Some(_) => shard.notify(call.db, key, KeyEvent::EXPIRE),
+        None if had_expiry => shard.notify(call.db, key, KeyEvent::PERSIST),
         None => {}
     }
     Ok(())
 }
 
 /// Replies with the string under a key, or with null, for a command that changes it afterwards.
-fn show(shard: &mut Shard, call: &mut Call<'_>, key: Key<'_>) -> Result<Option<Found>, Error> {
-    let found = shard.find_read(call.db, key, call.now);
+fn reply_old_value(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    key: KeyRef<'_>,
+) -> Result<Option<FoundKey>, Error> {
+    let found = shard.find_for_read(call.db, key, call.now);
     match found {
         Some(found) => shard.string(found)?.write_bulk(&mut call.reply),
         None => call.reply.null(),
@@ -316,29 +338,30 @@ fn show(shard: &mut Shard, call: &mut Call<'_>, key: Key<'_>) -> Result<Option<F
 
 /// Stores a client's value. `expires` is set if the command gives an expiry. If that has passed,
 /// the key is deleted.
-fn put(
+fn store_string(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-    old: Option<Found>,
+    key: KeyRef<'_>,
+    old: Option<FoundKey>,
     value: &[u8],
-    (until, expires): (Option<UnixMs>, bool),
+    (expires_at, expires): (Option<UnixMs>, bool),
 ) -> Result<(), Error> {
-    let has_passed = until.is_some_and(|until| until <= call.now) && !shard.manner.replays;
+    let has_passed = expires_at.is_some_and(|expires_at| expires_at <= call.now)
+        && !shard.exec_options.is_replicated;
     match old {
         Some(found) if has_passed => shard.remove(call.db, key, found),
-        None if has_passed => shard.changed(call.db, key, Event::NEW),
+        None if has_passed => shard.notify(call.db, key, KeyEvent::NEW),
         _ => {
-            shard.put_string(call.db, key, old, value, until, Encoding::Natural)?;
-            shard.overwrote(call.db, key, old);
+            shard.put_string(call.db, key, old, value, expires_at, StringEncoding::Auto)?;
+            shard.notify_overwrite(call.db, key, old);
         }
     }
-    shard.changed(call.db, key, Event::STORED);
+    shard.notify(call.db, key, KeyEvent::STORED);
     if expires {
-        shard.changed(call.db, key, Event::EXPIRE);
+        shard.notify(call.db, key, KeyEvent::EXPIRE);
     }
     if has_passed {
-        shard.changed(call.db, key, Event::EXPIRED);
+        shard.notify(call.db, key, KeyEvent::EXPIRED);
     }
     Ok(())
 }

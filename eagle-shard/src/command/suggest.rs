@@ -19,86 +19,89 @@ use eagle_resp::Args;
 use super::{
     args::is,
     entries, first_key,
-    sorted_set::{Scored, score},
+    sorted_set::{ScoredMembers, score},
 };
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{Bound, Entries, SORTED_SET},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value::{CollectionView, RankBound, SORTED_SET},
 };
 
 /// The default number of results.
-const RESULTS: usize = 5;
+const DEFAULT_RESULTS: usize = 5;
 /// The maximum number of suggestions that a search examines. Only very short prefixes match more.
-const LOOKED_AT_MAX: usize = 1_000_000;
+const EXAMINED_MAX: usize = 1_000_000;
 /// The slack of extra results that may accumulate before they are pruned to the best.
-const SPARE: usize = 100;
+const PRUNE_SLACK: usize = 100;
 /// Terminates the text in a member.
 const END: u8 = 0;
 /// The exclusive limit on the bytes of a query prefix, because a fuzzy search varies each
 /// character.
 const QUERY_BYTES_MAX: usize = 200;
 
-const SUGGESTION: Spec = Spec {
-    categories: Categories::SEARCH,
-    route: Route::Keys(Steps::Single),
-    group: Group::Search,
+const SUGGESTION: CommandSpec = CommandSpec {
+    categories: AclCategories::SEARCH,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Search,
     since: "1.0.0",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "ft.sugadd",
         syntax: "key string score:double [INCR] [PAYLOAD payload]",
         arity: -4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Adds a suggestion string to an auto-complete suggestion dictionary",
-        run: Run::Shard(add),
+        run: CommandRunner::Shard(add),
         ..SUGGESTION
     },
-    Spec {
+    CommandSpec {
         name: "ft.sugget",
         syntax: "key prefix [FUZZY] [WITHSCORES] [WITHPAYLOADS] [MAX max:integer]",
         arity: -3,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         complexity: "O(log(N)+M) where M is the number of suggestions with the prefix",
         summary: "Gets completion suggestions for a prefix",
-        run: Run::Shard(get),
+        run: CommandRunner::Shard(get),
         ..SUGGESTION
     },
-    Spec {
+    CommandSpec {
         name: "ft.sugdel",
         syntax: "key string",
         arity: 3,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         complexity: "O(log(N)) where N is the number of suggestions",
         summary: "Deletes a string from a suggestion index",
-        run: Run::Shard(delete),
+        run: CommandRunner::Shard(delete),
         ..SUGGESTION
     },
-    Spec {
+    CommandSpec {
         name: "ft.suglen",
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         complexity: "O(1)",
         summary: "Gets the size of an auto-complete suggestion dictionary",
-        run: Run::Shard(len),
+        run: CommandRunner::Shard(len),
         ..SUGGESTION
     },
 ];
 
 /// A member of the sorted set.
-struct Suggestion<'m> {
+struct SuggestionEntry<'m> {
     /// The text in lower case.
     folded: &'m str,
     text: &'m [u8],
@@ -111,15 +114,15 @@ fn lower_case(text: &[u8]) -> String {
 }
 
 /// The prefix of the member that stores a text.
-fn beginning(text: &[u8]) -> Vec<u8> {
+fn member_prefix(text: &[u8]) -> Vec<u8> {
     let folded = lower_case(text);
     let other = if folded.as_bytes() == text { &b""[..] } else { text };
     [folded.as_bytes(), &[END], other, &[END]].concat()
 }
 
-impl<'m> Suggestion<'m> {
+impl<'m> SuggestionEntry<'m> {
     /// Decodes a member. `None` if it was written by another command.
-    fn read(member: &'m [u8]) -> Option<Self> {
+    fn decode(member: &'m [u8]) -> Option<Self> {
         let mut parts = member.splitn(3, |byte| *byte == END);
         let (folded, text) = (std::str::from_utf8(parts.next()?).ok()?, parts.next()?);
         let (score, payload) = parts.next()?.split_first_chunk()?;
@@ -129,27 +132,31 @@ impl<'m> Suggestion<'m> {
 
     /// The relevance for a prefix, which may differ by one edit. Shorter suggestions rank higher.
     /// Redis computes it in single precision.
-    fn rank(&self, beginning: &str, is_same: bool) -> f32 {
-        if self.folded == beginning {
+    fn rank(&self, prefix: &str, is_exact: bool) -> f32 {
+        if self.folded == prefix {
             return i32::MAX as f32;
         }
-        let more = self.folded.chars().count().abs_diff(beginning.chars().count());
-        let far = if is_same { 1.0 } else { (-2.0_f32).exp() };
-        self.score as f32 * far / (1.0 + more as f32).sqrt()
+        let len_diff = self.folded.chars().count().abs_diff(prefix.chars().count());
+        let fuzzy_penalty = if is_exact { 1.0 } else { (-2.0_f32).exp() };
+        self.score as f32 * fuzzy_penalty / (1.0 + len_diff as f32).sqrt()
     }
 }
 
-/// Calls `see` with each member that has this prefix, until it breaks.
-fn each(set: &Entries<'_>, beginning: &[u8], mut see: impl FnMut(&[u8]) -> ControlFlow<()>) {
-    set.walk(set.count_before(Bound::Item(beginning)), false, |(member, _)| {
-        if member.starts_with(beginning) { see(member) } else { ControlFlow::Break(()) }
+/// Calls `visit` with each member that has this prefix, until it breaks.
+fn for_each_with_prefix(
+    set: &CollectionView<'_>,
+    prefix: &[u8],
+    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
+) {
+    set.walk(set.count_before(RankBound::Item(prefix)), false, |(member, _)| {
+        if member.starts_with(prefix) { visit(member) } else { ControlFlow::Break(()) }
     });
 }
 
 /// The first member with this prefix.
-fn member_of(set: &Entries<'_>, beginning: &[u8]) -> Option<Vec<u8>> {
+fn find_member(set: &CollectionView<'_>, prefix: &[u8]) -> Option<Vec<u8>> {
     let mut found = None;
-    each(set, beginning, |member| {
+    for_each_with_prefix(set, prefix, |member| {
         found = Some(member.to_vec());
         ControlFlow::Break(())
     });
@@ -158,31 +165,32 @@ fn member_of(set: &Entries<'_>, beginning: &[u8]) -> Option<Vec<u8>> {
 
 fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (text, mut score) = (call.arg(2)?, score(call.arg(3)?)?);
-    let (increments, payload) = options(call.args)?;
+    let (increments, payload) = parse_add_options(call.args)?;
     if text.contains(&END) {
         return Err(Error::Line("ERR Invalid string: it has a zero byte"));
     }
     let key = first_key(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
-    let beginning = beginning(text);
-    let old = set.and_then(|set| member_of(&set, &beginning));
-    let known = old.as_deref().and_then(Suggestion::read);
+    let prefix = member_prefix(text);
+    let old = set.and_then(|set| find_member(&set, &prefix));
+    let existing = old.as_deref().and_then(SuggestionEntry::decode);
     if increments {
-        score += known.as_ref().map_or(0.0, |known| known.score);
+        score += existing.as_ref().map_or(0.0, |existing| existing.score);
     }
-    let payload = payload.or(known.map(|known| known.payload)).unwrap_or_default();
-    let member = [&beginning[..], &score.to_le_bytes(), payload].concat();
+    let payload = payload.or(existing.map(|existing| existing.payload)).unwrap_or_default();
+    let member = [&prefix[..], &score.to_le_bytes(), payload].concat();
     if old.as_ref() != Some(&member) {
-        let mut scored = Scored::default();
+        let mut scored = ScoredMembers::default();
         scored.push(&member, 0.0);
         // The group ensures that exactly one of the two members survives a crash.
         shard.begin_group();
         let put = shard.put_entries(&SORTED_SET, call.db, key, found, scored.entries()).map(drop);
-        let done = put.and_then(|()| old.iter().try_for_each(|old| remove(shard, call, key, old)));
+        let result =
+            put.and_then(|()| old.iter().try_for_each(|old| remove(shard, call, key, old)));
         shard.end_group(None);
-        done?;
-        shard.changed(call.db, key, Event::ZADD);
+        result?;
+        shard.notify(call.db, key, KeyEvent::ZADD);
     }
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
@@ -191,12 +199,12 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// Parses `INCR` and `PAYLOAD`.
-fn options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
+fn parse_add_options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
     let (mut increments, mut payload, mut at) = (false, None, 4);
-    while let Some(word) = args.get(at) {
-        if is(word, "INCR") {
+    while let Some(option) = args.get(at) {
+        if is(option, "INCR") {
             increments = true;
-        } else if is(word, "PAYLOAD") {
+        } else if is(option, "PAYLOAD") {
             at += 1;
             payload = Some(args.get(at).ok_or(Error::Syntax)?);
         } else {
@@ -207,9 +215,9 @@ fn options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
     Ok((increments, payload))
 }
 
-fn remove(shard: &mut Shard, call: &Call<'_>, key: Key<'_>, member: &[u8]) -> Result<(), Error> {
+fn remove(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>, member: &[u8]) -> Result<(), Error> {
     if let Some(found) = shard.find(call.db, key, call.now) {
-        shard.take_entries(&SORTED_SET, call.db, key, found, std::iter::once(member))?;
+        shard.remove_entries(&SORTED_SET, call.db, key, found, std::iter::once(member))?;
     }
     Ok(())
 }
@@ -218,10 +226,10 @@ fn delete(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
     let set = found.map(|found| shard.entries(&SORTED_SET, found)).transpose()?;
-    let member = set.and_then(|set| member_of(&set, &beginning(&call.args[2])));
+    let member = set.and_then(|set| find_member(&set, &member_prefix(&call.args[2])));
     if let Some(member) = &member {
         remove(shard, call, key, member)?;
-        shard.changed_or_gone(call.db, key, Event::ZREM);
+        shard.notify_removal(call.db, key, KeyEvent::ZREM);
     }
     call.reply.integer(i64::from(member.is_some()));
     Ok(())
@@ -229,21 +237,21 @@ fn delete(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn len(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let set = entries::read(shard, call, key, &SORTED_SET)?;
+    let set = entries::open_for_read(shard, call, key, &SORTED_SET)?;
     call.reply.integer(set.map_or(0, |set| set.len()) as i64);
     Ok(())
 }
 
 /// The prefixes that differ from this one by one insertion, deletion or substitution.
-fn similar(set: &Entries<'_>, beginning: &str) -> Vec<String> {
-    let letters: Vec<char> = beginning.chars().collect();
+fn fuzzy_prefixes(set: &CollectionView<'_>, prefix: &str) -> Vec<String> {
+    let letters: Vec<char> = prefix.chars().collect();
     let text = |letters: &[char]| letters.iter().collect::<String>();
     let mut found = Vec::new();
     for at in 0..letters.len() {
         let (before, rest) = (text(&letters[..at]), text(&letters[at + 1..]));
         found.push(format!("{before}{rest}"));
         let mut from = before.clone().into_bytes();
-        while let Some(letter) = next_letter(set, &before, &from) {
+        while let Some(letter) = next_char(set, &before, &from) {
             found.push(format!("{before}{letter}{rest}"));
             found.push(format!("{before}{letter}{}{rest}", letters[at]));
             // Skip all members with this prefix: 0xff never occurs in UTF-8.
@@ -257,75 +265,78 @@ fn similar(set: &Entries<'_>, beginning: &str) -> Vec<String> {
 }
 
 /// The character after a prefix in the first member at or after `from`.
-fn next_letter(set: &Entries<'_>, beginning: &str, from: &[u8]) -> Option<char> {
+fn next_char(set: &CollectionView<'_>, prefix: &str, from: &[u8]) -> Option<char> {
     let mut letter = None;
-    set.walk(set.count_before(Bound::Item(from)), false, |(member, _)| {
-        let rest = member.strip_prefix(beginning.as_bytes()).and_then(Suggestion::read);
+    set.walk(set.count_before(RankBound::Item(from)), false, |(member, _)| {
+        let rest = member.strip_prefix(prefix.as_bytes()).and_then(SuggestionEntry::decode);
         letter = rest.and_then(|rest| rest.folded.chars().next());
         // The prefix itself may be a suggestion.
-        let is_whole = member.get(beginning.len()) == Some(&END);
+        let is_whole = member.get(prefix.len()) == Some(&END);
         if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     letter
 }
 
 /// A result: its relevance, text and payload.
-type Ranked = (f32, Vec<u8>, Vec<u8>);
+type RankedSuggestion = (f32, Vec<u8>, Vec<u8>);
 
 /// Keeps only the best results, best first.
-fn choose(found: &mut Vec<Ranked>, max: usize) {
+fn keep_best(found: &mut Vec<RankedSuggestion>, max: usize) {
     found.sort_by(|one, other| other.0.total_cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
     found.truncate(max);
 }
 
-fn search(set: &Entries<'_>, beginning: &str, is_fuzzy: bool, max: usize) -> Vec<Ranked> {
-    let (mut found, mut looked_at) = (Vec::<Ranked>::new(), 0);
+fn search(
+    set: &CollectionView<'_>,
+    prefix: &str,
+    is_fuzzy: bool,
+    max: usize,
+) -> Vec<RankedSuggestion> {
+    let (mut found, mut examined) = (Vec::<RankedSuggestion>::new(), 0);
     // Only results better than this are copied.
     let mut worst: Option<(f32, Vec<u8>)> = None;
-    let others = if is_fuzzy { similar(set, beginning) } else { Vec::new() };
-    let others = others.iter().filter(|other| !other.starts_with(beginning));
+    let others = if is_fuzzy { fuzzy_prefixes(set, prefix) } else { Vec::new() };
+    let others = others.iter().filter(|other| !other.starts_with(prefix));
     let others = others.map(|other| (other.as_str(), false));
-    for (sought, is_first) in std::iter::once((beginning, true)).chain(others) {
-        each(set, sought.as_bytes(), |member| {
-            looked_at += 1;
-            let is_same = member.starts_with(beginning.as_bytes());
+    for (sought, is_first) in std::iter::once((prefix, true)).chain(others) {
+        for_each_with_prefix(set, sought.as_bytes(), |member| {
+            examined += 1;
+            let is_exact = member.starts_with(prefix.as_bytes());
             // Exact prefix matches were all found in the first pass.
-            if let Some(known) = Suggestion::read(member).filter(|_| is_first || !is_same) {
-                let rank = known.rank(beginning, is_same);
+            if let Some(existing) =
+                SuggestionEntry::decode(member).filter(|_| is_first || !is_exact)
+            {
+                let rank = existing.rank(prefix, is_exact);
                 let is_better = worst.as_ref().is_none_or(|(least, text)| {
-                    rank > *least || rank == *least && known.text < &text[..]
+                    rank > *least || rank == *least && existing.text < &text[..]
                 });
                 if is_better {
-                    found.push((rank, known.text.to_vec(), known.payload.to_vec()));
+                    found.push((rank, existing.text.to_vec(), existing.payload.to_vec()));
                 }
-                if found.len() > max.saturating_mul(2).saturating_add(SPARE) {
-                    choose(&mut found, max);
+                if found.len() > max.saturating_mul(2).saturating_add(PRUNE_SLACK) {
+                    keep_best(&mut found, max);
                     worst = found.last().map(|(rank, text, _)| (*rank, text.clone()));
                 }
             }
-            if looked_at < LOOKED_AT_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+            if examined < EXAMINED_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
     }
-    choose(&mut found, max);
+    keep_best(&mut found, max);
     found
 }
 
 fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (mut is_fuzzy, mut with_scores, mut with_payloads) = (false, false, false);
-    let (mut max, mut at) = (RESULTS, 3);
-    while let Some(word) = call.args.get(at) {
+    let (mut max, mut at) = (DEFAULT_RESULTS, 3);
+    while let Some(option) = call.args.get(at) {
         at += 1;
-        if is(word, "FUZZY") {
+        if is(option, "FUZZY") {
             is_fuzzy = true;
-        } else if is(word, "WITHSCORES") {
+        } else if is(option, "WITHSCORES") {
             with_scores = true;
-        } else if is(word, "WITHPAYLOADS") {
+        } else if is(option, "WITHPAYLOADS") {
             with_payloads = true;
-        } else if is(word, "MAX") {
+        } else if is(option, "MAX") {
             max = super::args::integer(call.arg(at)?)?.max(0) as usize;
             at += 1;
         } else {
@@ -336,12 +347,12 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(Error::Line("Invalid query length"));
     }
     let key = first_key(shard, call, 1)?;
-    let beginning = lower_case(call.arg(2)?);
-    let Some(set) = entries::read(shard, call, key, &SORTED_SET)? else {
+    let prefix = lower_case(call.arg(2)?);
+    let Some(set) = entries::open_for_read(shard, call, key, &SORTED_SET)? else {
         call.reply.null();
         return Ok(());
     };
-    let found = search(&set, &beginning, is_fuzzy, max);
+    let found = search(&set, &prefix, is_fuzzy, max);
     call.reply.array(found.len() * (1 + usize::from(with_scores) + usize::from(with_payloads)));
     for (rank, text, payload) in found {
         call.reply.bulk(&text);

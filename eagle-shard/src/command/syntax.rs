@@ -21,7 +21,7 @@
 //! | `[TOKEN ...]...`   | may be repeated with its token                                           |
 //! | `@1.2.3`           | after a word, a token or the name of a group: the version that added it  |
 //!
-//! [`page`] formats a tree in the plain notation of the command reference, and
+//! [`format_syntax`] formats a tree in the plain notation of the command reference, and
 //! [`crate::command::describe::docs`] as `COMMAND DOCS` does. Tests generate random commands from
 //! it.
 //!
@@ -30,35 +30,35 @@
 use std::fmt::Write as _;
 
 /// Argument names that have the same type in every command. All others are strings.
-const KINDS: [(&str, Kind); 23] = [
-    ("key", Kind::Key),
-    ("key1", Kind::Key),
-    ("key2", Kind::Key),
-    ("newkey", Kind::Key),
-    ("destkey", Kind::Key),
-    ("sourcekey", Kind::Key),
-    ("source", Kind::Key),
-    ("destination", Kind::Key),
-    ("seconds", Kind::Integer),
-    ("milliseconds", Kind::Integer),
-    ("unix-time-seconds", Kind::UnixTime),
-    ("unix-time-milliseconds", Kind::UnixTime),
-    ("increment", Kind::Integer),
-    ("decrement", Kind::Integer),
-    ("start", Kind::Integer),
-    ("end", Kind::Integer),
-    ("offset", Kind::Integer),
-    ("count", Kind::Integer),
-    ("numkeys", Kind::Integer),
-    ("limit", Kind::Integer),
-    ("cursor", Kind::Integer),
-    ("pattern", Kind::Pattern),
-    ("destination-db", Kind::Integer),
+const KINDS: [(&str, ArgKind); 23] = [
+    ("key", ArgKind::Key),
+    ("key1", ArgKind::Key),
+    ("key2", ArgKind::Key),
+    ("newkey", ArgKind::Key),
+    ("destkey", ArgKind::Key),
+    ("sourcekey", ArgKind::Key),
+    ("source", ArgKind::Key),
+    ("destination", ArgKind::Key),
+    ("seconds", ArgKind::Integer),
+    ("milliseconds", ArgKind::Integer),
+    ("unix-time-seconds", ArgKind::UnixTime),
+    ("unix-time-milliseconds", ArgKind::UnixTime),
+    ("increment", ArgKind::Integer),
+    ("decrement", ArgKind::Integer),
+    ("start", ArgKind::Integer),
+    ("end", ArgKind::Integer),
+    ("offset", ArgKind::Integer),
+    ("count", ArgKind::Integer),
+    ("numkeys", ArgKind::Integer),
+    ("limit", ArgKind::Integer),
+    ("cursor", ArgKind::Integer),
+    ("pattern", ArgKind::Pattern),
+    ("destination-db", ArgKind::Integer),
 ];
 
 /// The type of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ArgKind {
     /// The name of a key.
     Key,
     /// Any bytes.
@@ -79,7 +79,7 @@ pub enum Kind {
     Block,
 }
 
-impl Kind {
+impl ArgKind {
     const ALL: [Self; 9] = [
         Self::Key,
         Self::String,
@@ -111,12 +111,12 @@ impl Kind {
 
 /// An argument of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Argument {
+pub struct ArgSyntax {
     /// In lower case. Only a pure token has its token here, which `COMMAND DOCS` prints in lower
     /// case.
     pub name: &'static str,
     /// Its type.
-    pub kind: Kind,
+    pub kind: ArgKind,
     /// The token before the value, or the pure token, in upper case.
     pub token: Option<&'static str>,
     /// The version that added it, if not that of the command.
@@ -128,20 +128,20 @@ pub struct Argument {
     /// Whether it is repeated with its token.
     pub repeats_token: bool,
     /// The arguments of a block, or the choices of a one-of.
-    pub within: Vec<Argument>,
+    pub children: Vec<ArgSyntax>,
 }
 
-impl Argument {
+impl ArgSyntax {
     /// The minimum number of request arguments that it takes.
     #[must_use]
-    pub fn least(&self) -> usize {
+    pub fn min_args(&self) -> usize {
         if self.optional {
             return 0;
         }
         let own = match self.kind {
-            Kind::PureToken => return 1,
-            Kind::OneOf => self.within.iter().map(Self::least).min().unwrap_or(0),
-            Kind::Block => least(&self.within),
+            ArgKind::PureToken => return 1,
+            ArgKind::OneOf => self.children.iter().map(Self::min_args).min().unwrap_or(0),
+            ArgKind::Block => min_args(&self.children),
             _ => 1,
         };
         own + usize::from(self.token.is_some())
@@ -149,13 +149,12 @@ impl Argument {
 
     /// Whether the number of request arguments that it takes can vary.
     #[must_use]
-    pub fn varies(&self) -> bool {
+    pub fn is_variadic(&self) -> bool {
         let own = match self.kind {
-            Kind::OneOf => self
-                .within
-                .iter()
-                .any(|choice| choice.varies() || choice.least() != self.within[0].least()),
-            Kind::Block => self.within.iter().any(Self::varies),
+            ArgKind::OneOf => self.children.iter().any(|choice| {
+                choice.is_variadic() || choice.min_args() != self.children[0].min_args()
+            }),
+            ArgKind::Block => self.children.iter().any(Self::is_variadic),
             _ => false,
         };
         self.optional || self.multiple || own
@@ -164,27 +163,27 @@ impl Argument {
 
 /// The minimum number of arguments of a request with this syntax, without the name.
 #[must_use]
-pub fn least(arguments: &[Argument]) -> usize {
-    arguments.iter().map(Argument::least).sum()
+pub fn min_args(arguments: &[ArgSyntax]) -> usize {
+    arguments.iter().map(ArgSyntax::min_args).sum()
 }
 
 /// Parses the syntax of a spec. Panics if it is invalid, because specs are part of the program.
 #[must_use]
-pub fn parse(syntax: &'static str) -> Vec<Argument> {
-    let mut parser = Parser { rest: syntax, whole: syntax };
+pub fn parse(syntax: &'static str) -> Vec<ArgSyntax> {
+    let mut parser = SyntaxParser { rest: syntax, whole: syntax };
     let arguments = parser.sequence();
     parser.expect(parser.rest.is_empty(), "something is left");
     arguments
 }
 
-struct Parser {
+struct SyntaxParser {
     rest: &'static str,
     whole: &'static str,
 }
 
-impl Parser {
+impl SyntaxParser {
     /// Arguments up to the end, a bar or a closing bracket.
-    fn sequence(&mut self) -> Vec<Argument> {
+    fn sequence(&mut self) -> Vec<ArgSyntax> {
         let mut arguments = Vec::new();
         loop {
             self.rest = self.rest.trim_start();
@@ -196,10 +195,10 @@ impl Parser {
     }
 
     /// An argument, with `...` if it follows.
-    fn argument(&mut self) -> Argument {
+    fn argument(&mut self) -> ArgSyntax {
         let mut argument = if self.skip("[") {
             let inner = self.group("]");
-            Argument { optional: true, ..inner }
+            ArgSyntax { optional: true, ..inner }
         } else if self.skip("{") {
             self.group("}")
         } else {
@@ -213,7 +212,7 @@ impl Parser {
     }
 
     /// The inside of brackets, up to the closing one: a named group, or one argument.
-    fn group(&mut self, close: &str) -> Argument {
+    fn group(&mut self, close: &str) -> ArgSyntax {
         let named = self
             .rest
             .find([':', '[', ']', '{', '}', '|', ' '])
@@ -232,14 +231,14 @@ impl Parser {
         let one_of = choices.len() > 1;
         let single = choices.iter().all(|choice| choice.len() == 1);
         self.expect(single || !one_of, "a choice of several needs its own braces");
-        let mut within: Vec<_> = choices.into_iter().flatten().collect();
+        let mut children: Vec<_> = choices.into_iter().flatten().collect();
         let Some(label) = label else {
-            self.expect(within.len() == 1, "a group of several needs a name");
-            return within.remove(0);
+            self.expect(children.len() == 1, "a group of several needs a name");
+            return children.remove(0);
         };
         let (name, since) = split(label, '@');
-        let kind = if one_of { Kind::OneOf } else { Kind::Block };
-        Argument {
+        let kind = if one_of { ArgKind::OneOf } else { ArgKind::Block };
+        ArgSyntax {
             name,
             kind,
             token: None,
@@ -247,12 +246,12 @@ impl Parser {
             optional: false,
             multiple: false,
             repeats_token: false,
-            within,
+            children,
         }
     }
 
     /// A word, a token, or a token with its value.
-    fn word(&mut self) -> Argument {
+    fn word(&mut self) -> ArgSyntax {
         let end = self.rest.find([' ', '[', ']', '{', '}', '|']).unwrap_or(self.rest.len());
         let end = self.rest[..end].find("...").unwrap_or(end);
         let (word, rest) = self.rest.split_at(end);
@@ -262,40 +261,40 @@ impl Parser {
         if !word.starts_with(|first: char| first.is_ascii_uppercase() || "=~*$".contains(first)) {
             return self.value(word, since);
         }
-        let behind = rest.strip_prefix(' ').unwrap_or("");
-        if behind.starts_with(|first: char| first == '{' || first.is_ascii_lowercase()) {
-            self.rest = behind;
+        let after = rest.strip_prefix(' ').unwrap_or("");
+        if after.starts_with(|first: char| first == '{' || first.is_ascii_lowercase()) {
+            self.rest = after;
             let valued = self.argument();
             self.expect(valued.token.is_none(), "two tokens before one value");
-            return Argument { token: Some(word), since, ..valued };
+            return ArgSyntax { token: Some(word), since, ..valued };
         }
         let (word, name) = split(word, ':');
-        Argument {
+        ArgSyntax {
             name: name.unwrap_or(word),
-            kind: Kind::PureToken,
+            kind: ArgKind::PureToken,
             token: Some(word),
             since,
             optional: false,
             multiple: false,
             repeats_token: false,
-            within: Vec::new(),
+            children: Vec::new(),
         }
     }
 
-    fn value(&self, word: &'static str, since: Option<&'static str>) -> Argument {
+    fn value(&self, word: &'static str, since: Option<&'static str>) -> ArgSyntax {
         let (name, kind) = split(word, ':');
         let kind = match kind {
-            Some(wanted) => Kind::ALL.into_iter().find(|kind| kind.name() == wanted),
+            Some(wanted) => ArgKind::ALL.into_iter().find(|kind| kind.name() == wanted),
             None => Some(
                 KINDS
                     .into_iter()
                     .find(|(known, _)| *known == name)
-                    .map_or(Kind::String, |(_, kind)| kind),
+                    .map_or(ArgKind::String, |(_, kind)| kind),
             ),
         };
         self.expect(kind.is_some(), "a type is unknown");
-        let kind = kind.unwrap_or(Kind::String);
-        Argument {
+        let kind = kind.unwrap_or(ArgKind::String);
+        ArgSyntax {
             name,
             kind,
             token: None,
@@ -303,7 +302,7 @@ impl Parser {
             optional: false,
             multiple: false,
             repeats_token: false,
-            within: Vec::new(),
+            children: Vec::new(),
         }
     }
 
@@ -313,44 +312,44 @@ impl Parser {
         rest.is_some()
     }
 
-    fn expect(&self, holds: bool, complaint: &str) {
-        assert!(holds, "{complaint} at `{}` of syntax `{}`", self.rest, self.whole);
+    fn expect(&self, condition: bool, message: &str) {
+        assert!(condition, "{message} at `{}` of syntax `{}`", self.rest, self.whole);
     }
 }
 
 fn split(text: &'static str, at: char) -> (&'static str, Option<&'static str>) {
-    text.split_once(at).map_or((text, None), |(before, behind)| (before, Some(behind)))
+    text.split_once(at).map_or((text, None), |(before, after)| (before, Some(after)))
 }
 
 /// The arguments in the notation of the command reference: `key value [NX | XX] [EX seconds |
 /// KEEPTTL]`.
 #[must_use]
-pub fn page(arguments: &[Argument]) -> String {
+pub fn format_syntax(arguments: &[ArgSyntax]) -> String {
     let mut text = String::new();
-    write_page(&mut text, arguments, " ");
+    write_syntax(&mut text, arguments, " ");
     text
 }
 
-fn write_page(text: &mut String, arguments: &[Argument], between: &str) {
+fn write_syntax(text: &mut String, arguments: &[ArgSyntax], between: &str) {
     for (i, argument) in arguments.iter().enumerate() {
         if i > 0 {
             text.push_str(between);
         }
         let mut plain = String::new();
         match (argument.token, argument.kind) {
-            (Some(token), Kind::PureToken) => plain.push_str(token),
+            (Some(token), ArgKind::PureToken) => plain.push_str(token),
             (token, kind) => {
                 if let Some(token) = token {
                     let _ = write!(plain, "{token} ");
                 }
                 match kind {
-                    Kind::OneOf => {
+                    ArgKind::OneOf => {
                         let bare = argument.optional && argument.token.is_none();
                         plain.push_str(if bare { "" } else { "<" });
-                        write_page(&mut plain, &argument.within, " | ");
+                        write_syntax(&mut plain, &argument.children, " | ");
                         plain.push_str(if bare { "" } else { ">" });
                     }
-                    Kind::Block => write_page(&mut plain, &argument.within, " "),
+                    ArgKind::Block => write_syntax(&mut plain, &argument.children, " "),
                     _ => plain.push_str(argument.name),
                 }
             }
@@ -368,8 +367,8 @@ fn write_page(text: &mut String, arguments: &[Argument], between: &str) {
 mod tests {
     use super::*;
 
-    fn word(name: &'static str, kind: Kind) -> Argument {
-        Argument {
+    fn word(name: &'static str, kind: ArgKind) -> ArgSyntax {
+        ArgSyntax {
             name,
             kind,
             token: None,
@@ -377,7 +376,7 @@ mod tests {
             optional: false,
             multiple: false,
             repeats_token: false,
-            within: Vec::new(),
+            children: Vec::new(),
         }
     }
 
@@ -388,28 +387,28 @@ mod tests {
         let syntax = "key value [condition@2.6.12: NX | XX] [GET@6.2.0] [expiration: EX@2.6.12 \
                       seconds | KEEPTTL@6.0.0]";
         let token =
-            |name, since| Argument { token: Some(name), since, ..word(name, Kind::PureToken) };
+            |name, since| ArgSyntax { token: Some(name), since, ..word(name, ArgKind::PureToken) };
         let expected = [
-            word("key", Kind::Key),
-            word("value", Kind::String),
-            Argument {
+            word("key", ArgKind::Key),
+            word("value", ArgKind::String),
+            ArgSyntax {
                 optional: true,
                 since: Some("2.6.12"),
-                within: vec![token("NX", None), token("XX", None)],
-                ..word("condition", Kind::OneOf)
+                children: vec![token("NX", None), token("XX", None)],
+                ..word("condition", ArgKind::OneOf)
             },
-            Argument { optional: true, ..token("GET", Some("6.2.0")) },
-            Argument {
+            ArgSyntax { optional: true, ..token("GET", Some("6.2.0")) },
+            ArgSyntax {
                 optional: true,
-                within: vec![
-                    Argument {
+                children: vec![
+                    ArgSyntax {
                         token: Some("EX"),
                         since: Some("2.6.12"),
-                        ..word("seconds", Kind::Integer)
+                        ..word("seconds", ArgKind::Integer)
                     },
                     token("KEEPTTL", Some("6.0.0")),
                 ],
-                ..word("expiration", Kind::OneOf)
+                ..word("expiration", ArgKind::OneOf)
             },
         ];
         assert_eq!(parse(syntax), expected);
@@ -422,19 +421,19 @@ mod tests {
         let [data] = &parse("{data: key value}...")[..] else { panic!("one argument") };
         assert!(
             data.multiple
-                && data.kind == Kind::Block
+                && data.kind == ArgKind::Block
                 && data.name == "data"
-                && data.within.len() == 2
+                && data.children.len() == 2
         );
-        assert_eq!(parse("increment:double"), [word("increment", Kind::Double)]);
+        assert_eq!(parse("increment:double"), [word("increment", ArgKind::Double)]);
         let [limit] = &parse("[LIMIT {limit: offset count}]")[..] else { panic!("one argument") };
-        assert!(limit.optional && limit.token == Some("LIMIT") && limit.kind == Kind::Block);
+        assert!(limit.optional && limit.token == Some("LIMIT") && limit.kind == ArgKind::Block);
         let [get] = &parse("[GET pattern...]")[..] else { panic!("one argument") };
         assert!(get.optional && get.multiple && get.token == Some("GET"));
     }
 
     #[test]
-    fn the_page_notation_is_that_of_the_command_pages() {
+    fn formatting_matches_the_command_reference() {
         // As redis.io writes these commands.
         for (syntax, expected) in [
             ("key [condition@7.0.0: NX | XX]", "key [NX | XX]"),
@@ -449,15 +448,15 @@ mod tests {
                 "key <LEFT | RIGHT> [LIMIT offset count]",
             ),
         ] {
-            assert_eq!(page(&parse(syntax)), expected);
+            assert_eq!(format_syntax(&parse(syntax)), expected);
         }
     }
 
     #[test]
     fn the_fewest_arguments_are_counted() {
-        // Optional arguments count 0, repeated ones 1, and a token one more. `varies` distinguishes
-        // exact numbers from minimums.
-        for (syntax, fewest, varies) in [
+        // Optional arguments count 0, repeated ones 1, and a token one more. `is_variadic`
+        // distinguishes exact numbers from minimums.
+        for (syntax, fewest, is_variadic) in [
             ("", 0, false),
             ("key value", 2, false),
             ("key [GET] [COUNT count]", 1, true),
@@ -467,8 +466,8 @@ mod tests {
         ] {
             let arguments = parse(syntax);
             assert_eq!(
-                (least(&arguments), arguments.iter().any(Argument::varies)),
-                (fewest, varies),
+                (min_args(&arguments), arguments.iter().any(ArgSyntax::is_variadic)),
+                (fewest, is_variadic),
                 "{syntax}"
             );
         }
@@ -476,7 +475,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a bracket is not closed")]
-    fn an_open_bracket_is_a_mistake_of_ours() {
+    fn unclosed_bracket_in_a_spec_panics() {
         let _ = parse("key [NX");
     }
 }

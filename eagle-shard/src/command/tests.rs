@@ -6,27 +6,27 @@ use std::collections::HashSet;
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::{
-    lookup::Lookup,
-    refusal::Named,
-    syntax::{self, Argument},
+    lookup::SpecLookup,
+    request_check::ResolvedCommand,
+    syntax::{self, ArgSyntax},
     *,
 };
 use crate::{
     call::UnixMs,
     shard::ShardConfig,
-    spec::{Flags, Merge, Run},
+    spec::{CommandFlags, CommandRunner, ReplyMerge},
 };
 
 /// All specs, including those of subcommands.
-fn all() -> Vec<&'static Spec> {
+fn all_specs() -> Vec<&'static CommandSpec> {
     rows().flat_map(|row| std::iter::once(row).chain(row.subcommands)).collect()
 }
 
 #[test]
-fn names_are_given_once() {
+fn command_names_are_unique() {
     // All names are unique, and a subcommand's name starts with that of its container.
     let mut seen = HashSet::new();
-    assert!(all().iter().all(|row| seen.insert(row.name)));
+    assert!(all_specs().iter().all(|row| seen.insert(row.name)));
     for row in rows() {
         let prefix = format!("{}|", row.name);
         assert!(row.subcommands.iter().all(|sub| sub.name.starts_with(&prefix)), "{}", row.name);
@@ -34,26 +34,27 @@ fn names_are_given_once() {
 }
 
 #[test]
-fn rows_are_whole() {
+fn all_specs_are_complete() {
     // Every documentation field is set, and a spec with keys is marked as a read or a write.
-    for row in all() {
+    for row in all_specs() {
         let name = row.name;
         // The command reference gives no complexity for XREAD.
         let complexity = if name == "xread" { "-" } else { row.complexity };
-        let facts = [row.since, row.summary, complexity];
-        assert!(
-            facts.iter().all(|fact| !fact.is_empty()),
-            "{name}: a documentation field is missing"
-        );
+        let docs = [row.since, row.summary, complexity];
+        assert!(docs.iter().all(|doc| !doc.is_empty()), "{name}: a documentation field is missing");
         assert!(row.arity != 0, "{name}: no arity");
-        let (reads, writes) = (row.flags.contains(Flags::READONLY), row.writes());
+        let (reads, writes) = (row.flags.contains(CommandFlags::READONLY), row.writes());
         assert!(!(reads && writes), "{name}: reads and writes");
         assert!(row.keys.is_empty() || reads || writes, "{name}: neither reads nor writes");
-        assert_eq!(row.subcommands.is_empty(), !matches!(row.run, Run::Container), "{name}");
-        assert!(!matches!(row.run, Run::Node), "{name}: the shard executes its own rows");
+        assert_eq!(
+            row.subcommands.is_empty(),
+            !matches!(row.run, CommandRunner::Container),
+            "{name}"
+        );
+        assert!(!matches!(row.run, CommandRunner::Node), "{name}: the shard executes its own rows");
         assert_eq!(
             row.keys.is_empty(),
-            !matches!(row.route, Route::Keys(_) | Route::Split(_)),
+            !matches!(row.route, CommandRoute::Keys(_) | CommandRoute::Split(_)),
             "{name}"
         );
     }
@@ -63,20 +64,20 @@ fn rows_are_whole() {
 fn syntax_agrees_with_arity() {
     // The arity is the minimum argument count of the syntax, and is negative exactly if the count
     // varies.
-    for row in all().into_iter().filter(|row| row.subcommands.is_empty()) {
+    for row in all_specs().into_iter().filter(|row| row.subcommands.is_empty()) {
         let arguments = syntax::parse(row.syntax);
-        let words = row.name.split('|').count();
-        let fewest = i8::try_from(syntax::least(&arguments) + words).unwrap();
-        let varies = arguments.iter().any(Argument::varies);
+        let parts = row.name.split('|').count();
+        let fewest = i8::try_from(syntax::min_args(&arguments) + parts).unwrap();
+        let varies = arguments.iter().any(ArgSyntax::is_variadic);
         assert_eq!(row.arity, if varies { -fewest } else { fewest }, "{}", row.name);
     }
 }
 
 #[test]
-fn keys_lie_within_the_fewest_arguments() {
+fn keys_are_within_the_minimum_arity() {
     // A command that passed the arity check has all its keys, except in a later key spec that may
     // be empty.
-    for row in all() {
+    for row in all_specs() {
         let fewest = usize::from(row.arity.unsigned_abs());
         let args: OwnedArgs = match row.name {
             "xread" => "xread STREAMS key 0".split(' ').map(str::as_bytes).collect(),
@@ -97,24 +98,28 @@ fn keys_lie_within_the_fewest_arguments() {
 }
 
 #[test]
-fn split_commands_say_so_to_proxies() {
+fn routing_tips_match_the_route() {
     // The tips of COMMAND INFO follow from the route, except for SWAPDB, which has none in Redis.
-    for row in all().into_iter().filter(|row| row.name != "swapdb") {
+    for row in all_specs().into_iter().filter(|row| row.name != "swapdb") {
         let (request, response) = match row.route {
-            Route::Home | Route::Keys(_) | Route::Search(_) => (None, None),
-            Route::Split(merge) | Route::Every(merge) => {
-                let split = matches!(row.route, Route::Split(_));
+            CommandRoute::Local | CommandRoute::Keys(_) | CommandRoute::Search(_) => (None, None),
+            CommandRoute::Split(merge) | CommandRoute::Broadcast(merge) => {
+                let split = matches!(row.route, CommandRoute::Split(_));
                 let request =
                     if split { "request_policy:multi_shard" } else { "request_policy:all_shards" };
                 let response = match merge {
-                    Merge::Ok => Some("response_policy:all_succeeded"),
-                    Merge::Sum => Some("response_policy:agg_sum"),
-                    Merge::PerKey | Merge::Concat => None,
+                    ReplyMerge::Ok => Some("response_policy:all_succeeded"),
+                    ReplyMerge::Sum => Some("response_policy:agg_sum"),
+                    ReplyMerge::PerKey | ReplyMerge::Concat => None,
                 };
                 (Some(request), response)
             }
-            Route::Cursor => (Some("request_policy:special"), Some("response_policy:special")),
-            Route::Random => (Some("request_policy:all_shards"), Some("response_policy:special")),
+            CommandRoute::Cursor => {
+                (Some("request_policy:special"), Some("response_policy:special"))
+            }
+            CommandRoute::Random => {
+                (Some("request_policy:all_shards"), Some("response_policy:special"))
+            }
         };
         let policies: HashSet<_> =
             row.tips.iter().copied().filter(|tip| tip.contains("policy")).collect();
@@ -130,7 +135,7 @@ fn small_shard() -> Shard {
 }
 
 /// Executes a command with this spec, and returns the reply.
-fn execute(shard: &mut Shard, spec: &'static Spec, args: Args<'_>) -> Vec<u8> {
+fn execute(shard: &mut Shard, spec: &'static CommandSpec, args: Args<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
     shard.execute(&mut Call {
@@ -145,10 +150,12 @@ fn execute(shard: &mut Shard, spec: &'static Spec, args: Args<'_>) -> Vec<u8> {
 }
 
 /// Executes a space-separated command line, and returns the reply.
-fn ask(shard: &mut Shard, line: &str) -> Vec<u8> {
-    let words: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-    let args = words.as_args();
-    let Named::Row(spec) = refusal::find(&Lookup::new(rows()), args) else {
+fn run_line(shard: &mut Shard, line: &str) -> Vec<u8> {
+    let parts: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+    let args = parts.as_args();
+    let ResolvedCommand::Known(spec) =
+        request_check::resolve_command(&SpecLookup::new(rows()), args)
+    else {
         panic!("no command: {line}")
     };
     execute(shard, spec, args)
@@ -216,10 +223,10 @@ fn hits_and_misses_are_counted_as_redis_counts_them() {
     ];
     let mut shard = small_shard();
     for (line, hits, misses) in lines {
-        ask(&mut shard, "FLUSHALL");
-        ask(&mut shard, "MSET key value n 1");
+        run_line(&mut shard, "FLUSHALL");
+        run_line(&mut shard, "MSET key value n 1");
         let before = shard.stats;
-        ask(&mut shard, line);
+        run_line(&mut shard, line);
         let after = shard.stats;
         assert_eq!(
             (after.hits - before.hits, after.misses - before.misses),
@@ -230,28 +237,28 @@ fn hits_and_misses_are_counted_as_redis_counts_them() {
 }
 
 #[test]
-fn a_value_crosses_from_shard_to_shard() {
+fn export_and_import_preserve_a_value() {
     // Export and import preserve value, expiry and encoding. An existing key is replaced only on
     // request.
     let (mut from, mut to) = (small_shard(), small_shard());
     for line in ["SET key 1 PX 5000", "APPEND key 2", "SET other x"] {
-        ask(&mut from, line);
+        run_line(&mut from, line);
     }
-    let question = |spec: &Spec, words: &[&[u8]]| -> OwnedArgs {
-        std::iter::once(spec.name.as_bytes()).chain(words.iter().copied()).collect()
+    let internal_args = |spec: &CommandSpec, parts: &[&[u8]]| -> OwnedArgs {
+        std::iter::once(spec.name.as_bytes()).chain(parts.iter().copied()).collect()
     };
-    let export = question(&EXPORT, &[b"key", b"0"]);
+    let export = internal_args(&EXPORT, &[b"key", b"0"]);
     let reply = execute(&mut from, &EXPORT, export.as_args());
     let start = reply.iter().position(|&byte| byte == b'\n').unwrap() + 1;
     let value = &reply[start..reply.len() - 2];
     for (replace, expected) in [(b"0", b":1\r\n"), (b"0", b":0\r\n"), (b"1", b":1\r\n")] {
-        let import = question(&IMPORT, &[b"copy", replace, value, b"1"]);
+        let import = internal_args(&IMPORT, &[b"copy", replace, value, b"1"]);
         assert_eq!(execute(&mut to, &IMPORT, import.as_args()), expected);
     }
-    assert_eq!(ask(&mut to, "GET copy"), b"$2\r\n12\r\n");
-    assert_eq!(ask(&mut to, "PTTL copy"), b":5000\r\n");
-    assert_eq!(ask(&mut to, "OBJECT ENCODING copy"), b"$3\r\nraw\r\n");
-    let absent = question(&EXPORT, &[b"absent", b"0"]);
+    assert_eq!(run_line(&mut to, "GET copy"), b"$2\r\n12\r\n");
+    assert_eq!(run_line(&mut to, "PTTL copy"), b":5000\r\n");
+    assert_eq!(run_line(&mut to, "OBJECT ENCODING copy"), b"$3\r\nraw\r\n");
+    let absent = internal_args(&EXPORT, &[b"absent", b"0"]);
     assert_eq!(execute(&mut from, &EXPORT, absent.as_args()), b"$-1\r\n");
 }
 
@@ -261,26 +268,26 @@ fn combine(shard: &mut Shard, other: &mut Shard, line: &str) -> Vec<u8> {
     let reply = execute(other, &FETCH, fetch.as_args());
     let value =
         reply.splitn(2, |byte| *byte == b'\n').nth(1).and_then(|rest| rest.strip_suffix(b"\r\n"));
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let parts: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let (count, index) =
-        (words.len().to_string(), words.iter().position(|word| *word == b"b").unwrap().to_string());
+        (parts.len().to_string(), parts.iter().position(|word| *word == b"b").unwrap().to_string());
     let begin = [b"#combine", b"1".as_slice(), b"a", count.as_bytes()];
     let end = [index.as_bytes(), value.unwrap_or_default()];
-    let args: OwnedArgs = begin.into_iter().chain(words).chain(end).collect();
+    let args: OwnedArgs = begin.into_iter().chain(parts).chain(end).collect();
     execute(shard, &COMBINE, args.as_args())
 }
 
 #[test]
-fn sources_are_read_wherever_they_are() {
+fn multi_key_commands_work_across_shards() {
     // Each command replies and stores the same on two shards as on one. Key b is a string, missing,
     // or a hash.
     for set_b in ["SET b mynewtext", "DEL b", "HSET b field value"] {
         let (mut whole, mut here, mut there) = (small_shard(), small_shard(), small_shard());
         for shard in [&mut whole, &mut here] {
-            ask(shard, "SET a ohmytext");
+            run_line(shard, "SET a ohmytext");
         }
         for shard in [&mut whole, &mut there] {
-            ask(shard, set_b);
+            run_line(shard, set_b);
         }
         for line in [
             "LCS a b",
@@ -291,24 +298,28 @@ fn sources_are_read_wherever_they_are() {
         ] {
             assert_eq!(
                 combine(&mut here, &mut there, line),
-                ask(&mut whole, line),
+                run_line(&mut whole, line),
                 "{set_b}, {line}"
             );
-            assert_eq!(ask(&mut here, "GET a"), ask(&mut whole, "GET a"), "{set_b}, {line}");
+            assert_eq!(
+                run_line(&mut here, "GET a"),
+                run_line(&mut whole, "GET a"),
+                "{set_b}, {line}"
+            );
         }
     }
     let (mut whole, mut here, mut there) = (small_shard(), small_shard(), small_shard());
     for shard in [&mut whole, &mut here] {
-        ask(shard, "PFADD a 1 2 3");
+        run_line(shard, "PFADD a 1 2 3");
     }
     for shard in [&mut whole, &mut there] {
-        ask(shard, "PFADD b 3 4 5");
+        run_line(shard, "PFADD b 3 4 5");
     }
     for line in ["PFCOUNT a b", "PFMERGE a b"] {
-        assert_eq!(combine(&mut here, &mut there, line), ask(&mut whole, line), "{line}");
+        assert_eq!(combine(&mut here, &mut there, line), run_line(&mut whole, line), "{line}");
     }
-    assert_eq!(ask(&mut here, "GET a"), ask(&mut whole, "GET a"));
-    assert_eq!(ask(&mut here, "PFCOUNT a"), b":5\r\n");
+    assert_eq!(run_line(&mut here, "GET a"), run_line(&mut whole, "GET a"));
+    assert_eq!(run_line(&mut here, "PFCOUNT a"), b":5\r\n");
 }
 
 #[test]
@@ -321,14 +332,14 @@ fn streams_are_trimmed_by_the_nodes_of_redis() {
         (900, [("MAXLEN ~ 130", 132), ("MAXLEN ~ 10", 12), ("MINID ~ 259", 4), ("MINID ~ 261", 0)]),
         (2100, [("MAXLEN ~ 259", 259), ("MAXLEN ~ 10", 10), ("MINID ~ 259", 2), ("MAXLEN ~ 1", 1)]),
     ] {
-        ask(&mut shard, "DEL log");
+        run_line(&mut shard, "DEL log");
         let value = "v".repeat(bytes);
         for id in 1..=260 {
-            ask(&mut shard, &format!("XADD log {id} f {value}"));
+            run_line(&mut shard, &format!("XADD log {id} f {value}"));
         }
         for (trim, len) in kept {
-            ask(&mut shard, &format!("XTRIM log {trim}"));
-            let left = String::from_utf8(ask(&mut shard, "XLEN log")).unwrap();
+            run_line(&mut shard, &format!("XTRIM log {trim}"));
+            let left = String::from_utf8(run_line(&mut shard, "XLEN log")).unwrap();
             assert_eq!(left, format!(":{len}\r\n"), "{trim} of entries with {bytes} bytes");
         }
     }
@@ -336,42 +347,42 @@ fn streams_are_trimmed_by_the_nodes_of_redis() {
     let mut shard = small_shard();
     let value = "v".repeat(100_000);
     for id in 1..=40 {
-        ask(&mut shard, &format!("XADD log MAXLEN ~ 10 {id} f {value}"));
+        run_line(&mut shard, &format!("XADD log MAXLEN ~ 10 {id} f {value}"));
     }
-    assert_eq!(ask(&mut shard, "XLEN log"), b":10\r\n");
+    assert_eq!(run_line(&mut shard, "XLEN log"), b":10\r\n");
 }
 
 #[test]
-fn a_command_that_finds_no_room_says_only_so() {
+fn an_oom_error_is_the_only_reply() {
     // When memory is full, a command that already wrote the old value discards that reply, and
     // changes nothing.
     const FULL: &[u8] = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n";
     let mut shard = small_shard();
     let value = "v".repeat(10_000);
-    ask(&mut shard, "SET key old");
-    let full = (0..1000).any(|n| ask(&mut shard, &format!("SET fill:{n} {value}")) == FULL);
+    run_line(&mut shard, "SET key old");
+    let full = (0..1000).any(|n| run_line(&mut shard, &format!("SET fill:{n} {value}")) == FULL);
     assert!(full, "4 MiB hold no 10 MB");
     for command in ["SET key {} GET", "GETSET key {}", "SET key {}", "MSET key {}", "APPEND key {}"]
     {
         let line = command.replace("{}", &value);
-        assert_eq!(ask(&mut shard, &line), FULL, "{command}");
-        assert_eq!(ask(&mut shard, "GET key"), b"$3\r\nold\r\n", "{command}");
+        assert_eq!(run_line(&mut shard, &line), FULL, "{command}");
+        assert_eq!(run_line(&mut shard, "GET key"), b"$3\r\nold\r\n", "{command}");
     }
-    assert_eq!(ask(&mut shard, "DEL key"), b":1\r\n");
+    assert_eq!(run_line(&mut shard, "DEL key"), b":1\r\n");
 }
 
 #[test]
-fn a_scan_goes_through_all_keys() {
+fn a_full_scan_returns_all_keys() {
     // A full scan returns each of 1000 keys, and an invalid cursor counts as the end.
     let mut shard = small_shard();
     for n in 0..1000 {
-        ask(&mut shard, &format!("SET key:{n} v"));
+        run_line(&mut shard, &format!("SET key:{n} v"));
     }
     let mut seen = HashSet::new();
     let (mut cursor, mut rounds) = (String::from("0"), 0);
     loop {
         let reply =
-            String::from_utf8(ask(&mut shard, &format!("SCAN {cursor} COUNT 20 MATCH key:*")))
+            String::from_utf8(run_line(&mut shard, &format!("SCAN {cursor} COUNT 20 MATCH key:*")))
                 .unwrap();
         let mut lines = reply.split("\r\n").skip(2);
         cursor = lines.next().unwrap().to_owned();
@@ -383,5 +394,5 @@ fn a_scan_goes_through_all_keys() {
     }
     assert_eq!(seen.len(), 1000);
     assert!(rounds > 10, "{rounds} rounds");
-    assert_eq!(ask(&mut shard, "SCAN 18446744073709551615"), b"*2\r\n$1\r\n0\r\n*0\r\n");
+    assert_eq!(run_line(&mut shard, "SCAN 18446744073709551615"), b"*2\r\n$1\r\n0\r\n*0\r\n");
 }

@@ -20,24 +20,24 @@ use super::{STRING, args::integer, first_key};
 use crate::{
     call::{Call, UnixMs},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::Encoding,
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::StringEncoding,
 };
 
-pub(super) const ROWS: &[Spec] = &[Spec {
+pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "cl.throttle",
-    effect: Effect::Strings,
+    effect: ReplEffect::Strings,
     syntax: "key max-burst:integer count period:integer [quantity:integer]",
     arity: -5,
-    flags: Flags::GROW_FAST,
+    flags: CommandFlags::GROW_FAST,
     keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
     // The first Redis version that could load redis-cell.
     since: "4.0.0",
     complexity: "O(1)",
     summary: "Takes from a rate limit, and says whether the request is within it.",
-    run: Run::Shard(throttle),
+    run: CommandRunner::Shard(throttle),
     ..STRING
 }];
 
@@ -45,14 +45,14 @@ const NS_PER_MS: i128 = 1_000_000;
 const NS_PER_SECOND: i128 = 1_000_000_000;
 
 /// The parameters of a rate limit. Times are in nanoseconds.
-struct Rate {
+struct RateLimit {
     /// The burst size.
     limit: i64,
     /// The emission interval: the time after which one more request is allowed.
     interval: i128,
 }
 
-impl Rate {
+impl RateLimit {
     /// Parses the rate and the quantity.
     fn parse(args: Args<'_>) -> Result<(Self, i128), Error> {
         let number = |at: usize| -> Result<i64, Error> {
@@ -77,7 +77,7 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if call.args.len() > 6 {
         return Err(Error::Arity(call.spec.name));
     }
-    let (rate, quantity) = Rate::parse(call.args)?;
+    let (rate, quantity) = RateLimit::parse(call.args)?;
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let now = i128::from(call.now.0) * NS_PER_MS;
@@ -94,25 +94,26 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let empty = if is_limited { before } else { wanted };
     if !is_limited && quantity > 0 {
         let stored = i64::try_from(empty).map_err(|_| Error::NotInteger)?;
-        let until = UnixMs(((empty + NS_PER_MS - 1) / NS_PER_MS).try_into().unwrap_or(u64::MAX));
+        let expires_at =
+            UnixMs(((empty + NS_PER_MS - 1) / NS_PER_MS).try_into().unwrap_or(u64::MAX));
         let mut digits = itoa::Buffer::new();
         let digits = digits.format(stored).as_bytes();
-        shard.put_string(call.db, key, old, digits, Some(until), Encoding::Natural)?;
-        shard.changed(call.db, key, Event::STORED);
-        shard.changed(call.db, key, Event::EXPIRE);
+        shard.put_string(call.db, key, old, digits, Some(expires_at), StringEncoding::Auto)?;
+        shard.notify(call.db, key, KeyEvent::STORED);
+        shard.notify(call.db, key, KeyEvent::EXPIRE);
     }
     // A request that can never succeed has no retry time.
-    let retry = if is_limited && cost <= tolerance { seconds(excess) } else { -1 };
+    let retry = if is_limited && cost <= tolerance { ceil_seconds(excess) } else { -1 };
     let left = ((tolerance - (empty - now)) / rate.interval).max(0);
     let left = i64::try_from(left).unwrap_or(i64::MAX);
     call.reply.array(5);
-    for number in [i64::from(is_limited), rate.limit, left, retry, seconds(empty - now)] {
+    for number in [i64::from(is_limited), rate.limit, left, retry, ceil_seconds(empty - now)] {
         call.reply.integer(number);
     }
     Ok(())
 }
 
 /// Whole seconds, rounded up so that no client retries too early.
-fn seconds(ns: i128) -> i64 {
+fn ceil_seconds(ns: i128) -> i64 {
     i64::try_from(ns / NS_PER_SECOND + i128::from(ns % NS_PER_SECOND > 0)).unwrap_or(i64::MAX)
 }

@@ -25,8 +25,8 @@
 //!
 //! From: Dash (Lu et al., PVLDB 13(8), 2020), sections 4.1 to 4.4.
 
-use super::word::Word;
-use eagle_pmem::Checkpoint;
+use super::word::IndexWord;
+use eagle_pmem::MappedCheckpoint;
 use std::mem::offset_of;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
@@ -46,7 +46,7 @@ const _: () = assert!(STASHED_ONE as u64 * (STASHED_MAX as u64 + 1) == 1 << u32:
 pub(super) struct Bucket {
     fingerprints: [u8; ENTRIES],
     meta: u32,
-    words: [Word; ENTRIES],
+    words: [IndexWord; ENTRIES],
 }
 
 const _: () = assert!(size_of::<Bucket>() == 256 && align_of::<Bucket>() == 64);
@@ -55,9 +55,9 @@ const _: () = assert!(offset_of!(Bucket, words) == 32);
 
 /// A set of entry indexes in one bucket, iterated in ascending order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Entries(u32);
+pub(super) struct EntrySet(u32);
 
-impl Entries {
+impl EntrySet {
     #[inline]
     pub(super) fn is_empty(self) -> bool {
         self.0 == 0
@@ -71,7 +71,7 @@ impl Entries {
     }
 }
 
-impl Iterator for Entries {
+impl Iterator for EntrySet {
     type Item = usize;
 
     #[inline]
@@ -87,36 +87,36 @@ impl Iterator for Entries {
 
 impl Bucket {
     pub(super) const EMPTY: Bucket =
-        Bucket { fingerprints: [0; ENTRIES], meta: 0, words: [Word::ZERO; ENTRIES] };
+        Bucket { fingerprints: [0; ENTRIES], meta: 0, words: [IndexWord::ZERO; ENTRIES] };
 
     /// Entries with this fingerprint whose home is this bucket (or that are stashed here).
     #[inline]
-    pub(super) fn matching_at_home(&self, fingerprint: u8) -> Entries {
-        Entries(self.matching(fingerprint) & !self.meta)
+    pub(super) fn matching_at_home(&self, fingerprint: u8) -> EntrySet {
+        EntrySet(self.matching(fingerprint) & !self.meta)
     }
 
     /// Entries with this fingerprint whose home is the bucket before.
     #[inline]
-    pub(super) fn matching_displaced(&self, fingerprint: u8) -> Entries {
-        Entries(self.matching(fingerprint) & self.meta)
+    pub(super) fn matching_displaced(&self, fingerprint: u8) -> EntrySet {
+        EntrySet(self.matching(fingerprint) & self.meta)
     }
 
     /// All entries in use.
     #[inline]
-    pub(super) fn occupied(&self) -> Entries {
-        Entries(!self.matching(0) & ENTRY_MASK)
+    pub(super) fn occupied(&self) -> EntrySet {
+        EntrySet(!self.matching(0) & ENTRY_MASK)
     }
 
     /// Entries in use whose home is this bucket (or that are stashed here).
     #[inline]
-    pub(super) fn at_home(&self) -> Entries {
-        Entries(!self.matching(0) & ENTRY_MASK & !self.meta)
+    pub(super) fn at_home(&self) -> EntrySet {
+        EntrySet(!self.matching(0) & ENTRY_MASK & !self.meta)
     }
 
     /// Entries in use whose home is the bucket before.
     #[inline]
-    pub(super) fn displaced(&self) -> Entries {
-        Entries(self.meta & ENTRY_MASK)
+    pub(super) fn displaced(&self) -> EntrySet {
+        EntrySet(self.meta & ENTRY_MASK)
     }
 
     #[inline]
@@ -126,8 +126,8 @@ impl Bucket {
 
     /// Unused entries.
     #[inline]
-    pub(super) fn free(&self) -> Entries {
-        Entries(self.matching(0))
+    pub(super) fn free(&self) -> EntrySet {
+        EntrySet(self.matching(0))
     }
 
     #[inline]
@@ -136,23 +136,23 @@ impl Bucket {
     }
 
     #[inline]
-    pub(super) fn word(&self, entry: usize) -> Word {
+    pub(super) fn word(&self, entry: usize) -> IndexWord {
         self.words[entry]
     }
 
     /// The words of all entries.
-    pub(super) fn words(&self) -> impl Iterator<Item = Word> {
+    pub(super) fn words(&self) -> impl Iterator<Item = IndexWord> {
         self.occupied().map(|entry| self.words[entry])
     }
 
     #[inline]
-    pub(super) fn set_word(&mut self, entry: usize, word: Word) {
+    pub(super) fn set_word(&mut self, entry: usize, word: IndexWord) {
         self.words[entry] = word;
     }
 
     /// Fills an unused entry.
     #[inline]
-    pub(super) fn put(&mut self, entry: usize, fingerprint: u8, word: Word, displaced: bool) {
+    pub(super) fn put(&mut self, entry: usize, fingerprint: u8, word: IndexWord, displaced: bool) {
         debug_assert!(self.fingerprints[entry] == 0 && fingerprint != 0);
         self.fingerprints[entry] = fingerprint;
         self.words[entry] = word;
@@ -161,7 +161,7 @@ impl Bucket {
 
     /// Clears an entry and returns its contents.
     #[inline]
-    pub(super) fn take(&mut self, entry: usize) -> (u8, Word) {
+    pub(super) fn take(&mut self, entry: usize) -> (u8, IndexWord) {
         let fingerprint = std::mem::take(&mut self.fingerprints[entry]);
         debug_assert!(fingerprint != 0);
         self.meta &= !(1 << entry);
@@ -170,7 +170,7 @@ impl Bucket {
 
     /// Whether the next bucket or the stash may hold entries whose home is this bucket.
     #[inline]
-    pub(super) fn spills(&self) -> bool {
+    pub(super) fn has_overflow(&self) -> bool {
         self.meta & !ENTRY_MASK != 0
     }
 
@@ -182,8 +182,8 @@ impl Bucket {
 
     /// Records whether the next bucket holds entries whose home is this bucket.
     #[inline]
-    pub(super) fn note_in_next(&mut self, some: bool) {
-        self.meta = (self.meta & !NEXT) | (u32::from(some) << NEXT.trailing_zeros());
+    pub(super) fn set_in_next(&mut self, has_entries: bool) {
+        self.meta = (self.meta & !NEXT) | (u32::from(has_entries) << NEXT.trailing_zeros());
     }
 
     /// Counts an entry of this home that was added to the stash.
@@ -256,31 +256,31 @@ pub(super) fn bytes_of(buckets: &[Bucket]) -> &[u8] {
 }
 
 /// The buckets of a segment: owned, or mapped from a checkpoint and copied on the first write.
-pub(super) enum Buckets {
+pub(super) enum BucketArray {
     Owned(Box<[Bucket]>),
-    Mapped(Box<Mapped>),
+    Mapped(Box<MappedBuckets>),
 }
 
-const _: () = assert!(size_of::<Buckets>() == 16);
+const _: () = assert!(size_of::<BucketArray>() == 16);
 
 /// Buckets in a checkpoint.
-pub(super) struct Mapped {
+pub(super) struct MappedBuckets {
     first: NonNull<Bucket>,
     count: usize,
     /// Keeps the mapping alive.
-    _checkpoint: Checkpoint,
+    _checkpoint: MappedCheckpoint,
 }
 
 // SAFETY: the memory of a checkpoint is never written, and lives as long as any clone of the
 // checkpoint.
-unsafe impl Send for Mapped {}
+unsafe impl Send for MappedBuckets {}
 // SAFETY: as above.
-unsafe impl Sync for Mapped {}
+unsafe impl Sync for MappedBuckets {}
 
-impl Buckets {
+impl BucketArray {
     /// Maps buckets from bytes in a checkpoint, as written from [`bytes_of`]; `None` if the bytes
     /// are not a whole number of buckets.
-    pub(super) fn of_checkpoint(bytes: &[u8], checkpoint: &Checkpoint) -> Option<Self> {
+    pub(super) fn from_checkpoint(bytes: &[u8], checkpoint: &MappedCheckpoint) -> Option<Self> {
         let count = bytes.len() / size_of::<Bucket>();
         let first: NonNull<Bucket> = NonNull::new(bytes.as_ptr().cast_mut())?.cast();
         let all = checkpoint.bytes().as_ptr_range();
@@ -288,34 +288,34 @@ impl Buckets {
         let fits =
             bytes.len().is_multiple_of(size_of::<Bucket>()) && first.is_aligned() && is_inside;
         fits.then(|| {
-            Self::Mapped(Box::new(Mapped { first, count, _checkpoint: checkpoint.clone() }))
+            Self::Mapped(Box::new(MappedBuckets { first, count, _checkpoint: checkpoint.clone() }))
         })
     }
 
     /// Whether they are mapped from a checkpoint.
-    pub(super) fn are_mapped(&self) -> bool {
+    pub(super) fn is_mapped(&self) -> bool {
         matches!(self, Self::Mapped(_))
     }
 
     #[cold]
-    fn own(&mut self) {
+    fn make_owned(&mut self) {
         *self = Self::Owned(self.to_vec().into_boxed_slice());
     }
 }
 
-impl Default for Buckets {
+impl Default for BucketArray {
     fn default() -> Self {
         Self::Owned(Box::default())
     }
 }
 
-impl From<Vec<Bucket>> for Buckets {
+impl From<Vec<Bucket>> for BucketArray {
     fn from(buckets: Vec<Bucket>) -> Self {
         Self::Owned(buckets.into_boxed_slice())
     }
 }
 
-impl Deref for Buckets {
+impl Deref for BucketArray {
     type Target = [Bucket];
 
     #[inline(always)]
@@ -331,11 +331,11 @@ impl Deref for Buckets {
     }
 }
 
-impl DerefMut for Buckets {
+impl DerefMut for BucketArray {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut [Bucket] {
-        if self.are_mapped() {
-            self.own();
+        if self.is_mapped() {
+            self.make_owned();
         }
         match self {
             Self::Owned(buckets) => buckets,
@@ -389,38 +389,38 @@ mod tests {
         let mut bucket = Bucket::EMPTY;
         (0..6).for_each(|_| bucket.add_stashed());
         for _ in 0..6 {
-            assert!(bucket.has_stashed() && bucket.spills());
+            assert!(bucket.has_stashed() && bucket.has_overflow());
             bucket.subtract_stashed();
         }
-        assert!(!bucket.has_stashed() && !bucket.spills());
+        assert!(!bucket.has_stashed() && !bucket.has_overflow());
         (0..9).for_each(|_| bucket.add_stashed());
         (0..9).for_each(|_| bucket.subtract_stashed());
         assert!(bucket.has_stashed());
     }
 
     #[test]
-    fn what_is_in_next_does_not_touch_what_is_stashed() {
+    fn next_flag_and_stash_count_are_independent() {
         // The flag and the count beside it change independently.
         let mut bucket = Bucket::EMPTY;
-        bucket.note_in_next(true);
-        assert!(bucket.spills() && !bucket.has_stashed());
+        bucket.set_in_next(true);
+        assert!(bucket.has_overflow() && !bucket.has_stashed());
         bucket.add_stashed();
-        bucket.note_in_next(false);
-        assert!(bucket.spills() && bucket.has_stashed());
+        bucket.set_in_next(false);
+        assert!(bucket.has_overflow() && bucket.has_stashed());
         bucket.subtract_stashed();
-        assert!(!bucket.spills() && bucket.displaced().is_empty());
+        assert!(!bucket.has_overflow() && bucket.displaced().is_empty());
     }
 
     #[test]
-    fn a_place_taken_is_a_place_free() {
+    fn put_and_take_update_every_view() {
         // `put` and `take` add an entry to, and remove it from, every view of the bucket.
         let mut bucket = Bucket::EMPTY;
-        bucket.put(3, 9, Word::new(77, 1), true);
-        bucket.put(27, 9, Word::new(78, 1), false);
+        bucket.put(3, 9, IndexWord::new(77, 1), true);
+        bucket.put(27, 9, IndexWord::new(78, 1), false);
         assert_eq!(bucket.matching_displaced(9).collect::<Vec<_>>(), [3]);
         assert_eq!(bucket.matching_at_home(9).collect::<Vec<_>>(), [27]);
         assert_eq!((bucket.occupied().count(), bucket.free().count()), (2, 26));
-        assert_eq!(bucket.take(3), (9, Word::new(77, 1)));
+        assert_eq!(bucket.take(3), (9, IndexWord::new(77, 1)));
         assert!(bucket.displaced().is_empty());
         assert_eq!(bucket.at_home().collect::<Vec<_>>(), [27]);
     }

@@ -8,8 +8,8 @@
 //!
 //! No state is kept between calls, and a client may send any number.
 
-use super::hash::{Position, UNIT_BITS};
-use super::{Dash, Place, Word};
+use super::hash::{HashPosition, UNIT_BITS};
+use super::{Dash, EntryPos, IndexWord};
 
 /// Width of a cursor. That leaves 11 of the 53 bits that Redis clients support for the shard
 /// number.
@@ -20,15 +20,15 @@ pub(super) const DEPTH_MAX: u8 = (CURSOR_BITS - UNIT_BITS) as u8;
 
 /// The position at which a scan resumes. A scan is complete when it returns the start cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cursor(u64);
+pub struct DashCursor(u64);
 
-impl Cursor {
+impl DashCursor {
     /// The initial cursor, which a finished scan also returns.
-    pub const START: Cursor = Cursor(0);
+    pub const START: DashCursor = DashCursor(0);
 
     /// Converts a raw number; `None` if it is out of range.
-    pub const fn from_raw(number: u64) -> Option<Cursor> {
-        if number >> CURSOR_BITS == 0 { Some(Cursor(number)) } else { None }
+    pub const fn from_raw(number: u64) -> Option<DashCursor> {
+        if number >> CURSOR_BITS == 0 { Some(DashCursor(number)) } else { None }
     }
 
     /// Its number, below 2^[`CURSOR_BITS`].
@@ -36,45 +36,49 @@ impl Cursor {
         self.0
     }
 
-    pub(super) const fn at(number: u64) -> Cursor {
-        Cursor(number)
+    pub(super) const fn at(number: u64) -> DashCursor {
+        DashCursor(number)
     }
 
-    fn position(self) -> Position {
-        Position(self.0 << (u64::BITS - CURSOR_BITS))
+    fn position(self) -> HashPosition {
+        HashPosition(self.0 << (u64::BITS - CURSOR_BITS))
     }
 }
 
 impl Dash {
     /// Visits the entries of the home bucket at `cursor` (often a few dozen, perhaps none) and
     /// returns the next cursor.
-    pub fn scan(&self, cursor: Cursor, emit: impl FnMut(Word, Place)) -> Cursor {
-        let Some(position) = self.root.next_planted(cursor.position()) else {
-            return Cursor::START;
+    pub fn scan(&self, cursor: DashCursor, emit: impl FnMut(IndexWord, EntryPos)) -> DashCursor {
+        let Some(position) = self.root.next_initialized(cursor.position()) else {
+            return DashCursor::START;
         };
-        self.scan_home(position, emit).unwrap_or(Cursor::START)
+        self.scan_home(position, emit).unwrap_or(DashCursor::START)
     }
 
     /// The same within one root. Returns `None` at the end of that root.
     pub(super) fn scan_within(
         &self,
-        cursor: Cursor,
+        cursor: DashCursor,
         root: usize,
-        emit: impl FnMut(Word, Place),
-    ) -> Option<Cursor> {
+        emit: impl FnMut(IndexWord, EntryPos),
+    ) -> Option<DashCursor> {
         let position =
-            self.root.next_planted(cursor.position()).filter(|next| next.root() == root)?;
+            self.root.next_initialized(cursor.position()).filter(|next| next.root() == root)?;
         self.scan_home(position, emit).filter(|next| next.position().root() == root)
     }
 
     /// Visits a home bucket. Returns `None` if it is the last.
-    fn scan_home(&self, position: Position, mut emit: impl FnMut(Word, Place)) -> Option<Cursor> {
+    fn scan_home(
+        &self,
+        position: HashPosition,
+        mut emit: impl FnMut(IndexWord, EntryPos),
+    ) -> Option<DashCursor> {
         let id = self.root.get(position).expect("an initialized root covers all its positions");
         let segment = &self.segments[id as usize];
         let home = segment.home(position);
         segment.entries_of_home(home, |(bucket, entry), word| {
-            emit(word, Place { segment: id, bucket: bucket as u32, entry: entry as u8 });
+            emit(word, EntryPos { segment: id, bucket: bucket as u32, entry: entry as u8 });
         });
-        segment.end_of_home(home).map(|end| Cursor(end.0 >> (u64::BITS - CURSOR_BITS)))
+        segment.end_of_home(home).map(|end| DashCursor(end.0 >> (u64::BITS - CURSOR_BITS)))
     }
 }

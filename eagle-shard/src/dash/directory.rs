@@ -19,26 +19,26 @@
 //!
 //! From: Dash, section 4.7, and extendible hashing by the most significant bits.
 
-use super::hash::{Position, ROOT_BITS};
+use super::hash::{HashPosition, ROOT_BITS};
 
 /// Log2 of the maximum number of directory cells per segment. It bounds the cost of colliding
 /// hashes.
 const SPARSENESS_MAX_BITS: u32 = 6;
 
 /// Number of unused cells that does not justify compacting the vector.
-const LEFT_OVER_MIN: usize = 256;
+const UNUSED_CELLS_MIN: usize = 256;
 
 /// Segment numbers by position; see the drawing at the top.
 #[derive(Default)]
-pub(super) struct Root {
-    directories: Vec<Directory>,
-    places: Vec<u32>,
+pub(super) struct DirectorySet {
+    directories: Vec<RootDirectory>,
+    cells: Vec<u32>,
     /// Cells that no longer belong to a directory.
-    left_over: usize,
+    unused_cells: usize,
 }
 
 #[derive(Clone, Copy)]
-struct Directory {
+struct RootDirectory {
     /// Index of its first cell; out of range before the first entry.
     start: u32,
     /// The number of distinct segments in its cells.
@@ -47,35 +47,35 @@ struct Directory {
     depth: u8,
 }
 
-impl Root {
+impl DirectorySet {
     /// The segment that covers this position, if its root has a directory.
     #[inline]
-    pub(super) fn get(&self, position: Position) -> Option<u32> {
+    pub(super) fn get(&self, position: HashPosition) -> Option<u32> {
         let directory = self.directories.get(position.root())?;
-        self.places.get(directory.place(position)).copied()
+        self.cells.get(directory.cell_index(position)).copied()
     }
 
     /// Heap bytes of all directories.
     pub(super) fn bytes(&self) -> usize {
-        self.directories.capacity() * size_of::<Directory>()
-            + self.places.capacity() * size_of::<u32>()
+        self.directories.capacity() * size_of::<RootDirectory>()
+            + self.cells.capacity() * size_of::<u32>()
     }
 
     /// Creates the directory of a root, with 2^`depth` segments numbered from `first`.
-    pub(super) fn plant(&mut self, root: usize, first: u32, depth: u8) {
+    pub(super) fn init_root(&mut self, root: usize, first: u32, depth: u8) {
         if root >= self.directories.len() {
             let roots = if root == 0 { 1 } else { 1 << ROOT_BITS };
-            self.directories.resize(roots, Directory::NONE);
+            self.directories.resize(roots, RootDirectory::NONE);
         }
         debug_assert!(self.directories[root].is_none());
         let segments = 1 << depth;
-        self.directories[root] = Directory { start: self.end(), segments, depth };
-        self.places.extend(first..first + segments);
+        self.directories[root] = RootDirectory { start: self.end(), segments, depth };
+        self.cells.extend(first..first + segments);
     }
 
     /// Creates the directory of a root from the sorted prefixes and depths of its segments,
     /// numbered from `first`. `None` if they do not cover each position of the root exactly once.
-    pub(super) fn plant_image(
+    pub(super) fn init_root_from_image(
         &mut self,
         root: usize,
         first: u32,
@@ -84,34 +84,34 @@ impl Root {
         let deepest = segments.clone().map(|(_, depth)| depth).max()?;
         let depth = deepest.checked_sub(ROOT_BITS as u8).filter(|depth| *depth < 32)?;
         let start = self.end();
-        for (number, (prefix, of_segment)) in (first..).zip(segments.clone()) {
+        for (number, (prefix, segment_depth)) in (first..).zip(segments.clone()) {
             let begin = ((prefix << ROOT_BITS) >> 1) >> (u64::BITS - 1 - u32::from(depth));
-            if begin as usize != self.places.len() - start as usize {
+            if begin as usize != self.cells.len() - start as usize {
                 return None;
             }
-            let places = 1_usize << (deepest - of_segment);
-            self.places.extend(std::iter::repeat_n(number, places));
+            let cells = 1_usize << (deepest - segment_depth);
+            self.cells.extend(std::iter::repeat_n(number, cells));
         }
-        if self.places.len() - start as usize != 1 << depth {
+        if self.cells.len() - start as usize != 1 << depth {
             return None;
         }
         if root >= self.directories.len() {
             let roots = if root == 0 { 1 } else { 1 << ROOT_BITS };
-            self.directories.resize(roots, Directory::NONE);
+            self.directories.resize(roots, RootDirectory::NONE);
         }
-        self.directories[root] = Directory { start, segments: segments.count() as u32, depth };
+        self.directories[root] = RootDirectory { start, segments: segments.count() as u32, depth };
         Some(())
     }
 
     /// Whether a segment of this depth that covers `position` may be split without the directory
     /// getting too sparse.
-    pub(super) fn may_split(&self, position: Position, depth: u8) -> bool {
+    pub(super) fn may_split(&self, position: HashPosition, depth: u8) -> bool {
         let directory = &self.directories[position.root()];
         u32::from(depth) - ROOT_BITS < directory.segments.ilog2() + SPARSENESS_MAX_BITS
     }
 
     /// Maps the upper half of the segment with this depth that starts at `first` to `upper`.
-    pub(super) fn split(&mut self, first: Position, depth: u8, upper: u32) {
+    pub(super) fn split(&mut self, first: HashPosition, depth: u8, upper: u32) {
         let depth = depth - ROOT_BITS as u8;
         if self.directories[first.root()].depth == depth {
             self.double(first.root());
@@ -119,93 +119,93 @@ impl Root {
         let directory = &mut self.directories[first.root()];
         directory.segments += 1;
         let half = 1 << (directory.depth - depth - 1);
-        let start = directory.place(first) + half;
-        self.places[start..start + half].fill(upper);
+        let start = directory.cell_index(first) + half;
+        self.cells[start..start + half].fill(upper);
     }
 
     /// Maps the positions of its buddy to `lower` too. Both have this depth.
-    pub(super) fn merge(&mut self, first: Position, depth: u8, lower: u32) {
+    pub(super) fn merge(&mut self, first: HashPosition, depth: u8, lower: u32) {
         let directory = &mut self.directories[first.root()];
         directory.segments -= 1;
         let half = 1 << (directory.depth - (depth - ROOT_BITS as u8));
-        let start = directory.place(first) + half;
-        self.places[start..start + half].fill(lower);
+        let start = directory.cell_index(first) + half;
+        self.cells[start..start + half].fill(lower);
         while self.halve(first.root()) {}
     }
 
     /// The first position at or after this one whose root has a directory.
-    pub(super) fn next_planted(&self, position: Position) -> Option<Position> {
+    pub(super) fn next_initialized(&self, position: HashPosition) -> Option<HashPosition> {
         let from = position.root();
         let found =
             (from..self.directories.len()).find(|root| !self.directories[*root].is_none())?;
         Some(if found == from {
             position
         } else {
-            Position((found as u64) << (u64::BITS - ROOT_BITS))
+            HashPosition((found as u64) << (u64::BITS - ROOT_BITS))
         })
     }
 
     fn end(&self) -> u32 {
-        u32::try_from(self.places.len()).expect("fewer than 2^32 cells")
+        u32::try_from(self.cells.len()).expect("fewer than 2^32 cells")
     }
 
     /// Doubles a directory and moves it to the end of the vector.
     fn double(&mut self, root: usize) {
-        let (end, old) = (self.end(), self.directories[root].places());
-        self.left_over += old.len();
+        let (end, old) = (self.end(), self.directories[root].cells());
+        self.unused_cells += old.len();
         for at in old {
-            self.places.extend([self.places[at]; 2]);
+            self.cells.extend([self.cells[at]; 2]);
         }
         let directory = &mut self.directories[root];
         directory.start = end;
         directory.depth += 1;
-        if self.left_over > self.places.len() / 2 + LEFT_OVER_MIN {
-            self.rewrite();
+        if self.unused_cells > self.cells.len() / 2 + UNUSED_CELLS_MIN {
+            self.compact();
         }
     }
 
     /// Halves a directory if every pair of cells is equal.
     fn halve(&mut self, root: usize) -> bool {
         let directory = &mut self.directories[root];
-        let places = &mut self.places[directory.places()];
-        if directory.depth == 0 || places.chunks_exact(2).any(|pair| pair[0] != pair[1]) {
+        let cells = &mut self.cells[directory.cells()];
+        if directory.depth == 0 || cells.chunks_exact(2).any(|pair| pair[0] != pair[1]) {
             return false;
         }
-        let half = places.len() / 2;
-        (0..half).for_each(|at| places[at] = places[at * 2]);
-        self.left_over += half;
+        let half = cells.len() / 2;
+        (0..half).for_each(|at| cells[at] = cells[at * 2]);
+        self.unused_cells += half;
         directory.depth -= 1;
         true
     }
 
     /// Compacts the vector of cells into a new allocation.
-    fn rewrite(&mut self) {
-        let mut places = Vec::with_capacity((self.places.len() - self.left_over) * 5 / 4);
+    fn compact(&mut self) {
+        let mut cells = Vec::with_capacity((self.cells.len() - self.unused_cells) * 5 / 4);
         for directory in self.directories.iter_mut().filter(|directory| !directory.is_none()) {
-            let old = directory.places();
-            directory.start = places.len() as u32;
-            places.extend_from_slice(&self.places[old]);
+            let old = directory.cells();
+            directory.start = cells.len() as u32;
+            cells.extend_from_slice(&self.cells[old]);
         }
-        self.places = places;
-        self.left_over = 0;
+        self.cells = cells;
+        self.unused_cells = 0;
     }
 }
 
-impl Directory {
-    const NONE: Directory = Directory { start: u32::MAX, segments: 0, depth: 0 };
+impl RootDirectory {
+    const NONE: RootDirectory = RootDirectory { start: u32::MAX, segments: 0, depth: 0 };
 
     fn is_none(&self) -> bool {
         self.segments == 0
     }
 
-    fn places(&self) -> std::ops::Range<usize> {
+    fn cells(&self) -> std::ops::Range<usize> {
         let start = self.start as usize;
         start..start + (1 << self.depth)
     }
 
     /// The index of the cell that covers a position.
     #[inline]
-    fn place(&self, position: Position) -> usize {
+    fn cell_index(&self, position: HashPosition) -> usize {
         // Two shifts, because one of 64 (depth 0) is not defined.
         let within = ((position.0 << ROOT_BITS) >> 1) >> (u64::BITS - 1 - u32::from(self.depth));
         self.start as usize + within as usize
@@ -216,19 +216,19 @@ impl Directory {
 mod tests {
     use super::*;
 
-    fn at(root: u64, path: u64) -> Position {
-        Position(root << 56 | path << 48)
+    fn at(root: u64, path: u64) -> HashPosition {
+        HashPosition(root << 56 | path << 48)
     }
 
     #[test]
     fn splits_and_merges_give_each_position_its_segment() {
         // Builds the drawing above split by split, then merges it back into one cell.
-        let mut root = Root::default();
+        let mut root = DirectorySet::default();
         assert_eq!(root.get(at(1, 0)), None);
-        root.plant(1, 17, 0);
+        root.init_root(1, 17, 0);
         root.split(at(1, 0), 8, 90);
         root.split(at(1, 0x80), 9, 41);
-        let seen = |root: &Root| [0, 0x40, 0x80, 0xc0].map(|path| root.get(at(1, path)));
+        let seen = |root: &DirectorySet| [0, 0x40, 0x80, 0xc0].map(|path| root.get(at(1, path)));
         assert_eq!(seen(&root), [Some(17), Some(17), Some(90), Some(41)]);
         assert_eq!(root.get(at(2, 0)), None);
         root.merge(at(1, 0x80), 10, 90);
@@ -240,11 +240,11 @@ mod tests {
     }
 
     #[test]
-    fn places_left_over_are_given_back() {
+    fn unused_directory_cells_are_freed() {
         // Directories that repeatedly grow and shrink keep their segments, and waste no more cells
         // than they use.
-        let mut root = Root::default();
-        (0..256).for_each(|at_root| root.plant(at_root, at_root as u32, 0));
+        let mut root = DirectorySet::default();
+        (0..256).for_each(|at_root| root.init_root(at_root, at_root as u32, 0));
         for round in 0..20u32 {
             for at_root in 0..256 {
                 (8..12).for_each(|depth| root.split(at(at_root, 0), depth, 1000 + round));
@@ -260,8 +260,8 @@ mod tests {
     fn equal_hashes_cannot_make_a_directory_sparse() {
         // Repeated splits of the same range are rejected before cells outnumber segments by more
         // than 64 to 1.
-        let mut root = Root::default();
-        root.plant(0, 0, 0);
+        let mut root = DirectorySet::default();
+        root.init_root(0, 0, 0);
         let mut depth = 8;
         while root.may_split(at(0, 0), depth) {
             root.split(at(0, 0), depth, u32::from(depth));

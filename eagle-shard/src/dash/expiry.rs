@@ -11,19 +11,19 @@
 use super::bucket::Bucket;
 use super::rebuild::BUCKETS_MAX;
 use super::segment::Segment;
-use super::{Dash, Place, SegmentId, Word};
+use super::{Dash, EntryPos, IndexWord, SegmentId};
 use smallvec::SmallVec;
 
 /// The bounds of one segment, in ms since 1970; `u64::MAX` where nothing expires.
-pub(super) struct Bounds {
-    least_ms: u64,
+pub(super) struct ExpiryBounds {
+    min_ms: u64,
     /// By bucket; empty before the first expiry.
     by_bucket: Box<[u64]>,
 }
 
-impl Bounds {
-    pub(super) fn none() -> Bounds {
-        Bounds { least_ms: u64::MAX, by_bucket: Box::default() }
+impl ExpiryBounds {
+    pub(super) fn none() -> ExpiryBounds {
+        ExpiryBounds { min_ms: u64::MAX, by_bucket: Box::default() }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -36,24 +36,27 @@ impl Bounds {
     }
 
     /// Parses the bounds from an image; `None` if they do not match the number of buckets.
-    pub(super) fn of_bytes(bytes: &[u8], buckets: usize) -> Option<Bounds> {
+    pub(super) fn from_bytes(bytes: &[u8], buckets: usize) -> Option<ExpiryBounds> {
         let (bounds, rest) = bytes.as_chunks::<8>();
         if !rest.is_empty() || !(bounds.is_empty() || bounds.len() == buckets) {
             return None;
         }
         let by_bucket: Box<[u64]> = bounds.iter().map(|bound| u64::from_le_bytes(*bound)).collect();
-        Some(Bounds { least_ms: by_bucket.iter().copied().min().unwrap_or(u64::MAX), by_bucket })
+        Some(ExpiryBounds {
+            min_ms: by_bucket.iter().copied().min().unwrap_or(u64::MAX),
+            by_bucket,
+        })
     }
 
     /// The bound of one bucket.
     #[inline]
-    pub(super) fn of(&self, bucket: usize) -> u64 {
+    pub(super) fn get(&self, bucket: usize) -> u64 {
         self.by_bucket.get(bucket).copied().unwrap_or(u64::MAX)
     }
 
     /// Records an expiry in one of `buckets` buckets.
     #[inline]
-    pub(super) fn note(&mut self, bucket: usize, buckets: usize, at_ms: u64) {
+    pub(super) fn record(&mut self, bucket: usize, buckets: usize, at_ms: u64) {
         if at_ms == u64::MAX {
             return;
         }
@@ -61,30 +64,30 @@ impl Bounds {
             self.by_bucket = vec![u64::MAX; buckets].into_boxed_slice();
         }
         self.by_bucket[bucket] = at_ms.min(self.by_bucket[bucket]);
-        self.least_ms = at_ms.min(self.least_ms);
+        self.min_ms = at_ms.min(self.min_ms);
     }
 }
 
 impl Dash {
-    /// Records that the entry at `place` expires at `expiry_ms`, in ms since 1970. Its word must
+    /// Records that the entry at `pos` expires at `expiry_ms`, in ms since 1970. Its word must
     /// have the expiry flag.
-    pub fn note_expiry(&mut self, place: Place, expiry_ms: u64) {
-        let segment = &mut self.segments[place.segment as usize];
+    pub fn record_expiry(&mut self, pos: EntryPos, expiry_ms: u64) {
+        let segment = &mut self.segments[pos.segment as usize];
         let before = segment.bytes();
-        segment.note_expiry(place.bucket as usize, expiry_ms);
+        segment.record_expiry(pos.bucket as usize, expiry_ms);
         self.segment_bytes += segment.bytes() - before;
     }
 
     /// The first segment from `from` on in which something may have expired by `now_ms`.
     pub fn next_due(&self, from: SegmentId, now_ms: u64) -> Option<SegmentId> {
-        let behind = self.segments.get(from.0 as usize..)?;
-        let found = behind.iter().position(|segment| segment.expiry.least_ms <= now_ms)?;
+        let remaining = self.segments.get(from.0 as usize..)?;
+        let found = remaining.iter().position(|segment| segment.expiry.min_ms <= now_ms)?;
         Some(SegmentId(from.0 + found as u32))
     }
 
     /// The words of a segment's entries that may have expired by `now_ms`: a few dozen for each one
     /// that has.
-    pub fn due(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = Word> {
+    pub fn due(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = IndexWord> {
         let segment = self.segments.get(segment.0 as usize);
         let due = segment
             .into_iter()
@@ -95,11 +98,11 @@ impl Dash {
     /// Recomputes the bounds of the due buckets. Calls `expiry_of` for each word that [`Dash::due`]
     /// returns for the same time, in the same order; `None` means that the entry is about to be
     /// removed.
-    pub fn settle_due(
+    pub fn update_due_bounds(
         &mut self,
         segment: SegmentId,
         now_ms: u64,
-        mut expiry_of: impl FnMut(Word) -> Option<u64>,
+        mut expiry_of: impl FnMut(IndexWord) -> Option<u64>,
     ) {
         if (segment.0 as usize) < self.segments.len() {
             self.before_change(segment.0);
@@ -113,8 +116,7 @@ impl Dash {
             segment.expiry.by_bucket[at] =
                 words.filter_map(&mut expiry_of).min().unwrap_or(u64::MAX);
         }
-        segment.expiry.least_ms =
-            segment.expiry.by_bucket.iter().copied().min().unwrap_or(u64::MAX);
+        segment.expiry.min_ms = segment.expiry.by_bucket.iter().copied().min().unwrap_or(u64::MAX);
     }
 }
 

@@ -23,7 +23,7 @@
 //! range over all roots.
 //!
 //! An index word stores a 14-bit window of the position. The segment determines which bits
-//! ([`Position::window`]): prefix and window together must reach the end of the unit.
+//! ([`HashPosition::window`]): prefix and window together must reach the end of the unit.
 
 use super::word::WINDOW_BITS;
 use crate::slot::{SLOT_COUNT, SlotId};
@@ -72,29 +72,29 @@ impl KeyHash {
 
 /// The slot and hash of a key, which is all that the index needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hashed {
+pub struct HashedKey {
     /// The slot, which determines the root.
     pub slot: SlotId,
     /// The hash of the whole key, hash tag or not.
     pub hash: KeyHash,
 }
 
-impl Hashed {
+impl HashedKey {
     /// Hashes a key of the keyspace.
     #[inline]
-    pub fn of_key(seed: u64, key: &[u8]) -> Hashed {
-        Hashed { slot: SlotId::of(key), hash: KeyHash::of(seed, key) }
+    pub fn of_key(seed: u64, key: &[u8]) -> HashedKey {
+        HashedKey { slot: SlotId::of(key), hash: KeyHash::of(seed, key) }
     }
 
     /// For an element of a collection. All elements use slot 0, so their table needs only one root.
     #[inline]
-    pub const fn of_element(hash: KeyHash) -> Hashed {
-        Hashed { slot: SlotId::ZERO, hash }
+    pub const fn of_element(hash: KeyHash) -> HashedKey {
+        HashedKey { slot: SlotId::ZERO, hash }
     }
 
     #[inline]
-    pub(super) fn position(self) -> Position {
-        Position::new(root_of(self.slot), self.hash)
+    pub(super) fn position(self) -> HashPosition {
+        HashPosition::new(root_of(self.slot), self.hash)
     }
 }
 
@@ -109,12 +109,12 @@ pub(super) const fn root_of(slot: SlotId) -> usize {
 
 /// The sort key of an entry in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Position(pub(super) u64);
+pub(super) struct HashPosition(pub(super) u64);
 
-impl Position {
+impl HashPosition {
     #[inline]
-    pub(super) const fn new(root: usize, hash: KeyHash) -> Position {
-        Position((root as u64) << (u64::BITS - ROOT_BITS) | hash.path())
+    pub(super) const fn new(root: usize, hash: KeyHash) -> HashPosition {
+        HashPosition((root as u64) << (u64::BITS - ROOT_BITS) | hash.path())
     }
 
     #[inline]
@@ -161,13 +161,13 @@ mod tests {
                     slots
                         .clone()
                         .for_each(|slot| counts[root_of(SlotId::new(slot as u16).unwrap())] += 1);
-                    let (count, most) = (slots.count(), *counts.iter().max().unwrap());
+                    let (count, max_count) = (slots.count(), *counts.iter().max().unwrap());
                     let used = counts.iter().filter(|count| **count > 0).count();
                     let what = format!(
-                        "{nodes} nodes {shards} shards: {used} roots for {count}, at most {most}"
+                        "{nodes} nodes {shards} shards: {used} roots for {count}, at most {max_count}"
                     );
                     assert!(
-                        used * 4 >= count.min(256) * 3 && most <= count * 2 / 256 + 2,
+                        used * 4 >= count.min(256) * 3 && max_count <= count * 2 / 256 + 2,
                         "{what}"
                     );
                 }
@@ -184,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn position_is_cut_where_the_drawing_says() {
+    fn position_bits_match_the_documented_layout() {
         // Root, unit, window and single bits come from the bit ranges drawn above.
-        let position = Position::new(0xa5, KeyHash::from_raw(0xfedc_ba98_7654_3201));
+        let position = HashPosition::new(0xa5, KeyHash::from_raw(0xfedc_ba98_7654_3201));
         assert_eq!(position.0, 0xa5fe_dcba_9876_5432);
         assert_eq!(position.root(), 0xa5);
         assert_eq!(position.unit(8), 0xfe);

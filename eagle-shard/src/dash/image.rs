@@ -10,16 +10,16 @@
 //! Directories are not written; they are rebuilt from each segment's prefix and depth.
 //!
 //! An image is written either all at once ([`Dash::write_images`]) or while the index changes.
-//! After [`Dash::begin_image`], each segment is written as it was at that time: in order by
-//! [`Dash::image_slice`], or early, just before it changes. Segments created later are excluded. A
-//! write pays at most one copy of 16 KiB, about 4 us, once per segment.
+//! After [`Dash::start_image`], each segment is written as it was at that time: in order by
+//! [`Dash::write_image_slice`], or early, just before it changes. Segments created later are
+//! excluded. A write pays at most one copy of 16 KiB, about 4 us, once per segment.
 
-use eagle_pmem::{Checkpoint, CheckpointBlocks};
+use eagle_pmem::{CheckpointBlocks, MappedCheckpoint};
 
 use super::{
-    Dash, Remains, Segment, Word,
-    bucket::{self, Buckets},
-    expiry::Bounds,
+    Dash, DetachedTable, IndexWord, Segment,
+    bucket::{self, BucketArray},
+    expiry::ExpiryBounds,
     hash::ROOT_BITS,
 };
 
@@ -41,7 +41,7 @@ impl Segment {
         bytes
     }
 
-    fn of_image(image: &[u8], checkpoint: &Checkpoint) -> Option<Self> {
+    fn from_image(image: &[u8], checkpoint: &MappedCheckpoint) -> Option<Self> {
         let (header, rest) = image.split_first_chunk::<HEADER_BYTES>()?;
         let u32_at =
             |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
@@ -49,28 +49,28 @@ impl Segment {
         let (buckets, bounds) =
             rest.split_at_checked(count.checked_mul(size_of::<bucket::Bucket>())?)?;
         let (depth, base) = (header[16], header[17]);
-        let is_sound = normal >= 1
+        let is_valid = normal >= 1
             && normal as usize <= count
             && u32::from(depth) >= ROOT_BITS
             && base <= depth;
-        if !is_sound || depth >= 64 {
+        if !is_valid || depth >= 64 {
             return None;
         }
         Some(Self {
-            buckets: Buckets::of_checkpoint(buckets, checkpoint)?,
-            expiry: Bounds::of_bytes(bounds, count)?,
+            buckets: BucketArray::from_checkpoint(buckets, checkpoint)?,
+            expiry: ExpiryBounds::from_bytes(bounds, count)?,
             prefix: u64::from_le_bytes(header[..8].try_into().expect("8 bytes")),
             count: u32_at(8),
             normal,
             depth,
             base,
-            imaged: 0,
+            imaged_for: 0,
         })
     }
 }
 
 /// The state of an image that is written while the index changes.
-pub(super) struct Imaging {
+pub(super) struct ImageWriter {
     /// The number of the checkpoint that it is for.
     number: u32,
     /// The checkpoint's owner number for this index.
@@ -80,29 +80,29 @@ pub(super) struct Imaging {
     blocks: CheckpointBlocks,
 }
 
-impl Imaging {
+impl ImageWriter {
     /// Writes a segment, unless it was already written.
-    fn image(&mut self, segment: &mut Segment) {
-        if segment.imaged == self.number {
+    fn write_segment(&mut self, segment: &mut Segment) {
+        if segment.imaged_for == self.number {
             return;
         }
-        segment.imaged = self.number;
+        segment.imaged_for = self.number;
         if segment.buckets.is_empty() {
             return;
         }
         let (owner, header) = (self.owner.to_le_bytes(), segment.header());
         let (buckets, bounds) = (bucket::bytes_of(&segment.buckets), segment.expiry.to_bytes());
-        self.blocks.block(SEGMENT, &[&owner, &header, buckets, &bounds]);
+        self.blocks.add_block(SEGMENT, &[&owner, &header, buckets, &bounds]);
     }
 
     /// Writes up to `segments` further segments, and returns how many it wrote.
-    fn slice(&mut self, all: &mut [Segment], segments: usize) -> usize {
+    fn write_slice(&mut self, all: &mut [Segment], segments: usize) -> usize {
         let mut done = 0;
         while done < segments
             && let Some(segment) = all.get_mut(self.next)
         {
-            done += usize::from(segment.imaged != self.number);
-            self.image(segment);
+            done += usize::from(segment.imaged_for != self.number);
+            self.write_segment(segment);
             self.next += 1;
         }
         done
@@ -112,83 +112,87 @@ impl Imaging {
 impl Dash {
     /// The number of the last checkpoint for which an image was started.
     pub fn imaged_for(&self) -> u32 {
-        self.imaged
+        self.imaged_for
     }
 
     /// Starts an image of the current contents. The checkpoint number must be nonzero and higher
     /// than all previous ones.
-    pub fn begin_image(&mut self, number: u32, owner: u64) {
-        self.imaged = number;
-        self.imaging =
-            Some(Box::new(Imaging { number, owner, next: 0, blocks: CheckpointBlocks::default() }));
+    pub fn start_image(&mut self, number: u32, owner: u64) {
+        self.imaged_for = number;
+        self.image_writer = Some(Box::new(ImageWriter {
+            number,
+            owner,
+            next: 0,
+            blocks: CheckpointBlocks::default(),
+        }));
     }
 
     /// Writes up to `segments` more segments, and appends all blocks written since the last slice
     /// to `to`. Returns how many segments it wrote; fewer than requested means that the image is
     /// complete. Does nothing if no image is in progress.
-    pub fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
-        let Some(imaging) = &mut self.imaging else {
+    pub fn write_image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
+        let Some(writer) = &mut self.image_writer else {
             return 0;
         };
-        let done = imaging.slice(&mut self.segments, segments);
-        to.append(&mut imaging.blocks);
+        let done = writer.write_slice(&mut self.segments, segments);
+        to.append(&mut writer.blocks);
         if done < segments {
-            self.imaging = None;
+            self.image_writer = None;
         }
         done
     }
 
     /// Aborts the image in progress.
     pub fn end_image(&mut self) {
-        self.imaging = None;
+        self.image_writer = None;
     }
 
     /// Whether an image is in progress.
-    pub fn is_imaging(&self) -> bool {
-        self.imaging.is_some()
+    pub fn is_writing_image(&self) -> bool {
+        self.image_writer.is_some()
     }
 
     /// Must be called before a segment is changed or removed.
     #[inline]
     pub(super) fn before_change(&mut self, id: u32) {
-        if let Some(imaging) = &mut self.imaging {
-            imaging.image(&mut self.segments[id as usize]);
+        if let Some(writer) = &mut self.image_writer {
+            writer.write_segment(&mut self.segments[id as usize]);
         }
     }
 
     /// Excludes a new segment from the image in progress.
     pub(super) fn mark_new(&self, segment: &mut Segment) {
-        segment.imaged = self.imaging.as_ref().map_or(0, |imaging| imaging.number);
+        segment.imaged_for = self.image_writer.as_ref().map_or(0, |writer| writer.number);
     }
 }
 
-impl Remains {
-    /// As [`Dash::image_slice`].
-    pub fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
-        let Some(imaging) = &mut self.imaging else {
+impl DetachedTable {
+    /// As [`Dash::write_image_slice`].
+    pub fn write_image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
+        let Some(writer) = &mut self.image_writer else {
             return 0;
         };
-        let done = imaging.slice(&mut self.segments, segments);
-        to.append(&mut imaging.blocks);
+        let done = writer.write_slice(&mut self.segments, segments);
+        to.append(&mut writer.blocks);
         if done < segments {
-            self.imaging = None;
+            self.image_writer = None;
         }
         done
     }
 
     /// As [`Dash::end_image`].
     pub fn end_image(&mut self) {
-        self.imaging = None;
+        self.image_writer = None;
     }
 
     /// Whether an image is in progress.
-    pub fn is_imaging(&self) -> bool {
-        self.imaging.is_some()
+    pub fn is_writing_image(&self) -> bool {
+        self.image_writer.is_some()
     }
 
     pub(super) fn before_pop(&mut self) {
-        if let (Some(imaging), Some(last)) = (&mut self.imaging, self.segments.last_mut()) {
-            imaging.image(last);
+        if let (Some(writer), Some(last)) = (&mut self.image_writer, self.segments.last_mut()) {
+            writer.write_segment(last);
         }
     }
 }
@@ -214,13 +218,13 @@ impl Dash {
 
     /// Removes the entries that `keep` rejects, without reading their keys. Only for an index that
     /// was just loaded from images and has no slot counts.
-    pub fn retain(&mut self, mut keep: impl FnMut(Word) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(IndexWord) -> bool) {
         for segment in &mut self.segments {
             let before = segment.count;
-            let spots: Vec<_> =
-                segment.entries().filter(|(_, word)| !keep(*word)).map(|(spot, _)| spot).collect();
-            for spot in spots {
-                segment.remove(spot);
+            let positions: Vec<_> =
+                segment.entries().filter(|(_, word)| !keep(*word)).map(|(pos, _)| pos).collect();
+            for pos in positions {
+                segment.remove(pos);
             }
             self.len -= (before - segment.count) as usize;
         }
@@ -229,19 +233,19 @@ impl Dash {
 
 /// Builds an index from the images of its segments.
 #[derive(Default)]
-pub struct Images {
+pub struct ImageLoader {
     segments: Vec<Segment>,
 }
 
-impl Images {
+impl ImageLoader {
     /// Adds a segment image from a checkpoint, which serves the segment until it changes. Returns
     /// false if the image is invalid.
     #[must_use]
-    pub fn add(&mut self, image: &[u8], checkpoint: &Checkpoint) -> bool {
-        let segment = Segment::of_image(image, checkpoint);
-        let is_one = segment.is_some();
+    pub fn add(&mut self, image: &[u8], checkpoint: &MappedCheckpoint) -> bool {
+        let segment = Segment::from_image(image, checkpoint);
+        let is_valid = segment.is_some();
         self.segments.extend(segment);
-        is_one
+        is_valid
     }
 
     /// Builds the index. `None` if the segments do not cover each position of their roots exactly
@@ -256,13 +260,13 @@ impl Images {
             if !is_first {
                 continue;
             }
-            let behind = self.segments[at..]
+            let root_len = self.segments[at..]
                 .iter()
                 .position(|segment| segment.first_position().root() != root);
-            let end = behind.map_or(self.segments.len(), |count| at + count);
+            let end = root_len.map_or(self.segments.len(), |count| at + count);
             let depths =
                 self.segments[at..end].iter().map(|segment| (segment.prefix, segment.depth));
-            dash.root.plant_image(root, at as u32, depths)?;
+            dash.root.init_root_from_image(root, at as u32, depths)?;
         }
         dash.len = self.segments.iter().map(Segment::count).sum();
         dash.segment_bytes = self.segments.iter().map(Segment::bytes).sum();

@@ -7,12 +7,12 @@
 //! The index never reads a record. The caller compares the key, and only when 8 bits of fingerprint
 //! and 14 bits of position already match. Entries are laid out in order of their positions
 //! (`hash`), in buckets (`bucket`) of segments (`segment`) that are found through directories
-//! (`directory`). `shape` decides when segments grow, split and merge, `cursor` follows the
+//! (`directory`). `resize` decides when segments grow, split and merge, `cursor` follows the
 //! position order for SCAN, and `expiry` tracks where to look for expired keys.
 //!
 //! Invariants: `find` finds an entry from its `insert` to its `remove`, across any split, growth,
-//! merge or shrink. A [`Place`] is valid until the next `insert` or `remove`. A stale [`Located`]
-//! only wastes its prefetches and never gives a wrong result.
+//! merge or shrink. A [`EntryPos`] is valid until the next `insert` or `remove`. A stale
+//! [`LookupHint`] only wastes its prefetches and never gives a wrong result.
 //!
 //! From: Dash: Scalable Hashing on Persistent Memory (Lu et al., PVLDB 13(8), 2020), in DRAM, by
 //! one thread, with position order and staged sizes added.
@@ -24,32 +24,32 @@ mod expiry;
 mod hash;
 pub(crate) mod image;
 mod rebuild;
+mod resize;
 mod segment;
-mod shape;
 mod slots;
 #[cfg(test)]
 mod tests;
 mod word;
 
-pub use cursor::{CURSOR_BITS, Cursor};
-pub use hash::{Hashed, KeyHash};
-pub use image::Images;
-pub use word::{HEAT_BITS, OFFSET_BITS, TAG_BITS, Word};
+pub use cursor::{CURSOR_BITS, DashCursor};
+pub use hash::{HashedKey, KeyHash};
+pub use image::ImageLoader;
+pub use word::{ACCESS_BITS, IndexWord, OFFSET_BITS, TAG_BITS};
 
 use bucket::ENTRIES;
-use directory::Root;
-use hash::Position;
-use image::Imaging;
+use directory::DirectorySet;
+use hash::HashPosition;
+use image::ImageWriter;
 use rebuild::BUCKETS_MAX;
 use segment::Segment;
-use slots::Slots;
+use slots::SlotCounts;
 
 /// How many random slots `random` probes before it falls back to a scan.
 const RANDOM_TRIES: usize = 32;
 
 /// The current location of an entry. Valid until the next `insert`, `remove` or `clear`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct EntryPos {
     segment: u32,
     bucket: u32,
     entry: u8,
@@ -57,8 +57,8 @@ pub struct Place {
 
 /// The expected location of a key, passed between the stages of a prefetching lookup.
 #[derive(Clone, Copy, Debug)]
-pub struct Located {
-    position: Position,
+pub struct LookupHint {
+    position: HashPosition,
     fingerprint: u8,
     segment: u32,
 }
@@ -72,7 +72,7 @@ impl SegmentId {
     pub const FIRST: SegmentId = SegmentId(0);
 
     /// The next segment, which need not exist.
-    pub fn after(self) -> SegmentId {
+    pub fn next(self) -> SegmentId {
         SegmentId(self.0 + 1)
     }
 }
@@ -80,28 +80,28 @@ impl SegmentId {
 /// The index of one database, or of one large collection.
 #[derive(Default)]
 pub struct Dash {
-    root: Root,
+    root: DirectorySet,
     segments: Vec<Segment>,
     /// Ids of unused segments.
     vacant: Vec<u32>,
     len: usize,
     segment_bytes: usize,
-    slots: Slots,
+    slots: SlotCounts,
     /// The image being written, and the last checkpoint for which one was started.
-    imaging: Option<Box<Imaging>>,
-    imaged: u32,
+    image_writer: Option<Box<ImageWriter>>,
+    imaged_for: u32,
 }
 
 /// A detached index that serves no more lookups and is freed incrementally.
-pub struct Remains {
+pub struct DetachedTable {
     segments: Vec<Segment>,
     segment_bytes: usize,
-    imaging: Option<Box<Imaging>>,
+    image_writer: Option<Box<ImageWriter>>,
 }
 
-impl Remains {
+impl DetachedTable {
     /// Frees one segment and returns its words and its size in bytes; `None` when none is left.
-    pub fn pop(&mut self) -> Option<(Vec<Word>, usize)> {
+    pub fn pop(&mut self) -> Option<(Vec<IndexWord>, usize)> {
         self.before_pop();
         let segment = self.segments.pop()?;
         self.segment_bytes -= segment.bytes();
@@ -109,7 +109,7 @@ impl Remains {
     }
 
     /// All words left.
-    pub fn words(&self) -> impl Iterator<Item = Word> {
+    pub fn words(&self) -> impl Iterator<Item = IndexWord> {
         self.segments.iter().flat_map(Segment::entries).map(|(_, word)| word)
     }
 
@@ -148,28 +148,28 @@ impl Dash {
 
     /// Empties the index. Returns the old contents, so that the caller can drop them later.
     pub fn clear(&mut self) -> Dash {
-        let empty = Dash { slots: self.slots.of_empty(), ..Dash::default() };
+        let empty = Dash { slots: self.slots.for_empty_index(), ..Dash::default() };
         std::mem::replace(self, empty)
     }
 
     /// Detaches the contents, to be freed one segment at a time.
-    pub fn into_remains(self) -> Remains {
-        Remains {
+    pub fn detach(self) -> DetachedTable {
+        DetachedTable {
             segments: self.segments,
             segment_bytes: self.segment_bytes,
-            imaging: self.imaging,
+            image_writer: self.image_writer,
         }
     }
 
     /// Finds the entry with this hash for which `eq` is true. `eq` rarely sees another key's word.
     #[inline]
-    pub fn find(&self, hashed: Hashed, eq: impl FnMut(Word) -> bool) -> Option<Place> {
-        self.find_at(self.locate_quietly(hashed), eq)
+    pub fn find(&self, hashed: HashedKey, eq: impl FnMut(IndexWord) -> bool) -> Option<EntryPos> {
+        self.find_at(self.locate_without_prefetch(hashed), eq)
     }
 
     /// Prefetches the segment's header. Used before the first stage, in batches of many lookups.
     #[inline]
-    pub fn prefetch_segment(&self, hashed: Hashed) {
+    pub fn prefetch_segment(&self, hashed: HashedKey) {
         if let Some(segment) =
             self.root.get(hashed.position()).and_then(|id| self.segments.get(id as usize))
         {
@@ -180,25 +180,25 @@ impl Dash {
     /// Like [`Dash::prefetch_words`], for a key that is probably new: if no fingerprint matches,
     /// prefetches the slot that it would get.
     #[inline]
-    pub fn prefetch_place(&self, at: Located) {
+    pub fn prefetch_insert(&self, at: LookupHint) {
         if let Some((_, segment)) = self.segment_at(at) {
-            segment.prefetch_place(at.position, at.fingerprint);
+            segment.prefetch_insert(at.position, at.fingerprint);
         }
     }
 
     /// First stage of a lookup: finds the segment and prefetches the home bucket's fingerprints.
     #[inline]
-    pub fn locate(&self, hashed: Hashed) -> Located {
-        let located = self.locate_quietly(hashed);
-        if let Some(segment) = self.segments.get(located.segment as usize) {
-            segment.prefetch_fingerprints(located.position);
+    pub fn locate(&self, hashed: HashedKey) -> LookupHint {
+        let hint = self.locate_without_prefetch(hashed);
+        if let Some(segment) = self.segments.get(hint.segment as usize) {
+            segment.prefetch_fingerprints(hint.position);
         }
-        located
+        hint
     }
 
     /// Second stage, a few dozen nanoseconds later: prefetches the words whose fingerprints match.
     #[inline]
-    pub fn prefetch_words(&self, at: Located) {
+    pub fn prefetch_words(&self, at: LookupHint) {
         if let Some((_, segment)) = self.segment_at(at) {
             segment.prefetch_words(at.position, at.fingerprint);
         }
@@ -207,36 +207,36 @@ impl Dash {
     /// Third stage: returns the most likely match for `find_at`, so that its record can be
     /// prefetched.
     #[inline]
-    pub fn candidate(&self, at: Located) -> Option<Word> {
+    pub fn candidate(&self, at: LookupHint) -> Option<IndexWord> {
         self.segment_at(at)?.1.candidate(at.position, at.fingerprint)
     }
 
     /// Last stage: like `find`. Correct even if the index has changed since `at` was computed, or
     /// if `at` comes from another index.
     #[inline]
-    pub fn find_at(&self, at: Located, eq: impl FnMut(Word) -> bool) -> Option<Place> {
+    pub fn find_at(&self, at: LookupHint, eq: impl FnMut(IndexWord) -> bool) -> Option<EntryPos> {
         let (id, segment) = self.segment_at(at)?;
         let (bucket, entry) = segment.find(at.position, at.fingerprint, eq)?;
-        Some(Place { segment: id, bucket: bucket as u32, entry: entry as u8 })
+        Some(EntryPos { segment: id, bucket: bucket as u32, entry: entry as u8 })
     }
 
     /// The word of an entry.
     #[inline]
-    pub fn word(&self, place: Place) -> Word {
-        self.segments[place.segment as usize].word(place.spot())
+    pub fn word(&self, pos: EntryPos) -> IndexWord {
+        self.segments[pos.segment as usize].word(pos.in_segment())
     }
 
     /// Replaces the word of an entry.
     #[inline]
-    pub fn set(&mut self, place: Place, word: Word) {
-        self.before_change(place.segment);
-        self.segments[place.segment as usize].set(place.spot(), word);
+    pub fn set(&mut self, pos: EntryPos, word: IndexWord) {
+        self.before_change(pos.segment);
+        self.segments[pos.segment as usize].set(pos.in_segment(), word);
     }
 
     /// Replaces the word of an entry by one that differs only in its access stamp.
     #[inline]
-    pub fn set_heat(&mut self, place: Place, word: Word) {
-        self.segments[place.segment as usize].set(place.spot(), word);
+    pub fn set_access_stamp(&mut self, pos: EntryPos, word: IndexWord) {
+        self.segments[pos.segment as usize].set(pos.in_segment(), word);
     }
 
     /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for a word
@@ -244,45 +244,45 @@ impl Dash {
     /// every sixth.
     pub fn insert(
         &mut self,
-        hashed: Hashed,
-        word: Word,
-        mut rehash: impl FnMut(Word) -> KeyHash,
-    ) -> Place {
+        hashed: HashedKey,
+        word: IndexWord,
+        mut rehash: impl FnMut(IndexWord) -> KeyHash,
+    ) -> EntryPos {
         let (position, fingerprint) = (hashed.position(), hashed.hash.fingerprint());
         self.len += 1;
         self.slots.add(hashed.slot);
         loop {
-            let segment = self.root.get(position).unwrap_or_else(|| self.plant(position));
+            let segment = self.root.get(position).unwrap_or_else(|| self.init_root(position));
             self.before_change(segment);
             if let Some((bucket, entry)) =
                 self.segments[segment as usize].insert(position, fingerprint, word)
             {
-                return Place { segment, bucket: bucket as u32, entry: entry as u8 };
+                return EntryPos { segment, bucket: bucket as u32, entry: entry as u8 };
             }
-            self.make_room(segment, &mut rehash);
+            self.grow_or_split(segment, &mut rehash);
         }
     }
 
     /// Removes an entry and returns its word. `hashed` is the hash of its key.
-    pub fn remove(&mut self, place: Place, hashed: Hashed) -> Word {
-        self.before_change(place.segment);
-        let word = self.segments[place.segment as usize].remove(place.spot());
+    pub fn remove(&mut self, pos: EntryPos, hashed: HashedKey) -> IndexWord {
+        self.before_change(pos.segment);
+        let word = self.segments[pos.segment as usize].remove(pos.in_segment());
         self.len -= 1;
-        self.slots.take(hashed.slot);
-        self.after_removal(place.segment);
+        self.slots.subtract(hashed.slot);
+        self.after_removal(pos.segment);
         word
     }
 
     /// All entries, in arbitrary order.
-    pub fn iter(&self) -> impl Iterator<Item = (Place, Word)> {
+    pub fn iter(&self) -> impl Iterator<Item = (EntryPos, IndexWord)> {
         (0..self.segments.len() as u32).flat_map(|segment| self.entries(SegmentId(segment)))
     }
 
     /// The entries of one segment; none if it does not exist.
-    pub fn entries(&self, segment: SegmentId) -> impl Iterator<Item = (Place, Word)> {
+    pub fn entries(&self, segment: SegmentId) -> impl Iterator<Item = (EntryPos, IndexWord)> {
         let found = self.segments.get(segment.0 as usize);
         found.into_iter().flat_map(Segment::entries).map(move |((bucket, entry), word)| {
-            (Place { segment: segment.0, bucket: bucket as u32, entry: entry as u8 }, word)
+            (EntryPos { segment: segment.0, bucket: bucket as u32, entry: entry as u8 }, word)
         })
     }
 
@@ -291,7 +291,7 @@ impl Dash {
     pub fn update_words(
         &mut self,
         segment: SegmentId,
-        change: impl FnMut(Word) -> Word,
+        change: impl FnMut(IndexWord) -> IndexWord,
     ) -> Option<usize> {
         let segment = self.segments.get_mut(segment.0 as usize)?;
         segment.update(change);
@@ -299,7 +299,7 @@ impl Dash {
     }
 
     /// A random entry, chosen about uniformly; `None` if the index is empty.
-    pub fn random(&self, rng: &mut fastrand::Rng) -> Option<Place> {
+    pub fn random(&self, rng: &mut fastrand::Rng) -> Option<EntryPos> {
         if self.is_empty() {
             return None;
         }
@@ -309,7 +309,7 @@ impl Dash {
             let (bucket, entry) =
                 (rng.usize(..buckets.len().max(BUCKETS_MAX)), rng.usize(..ENTRIES));
             if buckets.get(bucket).is_some_and(|bucket| bucket.fingerprint(entry) != 0) {
-                return Some(Place {
+                return Some(EntryPos {
                     segment: segment as u32,
                     bucket: bucket as u32,
                     entry: entry as u8,
@@ -321,12 +321,12 @@ impl Dash {
         let mut from_start = (start..self.segments.len()).chain(0..start);
         let segment = from_start.find(|at| self.segments[*at].count() > 0)?;
         let nth = rng.usize(..self.segments[segment].count());
-        self.entries(SegmentId(segment as u32)).nth(nth).map(|(place, _)| place)
+        self.entries(SegmentId(segment as u32)).nth(nth).map(|(pos, _)| pos)
     }
 
     /// The entries of a random bucket, chosen about uniformly, or of a whole segment if the table
     /// is sparse. Empty if the index is.
-    pub fn sample(&self, rng: &mut fastrand::Rng) -> impl Iterator<Item = (Place, Word)> {
+    pub fn sample(&self, rng: &mut fastrand::Rng) -> impl Iterator<Item = (EntryPos, IndexWord)> {
         let chosen = (!self.is_empty()).then(|| {
             for _ in 0..RANDOM_TRIES {
                 let segment = rng.usize(..self.segments.len());
@@ -346,35 +346,34 @@ impl Dash {
         let (segment, buckets) = chosen.unwrap_or((0, 0..0));
         buckets.flat_map(move |at| {
             let bucket = &self.segments[segment].buckets()[at];
-            let place = move |entry| Place {
+            let pos = move |entry| EntryPos {
                 segment: segment as u32,
                 bucket: at as u32,
                 entry: entry as u8,
             };
-            bucket.occupied().map(move |entry| (place(entry), bucket.word(entry)))
+            bucket.occupied().map(move |entry| (pos(entry), bucket.word(entry)))
         })
     }
 
     /// The word at a location that may be stale, and may now hold another key; `None` if it is
     /// empty.
-    pub fn word_if_there(&self, place: Place) -> Option<Word> {
-        let bucket =
-            self.segments.get(place.segment as usize)?.buckets().get(place.bucket as usize)?;
-        (bucket.fingerprint(usize::from(place.entry)) != 0)
-            .then(|| bucket.word(usize::from(place.entry)))
+    pub fn try_word(&self, pos: EntryPos) -> Option<IndexWord> {
+        let bucket = self.segments.get(pos.segment as usize)?.buckets().get(pos.bucket as usize)?;
+        (bucket.fingerprint(usize::from(pos.entry)) != 0)
+            .then(|| bucket.word(usize::from(pos.entry)))
     }
 
     #[inline]
-    fn locate_quietly(&self, hashed: Hashed) -> Located {
+    fn locate_without_prefetch(&self, hashed: HashedKey) -> LookupHint {
         let position = hashed.position();
         let segment = self.root.get(position).unwrap_or(u32::MAX);
-        Located { position, fingerprint: hashed.hash.fingerprint(), segment }
+        LookupHint { position, fingerprint: hashed.hash.fingerprint(), segment }
     }
 
     /// The segment for a hint: the cached one if it still covers the position, otherwise the
     /// current one.
     #[inline]
-    fn segment_at(&self, at: Located) -> Option<(u32, &Segment)> {
+    fn segment_at(&self, at: LookupHint) -> Option<(u32, &Segment)> {
         match self.segments.get(at.segment as usize) {
             Some(segment) if segment.covers(at.position) => Some((at.segment, segment)),
             _ => self.root.get(at.position).map(|id| (id, &self.segments[id as usize])),
@@ -382,9 +381,9 @@ impl Dash {
     }
 }
 
-impl Place {
+impl EntryPos {
     #[inline]
-    fn spot(self) -> (usize, usize) {
+    fn in_segment(self) -> (usize, usize) {
         (self.bucket as usize, usize::from(self.entry))
     }
 }

@@ -6,9 +6,9 @@
 //! hashes the stash doubles until they do. So it always terminates.
 
 use super::bucket::{Bucket, ENTRIES};
-use super::hash::{KeyHash, Position, UNIT_BITS};
+use super::hash::{HashPosition, KeyHash, UNIT_BITS};
 use super::segment::Segment;
-use super::word::{WINDOW_BITS, Word};
+use super::word::{IndexWord, WINDOW_BITS};
 
 /// The sizes of a growing segment: buckets and stash buckets. From 16 buckets on, the totals are
 /// multiples of 2 KiB, to match allocator size classes.
@@ -38,17 +38,17 @@ const REBUILT_FILL_MAX: usize = 88;
 impl Segment {
     /// Whether the windows in its words determine the homes in both halves, so that no key must be
     /// read.
-    pub(super) fn can_split_unread(&self) -> bool {
+    pub(super) fn can_split_without_rehash(&self) -> bool {
         u32::from(self.depth + 1 - self.base) + UNIT_BITS <= WINDOW_BITS
     }
 
     /// Rehashes every key, so that the windows start where the prefix ends.
-    pub(super) fn renew_windows(&mut self, rehash: &mut dyn FnMut(Word) -> KeyHash) {
+    pub(super) fn renew_windows(&mut self, rehash: &mut dyn FnMut(IndexWord) -> KeyHash) {
         let root = self.first_position().root();
         for bucket in &mut *self.buckets {
             for entry in bucket.occupied() {
                 let word = bucket.word(entry);
-                let position = Position::new(root, rehash(word));
+                let position = HashPosition::new(root, rehash(word));
                 debug_assert!(
                     self.depth == 0 || (position.0 ^ self.prefix) >> (64 - self.depth) == 0
                 );
@@ -58,7 +58,7 @@ impl Segment {
         self.base = self.depth;
     }
 
-    /// Splits a segment into halves. `can_split_unread` must be true.
+    /// Splits a segment into halves. `can_split_without_rehash` must be true.
     pub(super) fn split(&self) -> (Segment, Segment) {
         let is_upper = |word| usize::from(self.position_of(word).bit(self.depth));
         let upper_of = |bucket: &Bucket| {
@@ -131,7 +131,7 @@ impl Segment {
     ) -> Segment {
         for size in sizes {
             let mut rebuilt = Segment::empty(prefix, depth, base, size);
-            if rebuilt.take_entries(sources) {
+            if rebuilt.copy_entries(sources) {
                 return rebuilt;
             }
         }
@@ -140,9 +140,9 @@ impl Segment {
 
     /// Copies the entries of `sources` that belong to this empty segment. Returns false if they do
     /// not all fit.
-    fn take_entries(&mut self, sources: &[&Segment]) -> bool {
+    fn copy_entries(&mut self, sources: &[&Segment]) -> bool {
         let mut fill = [0; STAGES[STAGES.len() - 1].0 as usize];
-        let mut left = Vec::new();
+        let mut overflow = Vec::new();
         for source in sources {
             for (from, bucket) in source.buckets().iter().enumerate() {
                 for entry in bucket.occupied() {
@@ -152,23 +152,23 @@ impl Segment {
                         continue;
                     }
                     let expiry_ms =
-                        if word.has_expiry() { source.expiry.of(from) } else { u64::MAX };
+                        if word.has_expiry() { source.expiry.get(from) } else { u64::MAX };
                     let home = self.home(position);
                     if fill[home] == ENTRIES {
-                        left.push((position, fingerprint, word, expiry_ms));
+                        overflow.push((position, fingerprint, word, expiry_ms));
                         continue;
                     }
                     let word = word.with_window(position.window(self.base));
                     self.buckets[home].put(fill[home], fingerprint, word, false);
-                    self.note_expiry(home, expiry_ms);
+                    self.record_expiry(home, expiry_ms);
                     fill[home] += 1;
                 }
             }
         }
         self.count = fill.iter().sum::<usize>() as u32;
-        left.into_iter().all(|(position, fingerprint, word, expiry_ms)| {
-            let spot = self.insert(position, fingerprint, word);
-            spot.map(|(bucket, _)| self.note_expiry(bucket, expiry_ms)).is_some()
+        overflow.into_iter().all(|(position, fingerprint, word, expiry_ms)| {
+            let pos = self.insert(position, fingerprint, word);
+            pos.map(|(bucket, _)| self.record_expiry(bucket, expiry_ms)).is_some()
         })
     }
 }

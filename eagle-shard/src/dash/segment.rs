@@ -24,24 +24,24 @@
 //!
 //! From: Dash, section 4.3 (displacement, stashing).
 
-use super::bucket::{self, Bucket, Buckets, ENTRIES};
-use super::expiry::Bounds;
-use super::hash::{Position, ROOT_BITS, UNIT_BITS};
+use super::bucket::{self, Bucket, BucketArray, ENTRIES};
+use super::expiry::ExpiryBounds;
+use super::hash::{HashPosition, ROOT_BITS, UNIT_BITS};
 use super::rebuild::STAGES;
-use super::word::{WINDOW_BITS, Word};
+use super::word::{IndexWord, WINDOW_BITS};
 
 /// Maximum length of the chain of entries that are displaced for one insert.
 const DISPLACEMENTS_MAX: usize = 4;
 
 /// The location of an entry in its segment: bucket and entry index.
-pub(super) type Spot = (usize, usize);
+pub(super) type BucketPos = (usize, usize);
 
 /// See the drawing at the top.
 #[repr(align(64))]
 pub(super) struct Segment {
     /// The normal buckets, then the stash; empty in a segment that is not in use.
-    pub(super) buckets: Buckets,
-    pub(super) expiry: Bounds,
+    pub(super) buckets: BucketArray,
+    pub(super) expiry: ExpiryBounds,
     pub(super) prefix: u64,
     pub(super) count: u32,
     pub(super) normal: u32,
@@ -49,7 +49,7 @@ pub(super) struct Segment {
     pub(super) base: u8,
     /// The last checkpoint that has written this segment, or that started before it existed (see
     /// `image`).
-    pub(super) imaged: u32,
+    pub(super) imaged_for: u32,
 }
 
 const _: () = assert!(size_of::<Segment>() == 64);
@@ -58,19 +58,19 @@ impl Segment {
     /// The placeholder for an unused slab entry: no entries, no buckets.
     pub(super) fn vacant() -> Segment {
         Segment {
-            buckets: Buckets::default(),
-            expiry: Bounds::none(),
+            buckets: BucketArray::default(),
+            expiry: ExpiryBounds::none(),
             prefix: 0,
             count: 0,
             normal: 0,
             depth: u8::MAX,
             base: 0,
-            imaged: 0,
+            imaged_for: 0,
         }
     }
 
     /// An empty segment for all positions of a root.
-    pub(super) fn of_root(root: usize) -> Segment {
+    pub(super) fn for_root(root: usize) -> Segment {
         let depth = ROOT_BITS as u8;
         Segment::empty((root as u64) << (u64::BITS - ROOT_BITS), depth, depth, STAGES[0])
     }
@@ -79,13 +79,13 @@ impl Segment {
         debug_assert!(base <= depth && u32::from(depth - base) + UNIT_BITS <= WINDOW_BITS);
         Segment {
             buckets: vec![Bucket::EMPTY; (normal + stash) as usize].into(),
-            expiry: Bounds::none(),
+            expiry: ExpiryBounds::none(),
             prefix,
             count: 0,
             normal,
             depth,
             base,
-            imaged: 0,
+            imaged_for: 0,
         }
     }
 
@@ -101,13 +101,13 @@ impl Segment {
 
     /// The first position that the segment covers.
     #[inline]
-    pub(super) fn first_position(&self) -> Position {
-        Position(self.prefix)
+    pub(super) fn first_position(&self) -> HashPosition {
+        HashPosition(self.prefix)
     }
 
     /// Whether the segment covers this position. A vacant one never does.
     #[inline]
-    pub(super) fn covers(&self, position: Position) -> bool {
+    pub(super) fn covers(&self, position: HashPosition) -> bool {
         (position.0 ^ self.prefix).leading_zeros() >= u32::from(self.depth)
     }
 
@@ -132,16 +132,16 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn home(&self, position: Position) -> usize {
+    pub(super) fn home(&self, position: HashPosition) -> usize {
         ((position.unit(self.depth) * self.normal) >> UNIT_BITS) as usize
     }
 
     /// The first position after those whose home is bucket `home`; `None` if there is none.
-    pub(super) fn end_of_home(&self, home: usize) -> Option<Position> {
+    pub(super) fn end_of_home(&self, home: usize) -> Option<HashPosition> {
         let unit = ((home as u64 + 1) << UNIT_BITS).div_ceil(u64::from(self.normal));
         let end = (unit << (u64::BITS - UNIT_BITS)) >> self.depth;
         let whole = u64::from(unit == 1 << UNIT_BITS) << (u64::BITS - u32::from(self.depth));
-        self.prefix.checked_add(end | whole).map(Position)
+        self.prefix.checked_add(end | whole).map(HashPosition)
     }
 
     #[inline]
@@ -156,39 +156,43 @@ impl Segment {
 
     /// The known bits of an entry's position, up to the end of the window.
     #[inline]
-    pub(super) fn position_of(&self, word: Word) -> Position {
+    pub(super) fn position_of(&self, word: IndexWord) -> HashPosition {
         let window = (u64::from(word.window()) << (u64::BITS - WINDOW_BITS)) >> self.base;
-        Position(self.prefix | window)
+        HashPosition(self.prefix | window)
     }
 
     /// Finds the entry with this position and fingerprint for which `eq` is true.
     #[inline]
     pub(super) fn find(
         &self,
-        position: Position,
+        position: HashPosition,
         fingerprint: u8,
-        mut eq: impl FnMut(Word) -> bool,
-    ) -> Option<Spot> {
+        mut eq: impl FnMut(IndexWord) -> bool,
+    ) -> Option<BucketPos> {
         let (home, window) = (self.home(position), position.window(self.base));
-        let mut is_it = |word: Word| word.window() == window && eq(word);
+        let mut is_match = |word: IndexWord| word.window() == window && eq(word);
         let bucket = &self.buckets[home];
         for entry in bucket.matching_at_home(fingerprint) {
-            if is_it(bucket.word(entry)) {
+            if is_match(bucket.word(entry)) {
                 return Some((home, entry));
             }
         }
-        if bucket.spills() { self.find_spilled(home, fingerprint, is_it) } else { None }
+        if bucket.has_overflow() {
+            self.find_in_overflow(home, fingerprint, is_match)
+        } else {
+            None
+        }
     }
 
-    fn find_spilled(
+    fn find_in_overflow(
         &self,
         home: usize,
         fingerprint: u8,
-        mut is_it: impl FnMut(Word) -> bool,
-    ) -> Option<Spot> {
+        mut is_match: impl FnMut(IndexWord) -> bool,
+    ) -> Option<BucketPos> {
         let next = self.next(home);
         for entry in self.buckets[next].matching_displaced(fingerprint) {
-            if is_it(self.buckets[next].word(entry)) {
+            if is_match(self.buckets[next].word(entry)) {
                 return Some((next, entry));
             }
         }
@@ -197,7 +201,7 @@ impl Segment {
         }
         for (stash, bucket) in self.buckets.iter().enumerate().skip(self.normal as usize) {
             for entry in bucket.matching_at_home(fingerprint) {
-                if is_it(bucket.word(entry)) {
+                if is_match(bucket.word(entry)) {
                     return Some((stash, entry));
                 }
             }
@@ -207,32 +211,32 @@ impl Segment {
 
     /// The first word that `find` would compare, if it is in the home bucket or displaced from it.
     #[inline]
-    pub(super) fn candidate(&self, position: Position, fingerprint: u8) -> Option<Word> {
+    pub(super) fn candidate(&self, position: HashPosition, fingerprint: u8) -> Option<IndexWord> {
         let (home, window) = (self.home(position), position.window(self.base));
-        let is_it = |word: &Word| word.window() == window;
+        let is_match = |word: &IndexWord| word.window() == window;
         let bucket = &self.buckets[home];
         let at_home =
-            bucket.matching_at_home(fingerprint).map(|entry| bucket.word(entry)).find(is_it);
-        if at_home.is_some() || !bucket.spills() {
+            bucket.matching_at_home(fingerprint).map(|entry| bucket.word(entry)).find(is_match);
+        if at_home.is_some() || !bucket.has_overflow() {
             return at_home;
         }
         let next = &self.buckets[self.next(home)];
-        next.matching_displaced(fingerprint).map(|entry| next.word(entry)).find(is_it)
+        next.matching_displaced(fingerprint).map(|entry| next.word(entry)).find(is_match)
     }
 
     #[inline]
-    pub(super) fn prefetch_fingerprints(&self, position: Position) {
+    pub(super) fn prefetch_fingerprints(&self, position: HashPosition) {
         self.buckets[self.home(position)].prefetch_fingerprints();
     }
 
     /// Prefetches the matching words. If there are none and the bucket has overflowed, prefetches
     /// the next bucket's fingerprints.
     #[inline]
-    pub(super) fn prefetch_words(&self, position: Position, fingerprint: u8) {
+    pub(super) fn prefetch_words(&self, position: HashPosition, fingerprint: u8) {
         let home = self.home(position);
         let bucket = &self.buckets[home];
         let matching = bucket.matching_at_home(fingerprint);
-        if matching.is_empty() && bucket.spills() {
+        if matching.is_empty() && bucket.has_overflow() {
             self.buckets[self.next(home)].prefetch_fingerprints();
         }
         matching.for_each(|entry| bucket.prefetch_word(entry));
@@ -241,7 +245,7 @@ impl Segment {
     /// Like `prefetch_words`, but if nothing matches, prefetches the first free slot of the home
     /// bucket.
     #[inline]
-    pub(super) fn prefetch_place(&self, position: Position, fingerprint: u8) {
+    pub(super) fn prefetch_insert(&self, position: HashPosition, fingerprint: u8) {
         let home = self.home(position);
         let bucket = &self.buckets[home];
         let (matching, free) = (bucket.matching_at_home(fingerprint), bucket.free());
@@ -258,19 +262,19 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn word(&self, (bucket, entry): Spot) -> Word {
+    pub(super) fn word(&self, (bucket, entry): BucketPos) -> IndexWord {
         self.buckets[bucket].word(entry)
     }
 
     /// Replaces an entry's word, but keeps its position window.
     #[inline]
-    pub(super) fn set(&mut self, (bucket, entry): Spot, word: Word) {
+    pub(super) fn set(&mut self, (bucket, entry): BucketPos, word: IndexWord) {
         let bucket = &mut self.buckets[bucket];
         bucket.set_word(entry, word.with_window(bucket.word(entry).window()));
     }
 
     /// Applies `change` to every word, but keeps the position windows.
-    pub(super) fn update(&mut self, mut change: impl FnMut(Word) -> Word) {
+    pub(super) fn update(&mut self, mut change: impl FnMut(IndexWord) -> IndexWord) {
         for bucket in &mut *self.buckets {
             for entry in bucket.occupied() {
                 let word = bucket.word(entry);
@@ -282,17 +286,17 @@ impl Segment {
     /// Adds an entry; `None` if there is no free slot for it.
     pub(super) fn insert(
         &mut self,
-        position: Position,
+        position: HashPosition,
         fingerprint: u8,
-        word: Word,
-    ) -> Option<Spot> {
+        word: IndexWord,
+    ) -> Option<BucketPos> {
         let word = word.with_window(position.window(self.base));
         let home = self.home(position);
         let free = self.buckets[home].free();
         let (bucket, entry) = if !free.is_empty() {
             (home, free.first())
-        } else if let Some(spot) = self.displace(home) {
-            spot
+        } else if let Some(pos) = self.displace(home) {
+            pos
         } else {
             return self.stash(home, fingerprint, word);
         };
@@ -303,65 +307,71 @@ impl Segment {
 
     /// Frees a slot for an entry whose home is full: in the home, by moving a displaced entry back,
     /// or in the next bucket, by a chain of displacements.
-    fn displace(&mut self, home: usize) -> Option<Spot> {
+    fn displace(&mut self, home: usize) -> Option<BucketPos> {
         let before = self.previous(home);
         if !self.buckets[before].free().is_empty() && !self.buckets[home].displaced().is_empty() {
-            let spot = (home, self.buckets[home].displaced().first());
-            self.shift(spot, before, false);
-            return Some(spot);
+            let pos = (home, self.buckets[home].displaced().first());
+            self.shift(pos, before, false);
+            return Some(pos);
         }
         // Look for a run of full buckets from `next`, each with an entry to displace, that ends in
         // a free slot.
         let next = self.next(home);
-        let mut room = next;
+        let mut target = next;
         for _ in 0..=DISPLACEMENTS_MAX {
-            if !self.buckets[room].free().is_empty() {
-                while room != next {
-                    let giver = self.previous(room);
-                    self.shift((giver, self.buckets[giver].at_home().first()), room, true);
-                    room = giver;
+            if !self.buckets[target].free().is_empty() {
+                while target != next {
+                    let source = self.previous(target);
+                    self.shift((source, self.buckets[source].at_home().first()), target, true);
+                    target = source;
                 }
                 return Some((next, self.buckets[next].free().first()));
             }
-            if self.buckets[room].at_home().is_empty() {
+            if self.buckets[target].at_home().is_empty() {
                 return None;
             }
-            room = self.next(room);
+            target = self.next(target);
         }
         None
     }
 
-    fn shift(&mut self, from: Spot, to: usize, displaced: bool) {
+    fn shift(&mut self, from: BucketPos, to: usize, displaced: bool) {
         let (fingerprint, word) = self.take(from);
         if word.has_expiry() {
-            self.note_expiry(to, self.expiry.of(from.0));
+            self.record_expiry(to, self.expiry.get(from.0));
         }
         let entry = self.buckets[to].free().first();
         self.put((to, entry), fingerprint, word, displaced);
     }
 
     /// Fills a slot in the home bucket, or in the next one as displaced.
-    fn put(&mut self, (bucket, entry): Spot, fingerprint: u8, word: Word, displaced: bool) {
+    fn put(
+        &mut self,
+        (bucket, entry): BucketPos,
+        fingerprint: u8,
+        word: IndexWord,
+        displaced: bool,
+    ) {
         self.buckets[bucket].put(entry, fingerprint, word, displaced);
         if displaced {
             let home = self.previous(bucket);
-            self.buckets[home].note_in_next(true);
+            self.buckets[home].set_in_next(true);
         }
     }
 
     /// Clears a slot in the home bucket or the next one.
-    fn take(&mut self, (bucket, entry): Spot) -> (u8, Word) {
+    fn take(&mut self, (bucket, entry): BucketPos) -> (u8, IndexWord) {
         let displaced = self.buckets[bucket].is_displaced(entry);
         let taken = self.buckets[bucket].take(entry);
         if displaced {
             let (home, more) =
                 (self.previous(bucket), !self.buckets[bucket].displaced().is_empty());
-            self.buckets[home].note_in_next(more);
+            self.buckets[home].set_in_next(more);
         }
         taken
     }
 
-    fn stash(&mut self, home: usize, fingerprint: u8, word: Word) -> Option<Spot> {
+    fn stash(&mut self, home: usize, fingerprint: u8, word: IndexWord) -> Option<BucketPos> {
         let mut stash = self.normal as usize..self.buckets.len();
         let bucket = stash.find(|at| !self.buckets[*at].free().is_empty())?;
         let entry = self.buckets[bucket].free().first();
@@ -372,7 +382,7 @@ impl Segment {
     }
 
     /// Removes an entry.
-    pub(super) fn remove(&mut self, (bucket, entry): Spot) -> Word {
+    pub(super) fn remove(&mut self, (bucket, entry): BucketPos) -> IndexWord {
         self.count -= 1;
         if bucket < self.normal as usize {
             return self.take((bucket, entry)).1;
@@ -384,19 +394,19 @@ impl Segment {
     }
 
     /// Records that an entry of this bucket expires at `at_ms` or later.
-    pub(super) fn note_expiry(&mut self, bucket: usize, at_ms: u64) {
-        self.expiry.note(bucket, self.buckets.len(), at_ms);
+    pub(super) fn record_expiry(&mut self, bucket: usize, at_ms: u64) {
+        self.expiry.record(bucket, self.buckets.len(), at_ms);
     }
 
     /// All entries.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (Spot, Word)> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (BucketPos, IndexWord)> {
         self.buckets.iter().enumerate().flat_map(|(at, bucket)| {
             bucket.occupied().map(move |entry| ((at, entry), bucket.word(entry)))
         })
     }
 
     /// Visits the entries whose home is this bucket, including displaced and stashed ones.
-    pub(super) fn entries_of_home(&self, home: usize, mut emit: impl FnMut(Spot, Word)) {
+    pub(super) fn entries_of_home(&self, home: usize, mut emit: impl FnMut(BucketPos, IndexWord)) {
         let (bucket, next) = (&self.buckets[home], self.next(home));
         bucket.at_home().for_each(|entry| emit((home, entry), bucket.word(entry)));
         self.buckets[next]

@@ -5,23 +5,23 @@
 //! and `remove` maintain the counts.
 
 use super::{
-    CURSOR_BITS, Cursor, Dash, Place, Word,
+    CURSOR_BITS, Dash, DashCursor, EntryPos, IndexWord,
     hash::{ROOT_BITS, root_of},
 };
 use crate::slot::{SLOT_COUNT, SlotId};
 
 /// Entries by slot, for the roots that were counted.
 #[derive(Default)]
-pub(super) struct Slots {
+pub(super) struct SlotCounts {
     /// Empty until the first query. Meaningless for roots that were not counted.
     counts: Vec<u32>,
     /// A bit for each root that was counted.
     counted: [u64; (1 << ROOT_BITS) / 64],
 }
 
-impl Slots {
+impl SlotCounts {
     /// The counts for the empty index that replaces this one.
-    pub(super) fn of_empty(&self) -> Self {
+    pub(super) fn for_empty_index(&self) -> Self {
         Self { counts: vec![0; self.counts.len()], counted: [u64::MAX; 4] }
     }
 
@@ -37,7 +37,7 @@ impl Slots {
     }
 
     #[inline]
-    pub(super) fn take(&mut self, slot: SlotId) {
+    pub(super) fn subtract(&mut self, slot: SlotId) {
         if let Some(count) = self.counts.get_mut(slot.index()) {
             *count = count.wrapping_sub(1);
         }
@@ -48,9 +48,9 @@ impl Slots {
     }
 }
 
-impl Cursor {
+impl DashCursor {
     /// The cursor at the start of a root.
-    const fn of_root(root: usize) -> Self {
+    const fn at_root(root: usize) -> Self {
         Self::at((root as u64) << (CURSOR_BITS - ROOT_BITS))
     }
 }
@@ -69,12 +69,16 @@ impl Dash {
 
     /// The number of entries in a slot. The first query calls `slot_of` for each entry of the
     /// slot's root.
-    pub fn len_in_slot(&mut self, slot: SlotId, mut slot_of: impl FnMut(Word) -> SlotId) -> usize {
+    pub fn len_in_slot(
+        &mut self,
+        slot: SlotId,
+        mut slot_of: impl FnMut(IndexWord) -> SlotId,
+    ) -> usize {
         let root = root_of(slot);
         if !self.slots.has_counted(root) {
             let mut slots = std::mem::take(&mut self.slots);
             if slots.counts.is_empty() {
-                slots = Slots { counts: vec![0; SLOT_COUNT], counted: [0; 4] };
+                slots = SlotCounts { counts: vec![0; SLOT_COUNT], counted: [0; 4] };
             }
             let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new);
             all.filter(|other| root_of(*other) == root)
@@ -94,11 +98,11 @@ impl Dash {
     pub fn scan_slot(
         &self,
         slot: SlotId,
-        cursor: Option<Cursor>,
-        emit: impl FnMut(Word, Place),
-    ) -> Option<Cursor> {
+        cursor: Option<DashCursor>,
+        emit: impl FnMut(IndexWord, EntryPos),
+    ) -> Option<DashCursor> {
         let root = root_of(slot);
-        self.scan_within(cursor.unwrap_or(Cursor::of_root(root)), root, emit)
+        self.scan_within(cursor.unwrap_or(DashCursor::at_root(root)), root, emit)
     }
 
     /// Scans a slot's root, from a cursor or from its start, until `emit` returns false. Returns
@@ -106,17 +110,18 @@ impl Dash {
     pub fn scan_root(
         &self,
         slot: SlotId,
-        from: Option<Cursor>,
-        mut emit: impl FnMut(Word, Place) -> bool,
-    ) -> Option<Cursor> {
+        from: Option<DashCursor>,
+        mut emit: impl FnMut(IndexWord, EntryPos) -> bool,
+    ) -> Option<DashCursor> {
         let root = root_of(slot);
-        let mut cursor = from.unwrap_or(Cursor::of_root(root));
+        let mut cursor = from.unwrap_or(DashCursor::at_root(root));
         loop {
-            let mut goes_on = true;
+            let mut should_continue = true;
             // An empty root leads to the next.
-            let next = self
-                .scan_within(cursor, root, |word, place| goes_on = goes_on && emit(word, place));
-            if !goes_on {
+            let next = self.scan_within(cursor, root, |word, pos| {
+                should_continue = should_continue && emit(word, pos)
+            });
+            if !should_continue {
                 return Some(cursor);
             }
             cursor = next?;

@@ -3,7 +3,7 @@
 
 #![allow(clippy::print_stderr, reason = "tests print their seed and what they measured")]
 
-use super::{shape::EMPTY_BYTES_MAX, *};
+use super::{resize::EMPTY_BYTES_MAX, *};
 use crate::slot::{SLOT_COUNT, SlotId};
 use std::collections::{HashMap, HashSet};
 
@@ -17,49 +17,51 @@ pub(super) fn seed() -> u64 {
 
 /// A table and a `HashMap` as its model. Key `n` has the record offset `n`, and `hash` computes its
 /// hash.
-struct Bed<H: Fn(u64) -> Hashed> {
+struct TableFixture<H: Fn(u64) -> HashedKey> {
     dash: Dash,
-    model: HashMap<u64, Word>,
+    model: HashMap<u64, IndexWord>,
     hash: H,
 }
 
-impl<H: Fn(u64) -> Hashed> Bed<H> {
+impl<H: Fn(u64) -> HashedKey> TableFixture<H> {
     fn new(hash: H) -> Self {
-        Bed { dash: Dash::new(), model: HashMap::new(), hash }
+        TableFixture { dash: Dash::new(), model: HashMap::new(), hash }
     }
 
-    fn find(&self, key: u64) -> Option<Place> {
+    fn find(&self, key: u64) -> Option<EntryPos> {
         self.dash.find((self.hash)(key), |word| word.offset() == key)
     }
 
     fn insert(&mut self, key: u64) {
-        let word = Word::new(key, (key % 8) as u8).with_heat((key % 1024) as u16);
-        let place =
-            self.dash.insert((self.hash)(key), word, |word| (self.hash)(word.offset()).hash);
-        assert_eq!(bare(self.dash.word(place)), word);
+        let word = IndexWord::new(key, (key % 8) as u8).with_access_stamp((key % 1024) as u16);
+        let pos = self.dash.insert((self.hash)(key), word, |word| (self.hash)(word.offset()).hash);
+        assert_eq!(without_window(self.dash.word(pos)), word);
         self.model.insert(key, word);
     }
 
     fn remove(&mut self, key: u64) {
-        let place = self.find(key).expect("present");
-        assert_eq!(Some(bare(self.dash.remove(place, (self.hash)(key)))), self.model.remove(&key));
+        let pos = self.find(key).expect("present");
+        assert_eq!(
+            Some(without_window(self.dash.remove(pos, (self.hash)(key)))),
+            self.model.remove(&key)
+        );
     }
 
     /// Checks that the table equals the model, and that all counters and invariants hold.
     fn check(&mut self) {
         assert_eq!(self.dash.len(), self.model.len());
-        let all: HashMap<u64, Word> =
-            self.dash.iter().map(|(_, word)| (word.offset(), bare(word))).collect();
+        let all: HashMap<u64, IndexWord> =
+            self.dash.iter().map(|(_, word)| (word.offset(), without_window(word))).collect();
         assert_eq!(all, self.model);
         let mut slots = HashMap::new();
         for key in self.model.keys() {
-            let place = self.find(*key).expect("what was inserted is found");
-            assert_eq!(self.dash.word(place).offset(), *key);
+            let pos = self.find(*key).expect("what was inserted is found");
+            assert_eq!(self.dash.word(pos).offset(), *key);
             *slots.entry((self.hash)(*key).slot.get()).or_insert(0) += 1;
         }
         for slot in 0..SLOT_COUNT as u16 {
             let slot = SlotId::new(slot).unwrap();
-            let slot_of = |word: Word| (self.hash)(word.offset()).slot;
+            let slot_of = |word: IndexWord| (self.hash)(word.offset()).slot;
             assert_eq!(
                 self.dash.len_in_slot(slot, slot_of),
                 slots.get(&slot.get()).copied().unwrap_or(0)
@@ -71,58 +73,60 @@ impl<H: Fn(u64) -> Hashed> Bed<H> {
 }
 
 /// A word without its position window.
-fn bare(word: Word) -> Word {
+fn without_window(word: IndexWord) -> IndexWord {
     word.with_window(0)
 }
 
-fn uniform(key: u64) -> Hashed {
-    Hashed::of_key(7, format!("key:{key}").as_bytes())
+fn uniform(key: u64) -> HashedKey {
+    HashedKey::of_key(7, format!("key:{key}").as_bytes())
 }
 
 /// All in one slot, so that one directory takes everything.
-fn one_slot(key: u64) -> Hashed {
-    Hashed::of_key(7, format!("{{tag}}:{key}").as_bytes())
+fn one_slot(key: u64) -> HashedKey {
+    HashedKey::of_key(7, format!("{{tag}}:{key}").as_bytes())
 }
 
 /// 2000 keys share each hash.
-fn clashing(key: u64) -> Hashed {
-    Hashed::of_element(KeyHash::of(7, &(key / 2000).to_le_bytes()))
+fn colliding(key: u64) -> HashedKey {
+    HashedKey::of_element(KeyHash::of(7, &(key / 2000).to_le_bytes()))
 }
 
-fn agrees_with_a_map<H: Fn(u64) -> Hashed>(hash: H, keys: u64, steps: usize) {
+fn agrees_with_a_map<H: Fn(u64) -> HashedKey>(hash: H, keys: u64, steps: usize) {
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut bed = Bed::new(hash);
+    let mut fixture = TableFixture::new(hash);
     for phase in 0..6 {
         // Alternating phases of mostly inserts and mostly removals make segments split, grow, merge
         // and shrink.
         let inserts_of_8 = [7, 2, 6, 0, 7, 1][phase];
         for _ in 0..steps {
             let key = rng.u64(..keys);
-            let located = bed.dash.locate((bed.hash)(key));
-            match (bed.find(key), rng.u8(..8) < inserts_of_8) {
-                (None, true) => bed.insert(key),
-                (None, false) => assert!(!bed.model.contains_key(&key)),
-                (Some(place), true) => {
-                    let word = Word::new(key, 1).with_heat(rng.u16(..1024)).with_expiry(rng.bool());
-                    bed.dash.set(place, word);
-                    bed.model.insert(key, word);
+            let located = fixture.dash.locate((fixture.hash)(key));
+            match (fixture.find(key), rng.u8(..8) < inserts_of_8) {
+                (None, true) => fixture.insert(key),
+                (None, false) => assert!(!fixture.model.contains_key(&key)),
+                (Some(pos), true) => {
+                    let word = IndexWord::new(key, 1)
+                        .with_access_stamp(rng.u16(..1024))
+                        .with_expiry(rng.bool());
+                    fixture.dash.set(pos, word);
+                    fixture.model.insert(key, word);
                 }
-                (Some(_), false) => bed.remove(key),
+                (Some(_), false) => fixture.remove(key),
             }
-            let found = bed.dash.find_at(located, |word| word.offset() == key);
-            assert_eq!(found.is_some(), bed.model.contains_key(&key));
+            let found = fixture.dash.find_at(located, |word| word.offset() == key);
+            assert_eq!(found.is_some(), fixture.model.contains_key(&key));
         }
-        bed.check();
+        fixture.check();
     }
-    let rest: Vec<u64> = bed.model.keys().copied().collect();
-    rest.into_iter().for_each(|key| bed.remove(key));
-    bed.check();
+    let rest: Vec<u64> = fixture.model.keys().copied().collect();
+    rest.into_iter().for_each(|key| fixture.remove(key));
+    fixture.check();
     assert!(
-        bed.dash.bytes() <= EMPTY_BYTES_MAX + SLOT_COUNT * 4,
+        fixture.dash.bytes() <= EMPTY_BYTES_MAX + SLOT_COUNT * 4,
         "memory comes back: {}",
-        bed.dash.bytes()
+        fixture.dash.bytes()
     );
 }
 
@@ -139,82 +143,83 @@ fn agrees_with_a_map_in_one_slot() {
 }
 
 #[test]
-fn agrees_with_a_map_on_clashing_hashes() {
+fn agrees_with_a_map_on_colliding_hashes() {
     // The same when 2000 keys at a time have one hash.
-    agrees_with_a_map(clashing, 10_000, 10_000);
+    agrees_with_a_map(colliding, 10_000, 10_000);
 }
 
 #[test]
 fn equal_hashes_end_in_a_larger_stash() {
     // 10,000 keys with one hash are all inserted and found, with memory proportional to their
     // number.
-    let mut bed = Bed::new(|_| Hashed::of_element(KeyHash::from_raw(0x0123_4567_89ab_cdef)));
+    let mut fixture =
+        TableFixture::new(|_| HashedKey::of_element(KeyHash::from_raw(0x0123_4567_89ab_cdef)));
     for key in 0..10_000 {
-        bed.insert(key);
+        fixture.insert(key);
     }
-    bed.check();
-    let bytes = bed.dash.bytes() - SLOT_COUNT * 4;
+    fixture.check();
+    let bytes = fixture.dash.bytes() - SLOT_COUNT * 4;
     assert!(bytes < 10_000 * 32, "{bytes} bytes");
     for key in 0..10_000 {
-        bed.remove(key);
+        fixture.remove(key);
     }
-    bed.check();
+    fixture.check();
 }
 
 #[test]
-fn every_lasting_element_is_scanned() {
+fn scan_visits_every_stable_element() {
     // A scan visits every key that stays, while bursts of inserts and removals split and merge
     // segments.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     for round in 0..24 {
-        let hash = [uniform, one_slot, clashing][round % 3];
-        let mut bed = Bed::new(hash);
+        let hash = [uniform, one_slot, colliding][round % 3];
+        let mut fixture = TableFixture::new(hash);
         let total = [300, 5_000, 40_000][rng.usize(..3)];
-        let lasting: HashSet<u64> = (0..total).filter(|_| rng.u8(..10) == 0).collect();
-        (0..total).for_each(|key| bed.insert(key));
+        let stable: HashSet<u64> = (0..total).filter(|_| rng.u8(..10) == 0).collect();
+        (0..total).for_each(|key| fixture.insert(key));
         let mut seen = HashSet::new();
-        let mut cursor = Cursor::START;
+        let mut cursor = DashCursor::START;
         let mut calls = 0;
         loop {
-            cursor = bed.dash.scan(cursor, |word, place| {
-                assert_eq!(bed.dash.word(place), word);
+            cursor = fixture.dash.scan(cursor, |word, pos| {
+                assert_eq!(fixture.dash.word(pos), word);
                 seen.insert(word.offset());
             });
-            if cursor == Cursor::START {
+            if cursor == DashCursor::START {
                 break;
             }
-            assert_eq!(Cursor::from_raw(cursor.raw()), Some(cursor));
+            assert_eq!(DashCursor::from_raw(cursor.raw()), Some(cursor));
             calls += 1;
             if calls % 50 == 0 {
                 let grow = rng.bool();
                 for _ in 0..total / 8 {
                     let key = rng.u64(..total * 2);
-                    match bed.model.contains_key(&key) {
-                        false if grow => bed.insert(key),
-                        true if !grow && !lasting.contains(&key) => bed.remove(key),
+                    match fixture.model.contains_key(&key) {
+                        false if grow => fixture.insert(key),
+                        true if !grow && !stable.contains(&key) => fixture.remove(key),
                         _ => {}
                     }
                 }
             }
         }
-        let missed: Vec<_> = lasting.difference(&seen).collect();
+        let missed: Vec<_> = stable.difference(&seen).collect();
         assert!(missed.is_empty(), "round {round} missed {missed:?}, EAGLE_SEED={seed}");
     }
 }
 
 #[test]
-fn a_quiet_scan_visits_each_once() {
+fn scan_without_changes_visits_each_entry_once() {
     // Without changes in between a scan returns every element exactly once, and ends.
-    for hash in [uniform, one_slot, clashing] {
-        let mut bed = Bed::new(hash);
-        (0..30_000).for_each(|key| bed.insert(key));
+    for hash in [uniform, one_slot, colliding] {
+        let mut fixture = TableFixture::new(hash);
+        (0..30_000).for_each(|key| fixture.insert(key));
         let mut seen = Vec::new();
-        let mut cursor = Cursor::START;
+        let mut cursor = DashCursor::START;
         loop {
-            cursor = bed.dash.scan(cursor, |word, _| seen.push(word.offset()));
-            if cursor == Cursor::START {
+            cursor = fixture.dash.scan(cursor, |word, _| seen.push(word.offset()));
+            if cursor == DashCursor::START {
                 break;
             }
         }
@@ -224,27 +229,27 @@ fn a_quiet_scan_visits_each_once() {
 }
 
 #[test]
-fn any_cursor_of_a_client_is_answered() {
+fn scan_accepts_any_client_cursor() {
     // Any cursor from a client yields zero or more elements, and a later cursor or the end.
-    let mut bed = Bed::new(uniform);
-    (0..5_000).for_each(|key| bed.insert(key));
+    let mut fixture = TableFixture::new(uniform);
+    (0..5_000).for_each(|key| fixture.insert(key));
     for _ in 0..10_000 {
-        let cursor = Cursor::from_raw(fastrand::u64(..1 << CURSOR_BITS)).unwrap();
-        let next = bed.dash.scan(cursor, |_, _| {});
-        assert!(next > cursor || next == Cursor::START);
+        let cursor = DashCursor::from_raw(fastrand::u64(..1 << CURSOR_BITS)).unwrap();
+        let next = fixture.dash.scan(cursor, |_, _| {});
+        assert!(next > cursor || next == DashCursor::START);
     }
-    assert_eq!(Cursor::from_raw(1 << CURSOR_BITS), None);
+    assert_eq!(DashCursor::from_raw(1 << CURSOR_BITS), None);
 }
 
 #[test]
 fn stages_of_a_lookup_lead_to_the_word() {
     // The candidate for a present key is nearly always its own word. An absent key rarely has one.
-    let mut bed = Bed::new(uniform);
-    (0..100_000).for_each(|key| bed.insert(key));
+    let mut fixture = TableFixture::new(uniform);
+    (0..100_000).for_each(|key| fixture.insert(key));
     let candidate = |key| {
-        let at = bed.dash.locate(uniform(key));
-        bed.dash.prefetch_words(at);
-        bed.dash.candidate(at).map(Word::offset)
+        let at = fixture.dash.locate(uniform(key));
+        fixture.dash.prefetch_words(at);
+        fixture.dash.candidate(at).map(IndexWord::offset)
     };
     let right = (0..100_000).filter(|key| candidate(*key) == Some(*key)).count();
     let wrong = (100_000..200_000).filter(|key| candidate(*key).is_some()).count();
@@ -253,57 +258,57 @@ fn stages_of_a_lookup_lead_to_the_word() {
 }
 
 #[test]
-fn sweeps_see_what_is_due() {
+fn sweeps_find_all_expired_entries() {
     // An entry is due from its expiry time until a sweep updates the bound, wherever inserts and
     // removals move it. A sweep reads few other entries.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut bed = Bed::new(uniform);
+    let mut fixture = TableFixture::new(uniform);
     let expiry = |key: u64| 1_000 + key * 7 % 100_000;
     let (mut read, mut expired) = (0, 0);
     for now in (1_000..60_000).step_by(1_000) {
         for _ in 0..1_500 {
             let key = rng.u64(..100_000);
-            if bed.find(key).is_none() && expiry(key) > now {
-                bed.insert(key);
-                let place = bed.find(key).unwrap();
-                bed.dash.set(place, bed.dash.word(place).with_expiry(true));
-                bed.model.insert(key, bare(bed.dash.word(place)));
-                bed.dash.note_expiry(place, expiry(key));
+            if fixture.find(key).is_none() && expiry(key) > now {
+                fixture.insert(key);
+                let pos = fixture.find(key).unwrap();
+                fixture.dash.set(pos, fixture.dash.word(pos).with_expiry(true));
+                fixture.model.insert(key, without_window(fixture.dash.word(pos)));
+                fixture.dash.record_expiry(pos, expiry(key));
             }
         }
         for _ in 0..500 {
             let key = rng.u64(..100_000);
-            if bed.model.contains_key(&key) {
-                bed.remove(key);
+            if fixture.model.contains_key(&key) {
+                fixture.remove(key);
             }
         }
         let (mut gone, mut from) = (Vec::new(), SegmentId::FIRST);
-        while let Some(segment) = bed.dash.next_due(from, now) {
-            let due: Vec<Word> = bed.dash.due(segment, now).collect();
-            let mut asked = Vec::new();
-            bed.dash.settle_due(segment, now, |word| {
-                asked.push(word);
+        while let Some(segment) = fixture.dash.next_due(from, now) {
+            let due: Vec<IndexWord> = fixture.dash.due(segment, now).collect();
+            let mut visited = Vec::new();
+            fixture.dash.update_due_bounds(segment, now, |word| {
+                visited.push(word);
                 let at = expiry(word.offset());
                 if at <= now {
                     gone.push(word.offset());
                 }
                 (at > now).then_some(at)
             });
-            assert_eq!(asked, due);
+            assert_eq!(visited, due);
             read += due.len();
-            from = segment.after();
+            from = segment.next();
         }
         expired += gone.len();
-        assert_eq!(bed.dash.next_due(SegmentId::FIRST, now), None);
-        gone.into_iter().for_each(|key| bed.remove(key));
+        assert_eq!(fixture.dash.next_due(SegmentId::FIRST, now), None);
+        gone.into_iter().for_each(|key| fixture.remove(key));
         assert!(
-            bed.model.keys().all(|key| expiry(*key) > now),
+            fixture.model.keys().all(|key| expiry(*key) > now),
             "all that was due is gone, EAGLE_SEED={seed}"
         );
     }
-    bed.check();
+    fixture.check();
     eprintln!("{read} records read to expire {expired}");
     assert!(expired > 1_000 && read < expired * 30);
 }
@@ -312,17 +317,17 @@ fn sweeps_see_what_is_due() {
 fn a_reserved_table_is_not_rebuilt() {
     // Filling a presized table moves almost nothing and takes little more memory, and the table
     // works normally.
-    let mut bed = Bed::new(uniform);
-    bed.dash.reserve(200_000);
-    let (reserved, segments) = (bed.dash.bytes(), bed.dash.segments.len());
-    (0..200_000).for_each(|key| bed.insert(key));
-    let used = bed.dash.bytes();
-    bed.check();
-    assert_eq!(bed.dash.segments.len(), segments, "no segment was split");
+    let mut fixture = TableFixture::new(uniform);
+    fixture.dash.reserve(200_000);
+    let (reserved, segments) = (fixture.dash.bytes(), fixture.dash.segments.len());
+    (0..200_000).for_each(|key| fixture.insert(key));
+    let used = fixture.dash.bytes();
+    fixture.check();
+    assert_eq!(fixture.dash.segments.len(), segments, "no segment was split");
     assert!(used < reserved * 102 / 100, "{reserved} reserved, {used} used");
     assert!(used < 200_000 * 15);
-    (0..200_000).for_each(|key| bed.remove(key));
-    bed.check();
+    (0..200_000).for_each(|key| fixture.remove(key));
+    fixture.check();
 }
 
 #[test]
@@ -332,12 +337,12 @@ fn random_entries_are_spread() {
     let mut rng = fastrand::Rng::with_seed(seed());
     assert_eq!(Dash::new().random(&mut rng), None);
     for count in [1, 40, 1_000, 20_000] {
-        let mut bed = Bed::new(uniform);
-        (0..count).for_each(|key| bed.insert(key));
+        let mut fixture = TableFixture::new(uniform);
+        (0..count).for_each(|key| fixture.insert(key));
         let mut draws = HashMap::new();
         for _ in 0..count * 50 {
-            let place = bed.dash.random(&mut rng).unwrap();
-            *draws.entry(bed.dash.word(place).offset()).or_insert(0) += 1;
+            let pos = fixture.dash.random(&mut rng).unwrap();
+            *draws.entry(fixture.dash.word(pos).offset()).or_insert(0) += 1;
         }
         let drawn = draws.len() as u64;
         assert!(drawn * 100 >= count * 99, "{drawn} of {count}");
@@ -350,16 +355,16 @@ fn random_entries_are_spread() {
 }
 
 #[test]
-fn clear_hands_the_entries_out() {
+fn clear_returns_the_old_entries() {
     // After `clear` the index is empty and small, and the returned table has all entries.
-    let mut bed = Bed::new(uniform);
-    (0..10_000).for_each(|key| bed.insert(key));
-    let located = bed.dash.locate(uniform(1));
-    let before = bed.dash.clear();
-    assert_eq!((before.len(), bed.dash.len()), (10_000, 0));
-    assert_eq!(bed.dash.bytes(), 0);
-    assert_eq!(bed.dash.find_at(located, |_| true), None);
-    assert_eq!(bed.dash.candidate(located), None);
+    let mut fixture = TableFixture::new(uniform);
+    (0..10_000).for_each(|key| fixture.insert(key));
+    let located = fixture.dash.locate(uniform(1));
+    let before = fixture.dash.clear();
+    assert_eq!((before.len(), fixture.dash.len()), (10_000, 0));
+    assert_eq!(fixture.dash.bytes(), 0);
+    assert_eq!(fixture.dash.find_at(located, |_| true), None);
+    assert_eq!(fixture.dash.candidate(located), None);
 }
 
 #[test]
@@ -370,8 +375,8 @@ fn an_empty_or_small_table_is_small() {
     let (mut keys, mut elements) = (Dash::new(), Dash::new());
     for n in 0..1_000 {
         let element = KeyHash::of(1, &n.to_string().into_bytes());
-        keys.insert(uniform(n), Word::new(n, 0), |word| uniform(word.offset()).hash);
-        elements.insert(Hashed::of_element(element), Word::new(n, 0), |_| {
+        keys.insert(uniform(n), IndexWord::new(n, 0), |word| uniform(word.offset()).hash);
+        elements.insert(HashedKey::of_element(element), IndexWord::new(n, 0), |_| {
             unreachable!("read at so small a size")
         });
     }
@@ -389,10 +394,12 @@ fn segments_are_full_before_they_split() {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut loads = HashMap::<usize, Vec<f64>>::new();
     for _ in 0..600 {
-        let mut segment = Segment::of_root(0);
+        let mut segment = Segment::for_root(0);
         loop {
             let hash = KeyHash::from_raw(rng.u64(..));
-            if segment.insert(Position::new(0, hash), hash.fingerprint(), Word::new(1, 0)).is_some()
+            if segment
+                .insert(HashPosition::new(0, hash), hash.fingerprint(), IndexWord::new(1, 0))
+                .is_some()
             {
                 continue;
             }
@@ -421,25 +428,25 @@ fn segments_are_full_before_they_split() {
 }
 
 #[test]
-fn bytes_a_key() {
+fn index_bytes_per_key_are_bounded() {
     // The index takes at most 13.7 bytes per key on average and 17.6 at worst, at sizes spread over
     // a doubling.
     let mut dash = Dash::new();
     let mut rng = fastrand::Rng::with_seed(3);
-    let mut weights = Vec::new();
+    let mut sizes = Vec::new();
     for thousands in [1_000, 1_200, 1_400, 1_700, 2_000] {
         while dash.len() < thousands * 1_000 {
             let hashed =
-                Hashed::of_key(5, format!("key:{:010}", rng.u64(..10_000_000_000)).as_bytes());
-            dash.insert(hashed, Word::new(dash.len() as u64, 0), |_| {
+                HashedKey::of_key(5, format!("key:{:010}", rng.u64(..10_000_000_000)).as_bytes());
+            dash.insert(hashed, IndexWord::new(dash.len() as u64, 0), |_| {
                 unreachable!("read at so small a depth")
             });
         }
-        let weight = dash.bytes() as f64 / dash.len() as f64;
-        eprintln!("{thousands} K keys: {weight:.2} bytes a key");
-        weights.push(weight);
+        let size = dash.bytes() as f64 / dash.len() as f64;
+        eprintln!("{thousands} K keys: {size:.2} bytes a key");
+        sizes.push(size);
     }
-    let mean = weights.iter().sum::<f64>() / weights.len() as f64;
+    let mean = sizes.iter().sum::<f64>() / sizes.len() as f64;
     eprintln!("mean {mean:.2}");
-    assert!(mean <= 13.7 && weights.iter().all(|weight| *weight <= 17.6));
+    assert!(mean <= 13.7 && sizes.iter().all(|size| *size <= 17.6));
 }

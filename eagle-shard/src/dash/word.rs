@@ -18,32 +18,32 @@ pub const OFFSET_BITS: u32 = 36;
 /// Bits of the type tag.
 pub const TAG_BITS: u32 = 3;
 /// Bits of the access stamp.
-pub const HEAT_BITS: u32 = 10;
+pub const ACCESS_BITS: u32 = 10;
 /// Bits of the window of the position.
 pub(super) const WINDOW_BITS: u32 = 14;
 
 const TAG_AT: u32 = OFFSET_BITS;
 const EXPIRY_AT: u32 = TAG_AT + TAG_BITS;
-const HEAT_AT: u32 = EXPIRY_AT + 1;
-const WINDOW_AT: u32 = HEAT_AT + HEAT_BITS;
+const ACCESS_AT: u32 = EXPIRY_AT + 1;
+const WINDOW_AT: u32 = ACCESS_AT + ACCESS_BITS;
 const _: () = assert!(WINDOW_AT + WINDOW_BITS == u64::BITS);
-const _: () = assert!(size_of::<Word>() == 8);
+const _: () = assert!(size_of::<IndexWord>() == 8);
 
 /// The log offset of an entry's record, and the metadata that is available without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(transparent)]
-pub struct Word(u64);
+pub struct IndexWord(u64);
 
-impl Word {
-    pub(super) const ZERO: Word = Word(0);
+impl IndexWord {
+    pub(super) const ZERO: IndexWord = IndexWord(0);
 
     /// A word without an expiry or an access stamp.
     ///
     /// Panics if `offset` needs more than [`OFFSET_BITS`] or `tag` more than [`TAG_BITS`].
     #[inline]
-    pub const fn new(offset: u64, tag: u8) -> Word {
+    pub const fn new(offset: u64, tag: u8) -> IndexWord {
         assert!(offset >> OFFSET_BITS == 0 && tag >> TAG_BITS == 0);
-        Word(offset | (tag as u64) << TAG_AT)
+        IndexWord(offset | (tag as u64) << TAG_AT)
     }
 
     /// The record's log offset.
@@ -66,8 +66,8 @@ impl Word {
 
     /// The access stamp (LRU or LFU): 0..1024, encoded by the keyspace.
     #[inline]
-    pub const fn heat(self) -> u16 {
-        self.field(HEAT_AT, HEAT_BITS) as u16
+    pub const fn access_stamp(self) -> u16 {
+        self.field(ACCESS_AT, ACCESS_BITS) as u16
     }
 
     #[inline]
@@ -77,30 +77,30 @@ impl Word {
 
     /// The same with another offset. Panics if it needs more than [`OFFSET_BITS`].
     #[inline]
-    pub const fn with_offset(self, offset: u64) -> Word {
+    pub const fn with_offset(self, offset: u64) -> IndexWord {
         self.with_field(0, OFFSET_BITS, offset)
     }
 
     /// The same with another type tag. Panics if it needs more than [`TAG_BITS`].
     #[inline]
-    pub const fn with_tag(self, tag: u8) -> Word {
+    pub const fn with_tag(self, tag: u8) -> IndexWord {
         self.with_field(TAG_AT, TAG_BITS, tag as u64)
     }
 
     /// The same with or without an expiry.
     #[inline]
-    pub const fn with_expiry(self, has_expiry: bool) -> Word {
+    pub const fn with_expiry(self, has_expiry: bool) -> IndexWord {
         self.with_field(EXPIRY_AT, 1, has_expiry as u64)
     }
 
-    /// The same with another access stamp. Panics if it needs more than [`HEAT_BITS`].
+    /// The same with another access stamp. Panics if it needs more than [`ACCESS_BITS`].
     #[inline]
-    pub const fn with_heat(self, heat: u16) -> Word {
-        self.with_field(HEAT_AT, HEAT_BITS, heat as u64)
+    pub const fn with_access_stamp(self, stamp: u16) -> IndexWord {
+        self.with_field(ACCESS_AT, ACCESS_BITS, stamp as u64)
     }
 
     #[inline]
-    pub(super) const fn with_window(self, window: u16) -> Word {
+    pub(super) const fn with_window(self, window: u16) -> IndexWord {
         self.with_field(WINDOW_AT, WINDOW_BITS, window as u64)
     }
 
@@ -110,10 +110,10 @@ impl Word {
     }
 
     #[inline]
-    const fn with_field(self, at: u32, bits: u32, value: u64) -> Word {
+    const fn with_field(self, at: u32, bits: u32, value: u64) -> IndexWord {
         assert!(value >> bits == 0);
         let mask = ((1 << bits) - 1) << at;
-        Word((self.0 & !mask) | value << at)
+        IndexWord((self.0 & !mask) | value << at)
     }
 }
 
@@ -124,14 +124,17 @@ mod tests {
     #[test]
     fn fields_do_not_touch_each_other() {
         // Each field, set to all ones and back, leaves the others as they were.
-        let word =
-            Word::new(0x5_5555_5555, 5).with_expiry(true).with_heat(0x155).with_window(0x1555);
-        let seen = |w: Word| (w.offset(), w.tag(), w.has_expiry(), w.heat(), w.window());
+        let word = IndexWord::new(0x5_5555_5555, 5)
+            .with_expiry(true)
+            .with_access_stamp(0x155)
+            .with_window(0x1555);
+        let seen =
+            |w: IndexWord| (w.offset(), w.tag(), w.has_expiry(), w.access_stamp(), w.window());
         assert_eq!(seen(word), (0x5_5555_5555, 5, true, 0x155, 0x1555));
         assert_eq!(seen(word.with_offset((1 << 36) - 1)), ((1 << 36) - 1, 5, true, 0x155, 0x1555));
         assert_eq!(seen(word.with_tag(7)), (0x5_5555_5555, 7, true, 0x155, 0x1555));
         assert_eq!(seen(word.with_expiry(false)), (0x5_5555_5555, 5, false, 0x155, 0x1555));
-        assert_eq!(seen(word.with_heat(0x3ff)), (0x5_5555_5555, 5, true, 0x3ff, 0x1555));
+        assert_eq!(seen(word.with_access_stamp(0x3ff)), (0x5_5555_5555, 5, true, 0x3ff, 0x1555));
         assert_eq!(seen(word.with_window(0x3fff)), (0x5_5555_5555, 5, true, 0x155, 0x3fff));
     }
 }

@@ -1,51 +1,51 @@
 //! The area of a geo search: a circle or a box around a point, or a polygon.
 //!
-//! A search visits the cell of the center and its neighbors ([`Shape::cells`]). The cell size is
-//! chosen so that they cover the shape.
+//! A search visits the cell of the center and its neighbors ([`SearchArea::cells`]). The cell size
+//! is chosen so that they cover the shape.
 //!
 //! Based on `geohash_helper.c` of Redis 7.2, with its formulas, so that distances have the same
 //! digits and results the same order. Polygons follow the Valkey 9 manual.
 
 use std::f64::consts::PI;
 
-use super::geohash::{Cell, Coordinates, STEPS};
+use super::geohash::{GeoCell, GeoPoint, STEPS};
 
 /// The earth's radius in meters.
 const RADIUS_M: f64 = 6_372_797.560_856;
 /// Half of the map's width in meters, at the equator.
-const MAP_M: f64 = 20_037_726.37;
+const MERCATOR_MAX_M: f64 = 20_037_726.37;
 
 /// The area that a search covers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shape {
-    pub(crate) middle: Coordinates,
-    pub(crate) extent: Extent,
+pub(crate) struct SearchArea {
+    pub(crate) center: GeoPoint,
+    pub(crate) size: ShapeSize,
     /// Meters per unit of the size.
     pub(crate) unit_m: f64,
 }
 
 /// The kind and size of a shape, in its unit.
 #[derive(Clone, Debug)]
-pub(crate) enum Extent {
+pub(crate) enum ShapeSize {
     /// A circle's radius.
     Circle(f64),
     /// A box's width and height.
     Box(f64, f64),
     /// The vertices of a polygon.
-    Polygon(Vec<Coordinates>),
+    Polygon(Vec<GeoPoint>),
 }
 
-impl Default for Extent {
+impl Default for ShapeSize {
     fn default() -> Self {
         Self::Circle(0.0)
     }
 }
 
 /// The haversine distance between two points, in meters.
-pub(crate) fn distance_m(a: Coordinates, b: Coordinates) -> f64 {
+pub(crate) fn distance_m(a: GeoPoint, b: GeoPoint) -> f64 {
     let half_east = ((b[0].to_radians() - a[0].to_radians()) / 2.0).sin();
     if half_east == 0.0 {
-        return north_m(a, b);
+        return latitude_distance_m(a, b);
     }
     let (from, to) = (a[1].to_radians(), b[1].to_radians());
     let half_north = ((to - from) / 2.0).sin();
@@ -55,19 +55,19 @@ pub(crate) fn distance_m(a: Coordinates, b: Coordinates) -> f64 {
 
 /// Whether a polygon contains a point: a ray from the point to the east crosses an odd number of
 /// edges.
-fn has(corners: &[Coordinates], place: Coordinates) -> bool {
-    let [x, y] = place;
-    let sides = corners.iter().zip(corners.iter().cycle().skip(1));
-    let is_crossed = |([x1, y1], [x2, y2]): &(&Coordinates, &Coordinates)| {
+fn polygon_contains(vertices: &[GeoPoint], point: GeoPoint) -> bool {
+    let [x, y] = point;
+    let sides = vertices.iter().zip(vertices.iter().cycle().skip(1));
+    let is_crossed = |([x1, y1], [x2, y2]): &(&GeoPoint, &GeoPoint)| {
         (*y1 > y) != (*y2 > y) && x < (x2 - x1) * (y - y1) / (y2 - y1) + x1
     };
     sides.filter(is_crossed).count() % 2 == 1
 }
 
 /// The bounding box of the vertices: west, south, east and north, in degrees.
-fn bounds(corners: &[Coordinates]) -> [f64; 4] {
+fn bounds(vertices: &[GeoPoint]) -> [f64; 4] {
     let edge = |axis: usize, farther: fn(f64, f64) -> f64| {
-        corners.iter().map(|corner| corner[axis]).reduce(farther).unwrap_or_default()
+        vertices.iter().map(|corner| corner[axis]).reduce(farther).unwrap_or_default()
     };
     [edge(0, f64::min), edge(1, f64::min), edge(0, f64::max), edge(1, f64::max)]
 }
@@ -77,49 +77,50 @@ fn degrees(radians: f64) -> f64 {
 }
 
 /// Meters between two latitudes.
-fn north_m(a: Coordinates, b: Coordinates) -> f64 {
+fn latitude_distance_m(a: GeoPoint, b: GeoPoint) -> f64 {
     RADIUS_M * (b[1].to_radians() - a[1].to_radians()).abs()
 }
 
-impl Shape {
+impl SearchArea {
     /// The polygon with these vertices. Its center is their 3D mean, projected onto the sphere.
-    pub(crate) fn polygon(corners: Vec<Coordinates>) -> Self {
+    pub(crate) fn polygon(vertices: Vec<GeoPoint>) -> Self {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
-        for [longitude, latitude] in &corners {
+        for [longitude, latitude] in &vertices {
             let (east, north) = (longitude.to_radians(), latitude.to_radians());
             x += north.cos() * east.cos();
             y += north.cos() * east.sin();
             z += north.sin();
         }
-        let middle = [degrees(y.atan2(x)), degrees(z.atan2(x.hypot(y)))];
-        Self { middle, extent: Extent::Polygon(corners), unit_m: 1.0 }
+        let center = [degrees(y.atan2(x)), degrees(z.atan2(x.hypot(y)))];
+        Self { center, size: ShapeSize::Polygon(vertices), unit_m: 1.0 }
     }
 
     /// The distance in meters from the center to a point, if the shape contains it.
-    pub(crate) fn reaches(&self, place: Coordinates) -> Option<f64> {
-        match self.extent {
-            Extent::Polygon(ref corners) => {
-                has(corners, place).then(|| distance_m(self.middle, place))
+    pub(crate) fn distance_if_inside(&self, point: GeoPoint) -> Option<f64> {
+        match self.size {
+            ShapeSize::Polygon(ref vertices) => {
+                polygon_contains(vertices, point).then(|| distance_m(self.center, point))
             }
-            Extent::Circle(radius) => {
-                let distance = distance_m(self.middle, place);
+            ShapeSize::Circle(radius) => {
+                let distance = distance_m(self.center, point);
                 (distance <= radius * self.unit_m).then_some(distance)
             }
-            Extent::Box(width, height) => {
-                let is_in = north_m(place, self.middle) <= height * self.unit_m / 2.0
-                    && distance_m(place, [self.middle[0], place[1]]) <= width * self.unit_m / 2.0;
-                is_in.then(|| distance_m(self.middle, place))
+            ShapeSize::Box(width, height) => {
+                let is_in = latitude_distance_m(point, self.center) <= height * self.unit_m / 2.0
+                    && distance_m(point, [self.center[0], point[1]]) <= width * self.unit_m / 2.0;
+                is_in.then(|| distance_m(self.center, point))
             }
         }
     }
 
     /// The cells that cover the shape, in the order in which Redis visits them.
-    pub(crate) fn cells(&self) -> Vec<Cell> {
+    pub(crate) fn cells(&self) -> Vec<GeoCell> {
         let [west, south, east, north] = self.bounds();
         let mut steps = self.steps();
-        let mut cell = Cell::of(self.middle, steps);
-        let side =
-            |cell: Cell, to: (i8, i8), axis: usize| cell.neighbor(to.0, to.1).sides()[axis].clone();
+        let mut cell = GeoCell::containing(self.center, steps);
+        let side = |cell: GeoCell, to: (i8, i8), axis: usize| {
+            cell.neighbor(to.0, to.1).ranges()[axis].clone()
+        };
         // If the center is near the edge of its cell, the shape may extend beyond the neighbor.
         let is_small = side(cell, (0, 1), 1).end < north
             || side(cell, (0, -1), 1).start > south
@@ -127,9 +128,9 @@ impl Shape {
             || side(cell, (-1, 0), 0).start > west;
         if steps > 1 && is_small {
             steps -= 1;
-            cell = Cell::of(self.middle, steps);
+            cell = GeoCell::containing(self.center, steps);
         }
-        let [longitude, latitude] = cell.sides();
+        let [longitude, latitude] = cell.ranges();
         let is_needed = |to: (i8, i8)| {
             let is_within = [
                 to.1 == -1 && latitude.start < south,
@@ -142,7 +143,7 @@ impl Shape {
         const AROUND: [(i8, i8); 9] =
             [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
         let needed = AROUND.into_iter().filter(|to| is_needed(*to));
-        let mut cells: Vec<Cell> = needed.map(|to| cell.neighbor(to.0, to.1)).collect();
+        let mut cells: Vec<GeoCell> = needed.map(|to| cell.neighbor(to.0, to.1)).collect();
         // If a cell is half of the map, its eastern and western neighbors are the same.
         cells.dedup();
         cells
@@ -150,45 +151,49 @@ impl Shape {
 
     /// The bounding box: west, south, east and north, in degrees.
     fn bounds(&self) -> [f64; 4] {
-        let (width, height) = match self.extent {
-            Extent::Polygon(ref corners) => return bounds(corners),
-            Extent::Circle(radius) => (radius, radius),
-            Extent::Box(width, height) => (width / 2.0, height / 2.0),
+        let (width, height) = match self.size {
+            ShapeSize::Polygon(ref vertices) => return bounds(vertices),
+            ShapeSize::Circle(radius) => (radius, radius),
+            ShapeSize::Box(width, height) => (width / 2.0, height / 2.0),
         };
         let (width, height) = (self.unit_m * width, self.unit_m * height);
-        let [longitude, latitude] = self.middle;
-        let up = degrees(height / RADIUS_M);
-        let aside = |latitude: f64| degrees(width / RADIUS_M / latitude.to_radians().cos());
-        let aside = if latitude < 0.0 { aside(latitude - up) } else { aside(latitude + up) };
-        [longitude - aside, latitude - up, longitude + aside, latitude + up]
+        let [longitude, latitude] = self.center;
+        let lat_delta = degrees(height / RADIUS_M);
+        let lon_delta = |latitude: f64| degrees(width / RADIUS_M / latitude.to_radians().cos());
+        let lon_delta = if latitude < 0.0 {
+            lon_delta(latitude - lat_delta)
+        } else {
+            lon_delta(latitude + lat_delta)
+        };
+        [longitude - lon_delta, latitude - lat_delta, longitude + lon_delta, latitude + lat_delta]
     }
 
     /// The finest precision at which nine cells usually cover the shape.
     fn steps(&self) -> u8 {
-        let reach = match self.extent {
-            Extent::Polygon(ref corners) => {
+        let max_distance = match self.size {
+            ShapeSize::Polygon(ref vertices) => {
                 // The farthest corner of the bounding box.
-                let [west, south, east, north] = bounds(corners);
+                let [west, south, east, north] = bounds(vertices);
                 [[west, south], [west, north], [east, south], [east, north]]
                     .into_iter()
-                    .map(|corner| distance_m(self.middle, corner))
+                    .map(|corner| distance_m(self.center, corner))
                     .fold(0.0, f64::max)
             }
-            Extent::Circle(radius) => radius,
-            Extent::Box(width, height) => {
+            ShapeSize::Circle(radius) => radius,
+            ShapeSize::Box(width, height) => {
                 ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
             }
         };
-        let (mut reach_m, mut steps) = (reach * self.unit_m, 1_i32);
-        if reach_m == 0.0 {
+        let (mut range_m, mut steps) = (max_distance * self.unit_m, 1_i32);
+        if range_m == 0.0 {
             return STEPS;
         }
-        while reach_m < MAP_M {
-            reach_m *= 2.0;
+        while range_m < MERCATOR_MAX_M {
+            range_m *= 2.0;
             steps += 1;
         }
         // Cells are narrow near the poles.
-        let latitude = self.middle[1].abs();
+        let latitude = self.center[1].abs();
         steps -= 2 + i32::from(latitude > 66.0) + i32::from(latitude > 80.0);
         steps.clamp(1, i32::from(STEPS)) as u8
     }
@@ -201,8 +206,8 @@ mod tests {
     #[test]
     fn distances_are_those_of_the_manual() {
         // From Palermo to Catania, as in the manual of GEODIST.
-        let places = [[13.361_389, 38.115_556], [15.087_269, 37.502_669]];
-        let [a, b] = places.map(|place| Cell::of(place, STEPS).middle());
+        let points = [[13.361_389, 38.115_556], [15.087_269, 37.502_669]];
+        let [a, b] = points.map(|point| GeoCell::containing(point, STEPS).center());
         assert_eq!(format!("{:.4}", distance_m(a, b)), "166274.1516");
         assert_eq!(distance_m(a, a), 0.0);
     }
@@ -213,31 +218,35 @@ mod tests {
         // date line.
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..2000 {
-            let middle = [rng.f64() * 360.0 - 180.0, rng.f64() * 160.0 - 80.0];
-            let reach = 10_f64.powf(rng.f64() * 6.0);
+            let center = [rng.f64() * 360.0 - 180.0, rng.f64() * 160.0 - 80.0];
+            let max_distance = 10_f64.powf(rng.f64() * 6.0);
             let mut shape = match rng.u8(0..3) {
-                0 => Shape { middle, extent: Extent::Circle(reach), unit_m: 1.0 },
-                _ => Shape { middle, extent: Extent::Box(reach, reach * rng.f64()), unit_m: 1.0 },
+                0 => SearchArea { center, size: ShapeSize::Circle(max_distance), unit_m: 1.0 },
+                _ => SearchArea {
+                    center,
+                    size: ShapeSize::Box(max_distance, max_distance * rng.f64()),
+                    unit_m: 1.0,
+                },
             };
             if rng.u8(0..3) == 0 {
                 let [west, south, east, north] = shape.bounds();
                 let corner =
                     || [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
-                let corners: Vec<_> = std::iter::repeat_with(corner).take(5).collect();
-                if corners.iter().all(|at| at[0].abs() < 180.0 && at[1].abs() < 85.0) {
-                    shape = Shape::polygon(corners);
+                let vertices: Vec<_> = std::iter::repeat_with(corner).take(5).collect();
+                if vertices.iter().all(|at| at[0].abs() < 180.0 && at[1].abs() < 85.0) {
+                    shape = SearchArea::polygon(vertices);
                 }
             }
             let [west, south, east, north] = shape.bounds();
             let cells = shape.cells();
             for _ in 0..50 {
-                let place = [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
-                let is_on_map = place[0].abs() < 180.0 && place[1].abs() < 85.0;
-                if is_on_map && shape.reaches(place).is_some() {
-                    let score = Cell::of(place, STEPS).score();
+                let point = [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
+                let is_on_map = point[0].abs() < 180.0 && point[1].abs() < 85.0;
+                if is_on_map && shape.distance_if_inside(point).is_some() {
+                    let score = GeoCell::containing(point, STEPS).score();
                     assert!(
-                        cells.iter().any(|cell| cell.scores().contains(&score)),
-                        "{shape:?} {place:?}"
+                        cells.iter().any(|cell| cell.score_range().contains(&score)),
+                        "{shape:?} {point:?}"
                     );
                 }
             }

@@ -15,16 +15,16 @@
 use std::ops::Range;
 
 use crate::{
-    call::{DbId, Key},
-    keyspace::Found,
-    search::Touched,
+    call::{DbId, KeyRef},
+    keyspace::FoundKey,
+    search::DirtyKeys,
     shard::Shard,
 };
 
 bitflags::bitflags! {
     /// The class of an event. Most have a letter in `notify-keyspace-events`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Class: u32 {
+    pub struct EventClass: u32 {
         /// `g`: of any type.
         const GENERIC = 1;
         /// `$`
@@ -53,17 +53,17 @@ bitflags::bitflags! {
         const CHANGE = 1 << 12;
         /// An internal change for which Redis signals no modification, such as to a stream's
         /// pending entries.
-        const WITHIN = 1 << 13;
-        /// A hash field expired. The change's key is the field; an [`Event::HEXPIRED`] for the hash
-        /// follows.
+        const INTERNAL = 1 << 13;
+        /// A hash field expired. The change's key is the field; an [`KeyEvent::HEXPIRED`] for the
+        /// hash follows.
         const FIELD = 1 << 14;
         /// `o`: the whole value was replaced. The command's own event is emitted too.
         const OVERWRITTEN = 1 << 15;
         /// `c`: the new value has a different type.
         const TYPE_CHANGED = 1 << 16;
-        /// `S`, `T`, `I`, `V`: the affected fields of a hash whose event was emitted. [`Named`]
-        /// parses the change's key.
-        const NAMED = 1 << 17;
+        /// `S`, `T`, `I`, `V`: the affected fields of a hash whose event was emitted.
+        /// [`ChangedFields`] parses the change's key.
+        const SUBKEYS = 1 << 17;
         /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
     }
@@ -71,20 +71,20 @@ bitflags::bitflags! {
 
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct KeyEvent {
     /// Its name in Redis; empty if it has none.
     pub name: &'static str,
     /// Its class.
-    pub class: Class,
+    pub class: EventClass,
 }
 
 macro_rules! events {
     ($($class:ident $effect:ident: $($constant:ident $name:literal),+;)+) => {
-        impl Event {
+        impl KeyEvent {
             $($(
                 #[doc = concat!("`", $name, "`")]
                 pub const $constant: Self = Self { name: $name,
-                    class: Class::$class.union(Class::$effect) };
+                    class: EventClass::$class.union(EventClass::$effect) };
             )+)+
 
             /// All named events that modify something.
@@ -113,7 +113,7 @@ events! {
         ZRANGESTORE "zrangestore",
         GEORADIUSSTORE "georadiusstore", GEOSEARCHSTORE "geosearchstore";
     STREAM CHANGE: XADD "xadd", XTRIM "xtrim", XDEL "xdel";
-    STREAM WITHIN: XSETID "xsetid", XGROUP_CREATE "xgroup-create",
+    STREAM INTERNAL: XSETID "xsetid", XGROUP_CREATE "xgroup-create",
         XGROUP_SETID "xgroup-setid", XGROUP_DESTROY "xgroup-destroy",
         XGROUP_CREATECONSUMER "xgroup-createconsumer",
         XGROUP_DELCONSUMER "xgroup-delconsumer";
@@ -127,58 +127,58 @@ events! {
     EVICTED CHANGE: EVICTED "evicted";
 }
 
-impl Event {
+impl KeyEvent {
     /// `new`: precedes the event of the command that created the key.
-    pub const NEW: Self = Self { name: "new", class: Class::NEW };
+    pub const NEW: Self = Self { name: "new", class: EventClass::NEW };
     /// `overwritten`
-    pub const OVERWRITTEN: Self = Self { name: "overwritten", class: Class::OVERWRITTEN };
+    pub const OVERWRITTEN: Self = Self { name: "overwritten", class: EventClass::OVERWRITTEN };
     /// `type_changed`
-    pub const TYPE_CHANGED: Self = Self { name: "type_changed", class: Class::TYPE_CHANGED };
+    pub const TYPE_CHANGED: Self = Self { name: "type_changed", class: EventClass::TYPE_CHANGED };
     /// `keymiss`
-    pub const MISS: Self = Self { name: "keymiss", class: Class::MISS };
+    pub const MISS: Self = Self { name: "keymiss", class: EventClass::MISS };
     /// `xgroup-create` that also created the stream.
     pub const XGROUP_CREATE_STREAM: Self =
-        Self { name: "xgroup-create", class: Class::STREAM.union(Class::CHANGE) };
+        Self { name: "xgroup-create", class: EventClass::STREAM.union(EventClass::CHANGE) };
     /// The key has changed, and Redis has no name for it.
-    pub const TOUCHED: Self = Self { name: "", class: Class::CHANGE };
+    pub const TOUCHED: Self = Self { name: "", class: EventClass::CHANGE };
     /// An internal change of the value, for which Redis emits no event.
-    pub const WITHIN: Self = Self { name: "", class: Class::WITHIN };
+    pub const INTERNAL: Self = Self { name: "", class: EventClass::INTERNAL };
     /// A field of a hash has expired.
-    pub const FIELD: Self = Self { name: "", class: Class::FIELD };
+    pub const FIELD: Self = Self { name: "", class: EventClass::FIELD };
     /// The cut point of a snapshot. Always recorded.
-    pub const CUT: Self = Self { name: "", class: Class::empty() };
+    pub const CUT: Self = Self { name: "", class: EventClass::empty() };
     /// The database was flushed. The change's key is empty.
-    pub const FLUSHED: Self = Self { name: "flushed", class: Class::CHANGE };
+    pub const FLUSHED: Self = Self { name: "flushed", class: EventClass::CHANGE };
     /// The database was swapped with another. The change's key is empty.
-    pub const SWAPPED: Self = Self { name: "swapped", class: Class::CHANGE };
+    pub const SWAPPED: Self = Self { name: "swapped", class: EventClass::CHANGE };
 }
 
 /// One change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change<'a> {
+pub struct KeyChange<'a> {
     /// The database.
     pub db: DbId,
     /// The key.
     pub key: &'a [u8],
     /// What happened to it.
-    pub event: Event,
+    pub event: KeyEvent,
 }
 
 /// Changes in the order in which they happened.
 #[derive(Debug, Default)]
-pub struct Changes {
-    wanted: Class,
+pub struct ChangeList {
+    wanted: EventClass,
     /// Keys that the shard's search indexes must read again. Not passed to the owner.
-    pub(crate) touched: Touched,
+    pub(crate) touched: DirtyKeys,
     /// Database, event, and the key's range in `keys`.
-    list: Vec<(DbId, Event, Range<usize>)>,
+    list: Vec<(DbId, KeyEvent, Range<usize>)>,
     keys: Vec<u8>,
 }
 
 /// Capacity of the key buffer that is retained when it is cleared, in bytes.
-const KEPT_MAX: usize = 16 << 10;
+const RETAINED_BYTES_MAX: usize = 16 << 10;
 
-impl Changes {
+impl ChangeList {
     /// Whether there are none.
     #[inline]
     #[must_use]
@@ -187,8 +187,8 @@ impl Changes {
     }
 
     /// Iterates over the changes.
-    pub fn iter(&self) -> impl Iterator<Item = Change<'_>> {
-        self.list.iter().map(|(db, event, key)| Change {
+    pub fn iter(&self) -> impl Iterator<Item = KeyChange<'_>> {
+        self.list.iter().map(|(db, event, key)| KeyChange {
             db: *db,
             key: &self.keys[key.clone()],
             event: *event,
@@ -198,32 +198,33 @@ impl Changes {
     /// Whether the last change is the cut point of a snapshot.
     #[must_use]
     pub fn has_cut(&self) -> bool {
-        self.list.last().is_some_and(|(_, event, _)| *event == Event::CUT)
+        self.list.last().is_some_and(|(_, event, _)| *event == KeyEvent::CUT)
     }
 
-    pub(crate) fn note_cut(&mut self) {
-        self.list.push((DbId(0), Event::CUT, 0..0));
+    pub(crate) fn record_cut(&mut self) {
+        self.list.push((DbId(0), KeyEvent::CUT, 0..0));
     }
 
     /// The keys and fields that expired or were evicted.
-    pub fn losses(&self) -> Losses<'_> {
-        Losses { changes: self, at: 0 }
+    pub fn auto_removals(&self) -> AutoRemovals<'_> {
+        AutoRemovals { changes: self, at: 0 }
     }
 
     /// The keys modified by commands, once for each event.
-    pub fn changed(&self) -> impl Iterator<Item = Change<'_>> {
-        let is_own = |change: &Change<'_>| {
+    pub fn modified(&self) -> impl Iterator<Item = KeyChange<'_>> {
+        let is_by_command = |change: &KeyChange<'_>| {
             let class = change.event.class;
-            class.intersects(Class::CHANGE.union(Class::WITHIN))
-                && !class.intersects(Class::EXPIRED.union(Class::EVICTED))
-                && change.event != Event::HEXPIRED
+            class.intersects(EventClass::CHANGE.union(EventClass::INTERNAL))
+                && !class.intersects(EventClass::EXPIRED.union(EventClass::EVICTED))
+                && change.event != KeyEvent::HEXPIRED
         };
         // A hash is deleted with its last field.
         let mut before = None;
         self.iter().filter(move |change| {
             let before = before.replace((change.event, change.key));
-            is_own(change)
-                && !(change.event == Event::DEL && before == Some((Event::HEXPIRED, change.key)))
+            is_by_command(change)
+                && !(change.event == KeyEvent::DEL
+                    && before == Some((KeyEvent::HEXPIRED, change.key)))
         })
     }
 
@@ -231,21 +232,21 @@ impl Changes {
     pub fn clear(&mut self) {
         self.list.clear();
         self.keys.clear();
-        self.list.shrink_to(KEPT_MAX / 16);
-        self.keys.shrink_to(KEPT_MAX);
+        self.list.shrink_to(RETAINED_BYTES_MAX / 16);
+        self.keys.shrink_to(RETAINED_BYTES_MAX);
     }
 
     /// Records the affected fields of a hash, if there are any.
     #[cold]
-    fn name<'f>(
+    fn push_fields<'f>(
         &mut self,
         db: DbId,
         key: &[u8],
-        event: Event,
+        event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
         let mut fields = fields.peekable();
-        if !self.wanted.contains(Class::NAMED) || fields.peek().is_none() {
+        if !self.wanted.contains(EventClass::SUBKEYS) || fields.peek().is_none() {
             return;
         }
         let start = self.keys.len();
@@ -259,19 +260,19 @@ impl Changes {
             self.keys.push(b':');
             self.keys.extend_from_slice(field);
         }
-        let event = Event { class: Class::NAMED, ..event };
+        let event = KeyEvent { class: EventClass::SUBKEYS, ..event };
         self.list.push((db, event, start..self.keys.len()));
     }
 
     /// Sets whether the shard's search indexes track the changes.
-    pub(crate) fn index(&mut self, is_indexed: bool) {
-        self.wanted.set(Class::INDEXED, is_indexed);
+    pub(crate) fn set_indexed(&mut self, is_indexed: bool) {
+        self.wanted.set(EventClass::INDEXED, is_indexed);
     }
 
     #[cold]
-    fn push(&mut self, db: DbId, key: &[u8], event: Event) {
-        if self.wanted.contains(Class::INDEXED) {
-            self.touched.note(db, key, event);
+    fn push(&mut self, db: DbId, key: &[u8], event: KeyEvent) {
+        if self.wanted.contains(EventClass::INDEXED) {
+            self.touched.record_change(db, key, event);
         }
         if self.wanted.intersects(event.class) {
             let start = self.keys.len();
@@ -283,30 +284,30 @@ impl Changes {
 
 /// The fields of a hash that an event affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named<'a> {
+pub struct ChangedFields<'a> {
     /// The key of the hash.
     pub key: &'a [u8],
     /// The fields as `length:field`, separated by commas.
     pub fields: &'a [u8],
 }
 
-impl<'a> Named<'a> {
-    /// Parses the key of a change of the class [`Class::NAMED`].
+impl<'a> ChangedFields<'a> {
+    /// Parses the key of a change of the class [`EventClass::SUBKEYS`].
     #[must_use]
-    pub fn of(bytes: &'a [u8]) -> Option<Self> {
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (len, rest) = bytes.split_first_chunk()?;
         let (key, fields) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
         Some(Self { key, fields })
     }
 
     /// Iterates over the fields.
-    pub fn each(self) -> impl Iterator<Item = &'a [u8]> {
+    pub fn iter(self) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = self.fields;
         std::iter::from_fn(move || {
             let colon = rest.iter().position(|byte| *byte == b':')?;
             let len = eagle_resp::number::parse_i64(&rest[..colon])?;
-            let (field, behind) = rest[colon + 1..].split_at_checked(usize::try_from(len).ok()?)?;
-            rest = behind.get(1..).unwrap_or_default();
+            let (field, tail) = rest[colon + 1..].split_at_checked(usize::try_from(len).ok()?)?;
+            rest = tail.get(1..).unwrap_or_default();
             Some(field)
         })
     }
@@ -314,7 +315,7 @@ impl<'a> Named<'a> {
 
 /// A key, or fields of a hash, removed by expiry or eviction.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Loss<'a> {
+pub struct AutoRemoval<'a> {
     /// The database.
     pub db: DbId,
     /// The key.
@@ -325,25 +326,25 @@ pub struct Loss<'a> {
 
 /// Iterator over the expirations and evictions in a list of changes, in order.
 #[derive(Debug)]
-pub struct Losses<'a> {
-    changes: &'a Changes,
+pub struct AutoRemovals<'a> {
+    changes: &'a ChangeList,
     at: usize,
 }
 
-impl<'a> Iterator for Losses<'a> {
-    type Item = Loss<'a>;
+impl<'a> Iterator for AutoRemovals<'a> {
+    type Item = AutoRemoval<'a>;
 
-    fn next(&mut self) -> Option<Loss<'a>> {
+    fn next(&mut self) -> Option<AutoRemoval<'a>> {
         let mut fields = Vec::new();
         while let Some((db, event, key)) = self.changes.list.get(self.at) {
             self.at += 1;
             let (db, key) = (*db, &self.changes.keys[key.clone()]);
-            if event.class == Class::FIELD {
+            if event.class == EventClass::FIELD {
                 fields.push(key);
-            } else if *event == Event::HEXPIRED {
-                return Some(Loss { db, key, fields });
-            } else if event.class.intersects(Class::EXPIRED.union(Class::EVICTED)) {
-                return Some(Loss { db, key, fields: Vec::new() });
+            } else if *event == KeyEvent::HEXPIRED {
+                return Some(AutoRemoval { db, key, fields });
+            } else if event.class.intersects(EventClass::EXPIRED.union(EventClass::EVICTED)) {
+                return Some(AutoRemoval { db, key, fields: Vec::new() });
             }
         }
         None
@@ -353,62 +354,62 @@ impl<'a> Iterator for Losses<'a> {
 impl Shard {
     /// The changes since they were last taken.
     #[must_use]
-    pub fn changes(&self) -> &Changes {
+    pub fn changes(&self) -> &ChangeList {
         &self.changes
     }
 
     /// Records that hash fields expired, and the deletion of the key if none remain.
-    pub(crate) fn changed_fields<'f>(
+    pub(crate) fn notify_fields_expired<'f>(
         &mut self,
         db: DbId,
-        key: Key<'_>,
+        key: KeyRef<'_>,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
     ) {
         self.stats.expired_fields += fields.clone().count() as u64;
         if !self.changes.wanted.is_empty() {
-            fields.clone().for_each(|field| self.changes.push(db, field, Event::FIELD));
-            self.taken_from(db, key, Event::HEXPIRED, fields);
+            fields.clone().for_each(|field| self.changes.push(db, field, KeyEvent::FIELD));
+            self.notify_fields_removed(db, key, KeyEvent::HEXPIRED, fields);
         }
     }
 
     /// Records an event for fields of a hash that still exists.
     #[inline]
-    pub(crate) fn changed_in<'f>(
+    pub(crate) fn notify_fields<'f>(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        event: Event,
+        key: KeyRef<'_>,
+        event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, key.bytes, event);
-            self.changes.name(db, key.bytes, event, fields);
+            self.changes.push_fields(db, key.bytes, event, fields);
         }
     }
 
     /// Records that hash fields were removed, and the deletion of the key if none remain.
     #[inline]
-    pub(crate) fn taken_from<'f>(
+    pub(crate) fn notify_fields_removed<'f>(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        event: Event,
+        key: KeyRef<'_>,
+        event: KeyEvent,
         fields: impl Iterator<Item = &'f [u8]>,
     ) {
         if !self.changes.wanted.is_empty() {
-            self.changed_or_gone(db, key, event);
-            self.changes.name(db, key.bytes, event, fields);
+            self.notify_removal(db, key, event);
+            self.changes.push_fields(db, key.bytes, event, fields);
         }
     }
 
     /// Whether field-level events are enabled.
-    pub(crate) fn names_fields(&self) -> bool {
-        self.changes.wanted.contains(Class::NAMED)
+    pub(crate) fn wants_field_events(&self) -> bool {
+        self.changes.wanted.contains(EventClass::SUBKEYS)
     }
 
     /// Records an event for a key.
     #[inline]
-    pub fn changed(&mut self, db: DbId, key: Key<'_>, event: Event) {
+    pub fn notify(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, key.bytes, event);
         }
@@ -416,38 +417,41 @@ impl Shard {
 
     /// Records that a new value replaced `old`, and whether the type changed.
     #[inline]
-    pub(crate) fn overwrote(&mut self, db: DbId, key: Key<'_>, old: Option<Found>) {
+    pub(crate) fn notify_overwrite(&mut self, db: DbId, key: KeyRef<'_>, old: Option<FoundKey>) {
         if let Some(old) = old
-            && self.changes.wanted.intersects(Class::OVERWRITTEN.union(Class::TYPE_CHANGED))
+            && self
+                .changes
+                .wanted
+                .intersects(EventClass::OVERWRITTEN.union(EventClass::TYPE_CHANGED))
         {
-            self.changes.push(db, key.bytes, Event::OVERWRITTEN);
+            self.changes.push(db, key.bytes, KeyEvent::OVERWRITTEN);
             if self.peek(db, key).map(|found| self.type_name(found)) != Some(self.type_name(old)) {
-                self.changes.push(db, key.bytes, Event::TYPE_CHANGED);
+                self.changes.push(db, key.bytes, KeyEvent::TYPE_CHANGED);
             }
         }
     }
 
     /// Records a removal from a value, and the deletion of the key if it is now empty.
     #[inline]
-    pub(crate) fn changed_or_gone(&mut self, db: DbId, key: Key<'_>, event: Event) {
+    pub(crate) fn notify_removal(&mut self, db: DbId, key: KeyRef<'_>, event: KeyEvent) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, key.bytes, event);
             if self.peek(db, key).is_none() {
-                self.changes.push(db, key.bytes, Event::DEL);
+                self.changes.push(db, key.bytes, KeyEvent::DEL);
             }
         }
     }
 
     /// Records an event for a key that is still in the index.
     #[inline]
-    pub(crate) fn changed_found(&mut self, db: DbId, found: Found, event: Event) {
+    pub(crate) fn notify_found(&mut self, db: DbId, found: FoundKey, event: KeyEvent) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, self.log.read(found.offset()).key(), event);
         }
     }
 
     /// Records an event for all keys of a database.
-    pub(crate) fn changed_all(&mut self, db: DbId, event: Event) {
+    pub(crate) fn notify_database(&mut self, db: DbId, event: KeyEvent) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, b"", event);
         }
@@ -459,15 +463,15 @@ impl Shard {
     }
 
     /// Moves a range of changes to the end, to match the order of Redis' events.
-    pub(crate) fn tell_last(&mut self, changes: Range<usize>) {
+    pub(crate) fn move_changes_to_end(&mut self, changes: Range<usize>) {
         self.changes.list[changes.start..].rotate_left(changes.len());
     }
 
     /// From now on, records only changes of these classes.
-    pub fn select_changes(&mut self, wanted: Class) {
-        let is_indexed = self.changes.wanted.contains(Class::INDEXED);
+    pub fn select_changes(&mut self, wanted: EventClass) {
+        let is_indexed = self.changes.wanted.contains(EventClass::INDEXED);
         self.changes.wanted = wanted;
-        self.changes.index(is_indexed);
+        self.changes.set_indexed(is_indexed);
     }
 
     /// Whether any changes are pending.
@@ -478,7 +482,7 @@ impl Shard {
     }
 
     /// Moves the pending changes into an empty list. Swaps the buffers to reuse the allocation.
-    pub fn take_changes(&mut self, into: &mut Changes) {
+    pub fn take_changes(&mut self, into: &mut ChangeList) {
         into.wanted = self.changes.wanted;
         std::mem::swap(&mut self.changes, into);
         std::mem::swap(&mut self.changes.touched, &mut into.touched);

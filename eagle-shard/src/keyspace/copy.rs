@@ -8,17 +8,17 @@
 //! core does other work, while the keys stay locked. Until the last slice the copy is a pending
 //! import, invisible to clients.
 
-use eagle_pmem::{CollectionId, Edit, Kind, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordEdit, RecordKind, layout::record_bytes_max};
 
-use super::change::Event;
+use super::change::KeyEvent;
 use crate::{
     ExportCursor,
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, NewValue},
+    keyspace::{FoundKey, NewValue},
     shard::Shard,
     value::{
-        Form, collection_of,
+        ValueForm, collection_of,
         large::{HEAD_BYTES, large_bytes_max},
     },
 };
@@ -30,13 +30,13 @@ const SLICE_BYTES: usize = 64 << 10;
 
 /// The result of a copy, or of one slice of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Copied {
+pub enum CopyProgress {
     /// Nothing was copied: the source is gone, or the destination exists and must not be replaced.
     Nothing,
     /// The copy is complete.
-    Whole,
+    Complete,
     /// The next slice begins here.
-    Until(ExportCursor),
+    Partial(ExportCursor),
 }
 
 impl Shard {
@@ -50,30 +50,32 @@ impl Shard {
     /// If source and destination are the same.
     pub fn move_key(
         &mut self,
-        from: (DbId, Key<'_>),
-        found: Found,
-        to: (DbId, Key<'_>),
+        from: (DbId, KeyRef<'_>),
+        found: FoundKey,
+        to: (DbId, KeyRef<'_>),
     ) -> Result<(), Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot move onto itself");
         let value_len = self.record(found).value().len() + self.patch_bytes(found);
         let bytes =
             record_bytes_max(to.1.bytes.len(), value_len) + self.log.delete_bytes(found.offset());
-        let found = if self.make_room(bytes)? { self.find_again(from.0, from.1) } else { found };
+        let found =
+            if self.reserve_space(bytes)? { self.find_again(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
         self.unlink(from.0, from.1.hashed, found);
         self.log.begin_group(bytes);
-        let offset = if self.takes_patches(found) {
-            self.append_folded(found, to, expiry)
+        let offset = if self.uses_patches(found) {
+            self.append_merged(found, to, expiry)
         } else {
             let space = self.databases.space(usize::from(to.0.0));
-            let edit = Edit { key: Some(to.1.bytes), db: Some(space), ..Edit::default() };
+            let edit =
+                RecordEdit { key: Some(to.1.bytes), db: Some(space), ..RecordEdit::default() };
             self.log.append_copy(found.offset(), &edit)
         };
         let old = self.peek(to.0, to.1);
-        self.point(to.0, to.1, old, offset, found.form(), expiry);
+        self.link_record(to.0, to.1, old, offset, found.form(), expiry);
         self.log.delete(found.offset());
         self.log.end_group();
-        self.replaced(to, old);
+        self.notify_replaced(to, old);
         Ok(())
     }
 
@@ -87,68 +89,69 @@ impl Shard {
     /// If source and destination are the same.
     pub fn copy_key(
         &mut self,
-        from: (DbId, Key<'_>),
-        found: Found,
-        to: (DbId, Key<'_>),
+        from: (DbId, KeyRef<'_>),
+        found: FoundKey,
+        to: (DbId, KeyRef<'_>),
     ) -> Result<(), Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let record = self.record(found);
         let bytes = match (found.form(), collection_of(record)) {
-            (Form::LargeString, _) => self.copy_bytes(found.offset(), to.1.bytes.len()),
+            (ValueForm::LargeString, _) => self.copy_bytes(found.offset(), to.1.bytes.len()),
             (_, Some(id)) => return self.copy_collection(found, to, id),
-            (Form::Collection(_), None) if record.id().is_some() => {
+            (ValueForm::Collection(_), None) if record.id().is_some() => {
                 let (old, expiry) = (self.peek(to.0, to.1), self.expiry(found));
-                self.put_folded(found, to, old, expiry)?;
-                self.replaced(to, old);
+                self.put_merged(found, to, old, expiry)?;
+                self.notify_replaced(to, old);
                 return Ok(());
             }
             (_, None) => record_bytes_max(to.1.bytes.len(), record.value().len()),
         };
         let longest = match found.form() {
-            Form::LargeString => large_bytes_max(to.1.bytes.len(), 1),
+            ValueForm::LargeString => large_bytes_max(to.1.bytes.len(), 1),
             _ => bytes,
         };
-        let (moved, lie) = self.make_room_for_each(bytes, std::iter::once(longest))?;
+        let (moved, placement) = self.reserve_for_each(bytes, std::iter::once(longest))?;
         let found = if moved { self.find_again(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
-        lie.begin_group(&mut self.log, bytes);
+        placement.begin_group(&mut self.log, bytes);
         let offset = match found.form() {
-            Form::String | Form::Collection(_) => {
+            ValueForm::String | ValueForm::Collection(_) => {
                 let space = self.databases.space(usize::from(to.0.0));
-                let edit = Edit { key: Some(to.1.bytes), db: Some(space), ..Edit::default() };
+                let edit =
+                    RecordEdit { key: Some(to.1.bytes), db: Some(space), ..RecordEdit::default() };
                 self.log.append_copy(found.offset(), &edit)
             }
-            Form::LargeString => {
+            ValueForm::LargeString => {
                 let id = self.copy_chunks(found.offset());
                 let record = self.record(found);
                 let (tag, head) = (
                     record.tag(),
                     <[u8; HEAD_BYTES]>::try_from(record.value()).expect("a head's bytes"),
                 );
-                let (form, kind) = (Form::LargeString, Kind::Head);
+                let (form, kind) = (ValueForm::LargeString, RecordKind::Head);
                 let new = NewValue { form, kind, tag, expiry, id: Some(id), value: &[&head] };
-                self.log.append(&self.parts(to.0, to.1, new))
+                self.log.append(&self.record_parts(to.0, to.1, new))
             }
         };
         let old = self.peek(to.0, to.1);
-        self.point(to.0, to.1, old, offset, found.form(), expiry);
+        self.link_record(to.0, to.1, old, offset, found.form(), expiry);
         self.log.end_group();
-        self.replaced(to, old);
+        self.notify_replaced(to, old);
         Ok(())
     }
 
     /// Emits the `new` event for a key that replaces another, as Redis does.
-    pub(crate) fn replaced(&mut self, (db, key): (DbId, Key<'_>), old: Option<Found>) {
+    pub(crate) fn notify_replaced(&mut self, (db, key): (DbId, KeyRef<'_>), old: Option<FoundKey>) {
         if old.is_some() {
-            self.changed(db, key, Event::NEW);
+            self.notify(db, key, KeyEvent::NEW);
         }
     }
 
     /// Copies a large collection: its elements under a new id, then a head record.
     fn copy_collection(
         &mut self,
-        found: Found,
-        to: (DbId, Key<'_>),
+        found: FoundKey,
+        to: (DbId, KeyRef<'_>),
         source: CollectionId,
     ) -> Result<(), Error> {
         let (form, expiry) = (found.form(), self.expiry(found));
@@ -161,7 +164,7 @@ impl Shard {
 
     /// Whether a copy of this key's value takes more than one slice.
     #[must_use]
-    pub fn is_copied_in_slices(&self, db: DbId, key: Key<'_>) -> bool {
+    pub fn is_copied_in_slices(&self, db: DbId, key: KeyRef<'_>) -> bool {
         let collection = self.peek(db, key).and_then(|found| collection_of(self.record(found)));
         collection.is_some_and(|id| self.collections.get(id).len() > SLICE_ELEMENTS)
     }
@@ -176,35 +179,35 @@ impl Shard {
     /// If source and destination are the same.
     pub fn copy_slice(
         &mut self,
-        from: (DbId, Key<'_>),
-        to: (DbId, Key<'_>),
+        from: (DbId, KeyRef<'_>),
+        to: (DbId, KeyRef<'_>),
         replace: bool,
         cursor: ExportCursor,
         now: UnixMs,
-    ) -> Result<Copied, Error> {
+    ) -> Result<CopyProgress, Error> {
         assert!(from.0 != to.0 || from.1.bytes != to.1.bytes, "a key cannot be copied onto itself");
         let is_first = cursor == ExportCursor::START;
         let is_free = replace || !self.exists(to.0, to.1, now);
         let found = if is_first {
-            self.find_read(from.0, from.1, now)
+            self.find_for_read(from.0, from.1, now)
         } else {
             self.find(from.0, from.1, now)
         };
         let Some(found) = found.filter(|_| is_free) else {
-            self.abandon(to.0, to.1);
-            return Ok(Copied::Nothing);
+            self.abort_import(to.0, to.1);
+            return Ok(CopyProgress::Nothing);
         };
         let source = collection_of(self.record(found));
-        if !is_first && (source.is_none() || self.arrival(to.0, to.1, source).is_none()) {
+        if !is_first && (source.is_none() || self.pending_import(to.0, to.1, source).is_none()) {
             // The source was replaced by another value, for example by a database swap.
-            self.abandon(to.0, to.1);
-            return Ok(Copied::Nothing);
+            self.abort_import(to.0, to.1);
+            return Ok(CopyProgress::Nothing);
         }
         let Some(source) = source else {
-            return self.copy_key(from, found, to).map(|()| Copied::Whole);
+            return self.copy_key(from, found, to).map(|()| CopyProgress::Complete);
         };
         let next = self.copy_elements(source, (found.form(), self.expiry(found)), to, cursor)?;
-        Ok(next.map_or(Copied::Whole, Copied::Until))
+        Ok(next.map_or(CopyProgress::Complete, CopyProgress::Partial))
     }
 
     /// Copies the elements of the slice at `cursor`, and writes the head record after the last.
@@ -212,32 +215,34 @@ impl Shard {
     fn copy_elements(
         &mut self,
         source: CollectionId,
-        (form, expiry): (Form, Option<UnixMs>),
-        to: (DbId, Key<'_>),
+        (form, expiry): (ValueForm, Option<UnixMs>),
+        to: (DbId, KeyRef<'_>),
         cursor: ExportCursor,
     ) -> Result<Option<ExportCursor>, Error> {
         if cursor == ExportCursor::START {
-            self.begin_arrival(to.0, to.1, Some(source), form);
+            self.start_import(to.0, to.1, Some(source), form);
         }
         let mut slice = Vec::with_capacity(2 * SLICE_ELEMENTS);
-        let most = (SLICE_ELEMENTS, SLICE_BYTES);
+        let limits = (SLICE_ELEMENTS, SLICE_BYTES);
         let (_, bytes) =
-            self.collections.get(source).slice(&self.log, cursor.cursor(), most, &mut slice);
-        let room = self.make_room(bytes + record_bytes_max(to.1.bytes.len(), 0));
-        if room.is_err() {
-            self.abandon(to.0, to.1);
+            self.collections.get(source).slice(&self.log, cursor.cursor(), limits, &mut slice);
+        let reserved = self.reserve_space(bytes + record_bytes_max(to.1.bytes.len(), 0));
+        if reserved.is_err() {
+            self.abort_import(to.0, to.1);
         }
-        room?;
+        reserved?;
         // Records may have moved.
         slice.clear();
         let (next, _) =
-            self.collections.get(source).slice(&self.log, cursor.cursor(), most, &mut slice);
-        let id = self.arrival(to.0, to.1, Some(source)).expect("its first slice was copied before");
+            self.collections.get(source).slice(&self.log, cursor.cursor(), limits, &mut slice);
+        let id = self
+            .pending_import(to.0, to.1, Some(source))
+            .expect("its first slice was copied before");
         let log = &mut self.log;
         self.collections.change(id, |copy| copy.add_copies(log, &slice));
-        let next = ExportCursor::behind(next);
+        let next = ExportCursor::after(next);
         if next.is_none() {
-            self.end_arrival(to.0, to.1, form, expiry);
+            self.finish_import(to.0, to.1, form, expiry);
         }
         Ok(next)
     }

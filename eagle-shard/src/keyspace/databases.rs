@@ -9,10 +9,10 @@ use std::ops::{Deref, DerefMut, Index, IndexMut};
 use crate::keyspace::Database;
 
 /// Databases that are allocated from the start: Redis' default number.
-const FIRST: usize = 16;
+const PREALLOCATED: usize = 16;
 
 /// All selectable databases. Dereferences to the slice of allocated ones.
-pub(crate) struct Databases {
+pub(crate) struct DatabaseList {
     list: Vec<Database>,
     /// The number of selectable databases.
     count: usize,
@@ -26,30 +26,30 @@ pub(crate) struct Databases {
     other_largest: usize,
 }
 
-impl Databases {
+impl DatabaseList {
     pub(crate) fn new(count: u16) -> Self {
         let count = usize::from(count);
         let mut databases = Self {
             list: Vec::new(),
             count,
             empty: Database::new(0),
-            next: FIRST,
+            next: PREALLOCATED,
             other_bytes: 0,
-            other_largest: FIRST,
+            other_largest: PREALLOCATED,
         };
-        databases.make(FIRST.min(count));
+        databases.ensure_allocated(PREALLOCATED.min(count));
         databases
     }
 
     /// Samples some of the databases after the first ones. Call it before each commit.
     #[inline]
-    pub(crate) fn look_on(&mut self) {
-        if self.list.len() > FIRST {
-            self.look_at(FIRST.min(self.list.len() - FIRST));
+    pub(crate) fn sample_sizes(&mut self) {
+        if self.list.len() > PREALLOCATED {
+            self.sample_next(PREALLOCATED.min(self.list.len() - PREALLOCATED));
         }
     }
 
-    fn look_at(&mut self, databases: usize) {
+    fn sample_next(&mut self, databases: usize) {
         for _ in 0..databases {
             let keys = self[self.other_largest].dash.len();
             let database = &mut self.list[self.next];
@@ -59,34 +59,34 @@ impl Databases {
             if database.dash.len() > keys {
                 self.other_largest = self.next;
             }
-            self.next = if self.next + 1 == self.list.len() { FIRST } else { self.next + 1 };
+            self.next = if self.next + 1 == self.list.len() { PREALLOCATED } else { self.next + 1 };
         }
     }
 
     /// Memory of all indexes in bytes.
     pub(crate) fn index_bytes(&self) -> usize {
-        let first = self.list.iter().take(FIRST).map(|database| database.dash.bytes());
+        let first = self.list.iter().take(PREALLOCATED).map(|database| database.dash.bytes());
         first.sum::<usize>() + self.other_bytes
     }
 
     /// The database with most keys.
     pub(crate) fn largest(&self) -> Option<&Database> {
-        let first = self.list.iter().take(FIRST);
+        let first = self.list.iter().take(PREALLOCATED);
         first.chain(self.list.get(self.other_largest)).max_by_key(|database| database.dash.len())
     }
 
     /// Swaps two databases.
-    pub(crate) fn exchange(&mut self, one: usize, other: usize) {
-        self.make(one.max(other) + 1);
+    pub(crate) fn swap_databases(&mut self, one: usize, other: usize) {
+        self.ensure_allocated(one.max(other) + 1);
         self.list.swap(one, other);
         self.other_bytes = 0;
         self.list.iter_mut().for_each(|database| database.bytes_seen = 0);
-        self.look_at(self.list.len().saturating_sub(FIRST));
+        self.sample_next(self.list.len().saturating_sub(PREALLOCATED));
     }
 
     /// Ensures that the first `len` databases are allocated.
     #[cold]
-    pub(crate) fn make(&mut self, len: usize) {
+    pub(crate) fn ensure_allocated(&mut self, len: usize) {
         assert!(len <= self.count, "clients may not select database {}", len - 1);
         let spaces = self.list.len()..len;
         self.list.extend(spaces.map(|space| Database::new(space as u16)));
@@ -100,7 +100,7 @@ impl Databases {
 
     /// The index of the database whose records carry `space`.
     #[inline]
-    pub(crate) fn of_space(&self, space: u16) -> Option<usize> {
+    pub(crate) fn index_of_space(&self, space: u16) -> Option<usize> {
         let own = usize::from(space);
         match self.list.get(own) {
             Some(database) if database.space == space => Some(own),
@@ -110,7 +110,7 @@ impl Databases {
     }
 }
 
-impl Index<usize> for Databases {
+impl Index<usize> for DatabaseList {
     type Output = Database;
 
     #[inline]
@@ -119,17 +119,17 @@ impl Index<usize> for Databases {
     }
 }
 
-impl IndexMut<usize> for Databases {
+impl IndexMut<usize> for DatabaseList {
     #[inline]
     fn index_mut(&mut self, db: usize) -> &mut Database {
         if db >= self.list.len() {
-            self.make(db + 1);
+            self.ensure_allocated(db + 1);
         }
         &mut self.list[db]
     }
 }
 
-impl Deref for Databases {
+impl Deref for DatabaseList {
     type Target = [Database];
 
     #[inline]
@@ -138,7 +138,7 @@ impl Deref for Databases {
     }
 }
 
-impl DerefMut for Databases {
+impl DerefMut for DatabaseList {
     #[inline]
     fn deref_mut(&mut self) -> &mut [Database] {
         &mut self.list
@@ -148,35 +148,35 @@ impl DerefMut for Databases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dash::{Hashed, Word};
+    use crate::dash::{HashedKey, IndexWord};
 
     #[test]
-    fn only_what_is_used_is_there() {
+    fn only_used_databases_are_allocated() {
         // A thousand databases take no more memory than sixteen until one is written. Each has its
         // own space, allocated or not.
-        let mut databases = Databases::new(1000);
-        assert!(databases.len() == FIRST && databases[999].dash.is_empty());
+        let mut databases = DatabaseList::new(1000);
+        assert!(databases.len() == PREALLOCATED && databases[999].dash.is_empty());
         assert_eq!([3, 999].map(|db| databases.space(db)), [3, 999]);
         assert_eq!(
-            [3, 999, 1000].map(|space| databases.of_space(space)),
+            [3, 999, 1000].map(|space| databases.index_of_space(space)),
             [Some(3), Some(999), None]
         );
         databases[500].expires = 1;
         assert_eq!((databases.len(), databases[500].expires, databases[501].expires), (501, 1, 0));
-        databases.exchange(500, 3);
-        assert_eq!([3, 500].map(|space| databases.of_space(space)), [Some(500), Some(3)]);
-        assert_eq!(Databases::new(4).len(), 4);
+        databases.swap_databases(500, 3);
+        assert_eq!([3, 500].map(|space| databases.index_of_space(space)), [Some(500), Some(3)]);
+        assert_eq!(DatabaseList::new(4).len(), 4);
     }
 
     #[test]
-    fn the_largest_is_found_by_and_by() {
+    fn sampling_eventually_finds_the_largest_database() {
         // Each call samples sixteen of a thousand databases. After enough calls, the largest one
         // and the total memory are known, and swapped databases are counted once.
-        let mut databases = Databases::new(1000);
-        let insert = |databases: &mut Databases, db: usize, keys: u64| {
+        let mut databases = DatabaseList::new(1000);
+        let insert = |databases: &mut DatabaseList, db: usize, keys: u64| {
             for number in 0..keys {
-                let hashed = Hashed::of_key(1, &number.to_le_bytes());
-                databases[db].dash.insert(hashed, Word::new(number + 1, 0), |_| {
+                let hashed = HashedKey::of_key(1, &number.to_le_bytes());
+                databases[db].dash.insert(hashed, IndexWord::new(number + 1, 0), |_| {
                     unreachable!("few entries are not hashed again")
                 });
             }
@@ -184,12 +184,12 @@ mod tests {
         insert(&mut databases, 3, 10);
         insert(&mut databases, 999, 100);
         let all =
-            |databases: &Databases| databases.iter().map(|one| one.dash.bytes()).sum::<usize>();
+            |databases: &DatabaseList| databases.iter().map(|one| one.dash.bytes()).sum::<usize>();
         assert_eq!(databases.largest().map(|largest| largest.space), Some(3));
-        (0..1000 / FIRST).for_each(|_| databases.look_on());
+        (0..1000 / PREALLOCATED).for_each(|_| databases.sample_sizes());
         assert_eq!(databases.largest().map(|largest| largest.space), Some(999));
         assert_eq!(databases.index_bytes(), all(&databases));
-        databases.exchange(3, 999);
+        databases.swap_databases(3, 999);
         assert_eq!(databases.largest().map(|largest| largest.space), Some(999));
         assert_eq!(databases.index_bytes(), all(&databases));
     }

@@ -11,11 +11,11 @@ use sha1::{Digest as _, Sha1};
 
 use crate::{
     call::{DbId, UnixMs},
-    keyspace::{Found, offset_of},
+    keyspace::{FoundKey, offset_of},
     shard::Shard,
     value::{
-        self, Entries, decode_score,
-        order::{Order, seventeen_digits},
+        self, CollectionView, decode_score,
+        order::{ElementOrder, format_17g},
         stream::StreamId,
     },
 };
@@ -25,9 +25,9 @@ const STRING: u32 = 0;
 
 /// A digest of data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Digest([u8; 20]);
+pub struct DataDigest([u8; 20]);
 
-impl Digest {
+impl DataDigest {
     /// Adds an item whose order does not matter.
     pub fn combine(&mut self, bytes: &[u8]) {
         self.merge(Self(Sha1::digest(bytes).into()));
@@ -48,7 +48,7 @@ impl Digest {
 
     /// Combines the digests of the non-empty databases, given in ascending order.
     #[must_use]
-    pub fn of_databases(databases: impl IntoIterator<Item = (DbId, Self)>) -> Self {
+    pub fn from_databases(databases: impl IntoIterator<Item = (DbId, Self)>) -> Self {
         let mut all = Self::default();
         for (db, digest) in databases {
             all.mix(&u32::from(db.0).to_be_bytes());
@@ -58,7 +58,7 @@ impl Digest {
     }
 }
 
-impl fmt::Display for Digest {
+impl fmt::Display for DataDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
@@ -67,14 +67,14 @@ impl fmt::Display for Digest {
 impl Shard {
     /// The digest of a database. Reads all of its keys.
     #[must_use]
-    pub fn digest(&self, db: DbId, now: UnixMs) -> Digest {
-        let mut all = Digest::default();
-        for (place, word) in self.databases[usize::from(db.0)].dash.iter() {
+    pub fn digest(&self, db: DbId, now: UnixMs) -> DataDigest {
+        let mut all = DataDigest::default();
+        for (pos, word) in self.databases[usize::from(db.0)].dash.iter() {
             let record = self.log.read(offset_of(word));
             if record.expiry().is_some_and(|at| at <= now.0) {
                 continue;
             }
-            let (mut digest, found) = (Digest::default(), Found::new(&self.log, place, word));
+            let (mut digest, found) = (DataDigest::default(), FoundKey::new(&self.log, pos, word));
             if Shard::is_timed(found)
                 && self.hash_at(found, now).is_some_and(|hash| hash.len() == 0)
             {
@@ -89,20 +89,20 @@ impl Shard {
 
     /// The digest of a key's value and of whether it has an expiry.
     #[must_use]
-    pub fn value_digest(&self, found: Found) -> Digest {
-        let mut digest = Digest::default();
+    pub fn value_digest(&self, found: FoundKey) -> DataDigest {
+        let mut digest = DataDigest::default();
         self.digest_value(found, self.now, &mut digest);
         digest
     }
 
     /// A hash with expiring fields, as clients see it at `now`.
-    fn hash_at(&self, found: Found, now: UnixMs) -> Option<Entries<'_>> {
-        self.entries(&value::TIMED_HASH, found).ok().map(|hash| hash.shown_at(now))
+    fn hash_at(&self, found: FoundKey, now: UnixMs) -> Option<CollectionView<'_>> {
+        self.entries(&value::TIMED_HASH, found).ok().map(|hash| hash.visible_at(now))
     }
 
-    fn digest_value(&self, found: Found, now: UnixMs, digest: &mut Digest) {
+    fn digest_value(&self, found: FoundKey, now: UnixMs, digest: &mut DataDigest) {
         let shape = found.form().shape();
-        digest.mix(&shape.map_or(STRING, |shape| shape.digest).to_be_bytes());
+        digest.mix(&shape.map_or(STRING, |shape| shape.redis_type).to_be_bytes());
         if let Ok(string) = self.string(found) {
             digest.mix(&string.to_vec());
         }
@@ -114,7 +114,7 @@ impl Shard {
             });
         } else if let Some(hash) = self.hash_at(found, now) {
             hash.for_each_timed(|(field, value), time| {
-                let mut pair = Digest::default();
+                let mut pair = DataDigest::default();
                 pair.mix(field);
                 pair.mix(value);
                 if time.is_some() {
@@ -126,18 +126,18 @@ impl Shard {
             && let Ok(entries) = self.entries(shape, found)
         {
             entries.for_each(|(item, value)| {
-                match (shape.order, shape.step) {
+                match (shape.order, shape.items_per_entry) {
                     // The order of its items is part of a list.
-                    (Order::Place, _) => {
+                    (ElementOrder::Position, _) => {
                         return digest.mix(if entries.is_large() { value } else { item });
                     }
                     (_, 1) => return digest.combine(item),
                     _ => {}
                 }
-                let mut pair = Digest::default();
+                let mut pair = DataDigest::default();
                 pair.mix(item);
                 match shape.order {
-                    Order::Score => pair.mix(seventeen_digits(decode_score(value)).as_bytes()),
+                    ElementOrder::Score => pair.mix(format_17g(decode_score(value)).as_bytes()),
                     _ => pair.mix(value),
                 }
                 digest.combine(&pair.0);
@@ -152,7 +152,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{shard::ShardConfig, value::Encoding};
+    use crate::{shard::ShardConfig, value::StringEncoding};
 
     #[test]
     fn digests_are_those_of_redis() {
@@ -162,13 +162,14 @@ mod tests {
         let now = UnixMs(1_700_000_000_000);
         let mut set = |db: u16, key: &[u8], value: &[u8], expiry: Option<UnixMs>| {
             let key = shard.key(key);
-            shard.put_string(DbId(db), key, None, value, expiry, Encoding::Natural).unwrap();
+            shard.put_string(DbId(db), key, None, value, expiry, StringEncoding::Auto).unwrap();
         };
         set(0, b"k", b"hello", None);
         set(0, b"n", b"12", None);
         set(0, b"e", b"x", Some(UnixMs(now.0 + 1_000_000)));
         set(3, b"k", b"other", None);
-        let digest = Digest::of_databases([0, 3].map(|db| (DbId(db), shard.digest(DbId(db), now))));
+        let digest =
+            DataDigest::from_databases([0, 3].map(|db| (DbId(db), shard.digest(DbId(db), now))));
         assert_eq!(digest.to_string(), "fb8f0f67cdfcf9c257398bd6e9eda4183e0ca28f");
         let found = shard.find(DbId(0), shard.key(b"k"), now).unwrap();
         assert_eq!(

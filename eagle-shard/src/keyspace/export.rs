@@ -8,10 +8,10 @@
 //! ```
 //!
 //! `encoding` and `body` depend on the form. A string has its encoding and its bytes. A packed
-//! collection has 0 and its items as stored. A large collection has [`FIRST`] or [`FURTHER`] and
-//! elements: length-prefixed fields and values, with the element's tag before the value if elements
-//! are ordered by position. Only large collections need more than one slice. Each has about
-//! [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
+//! collection has 0 and its items as stored. A large collection has [`FIRST_SLICE`] or
+//! [`NEXT_SLICE`] and elements: length-prefixed fields and values, with the element's tag before
+//! the value if elements are ordered by position. Only large collections need more than one slice.
+//! Each has about [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
 //!
 //! Received slices accumulate in a *pending import*: a collection without a head record, invisible
 //! to clients. The last slice adds the head. Both keys are locked meanwhile, so nothing changes
@@ -21,19 +21,19 @@
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 
 use crate::{
-    call::{DbId, Key, UnixMs},
-    dash::Cursor,
+    call::{DbId, KeyRef, UnixMs},
+    dash::DashCursor,
     error::Error,
-    keyspace::{Found, offset_of},
+    keyspace::{FoundKey, offset_of},
     shard::Shard,
     value::{
-        Encoding, Entry, Form,
-        collection::timed::with_time,
+        EntryRef, StringEncoding, ValueForm,
+        collection::timed::with_expiry_prefix,
         collection_of,
-        elements::{Elements, element_bytes_max},
-        order::Order,
-        packed::Packed,
-        patch::Patched,
+        elements::{ElementTable, element_bytes_max},
+        order::ElementOrder,
+        packed::PackedView,
+        patch::PatchedView,
     },
 };
 
@@ -49,9 +49,9 @@ const NO_EXPIRY: u64 = u64::MAX;
 /// The encoding of a packed collection.
 const PACKED: u8 = 0;
 /// The encoding of the first slice of a large collection.
-const FIRST: u8 = 1;
+const FIRST_SLICE: u8 = 1;
 /// The encoding of its later slices.
-const FURTHER: u8 = 2;
+const NEXT_SLICE: u8 = 2;
 
 /// Elements in a slice. It may be exceeded by at most one bucket.
 const SLICE_ELEMENTS: usize = 1024;
@@ -60,20 +60,20 @@ const SLICE_BYTES: usize = 128 << 10;
 
 /// A serialized value with its expiry, or a slice of it, for another shard of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported(Vec<u8>);
+pub struct ExportedValue(Vec<u8>);
 
 /// The position at which the export of a large value resumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExportCursor(Cursor);
+pub struct ExportCursor(DashCursor);
 
 impl ExportCursor {
     /// The beginning.
-    pub const START: Self = Self(Cursor::START);
+    pub const START: Self = Self(DashCursor::START);
 
     /// Converts a raw number; `None` if it is not a valid cursor.
     #[must_use]
     pub fn from_raw(raw: u64) -> Option<Self> {
-        Cursor::from_raw(raw).map(Self)
+        DashCursor::from_raw(raw).map(Self)
     }
 
     /// Its number.
@@ -83,18 +83,18 @@ impl ExportCursor {
     }
 
     /// The scan cursor in the element table.
-    pub(crate) fn cursor(self) -> Cursor {
+    pub(crate) fn cursor(self) -> DashCursor {
         self.0
     }
 
     /// The slice after the one that ended at `cursor`; `None` at the end.
-    pub(crate) fn behind(cursor: Cursor) -> Option<Self> {
-        (cursor != Cursor::START).then_some(Self(cursor))
+    pub(crate) fn after(cursor: DashCursor) -> Option<Self> {
+        (cursor != DashCursor::START).then_some(Self(cursor))
     }
 }
 
-impl Exported {
-    fn new(form: Form, encoding: u8, expiry: Option<UnixMs>) -> Self {
+impl ExportedValue {
+    fn new(form: ValueForm, encoding: u8, expiry: Option<UnixMs>) -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes[0] = form.number();
         bytes[ENCODING_AT] = encoding;
@@ -103,16 +103,16 @@ impl Exported {
         Self(bytes)
     }
 
-    /// Wraps bytes from [`Exported::as_bytes`]; `None` if they are invalid.
+    /// Wraps bytes from [`ExportedValue::as_bytes`]; `None` if they are invalid.
     #[must_use]
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
         let (form, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
-        let is_one = match Form::known(form)? {
-            Form::String => Encoding::from_byte(encoding).is_some(),
-            Form::LargeString => false,
-            Form::Collection(_) => encoding <= FURTHER,
+        let is_valid = match ValueForm::try_from_number(form)? {
+            ValueForm::String => StringEncoding::from_byte(encoding).is_some(),
+            ValueForm::LargeString => false,
+            ValueForm::Collection(_) => encoding <= NEXT_SLICE,
         };
-        is_one.then_some(Self(bytes))
+        is_valid.then_some(Self(bytes))
     }
 
     /// The serialized bytes.
@@ -121,24 +121,24 @@ impl Exported {
         &self.0
     }
 
-    /// Reads the cursor of the next slice from the bytes of [`Exported::as_bytes`]; `None` if this
-    /// is the last slice.
+    /// Reads the cursor of the next slice from the bytes of [`ExportedValue::as_bytes`]; `None` if
+    /// this is the last slice.
     ///
     /// # Panics
     /// If the bytes are not an exported value.
     #[must_use]
     pub fn next_slice(bytes: &[u8]) -> Option<ExportCursor> {
-        let cursor = number(bytes, CURSOR_AT);
+        let cursor = read_u64(bytes, CURSOR_AT);
         (cursor != 0)
             .then(|| ExportCursor::from_raw(cursor).expect("the cursor comes from an export"))
     }
 
-    fn set_next(&mut self, cursor: Cursor) {
+    fn set_next(&mut self, cursor: DashCursor) {
         self.0[CURSOR_AT..HEADER_BYTES].copy_from_slice(&cursor.raw().to_le_bytes());
     }
 
-    fn form(&self) -> Form {
-        Form::of_number(self.0[0])
+    fn form(&self) -> ValueForm {
+        ValueForm::from_number(self.0[0])
     }
 
     fn encoding(&self) -> u8 {
@@ -146,7 +146,7 @@ impl Exported {
     }
 
     fn expiry(&self) -> Option<UnixMs> {
-        let expiry = number(&self.0, EXPIRY_AT);
+        let expiry = read_u64(&self.0, EXPIRY_AT);
         (expiry != NO_EXPIRY).then_some(UnixMs(expiry))
     }
 
@@ -169,25 +169,25 @@ impl Exported {
     }
 
     /// The elements of a slice of a large collection.
-    fn elements(&self) -> impl Iterator<Item = Entry<'_>> + Clone {
+    fn elements(&self) -> impl Iterator<Item = EntryRef<'_>> + Clone {
         let mut rest = self.body();
         let mut part = move || {
-            let (len, behind) = rest.split_first_chunk()?;
-            let (part, behind) = behind.split_at(u32::from_le_bytes(*len) as usize);
-            rest = behind;
+            let (len, tail) = rest.split_first_chunk()?;
+            let (part, tail) = tail.split_at(u32::from_le_bytes(*len) as usize);
+            rest = tail;
             Some(part)
         };
         std::iter::from_fn(move || Some((part()?, part()?)))
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> u64 {
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
 /// A partially imported large collection and its destination key.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct PendingImport {
     db: DbId,
     key: Box<[u8]>,
     id: CollectionId,
@@ -203,33 +203,36 @@ impl Shard {
     pub fn try_for_each_key<E>(
         &self,
         db: DbId,
-        mut each: impl FnMut(&[u8], Found) -> Result<(), E>,
+        mut each: impl FnMut(&[u8], FoundKey) -> Result<(), E>,
     ) -> Result<(), E> {
-        for (place, word) in self.databases[usize::from(db.0)].dash.iter() {
-            each(self.log.read(offset_of(word)).key(), Found::new(&self.log, place, word))?;
+        for (pos, word) in self.databases[usize::from(db.0)].dash.iter() {
+            each(self.log.read(offset_of(word)).key(), FoundKey::new(&self.log, pos, word))?;
         }
         Ok(())
     }
 
     /// Serializes a key's expiry and its value from `cursor` on, for another shard.
     #[must_use]
-    pub fn export(&self, found: Found, cursor: ExportCursor) -> Exported {
+    pub fn export(&self, found: FoundKey, cursor: ExportCursor) -> ExportedValue {
         let (form, expiry) = (found.form(), self.expiry(found));
         let record = self.record(found);
         match form {
-            Form::String | Form::LargeString => {
-                let mut exported = Exported::new(Form::String, self.encoding(found) as u8, expiry);
+            ValueForm::String | ValueForm::LargeString => {
+                let mut exported =
+                    ExportedValue::new(ValueForm::String, self.encoding(found) as u8, expiry);
                 let string = self.string(found).expect("its form is that of a string");
                 exported.0.reserve_exact(string.len());
                 string.for_each(|piece| exported.0.extend_from_slice(piece));
                 exported
             }
-            Form::Collection(_) => match collection_of(record) {
+            ValueForm::Collection(_) => match collection_of(record) {
                 None => {
-                    let mut exported = Exported::new(form, PACKED, expiry);
-                    let packed = Packed::new(record.value());
+                    let mut exported = ExportedValue::new(form, PACKED, expiry);
+                    let packed = PackedView::new(record.value());
                     match self.patches.get(&self.log, record) {
-                        Some(patch) => Patched::new(packed, patch.value()).write(&mut exported.0),
+                        Some(patch) => {
+                            PatchedView::new(packed, patch.value()).write(&mut exported.0)
+                        }
                         None => packed.write(&mut exported.0),
                     }
                     exported
@@ -241,28 +244,30 @@ impl Shard {
 
     fn export_slice(
         &self,
-        form: Form,
-        elements: &Elements,
+        form: ValueForm,
+        elements: &ElementTable,
         expiry: Option<UnixMs>,
         cursor: ExportCursor,
-    ) -> Exported {
-        let encoding = if cursor == ExportCursor::START { FIRST } else { FURTHER };
-        let mut exported = Exported::new(form, encoding, expiry);
+    ) -> ExportedValue {
+        let encoding = if cursor == ExportCursor::START { FIRST_SLICE } else { NEXT_SLICE };
+        let mut exported = ExportedValue::new(form, encoding, expiry);
         let (mut cursor, mut count) = (cursor.0, 0);
         while count < SLICE_ELEMENTS && exported.0.len() < SLICE_BYTES {
             cursor = elements.scan(&self.log, cursor, |record| {
                 exported.push(record.key());
-                if form.order() == Order::Place {
+                if form.order() == ElementOrder::Position {
                     exported.push_tagged(record.tag(), record.value());
-                } else if form.order() == Order::Time && !Order::Time.ranks(record) {
+                } else if form.order() == ElementOrder::Expiry
+                    && !ElementOrder::Expiry.is_ranked(record)
+                {
                     // The field never expires.
-                    exported.push(&with_time(record.value(), None));
+                    exported.push(&with_expiry_prefix(record.value(), None));
                 } else {
                     exported.push(record.value());
                 }
                 count += 1;
             });
-            if cursor == Cursor::START {
+            if cursor == DashCursor::START {
                 break;
             }
         }
@@ -278,8 +283,8 @@ impl Shard {
     pub fn import(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        exported: &Exported,
+        key: KeyRef<'_>,
+        exported: &ExportedValue,
         replace: bool,
         now: UnixMs,
     ) -> Result<bool, Error> {
@@ -289,28 +294,29 @@ impl Shard {
         }
         let expiry = exported.expiry();
         match (exported.form(), exported.encoding()) {
-            (Form::String | Form::LargeString, encoding) => {
-                let encoding = Encoding::from_byte(encoding).expect("validated in from_bytes");
+            (ValueForm::String | ValueForm::LargeString, encoding) => {
+                let encoding =
+                    StringEncoding::from_byte(encoding).expect("validated in from_bytes");
                 self.put_string(db, key, old, exported.body(), expiry, encoding)?;
-                self.replaced((db, key), old);
+                self.notify_replaced((db, key), old);
             }
             (form, PACKED) => {
-                let mut packing = std::mem::take(&mut self.packing);
-                packing.begin(Some(Packed::new(exported.body())));
+                let mut packing = std::mem::take(&mut self.packed_editor);
+                packing.begin(Some(PackedView::new(exported.body())));
                 let done = self.put_packed(db, key, old, form, &mut packing, expiry);
-                self.packing = packing;
+                self.packed_editor = packing;
                 done?;
-                self.replaced((db, key), old);
+                self.notify_replaced((db, key), old);
             }
             (form, encoding) => {
-                if encoding == FIRST {
-                    self.begin_arrival(db, key, None, form);
+                if encoding == FIRST_SLICE {
+                    self.start_import(db, key, None, form);
                 }
-                let arrived = self.import_slice(db, key, form, exported);
-                if arrived.is_err() {
-                    self.abandon(db, key);
+                let imported = self.import_slice(db, key, form, exported);
+                if imported.is_err() {
+                    self.abort_import(db, key);
                 }
-                arrived?;
+                imported?;
             }
         }
         Ok(true)
@@ -319,83 +325,83 @@ impl Shard {
     fn import_slice(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        form: Form,
-        exported: &Exported,
+        key: KeyRef<'_>,
+        form: ValueForm,
+        exported: &ExportedValue,
     ) -> Result<(), Error> {
         let elements = exported.elements();
         let bytes: usize =
             elements.clone().map(|(field, value)| element_bytes_max(field, value)).sum();
-        self.make_room(bytes + record_bytes_max(key.bytes.len(), 0))?;
-        let id = self.arrival(db, key, None).expect("the first slice was imported");
+        self.reserve_space(bytes + record_bytes_max(key.bytes.len(), 0))?;
+        let id = self.pending_import(db, key, None).expect("the first slice was imported");
         let log = &mut self.log;
-        self.collections.change(id, |arrived| {
+        self.collections.change(id, |imported| {
             elements.for_each(|(field, value)| match value.split_first() {
-                Some((tag, value)) if form.order() == Order::Place => {
-                    arrived.put_part(log, field, (*tag, value));
+                Some((tag, value)) if form.order() == ElementOrder::Position => {
+                    imported.put_imported(log, field, (*tag, value));
                 }
-                _ => drop(arrived.put(log, field, value)),
+                _ => drop(imported.put(log, field, value)),
             });
         });
-        if Exported::next_slice(&exported.0).is_none() {
-            self.end_arrival(db, key, form, exported.expiry());
+        if ExportedValue::next_slice(&exported.0).is_none() {
+            self.finish_import(db, key, form, exported.expiry());
         }
         Ok(())
     }
 
     /// Starts an import into this key, from another shard or from a collection of this shard.
-    pub(crate) fn begin_arrival(
+    pub(crate) fn start_import(
         &mut self,
         db: DbId,
-        key: Key<'_>,
+        key: KeyRef<'_>,
         source: Option<CollectionId>,
-        form: Form,
+        form: ValueForm,
     ) {
-        self.abandon(db, key);
+        self.abort_import(db, key);
         let id = self.new_collection(form.order());
-        self.arrivals.push(Arrival { db, key: key.bytes.into(), id, source });
+        self.imports.push(PendingImport { db, key: key.bytes.into(), id, source });
     }
 
     /// The partially imported collection for this key, if it comes from `source`.
-    pub(crate) fn arrival(
+    pub(crate) fn pending_import(
         &self,
         db: DbId,
-        key: Key<'_>,
+        key: KeyRef<'_>,
         source: Option<CollectionId>,
     ) -> Option<CollectionId> {
-        let arrival = &self.arrivals[self.arrival_at(db, key)?];
-        (arrival.source == source).then_some(arrival.id)
+        let pending = &self.imports[self.import_index(db, key)?];
+        (pending.source == source).then_some(pending.id)
     }
 
     /// Completes an import and stores it under its key, replacing any old value. The caller must
     /// have reserved space for the head record.
-    pub(crate) fn end_arrival(
+    pub(crate) fn finish_import(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        form: Form,
+        key: KeyRef<'_>,
+        form: ValueForm,
         expiry: Option<UnixMs>,
     ) {
-        let (id, old) = (self.take_arrival(db, key), self.peek(db, key));
+        let (id, old) = (self.take_import(db, key), self.peek(db, key));
         self.put_collection_head(db, key, old, form, id, expiry);
-        self.replaced((db, key), old);
+        self.notify_replaced((db, key), old);
     }
 
     /// Takes the imported collection for a key. The caller must then write its head record.
-    pub(crate) fn take_arrival(&mut self, db: DbId, key: Key<'_>) -> CollectionId {
-        let at = self.arrival_at(db, key).expect("the import is pending");
-        self.arrivals.swap_remove(at).id
+    pub(crate) fn take_import(&mut self, db: DbId, key: KeyRef<'_>) -> CollectionId {
+        let at = self.import_index(db, key).expect("the import is pending");
+        self.imports.swap_remove(at).id
     }
 
     /// Drops the partially imported collection for this key, if any.
-    pub fn abandon(&mut self, db: DbId, key: Key<'_>) {
-        if let Some(at) = self.arrival_at(db, key) {
-            let arrival = self.arrivals.swap_remove(at);
-            self.drop_elements(arrival.id);
+    pub fn abort_import(&mut self, db: DbId, key: KeyRef<'_>) {
+        if let Some(at) = self.import_index(db, key) {
+            let pending = self.imports.swap_remove(at);
+            self.drop_elements(pending.id);
         }
     }
 
-    fn arrival_at(&self, db: DbId, key: Key<'_>) -> Option<usize> {
-        self.arrivals.iter().position(|arrival| arrival.db == db && *arrival.key == *key.bytes)
+    fn import_index(&self, db: DbId, key: KeyRef<'_>) -> Option<usize> {
+        self.imports.iter().position(|pending| pending.db == db && *pending.key == *key.bytes)
     }
 }

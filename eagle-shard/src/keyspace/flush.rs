@@ -13,71 +13,71 @@
 //! swap writes one with the spaces of all databases. Replay needs only the last of each, which is
 //! kept alive.
 
-use eagle_pmem::{CheckpointBlocks, Kind, PoolOffset, RecordParts, layout::record_bytes_max};
+use eagle_pmem::{CheckpointBlocks, PoolOffset, RecordKind, RecordParts, layout::record_bytes_max};
 use smallvec::SmallVec;
 
-use super::change::Event;
+use super::change::KeyEvent;
 use crate::{
     call::DbId,
-    dash::{Remains, Word},
+    dash::{DetachedTable, IndexWord},
     error::Error,
     keyspace::offset_of,
-    persistence::checkpoint::under_way,
+    persistence::checkpoint::active_job,
     shard::Shard,
-    value::{Form, tree::Tree},
+    value::{ValueForm, tree::RankTree},
 };
 
 /// Prefetch distance, in records.
-const PREFETCHED: usize = 16;
+const PREFETCH_DISTANCE: usize = 16;
 
 /// Leaves of an ordered index that can be freed in the time that one record takes.
-const LEAVES_A_RECORD: usize = 2;
+const LEAVES_PER_RECORD: usize = 2;
 
 /// Maximum size of a flush record.
 const FLUSH_BYTES: usize = record_bytes_max(0, 0);
 
 /// Removed data whose records still count as live.
-pub(crate) enum Dead {
+pub(crate) enum LazyFreeItem {
     /// The rest of a flushed database's index, or of a collection's table.
-    Table(Remains),
+    Table(DetachedTable),
     /// Offsets of chunks; 0 means none.
     Chunks(Vec<u64>),
     /// The ordered index of a collection. It holds only memory.
-    Order(Box<Tree>),
+    Order(Box<RankTree>),
 }
 
 /// The queue of data that waits to be freed.
 #[derive(Default)]
-pub(crate) struct Flushed {
-    heap: Vec<Dead>,
+pub(crate) struct LazyFreeQueue {
+    items: Vec<LazyFreeItem>,
     /// Total memory in bytes.
     bytes: usize,
 }
 
-impl Dead {
+impl LazyFreeItem {
     fn bytes(&self) -> usize {
         match self {
-            Self::Table(remains) => remains.bytes(),
+            Self::Table(detached) => detached.bytes(),
             Self::Chunks(chunks) => chunks.capacity() * size_of::<u64>(),
             Self::Order(tree) => tree.bytes(),
         }
     }
 }
 
-impl Flushed {
-    pub(crate) fn push(&mut self, dead: Dead) {
+impl LazyFreeQueue {
+    pub(crate) fn push(&mut self, dead: LazyFreeItem) {
         self.bytes += dead.bytes();
-        self.heap.push(dead);
+        self.items.push(dead);
     }
 
     /// Removes the last item, which has been freed completely.
     fn pop(&mut self) {
-        let dead = self.heap.pop();
+        let dead = self.items.pop();
         self.bytes -= dead.map_or(0, |dead| dead.bytes());
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.heap.is_empty()
+        self.items.is_empty()
     }
 
     /// Memory usage in bytes. O(1).
@@ -87,13 +87,19 @@ impl Flushed {
 
     /// Writes up to `segments` more segments of tables that were flushed since a checkpoint
     /// started. Returns how many it wrote; fewer than requested means that none are left.
-    pub(crate) fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
+    pub(crate) fn write_image_slice(
+        &mut self,
+        segments: usize,
+        to: &mut CheckpointBlocks,
+    ) -> usize {
         let mut done = 0;
-        for dead in &mut self.heap {
+        for dead in &mut self.items {
             match dead {
-                Dead::Table(remains) => done += remains.image_slice(segments - done, to),
-                Dead::Order(tree) => done += tree.image_slice(segments - done, to),
-                Dead::Chunks(_) => {}
+                LazyFreeItem::Table(detached) => {
+                    done += detached.write_image_slice(segments - done, to)
+                }
+                LazyFreeItem::Order(tree) => done += tree.write_image_slice(segments - done, to),
+                LazyFreeItem::Chunks(_) => {}
             }
             if done == segments {
                 break;
@@ -103,34 +109,34 @@ impl Flushed {
     }
 
     /// Whether an image of a queued item is in progress.
-    pub(crate) fn is_imaging(&self) -> bool {
-        self.heap.iter().any(|dead| match dead {
-            Dead::Table(remains) => remains.is_imaging(),
-            Dead::Order(tree) => tree.is_imaging(),
-            Dead::Chunks(_) => false,
+    pub(crate) fn is_writing_image(&self) -> bool {
+        self.items.iter().any(|dead| match dead {
+            LazyFreeItem::Table(detached) => detached.is_writing_image(),
+            LazyFreeItem::Order(tree) => tree.is_writing_image(),
+            LazyFreeItem::Chunks(_) => false,
         })
     }
 
     /// Aborts the images in progress.
     pub(crate) fn end_image(&mut self) {
-        for dead in &mut self.heap {
+        for dead in &mut self.items {
             match dead {
-                Dead::Table(remains) => remains.end_image(),
-                Dead::Order(tree) => tree.end_image(),
-                Dead::Chunks(_) => {}
+                LazyFreeItem::Table(detached) => detached.end_image(),
+                LazyFreeItem::Order(tree) => tree.end_image(),
+                LazyFreeItem::Chunks(_) => {}
             }
         }
     }
 
     /// All records that still count as alive.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
-        self.heap.iter().flat_map(|dead| {
+        self.items.iter().flat_map(|dead| {
             let (table, chunks) = match dead {
-                Dead::Table(remains) => (Some(remains), None),
-                Dead::Chunks(chunks) => (None, Some(chunks)),
-                Dead::Order(_) => (None, None),
+                LazyFreeItem::Table(detached) => (Some(detached), None),
+                LazyFreeItem::Chunks(chunks) => (None, Some(chunks)),
+                LazyFreeItem::Order(_) => (None, None),
             };
-            let words = table.into_iter().flat_map(Remains::words).map(Word::offset);
+            let words = table.into_iter().flat_map(DetachedTable::words).map(IndexWord::offset);
             let chunks = chunks.into_iter().flatten().copied();
             words.chain(chunks).filter(|raw| *raw != 0).map(PoolOffset::from_raw)
         })
@@ -144,13 +150,13 @@ impl Shard {
     /// Out of memory: a persistent log has no space for the flush record.
     pub fn clear(&mut self, db: DbId) -> Result<(), Error> {
         if self.databases[usize::from(db.0)].dash.is_empty() {
-            self.changed_all(db, Event::FLUSHED);
+            self.notify_database(db, KeyEvent::FLUSHED);
             return Ok(());
         }
-        self.make_tombstone_room(FLUSH_BYTES)?;
-        self.clear_in_room(db);
-        self.changed_all(db, Event::FLUSHED);
-        self.forget_all_if_empty();
+        self.reserve_tombstones(FLUSH_BYTES)?;
+        self.clear_reserved(db);
+        self.notify_database(db, KeyEvent::FLUSHED);
+        self.clear_log_if_empty();
         Ok(())
     }
 
@@ -163,23 +169,23 @@ impl Shard {
         let databases = (0..used).map(DbId).filter(|db| self.len(*db) > 0);
         let databases: SmallVec<[DbId; 16]> = databases.collect();
         let bytes = databases.len() * FLUSH_BYTES;
-        self.make_tombstone_room(bytes)?;
+        self.reserve_tombstones(bytes)?;
         self.log.begin_group(bytes);
-        databases.into_iter().for_each(|db| self.clear_in_room(db));
+        databases.into_iter().for_each(|db| self.clear_reserved(db));
         self.log.end_group();
-        (0..used).for_each(|db| self.changed_all(DbId(db), Event::FLUSHED));
-        self.forget_all_if_empty();
+        (0..used).for_each(|db| self.notify_database(DbId(db), KeyEvent::FLUSHED));
+        self.clear_log_if_empty();
         Ok(())
     }
 
     /// Removes all keys of a database. Space for the flush record must be reserved.
-    fn clear_in_room(&mut self, db: DbId) {
-        self.mark_flush(db);
+    fn clear_reserved(&mut self, db: DbId) {
+        self.append_flush_marker(db);
         let database = &mut self.databases[usize::from(db.0)];
         let gone = database.dash.clear();
         database.expires = 0;
-        self.flushed.push(Dead::Table(gone.into_remains()));
-        self.await_flushed();
+        self.lazy_free.push(LazyFreeItem::Table(gone.detach()));
+        self.record_flush();
     }
 
     /// Swaps the contents of two databases.
@@ -190,59 +196,59 @@ impl Shard {
         if first == second {
             return Ok(());
         }
-        self.databases.exchange(usize::from(first.0), usize::from(second.0));
-        if let Err(error) = self.mark_swap() {
-            self.databases.exchange(usize::from(first.0), usize::from(second.0));
+        self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
+        if let Err(error) = self.append_swap_marker() {
+            self.databases.swap_databases(usize::from(first.0), usize::from(second.0));
             return Err(error);
         }
-        self.changed_all(first, Event::SWAPPED);
-        self.changed_all(second, Event::SWAPPED);
+        self.notify_database(first, KeyEvent::SWAPPED);
+        self.notify_database(second, KeyEvent::SWAPPED);
         Ok(())
     }
 
     /// The index of the database whose records carry `space`.
     #[inline]
     pub(crate) fn database_index(&self, space: u16) -> Option<usize> {
-        self.databases.of_space(space)
+        self.databases.index_of_space(space)
     }
 
     /// Clears a non-persistent log if no key is left and no import is pending.
-    fn forget_all_if_empty(&mut self) {
-        let is_more_to_come = !self.arrivals.is_empty() || self.large.are_arriving();
-        if self.is_empty() && !is_more_to_come && self.config.in_place {
+    fn clear_log_if_empty(&mut self) {
+        let has_pending_imports = !self.imports.is_empty() || self.large.has_incoming();
+        if self.is_empty() && !has_pending_imports && self.config.in_place {
             self.log.clear();
-            self.await_flushed();
-            self.flushed = Flushed::default();
+            self.record_flush();
+            self.lazy_free = LazyFreeQueue::default();
             self.large.clear();
             self.collections.clear();
         }
     }
 
     /// Appends the flush record of a database.
-    fn mark_flush(&mut self, db: DbId) {
+    fn append_flush_marker(&mut self, db: DbId) {
         if self.config.in_place {
             return;
         }
         let space = self.databases.space(usize::from(db.0));
-        let parts = RecordParts { db: space, ..RecordParts::new(Kind::Flush, &[], &[]) };
-        let mark = self.log.append(&parts);
-        if let Some(before) = self.databases[usize::from(db.0)].flush_mark.replace(mark) {
+        let parts = RecordParts { db: space, ..RecordParts::new(RecordKind::Flush, &[], &[]) };
+        let marker = self.log.append(&parts);
+        if let Some(before) = self.databases[usize::from(db.0)].flush_marker.replace(marker) {
             self.log.kill(before);
         }
     }
 
     /// Appends a swap record with the space of each database.
-    fn mark_swap(&mut self) -> Result<(), Error> {
+    fn append_swap_marker(&mut self) -> Result<(), Error> {
         if self.config.in_place {
             return Ok(());
         }
         let spaces: Vec<u8> =
             self.databases.iter().flat_map(|database| database.space.to_le_bytes()).collect();
         let value: &[&[u8]] = &[&spaces];
-        let parts = RecordParts::new(Kind::Swap, &[], value);
-        self.make_privileged_room(parts.bytes())?;
-        let mark = self.log.append(&parts);
-        if let Some(before) = self.swap_mark.replace(mark) {
+        let parts = RecordParts::new(RecordKind::Swap, &[], value);
+        self.reserve_privileged(parts.bytes())?;
+        let marker = self.log.append(&parts);
+        if let Some(before) = self.swap_marker.replace(marker) {
             self.log.kill(before);
         }
         Ok(())
@@ -250,45 +256,47 @@ impl Shard {
 
     /// Marks about `units` queued records as dead, in whole segments. Returns how many it
     /// processed.
-    pub(crate) fn sweep_flushed(&mut self, units: usize) -> usize {
+    pub(crate) fn sweep_lazy_free(&mut self, units: usize) -> usize {
         let mut done = 0;
         while done < units {
-            match self.flushed.heap.last_mut() {
+            match self.lazy_free.items.last_mut() {
                 None => break,
-                Some(Dead::Chunks(chunks)) => {
+                Some(LazyFreeItem::Chunks(chunks)) => {
                     let rest = chunks.len().saturating_sub(units - done);
                     done += chunks.len() - rest;
                     for raw in chunks.drain(rest..).filter(|raw| *raw != 0) {
                         self.log.kill(PoolOffset::from_raw(raw));
                     }
                     if chunks.is_empty() {
-                        self.flushed.pop();
+                        self.lazy_free.pop();
                     }
                 }
-                Some(Dead::Order(tree)) => {
+                Some(LazyFreeItem::Order(tree)) => {
                     let before = tree.bytes();
                     let freed =
-                        tree.free((units - done).div_ceil(LEAVES_A_RECORD) * LEAVES_A_RECORD);
-                    self.flushed.bytes = self.flushed.bytes + tree.bytes() - before;
+                        tree.free((units - done).div_ceil(LEAVES_PER_RECORD) * LEAVES_PER_RECORD);
+                    self.lazy_free.bytes = self.lazy_free.bytes + tree.bytes() - before;
                     if freed == 0 {
-                        if let Some(taking) = under_way(&mut self.snapshot, &mut self.taking) {
-                            taking.take_over_order(tree);
+                        if let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job)
+                        {
+                            job.collect_tree(tree);
                         }
-                        self.flushed.pop();
+                        self.lazy_free.pop();
                     }
-                    done += freed / LEAVES_A_RECORD + 1;
+                    done += freed / LEAVES_PER_RECORD + 1;
                 }
-                Some(Dead::Table(remains)) => match remains.pop() {
+                Some(LazyFreeItem::Table(detached)) => match detached.pop() {
                     None => {
                         // Collect the last blocks that were written early for a checkpoint.
-                        if let Some(taking) = under_way(&mut self.snapshot, &mut self.taking) {
-                            taking.take_over(remains);
+                        if let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job)
+                        {
+                            job.collect_table(detached);
                         }
-                        self.flushed.pop();
+                        self.lazy_free.pop();
                     }
                     Some((words, bytes)) => {
-                        self.flushed.bytes -= bytes;
-                        self.kill_words(&words);
+                        self.lazy_free.bytes -= bytes;
+                        self.kill_records(&words);
                         done += words.len() + 1;
                     }
                 },
@@ -298,13 +306,13 @@ impl Shard {
     }
 
     /// Marks the records of these words as dead, with their dependent records.
-    fn kill_words(&mut self, words: &[Word]) {
+    fn kill_records(&mut self, words: &[IndexWord]) {
         for (at, word) in words.iter().enumerate() {
-            if let Some(ahead) = words.get(at + PREFETCHED) {
+            if let Some(ahead) = words.get(at + PREFETCH_DISTANCE) {
                 self.log.prefetch(offset_of(*ahead));
             }
             // The words of elements have the tag of a value without dependent records.
-            self.disown(Form::of_entry(&self.log, *word), offset_of(*word));
+            self.drop_dependents(ValueForm::from_entry(&self.log, *word), offset_of(*word));
             self.log.kill(offset_of(*word));
         }
     }

@@ -1,7 +1,7 @@
 //! The keyspace: databases of keys, each key an index entry that points at a log record.
 //!
 //! This is the API of command handlers. [`Shard::find`] looks up a key and never returns an expired
-//! one. The resulting [`Found`] is valid only until the next call that modifies the shard. Value
+//! one. The resulting [`FoundKey`] is valid only until the next call that modifies the shard. Value
 //! types write a record with `Shard::put`, and [`Shard::remove`] removes it. Both update the index,
 //! the expiry bounds and the log's accounting.
 //!
@@ -17,20 +17,20 @@ pub(crate) mod flush;
 mod scan;
 mod slot_keys;
 
-use eagle_pmem::{CollectionId, Edit, Kind, Log, PoolOffset, Record, RecordParts};
+use eagle_pmem::{CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts};
 
-use self::change::Event;
+use self::change::KeyEvent;
 use crate::{
-    call::{DbId, Key, UnixMs},
-    dash::{Dash, Hashed, KeyHash, Place, Word},
+    call::{DbId, KeyRef, UnixMs},
+    dash::{Dash, EntryPos, HashedKey, IndexWord, KeyHash},
     error::Error,
-    memory::access_time::{self, Measure, Used},
+    memory::access_time::{self, AccessInfo, AccessMetric},
     shard::Shard,
-    value::{Form, collection_of},
+    value::{ValueForm, collection_of},
 };
 
-/// The pool format version that introduced the extended types ([`Form::is_further`]).
-pub(crate) const FURTHER_TYPES_VERSION: u32 = 7;
+/// The pool format version that introduced the extended types ([`ValueForm::is_extended`]).
+pub(crate) const EXTENDED_TYPES_VERSION: u32 = 7;
 
 /// The keys of one database.
 pub(crate) struct Database {
@@ -40,30 +40,30 @@ pub(crate) struct Database {
     /// Keys with an expiry.
     pub(crate) expires: usize,
     /// The record of its last flush, with a persistent log.
-    pub(crate) flush_mark: Option<PoolOffset>,
+    pub(crate) flush_marker: Option<PoolOffset>,
     /// Memory of its index when [`crate::keyspace::databases`] last sampled it.
     pub(crate) bytes_seen: usize,
 }
 
 impl Database {
     pub(crate) fn new(space: u16) -> Self {
-        Self { dash: Dash::new(), space, expires: 0, flush_mark: None, bytes_seen: 0 }
+        Self { dash: Dash::new(), space, expires: 0, flush_marker: None, bytes_seen: 0 }
     }
 }
 
 /// A handle to an existing key. Valid until the next call that modifies the shard.
 #[derive(Clone, Copy, Debug)]
-pub struct Found {
-    pub(crate) place: Place,
-    pub(crate) word: Word,
-    form: Form,
+pub struct FoundKey {
+    pub(crate) pos: EntryPos,
+    pub(crate) word: IndexWord,
+    form: ValueForm,
 }
 
-impl Found {
+impl FoundKey {
     /// The handle for an index entry.
     #[inline]
-    pub(crate) fn new(log: &Log, place: Place, word: Word) -> Self {
-        Self { place, word, form: Form::of_entry(log, word) }
+    pub(crate) fn new(log: &Log, pos: EntryPos, word: IndexWord) -> Self {
+        Self { pos, word, form: ValueForm::from_entry(log, word) }
     }
 
     /// The log offset of its record.
@@ -73,20 +73,20 @@ impl Found {
     }
 
     #[inline]
-    pub(crate) fn form(self) -> Form {
+    pub(crate) fn form(self) -> ValueForm {
         self.form
     }
 }
 
 /// The log offset of an entry's record.
 #[inline]
-pub(crate) fn offset_of(word: Word) -> PoolOffset {
+pub(crate) fn offset_of(word: IndexWord) -> PoolOffset {
     PoolOffset::from_raw(word.offset())
 }
 
 /// Compares two keys. Inlined for keys of 8 to 32 bytes, which most are.
 #[inline(always)]
-fn is_same(one: &[u8], other: &[u8]) -> bool {
+fn keys_equal(one: &[u8], other: &[u8]) -> bool {
     if one.len() != other.len() {
         return false;
     }
@@ -102,8 +102,8 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
 /// A value to be stored under a key, in record form.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewValue<'a> {
-    pub(crate) form: Form,
-    pub(crate) kind: Kind,
+    pub(crate) form: ValueForm,
+    pub(crate) kind: RecordKind,
     /// The record's tag: encoding of the value.
     pub(crate) tag: u8,
     pub(crate) expiry: Option<UnixMs>,
@@ -114,12 +114,15 @@ pub(crate) struct NewValue<'a> {
 
 impl Shard {
     /// Finds a key that has not expired. An expired key is removed and counted, unless the
-    /// [`Manner`](crate::shard::Manner) forbids that.
+    /// [`ExecOptions`](crate::shard::ExecOptions) forbids that.
     #[inline]
-    pub fn find(&mut self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
+    pub fn find(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         let found = self.peek(db, key)?;
-        if found.word.has_expiry() && !self.manner.replays && self.has_expired(found, now) {
-            if self.manner.removes {
+        if found.word.has_expiry()
+            && !self.exec_options.is_replicated
+            && self.has_expired(found, now)
+        {
+            if self.exec_options.removes_expired {
                 self.expire(db, key.hashed, found);
             }
             return None;
@@ -130,9 +133,9 @@ impl Shard {
     /// Like [`Shard::find`], for a read command: counts a hit or a miss, and updates the access
     /// stamp.
     #[inline]
-    pub fn find_read(&mut self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
+    pub fn find_for_read(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         let Some(found) = self.find(db, key, now) else {
-            self.missed(db, key);
+            self.record_miss(db, key);
             return None;
         };
         self.stats.hits += 1;
@@ -141,84 +144,85 @@ impl Shard {
 
     /// Counts a keyspace miss and emits its event.
     #[inline]
-    pub(crate) fn missed(&mut self, db: DbId, key: Key<'_>) {
-        if self.manner.misses {
+    pub(crate) fn record_miss(&mut self, db: DbId, key: KeyRef<'_>) {
+        if self.exec_options.counts_misses {
             self.stats.misses += 1;
-            self.changed(db, key, Event::MISS);
+            self.notify(db, key, KeyEvent::MISS);
         }
     }
 
     /// Whether the key is there and has not expired.
     #[inline]
-    pub fn exists(&mut self, db: DbId, key: Key<'_>, now: UnixMs) -> bool {
+    pub fn exists(&mut self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> bool {
         self.find(db, key, now).is_some()
     }
 
     /// Whether the key is in the index, expired or not. Has no side effects.
     #[must_use]
-    pub fn has(&self, db: DbId, key: Key<'_>) -> bool {
+    pub fn contains_key(&self, db: DbId, key: KeyRef<'_>) -> bool {
         self.peek(db, key).is_some()
     }
 
     /// Whether the key is visible to clients now. Unlike [`Shard::exists`], this has no side
     /// effects.
     #[must_use]
-    pub fn shows(&self, db: DbId, key: Key<'_>, now: UnixMs) -> bool {
-        self.shown(db, key, now).is_some()
+    pub fn is_visible(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> bool {
+        self.find_visible(db, key, now).is_some()
     }
 
     /// The type of a visible key, as `TYPE` prints it. Has no side effects.
     #[must_use]
-    pub fn type_of(&self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<&'static str> {
-        self.shown(db, key, now).map(|found| self.type_name(found))
+    pub fn type_of(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<&'static str> {
+        self.find_visible(db, key, now).map(|found| self.type_name(found))
     }
 
     /// The entry of a visible key. Has no side effects.
-    pub(crate) fn shown(&self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
+    pub(crate) fn find_visible(&self, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Option<FoundKey> {
         self.peek(db, key).filter(|found| !self.has_expired(*found, now))
     }
 
     /// When a key in the index expires, or has expired.
     #[must_use]
-    pub fn expiry_of(&self, db: DbId, key: Key<'_>) -> Option<UnixMs> {
+    pub fn expiry_of(&self, db: DbId, key: KeyRef<'_>) -> Option<UnixMs> {
         self.peek(db, key).and_then(|found| self.expiry(found))
     }
 
     /// Updates the key's access stamp.
     #[inline]
-    pub fn touch(&mut self, db: DbId, found: Found) -> Found {
-        if !self.manner.touches {
+    pub fn touch(&mut self, db: DbId, found: FoundKey) -> FoundKey {
+        if !self.exec_options.touches_keys {
             return found;
         }
-        let heat = self.evictor.measure().used(found.word.heat(), self.clock, &mut self.rng);
-        if found.word.heat() == heat {
+        let stamp =
+            self.evictor.metric().on_access(found.word.access_stamp(), self.clock, &mut self.rng);
+        if found.word.access_stamp() == stamp {
             return found;
         }
-        let word = found.word.with_heat(heat);
-        self.databases[usize::from(db.0)].dash.set_heat(found.place, word);
-        Found { word, ..found }
+        let word = found.word.with_access_stamp(stamp);
+        self.databases[usize::from(db.0)].dash.set_access_stamp(found.pos, word);
+        FoundKey { word, ..found }
     }
 
     /// Sets a key's idle time or LFU count as supplied by another server, if the current policy
     /// tracks it.
-    pub fn note_use(&mut self, db: DbId, key: Key<'_>, used: Used) {
-        if let Some(heat) = self.evictor.measure().said(used, self.clock) {
+    pub fn set_access_info(&mut self, db: DbId, key: KeyRef<'_>, access: AccessInfo) {
+        if let Some(stamp) = self.evictor.metric().import_stamp(access, self.clock) {
             let found = self.find_again(db, key);
-            let word = found.word.with_heat(heat);
-            self.databases[usize::from(db.0)].dash.set_heat(found.place, word);
+            let word = found.word.with_access_stamp(stamp);
+            self.databases[usize::from(db.0)].dash.set_access_stamp(found.pos, word);
         }
     }
 
     /// The log offset of the key's record, for `DEBUG OBJECT`.
     #[must_use]
-    pub fn place(&self, found: Found) -> u64 {
+    pub fn record_offset(&self, found: FoundKey) -> u64 {
         found.offset().raw()
     }
 
     /// The uncompressed RDB size of a string, for `DEBUG OBJECT`. For other types, their memory
     /// usage.
     #[must_use]
-    pub fn serialized_bytes(&self, found: Found) -> usize {
+    pub fn serialized_bytes(&self, found: FoundKey) -> usize {
         let Ok(string) = self.string(found) else {
             return self.memory_usage(found);
         };
@@ -238,21 +242,21 @@ impl Shard {
     /// The key's record.
     #[inline]
     #[must_use]
-    pub fn record(&self, found: Found) -> Record<'_> {
+    pub fn record(&self, found: FoundKey) -> Record<'_> {
         self.log.read(found.offset())
     }
 
     /// The key's type, as `TYPE` prints it.
     #[inline]
     #[must_use]
-    pub fn type_name(&self, found: Found) -> &'static str {
+    pub fn type_name(&self, found: FoundKey) -> &'static str {
         found.form().type_name()
     }
 
     /// When the key expires.
     #[inline]
     #[must_use]
-    pub fn expiry(&self, found: Found) -> Option<UnixMs> {
+    pub fn expiry(&self, found: FoundKey) -> Option<UnixMs> {
         if found.word.has_expiry() { self.record(found).expiry().map(UnixMs) } else { None }
     }
 
@@ -260,39 +264,43 @@ impl Shard {
     /// seconds, 100 seconds and 20 minutes, up to [`crate::IDLE_SECONDS_MAX`]. `None` under an LFU
     /// policy.
     #[must_use]
-    pub fn idle_ms(&self, found: Found) -> Option<u64> {
-        match self.evictor.measure() {
-            Measure::Recency => {
-                Some(access_time::shown_idle_seconds(found.word.heat(), self.clock) * 1000)
-            }
-            Measure::Frequency { .. } => None,
+    pub fn idle_ms(&self, found: FoundKey) -> Option<u64> {
+        match self.evictor.metric() {
+            AccessMetric::Lru => Some(
+                access_time::reported_idle_seconds(found.word.access_stamp(), self.clock) * 1000,
+            ),
+            AccessMetric::Lfu { .. } => None,
         }
     }
 
     /// The key's LFU count on Redis' logarithmic scale; `None` unless the policy is LFU.
     #[must_use]
-    pub fn frequency(&self, found: Found) -> Option<u8> {
-        match self.evictor.measure() {
-            Measure::Recency => None,
-            Measure::Frequency { decay_minutes, .. } => {
-                Some(access_time::decayed(found.word.heat(), self.clock, decay_minutes))
-            }
+    pub fn frequency(&self, found: FoundKey) -> Option<u8> {
+        match self.evictor.metric() {
+            AccessMetric::Lru => None,
+            AccessMetric::Lfu { decay_minutes, .. } => Some(access_time::decayed_count(
+                found.word.access_stamp(),
+                self.clock,
+                decay_minutes,
+            )),
         }
     }
 
     /// The key's memory usage in bytes: its records and its share of the index. Estimated from a
     /// sample of elements for a large collection.
     #[must_use]
-    pub fn memory_usage(&self, found: Found) -> usize {
-        let entry = size_of::<Word>() + size_of::<u8>();
+    pub fn memory_usage(&self, found: FoundKey) -> usize {
+        let entry = size_of::<IndexWord>() + size_of::<u8>();
         let record = self.record(found);
-        let beside = match (found.form(), collection_of(record)) {
-            (Form::String, _) => 0,
-            (Form::LargeString, _) => self.large.memory_usage(&self.log, record),
-            (Form::Collection(_), Some(id)) => self.collections.get(id).memory_usage(&self.log),
-            (Form::Collection(_), None) => self.patch_bytes(found),
+        let dependent_bytes = match (found.form(), collection_of(record)) {
+            (ValueForm::String, _) => 0,
+            (ValueForm::LargeString, _) => self.large.memory_usage(&self.log, record),
+            (ValueForm::Collection(_), Some(id)) => {
+                self.collections.get(id).memory_usage(&self.log)
+            }
+            (ValueForm::Collection(_), None) => self.patch_bytes(found),
         };
-        entry + record.bytes_on_medium() + beside
+        entry + record.bytes_on_medium() + dependent_bytes
     }
 
     /// How many keys the database has; expired ones count until they are removed.
@@ -320,7 +328,7 @@ impl Shard {
     }
 
     /// Removes the key.
-    pub fn remove(&mut self, db: DbId, key: Key<'_>, found: Found) {
+    pub fn remove(&mut self, db: DbId, key: KeyRef<'_>, found: FoundKey) {
         self.unlink(db, key.hashed, found);
         self.delete_record(found);
     }
@@ -335,8 +343,8 @@ impl Shard {
     pub fn set_expiry(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         if expiry.is_none() && !found.word.has_expiry() {
@@ -345,43 +353,40 @@ impl Shard {
         if let Some(at) = expiry
             && self.log.set_expiry(found.offset(), at.0)
         {
-            self.databases[usize::from(db.0)].dash.note_expiry(found.place, at.0);
+            self.databases[usize::from(db.0)].dash.record_expiry(found.pos, at.0);
             return Ok(());
         }
-        if self.takes_patches(found) {
-            return self.put_folded(found, (db, key), Some(found), expiry);
+        if self.uses_patches(found) {
+            return self.put_merged(found, (db, key), Some(found), expiry);
         }
         let record = self.record(found);
         let bytes = eagle_pmem::layout::record_bytes_max(record.key().len(), record.value().len());
-        let found =
-            if self.make_privileged_room(bytes)? { self.find_again(db, key) } else { found };
-        let edit = Edit { expiry: Some(expiry.map(|at| at.0)), ..Edit::default() };
+        let found = if self.reserve_privileged(bytes)? { self.find_again(db, key) } else { found };
+        let edit = RecordEdit { expiry: Some(expiry.map(|at| at.0)), ..RecordEdit::default() };
         let offset = self.log.append_copy(found.offset(), &edit);
         self.log.kill(found.offset());
-        self.repoint(db, found, found.word.with_offset(offset.raw()), expiry);
+        self.update_entry(db, found, found.word.with_offset(offset.raw()), expiry);
         Ok(())
     }
 
     /// Points an entry at a copy of its record.
     #[inline]
-    pub(crate) fn replace_offset(&mut self, db: DbId, found: Found, offset: PoolOffset) {
-        self.databases[usize::from(db.0)]
-            .dash
-            .set(found.place, found.word.with_offset(offset.raw()));
+    pub(crate) fn replace_offset(&mut self, db: DbId, found: FoundKey, offset: PoolOffset) {
+        self.databases[usize::from(db.0)].dash.set(found.pos, found.word.with_offset(offset.raw()));
     }
 
     /// The key's entry, expired or not.
     #[inline]
-    pub(crate) fn peek(&self, db: DbId, key: Key<'_>) -> Option<Found> {
+    pub(crate) fn peek(&self, db: DbId, key: KeyRef<'_>) -> Option<FoundKey> {
         let dash = &self.databases[usize::from(db.0)].dash;
-        let place =
-            dash.find(key.hashed, |word| is_same(self.log.read(offset_of(word)).key(), key.bytes))?;
-        Some(Found::new(&self.log, place, dash.word(place)))
+        let pos = dash
+            .find(key.hashed, |word| keys_equal(self.log.read(offset_of(word)).key(), key.bytes))?;
+        Some(FoundKey::new(&self.log, pos, dash.word(pos)))
     }
 
     /// Looks up a key again after compaction may have moved it.
     #[cold]
-    pub(crate) fn find_again(&self, db: DbId, key: Key<'_>) -> Found {
+    pub(crate) fn find_again(&self, db: DbId, key: KeyRef<'_>) -> FoundKey {
         self.peek(db, key).expect("reserving space removes no key")
     }
 
@@ -393,11 +398,11 @@ impl Shard {
     pub(crate) fn put(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         new: NewValue<'_>,
     ) -> Result<(), Error> {
-        self.put_in_room(db, key, old, new, Self::make_room)
+        self.put_with(db, key, old, new, Self::reserve_space)
     }
 
     /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the reserve.
@@ -407,40 +412,45 @@ impl Shard {
     pub(crate) fn put_privileged(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         new: NewValue<'_>,
     ) -> Result<(), Error> {
-        self.put_in_room(db, key, old, new, Self::make_privileged_room)
+        self.put_with(db, key, old, new, Self::reserve_privileged)
     }
 
     #[inline]
-    fn put_in_room(
+    fn put_with(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         new: NewValue<'_>,
         make_room: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let parts = self.parts(db, key, new);
+        let parts = self.record_parts(db, key, new);
         if let Some(found) = old
-            && self.is_one_record(found)
+            && self.is_single_record(found)
             && self.log.overwrite(found.offset(), &parts)
         {
-            self.repoint(db, found, found.word.with_tag(new.form.tag()), new.expiry);
+            self.update_entry(db, found, found.word.with_tag(new.form.tag()), new.expiry);
             return Ok(());
         }
         let moved = make_room(self, parts.bytes())?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
         let offset = self.log.append(&parts);
-        self.point(db, key, old, offset, new.form, new.expiry);
+        self.link_record(db, key, old, offset, new.form, new.expiry);
         Ok(())
     }
 
     /// The record of a value.
     #[inline]
-    pub(crate) fn parts<'a>(&self, db: DbId, key: Key<'a>, new: NewValue<'a>) -> RecordParts<'a> {
+    pub(crate) fn record_parts<'a>(
+        &self,
+        db: DbId,
+        key: KeyRef<'a>,
+        new: NewValue<'a>,
+    ) -> RecordParts<'a> {
         RecordParts {
             kind: new.kind,
             tag: new.tag,
@@ -454,90 +464,97 @@ impl Shard {
 
     /// Points the key's entry at a newly appended record, and marks the record of `old` as dead.
     #[inline]
-    pub(crate) fn point(
+    pub(crate) fn link_record(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         offset: PoolOffset,
-        form: Form,
+        form: ValueForm,
         expiry: Option<UnixMs>,
     ) {
-        let word = Word::new(offset.raw(), form.tag());
-        if form.is_further() {
-            self.log.need_version(FURTHER_TYPES_VERSION);
+        let word = IndexWord::new(offset.raw(), form.tag());
+        if form.is_extended() {
+            self.log.require_version(EXTENDED_TYPES_VERSION);
         }
         if let Some(found) = old {
             self.supersede(found);
-            self.repoint(db, found, word, expiry);
+            self.update_entry(db, found, word, expiry);
             return;
         }
-        let word =
-            word.with_heat(self.evictor.measure().fresh(self.clock)).with_expiry(expiry.is_some());
+        let word = word
+            .with_access_stamp(self.evictor.metric().initial_stamp(self.clock))
+            .with_expiry(expiry.is_some());
         let (log, seed) = (&self.log, self.config.seed);
-        let rehash = |word: Word| KeyHash::of(seed, log.read(offset_of(word)).key());
+        let rehash = |word: IndexWord| KeyHash::of(seed, log.read(offset_of(word)).key());
         let database = &mut self.databases[usize::from(db.0)];
-        let place = database.dash.insert(key.hashed, word, rehash);
+        let pos = database.dash.insert(key.hashed, word, rehash);
         if let Some(at) = expiry {
             database.expires += 1;
-            database.dash.note_expiry(place, at.0);
+            database.dash.record_expiry(pos, at.0);
         }
-        self.changed(db, key, Event::NEW);
+        self.notify(db, key, KeyEvent::NEW);
     }
 
     /// Replaces an entry's word and expiry, and updates its access stamp.
     #[inline]
-    pub(crate) fn repoint(&mut self, db: DbId, found: Found, word: Word, expiry: Option<UnixMs>) {
-        let measure = self.evictor.measure();
-        let used = self.manner.touches;
-        let heat = if used {
-            measure.used(found.word.heat(), self.clock, &mut self.rng)
+    pub(crate) fn update_entry(
+        &mut self,
+        db: DbId,
+        found: FoundKey,
+        word: IndexWord,
+        expiry: Option<UnixMs>,
+    ) {
+        let metric = self.evictor.metric();
+        let touches = self.exec_options.touches_keys;
+        let stamp = if touches {
+            metric.on_access(found.word.access_stamp(), self.clock, &mut self.rng)
         } else {
-            found.word.heat()
+            found.word.access_stamp()
         };
-        let word = word.with_heat(heat).with_expiry(expiry.is_some());
+        let word = word.with_access_stamp(stamp).with_expiry(expiry.is_some());
         if word == found.word && expiry.is_none() {
             return;
         }
         let database = &mut self.databases[usize::from(db.0)];
-        database.dash.set(found.place, word);
+        database.dash.set(found.pos, word);
         database.expires += usize::from(expiry.is_some());
         database.expires -= usize::from(found.word.has_expiry());
         if let Some(at) = expiry {
-            database.dash.note_expiry(found.place, at.0);
+            database.dash.record_expiry(found.pos, at.0);
         }
     }
 
     /// Removes the key's entry from the index.
-    pub(crate) fn unlink(&mut self, db: DbId, hashed: Hashed, found: Found) {
+    pub(crate) fn unlink(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
         let database = &mut self.databases[usize::from(db.0)];
-        let word = database.dash.remove(found.place, hashed);
+        let word = database.dash.remove(found.pos, hashed);
         debug_assert_eq!(word.offset(), found.word.offset(), "a stale entry position was used");
         database.expires -= usize::from(found.word.has_expiry());
     }
 
     /// Deletes a record that has no replacement.
-    pub(crate) fn delete_record(&mut self, found: Found) {
-        self.disown(found.form(), found.offset());
-        let room = self.log.reserve_privileged(self.log.delete_bytes(found.offset()));
-        room.expect("tombstone space was reserved before the command began");
+    pub(crate) fn delete_record(&mut self, found: FoundKey) {
+        self.drop_dependents(found.form(), found.offset());
+        let reserved = self.log.reserve_privileged(self.log.delete_bytes(found.offset()));
+        reserved.expect("tombstone space was reserved before the command began");
         self.log.delete(found.offset());
     }
 
     /// Marks a record as dead that a newer one has replaced.
     #[inline]
-    fn supersede(&mut self, found: Found) {
-        self.disown(found.form(), found.offset());
+    fn supersede(&mut self, found: FoundKey) {
+        self.drop_dependents(found.form(), found.offset());
         self.log.kill(found.offset());
     }
 
     /// Frees a value's dependent records: chunks, elements or patch.
     #[inline]
-    pub(crate) fn disown(&mut self, form: Form, record: PoolOffset) {
+    pub(crate) fn drop_dependents(&mut self, form: ValueForm, record: PoolOffset) {
         match form {
-            Form::String => {}
-            Form::LargeString => self.drop_large(record),
-            Form::Collection(_) => match collection_of(self.log.read(record)) {
+            ValueForm::String => {}
+            ValueForm::LargeString => self.drop_large(record),
+            ValueForm::Collection(_) => match collection_of(self.log.read(record)) {
                 Some(id) => self.drop_elements(id),
                 None => self.drop_patch(record),
             },
@@ -546,24 +563,24 @@ impl Shard {
 
     /// Whether a value has no dependent records.
     #[inline]
-    fn is_one_record(&self, found: Found) -> bool {
+    fn is_single_record(&self, found: FoundKey) -> bool {
         match found.form() {
-            Form::String => true,
-            Form::LargeString => false,
-            Form::Collection(_) => self.record(found).id().is_none(),
+            ValueForm::String => true,
+            ValueForm::LargeString => false,
+            ValueForm::Collection(_) => self.record(found).id().is_none(),
         }
     }
 
     #[inline]
-    pub(crate) fn has_expired(&self, found: Found, now: UnixMs) -> bool {
+    pub(crate) fn has_expired(&self, found: FoundKey, now: UnixMs) -> bool {
         self.record(found).expiry().is_some_and(|at| at <= now.0)
     }
 
     /// Removes an expired key.
     #[cold]
-    pub(crate) fn expire(&mut self, db: DbId, hashed: Hashed, found: Found) {
+    pub(crate) fn expire(&mut self, db: DbId, hashed: HashedKey, found: FoundKey) {
         self.stats.expired += 1;
-        self.changed_found(db, found, Event::EXPIRED);
+        self.notify_found(db, found, KeyEvent::EXPIRED);
         self.unlink(db, hashed, found);
         self.delete_record(found);
     }

@@ -1,17 +1,17 @@
 //! Key iteration for `SCAN`, `KEYS` and `RANDOMKEY`.
 //!
 //! Expired keys are skipped, and left for the sweep to remove. Keys in [foreign
-//! slots](Shard::set_away) are skipped too.
+//! slots](Shard::set_foreign_slots) are skipped too.
 
 use std::ops::ControlFlow;
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{Cursor, Word},
-    keyspace::{Found, offset_of},
+    dash::{DashCursor, IndexWord},
+    keyspace::{FoundKey, offset_of},
     shard::Shard,
     slot::{SlotBits, SlotId},
-    value::Form,
+    value::ValueForm,
 };
 
 /// Maximum number of index entries that [`Shard::average_ttl_ms`] examines.
@@ -19,7 +19,7 @@ const TTL_ENTRIES_MAX: usize = 4096;
 /// Maximum number of keys with an expiry that it reads, since each may cost a cache miss.
 const TTL_KEYS_MAX: usize = 32;
 
-/// How often [`Shard::random`] retries when it picks an expired key.
+/// How often [`Shard::random_key`] retries when it picks an expired key.
 const RANDOM_TRIES: usize = 100;
 
 impl Shard {
@@ -28,10 +28,10 @@ impl Shard {
     pub fn scan(
         &self,
         db: DbId,
-        cursor: Cursor,
+        cursor: DashCursor,
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str),
-    ) -> Cursor {
+    ) -> DashCursor {
         let dash = &self.databases[usize::from(db.0)].dash;
         dash.scan(cursor, |word, _| self.emit_unexpired(word, now, &mut emit))
     }
@@ -40,13 +40,13 @@ impl Shard {
     pub fn scan_sizes(
         &self,
         db: DbId,
-        cursor: Cursor,
+        cursor: DashCursor,
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str, usize),
-    ) -> Cursor {
+    ) -> DashCursor {
         let dash = &self.databases[usize::from(db.0)].dash;
-        dash.scan(cursor, |word, place| {
-            let bytes = || self.memory_usage(Found::new(&self.log, place, word));
+        dash.scan(cursor, |word, pos| {
+            let bytes = || self.memory_usage(FoundKey::new(&self.log, pos, word));
             self.emit_unexpired(word, now, &mut |key: &[u8], kind| emit(key, kind, bytes()));
         })
     }
@@ -57,10 +57,10 @@ impl Shard {
         &self,
         db: DbId,
         slot: SlotId,
-        cursor: Option<Cursor>,
+        cursor: Option<DashCursor>,
         now: UnixMs,
         mut emit: impl FnMut(&[u8], &'static str),
-    ) -> Option<Cursor> {
+    ) -> Option<DashCursor> {
         let dash = &self.databases[usize::from(db.0)].dash;
         dash.scan_slot(slot, cursor, |word, _| {
             if SlotId::of(self.log.read(offset_of(word)).key()) == slot {
@@ -103,20 +103,21 @@ impl Shard {
     }
 
     /// A random key of the database, chosen about uniformly; `None` if it is empty.
-    pub fn random(&mut self, db: DbId, now: UnixMs) -> Option<&[u8]> {
+    pub fn random_key(&mut self, db: DbId, now: UnixMs) -> Option<&[u8]> {
         let dash = &self.databases[usize::from(db.0)].dash;
-        let (log, away) = (&self.log, self.away.as_deref());
-        let is_shown = |word: &Word| {
+        let (log, foreign) = (&self.log, self.foreign_slots.as_deref());
+        let is_visible = |word: &IndexWord| {
             let is_alive = !word.has_expiry()
                 || log.read(offset_of(*word)).expiry().is_none_or(|at| at > now.0);
-            let is_here = |away: &SlotBits| !away.has(SlotId::of(log.read(offset_of(*word)).key()));
-            is_alive && away.is_none_or(is_here)
+            let is_local =
+                |foreign: &SlotBits| !foreign.has(SlotId::of(log.read(offset_of(*word)).key()));
+            is_alive && foreign.is_none_or(is_local)
         };
         let mut tries = 0;
         let found = loop {
             let word = dash.word(dash.random(&mut self.rng)?);
             tries += 1;
-            if is_shown(&word) {
+            if is_visible(&word) {
                 break Some(word);
             }
             if tries == RANDOM_TRIES {
@@ -126,15 +127,20 @@ impl Shard {
         // Nearly all are expired: take the first that is not.
         let word = match found {
             Some(word) => word,
-            None => dash.iter().map(|(_, word)| word).find(is_shown)?,
+            None => dash.iter().map(|(_, word)| word).find(is_visible)?,
         };
         Some(log.read(offset_of(word)).key())
     }
 
-    fn emit_unexpired(&self, word: Word, now: UnixMs, emit: &mut impl FnMut(&[u8], &'static str)) {
+    fn emit_unexpired(
+        &self,
+        word: IndexWord,
+        now: UnixMs,
+        emit: &mut impl FnMut(&[u8], &'static str),
+    ) {
         let record = self.log.read(offset_of(word));
-        if record.expiry().is_none_or(|at| at > now.0) && !self.is_away(record.key()) {
-            emit(record.key(), Form::of_entry(&self.log, word).type_name());
+        if record.expiry().is_none_or(|at| at > now.0) && !self.is_foreign_key(record.key()) {
+            emit(record.key(), ValueForm::from_entry(&self.log, word).type_name());
         }
     }
 }

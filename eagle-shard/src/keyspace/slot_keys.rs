@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::{
     call::DbId,
-    dash::{Cursor, Word},
+    dash::{DashCursor, IndexWord},
     keyspace::offset_of,
     shard::Shard,
     slot::{SLOT_COUNT, SlotBits, SlotId},
@@ -26,22 +26,22 @@ fn roots_max(len: usize) -> usize {
 impl Shard {
     /// Marks slots as foreign, meaning that another shard owns them. Their keys are hidden from
     /// scans, and are neither actively expired nor evicted.
-    pub fn set_away(&mut self, slots: Option<Arc<SlotBits>>) {
-        self.away = slots;
+    pub fn set_foreign_slots(&mut self, slots: Option<Arc<SlotBits>>) {
+        self.foreign_slots = slots;
     }
 
     /// The number of keys in the database that clients see. Keys in foreign slots are excluded once
-    /// `count_away` has counted them.
+    /// `count_foreign_keys` has counted them.
     #[must_use]
-    pub fn len_shown(&self, db: DbId) -> usize {
+    pub fn visible_len(&self, db: DbId) -> usize {
         let hidden = |slot| self.databases[usize::from(db.0)].dash.counted_in_slot(slot);
-        self.len(db).saturating_sub(self.slots_away().map(hidden).sum())
+        self.len(db).saturating_sub(self.iter_foreign_slots().map(hidden).sum())
     }
 
     /// Counts keys in foreign slots. The work per call is bounded, so it may not count all.
-    pub(crate) fn count_away(&mut self, db: DbId) {
+    pub(crate) fn count_foreign_keys(&mut self, db: DbId) {
         let mut roots = roots_max(self.len(db));
-        for slot in self.slots_away().collect::<Vec<_>>() {
+        for slot in self.iter_foreign_slots().collect::<Vec<_>>() {
             if !self.databases[usize::from(db.0)].dash.has_counted(slot) && roots > 0 {
                 self.len_in_slot(db, slot);
                 roots -= 1;
@@ -49,17 +49,17 @@ impl Shard {
         }
     }
 
-    fn slots_away(&self) -> impl Iterator<Item = SlotId> {
-        let away = self.away.as_deref();
-        away.into_iter().flat_map(|away| {
-            (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(|slot| away.has(*slot))
+    fn iter_foreign_slots(&self) -> impl Iterator<Item = SlotId> {
+        let foreign = self.foreign_slots.as_deref();
+        foreign.into_iter().flat_map(|foreign| {
+            (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(|slot| foreign.has(*slot))
         })
     }
 
     /// Whether a key is in a foreign slot.
     #[inline]
-    pub fn is_away(&self, key: &[u8]) -> bool {
-        self.away.as_ref().is_some_and(|away| away.has(SlotId::of(key)))
+    pub fn is_foreign_key(&self, key: &[u8]) -> bool {
+        self.foreign_slots.as_ref().is_some_and(|foreign| foreign.has(SlotId::of(key)))
     }
 
     /// Up to `count_max` keys of these slots, and whether there may be more. The work per call is
@@ -91,7 +91,7 @@ impl Shard {
     /// The number of keys of the database in a slot.
     pub fn len_in_slot(&mut self, db: DbId, slot: SlotId) -> usize {
         let log = &self.log;
-        let slot_of = |word: Word| SlotId::of(log.read(offset_of(word)).key());
+        let slot_of = |word: IndexWord| SlotId::of(log.read(offset_of(word)).key());
         self.databases[usize::from(db.0)].dash.len_in_slot(slot, slot_of)
     }
 
@@ -100,7 +100,7 @@ impl Shard {
     pub fn keys_in_slot(&mut self, db: DbId, slot: SlotId, count_max: usize) -> Vec<Vec<u8>> {
         let count = self.len_in_slot(db, slot).min(count_max);
         let (dash, log) = (&self.databases[usize::from(db.0)].dash, &self.log);
-        let search = |from: Option<Cursor>| {
+        let search = |from: Option<DashCursor>| {
             let mut keys: Vec<Vec<u8>> = Vec::new();
             let end = dash.scan_root(slot, from, |word, _| {
                 let key = log.read(offset_of(word)).key();
@@ -127,7 +127,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::{call::UnixMs, shard::ShardConfig, value::Encoding};
+    use crate::{call::UnixMs, shard::ShardConfig, value::StringEncoding};
 
     const DB: DbId = DbId(0);
 
@@ -139,7 +139,7 @@ mod tests {
         let put = |shard: &mut Shard, name: &str| {
             let key = shard.key(name.as_bytes());
             let found = shard.peek(DB, key);
-            shard.put_string(DB, key, found, b"v", None, Encoding::Natural).expect("room");
+            shard.put_string(DB, key, found, b"v", None, StringEncoding::Auto).expect("room");
         };
         let slot = SlotId::of(b"a");
         assert_eq!((shard.len_in_slot(DB, slot), shard.keys_in_slot(DB, slot, 9)), (0, Vec::new()));
@@ -176,16 +176,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_others_are_neither_shown_nor_removed() {
+    fn foreign_keys_are_neither_visible_nor_removed() {
         // They are hidden from every query and do not expire. They reappear unchanged.
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         for name in ["{a}1", "{a}2", "{b}1"] {
             let key = shard.key(name.as_bytes());
             let found = shard.peek(DB, key);
             let until = Some(UnixMs(100));
-            shard.put_string(DB, key, found, b"v", until, Encoding::Natural).expect("room");
+            shard.put_string(DB, key, found, b"v", until, StringEncoding::Auto).expect("room");
         }
-        let shown = |shard: &Shard| {
+        let visible = |shard: &Shard| {
             let mut names = BTreeSet::new();
             shard.for_each_key(DB, UnixMs(1), |key, _| {
                 names.insert(String::from_utf8_lossy(key).into_owned());
@@ -193,17 +193,17 @@ mod tests {
             });
             names
         };
-        shard.set_away(Some(Arc::new([SlotId::of(b"a")].into_iter().collect())));
-        assert_eq!(shown(&shard), ["{b}1".to_owned()].into());
-        shard.count_away(DB);
-        assert_eq!(shard.len_shown(DB), 1);
-        assert_eq!(shard.random(DB, UnixMs(1)), Some(&b"{b}1"[..]));
+        shard.set_foreign_slots(Some(Arc::new([SlotId::of(b"a")].into_iter().collect())));
+        assert_eq!(visible(&shard), ["{b}1".to_owned()].into());
+        shard.count_foreign_keys(DB);
+        assert_eq!(shard.visible_len(DB), 1);
+        assert_eq!(shard.random_key(DB, UnixMs(1)), Some(&b"{b}1"[..]));
         for step in 0..10 {
-            let budget = crate::Budget { records: 1000, is_idle: true };
-            shard.background(UnixMs(1000 + 100 * step), budget);
+            let budget = crate::WorkBudget { records: 1000, is_idle: true };
+            shard.run_background(UnixMs(1000 + 100 * step), budget);
         }
-        assert_eq!((shard.len(DB), shard.random(DB, UnixMs(1))), (2, None));
-        shard.set_away(None);
-        assert_eq!(shown(&shard), ["{a}1", "{a}2"].map(str::to_owned).into());
+        assert_eq!((shard.len(DB), shard.random_key(DB, UnixMs(1))), (2, None));
+        shard.set_foreign_slots(None);
+        assert_eq!(visible(&shard), ["{a}1", "{a}2"].map(str::to_owned).into());
     }
 }

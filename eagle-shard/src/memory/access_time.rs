@@ -12,8 +12,8 @@
 //! **LRU** stamps are kept under all policies except the two LFU ones. An access stores the current
 //! second, and only if that changes the bits, so a hot key's entry is written once a second. Stamps
 //! wrap around, so an aging pass must visit the whole index at least every [`AGING_PERIOD_SECONDS`]
-//! ([`Measure::aged`]). It moves long-idle keys to the next level, whose unit is at most an eighth
-//! of the idle time, and clamps keys that are older than the last level can represent.
+//! ([`AccessMetric::age_stamp`]). It moves long-idle keys to the next level, whose unit is at most
+//! an eighth of the idle time, and clamps keys that are older than the last level can represent.
 //!
 //! **LFU** uses Redis' logarithmic counter (`evict.c`, `LFULogIncr`): an access increments it with
 //! a probability that falls with the count and `lfu-log-factor`, and it is decremented every
@@ -37,33 +37,34 @@ const UNIT_BITS: [u32; 4] = [0, 3, 6, 10];
 /// not wrap before the next pass.
 const UNITS_MAX: [u64; 4] = [120, 230, 240, 240];
 /// Granularity of reported idle times in seconds, by level. No unit is longer.
-const SHOWN: [u64; 4] = [1, 10, 100, 1200];
+const REPORTED_SECONDS: [u64; 4] = [1, 10, 100, 1200];
 /// The longest idle time that can be represented: about 68 hours.
 pub const IDLE_SECONDS_MAX: u64 = UNITS_MAX[3] << UNIT_BITS[3];
 
 const STAMP_BITS: u32 = 8;
-const STAMP: u64 = (1 << STAMP_BITS) - 1;
+const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 
 // On every level, a stamp does not wrap before the next pass.
-const fn stays_right(level: usize) -> bool {
+const fn survives_period(level: usize) -> bool {
     let bits = UNIT_BITS[level];
-    ((UNITS_MAX[level] + 1) << bits) + AGING_PERIOD_SECONDS < (STAMP - 1) << bits
+    ((UNITS_MAX[level] + 1) << bits) + AGING_PERIOD_SECONDS < (STAMP_MASK - 1) << bits
 }
-const _: () = assert!(stays_right(0) && stays_right(1) && stays_right(2) && stays_right(3));
+const _: () =
+    assert!(survives_period(0) && survives_period(1) && survives_period(2) && survives_period(3));
 // Nor do the two epoch bits, with at most one decay a minute.
 const _: () = assert!(AGING_PERIOD_SECONDS < 3 * 60);
 
 /// The count of a new key (`LFU_INIT_VAL`).
-const COUNT_NEW: u8 = 5;
+const INITIAL_COUNT: u8 = 5;
 
 /// The meaning of access stamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Measure {
+pub(crate) enum AccessMetric {
     /// Time of the last access.
     #[default]
-    Recency,
+    Lru,
     /// Access frequency.
-    Frequency {
+    Lfu {
         /// The larger it is, the more accesses a count represents (`lfu-log-factor`).
         log_factor: u32,
         /// Minutes after which a count is decremented (`lfu-decay-time`), 0 for never.
@@ -73,21 +74,21 @@ pub(crate) enum Measure {
 
 /// A key's LRU or LFU information, as supplied by another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Used {
+pub enum AccessInfo {
     /// Idle time in seconds.
-    Idle(u64),
+    IdleSeconds(u64),
     /// The count on Redis' logarithmic scale.
-    Often(u8),
+    LfuCount(u8),
 }
 
-impl Measure {
+impl AccessMetric {
     /// Converts another server's access information to a stamp. `None` if it is for the other
     /// metric.
-    pub(crate) fn said(self, used: Used, now: UnixMs) -> Option<u16> {
-        match (self, used) {
-            (Self::Recency, Used::Idle(seconds)) => Some(used_before(now, seconds)),
-            (Self::Frequency { decay_minutes, .. }, Used::Often(count)) => {
-                Some(frequency(epoch(now, decay_minutes), count))
+    pub(crate) fn import_stamp(self, info: AccessInfo, now: UnixMs) -> Option<u16> {
+        match (self, info) {
+            (Self::Lru, AccessInfo::IdleSeconds(seconds)) => Some(stamp_for_idle(now, seconds)),
+            (Self::Lfu { decay_minutes, .. }, AccessInfo::LfuCount(count)) => {
+                Some(lfu_stamp(epoch(now, decay_minutes), count))
             }
             _ => None,
         }
@@ -95,53 +96,51 @@ impl Measure {
 
     /// The stamp of a new key.
     #[inline]
-    pub(crate) fn fresh(self, now: UnixMs) -> u16 {
+    pub(crate) fn initial_stamp(self, now: UnixMs) -> u16 {
         match self {
-            Self::Recency => second_stamp(now),
-            Self::Frequency { decay_minutes, .. } => {
-                frequency(epoch(now, decay_minutes), COUNT_NEW)
-            }
+            Self::Lru => second_stamp(now),
+            Self::Lfu { decay_minutes, .. } => lfu_stamp(epoch(now, decay_minutes), INITIAL_COUNT),
         }
     }
 
     /// The new stamp of a key that is accessed now.
     #[inline]
-    pub(crate) fn used(self, heat: u16, now: UnixMs, rng: &mut fastrand::Rng) -> u16 {
+    pub(crate) fn on_access(self, stamp: u16, now: UnixMs, rng: &mut fastrand::Rng) -> u16 {
         match self {
-            Self::Recency => second_stamp(now),
-            Self::Frequency { log_factor, decay_minutes } => {
-                let count = decayed(heat, now, decay_minutes);
-                frequency(epoch(now, decay_minutes), incremented(count, log_factor, rng))
+            Self::Lru => second_stamp(now),
+            Self::Lfu { log_factor, decay_minutes } => {
+                let count = decayed_count(stamp, now, decay_minutes);
+                lfu_stamp(epoch(now, decay_minutes), incremented(count, log_factor, rng))
             }
         }
     }
 
     /// Re-encodes a stamp so that it stays valid until the next pass.
     #[inline]
-    pub(crate) fn aged(self, heat: u16, now: UnixMs) -> u16 {
+    pub(crate) fn age_stamp(self, stamp: u16, now: UnixMs) -> u16 {
         match self {
-            Self::Recency => {
-                let idle = idle_seconds(heat, now);
-                let level = level(heat);
+            Self::Lru => {
+                let idle = idle_seconds(stamp, now);
+                let level = level(stamp);
                 if idle < UNITS_MAX[level] << UNIT_BITS[level] {
-                    heat
+                    stamp
                 } else {
-                    used_before(now, idle)
+                    stamp_for_idle(now, idle)
                 }
             }
-            Self::Frequency { decay_minutes, .. } => {
-                frequency(epoch(now, decay_minutes), decayed(heat, now, decay_minutes))
+            Self::Lfu { decay_minutes, .. } => {
+                lfu_stamp(epoch(now, decay_minutes), decayed_count(stamp, now, decay_minutes))
             }
         }
     }
 
     /// The eviction score: the higher, the better the victim.
     #[inline]
-    pub(crate) fn coldness(self, heat: u16, now: UnixMs) -> u64 {
+    pub(crate) fn coldness(self, stamp: u16, now: UnixMs) -> u64 {
         match self {
-            Self::Recency => idle_seconds(heat, now),
-            Self::Frequency { decay_minutes, .. } => {
-                u64::from(u8::MAX - decayed(heat, now, decay_minutes))
+            Self::Lru => idle_seconds(stamp, now),
+            Self::Lfu { decay_minutes, .. } => {
+                u64::from(u8::MAX - decayed_count(stamp, now, decay_minutes))
             }
         }
     }
@@ -150,48 +149,48 @@ impl Measure {
 /// The LRU stamp of a key that is accessed now.
 #[inline]
 fn second_stamp(now: UnixMs) -> u16 {
-    ((now.0 / 1000) & STAMP) as u16
+    ((now.0 / 1000) & STAMP_MASK) as u16
 }
 
 #[inline]
-const fn level(heat: u16) -> usize {
-    (heat >> STAMP_BITS) as usize & 3
+const fn level(stamp: u16) -> usize {
+    (stamp >> STAMP_BITS) as usize & 3
 }
 
 /// The LRU stamp of a key that was last accessed `idle_seconds` ago.
-pub(crate) fn used_before(now: UnixMs, idle_seconds: u64) -> u16 {
+pub(crate) fn stamp_for_idle(now: UnixMs, idle_seconds: u64) -> u16 {
     let second = now.0 / 1000;
     let idle = idle_seconds.min(IDLE_SECONDS_MAX).min(second);
     let level = (0..3).find(|level| idle < UNITS_MAX[*level] << UNIT_BITS[*level]).unwrap_or(3);
-    (level << STAMP_BITS) as u16 | (((second - idle) >> UNIT_BITS[level]) & STAMP) as u16
+    (level << STAMP_BITS) as u16 | (((second - idle) >> UNIT_BITS[level]) & STAMP_MASK) as u16
 }
 
 /// The idle time of an LRU stamp in seconds, counted from the end of its unit.
 #[inline]
-pub(crate) fn idle_seconds(heat: u16, now: UnixMs) -> u64 {
-    let (second, bits) = (now.0 / 1000, UNIT_BITS[level(heat)]);
-    let units = (second >> bits).wrapping_sub(u64::from(heat)) & STAMP;
+pub(crate) fn idle_seconds(stamp: u16, now: UnixMs) -> u64 {
+    let (second, bits) = (now.0 / 1000, UNIT_BITS[level(stamp)]);
+    let units = (second >> bits).wrapping_sub(u64::from(stamp)) & STAMP_MASK;
     let within = second & ((1 << bits) - 1);
     // An access within the current unit counts as now.
     if units == 0 { 0 } else { ((units - 1) << bits) + within + 1 }
 }
 
 /// The idle time reported to clients, rounded to the stamp's precision.
-pub(crate) fn shown_idle_seconds(heat: u16, now: UnixMs) -> u64 {
-    let level = level(heat);
-    let (half_unit, step) = ((1 << UNIT_BITS[level]) / 2, SHOWN[level]);
-    (idle_seconds(heat, now) + half_unit + step / 2) / step * step
+pub(crate) fn reported_idle_seconds(stamp: u16, now: UnixMs) -> u64 {
+    let level = level(stamp);
+    let (half_unit, step) = ((1 << UNIT_BITS[level]) / 2, REPORTED_SECONDS[level]);
+    (idle_seconds(stamp, now) + half_unit + step / 2) / step * step
 }
 
 /// The count of an LFU stamp, after decay up to now.
 #[inline]
-pub(crate) fn decayed(heat: u16, now: UnixMs, decay_minutes: u32) -> u8 {
+pub(crate) fn decayed_count(stamp: u16, now: UnixMs, decay_minutes: u32) -> u8 {
     let decays = if decay_minutes == 0 {
         0
     } else {
-        epoch(now, decay_minutes).wrapping_sub(heat >> STAMP_BITS) & 3
+        epoch(now, decay_minutes).wrapping_sub(stamp >> STAMP_BITS) & 3
     };
-    (heat as u8).saturating_sub(decays as u8)
+    (stamp as u8).saturating_sub(decays as u8)
 }
 
 /// How often counts have decayed up to now, mod 4.
@@ -201,14 +200,14 @@ fn epoch(now: UnixMs, decay_minutes: u32) -> u16 {
 }
 
 #[inline]
-const fn frequency(epoch: u16, count: u8) -> u16 {
+const fn lfu_stamp(epoch: u16, count: u8) -> u16 {
     (epoch << STAMP_BITS) | count as u16
 }
 
 /// Counts an access: always for a low count, and with falling probability for higher ones.
 #[inline]
 fn incremented(count: u8, log_factor: u32, rng: &mut fastrand::Rng) -> u8 {
-    let above = u64::from(count.saturating_sub(COUNT_NEW));
+    let above = u64::from(count.saturating_sub(INITIAL_COUNT));
     let is_counted = rng.u64(..) <= u64::MAX / (above * u64::from(log_factor) + 1);
     count.saturating_add(u8::from(is_counted))
 }
@@ -224,13 +223,13 @@ mod tests {
         let start = 1_700_000_123_456;
         for phase in [0, 1, 255, 511, 777] {
             let begin = UnixMs(start + phase * 1000);
-            let mut heat = Measure::Recency.fresh(begin);
+            let mut stamp = AccessMetric::Lru.initial_stamp(begin);
             for second in 0..IDLE_SECONDS_MAX + 100_000 {
                 let now = UnixMs(begin.0 + second * 1000);
                 if second % AGING_PERIOD_SECONDS == 0 {
-                    heat = Measure::Recency.aged(heat, now);
+                    stamp = AccessMetric::Lru.age_stamp(stamp, now);
                 }
-                let idle = idle_seconds(heat, now);
+                let idle = idle_seconds(stamp, now);
                 if second < UNITS_MAX[0] {
                     assert_eq!(idle, second);
                 } else if second < IDLE_SECONDS_MAX {
@@ -250,7 +249,7 @@ mod tests {
         // RESTORE with IDLETIME, and keys moved between shards, keep their age to within a sixth.
         let now = UnixMs(1_700_000_000_000);
         for idle in [0, 1, 100, 255, 256, 1000, 86_400, IDLE_SECONDS_MAX, 1 << 40] {
-            let shown = idle_seconds(used_before(now, idle), now);
+            let shown = idle_seconds(stamp_for_idle(now, idle), now);
             let idle = idle.min(IDLE_SECONDS_MAX);
             assert!(shown.abs_diff(idle) <= idle / 6, "{idle} shown as {shown}");
         }
@@ -258,7 +257,7 @@ mod tests {
         for second in 0..3000 {
             let now = UnixMs(1_700_000_000_000 + 1000 * second);
             for idle in [0, 1, 119, 120, 500, 1000, 1830, 3600, 15_300, 86_400, 172_800] {
-                assert_eq!(shown_idle_seconds(used_before(now, idle), now), idle);
+                assert_eq!(reported_idle_seconds(stamp_for_idle(now, idle), now), idle);
             }
         }
     }
@@ -277,13 +276,13 @@ mod tests {
             (10, 1000, 18),
             (100, 1000, 11),
         ] {
-            let measure = Measure::Frequency { log_factor, decay_minutes: 0 };
+            let metric = AccessMetric::Lfu { log_factor, decay_minutes: 0 };
             let rounds = 50;
             let total: u32 = (0..rounds)
                 .map(|_| {
-                    let mut heat = measure.fresh(UnixMs(0));
-                    (0..hits).for_each(|_| heat = measure.used(heat, UnixMs(0), &mut rng));
-                    u32::from(decayed(heat, UnixMs(0), 0))
+                    let mut stamp = metric.initial_stamp(UnixMs(0));
+                    (0..hits).for_each(|_| stamp = metric.on_access(stamp, UnixMs(0), &mut rng));
+                    u32::from(decayed_count(stamp, UnixMs(0), 0))
                 })
                 .sum();
             let mean = total / rounds;
@@ -300,16 +299,16 @@ mod tests {
         // for three periods.
         let (minute, start) = (60_000, 1_700_000_040_000);
         for decay_minutes in [1, 2, 5] {
-            let measure = Measure::Frequency { log_factor: 10, decay_minutes };
+            let metric = AccessMetric::Lfu { log_factor: 10, decay_minutes };
             let period = minute * u64::from(decay_minutes);
             let begin = start / period * period;
-            let mut heat = frequency(epoch(UnixMs(begin), decay_minutes), 200);
+            let mut stamp = lfu_stamp(epoch(UnixMs(begin), decay_minutes), 200);
             for ms in (0..300 * period).step_by(10_000) {
                 let now = UnixMs(begin + ms);
                 if ms % (AGING_PERIOD_SECONDS / 2 * 1000) < 10_000 {
-                    heat = measure.aged(heat, now);
+                    stamp = metric.age_stamp(stamp, now);
                 }
-                let count = u64::from(decayed(heat, now, decay_minutes));
+                let count = u64::from(decayed_count(stamp, now, decay_minutes));
                 assert_eq!(
                     count,
                     200_u64.saturating_sub(ms / period),

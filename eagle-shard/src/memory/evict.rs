@@ -18,20 +18,20 @@
 //! must be compacted out of its extent. So eviction is done as part of compaction, as in Segcache
 //! (NSDI 2021): the compactor walks the extent with the most cold keys, moves the warm ones and
 //! drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes from a
-//! sample taken before the walk ([`Cut`]). Keys are evicted one by one only if few are evictable,
-//! or while no extent is synced.
+//! sample taken before the walk ([`EvictThreshold`]). Keys are evicted one by one only if few are
+//! evictable, or while no extent is synced.
 
 use std::cmp::Reverse;
 
 use eagle_pmem::ExtentId;
 use smallvec::SmallVec;
 
-use super::access_time::Measure;
+use super::access_time::AccessMetric;
 use crate::{
-    background::Aging,
+    background::AgingPass,
     call::{DbId, UnixMs},
-    dash::{Hashed, Place, SegmentId, Word},
-    keyspace::{Database, Found, change::Event, offset_of},
+    dash::{EntryPos, HashedKey, IndexWord, SegmentId},
+    keyspace::{Database, FoundKey, change::KeyEvent, offset_of},
     shard::Shard,
 };
 
@@ -39,66 +39,66 @@ use crate::{
 const POOL_KEYS: usize = 16;
 
 /// Buckets sampled for an evictable key before falling back to the expiry bounds.
-const BLIND_SAMPLES_MAX: usize = 8;
+const RANDOM_SAMPLES_MAX: usize = 8;
 
 /// Maximum number of records read for their expiry per sample, beyond the configured sample count.
-const ENDS_READ_MAX: usize = 8;
+const EXPIRY_READS_MAX: usize = 8;
 
 /// Up to this many keys, all access stamps are reset immediately on a change between LRU and LFU.
-const ANEW_AT_ONCE: usize = 1 << 14;
+const IMMEDIATE_RESET_KEYS: usize = 1 << 14;
 
 /// Sampling attempts to find an evictable key when most keys are locked.
-const GUARDED_TRIES: usize = 16;
+const LOCKED_TRIES: usize = 16;
 
 /// Buckets sampled to compute a threshold, and the approximate number of keys in them.
-const CUT_BUCKETS: usize = 12;
-const CUT_KEYS: usize = 256;
+const THRESHOLD_BUCKETS: usize = 12;
+const THRESHOLD_KEYS: usize = 256;
 
 /// How long a threshold stays valid, in milliseconds. Coldness is measured in seconds.
-const CUT_MS: u64 = 500;
+const THRESHOLD_TTL_MS: u64 = 500;
 
 /// The coldness from which a compaction walk evicts keys.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cut {
-    policy: Policy,
+pub(crate) struct EvictThreshold {
+    policy: EvictPolicy,
     coldness: u64,
-    learnt_at: UnixMs,
+    sampled_at: UnixMs,
 }
 
-impl Cut {
+impl EvictThreshold {
     /// Whether the threshold is still valid.
-    pub(crate) fn holds(&self, now: UnixMs) -> bool {
-        now.0.saturating_sub(self.learnt_at.0) < CUT_MS
+    pub(crate) fn is_valid(&self, now: UnixMs) -> bool {
+        now.0.saturating_sub(self.sampled_at.0) < THRESHOLD_TTL_MS
     }
 }
 
 /// An eviction policy (`maxmemory-policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct EvictPolicy {
     /// Only keys with an expiry.
     pub volatile: bool,
     /// The order of eviction.
-    pub order: Order,
+    pub order: EvictionOrder,
 }
 
 /// Which keys are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum EvictionOrder {
     /// The least recently used.
-    Recency,
+    Lru,
     /// The least frequently used.
-    Frequency,
+    Lfu,
     /// Random keys.
-    Chance,
+    Random,
     /// Those that expire soonest; all must have an expiry.
-    Expiry,
+    Ttl,
 }
 
 /// The eviction settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Eviction {
+pub struct EvictionConfig {
     /// The policy; `None` for `noeviction`.
-    pub policy: Option<Policy>,
+    pub policy: Option<EvictPolicy>,
     /// Minimum number of keys sampled per eviction; not 0.
     pub samples: usize,
     /// `lfu-log-factor`: the larger it is, the more accesses a count represents.
@@ -107,33 +107,32 @@ pub struct Eviction {
     pub decay_minutes: u32,
 }
 
-impl Default for Eviction {
+impl Default for EvictionConfig {
     /// Redis' defaults.
     fn default() -> Self {
         Self { policy: None, samples: 5, log_factor: 10, decay_minutes: 1 }
     }
 }
 
-impl Eviction {
-    fn measure(&self) -> Measure {
+impl EvictionConfig {
+    fn metric(&self) -> AccessMetric {
         match self.policy {
-            Some(Policy { order: Order::Frequency, .. }) => Measure::Frequency {
-                log_factor: self.log_factor,
-                decay_minutes: self.decay_minutes,
-            },
-            _ => Measure::Recency,
+            Some(EvictPolicy { order: EvictionOrder::Lfu, .. }) => {
+                AccessMetric::Lfu { log_factor: self.log_factor, decay_minutes: self.decay_minutes }
+            }
+            _ => AccessMetric::Lru,
         }
     }
 }
 
 /// The keys of a bucket, or of a segment if few are evictable.
-type Sampled = SmallVec<[(Place, Word); 32]>;
+type SampledKeys = SmallVec<[(EntryPos, IndexWord); 32]>;
 
 /// A key in the eviction pool.
 #[derive(Clone, Copy, Debug)]
-struct Candidate {
+struct EvictCandidate {
     db: u16,
-    place: Place,
+    pos: EntryPos,
     /// The offset of its record, to detect whether the entry has changed.
     offset: u64,
     coldness: u64,
@@ -141,25 +140,25 @@ struct Candidate {
 
 /// The eviction state of a shard.
 #[derive(Default)]
-pub(crate) struct Evictor {
-    eviction: Eviction,
-    measure: Measure,
+pub(crate) struct KeyEvictor {
+    config: EvictionConfig,
+    metric: AccessMetric,
     /// The coldest last.
-    pool: Vec<Candidate>,
+    pool: Vec<EvictCandidate>,
     /// Where to resume the search for keys with an expiry when sampling finds none.
-    from: (u16, SegmentId),
+    expiry_cursor: (u16, SegmentId),
     /// The last search for a victim found only keys in slots of other nodes.
-    met_only_away: bool,
+    found_only_foreign: bool,
 }
 
-impl Evictor {
+impl KeyEvictor {
     /// The current meaning of access stamps.
     #[inline]
-    pub(crate) fn measure(&self) -> Measure {
-        self.measure
+    pub(crate) fn metric(&self) -> AccessMetric {
+        self.metric
     }
 
-    fn offer(&mut self, candidate: Candidate) {
+    fn offer(&mut self, candidate: EvictCandidate) {
         let is_full = self.pool.len() == POOL_KEYS;
         if is_full && candidate.coldness <= self.pool[0].coldness
             || self.pool.iter().any(|known| known.offset == candidate.offset)
@@ -176,34 +175,34 @@ impl Evictor {
 
 impl Shard {
     /// Changes the eviction settings.
-    pub fn set_eviction(&mut self, eviction: Eviction) {
-        let measure = eviction.measure();
-        let begins_anew =
-            std::mem::discriminant(&measure) != std::mem::discriminant(&self.evictor.measure);
-        if eviction != self.evictor.eviction {
-            self.evictor = Evictor { eviction, measure, ..Evictor::default() };
+    pub fn set_eviction(&mut self, config: EvictionConfig) {
+        let metric = config.metric();
+        let needs_reset =
+            std::mem::discriminant(&metric) != std::mem::discriminant(&self.evictor.metric);
+        if config != self.evictor.config {
+            self.evictor = KeyEvictor { config, metric, ..KeyEvictor::default() };
         }
-        if begins_anew {
-            self.aging = Aging::anew();
-            self.age_heat(ANEW_AT_ONCE);
+        if needs_reset {
+            self.aging = AgingPass::reset();
+            self.age_access_stamps(IMMEDIATE_RESET_KEYS);
         }
     }
 
     /// Whether any key can be evicted now.
     pub(crate) fn has_evictable(&self) -> bool {
-        self.evicts && !self.guard.is_everything() && self.has_candidates()
+        self.eviction_enabled && !self.guard.covers_all() && self.has_candidates()
     }
 
     /// Whether any key can be evicted, now or after locks and pauses end. No write is rejected
     /// while this is true.
     #[must_use]
     pub fn will_evict(&self) -> bool {
-        self.has_candidates() && !(self.evictor.met_only_away && self.away.is_some())
+        self.has_candidates() && !(self.evictor.found_only_foreign && self.foreign_slots.is_some())
     }
 
     /// Whether the policy can evict any key (`allkeys-*`).
     pub(crate) fn evicts_all_keys(&self) -> bool {
-        self.evictor.eviction.policy.is_some_and(|policy| !policy.volatile)
+        self.evictor.config.policy.is_some_and(|policy| !policy.volatile)
     }
 
     /// Whether later evictions can make up for current writes.
@@ -213,19 +212,19 @@ impl Shard {
 
     /// Whether the policy applies to at least one key of the shard.
     fn has_candidates(&self) -> bool {
-        match self.evictor.eviction.policy {
+        match self.evictor.config.policy {
             None => false,
-            Some(Policy { volatile: true, .. }) => {
+            Some(EvictPolicy { volatile: true, .. }) => {
                 self.databases.iter().any(|database| database.expires > 0)
             }
-            Some(Policy { volatile: false, .. }) => !self.is_empty(),
+            Some(EvictPolicy { volatile: false, .. }) => !self.is_empty(),
         }
     }
 
     /// Whether compaction walks evict keys: if compaction is needed anyway and many keys are
     /// evictable.
     pub(crate) fn evicts_on_walks(&self) -> bool {
-        let Some(policy) = self.evictor.eviction.policy.filter(|_| !self.config.in_place) else {
+        let Some(policy) = self.evictor.config.policy.filter(|_| !self.config.in_place) else {
             return false;
         };
         let count = |of: fn(&Database) -> usize| self.databases.iter().map(of).sum::<usize>();
@@ -235,32 +234,35 @@ impl Shard {
 
     /// Samples keys to compute the eviction threshold and the extent with the most victims. `None`
     /// if no key is evictable.
-    pub(crate) fn learn_cut(&mut self) -> Option<(Cut, Option<ExtentId>)> {
-        let policy = self.evictor.eviction.policy.filter(|_| self.has_evictable())?;
-        let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(CUT_KEYS);
-        for _ in 0..CUT_BUCKETS {
-            let db = self.any_database(policy);
+    pub(crate) fn sample_threshold(&mut self) -> Option<(EvictThreshold, Option<ExtentId>)> {
+        let policy = self.evictor.config.policy.filter(|_| self.has_evictable())?;
+        let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(THRESHOLD_KEYS);
+        for _ in 0..THRESHOLD_BUCKETS {
+            let db = self.random_database(policy);
             let mut rng = self.rng.fork();
             let entries = self.databases[usize::from(db)].dash.sample(&mut rng);
-            for (_, word) in candidates(entries, policy, self.evictor.eviction.samples) {
+            for (_, word) in candidates(entries, policy, self.evictor.config.samples) {
                 let extent = self.log.extent_of(offset_of(word));
                 // On a tie, older keys are evicted first.
                 let age = Reverse(self.log.extent(extent).sequence());
                 seen.push((self.coldness(policy.order, word), age, extent));
             }
         }
-        let learnt_at = self.clock;
-        if policy.order == Order::Chance {
+        let sampled_at = self.clock;
+        if policy.order == EvictionOrder::Random {
             // Extents are chosen uniformly, so every key is equally likely to be evicted.
             let mut extents: Vec<ExtentId> = seen.into_iter().map(|(.., extent)| extent).collect();
             extents.retain(|extent| self.log.is_compactable(*extent));
             extents.sort_unstable();
             extents.dedup();
-            return Some((Cut { policy, coldness: 0, learnt_at }, self.rng.choice(extents)));
+            return Some((
+                EvictThreshold { policy, coldness: 0, sampled_at },
+                self.rng.choice(extents),
+            ));
         }
         seen.sort_unstable_by(|one, other| other.cmp(one));
         // Evict one key per `maxmemory-samples` sampled, as Redis does.
-        seen.truncate((seen.len() / self.evictor.eviction.samples.max(2)).max(1));
+        seen.truncate((seen.len() / self.evictor.config.samples.max(2)).max(1));
         let coldness = seen.last()?.0;
         let votes = |extent: ExtentId| seen.iter().filter(|(.., other)| *other == extent).count();
         let extents = seen
@@ -269,87 +271,91 @@ impl Shard {
             .filter(|extent| self.log.is_compactable(*extent));
         // `max_by_key` returns the last maximum, so iterate from youngest to oldest.
         let victim = extents.rev().max_by_key(|extent| votes(*extent));
-        Some((Cut { policy, coldness, learnt_at }, victim))
+        Some((EvictThreshold { policy, coldness, sampled_at }, victim))
     }
 
     /// Whether a walk evicts the key of this entry.
-    pub(crate) fn is_cut(&mut self, cut: Cut, word: Word) -> bool {
-        let may_leave = word.has_expiry() || !cut.policy.volatile;
-        may_leave
-            && !self.is_guarded(self.log.read(offset_of(word)).key())
-            && match cut.policy.order {
-                Order::Chance => self.rng.bool(),
-                order => self.coldness(order, word) >= cut.coldness,
+    pub(crate) fn should_evict(&mut self, threshold: EvictThreshold, word: IndexWord) -> bool {
+        let is_evictable = word.has_expiry() || !threshold.policy.volatile;
+        is_evictable
+            && !self.is_protected(self.log.read(offset_of(word)).key())
+            && match threshold.policy.order {
+                EvictionOrder::Random => self.rng.bool(),
+                order => self.coldness(order, word) >= threshold.coldness,
             }
     }
 
     /// Evicts a key. Returns false if none is evictable, or there is no space for its tombstone.
     pub(crate) fn evict_one(&mut self) -> bool {
-        let Some(policy) = self.evictor.eviction.policy else {
+        let Some(policy) = self.evictor.config.policy else {
             return false;
         };
         if !self.has_evictable() {
             return false;
         }
         let mut tries = 0;
-        while self.guard.is_empty() && self.away.is_none() || tries < GUARDED_TRIES {
+        while self.guard.is_empty() && self.foreign_slots.is_none() || tries < LOCKED_TRIES {
             tries += 1;
-            if policy.order == Order::Chance {
-                let (db, place, word) = self.any_evictable(policy);
-                if self.is_guarded(self.log.read(offset_of(word)).key()) {
+            if policy.order == EvictionOrder::Random {
+                let (db, pos, word) = self.random_evictable(policy);
+                if self.is_protected(self.log.read(offset_of(word)).key()) {
                     continue;
                 }
-                return self.evict(DbId(db), Found::new(&self.log, place, word));
+                return self.evict(DbId(db), FoundKey::new(&self.log, pos, word));
             }
             self.fill_pool(policy);
             while let Some(candidate) = self.evictor.pool.pop() {
-                if let Some(found) = self.still_cold(policy, &candidate) {
+                if let Some(found) = self.recheck_candidate(policy, &candidate) {
                     return self.evict(DbId(candidate.db), found);
                 }
             }
         }
-        self.evictor.met_only_away = self.guard.is_empty();
+        self.evictor.found_only_foreign = self.guard.is_empty();
         false
     }
 
     /// Evicts the given key.
-    pub(crate) fn evict(&mut self, db: DbId, found: Found) -> bool {
-        let hashed = Hashed::of_key(self.config.seed, self.record(found).key());
-        let is_gone = self.forget(db, hashed, found, Event::EVICTED);
+    pub(crate) fn evict(&mut self, db: DbId, found: FoundKey) -> bool {
+        let hashed = HashedKey::of_key(self.config.seed, self.record(found).key());
+        let is_gone = self.remove_batched(db, hashed, found, KeyEvent::EVICTED);
         self.stats.evicted += u64::from(is_gone);
-        self.evictor.met_only_away = false;
+        self.evictor.found_only_foreign = false;
         is_gone
     }
 
     /// The entry of a candidate, if it still exists and is at least as cold as before.
-    fn still_cold(&self, policy: Policy, candidate: &Candidate) -> Option<Found> {
+    fn recheck_candidate(
+        &self,
+        policy: EvictPolicy,
+        candidate: &EvictCandidate,
+    ) -> Option<FoundKey> {
         let dash = &self.databases[usize::from(candidate.db)].dash;
-        let word = dash.word_if_there(candidate.place)?;
+        let word = dash.try_word(candidate.pos)?;
         let is_same = word.offset() == candidate.offset && (word.has_expiry() || !policy.volatile);
         let is_cold = is_same && self.coldness(policy.order, word) >= candidate.coldness;
-        let is_cold = is_cold && !self.is_guarded(self.log.read(offset_of(word)).key());
-        is_cold.then(|| Found::new(&self.log, candidate.place, word))
+        let is_cold = is_cold && !self.is_protected(self.log.read(offset_of(word)).key());
+        is_cold.then(|| FoundKey::new(&self.log, candidate.pos, word))
     }
 
     /// The eviction score of an entry: the higher, the better the victim.
     #[inline]
-    fn coldness(&self, order: Order, word: Word) -> u64 {
+    fn coldness(&self, order: EvictionOrder, word: IndexWord) -> u64 {
         match order {
-            Order::Expiry => {
+            EvictionOrder::Ttl => {
                 let expiry = self.log.read(offset_of(word)).expiry();
                 UnixMs::MAX.0 - expiry.unwrap_or(UnixMs::MAX.0).min(UnixMs::MAX.0)
             }
-            _ => self.evictor.measure.coldness(word.heat(), self.clock),
+            _ => self.evictor.metric.coldness(word.access_stamp(), self.clock),
         }
     }
 
     /// Samples buckets until the configured number of keys has been offered to the pool.
-    fn fill_pool(&mut self, policy: Policy) {
-        let samples = self.evictor.eviction.samples;
+    fn fill_pool(&mut self, policy: EvictPolicy) {
+        let samples = self.evictor.config.samples;
         let (mut seen, mut tries) = (0, 0);
-        while seen < samples && tries < BLIND_SAMPLES_MAX + samples {
+        while seen < samples && tries < RANDOM_SAMPLES_MAX + samples {
             tries += 1;
-            let db = self.any_database(policy);
+            let db = self.random_database(policy);
             let mut rng = self.rng.fork();
             let entries = self.databases[usize::from(db)].dash.sample(&mut rng);
             let found = candidates(entries, policy, samples);
@@ -361,37 +367,42 @@ impl Shard {
         }
     }
 
-    fn offer_all(&mut self, db: u16, order: Order, found: &[(Place, Word)]) -> usize {
-        if order == Order::Expiry {
+    fn offer_all(
+        &mut self,
+        db: u16,
+        order: EvictionOrder,
+        found: &[(EntryPos, IndexWord)],
+    ) -> usize {
+        if order == EvictionOrder::Ttl {
             found.iter().for_each(|(_, word)| self.log.prefetch(offset_of(*word)));
         }
         // Start at a random key, so that ties do not always favour the first in a bucket.
-        let (behind, before) = found.split_at(self.rng.usize(..found.len().max(1)));
-        for (place, word) in before.iter().chain(behind) {
+        let (head, tail) = found.split_at(self.rng.usize(..found.len().max(1)));
+        for (pos, word) in tail.iter().chain(head) {
             let coldness = self.coldness(order, *word);
-            self.evictor.offer(Candidate { db, place: *place, offset: word.offset(), coldness });
+            self.evictor.offer(EvictCandidate { db, pos: *pos, offset: word.offset(), coldness });
         }
         found.len()
     }
 
     /// A random evictable key. There must be one.
-    fn any_evictable(&mut self, policy: Policy) -> (u16, Place, Word) {
-        for _ in 0..BLIND_SAMPLES_MAX {
-            let db = self.any_database(policy);
+    fn random_evictable(&mut self, policy: EvictPolicy) -> (u16, EntryPos, IndexWord) {
+        for _ in 0..RANDOM_SAMPLES_MAX {
+            let db = self.random_database(policy);
             let dash = &self.databases[usize::from(db)].dash;
-            let place = dash.random(&mut self.rng).expect("a database with keys");
-            let word = dash.word(place);
+            let pos = dash.random(&mut self.rng).expect("a database with keys");
+            let word = dash.word(pos);
             if word.has_expiry() || !policy.volatile {
-                return (db, place, word);
+                return (db, pos, word);
             }
         }
-        let (db, found) = self.next_expiring(policy, usize::MAX - ENDS_READ_MAX);
-        let (place, word) = found[self.rng.usize(..found.len())];
-        (db, place, word)
+        let (db, found) = self.next_expiring(policy, usize::MAX - EXPIRY_READS_MAX);
+        let (pos, word) = found[self.rng.usize(..found.len())];
+        (db, pos, word)
     }
 
     /// A random database, weighted by its number of evictable keys. There must be one.
-    fn any_database(&mut self, policy: Policy) -> u16 {
+    fn random_database(&mut self, policy: EvictPolicy) -> u16 {
         let count = |shard: &Self, db: usize| {
             let database = &shard.databases[db];
             if policy.volatile { database.expires } else { database.dash.len() }
@@ -408,11 +419,11 @@ impl Shard {
     }
 
     /// The keys with an expiry in the next segment that has any. There must be one.
-    fn next_expiring(&mut self, policy: Policy, samples: usize) -> (u16, Sampled) {
+    fn next_expiring(&mut self, policy: EvictPolicy, samples: usize) -> (u16, SampledKeys) {
         loop {
-            let (db, from) = self.evictor.from;
+            let (db, from) = self.evictor.expiry_cursor;
             let Some(database) = self.databases.get(usize::from(db)) else {
-                self.evictor.from = (0, SegmentId::FIRST);
+                self.evictor.expiry_cursor = (0, SegmentId::FIRST);
                 continue;
             };
             let next = if database.expires == 0 {
@@ -421,10 +432,10 @@ impl Shard {
                 database.dash.next_due(from, UnixMs::MAX.0)
             };
             let Some(segment) = next else {
-                self.evictor.from = (db + 1, SegmentId::FIRST);
+                self.evictor.expiry_cursor = (db + 1, SegmentId::FIRST);
                 continue;
             };
-            self.evictor.from = (db, segment.after());
+            self.evictor.expiry_cursor = (db, segment.next());
             let found = candidates(database.dash.entries(segment), policy, samples);
             if !found.is_empty() {
                 return (db, found);
@@ -435,12 +446,13 @@ impl Shard {
 
 /// Filters the evictable entries. Limits their number if their records must be read.
 fn candidates(
-    entries: impl Iterator<Item = (Place, Word)>,
-    policy: Policy,
+    entries: impl Iterator<Item = (EntryPos, IndexWord)>,
+    policy: EvictPolicy,
     samples: usize,
-) -> Sampled {
-    let most = if policy.order == Order::Expiry { samples + ENDS_READ_MAX } else { usize::MAX };
-    entries.filter(|(_, word)| word.has_expiry() || !policy.volatile).take(most).collect()
+) -> SampledKeys {
+    let limit =
+        if policy.order == EvictionOrder::Ttl { samples + EXPIRY_READS_MAX } else { usize::MAX };
+    entries.filter(|(_, word)| word.has_expiry() || !policy.volatile).take(limit).collect()
 }
 
 #[cfg(test)]

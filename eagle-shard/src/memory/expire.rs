@@ -11,10 +11,10 @@ use std::sync::Arc;
 use eagle_pmem::PoolOffset;
 
 use crate::{
-    background::ENTRIES_A_RECORD,
+    background::ENTRIES_PER_RECORD,
     call::{DbId, UnixMs},
-    dash::{Hashed, SegmentId},
-    keyspace::{Found, change::Event},
+    dash::{HashedKey, SegmentId},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     slot::{SlotBits, SlotId},
 };
@@ -23,15 +23,15 @@ use crate::{
 pub const EXPIRY_ROUND_MS: u64 = 40;
 
 /// Prefetch distance, in records.
-const PREFETCHED: usize = 16;
+const PREFETCH_DISTANCE: usize = 16;
 
 /// The position of the sweep.
 #[derive(Default)]
-pub(crate) struct Sweeper {
+pub(crate) struct ExpirySweeper {
     db: u16,
     segment: SegmentId,
     /// Whether a round is in progress.
-    is_under_way: bool,
+    is_running: bool,
     next_round: UnixMs,
     /// Scratch buffer for the due records of the current segment.
     records: Vec<u64>,
@@ -41,20 +41,20 @@ impl Shard {
     /// Removes expired keys, with a budget of about `units` records read or removed. Returns the
     /// budget used.
     pub(crate) fn sweep_expired(&mut self, now: UnixMs, units: usize) -> usize {
-        if !self.sweeper.is_under_way {
+        if !self.sweeper.is_running {
             if self.clock < self.sweeper.next_round {
                 return 0;
             }
             let next_round = UnixMs(self.clock.0 + EXPIRY_ROUND_MS);
             let records = std::mem::take(&mut self.sweeper.records);
             self.sweeper =
-                Sweeper { next_round, records, is_under_way: true, ..Sweeper::default() };
+                ExpirySweeper { next_round, records, is_running: true, ..ExpirySweeper::default() };
         }
         let mut done = 0;
         while done < units {
             let (db, segment) = (self.sweeper.db, self.sweeper.segment);
             let Some(database) = self.databases.get(usize::from(db)) else {
-                self.sweeper.is_under_way = false;
+                self.sweeper.is_running = false;
                 break;
             };
             let due =
@@ -65,7 +65,7 @@ impl Shard {
             };
             let (used, is_done) = self.sweep_segment(DbId(db), due, now, units - done);
             done += used;
-            self.sweeper.segment = if is_done { due.after() } else { due };
+            self.sweeper.segment = if is_done { due.next() } else { due };
         }
         done
     }
@@ -84,8 +84,8 @@ impl Shard {
         records.clear();
         records.extend(dash.due(segment, now.0).map(|word| word.offset()));
         let (mut read, mut kept, mut is_done) = (0, 0, true);
-        dash.settle_due(segment, now.0, |word| {
-            if let Some(ahead) = records.get(read + PREFETCHED) {
+        dash.update_due_bounds(segment, now.0, |word| {
+            if let Some(ahead) = records.get(read + PREFETCH_DISTANCE) {
                 self.log.prefetch(PoolOffset::from_raw(*ahead));
             }
             read += 1;
@@ -93,8 +93,8 @@ impl Shard {
             let expiry = record.expiry().expect("its index word has the expiry flag");
             let is_guarded =
                 !self.guard.is_empty() && self.guard.has_key(self.config.seed, record.key());
-            let is_away = |away: &Arc<SlotBits>| away.has(SlotId::of(record.key()));
-            let is_guarded = is_guarded || self.away.as_ref().is_some_and(is_away);
+            let is_foreign = |foreign: &Arc<SlotBits>| foreign.has(SlotId::of(record.key()));
+            let is_guarded = is_guarded || self.foreign_slots.as_ref().is_some_and(is_foreign);
             if expiry > now.0 || is_guarded {
                 return Some(expiry);
             }
@@ -110,40 +110,40 @@ impl Shard {
         let removed = records.len();
         for (at, raw) in records.iter().enumerate() {
             if !self.expire_record(db, PoolOffset::from_raw(*raw)) {
-                self.keep_due(db, &records[at..], now);
+                self.mark_due(db, &records[at..], now);
                 is_done = false;
                 break;
             }
         }
-        self.end_forgetting();
+        self.flush_tombstones();
         self.sweeper.records = records;
-        (1 + removed + read / ENTRIES_A_RECORD * 4, is_done)
+        (1 + removed + read / ENTRIES_PER_RECORD * 4, is_done)
     }
 
     /// Removes the key of an expired record. Returns false if there is no space for its tombstone.
     fn expire_record(&mut self, db: DbId, offset: PoolOffset) -> bool {
         let (hashed, found) = self.find_record(db, offset);
-        let is_gone = self.forget(db, hashed, found, Event::EXPIRED);
+        let is_gone = self.remove_batched(db, hashed, found, KeyEvent::EXPIRED);
         self.stats.expired += u64::from(is_gone);
         is_gone
     }
 
     /// Marks records that could not be removed as due again.
-    fn keep_due(&mut self, db: DbId, records: &[u64], now: UnixMs) {
+    fn mark_due(&mut self, db: DbId, records: &[u64], now: UnixMs) {
         for raw in records {
             let (_, found) = self.find_record(db, PoolOffset::from_raw(*raw));
-            self.databases[usize::from(db.0)].dash.note_expiry(found.place, now.0);
+            self.databases[usize::from(db.0)].dash.record_expiry(found.pos, now.0);
         }
     }
 
     /// The entry of a record that is in the index.
-    fn find_record(&self, db: DbId, offset: PoolOffset) -> (Hashed, Found) {
-        let hashed = Hashed::of_key(self.config.seed, self.log.read(offset).key());
+    fn find_record(&self, db: DbId, offset: PoolOffset) -> (HashedKey, FoundKey) {
+        let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset).key());
         let dash = &self.databases[usize::from(db.0)].dash;
-        let place = dash
+        let pos = dash
             .find(hashed, |word| word.offset() == offset.raw())
             .expect("its entry was just read");
-        let word = dash.word(place);
-        (hashed, Found::new(&self.log, place, word))
+        let word = dash.word(pos);
+        (hashed, FoundKey::new(&self.log, pos, word))
     }
 }

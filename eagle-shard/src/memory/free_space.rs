@@ -6,7 +6,7 @@
 //! reserve for them.
 //!
 //! A writer that finds no space waits if some will become free. A transaction waits before it locks
-//! its keys ([`PartBytes`]), because space freed after its first record is usable only after its
+//! its keys ([`WriteSize`]), because space freed after its first record is usable only after its
 //! end. If it then writes more than it announced, a cache lets it use the reserve.
 
 use eagle_pmem::Log;
@@ -15,9 +15,9 @@ use eagle_resp::Args;
 use crate::{
     call::Call,
     error::Error,
-    persistence::compact::Urgency,
+    persistence::compact::ReclaimUrgency,
     shard::Shard,
-    spec::{Effect, Flags, Group, Spec},
+    spec::{CommandFlags, CommandGroup, CommandSpec, ReplEffect},
     value::large::large_bytes_max,
 };
 
@@ -28,7 +28,7 @@ const LOW_EXTENTS: usize = 4;
 const STEP_RECORDS: usize = 64;
 
 /// Dead bytes to pass per byte appended, in percent. Above 100, so that free space grows.
-const PAY_PERCENT: usize = 150;
+const RECLAIM_PERCENT: usize = 150;
 
 /// With fewer free extents than this, writers wait if eviction can help, because some commands
 /// cannot wait once they have started.
@@ -36,10 +36,10 @@ const LAST_EXTENTS: usize = 2;
 
 /// In a cache, waiting writers resume when the extents in use divided by this, up to the maximum,
 /// are free again. Transactions start only then, since they may write more than their arguments.
-const HEADROOM_PART: usize = 16;
+const HEADROOM_DIVISOR: usize = 16;
 const HEADROOM_EXTENTS_MAX: usize = 64;
 /// The same divisor when the reserve for deletes is included.
-const HEADROOM_PART_PRIVILEGED: usize = 4;
+const PRIVILEGED_HEADROOM_DIVISOR: usize = 4;
 
 /// Maximum size of a tombstone without its key, in bytes.
 const TOMBSTONE_BYTES_MAX: usize = 48;
@@ -47,45 +47,50 @@ const TOMBSTONE_BYTES_MAX: usize = 48;
 /// The most that a multi-shard command or transaction appends on one shard. It is known in advance,
 /// so that no shard rejects its part after others have done theirs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PartBytes {
+pub struct WriteSize {
     /// In bytes; 0 if unknown.
     pub bytes: usize,
     /// Whether it grows the data, and so must not use the reserve for deletes.
     pub grows: bool,
     /// Whether this is an estimate. The shard waits for that much space, but rejects nothing.
-    pub is_guess: bool,
+    pub is_estimate: bool,
     /// The most bytes that may have to be contiguous. Strings are split into chunks.
     pub longest: u32,
 }
 
-impl PartBytes {
+impl WriteSize {
     /// The size for a command with these arguments.
     #[must_use]
-    pub fn of(spec: &Spec, args: Args<'_>) -> Self {
+    pub fn for_command(spec: &CommandSpec, args: Args<'_>) -> Self {
         let bytes = args.bytes_len() + args.len() * TOMBSTONE_BYTES_MAX;
         Self::exact(spec, bytes)
     }
 
-    fn exact(spec: &Spec, bytes: usize) -> Self {
-        let longest = if spec.group == Group::String { 0 } else { saturate(bytes) };
-        Self { bytes, grows: spec.flags.contains(Flags::DENYOOM), is_guess: false, longest }
+    fn exact(spec: &CommandSpec, bytes: usize) -> Self {
+        let longest = if spec.group == CommandGroup::String { 0 } else { saturate(bytes) };
+        Self {
+            bytes,
+            grows: spec.flags.contains(CommandFlags::DENYOOM),
+            is_estimate: false,
+            longest,
+        }
     }
 
     /// An estimate for a script with these arguments, or for a command that stores what it reads.
     #[must_use]
-    pub fn guess(args: Args<'_>) -> Self {
+    pub fn estimate(args: Args<'_>) -> Self {
         let longest = args.iter().map(<[u8]>::len).max().unwrap_or(0) + TOMBSTONE_BYTES_MAX;
-        Self { bytes: args.bytes_len(), grows: true, is_guess: true, longest: saturate(longest) }
+        Self { bytes: args.bytes_len(), grows: true, is_estimate: true, longest: saturate(longest) }
     }
 
     /// The size for each key of a command: its arguments from that key up to the next.
-    pub fn by_key<'a>(spec: &'a Spec, args: Args<'a>) -> impl Iterator<Item = Self> + 'a {
+    pub fn by_key<'a>(spec: &'a CommandSpec, args: Args<'a>) -> impl Iterator<Item = Self> + 'a {
         let mut keys = spec.key_indices(args).peekable();
         std::iter::from_fn(move || {
             let key = keys.next()?;
             let next = keys.peek().copied().filter(|next| *next > key).unwrap_or(args.len());
-            let words = (key..next).filter_map(|index| args.get(index));
-            let bytes = words.map(|word| word.len() + TOMBSTONE_BYTES_MAX).sum();
+            let key_args = (key..next).filter_map(|index| args.get(index));
+            let bytes = key_args.map(|arg| arg.len() + TOMBSTONE_BYTES_MAX).sum();
             Some(Self::exact(spec, bytes))
         })
     }
@@ -94,7 +99,7 @@ impl PartBytes {
     pub fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.grows |= other.grows;
-        self.is_guess |= other.is_guess;
+        self.is_estimate |= other.is_estimate;
         self.longest = self.longest.max(other.longest);
     }
 }
@@ -105,34 +110,34 @@ fn saturate(bytes: usize) -> u32 {
 
 /// How the records of a reservation must be placed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Lie {
+pub(crate) enum Placement {
     /// Contiguously, in one extent or run of extents.
     #[default]
-    Together,
+    Contiguous,
     /// Anywhere.
-    Apart,
+    Scattered,
 }
 
-impl Lie {
+impl Placement {
     /// Starts an atomic group of records of `bytes` in total. The space must be reserved.
     pub(crate) fn begin_group(self, log: &mut Log, bytes: usize) {
         match self {
-            Self::Together => log.begin_group(bytes),
-            Self::Apart => log.begin_group_of_any_size(),
+            Self::Contiguous => log.begin_group(bytes),
+            Self::Scattered => log.begin_unbounded_group(),
         }
     }
 
     fn fits(self, log: &mut Log, bytes: usize) -> bool {
         match self {
-            Self::Together => log.reserve(bytes).is_ok(),
-            Self::Apart => log.reserve_apart(bytes).is_ok(),
+            Self::Contiguous => log.reserve(bytes).is_ok(),
+            Self::Scattered => log.reserve_scattered(bytes).is_ok(),
         }
     }
 
     fn fits_privileged(self, log: &mut Log, bytes: usize) -> bool {
         match self {
-            Self::Together => log.reserve_privileged(bytes).is_ok(),
-            Self::Apart => log.reserve_apart_privileged(bytes).is_ok(),
+            Self::Contiguous => log.reserve_privileged(bytes).is_ok(),
+            Self::Scattered => log.reserve_scattered_privileged(bytes).is_ok(),
         }
     }
 }
@@ -144,119 +149,119 @@ impl Shard {
     /// # Errors
     /// Out of memory or disk space, with nothing dead to reclaim.
     #[inline]
-    pub(crate) fn make_room(&mut self, bytes: usize) -> Result<bool, Error> {
-        self.compactor.owe(bytes);
+    pub(crate) fn reserve_space(&mut self, bytes: usize) -> Result<bool, Error> {
+        self.compactor.add_debt(bytes);
         if !self.compactor.is_low() && self.log.reserve(bytes).is_ok() {
             return Ok(false);
         }
-        self.gain_room(bytes, Urgency::Now, Lie::Together)
+        self.compact_for_space(bytes, ReclaimUrgency::ForWrite, Placement::Contiguous)
     }
 
-    /// Like [`Shard::make_room`], for records that need not be contiguous.
-    pub(crate) fn make_room_apart(&mut self, bytes: usize) -> Result<bool, Error> {
-        self.compactor.owe(bytes);
-        if !self.compactor.is_low() && self.log.reserve_apart(bytes).is_ok() {
+    /// Like [`Shard::reserve_space`], for records that need not be contiguous.
+    pub(crate) fn reserve_scattered(&mut self, bytes: usize) -> Result<bool, Error> {
+        self.compactor.add_debt(bytes);
+        if !self.compactor.is_low() && self.log.reserve_scattered(bytes).is_ok() {
             return Ok(false);
         }
-        self.gain_room(bytes, Urgency::Now, Lie::Apart)
+        self.compact_for_space(bytes, ReclaimUrgency::ForWrite, Placement::Scattered)
     }
 
     /// Reserves space for records of these sizes, `bytes` in total. They are contiguous only if
     /// they must be, since a full pool rarely has many adjacent free extents.
-    pub(crate) fn make_room_for_each(
+    pub(crate) fn reserve_for_each(
         &mut self,
         bytes: usize,
         mut sizes: impl Iterator<Item = usize>,
-    ) -> Result<(bool, Lie), Error> {
-        let most = self.log.shared_record_bytes_max();
-        if bytes > most && !self.config.in_place && sizes.all(|size| size <= most) {
-            Ok((self.make_room_apart(bytes)?, Lie::Apart))
+    ) -> Result<(bool, Placement), Error> {
+        let record_max = self.log.shared_record_bytes_max();
+        if bytes > record_max && !self.config.in_place && sizes.all(|size| size <= record_max) {
+            Ok((self.reserve_scattered(bytes)?, Placement::Scattered))
         } else {
-            Ok((self.make_room(bytes)?, Lie::Together))
+            Ok((self.reserve_space(bytes)?, Placement::Contiguous))
         }
     }
 
     /// Reserves space for a crash-atomic group of records, and starts the group. Returns whether
-    /// records may have moved, like [`Shard::make_room`].
-    pub(crate) fn begin_group_with_room(&mut self, bytes: usize) -> Result<bool, Error> {
+    /// records may have moved, like [`Shard::reserve_space`].
+    pub(crate) fn reserve_and_start_group(&mut self, bytes: usize) -> Result<bool, Error> {
         if self.log.shared_record_bytes_max() > large_bytes_max(0, 1) {
-            let moved = self.make_room_apart(bytes)?;
-            self.log.begin_group_of_any_size();
+            let moved = self.reserve_scattered(bytes)?;
+            self.log.begin_unbounded_group();
             return Ok(moved);
         }
         // Chunks larger than an extent need adjacent extents.
-        let moved = self.make_room(bytes)?;
+        let moved = self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         Ok(moved)
     }
 
-    /// Reserves space for this shard's part of a multi-shard command, plus `marks` bytes of
+    /// Reserves space for this shard's part of a multi-shard command, plus `marker_bytes` bytes of
     /// transaction markers.
-    pub(crate) fn has_room_for_part(&mut self, part: PartBytes, marks: usize) -> bool {
-        let bytes = part.bytes + marks;
-        self.manner.is_patient = false;
-        if !self.keeps_room_for(part) {
+    pub(crate) fn reserve_for_part(&mut self, part: WriteSize, marker_bytes: usize) -> bool {
+        let bytes = part.bytes + marker_bytes;
+        self.exec_options.can_wait = false;
+        if !self.holds_space_for(part) {
             true
         } else if part.grows {
-            self.log.reserve_apart(bytes).is_ok() || self.make_room_apart(bytes).is_ok()
+            self.log.reserve_scattered(bytes).is_ok() || self.reserve_scattered(bytes).is_ok()
         } else {
-            self.make_tombstone_room(bytes).is_ok()
+            self.reserve_tombstones(bytes).is_ok()
         }
     }
 
     /// Whether space is held for a part until it has run. If it needs more than the pool could ever
     /// have free, the command itself deals with that.
-    pub(crate) fn keeps_room_for(&mut self, part: PartBytes) -> bool {
-        let bytes = part.bytes + self.marks_bytes();
+    pub(crate) fn holds_space_for(&mut self, part: WriteSize) -> bool {
+        let bytes = part.bytes + self.markers_bytes();
         part.bytes > 0
-            && self.log.has_place_for(bytes)
-            && (!part.is_guess || self.is_cache() && self.log.reserve_apart(bytes).is_ok())
+            && self.log.can_ever_fit(bytes)
+            && (!part.is_estimate || self.is_cache() && self.log.reserve_scattered(bytes).is_ok())
     }
 
     /// Whether a part of a multi-shard command should wait for space that will become free.
-    pub fn lacks_room_for_now(&mut self, part: PartBytes) -> bool {
+    pub fn should_wait_for_space(&mut self, part: WriteSize) -> bool {
         let fits = match part.grows {
-            true => Lie::fits,
-            false => Lie::fits_privileged,
+            true => Placement::fits,
+            false => Placement::fits_privileged,
         };
-        // As much as `has_room_for_part` requests, which would otherwise reject a part that did not
+        // As much as `reserve_for_part` requests, which would otherwise reject a part that did not
         // wait.
-        let bytes = part.bytes + self.marks_bytes();
+        let bytes = part.bytes + self.markers_bytes();
         if self.config.in_place {
             return false;
         }
         let longest = part.longest as usize;
         let needs_run = part.grows && longest > self.log.shared_record_bytes_max();
-        let (bytes, lie) = if !fits(Lie::Apart, &mut self.log, bytes) {
-            (bytes, Lie::Apart)
-        } else if needs_run && !Lie::Together.fits(&mut self.log, longest) {
-            (longest, Lie::Together)
+        let (bytes, placement) = if !fits(Placement::Scattered, &mut self.log, bytes) {
+            (bytes, Placement::Scattered)
+        } else if needs_run && !Placement::Contiguous.fits(&mut self.log, longest) {
+            (longest, Placement::Contiguous)
         } else {
             return part.grows && self.lacks_headroom();
         };
-        let was_patient = std::mem::replace(&mut self.manner.is_patient, true);
-        let lacks = self.may_wait_for(bytes, lie, !part.grows);
-        self.manner.is_patient = was_patient;
+        let could_wait = std::mem::replace(&mut self.exec_options.can_wait, true);
+        let lacks = self.may_wait_for(bytes, placement, !part.grows);
+        self.exec_options.can_wait = could_wait;
         lacks
     }
 
-    /// Like [`Shard::make_room`], for a write that takes no more space in the end. It may use the
-    /// reserve.
+    /// Like [`Shard::reserve_space`], for a write that takes no more space in the end. It may use
+    /// the reserve.
     #[inline]
-    pub(crate) fn make_privileged_room(&mut self, bytes: usize) -> Result<bool, Error> {
+    pub(crate) fn reserve_privileged(&mut self, bytes: usize) -> Result<bool, Error> {
         if !self.compactor.is_low() && self.log.reserve_privileged(bytes).is_ok() {
             return Ok(false);
         }
-        self.gain_room(bytes, Urgency::Always, Lie::Together)
+        self.compact_for_space(bytes, ReclaimUrgency::ForDelete, Placement::Contiguous)
     }
 
     /// Whether the tombstones that a command may write fit without compaction.
-    pub(crate) fn has_room_for(&mut self, call: &Call<'_>) -> bool {
+    pub(crate) fn tombstones_fit(&mut self, call: &Call<'_>) -> bool {
         self.log.reserve_privileged(tombstone_bytes_max(call)).is_ok()
     }
 
     /// Reserves space for the tombstones that a command may write, if the log is persistent.
-    pub(crate) fn make_room_for(&mut self, call: &Call<'_>) -> Result<(), Error> {
+    pub(crate) fn reserve_for_command(&mut self, call: &Call<'_>) -> Result<(), Error> {
         self.compactor.begin_write();
         if self.config.in_place {
             return Ok(());
@@ -270,12 +275,13 @@ impl Shard {
         if self.log.reserve_privileged(bytes).is_ok() {
             return Ok(());
         }
-        let is_patient = self.manner.is_patient;
+        let could_wait = self.exec_options.can_wait;
         // A write that grows the data waits only if eviction can free space.
-        self.manner.is_patient &= !call.spec.flags.contains(Flags::DENYOOM) || self.is_cache();
-        let made = self.make_tombstone_room(bytes);
-        self.manner.is_patient = is_patient;
-        made
+        self.exec_options.can_wait &=
+            !call.spec.flags.contains(CommandFlags::DENYOOM) || self.is_cache();
+        let reserved = self.reserve_tombstones(bytes);
+        self.exec_options.can_wait = could_wait;
+        reserved
     }
 
     /// Starts a crash-atomic group of tombstones for a command's keys. The space must be reserved.
@@ -290,79 +296,80 @@ impl Shard {
 
     /// Makes several changes atomically with respect to a crash. They append at most `bytes`, which
     /// must be reserved.
-    pub(crate) fn at_once<T>(&mut self, bytes: usize, change: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn atomically<T>(&mut self, bytes: usize, change: impl FnOnce(&mut Self) -> T) -> T {
         self.log.begin_group(bytes);
-        self.is_at_once = true;
+        self.is_atomic = true;
         let done = change(self);
-        self.is_at_once = false;
+        self.is_atomic = false;
         self.log.end_group();
         done
     }
 
     /// Reserves space for tombstones of `bytes` in total, if the log is persistent.
-    pub(crate) fn make_tombstone_room(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn reserve_tombstones(&mut self, bytes: usize) -> Result<(), Error> {
         // Do not compact in a nearly full pool: moving live records takes space that the next
         // deletes need.
         if self.config.in_place || self.log.reserve_privileged(bytes).is_ok() {
             return Ok(());
         }
-        self.make_privileged_room(bytes).map(drop)
+        self.reserve_privileged(bytes).map(drop)
     }
 
     /// Updates the compactor's free space flags. Once per batch is enough, since the log's own
     /// check covers the batch's appends.
-    pub(crate) fn measure_room(&mut self) {
+    pub(crate) fn update_free_space(&mut self) {
         self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
-        let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
-        let count = self.log.extents_for(lacking as u64);
-        let wanted = match lie {
+        let (needed, placement) = (self.compactor.needed_bytes, self.compactor.needed_placement);
+        let count = self.log.extents_for(needed as u64);
+        let wanted = match placement {
             // A run is held in addition to as many single extents.
-            Lie::Together => self.log.extents_wanted(lacking).min(2 * count),
-            Lie::Apart => count,
+            Placement::Contiguous => self.log.extents_wanted(needed).min(2 * count),
+            Placement::Scattered => count,
         };
         let is_nearly_full = !self.config.in_place
-            && (self.log.lacks_extents(wanted) || lacking > 0 && self.is_wait_stalled());
+            && (self.log.lacks_extents(wanted) || needed > 0 && self.is_wait_stalled());
         self.compactor.set_nearly_full(is_nearly_full);
     }
 
     /// Whether waiting writers do not fit and no space is about to be freed, because the free
     /// extents are promised to others or not contiguous. More keys must then be evicted.
     fn is_wait_stalled(&mut self) -> bool {
-        !self.log.has_unclean()
+        !self.log.has_pending_free()
             && !self.log.is_growing()
-            && self.log.bytes_waiting() == 0
-            && !self.fits_lacking()
+            && self.log.bytes_pinned() == 0
+            && !self.needed_bytes_fit()
     }
 
-    fn fits_lacking(&mut self) -> bool {
-        let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
-        match self.compactor.lacking_frees {
-            true => lie.fits_privileged(&mut self.log, lacking),
-            false => lie.fits(&mut self.log, lacking),
+    fn needed_bytes_fit(&mut self) -> bool {
+        let (needed, placement) = (self.compactor.needed_bytes, self.compactor.needed_placement);
+        match self.compactor.needed_for_deletes {
+            true => placement.fits_privileged(&mut self.log, needed),
+            false => placement.fits(&mut self.log, needed),
         }
     }
 
     /// Whether the last command was rejected only until space becomes free. It has changed nothing,
     /// and can be retried once [`Shard::awaits_space`] is false.
-    pub fn refused_for_now(&mut self) -> bool {
-        if self.compactor.lacking > 0 {
+    pub fn should_retry(&mut self) -> bool {
+        if self.compactor.needed_bytes > 0 {
             // If space was freed since the rejection, it is retried immediately.
-            if self.awaits_space() || !self.compactor.lacking_frees && self.fits_lacking() {
+            if self.awaits_space() || !self.compactor.needed_for_deletes && self.needed_bytes_fit()
+            {
                 return true;
             }
-            self.compactor.lacking = 0;
+            self.compactor.needed_bytes = 0;
         }
         false
     }
 
     /// Whether the current command can wait for these bytes, and they will become free.
-    fn may_wait_for(&mut self, bytes: usize, lie: Lie, frees: bool) -> bool {
-        if !self.manner.is_patient || !self.log.has_place_for(bytes) {
+    fn may_wait_for(&mut self, bytes: usize, placement: Placement, frees: bool) -> bool {
+        if !self.exec_options.can_wait || !self.log.can_ever_fit(bytes) {
             return false;
         }
-        (self.compactor.lacking, self.compactor.lacking_lie) = (bytes, lie);
-        self.compactor.lacking_frees = frees;
-        self.refused_for_now()
+        (self.compactor.needed_bytes, self.compactor.needed_placement) = (bytes, placement);
+        self.compactor.needed_for_deletes = frees;
+        self.should_retry()
     }
 
     /// Whether the pool is so full that writers should wait for evictions.
@@ -376,24 +383,24 @@ impl Shard {
     /// Whether a delete is waiting for space. After a start on a full disk, space is available once
     /// half-empty extents are compacted and the disk is synced.
     #[must_use]
-    pub fn waits_to_free(&self) -> bool {
-        self.compactor.lacking > 0 && self.compactor.lacking_frees
+    pub fn is_delete_waiting(&self) -> bool {
+        self.compactor.needed_bytes > 0 && self.compactor.needed_for_deletes
     }
 
     /// Whether waiting writers should keep waiting: there is not enough space yet, but there will
     /// be.
     pub fn awaits_space(&mut self) -> bool {
-        self.measure_room();
+        self.update_free_space();
         if self.config.in_place {
             false
-        } else if self.waits_to_free() {
-            !self.fits_lacking()
-        } else if self.compactor.lacking == 0 || self.fits_lacking() {
+        } else if self.is_delete_waiting() {
+            !self.needed_bytes_fit()
+        } else if self.compactor.needed_bytes == 0 || self.needed_bytes_fit() {
             self.lacks_headroom()
         } else {
             self.will_evict()
-                || self.has_space_to_win()
-                || self.is_cache() && self.log.has_promised()
+                || self.has_reclaimable_space()
+                || self.is_cache() && self.log.has_held_space()
         }
     }
 
@@ -404,38 +411,38 @@ impl Shard {
         }
         let in_use = self.log.usage().extents;
         // A sixteenth of a small pool is too little for one long result, such as that of `BITOP`.
-        let least = (in_use / HEADROOM_PART_PRIVILEGED).clamp(LAST_EXTENTS, LAST_EXTENTS + 1);
-        let wanted = (in_use / HEADROOM_PART).clamp(least, HEADROOM_EXTENTS_MAX);
+        let floor = (in_use / PRIVILEGED_HEADROOM_DIVISOR).clamp(LAST_EXTENTS, LAST_EXTENTS + 1);
+        let wanted = (in_use / HEADROOM_DIVISOR).clamp(floor, HEADROOM_EXTENTS_MAX);
         let is_short = self.log.extents_left() < wanted;
-        (is_short || self.is_reserve_short()) && self.log.has_unclean()
+        (is_short || self.is_reserve_short()) && self.log.has_pending_free()
             || is_short && self.compactor.is_nearly_full() && self.will_evict()
     }
 
     fn is_reserve_short(&self) -> bool {
-        let wanted = self.log.usage().extents / HEADROOM_PART_PRIVILEGED;
+        let wanted = self.log.usage().extents / PRIVILEGED_HEADROOM_DIVISOR;
         self.log.extents_left_privileged() < wanted.min(HEADROOM_EXTENTS_MAX)
     }
 
     /// Whether compaction pauses because a running transaction may need a cache's last free
     /// extents. The space that it would free would come too late.
-    pub(crate) fn spares_reserve(&self) -> bool {
-        self.log.has_promised() && self.is_reserve_short() && self.is_cache()
+    pub(crate) fn is_compaction_paused(&self) -> bool {
+        self.log.has_held_space() && self.is_reserve_short() && self.is_cache()
     }
 
     /// Whether the pool has dead or freed space, which becomes usable after the next syncs or when
     /// a snapshot is aborted. A burst of overwrites can outrun that.
-    fn has_space_to_win(&self) -> bool {
+    fn has_reclaimable_space(&self) -> bool {
         let usage = self.log.usage();
-        let much = (usage.bytes / 10).max(LOW_EXTENTS as u64 * self.config.extent_size as u64);
-        self.log.has_unclean()
-            || !self.flushed.is_empty()
-            || usage.bytes_dead > much
-            || self.is_space_in_snapshot()
+        let threshold = (usage.bytes / 10).max(LOW_EXTENTS as u64 * self.config.extent_size as u64);
+        self.log.has_pending_free()
+            || !self.lazy_free.is_empty()
+            || usage.bytes_dead > threshold
+            || self.snapshot_pins_space()
     }
 
     /// Whether a snapshot pins space that writers could otherwise use.
-    fn is_space_in_snapshot(&self) -> bool {
-        self.log.bytes_waiting() > 0
+    fn snapshot_pins_space(&self) -> bool {
+        self.log.bytes_pinned() > 0
             || self.log.has_deferred_guard()
                 && self.log.usage().bytes_dead > self.config.extent_size as u64
     }
@@ -449,14 +456,14 @@ impl Shard {
 
     /// Aborts a snapshot if it pins space that writers need.
     pub fn recall_snapshot(&self) {
-        if self.is_space_in_snapshot() {
+        if self.snapshot_pins_space() {
             self.log.recall_guards();
         }
     }
 
     /// Whether the pool could hold the data twice, as a snapshot needs at worst.
     #[must_use]
-    pub fn has_room_for_snapshot(&self) -> bool {
+    pub fn has_space_for_snapshot(&self) -> bool {
         let usage = self.log.usage();
         usage.bytes_live <= usage.bytes_max / 2
     }
@@ -468,17 +475,17 @@ impl Shard {
     }
 
     /// Sets whether writers are waiting for space.
-    pub fn keep_waiting(&mut self, is_awaited: bool) {
-        self.compactor.is_awaited = is_awaited;
-        if !is_awaited {
-            self.compactor.lacking = 0;
+    pub fn set_writers_waiting(&mut self, are_waiting: bool) {
+        self.compactor.has_waiters = are_waiting;
+        if !are_waiting {
+            self.compactor.needed_bytes = 0;
         }
     }
 
     /// Whether writers are waiting for space, so that the disk must be synced immediately.
     #[must_use]
-    pub fn is_awaited(&self) -> bool {
-        self.compactor.is_awaited
+    pub fn has_waiting_writers(&self) -> bool {
+        self.compactor.has_waiters
     }
 
     /// Whether writes are rejected because the log is full.
@@ -489,72 +496,77 @@ impl Shard {
     }
 
     /// The error for a full log: out of memory, or pool full.
-    pub(crate) fn no_room(&self) -> Error {
+    pub(crate) fn out_of_space_error(&self) -> Error {
         if self.config.in_place { Error::OutOfMemory } else { Error::PoolFull }
     }
 
     #[cold]
-    fn gain_room(&mut self, bytes: usize, urgency: Urgency, lie: Lie) -> Result<bool, Error> {
-        if self.is_at_once {
+    fn compact_for_space(
+        &mut self,
+        bytes: usize,
+        urgency: ReclaimUrgency,
+        placement: Placement,
+    ) -> Result<bool, Error> {
+        if self.is_atomic {
             // Space was reserved before the group started, and nothing may move within it.
             return Ok(false);
         }
-        let frees = urgency == Urgency::Always;
-        let cannot_wait = self.is_promised || !self.manner.is_patient && self.is_cache();
-        if cannot_wait && !self.config.in_place && lie.fits_privileged(&mut self.log, bytes) {
+        let frees = urgency == ReclaimUrgency::ForDelete;
+        let cannot_wait = self.is_space_reserved || !self.exec_options.can_wait && self.is_cache();
+        if cannot_wait && !self.config.in_place && placement.fits_privileged(&mut self.log, bytes) {
             // Compaction would use up this space, and what it frees is usable only after a sync.
             return Ok(false);
         }
-        let mut owed = bytes * PAY_PERCENT / 100;
+        let mut debt = bytes * RECLAIM_PERCENT / 100;
         loop {
             let is_enough = match frees {
-                true => lie.fits_privileged(&mut self.log, bytes),
-                false => lie.fits(&mut self.log, bytes),
+                true => placement.fits_privileged(&mut self.log, bytes),
+                false => placement.fits(&mut self.log, bytes),
             };
-            if is_enough && owed == 0 {
+            if is_enough && debt == 0 {
                 break;
             }
-            let urgency = if is_enough { Urgency::Now } else { urgency };
-            let may_compact = urgency == Urgency::Always || !self.spares_reserve();
+            let urgency = if is_enough { ReclaimUrgency::ForWrite } else { urgency };
+            let may_compact = urgency == ReclaimUrgency::ForDelete || !self.is_compaction_paused();
             let Some(passed) = may_compact.then(|| self.reclaim(STEP_RECORDS, urgency)).flatten()
             else {
-                if is_enough || self.takes_reserve(bytes, lie, frees) {
+                if is_enough || self.try_use_reserve(bytes, placement, frees) {
                     break;
                 }
                 self.compactor.set_full(true);
-                return Err(self.no_room());
+                return Err(self.out_of_space_error());
             };
-            owed = owed.saturating_sub(passed);
+            debt = debt.saturating_sub(passed);
         }
         self.compactor.set_full(false);
-        self.measure_room();
+        self.update_free_space();
         Ok(true)
     }
 
     /// Whether a writer that finds no space uses the reserve for deletes. It may if it was promised
     /// space, or if it cannot wait and the space will be freed again.
-    fn takes_reserve(&mut self, bytes: usize, lie: Lie, frees: bool) -> bool {
+    fn try_use_reserve(&mut self, bytes: usize, placement: Placement, frees: bool) -> bool {
         // A command that writes in pieces is retried from the start, and then needs space for all
         // of them. More may follow, so it requests twice as much.
         let so_far = self.compactor.bytes_of_write();
-        let all = if self.log.has_place_for(2 * so_far) { 2 * so_far } else { so_far };
+        let all = if self.log.can_ever_fit(2 * so_far) { 2 * so_far } else { so_far };
         let is_piece = !frees && so_far > bytes;
         let is_short = bytes <= self.log.shared_record_bytes_max();
-        let (lacking, lacking_lie) = match is_piece {
-            true => (all, if is_short { Lie::Apart } else { lie }),
-            false => (bytes, lie),
+        let (needed, needed_placement) = match is_piece {
+            true => (all, if is_short { Placement::Scattered } else { placement }),
+            false => (bytes, placement),
         };
-        let may = self.is_promised
-            || !self.may_wait_for(lacking, lacking_lie, frees)
-                && (self.is_cache() || !self.manner.is_patient && self.is_space_in_snapshot());
-        may && lie.fits_privileged(&mut self.log, bytes)
+        let is_allowed = self.is_space_reserved
+            || !self.may_wait_for(needed, needed_placement, frees)
+                && (self.is_cache() || !self.exec_options.can_wait && self.snapshot_pins_space());
+        is_allowed && placement.fits_privileged(&mut self.log, bytes)
     }
 }
 
 /// Whether a command is known to delete no element named in its arguments. Among the commands that
 /// grow the data, only one that sets field expiries does, if they are in the past.
-fn deletes_only_keys(spec: &Spec) -> bool {
-    spec.flags.contains(Flags::DENYOOM) && !matches!(spec.effect, Effect::Fields { .. })
+fn deletes_only_keys(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::DENYOOM) && !matches!(spec.effect, ReplEffect::Fields { .. })
 }
 
 /// Maximum size of the tombstones for all keys of a command, in bytes.

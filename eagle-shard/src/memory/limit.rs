@@ -17,13 +17,13 @@
 //! the connections nothing does: everything is then evicted, and writes that grow the data are
 //! rejected.
 //!
-//! The core periodically reports the node's free memory ([`Shard::set_room`]); in between, the
-//! log's growth is subtracted. Background work frees memory *ahead* of writers while less than the
-//! headroom ([`Room::ahead`]) is left. If that is not enough, a command that may grow the data
-//! frees memory itself before it runs ([`Shard::admit`]): as much as it needs once half the
-//! headroom is used, and until the node is within its limit once all of it is, but only for a few
-//! hundred microseconds at a time. It is rejected only if no shard can free memory, now or later
-//! ([`Reclaimable`]): locks, pauses and syncs merely delay evictions.
+//! The core periodically reports the node's free memory ([`Shard::set_memory_budget`]); in between,
+//! the log's growth is subtracted. Background work frees memory *ahead* of writers while less than
+//! the headroom ([`MemoryBudget::headroom`]) is left. If that is not enough, a command that may
+//! grow the data frees memory itself before it runs ([`Shard::admit_write`]): as much as it needs
+//! once half the headroom is used, and until the node is within its limit once all of it is, but
+//! only for a few hundred microseconds at a time. It is rejected only if no shard can free memory,
+//! now or later ([`EvictAbility`]): locks, pauses and syncs merely delay evictions.
 //!
 //! A shard with less than its share of the memory leaves eviction to shards that have more. Its
 //! writers wait if those cannot keep up ([`Shard::awaits_memory`]).
@@ -33,38 +33,38 @@
 //! both steps are expedited once they exceed the headroom.
 //!
 //! If the node is far above a limit that was lowered, all shards shrink by the same fraction
-//! ([`Room::spare`]). If each freed the whole excess, most keys would be evicted; if only the first
-//! did, its hot keys would be evicted before the cold keys of others.
+//! ([`MemoryBudget::shard_allowance`]). If each freed the whole excess, most keys would be evicted;
+//! if only the first did, its hot keys would be evicted before the cold keys of others.
 //!
 //! Memory is freed by compacting dead records. While few are dead, keys are evicted if the policy
 //! allows it, and the next compaction reclaims them. So no key is evicted while
 //! [`DEAD_PERCENT_KEPT`] or more of the log can be reclaimed without eviction.
 
-use crate::{call::UnixMs, error::Error, persistence::compact::Urgency, shard::Shard};
+use crate::{call::UnixMs, error::Error, persistence::compact::ReclaimUrgency, shard::Shard};
 
 /// Records that the compactor examines between two checks of free memory.
 const STEP_RECORDS: usize = 64;
 
 /// One free extent keeps its memory for reuse per this many extents of the shard's share of the
 /// limit.
-const EXTENTS_FOR_ONE_FREE: u64 = 64;
+const EXTENTS_PER_FREE_EXTENT: u64 = 64;
 
 /// After compaction failed, it is retried when dead bytes have grown by an extent divided by this.
-const DEAD_STEPS: u64 = 256;
+const DEAD_RETRY_DIVISOR: u64 = 256;
 
 /// The limit may be exceeded by the limit divided by this while memory is being freed.
-const EXCESS_PART: u64 = 128;
+const EXCESS_DIVISOR: u64 = 128;
 /// The same while another shard or the lazy-free sweep frees memory, which may lag. Only beyond it
 /// are keys evicted that were written after a flush, or whose shard has less than its share.
-const EXCESS_PART_AWAITED: u64 = 8;
+const LAG_EXCESS_DIVISOR: u64 = 8;
 /// The headroom kept free ahead of writers: a divisor of the limit, and a maximum in bytes.
-const AHEAD_PART: u64 = 64;
-const AHEAD_BYTES_MAX: u64 = 16 << 20;
+const HEADROOM_DIVISOR: u64 = 64;
+const HEADROOM_BYTES_MAX: u64 = 16 << 20;
 
 /// A shard has a surplus if it uses this percentage of an equal share of the limit.
 const SURPLUS_PERCENT: u64 = 75;
 
-/// Dead records that cannot be compacted yet may exceed the limit by [`EXCESS_PART_AWAITED`], or by
+/// Dead records that cannot be compacted yet may exceed the limit by [`LAG_EXCESS_DIVISOR`], or by
 /// this many bytes if that is more. Then writers wait.
 const AWAITED_BYTES_MIN: u64 = 16 << 20;
 
@@ -72,35 +72,35 @@ const AWAITED_BYTES_MIN: u64 = 16 << 20;
 const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
 
 /// How long after a sweep memory returned to the OS is attributed to the flush, in milliseconds.
-const GIVING_BACK_MS_MAX: u64 = 1_000;
+const RELEASE_MS_MAX: u64 = 1_000;
 
 /// Percentage of dead bytes in the log below which keys are evicted instead of compacting.
 pub(crate) const DEAD_PERCENT_KEPT: u64 = 12;
 
 /// Bytes that a writer frees per byte it uses, in percent, while less than half the headroom is
 /// left.
-const PAY_PERCENT: u64 = 150;
+const RECLAIM_PERCENT: u64 = 150;
 
 /// A writer's budget for freeing memory: a base per command, plus one per this many bytes written.
 const WORK_MAX: usize = 256;
 const WORK_BYTES: usize = 256;
-/// Multiplier of that budget when the limit is exceeded by more than [`EXCESS_PART`].
-const WORK_BEYOND: usize = 4;
-/// Maximum extra budget when it is exceeded by more than [`EXCESS_PART_AWAITED`].
-const WORK_LAST: usize = 1 << 16;
+/// Multiplier of that budget when the limit is exceeded by more than [`EXCESS_DIVISOR`].
+const WORK_EXCESS_FACTOR: usize = 4;
+/// Maximum extra budget when it is exceeded by more than [`LAG_EXCESS_DIVISOR`].
+const WORK_EXTRA_MAX: usize = 1 << 16;
 /// Budget cost of evicting one key, in records examined by the compactor.
 const EVICTION_WORK: usize = 8;
 
 /// A shard's view of the memory limit.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Limit {
-    room: Option<Room>,
-    /// The log's size when `room` was reported.
+pub(crate) struct MemoryLimit {
+    budget: Option<MemoryBudget>,
+    /// The log's size when `budget` was reported.
     log_bytes: u64,
     /// Dead bytes when compaction last failed to reclaim any.
     dead_left: u64,
     /// Bytes that writers have used and not yet freed.
-    owed: u64,
+    debt: u64,
     /// Keys that this shard must evict as its share of the node's evictions.
     evictions_due: u64,
     /// A flushed database is being swept, or its memory returned to the OS. Deleted large values do
@@ -112,7 +112,7 @@ pub(crate) struct Limit {
 
 /// What eviction can free on a shard. Later variants promise more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reclaimable {
+pub enum EvictAbility {
     /// No key may be evicted.
     #[default]
     Nothing,
@@ -126,20 +126,20 @@ pub enum Reclaimable {
 
 /// The node's free memory, as reported to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct MemoryBudget {
     /// The node's memory limit in bytes.
     pub limit: u64,
     /// Free bytes on the whole node; negative above the limit.
-    pub bytes: i64,
+    pub free_bytes: i64,
     /// Whether other shards can free memory.
-    pub elsewhere: bool,
+    pub others_can_free: bool,
     /// The most that eviction can free on any other shard.
-    pub others: Reclaimable,
+    pub others: EvictAbility,
     /// Whether a shard is sweeping flushed data, which frees memory without eviction.
-    pub is_swept: bool,
+    pub is_sweeping: bool,
     /// While all shards shrink together: the bytes that this one may still use. If negative, it
     /// must shrink. The others free the rest.
-    pub spare: Option<i64>,
+    pub shard_allowance: Option<i64>,
 }
 
 impl Shard {
@@ -150,49 +150,51 @@ impl Shard {
     }
 
     /// Reports the node's free memory to the shard; `None` if there is no limit.
-    pub fn set_room(&mut self, room: Option<Room>) {
-        let part = room.map_or(u64::MAX, |room| room.limit / u64::from(self.config.count));
-        self.log.keep_free((part / EXTENTS_FOR_ONE_FREE / self.config.extent_size as u64) as usize);
+    pub fn set_memory_budget(&mut self, budget: Option<MemoryBudget>) {
+        let part = budget.map_or(u64::MAX, |budget| budget.limit / u64::from(self.config.count));
+        self.log.set_resident_limit(
+            (part / EXTENTS_PER_FREE_EXTENT / self.config.extent_size as u64) as usize,
+        );
         let dead_left = self.limit.dead_left.min(self.dead_bytes());
-        self.limit = Limit { room, log_bytes: self.log_bytes(), dead_left, ..self.limit };
+        self.limit = MemoryLimit { budget, log_bytes: self.log_bytes(), dead_left, ..self.limit };
     }
 
     /// Bytes that become free once the disk is written and synced.
     #[must_use]
     pub fn awaited_bytes(&self) -> u64 {
-        self.log.bytes_awaiting()
+        self.log.bytes_reclaim_pending()
     }
 
     /// The node's free bytes as far as this shard knows; negative above the limit.
     #[inline]
     #[must_use]
-    pub fn room_left(&self) -> i64 {
-        self.limit.room.map_or(i64::MAX, |room| self.left_of(room.bytes))
+    pub fn free_memory(&self) -> i64 {
+        self.limit.budget.map_or(i64::MAX, |budget| self.adjust_free_bytes(budget.free_bytes))
     }
 
     /// Adjusts a reported number of free bytes for the log's changes since the report.
     #[inline]
-    fn left_of(&self, bytes: i64) -> i64 {
+    fn adjust_free_bytes(&self, bytes: i64) -> i64 {
         let grown = self.log_bytes() as i64 - self.limit.log_bytes as i64;
-        bytes - grown + self.log.bytes_awaiting() as i64
+        bytes - grown + self.log.bytes_reclaim_pending() as i64
     }
 
     /// Whether this shard has shrunk enough, so that the others must free the rest.
-    fn has_done_its_part(&self) -> bool {
-        let spare = self.limit.room.and_then(|room| room.spare);
-        spare.is_some_and(|spare| self.left_of(spare) >= 0)
+    fn has_shrunk_enough(&self) -> bool {
+        let spare = self.limit.budget.and_then(|budget| budget.shard_allowance);
+        spare.is_some_and(|spare| self.adjust_free_bytes(spare) >= 0)
     }
 
     /// Whether a command that may grow the data can run without freeing memory first.
     #[inline]
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn can_admit_now(&self) -> bool {
         !self.evicts_for_pool() && self.has_memory()
     }
 
     #[inline]
     fn has_memory(&self) -> bool {
-        self.room_left() >= self.limit.room.map_or(i64::MIN, |room| room.ahead() / 2)
+        self.free_memory() >= self.limit.budget.map_or(i64::MIN, |budget| budget.headroom() / 2)
     }
 
     /// Admits a command that may grow the data by about `bytes`, freeing memory if needed.
@@ -200,11 +202,11 @@ impl Shard {
     /// # Errors
     /// Out of memory: the node is above its limit, and no memory can be freed.
     #[inline]
-    pub fn admit(&mut self, bytes: usize) -> Result<(), Error> {
+    pub fn admit_write(&mut self, bytes: usize) -> Result<(), Error> {
         if self.evicts_for_pool() {
-            self.make_room_in_pool(WORK_MAX);
+            self.free_pool_space(WORK_MAX);
         }
-        if self.has_memory() { Ok(()) } else { self.make_room_for_growth(bytes) }
+        if self.has_memory() { Ok(()) } else { self.free_memory_for_write(bytes) }
     }
 
     /// Whether keys must be evicted because the pool is nearly full, regardless of the memory
@@ -217,17 +219,18 @@ impl Shard {
 
     /// What eviction can free on this shard, given the node's `limit` in bytes.
     #[must_use]
-    pub fn reclaimable(&self, limit: u64) -> Reclaimable {
+    pub fn reclaimable(&self, limit: u64) -> EvictAbility {
         if !self.will_evict() {
-            let has_remains = self.away.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
-            let is_freeing = self.evicts_all_keys() && has_remains;
-            if is_freeing { Reclaimable::Later } else { Reclaimable::Nothing }
+            let has_leftovers =
+                self.foreign_slots.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
+            let is_freeing = self.evicts_all_keys() && has_leftovers;
+            if is_freeing { EvictAbility::Later } else { EvictAbility::Nothing }
         } else if !self.has_evictable() {
-            Reclaimable::Later
+            EvictAbility::Later
         } else if self.has_surplus(limit) {
-            Reclaimable::Surplus
+            EvictAbility::Surplus
         } else {
-            Reclaimable::Now
+            EvictAbility::Now
         }
     }
 
@@ -239,17 +242,19 @@ impl Shard {
     /// Whether the shard keeps its keys, because another shard has more than its share.
     #[must_use]
     pub fn defers_eviction(&self) -> bool {
-        let defers =
-            |room: Room| room.others == Reclaimable::Surplus && !self.has_surplus(room.limit);
-        self.limit.room.is_some_and(defers) && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+        let defers = |budget: MemoryBudget| {
+            budget.others == EvictAbility::Surplus && !self.has_surplus(budget.limit)
+        };
+        self.limit.budget.is_some_and(defers) && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
     /// Whether memory is short, and other shards have to evict for this one.
     #[must_use]
     pub fn needs_other_shards(&self) -> bool {
-        let is_short =
-            |room: Room| self.room_left() < room.ahead() && room.others >= Reclaimable::Now;
-        self.limit.room.is_some_and(is_short)
+        let is_short = |budget: MemoryBudget| {
+            self.free_memory() < budget.headroom() && budget.others >= EvictAbility::Now
+        };
+        self.limit.budget.is_some_and(is_short)
             && (self.defers_eviction() || !self.has_evictable() || !self.will_evict())
     }
 
@@ -257,9 +262,9 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn awaits_memory(&self) -> bool {
-        !self.exceeds_by_less_than(EXCESS_PART)
+        !self.exceeds_by_less_than(EXCESS_DIVISOR)
             && self.needs_other_shards()
-            && !self.has_done_its_part()
+            && !self.has_shrunk_enough()
             && !self.awaits_sweep()
     }
 
@@ -268,51 +273,53 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn has_compaction_backlog(&self) -> bool {
-        self.limit.room.is_some_and(|room| {
-            let most = (room.limit / EXCESS_PART_AWAITED).max(AWAITED_BYTES_MIN) as i64;
-            self.log.bytes_dead_pending() as i64 > most
-                && self.log.bytes_dead_pending_sealed() as i64 - self.room_left().max(0) > most
+        self.limit.budget.is_some_and(|budget| {
+            let backlog_max = (budget.limit / LAG_EXCESS_DIVISOR).max(AWAITED_BYTES_MIN) as i64;
+            self.log.bytes_dead_pending() as i64 > backlog_max
+                && self.log.bytes_dead_pending_sealed() as i64 - self.free_memory().max(0)
+                    > backlog_max
         })
     }
 
     /// Whether the shard can free memory on request.
     #[must_use]
-    pub fn can_make_room(&self) -> bool {
-        !self.flushed.is_empty() || self.has_evictable() || self.has_more_dead()
+    pub fn can_free_memory(&self) -> bool {
+        !self.lazy_free.is_empty() || self.has_evictable() || self.has_more_dead()
     }
 
     /// Whether memory should and can be freed ahead of writers.
     #[must_use]
-    pub fn wants_room(&self) -> bool {
-        let is_short = self.limit.room.is_some_and(|room| self.room_left() < room.ahead())
-            && !self.has_done_its_part();
-        self.evicts_for_pool() && !self.spares_reserve()
+    pub fn should_free_memory(&self) -> bool {
+        let is_short =
+            self.limit.budget.is_some_and(|budget| self.free_memory() < budget.headroom())
+                && !self.has_shrunk_enough();
+        self.evicts_for_pool() && !self.is_compaction_paused()
             || is_short
-                && (!self.flushed.is_empty()
+                && (!self.lazy_free.is_empty()
                     || self.may_evict() && self.has_evictable()
                     || self.has_many_dead()
-                    || self.room_left() < 0 && self.has_more_dead())
+                    || self.free_memory() < 0 && self.has_more_dead())
     }
 
     /// Schedules this many evictions, to match those that other shards did for the node.
-    pub fn owe_evictions(&mut self, keys: u64) {
+    pub fn schedule_evictions(&mut self, keys: u64) {
         self.limit.evictions_due = keys;
     }
 
     /// Records that a database was flushed and its memory will be freed.
-    pub(crate) fn await_flushed(&mut self) {
+    pub(crate) fn record_flush(&mut self) {
         (self.limit.is_clearing, self.limit.swept_at) = (true, self.clock);
     }
 
-    /// Checks whether the flushed memory is free. `gives_back` is true if memory still waits to be
-    /// returned to the OS, which by now may be unrelated to the flush.
-    pub(crate) fn look_at_flushed(&mut self, gives_back: bool) {
-        if self.limit.is_clearing && !self.flushed.is_empty() {
+    /// Checks whether the flushed memory is free. `is_releasing` is true if memory still waits to
+    /// be returned to the OS, which by now may be unrelated to the flush.
+    pub(crate) fn update_flush_state(&mut self, is_releasing: bool) {
+        if self.limit.is_clearing && !self.lazy_free.is_empty() {
             self.limit.swept_at = self.clock;
         }
         let since_ms = self.clock.0.saturating_sub(self.limit.swept_at.0);
         self.limit.is_clearing &=
-            !self.flushed.is_empty() || gives_back && since_ms < GIVING_BACK_MS_MAX;
+            !self.lazy_free.is_empty() || is_releasing && since_ms < RELEASE_MS_MAX;
     }
 
     /// Whether flushed data is being swept, or its memory returned to the OS.
@@ -328,55 +335,56 @@ impl Shard {
 
     /// Whether a sweep of flushed data is freeing memory, while the node stays near its limit.
     fn awaits_sweep(&self) -> bool {
-        self.limit.room.is_some_and(|room| room.is_swept)
-            && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+        self.limit.budget.is_some_and(|budget| budget.is_sweeping)
+            && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
     /// Whether so much dead space waits for a sync that one should start.
-    pub(crate) fn awaits_room(&self) -> bool {
-        let is_much = |room: Room| self.log.bytes_awaiting() as i64 > room.ahead();
-        self.compactor.is_low() && self.log.bytes_awaiting() > 0
-            || self.limit.room.is_some_and(is_much)
-            || self.has_many_pending() && self.is_log_short()
+    pub(crate) fn needs_sync_for_space(&self) -> bool {
+        let is_significant =
+            |budget: MemoryBudget| self.log.bytes_reclaim_pending() as i64 > budget.headroom();
+        self.compactor.is_low() && self.log.bytes_reclaim_pending() > 0
+            || self.limit.budget.is_some_and(is_significant)
+            || self.has_many_pending() && self.is_log_low()
     }
 
     /// Whether memory or the pool is short, and much of it waits for transactions to be stable.
     pub(crate) fn awaits_stable_transactions(&self) -> bool {
         let unstable = self.log.bytes_dead_unstable();
-        let is_much = |room: Room| unstable as i64 > room.ahead();
+        let is_significant = |budget: MemoryBudget| unstable as i64 > budget.headroom();
         unstable > 0
-            && (self.compactor.is_awaited
-                || self.is_room_short() && self.limit.room.is_some_and(is_much)
-                || self.has_many_pending() && self.is_log_short())
+            && (self.compactor.has_waiters
+                || self.is_memory_short() && self.limit.budget.is_some_and(is_significant)
+                || self.has_many_pending() && self.is_log_low())
     }
 
     /// Whether a quarter of the limit or less is left.
-    pub(crate) fn is_room_short(&self) -> bool {
-        self.limit.room.is_some_and(|room| self.room_left() < (room.limit / 4) as i64)
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.limit.budget.is_some_and(|budget| self.free_memory() < (budget.limit / 4) as i64)
     }
 
     /// Frees memory ahead of writers, with a budget of about `records` records. Returns the budget
     /// used.
-    pub(crate) fn make_room_ahead(&mut self, records: usize) -> usize {
-        let mut done = if self.evicts_for_pool() { self.make_room_in_pool(records) } else { 0 };
-        let Some(room) = self.limit.room else {
+    pub(crate) fn free_memory_ahead(&mut self, records: usize) -> usize {
+        let mut done = if self.evicts_for_pool() { self.free_pool_space(records) } else { 0 };
+        let Some(budget) = self.limit.budget else {
             return done;
         };
-        if !self.is_room_short() || self.awaits_sweep() {
+        if !self.is_memory_short() || self.awaits_sweep() {
             self.limit.evictions_due = 0;
         }
         while done < records && self.limit.evictions_due > 0 && self.evict_one() {
             self.limit.evictions_due -= 1;
             done += EVICTION_WORK;
         }
-        self.end_forgetting();
-        if self.room_left() < room.ahead() {
+        self.flush_tombstones();
+        if self.free_memory() < budget.headroom() {
             // Free a little extra, so that it lasts for more than a slice or two.
             while done < records
-                && self.room_left() < room.ahead() * 5 / 4
-                && !self.has_done_its_part()
+                && self.free_memory() < budget.headroom() * 5 / 4
+                && !self.has_shrunk_enough()
             {
-                match self.make_some_room() {
+                match self.free_memory_step() {
                     Some((_, work)) => done += work,
                     None => break,
                 }
@@ -388,114 +396,115 @@ impl Shard {
     /// Frees space in a nearly full pool, evicting if needed, with a budget of about `records`
     /// records. Returns the budget used.
     #[cold]
-    fn make_room_in_pool(&mut self, records: usize) -> usize {
+    fn free_pool_space(&mut self, records: usize) -> usize {
         // Much may have been freed since the last commit.
-        self.measure_room();
+        self.update_free_space();
         let mut done = 0;
-        while done < records && self.evicts_for_pool() && !self.spares_reserve() {
-            let Some(work) = self.make_some_room_in_pool() else { break };
+        while done < records && self.evicts_for_pool() && !self.is_compaction_paused() {
+            let Some(work) = self.free_pool_space_step() else { break };
             done += work;
-            self.measure_room();
+            self.update_free_space();
         }
         done
     }
 
     /// One step of freeing pool space. `None` if nothing can be done now.
-    fn make_some_room_in_pool(&mut self) -> Option<usize> {
-        if !self.flushed.is_empty() || self.has_many_dead() {
-            let made = self.reclaim(STEP_RECORDS, Urgency::Now);
-            if made.or_else(|| self.reclaim(STEP_RECORDS, Urgency::Pressed)).is_some() {
+    fn free_pool_space_step(&mut self) -> Option<usize> {
+        if !self.lazy_free.is_empty() || self.has_many_dead() {
+            let freed = self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite);
+            if freed.or_else(|| self.reclaim(STEP_RECORDS, ReclaimUrgency::MemoryLimit)).is_some() {
                 return Some(STEP_RECORDS);
             }
             // Compaction itself is out of space, so more dead records would not help.
-            if self.log.has_unclean() || self.log.bytes_waiting() > 0 {
+            if self.log.has_pending_free() || self.log.bytes_pinned() > 0 {
                 return None;
             }
         }
-        self.evict_some().map(|(_, work)| work)
+        self.evict_step().map(|(_, work)| work)
     }
 
     #[cold]
-    fn make_room_for_growth(&mut self, bytes: usize) -> Result<(), Error> {
-        self.limit.owed += bytes as u64 * PAY_PERCENT / 100;
+    fn free_memory_for_write(&mut self, bytes: usize) -> Result<(), Error> {
+        self.limit.debt += bytes as u64 * RECLAIM_PERCENT / 100;
         let work_max = WORK_MAX + bytes / WORK_BYTES;
-        let wanted = self.limit.room.map_or(0, Room::ahead) + bytes as i64;
+        let wanted = self.limit.budget.map_or(0, MemoryBudget::headroom) + bytes as i64;
         let mut work = 0;
-        while self.limit.owed > 0 || self.room_left() < 0 && !self.has_done_its_part() {
+        while self.limit.debt > 0 || self.free_memory() < 0 && !self.has_shrunk_enough() {
             // An eviction reduces the debt only once its record is compacted, but may count as free
             // memory.
-            if self.room_left() >= wanted {
-                self.limit.owed = 0;
+            if self.free_memory() >= wanted {
+                self.limit.debt = 0;
                 break;
             }
-            let is_enough = if self.exceeds_by_less_than(EXCESS_PART) {
+            let is_enough = if self.exceeds_by_less_than(EXCESS_DIVISOR) {
                 work >= work_max
             } else {
-                work >= work_max * WORK_BEYOND && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+                work >= work_max * WORK_EXCESS_FACTOR
+                    && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
             };
             // As in Redis, no write is rejected while keys can still be evicted.
-            if is_enough || work >= work_max + WORK_LAST {
+            if is_enough || work >= work_max + WORK_EXTRA_MAX {
                 break;
             }
-            let Some((bytes, done)) = self.make_some_room() else {
-                self.limit.owed = 0;
-                return if self.room_left() >= 0 || self.is_room_coming() {
+            let Some((bytes, done)) = self.free_memory_step() else {
+                self.limit.debt = 0;
+                return if self.free_memory() >= 0 || self.will_free_memory() {
                     Ok(())
                 } else {
                     Err(Error::OutOfMemory)
                 };
             };
-            self.limit.owed = self.limit.owed.saturating_sub(bytes);
+            self.limit.debt = self.limit.debt.saturating_sub(bytes);
             work += done;
         }
         Ok(())
     }
 
     /// Whether memory will be freed although this shard cannot free any now.
-    fn is_room_coming(&self) -> bool {
-        let Some(room) = self.limit.room else { return true };
-        self.has_done_its_part()
-            || room.others.max(self.reclaimable(room.limit)) > Reclaimable::Nothing
-            || room.elsewhere && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+    fn will_free_memory(&self) -> bool {
+        let Some(budget) = self.limit.budget else { return true };
+        self.has_shrunk_enough()
+            || budget.others.max(self.reclaimable(budget.limit)) > EvictAbility::Nothing
+            || budget.others_can_free && self.exceeds_by_less_than(LAG_EXCESS_DIVISOR)
     }
 
     /// Frees some memory, or creates dead records to compact. Returns the bytes freed and the
     /// records examined; `None` if nothing can be done.
-    fn make_some_room(&mut self) -> Option<(u64, usize)> {
-        let before = self.log.bytes_taken();
-        if self.log.give_back() {
-            return Some((before - self.log.bytes_taken(), STEP_RECORDS));
+    fn free_memory_step(&mut self) -> Option<(u64, usize)> {
+        let before = self.log.memory_bytes();
+        if self.log.release_memory() {
+            return Some((before - self.log.memory_bytes(), STEP_RECORDS));
         }
-        if self.flushed.is_empty() && !self.has_many_dead() {
-            if let Some(made) = self.make_room_by_eviction() {
-                return Some(made);
+        if self.lazy_free.is_empty() && !self.has_many_dead() {
+            if let Some(freed) = self.evict_if_allowed() {
+                return Some(freed);
             }
-            if self.room_left() >= 0 || !self.has_more_dead() {
+            if self.free_memory() >= 0 || !self.has_more_dead() {
                 return None;
             }
         }
-        match self.reclaim(STEP_RECORDS, Urgency::Pressed) {
+        match self.reclaim(STEP_RECORDS, ReclaimUrgency::MemoryLimit) {
             Some(bytes) => Some((bytes as u64, STEP_RECORDS)),
-            None => self.make_room_by_eviction().or_else(|| {
+            None => self.evict_if_allowed().or_else(|| {
                 self.limit.dead_left = self.dead_bytes();
                 None
             }),
         }
     }
 
-    /// Evicts keys if that is allowed. Returns the same as [`Shard::make_some_room`].
-    fn make_room_by_eviction(&mut self) -> Option<(u64, usize)> {
-        if self.may_evict() { self.evict_some() } else { None }
+    /// Evicts keys if that is allowed. Returns the same as [`Shard::free_memory_step`].
+    fn evict_if_allowed(&mut self) -> Option<(u64, usize)> {
+        if self.may_evict() { self.evict_step() } else { None }
     }
 
-    fn evict_some(&mut self) -> Option<(u64, usize)> {
+    fn evict_step(&mut self) -> Option<(u64, usize)> {
         if self.evicts_on_walks()
-            && let Some(bytes) = self.reclaim(STEP_RECORDS, Urgency::Evicting)
+            && let Some(bytes) = self.reclaim(STEP_RECORDS, ReclaimUrgency::Evicting)
         {
             return Some((bytes as u64, STEP_RECORDS));
         }
         let is_gone = self.evict_one();
-        self.end_forgetting();
+        self.flush_tombstones();
         is_gone.then_some((0, EVICTION_WORK))
     }
 
@@ -514,33 +523,36 @@ impl Shard {
 
     /// The same, for dead records that can be compacted after the next sync or epoch.
     fn has_many_pending(&self) -> bool {
-        let much = (self.log_bytes() * DEAD_PERCENT_KEPT / 100).max(self.config.extent_size as u64);
-        self.log.bytes_dead_pending() > much && self.log.bytes_dead_pending_sealed() > much
+        let threshold =
+            (self.log_bytes() * DEAD_PERCENT_KEPT / 100).max(self.config.extent_size as u64);
+        self.log.bytes_dead_pending() > threshold
+            && self.log.bytes_dead_pending_sealed() > threshold
     }
 
     /// Whether dead space has grown since compaction last failed.
     fn has_more_dead(&self) -> bool {
-        self.dead_bytes() > self.limit.dead_left + self.config.extent_size as u64 / DEAD_STEPS
+        self.dead_bytes()
+            > self.limit.dead_left + self.config.extent_size as u64 / DEAD_RETRY_DIVISOR
             || self.has_many_tombstones()
     }
 
     /// Whether the node exceeds its limit by less than the limit divided by `part`.
     #[inline]
     fn exceeds_by_less_than(&self, part: u64) -> bool {
-        self.limit.room.is_none_or(|room| self.room_left() > -((room.limit / part) as i64))
+        self.limit.budget.is_none_or(|budget| self.free_memory() > -((budget.limit / part) as i64))
     }
 
     #[inline]
     fn log_bytes(&self) -> u64 {
-        self.log.bytes_taken() - self.compactor.bytes_passed(&self.log)
+        self.log.memory_bytes() - self.compactor.bytes_passed(&self.log)
     }
 }
 
-impl Room {
+impl MemoryBudget {
     /// The bytes kept free ahead of writers.
     #[inline]
-    fn ahead(self) -> i64 {
-        (self.limit / AHEAD_PART).min(AHEAD_BYTES_MAX) as i64
+    fn headroom(self) -> i64 {
+        (self.limit / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX) as i64
     }
 }
 

@@ -22,18 +22,18 @@ impl MemoryCounter {
 
     /// Reserves bytes without checking a limit.
     #[must_use]
-    pub fn reserve(&self, bytes: usize) -> Reservation {
-        let mut reservation = Reservation { counter: self.clone(), owner: None, bytes: 0 };
+    pub fn reserve(&self, bytes: usize) -> MemoryReservation {
+        let mut reservation = MemoryReservation { counter: self.clone(), owner: None, bytes: 0 };
         reservation.resize(bytes);
         reservation
     }
 
     /// Reserves bytes, unless the sum would exceed `limit`.
     #[must_use]
-    pub fn try_reserve(&self, bytes: usize, limit: usize) -> Option<Reservation> {
+    pub fn try_reserve(&self, bytes: usize, limit: usize) -> Option<MemoryReservation> {
         let add = |sum: usize| sum.checked_add(bytes).filter(|sum| *sum <= limit);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { counter: self.clone(), owner: None, bytes })
+        Some(MemoryReservation { counter: self.clone(), owner: None, bytes })
     }
 
     fn replace(&self, old: usize, new: usize) {
@@ -45,14 +45,14 @@ impl MemoryCounter {
 
 /// Bytes that count in a [`MemoryCounter`] until this is dropped.
 #[derive(Debug)]
-pub struct Reservation {
+pub struct MemoryReservation {
     counter: MemoryCounter,
     /// The counter of the client that is responsible for them.
     owner: Option<MemoryCounter>,
     bytes: usize,
 }
 
-impl Reservation {
+impl MemoryReservation {
     /// Counts the bytes in a client's counter, too.
     #[must_use]
     pub fn owned_by(mut self, owner: &MemoryCounter) -> Self {
@@ -79,7 +79,7 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.resize(0);
     }

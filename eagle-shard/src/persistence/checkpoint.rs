@@ -28,20 +28,20 @@ mod online;
 use std::collections::HashMap;
 
 use eagle_pmem::{
-    Checkpoint, CheckpointWriter, CollectionId, LogState, PoolError, PoolOffset, Stale,
+    CheckpointWriter, CollectionId, LogState, MappedCheckpoint, PoolError, PoolOffset, StaleExtents,
 };
 
 use crate::{
-    dash::{Dash, Images, image::SEGMENT},
-    keyspace::{flush::Dead, offset_of},
+    dash::{Dash, ImageLoader, image::SEGMENT},
+    keyspace::{flush::LazyFreeItem, offset_of},
     shard::Shard,
     value::{
-        order::Order,
-        tree::{Ranked, TreeImages},
+        order::ElementOrder,
+        tree::{TreeEntry, TreeImageLoader},
     },
 };
 
-pub(crate) use online::{Cut, Taking, under_way};
+pub(crate) use online::{CheckpointCut, CheckpointJob, active_job};
 
 const LOG: u8 = 1;
 const SHARD: u8 = 2;
@@ -65,28 +65,28 @@ const SHARD_WORDS: usize = 4;
 const DATABASE_WORDS: usize = 4;
 
 /// The index as read from a checkpoint.
-pub(crate) struct Taken {
+pub(crate) struct CheckpointIndex {
     ids_used: u64,
     swap_mark: Option<PoolOffset>,
     /// Indexed by space.
-    databases: Vec<TakenDatabase>,
+    databases: Vec<CheckpointDatabase>,
     collections: Vec<(CollectionId, Dash)>,
     /// For each ordered collection, its order and its ordered entries.
-    orders: Vec<(CollectionId, Order, Vec<Ranked>)>,
+    orders: Vec<(CollectionId, ElementOrder, Vec<TreeEntry>)>,
     patches: Dash,
-    strings: Vec<TakenString>,
+    strings: Vec<CheckpointString>,
     dead: Vec<u64>,
 }
 
 /// The offsets and hashes of a large string's chunks, or of their patches.
-struct TakenString {
+struct CheckpointString {
     id: CollectionId,
     are_patches: bool,
     offsets: Vec<u64>,
     stamps: Vec<u64>,
 }
 
-struct TakenDatabase {
+struct CheckpointDatabase {
     space: u16,
     flush_mark: Option<PoolOffset>,
     len: usize,
@@ -100,14 +100,14 @@ impl Shard {
     #[must_use]
     pub fn can_checkpoint(&self) -> bool {
         self.replay.is_none()
-            && self.arrivals.is_empty()
-            && !self.compactor.is_under_way()
-            && self.log.is_version_noted()
+            && self.imports.is_empty()
+            && !self.compactor.is_walking()
+            && self.log.is_version_durable()
     }
 
     /// Prepares the last commit before shutdown: finishes pending work where possible and seals the
     /// open extents. Returns whether a checkpoint can be taken once that commit is synced.
-    pub fn prepare_to_end(&mut self) -> bool {
+    pub fn prepare_shutdown(&mut self) -> bool {
         if self.config.in_place || self.replay.is_some() {
             return false;
         }
@@ -119,8 +119,8 @@ impl Shard {
     /// Whether the shard was recovered from the given checkpoint. If not, the checkpoint must be
     /// removed before anything is committed.
     #[must_use]
-    pub fn took_checkpoint(&self) -> bool {
-        self.took_checkpoint
+    pub fn restored_checkpoint(&self) -> bool {
+        self.restored_checkpoint
     }
 
     /// Writes a checkpoint of the committed data, which must be synced before the checkpoint is
@@ -133,8 +133,8 @@ impl Shard {
     /// If none can be taken now ([`Shard::can_checkpoint`]).
     pub fn write_checkpoint(&self, to: &mut CheckpointWriter) -> Result<(), PoolError> {
         assert!(self.can_checkpoint(), "a checkpoint needs a consistent state");
-        to.block(LOG, &[&self.log.log_state().to_bytes()])?;
-        to.block(SHARD, &[&self.shard_block()])?;
+        to.add_block(LOG, &[&self.log.log_state().to_bytes()])?;
+        to.add_block(SHARD, &[&self.shard_block()])?;
         for (owner, database) in (0_u64..).zip(self.databases.iter()) {
             write_table(owner, &database.dash, to)?;
         }
@@ -143,12 +143,12 @@ impl Shard {
             write_table(COLLECTIONS_FROM + id.raw(), dash, to)?;
         }
         for (id, order, tree) in self.collections.trees() {
-            tree.write_images(id, order, |leaf| to.block(ORDER, &[leaf]))?;
+            tree.write_images(id, order, |leaf| to.add_block(ORDER, &[leaf]))?;
         }
-        self.large.write_blocks(|kind, payload| to.block(kind, payload))?;
-        let orphan = self.large.are_arriving().then_some(ORPHAN);
-        let dead: Vec<u64> = self.flushed.offsets().map(PoolOffset::raw).chain(orphan).collect();
-        to.block(DEAD, &[&words_to_bytes(&dead)])
+        self.large.write_blocks(|kind, payload| to.add_block(kind, payload))?;
+        let orphan = self.large.has_incoming().then_some(ORPHAN);
+        let dead: Vec<u64> = self.lazy_free.offsets().map(PoolOffset::raw).chain(orphan).collect();
+        to.add_block(DEAD, &[&words_to_bytes(&dead)])
     }
 
     fn shard_block(&self) -> Vec<u8> {
@@ -156,11 +156,11 @@ impl Shard {
         let mut words = vec![
             self.config.seed,
             self.ids_used,
-            mark(self.swap_mark),
+            mark(self.swap_marker),
             self.databases.len() as u64,
         ];
         for database in self.databases.iter() {
-            words.extend([u64::from(database.space), mark(database.flush_mark)]);
+            words.extend([u64::from(database.space), mark(database.flush_marker)]);
             words.extend([database.dash.len() as u64, database.expires as u64]);
         }
         words_to_bytes(&words)
@@ -168,39 +168,40 @@ impl Shard {
 
     /// Restores a checkpoint, without its stale entries. The databases are ordered by space until
     /// the last swap is applied.
-    pub(crate) fn take_checkpoint(&mut self, taken: Taken, stale: &Stale) {
-        self.took_checkpoint = true;
-        self.ids_used = taken.ids_used;
+    pub(crate) fn restore_checkpoint(&mut self, loaded: CheckpointIndex, stale: &StaleExtents) {
+        self.restored_checkpoint = true;
+        self.ids_used = loaded.ids_used;
         let log = &self.log;
         let fresh = |mark: Option<PoolOffset>| mark.filter(|mark| !log.is_stale(stale, *mark));
-        self.swap_mark = fresh(taken.swap_mark);
-        self.databases.make(taken.databases.len());
-        for (own, mut database) in self.databases.iter_mut().zip(taken.databases) {
-            let expires = database.expires.saturating_sub(purge(&mut database.dash, log, stale));
-            (own.flush_mark, own.expires) = (fresh(database.flush_mark), expires);
+        self.swap_marker = fresh(loaded.swap_mark);
+        self.databases.ensure_allocated(loaded.databases.len());
+        for (own, mut database) in self.databases.iter_mut().zip(loaded.databases) {
+            let expires =
+                database.expires.saturating_sub(remove_stale(&mut database.dash, log, stale));
+            (own.flush_marker, own.expires) = (fresh(database.flush_mark), expires);
             own.dash = database.dash;
         }
-        for (id, mut dash) in taken.collections {
-            purge(&mut dash, log, stale);
+        for (id, mut dash) in loaded.collections {
+            remove_stale(&mut dash, log, stale);
             self.collections.restore(id, self.config.seed, dash);
         }
-        for (id, order, mut entries) in taken.orders {
+        for (id, order, mut entries) in loaded.orders {
             entries.retain(|entry| !log.is_stale(stale, entry.offset()));
             self.collections.restore_order(id, order, &entries);
         }
-        let mut patches = taken.patches;
-        purge(&mut patches, log, stale);
+        let mut patches = loaded.patches;
+        remove_stale(&mut patches, log, stale);
         self.patches.restore(patches);
         let keep = |raw: &u64| *raw == 0 || !log.is_stale(stale, PoolOffset::from_raw(*raw));
-        for TakenString { id, are_patches, mut offsets, mut stamps } in taken.strings {
+        for CheckpointString { id, are_patches, mut offsets, mut stamps } in loaded.strings {
             for (raw, stamp) in offsets.iter_mut().zip(&mut stamps).filter(|(raw, _)| !keep(raw)) {
                 (*raw, *stamp) = (0, 0);
             }
             self.large.restore(id, are_patches, offsets, stamps);
         }
-        let dead: Vec<u64> = taken.dead.into_iter().filter(keep).collect();
+        let dead: Vec<u64> = loaded.dead.into_iter().filter(keep).collect();
         if !dead.is_empty() {
-            self.flushed.push(Dead::Chunks(dead));
+            self.lazy_free.push(LazyFreeItem::Chunks(dead));
         }
     }
 }
@@ -208,52 +209,55 @@ impl Shard {
 impl Shard {
     /// Restores the index of a snapshot, whose log is a view. Does not build the ordered indexes of
     /// collections.
-    pub(crate) fn take_index(&mut self, image: &Checkpoint) -> Option<()> {
-        let (_, taken) = Taken::read_tables(image, self.config.seed, self.config.databases)?;
-        self.databases.make(taken.databases.len());
-        for (own, database) in self.databases.iter_mut().zip(taken.databases) {
+    pub(crate) fn restore_snapshot_index(&mut self, image: &MappedCheckpoint) -> Option<()> {
+        let (_, loaded) =
+            CheckpointIndex::read_tables(image, self.config.seed, self.config.databases)?;
+        self.databases.ensure_allocated(loaded.databases.len());
+        for (own, database) in self.databases.iter_mut().zip(loaded.databases) {
             (own.space, own.expires, own.dash) = (database.space, database.expires, database.dash);
         }
-        for (id, dash) in taken.collections {
+        for (id, dash) in loaded.collections {
             self.collections.restore(id, self.config.seed, dash);
         }
-        self.patches.restore(taken.patches);
-        for TakenString { id, are_patches, offsets, stamps } in taken.strings {
+        self.patches.restore(loaded.patches);
+        for CheckpointString { id, are_patches, offsets, stamps } in loaded.strings {
             self.large.restore(id, are_patches, offsets, stamps);
         }
         Some(())
     }
 }
 
-impl Taken {
+impl CheckpointIndex {
     /// Reads a checkpoint and its log state, for a shard with this hash seed and at most this many
     /// databases. `None` if it is invalid or does not match.
     pub(crate) fn read(
-        checkpoint: &Checkpoint,
+        checkpoint: &MappedCheckpoint,
         seed: u64,
         databases: u16,
     ) -> Option<(LogState, Self)> {
-        let (log, mut taken) = Self::read_tables(checkpoint, seed, databases)?;
-        taken.databases.sort_by_key(|database| database.space);
-        let by_space = (0..).zip(&taken.databases).all(|(space, database)| database.space == space);
-        by_space.then_some((log?, taken))
+        let (log, mut loaded) = Self::read_tables(checkpoint, seed, databases)?;
+        loaded.databases.sort_by_key(|database| database.space);
+        let by_space =
+            (0..).zip(&loaded.databases).all(|(space, database)| database.space == space);
+        by_space.then_some((log?, loaded))
     }
 
     /// Like `read`, but the log state is optional, and the databases are in the order that clients
     /// see.
     fn read_tables(
-        checkpoint: &Checkpoint,
+        checkpoint: &MappedCheckpoint,
         seed: u64,
         databases: u16,
     ) -> Option<(Option<LogState>, Self)> {
-        let (mut log, mut taken) = (None, None);
-        let mut images: HashMap<u64, Images> = HashMap::new();
-        let mut orders: HashMap<u64, TreeImages<'_>> = HashMap::new();
+        let (mut log, mut loaded) = (None, None);
+        let mut images: HashMap<u64, ImageLoader> = HashMap::new();
+        let mut orders: HashMap<u64, TreeImageLoader<'_>> = HashMap::new();
         for (kind, payload) in checkpoint.blocks() {
-            match (kind, &mut taken) {
+            match (kind, &mut loaded) {
                 (LOG, None) => log = Some(LogState::parse(payload)?),
                 (SHARD, None) => {
-                    taken = Some(Self::of_shard_block(&words_of(payload)?, seed, databases)?);
+                    loaded =
+                        Some(Self::from_shard_block(&bytes_to_words(payload)?, seed, databases)?);
                 }
                 (SEGMENT, Some(_)) => {
                     let (owner, image) = payload.split_first_chunk::<8>()?;
@@ -262,15 +266,15 @@ impl Taken {
                         return None;
                     }
                 }
-                (STRING | STRING_PATCHES, Some(taken)) => {
-                    let words = words_of(payload)?;
+                (STRING | STRING_PATCHES, Some(loaded)) => {
+                    let words = bytes_to_words(payload)?;
                     let (id, words) = words.split_first()?;
                     let (offsets, stamps) = words.split_at(words.len() / 2);
                     if offsets.len() != stamps.len() {
                         return None;
                     }
-                    taken.strings.push(TakenString {
-                        id: id_of(*id)?,
+                    loaded.strings.push(CheckpointString {
+                        id: parse_id(*id)?,
                         are_patches: kind == STRING_PATCHES,
                         offsets: offsets.to_vec(),
                         stamps: stamps.to_vec(),
@@ -278,33 +282,34 @@ impl Taken {
                 }
                 // The snapshot reader builds the ordered indexes that it needs.
                 (ORDER, Some(_)) if log.is_none() => {}
-                (ORDER, Some(_)) => TreeImages::add(&mut orders, payload)?,
-                (DEAD, Some(taken)) => taken.dead = words_of(payload)?,
+                (ORDER, Some(_)) => TreeImageLoader::add(&mut orders, payload)?,
+                (DEAD, Some(loaded)) => loaded.dead = bytes_to_words(payload)?,
                 _ => return None,
             }
         }
-        let mut taken = taken?;
+        let mut loaded = loaded?;
         for (owner, images) in images {
             let dash = images.into_dash()?;
             match owner.checked_sub(COLLECTIONS_FROM) {
-                None if owner == PATCHES => taken.patches = dash,
-                None => taken.databases.get_mut(usize::try_from(owner).ok()?)?.dash = dash,
-                Some(id) => taken.collections.push((id_of(id)?, dash)),
+                None if owner == PATCHES => loaded.patches = dash,
+                None => loaded.databases.get_mut(usize::try_from(owner).ok()?)?.dash = dash,
+                Some(id) => loaded.collections.push((parse_id(id)?, dash)),
             }
         }
         for (id, images) in orders {
             let order = images.order;
-            taken.orders.push((id_of(id)?, order, images.into_entries()?));
+            loaded.orders.push((parse_id(id)?, order, images.into_entries()?));
         }
-        let is_whole = taken.databases.iter().all(|database| database.dash.len() == database.len);
-        is_whole.then_some((log, taken))
+        let is_complete =
+            loaded.databases.iter().all(|database| database.dash.len() == database.len);
+        is_complete.then_some((log, loaded))
     }
 
-    fn of_shard_block(words: &[u64], seed: u64, databases: u16) -> Option<Self> {
-        let (&[of_seed, ids_used, swap_mark, count], rows) =
+    fn from_shard_block(words: &[u64], seed: u64, databases: u16) -> Option<Self> {
+        let (&[stored_seed, ids_used, swap_mark, count], rows) =
             words.split_first_chunk::<SHARD_WORDS>()?;
         let (rows, rest) = rows.as_chunks::<DATABASE_WORDS>();
-        if of_seed != seed
+        if stored_seed != seed
             || count > u64::from(databases)
             || rows.len() as u64 != count
             || !rest.is_empty()
@@ -312,9 +317,9 @@ impl Taken {
             return None;
         }
         let database = |&[space, flush_mark, len, expires]: &[u64; DATABASE_WORDS]| {
-            Some(TakenDatabase {
+            Some(CheckpointDatabase {
                 space: u16::try_from(space).ok()?,
-                flush_mark: mark_of(flush_mark),
+                flush_mark: parse_marker(flush_mark),
                 len: usize::try_from(len).ok()?,
                 expires: usize::try_from(expires).ok()?,
                 dash: Dash::new(),
@@ -322,7 +327,7 @@ impl Taken {
         };
         Some(Self {
             ids_used,
-            swap_mark: mark_of(swap_mark),
+            swap_mark: parse_marker(swap_mark),
             databases: rows.iter().map(database).collect::<Option<_>>()?,
             collections: Vec::new(),
             orders: Vec::new(),
@@ -335,13 +340,13 @@ impl Taken {
 
 /// The number of databases in use in a checkpoint; `None` if it is invalid.
 #[must_use]
-pub fn databases_of(checkpoint: &Checkpoint) -> Option<u16> {
+pub fn checkpoint_database_count(checkpoint: &MappedCheckpoint) -> Option<u16> {
     let (_, payload) = checkpoint.blocks().find(|(kind, _)| *kind == SHARD)?;
-    u16::try_from(*words_of(payload)?.get(SHARD_WORDS - 1)?).ok()
+    u16::try_from(*bytes_to_words(payload)?.get(SHARD_WORDS - 1)?).ok()
 }
 
 /// Removes entries that point into stale extents. Returns how many of them had an expiry.
-fn purge(dash: &mut Dash, log: &eagle_pmem::Log, stale: &Stale) -> usize {
+fn remove_stale(dash: &mut Dash, log: &eagle_pmem::Log, stale: &StaleExtents) -> usize {
     let mut expires = 0;
     if !stale.is_empty() {
         dash.retain(|word| {
@@ -356,7 +361,7 @@ fn purge(dash: &mut Dash, log: &eagle_pmem::Log, stale: &Stale) -> usize {
 fn write_table(owner: u64, dash: &Dash, to: &mut CheckpointWriter) -> Result<(), PoolError> {
     let owner = owner.to_le_bytes();
     dash.write_images(|&[header, buckets, bounds]| {
-        to.block(SEGMENT, &[&owner, header, buckets, bounds])
+        to.add_block(SEGMENT, &[&owner, header, buckets, bounds])
     })
 }
 
@@ -364,15 +369,15 @@ pub(crate) fn words_to_bytes(words: &[u64]) -> Vec<u8> {
     words.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
-fn words_of(bytes: &[u8]) -> Option<Vec<u64>> {
+fn bytes_to_words(bytes: &[u8]) -> Option<Vec<u64>> {
     let (words, rest) = bytes.as_chunks::<8>();
     rest.is_empty().then(|| words.iter().map(|word| u64::from_le_bytes(*word)).collect())
 }
 
-fn id_of(raw: u64) -> Option<CollectionId> {
+fn parse_id(raw: u64) -> Option<CollectionId> {
     (raw >> CollectionId::BITS == 0).then(|| CollectionId::from_raw(raw))
 }
 
-fn mark_of(raw: u64) -> Option<PoolOffset> {
+fn parse_marker(raw: u64) -> Option<PoolOffset> {
     (raw != 0 && raw >> PoolOffset::BITS == 0).then(|| PoolOffset::from_raw(raw))
 }

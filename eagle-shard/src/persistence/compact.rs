@@ -25,16 +25,17 @@
 //! ```
 
 use eagle_pmem::{
-    CollectionId, ExtentId, Found as Scanned, Kind, Log, Policy, PoolOffset, Record, Walk,
+    CollectionId, CompactionPolicy, ExtentId, ExtentWalk, Log, PoolOffset, Record, RecordKind,
+    WalkedRecord as Scanned,
 };
 
 use crate::{
     call::{DbId, UnixMs},
-    dash::{Hashed, Located, Word},
-    keyspace::Found,
-    memory::{evict::Cut, free_space::Lie, limit::DEAD_PERCENT_KEPT},
+    dash::{HashedKey, IndexWord, LookupHint},
+    keyspace::FoundKey,
+    memory::{evict::EvictThreshold, free_space::Placement, limit::DEAD_PERCENT_KEPT},
     shard::Shard,
-    value::large::ChunkPlace,
+    value::large::ChunkId,
 };
 use smallvec::SmallVec;
 
@@ -44,18 +45,18 @@ const LAZY_PERCENT: u64 = 35;
 /// The same when copies are also written to disk, where space is cheaper than memory. Overwriting
 /// one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72 us of CPU time instead
 /// of 0.82.
-const LAZY_PERCENT_ON_MEDIUM: u64 = 50;
+const LAZY_PERCENT_ON_DISK: u64 = 50;
 /// The same when memory is short or the core idle.
 const EAGER_PERCENT: u64 = 18;
 /// The same on an idle core without recent appends. Copying then delays no client and causes no
 /// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
 const QUIET_PERCENT: u64 = 2;
 /// The same when copies are written to disk.
-const QUIET_PERCENT_ON_MEDIUM: u64 = 8;
+const QUIET_PERCENT_ON_DISK: u64 = 8;
 /// Time without appends after which the shard counts as quiet, in milliseconds.
 const QUIET_MS: u64 = 200;
 /// The log is low on space when less than this percentage of its capacity is free.
-const SHORT_PERCENT: u64 = 25;
+const LOW_SPACE_PERCENT: u64 = 25;
 /// Percentage of tombstones in all record bytes above which the extents with the oldest dead
 /// records are compacted.
 const TOMBSTONE_PERCENT: u64 = 5;
@@ -67,9 +68,9 @@ const EXTENTS_MIN: u64 = 4;
 const DEAD_PERCENT_MIN: u8 = 2;
 
 /// Bytes that the log of an empty shard may keep.
-const REMAINS_BYTES: u64 = 4 << 10;
+const EMPTY_SHARD_BYTES: u64 = 4 << 10;
 /// Percentage of an extent that must be dead for an empty shard to compact it.
-const REMAINS_PERCENT: u8 = 50;
+const EMPTY_SHARD_DEAD_PERCENT: u8 = 50;
 
 /// Dead bytes to skip per byte appended, in percent. Above 100, so that dead space shrinks.
 const PACE_PERCENT: u64 = 125;
@@ -80,61 +81,61 @@ const PACE_BYTES_MAX: u64 = 256 << 10;
 const PACE_MOVED_BYTES_MAX: u64 = 128 << 10;
 /// Limit on the debt, in bytes: appends made while dead space was within its bound need no
 /// compaction.
-const OWED_BYTES_MAX: u64 = 4 << 20;
+const DEBT_BYTES_MAX: u64 = 4 << 20;
 
 /// Records examined between two checks of whether to stop.
 const STEP_RECORDS: usize = 64;
 /// Moved bytes that count as one record, so that a slice over long records takes no longer than one
 /// over short records.
-const BYTES_A_RECORD: usize = 1 << 10;
+const BYTES_PER_RECORD: usize = 1 << 10;
 
 /// Records whose index entries are prefetched together.
 const BATCH: usize = 16;
 
 /// How urgently free space is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Urgency {
+pub(crate) enum ReclaimUrgency {
     /// A delete is waiting: reclaim at any cost.
-    Always,
+    ForDelete,
     /// A writer is waiting.
-    Now,
+    ForWrite,
     /// A writer is waiting at the memory limit: open extents may be sealed and compacted.
-    Pressed,
+    MemoryLimit,
     /// To keep dead space within its bound.
-    Later,
+    Background,
     /// Keys may be evicted.
     Evicting,
 }
 
 /// The compactor's state.
 #[derive(Default)]
-pub(crate) struct Compactor {
-    walk: Option<Walk>,
+pub(crate) struct LogCompactor {
+    walk: Option<ExtentWalk>,
     /// The last record that the walk has processed.
     passed: Option<PoolOffset>,
     /// Tombstones below this version may be dropped on the walk.
-    floor: u64,
+    tombstone_floor: u64,
     /// Selects the keys to evict while the walk frees space.
-    cut: Option<Cut>,
+    threshold: Option<EvictThreshold>,
     /// The most recently sampled threshold.
-    last_cut: Option<Cut>,
+    last_threshold: Option<EvictThreshold>,
     is_low: bool,
     /// The pool is so full that keys should be evicted, if the policy allows it.
     is_nearly_full: bool,
     /// A write was rejected, and no space has been freed since.
     is_full: bool,
     /// Bytes needed by the last rejected writer that can wait; 0 if there is none.
-    pub(crate) lacking: usize,
+    pub(crate) needed_bytes: usize,
     /// The placement that those bytes need.
-    pub(crate) lacking_lie: Lie,
+    pub(crate) needed_placement: Placement,
     /// Whether they were needed for deletes.
-    pub(crate) lacking_frees: bool,
-    /// The value of `owed` at the start of the last write command.
-    owed_before: u64,
+    pub(crate) needed_for_deletes: bool,
+    /// The value of `debt` at the start of the last write command.
+    debt_before: u64,
     /// Writers are waiting for free space.
-    pub(crate) is_awaited: bool,
+    pub(crate) has_waiters: bool,
     /// Bytes appended for which no compaction has been done yet.
-    owed: u64,
+    debt: u64,
     /// When a slice last saw an append.
     appended_at: UnixMs,
     /// Whether that was at least `QUIET_MS` ago.
@@ -145,35 +146,35 @@ pub(crate) struct Compactor {
 
 /// A record found by a walk, with its prefetch state.
 #[derive(Clone, Copy)]
-struct Candidate {
+struct MoveCandidate {
     offset: PoolOffset,
     version: u64,
     bytes: usize,
-    kind: Kind,
+    kind: RecordKind,
     space: u16,
     /// The collection that it belongs to.
     element_of: Option<CollectionId>,
-    located: Option<Located>,
+    located: Option<LookupHint>,
     /// The walk's position before this record, and the dead bytes skipped just before it.
-    before: Walk,
+    before: ExtentWalk,
     dead_before: usize,
 }
 
 /// A batch of records read by a walk.
 #[derive(Default)]
-struct Piece {
+struct WalkBatch {
     /// Records that may be live.
-    candidates: SmallVec<[Candidate; BATCH]>,
+    candidates: SmallVec<[MoveCandidate; BATCH]>,
     /// Records examined.
     records: usize,
     /// Dead bytes after the last candidate.
-    dead_behind: usize,
+    dead_after: usize,
     /// Whether the walk is at its end.
     is_last: bool,
 }
 
 /// The result of compacting a batch.
-struct Done {
+struct BatchResult {
     /// Records examined.
     records: usize,
     /// Dead bytes among them.
@@ -182,7 +183,7 @@ struct Done {
     is_last: bool,
 }
 
-impl Compactor {
+impl LogCompactor {
     /// Whether free space is so low that writers must reclaim what they append.
     #[inline]
     pub(crate) fn is_low(&self) -> bool {
@@ -214,24 +215,24 @@ impl Compactor {
 
     /// Notes that `bytes` will be appended.
     #[inline]
-    pub(crate) fn owe(&mut self, bytes: usize) {
-        self.owed += bytes as u64;
+    pub(crate) fn add_debt(&mut self, bytes: usize) {
+        self.debt += bytes as u64;
     }
 
     /// Marks the start of a command that may write.
     #[inline]
     pub(crate) fn begin_write(&mut self) {
-        self.owed_before = self.owed;
+        self.debt_before = self.debt;
     }
 
     /// Bytes that the current command has requested so far.
     pub(crate) fn bytes_of_write(&self) -> usize {
-        self.owed.saturating_sub(self.owed_before) as usize
+        self.debt.saturating_sub(self.debt_before) as usize
     }
 
     /// Whether writers are out of space, or nearly so.
     fn is_needed(&self) -> bool {
-        self.is_low || self.lacking > 0
+        self.is_low || self.needed_bytes > 0
     }
 
     /// Bytes that the walk has passed. They become free when it ends.
@@ -241,7 +242,7 @@ impl Compactor {
     }
 
     /// Whether a walk is in progress.
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_walking(&self) -> bool {
         self.walk.is_some()
     }
 
@@ -257,7 +258,7 @@ impl Shard {
     /// Whether dead space is above its bound.
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
-        let is_short = self.is_log_short() || self.is_room_short();
+        let is_short = self.is_log_low() || self.is_memory_short();
         let percent = match is_idle {
             // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
@@ -269,16 +270,16 @@ impl Shard {
             usage.extents as u64 > EXTENTS_MIN && usage.bytes_dead * 100 > usage.bytes * percent;
         has_dead
             || self.has_many_tombstones()
-            || self.compactor.is_low() && self.log.has_short_extents()
+            || self.compactor.is_low() && self.log.has_underfilled_extents()
     }
 
     /// Whether the log is low on capacity. A pool also reserves space for a snapshot, during which
     /// all live data may be rewritten.
-    pub(crate) fn is_log_short(&self) -> bool {
+    pub(crate) fn is_log_low(&self) -> bool {
         let usage = self.log.usage();
         let for_snapshot = if self.config.in_place { 0 } else { usage.bytes_live };
-        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_waiting());
-        left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * SHORT_PERCENT
+        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_pinned());
+        left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * LOW_SPACE_PERCENT
     }
 
     /// Whether tombstones exceed their share. Extents are then compacted to remove the records that
@@ -292,68 +293,68 @@ impl Shard {
     /// Does a slice of compaction while dead space is above its bound: `records` records, or more
     /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
-        self.note_quiet();
+        self.update_quiet();
         if self.has_many_tombstones() {
-            self.log.free_needless();
+            self.log.free_obsolete_tombstones();
         }
-        let owed = self.compactor.owed.min(OWED_BYTES_MAX) * PACE_PERCENT / 100;
-        let (mut to_pay, mut done) = (owed.min(PACE_BYTES_MAX), 0);
-        self.compactor.owed = 0;
+        let debt = self.compactor.debt.min(DEBT_BYTES_MAX) * PACE_PERCENT / 100;
+        let (mut to_pay, mut done) = (debt.min(PACE_BYTES_MAX), 0);
+        self.compactor.debt = 0;
         let moved_max = self.stats.moved_bytes + PACE_MOVED_BYTES_MAX;
         let keeps_pace = |shard: &Self, to_pay| to_pay > 0 && shard.stats.moved_bytes < moved_max;
         while (done < records || keeps_pace(self, to_pay))
-            && self.flushed.is_empty()
+            && self.lazy_free.is_empty()
             && self.wants_compaction(is_idle)
-            && !self.spares_reserve()
+            && !self.is_compaction_paused()
         {
-            let Some(passed) = self.reclaim(STEP_RECORDS, Urgency::Later) else {
+            let Some(passed) = self.reclaim(STEP_RECORDS, ReclaimUrgency::Background) else {
                 break;
             };
             done += STEP_RECORDS;
             to_pay = to_pay.saturating_sub(passed as u64);
         }
         if self.wants_compaction(is_idle) {
-            self.compactor.owed =
-                (owed.saturating_sub(PACE_BYTES_MAX) + to_pay) * 100 / PACE_PERCENT;
+            self.compactor.debt =
+                (debt.saturating_sub(PACE_BYTES_MAX) + to_pay) * 100 / PACE_PERCENT;
         }
         done
     }
 
     /// Shrinks an empty shard to almost nothing by also compacting the last extents, which is
     /// otherwise not worthwhile.
-    pub(crate) fn clear_remains(&mut self) {
+    pub(crate) fn shrink_empty_shard(&mut self) {
         let usage = self.log.usage();
         if self.config.in_place
             || !self.is_empty()
-            || usage.bytes_used <= REMAINS_BYTES
-            || !self.flushed.is_empty()
+            || usage.bytes_used <= EMPTY_SHARD_BYTES
+            || !self.lazy_free.is_empty()
         {
             return;
         }
-        self.log.seal_spent();
-        self.log.free_needless();
+        self.log.seal_tombstone_only();
+        self.log.free_obsolete_tombstones();
         // Only a marker or two are live.
-        if self.compactor.is_under_way()
-            || self.log.victim(Policy::Greedy, REMAINS_PERCENT).is_some()
+        if self.compactor.is_walking()
+            || self.log.pick_victim(CompactionPolicy::Greedy, EMPTY_SHARD_DEAD_PERCENT).is_some()
         {
-            self.reclaim(STEP_RECORDS, Urgency::Now);
+            self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite);
         }
     }
 
-    fn note_quiet(&mut self) {
+    fn update_quiet(&mut self) {
         let (now, compactor) = (self.now, &mut self.compactor);
-        if compactor.owed > 0 || compactor.appended_at > now {
+        if compactor.debt > 0 || compactor.appended_at > now {
             compactor.appended_at = now;
         }
         compactor.is_quiet = now.0 - compactor.appended_at.0 >= QUIET_MS;
     }
 
     fn lazy_percent(&self) -> u64 {
-        if self.config.in_place { LAZY_PERCENT } else { LAZY_PERCENT_ON_MEDIUM }
+        if self.config.in_place { LAZY_PERCENT } else { LAZY_PERCENT_ON_DISK }
     }
 
     fn quiet_percent(&self) -> u64 {
-        if self.config.in_place { QUIET_PERCENT } else { QUIET_PERCENT_ON_MEDIUM }
+        if self.config.in_place { QUIET_PERCENT } else { QUIET_PERCENT_ON_DISK }
     }
 
     /// Whether the last slice found no recent appends.
@@ -363,25 +364,25 @@ impl Shard {
 
     /// Processes about `records` records that are or may be dead. Returns the progress in
     /// reclaimable bytes, or `None` if nothing can be done.
-    pub(crate) fn reclaim(&mut self, records: usize, urgency: Urgency) -> Option<usize> {
-        if !self.flushed.is_empty() {
+    pub(crate) fn reclaim(&mut self, records: usize, urgency: ReclaimUrgency) -> Option<usize> {
+        if !self.lazy_free.is_empty() {
             let live = self.log.usage().bytes_live;
-            self.sweep_flushed(records);
+            self.sweep_lazy_free(records);
             return Some((live - self.log.usage().bytes_live) as usize);
         }
-        if urgency != Urgency::Later {
+        if urgency != ReclaimUrgency::Background {
             let spare = self.drop_spare_chunks();
             if spare > 0 {
                 return Some(spare);
             }
         }
-        if urgency == Urgency::Evicting {
+        if urgency == ReclaimUrgency::Evicting {
             let passed = self.reclaim_evicting(records);
-            self.compactor.cut = None;
-            self.end_forgetting();
+            self.compactor.threshold = None;
+            self.flush_tombstones();
             return passed;
         }
-        self.go_on_walking(records, urgency)
+        self.continue_walk(records, urgency)
     }
 
     /// The same, but also evicts cold keys. `None` if no key can be evicted or no extent can be
@@ -389,37 +390,38 @@ impl Shard {
     fn reclaim_evicting(&mut self, records: usize) -> Option<usize> {
         let known = self
             .compactor
-            .last_cut
-            .filter(|cut| self.compactor.walk.is_some() && cut.holds(self.clock));
-        let cut = match known {
-            Some(cut) => cut,
+            .last_threshold
+            .filter(|threshold| self.compactor.walk.is_some() && threshold.is_valid(self.clock));
+        let threshold = match known {
+            Some(threshold) => threshold,
             None => {
-                let (cut, victim) = self.learn_cut()?;
+                let (threshold, victim) = self.sample_threshold()?;
                 if self.compactor.walk.is_none() {
                     self.start_walk(victim?);
                 }
-                cut
+                threshold
             }
         };
-        (self.compactor.cut, self.compactor.last_cut) = (Some(cut), Some(cut));
-        self.go_on_walking(records, Urgency::Evicting)
+        (self.compactor.threshold, self.compactor.last_threshold) =
+            (Some(threshold), Some(threshold));
+        self.continue_walk(records, ReclaimUrgency::Evicting)
     }
 
-    fn go_on_walking(&mut self, records: usize, urgency: Urgency) -> Option<usize> {
+    fn continue_walk(&mut self, records: usize, urgency: ReclaimUrgency) -> Option<usize> {
         let mut walk = match self.compactor.walk {
             Some(walk) => walk,
-            None => self.begin_walk(urgency)?,
+            None => self.pick_and_start_walk(urgency)?,
         };
         let (mut passed, mut done) = (0, 0);
         while done < records {
             let moved = self.stats.moved_bytes;
-            let Some(piece) = self.compact_piece(&mut walk) else {
+            let Some(batch) = self.compact_batch(&mut walk) else {
                 self.compactor.walk = Some(walk);
                 return if done > 0 { Some(passed) } else { None };
             };
-            passed += piece.dead;
-            done += piece.records + (self.stats.moved_bytes - moved) as usize / BYTES_A_RECORD;
-            if piece.is_last {
+            passed += batch.dead;
+            done += batch.records + (self.stats.moved_bytes - moved) as usize / BYTES_PER_RECORD;
+            if batch.is_last {
                 self.end_walk(walk);
                 return Some(passed);
             }
@@ -430,83 +432,91 @@ impl Shard {
 
     /// Finishes the current walk, as far as free space allows.
     pub(crate) fn finish_walk(&mut self) {
-        while self.compactor.is_under_way() && self.reclaim(STEP_RECORDS, Urgency::Always).is_some()
-        {
-        }
+        while self.compactor.is_walking()
+            && self.reclaim(STEP_RECORDS, ReclaimUrgency::ForDelete).is_some()
+        {}
     }
 
     /// Picks a victim during a snapshot. Pinned dead space cannot be reclaimed, so each newer
     /// extent is judged on its own.
-    fn victim_beside_snapshot(&mut self) -> Option<ExtentId> {
+    fn victim_during_snapshot(&mut self) -> Option<ExtentId> {
         // A search visits all extents. After a failed one, wait until there is more dead space.
         let dead = self.log.usage().bytes_dead / self.config.extent_size as u64;
         if self.compactor.searched_at.replace(dead) == Some(dead) {
             return None;
         }
-        let percent = if self.is_log_short() { EAGER_PERCENT } else { self.lazy_percent() };
-        let victim = self.log.victim(Policy::CostBenefit, percent as u8)?;
+        let percent = if self.is_log_low() { EAGER_PERCENT } else { self.lazy_percent() };
+        let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8)?;
         self.compactor.searched_at = None;
         Some(victim)
     }
 
-    fn begin_walk(&mut self, urgency: Urgency) -> Option<Walk> {
+    fn pick_and_start_walk(&mut self, urgency: ReclaimUrgency) -> Option<ExtentWalk> {
         let victim = match urgency {
-            Urgency::Always => self.log.victim(Policy::GreedyUnkept, 0),
-            Urgency::Now => self.log.victim(Policy::GreedyUnkept, DEAD_PERCENT_MIN),
-            Urgency::Pressed => self.victim_of_pressure(),
-            Urgency::Later if self.log.spares_kept() && !self.compactor.is_needed() => {
-                Some(self.victim_beside_snapshot()?)
+            ReclaimUrgency::ForDelete => self.log.pick_victim(CompactionPolicy::GreedyUnpinned, 0),
+            ReclaimUrgency::ForWrite => {
+                self.log.pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN)
             }
-            Urgency::Later => {
+            ReclaimUrgency::MemoryLimit => self.victim_at_memory_limit(),
+            ReclaimUrgency::Background
+                if self.log.skips_pinned() && !self.compactor.is_needed() =>
+            {
+                Some(self.victim_during_snapshot()?)
+            }
+            ReclaimUrgency::Background => {
                 let percent =
                     if self.compactor.is_quiet { self.quiet_percent() } else { EAGER_PERCENT };
-                let victim = self.log.victim(Policy::CostBenefit, percent as u8 / 2);
+                let victim = self.log.pick_victim(CompactionPolicy::CostBenefit, percent as u8 / 2);
                 let is_needed = self.compactor.is_needed();
                 victim.or_else(|| {
-                    self.log.victim(Policy::GreedyUnkept, DEAD_PERCENT_MIN).filter(|_| is_needed)
+                    self.log
+                        .pick_victim(CompactionPolicy::GreedyUnpinned, DEAD_PERCENT_MIN)
+                        .filter(|_| is_needed)
                 })
             }
             // An evicting walk picks its own victim.
-            Urgency::Evicting => return None,
+            ReclaimUrgency::Evicting => return None,
         };
         let extent = victim.or_else(|| {
-            let is_due = urgency == Urgency::Always || self.has_many_tombstones();
+            let is_due = urgency == ReclaimUrgency::ForDelete || self.has_many_tombstones();
             self.log.floor_holder().filter(|_| is_due)
         })?;
         Some(self.start_walk(extent))
     }
 
-    fn start_walk(&mut self, extent: ExtentId) -> Walk {
+    fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         self.compactor.passed = None;
-        self.compactor.floor = self.log.floor(extent);
+        self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
         *self.compactor.walk.insert(self.log.walk(extent))
     }
 
     /// The extent that frees the most memory at the memory limit. Seals an open one if there is no
     /// other.
-    fn victim_of_pressure(&mut self) -> Option<ExtentId> {
+    fn victim_at_memory_limit(&mut self) -> Option<ExtentId> {
         let log = &mut self.log;
-        let found = log.victim(Policy::CostBenefit, DEAD_PERCENT_KEPT as u8);
-        found.or_else(|| log.victim(Policy::Greedy, DEAD_PERCENT_MIN)).or_else(|| {
-            log.seal_dead(DEAD_PERCENT_MIN);
-            log.victim(Policy::Greedy, DEAD_PERCENT_MIN)
-        })
+        let found = log.pick_victim(CompactionPolicy::CostBenefit, DEAD_PERCENT_KEPT as u8);
+        found.or_else(|| log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)).or_else(
+            || {
+                log.seal_if_mostly_dead(DEAD_PERCENT_MIN);
+                log.pick_victim(CompactionPolicy::Greedy, DEAD_PERCENT_MIN)
+            },
+        )
     }
 
-    fn end_walk(&mut self, mut walk: Walk) {
-        debug_assert!(self.log.step(&mut walk).is_none());
+    fn end_walk(&mut self, mut walk: ExtentWalk) {
+        debug_assert!(self.log.walk_next(&mut walk).is_none());
         self.compactor.walk = None;
         self.compactor.passed = None;
     }
 
     /// Compacts the next batch of a walk; `None` if there is no space to move its first record.
-    fn compact_piece(&mut self, walk: &mut Walk) -> Option<Done> {
-        let piece = self.next_piece(walk);
-        for candidate in &piece.candidates {
+    fn compact_batch(&mut self, walk: &mut ExtentWalk) -> Option<BatchResult> {
+        let batch = self.next_batch(walk);
+        for candidate in &batch.candidates {
             self.prefetch_candidate(candidate);
         }
         let (mut dead, mut moved) = (0, false);
-        for candidate in &piece.candidates {
+        for candidate in &batch.candidates {
             dead += candidate.dead_before;
             match self.move_if_alive(candidate) {
                 Ok(true) => {
@@ -515,10 +525,10 @@ impl Shard {
                     self.stats.moved_bytes += candidate.bytes as u64;
                 }
                 Ok(false) => dead += candidate.bytes,
-                Err(eagle_pmem::Full { .. }) => {
+                Err(eagle_pmem::LogFull { .. }) => {
                     *walk = candidate.before;
-                    return (moved || dead > 0).then_some(Done {
-                        records: piece.records,
+                    return (moved || dead > 0).then_some(BatchResult {
+                        records: batch.records,
                         dead,
                         is_last: false,
                     });
@@ -526,46 +536,46 @@ impl Shard {
             }
             self.compactor.passed = Some(candidate.offset);
         }
-        Some(Done {
-            records: piece.records,
-            dead: dead + piece.dead_behind,
-            is_last: piece.is_last,
+        Some(BatchResult {
+            records: batch.records,
+            dead: dead + batch.dead_after,
+            is_last: batch.is_last,
         })
     }
 
     /// Reads the next batch of a walk. Skips records known to be dead, and prefetches the index
     /// entries of the others.
-    fn next_piece(&self, walk: &mut Walk) -> Piece {
-        let mut piece = Piece::default();
+    fn next_batch(&self, walk: &mut ExtentWalk) -> WalkBatch {
+        let mut batch = WalkBatch::default();
         self.log.prefetch_unmarked(walk, STEP_RECORDS);
-        while piece.candidates.len() < BATCH && piece.records < STEP_RECORDS {
-            let (passed, dead_before) = self.log.pass_dead(walk, STEP_RECORDS - piece.records);
-            piece.records += passed;
+        while batch.candidates.len() < BATCH && batch.records < STEP_RECORDS {
+            let (passed, dead_before) = self.log.skip_dead(walk, STEP_RECORDS - batch.records);
+            batch.records += passed;
             let before = *walk;
-            if piece.records == STEP_RECORDS {
-                piece.dead_behind = dead_before;
+            if batch.records == STEP_RECORDS {
+                batch.dead_after = dead_before;
                 break;
             }
-            let Some(Scanned { offset, version, record }) = self.log.step(walk) else {
-                (piece.dead_behind, piece.is_last) = (dead_before, true);
+            let Some(Scanned { offset, version, record }) = self.log.walk_next(walk) else {
+                (batch.dead_after, batch.is_last) = (dead_before, true);
                 break;
             };
             let (kind, space) = (record.kind(), record.db());
-            let element_of = if kind == Kind::Element { record.id() } else { None };
+            let element_of = if kind == RecordKind::Element { record.id() } else { None };
             let located = match kind {
-                Kind::String | Kind::Packed | Kind::Head => {
-                    let hashed = Hashed::of_key(self.config.seed, record.key());
+                RecordKind::String | RecordKind::Packed | RecordKind::Head => {
+                    let hashed = HashedKey::of_key(self.config.seed, record.key());
                     self.database_index(space).map(|db| self.databases[db].dash.locate(hashed))
                 }
-                Kind::Element => {
+                RecordKind::Element => {
                     let elements = element_of.and_then(|id| self.collections.find(id));
                     elements.map(|elements| elements.locate(record))
                 }
-                Kind::Patch => Some(self.patches.locate(record)),
+                RecordKind::Patch => Some(self.patches.locate(record)),
                 _ => None,
             };
             let bytes = record.bytes_on_medium();
-            let met = Candidate {
+            let candidate = MoveCandidate {
                 offset,
                 version,
                 bytes,
@@ -576,20 +586,20 @@ impl Shard {
                 before,
                 dead_before,
             };
-            piece.candidates.push(met);
-            piece.records += 1;
+            batch.candidates.push(candidate);
+            batch.records += 1;
         }
-        piece
+        batch
     }
 
     /// Prefetches a candidate's index words.
-    fn prefetch_candidate(&self, candidate: &Candidate) {
+    fn prefetch_candidate(&self, candidate: &MoveCandidate) {
         let Some(at) = candidate.located else {
             return;
         };
         match candidate.element_of {
             Some(id) => self.collections.get(id).prefetch_words(at),
-            None if candidate.kind == Kind::Patch => self.patches.prefetch_words(at),
+            None if candidate.kind == RecordKind::Patch => self.patches.prefetch_words(at),
             None => {
                 let db = self.database_index(candidate.space).expect("it was located there");
                 self.databases[db].dash.prefetch_words(at);
@@ -598,96 +608,99 @@ impl Shard {
     }
 
     /// Relocates a record if it is still referenced. Returns whether it is.
-    fn move_if_alive(&mut self, candidate: &Candidate) -> Result<bool, eagle_pmem::Full> {
-        let &Candidate { offset, version, kind, .. } = candidate;
+    fn move_if_alive(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
+        let &MoveCandidate { offset, version, kind, .. } = candidate;
         match kind {
-            Kind::String | Kind::Packed | Kind::Head => self.move_keyed(candidate),
-            Kind::Element => self.move_element(candidate),
-            Kind::Patch => {
-                let place = candidate.located.and_then(|at| self.patches.place_of(at, offset));
-                let Some(place) = place else {
+            RecordKind::String | RecordKind::Packed | RecordKind::Head => {
+                self.move_keyed(candidate)
+            }
+            RecordKind::Element => self.move_element(candidate),
+            RecordKind::Patch => {
+                let pos = candidate.located.and_then(|at| self.patches.find_offset(at, offset));
+                let Some(pos) = pos else {
                     return Ok(false);
                 };
                 let moved = self.log.relocate(offset, version)?;
-                self.patches.moved(place, moved);
+                self.patches.on_moved(pos, moved);
                 Ok(true)
             }
-            Kind::Chunk => {
+            RecordKind::Chunk => {
                 let chunk = self.log.read(offset);
-                let place = ChunkPlace::of(chunk).filter(|_| self.large.owns(chunk, offset));
-                let Some(place) = place else {
+                let pos = ChunkId::from_record(chunk).filter(|_| self.large.owns(chunk, offset));
+                let Some(pos) = pos else {
                     if self.large.take_spare(offset) {
                         self.log.kill(offset);
                     }
                     return Ok(false);
                 };
                 let moved = self.log.relocate(offset, version)?;
-                self.large.moved(place, moved);
+                self.large.on_moved(pos, moved);
                 Ok(true)
             }
-            Kind::Flush => {
+            RecordKind::Flush => {
                 let Some(db) = self.database_index(candidate.space) else {
                     return Ok(false);
                 };
-                if self.databases[db].flush_mark != Some(offset) {
+                if self.databases[db].flush_marker != Some(offset) {
                     return Ok(false);
                 }
-                self.databases[db].flush_mark = Some(self.log.relocate(offset, version)?);
+                self.databases[db].flush_marker = Some(self.log.relocate(offset, version)?);
                 Ok(true)
             }
-            Kind::Swap => {
-                if self.swap_mark != Some(offset) {
+            RecordKind::Swap => {
+                if self.swap_marker != Some(offset) {
                     return Ok(false);
                 }
-                self.swap_mark = Some(self.log.relocate(offset, version)?);
+                self.swap_marker = Some(self.log.relocate(offset, version)?);
                 Ok(true)
             }
-            Kind::Tombstone if version < self.compactor.floor => {
+            RecordKind::Tombstone if version < self.compactor.tombstone_floor => {
                 self.log.drop_tombstone(offset);
                 Ok(false)
             }
-            Kind::Tombstone => self.log.relocate(offset, version).map(|_| true),
+            RecordKind::Tombstone => self.log.relocate(offset, version).map(|_| true),
             // Records that the log itself manages.
-            Kind::Meta | Kind::Prepare | Kind::Commit => Ok(false),
+            RecordKind::Meta | RecordKind::Prepare | RecordKind::Commit => Ok(false),
             _ => unreachable!("the shard wrote a record of another kind"),
         }
     }
 
-    fn move_keyed(&mut self, candidate: &Candidate) -> Result<bool, eagle_pmem::Full> {
+    fn move_keyed(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
         let (Some(located), Some(db)) = (candidate.located, self.database_index(candidate.space))
         else {
             return Ok(false);
         };
         let offset = candidate.offset;
         let dash = &self.databases[db].dash;
-        let Some(place) = dash.find_at(located, |word: Word| word.offset() == offset.raw()) else {
+        let Some(pos) = dash.find_at(located, |word: IndexWord| word.offset() == offset.raw())
+        else {
             return Ok(false);
         };
-        let word = dash.word(place);
-        if let Some(cut) = self.compactor.cut
-            && self.is_cut(cut, word)
-            && self.evict(DbId(db as u16), Found::new(&self.log, place, word))
+        let word = dash.word(pos);
+        if let Some(threshold) = self.compactor.threshold
+            && self.should_evict(threshold, word)
+            && self.evict(DbId(db as u16), FoundKey::new(&self.log, pos, word))
         {
             return Ok(false);
         }
         let moved = self.log.relocate(offset, candidate.version)?;
-        self.databases[db].dash.set(place, word.with_offset(moved.raw()));
+        self.databases[db].dash.set(pos, word.with_offset(moved.raw()));
         Ok(true)
     }
 
-    fn move_element(&mut self, candidate: &Candidate) -> Result<bool, eagle_pmem::Full> {
+    fn move_element(&mut self, candidate: &MoveCandidate) -> Result<bool, eagle_pmem::LogFull> {
         let (Some(at), Some(id)) = (candidate.located, candidate.element_of) else {
             return Ok(false);
         };
         // The collection may have been evicted, earlier in this batch, since it was located.
         let elements = self.collections.find(id);
-        let Some(place) = elements.and_then(|elements| elements.place_of(at, candidate.offset))
+        let Some(pos) = elements.and_then(|elements| elements.find_offset(at, candidate.offset))
         else {
             return Ok(false);
         };
         let moved = self.log.relocate(candidate.offset, candidate.version)?;
         let log = &self.log;
-        self.collections.change(id, |elements| elements.moved(log, place, moved));
+        self.collections.change(id, |elements| elements.on_moved(log, pos, moved));
         Ok(true)
     }
 
@@ -698,7 +711,7 @@ impl Shard {
             passed.is_some_and(|(at, last)| at == extent && offset <= last)
         };
         let records = |(extent, _)| self.log.records(extent).map(move |found| (extent, found));
-        let is_tombstone = |record: &Record<'_>| record.kind() == Kind::Tombstone;
+        let is_tombstone = |record: &Record<'_>| record.kind() == RecordKind::Tombstone;
         let found = self.log.extents().flat_map(records);
         found
             .filter(move |(extent, (offset, record))| {

@@ -15,91 +15,95 @@
 use std::collections::{HashMap, HashSet};
 
 use eagle_pmem::{
-    ShardSet, TransactionId, TransactionMark, TransactionStep, Verdict, mark_bytes_max,
+    RecoveryVerdict, ShardSet, TransactionId, TransactionMark, TransactionStep, mark_bytes_max,
 };
 
 use crate::{
-    memory::free_space::PartBytes,
+    memory::free_space::WriteSize,
     shard::{Shard, hash_key},
 };
 
 /// The markers found for a transaction: which shards wrote, and the index of each one's last piece.
 #[derive(Default)]
-struct Found {
+struct FoundMarkers {
     shards: ShardSet,
     last: HashMap<u16, usize>,
 }
 
 /// The markers of all shards, grouped by transaction.
-struct Transactions {
-    noted: u64,
-    found: HashMap<TransactionId, Found>,
+struct MarkerTable {
+    stable_epoch: u64,
+    found: HashMap<TransactionId, FoundMarkers>,
 }
 
-impl Transactions {
-    fn of(noted: u64, shards: &[Vec<TransactionMark>]) -> Self {
-        let mut transactions: HashMap<TransactionId, Found> = HashMap::new();
-        for (shard, marks) in (0..).zip(shards) {
-            for (at, mark) in marks.iter().enumerate() {
-                let found = transactions.entry(mark.id).or_default();
-                if let TransactionStep::Prepare(writers) = &mark.step {
+impl MarkerTable {
+    fn new(stable_epoch: u64, shards: &[Vec<TransactionMark>]) -> Self {
+        let mut transactions: HashMap<TransactionId, FoundMarkers> = HashMap::new();
+        for (shard, markers) in (0..).zip(shards) {
+            for (at, marker) in markers.iter().enumerate() {
+                let found = transactions.entry(marker.id).or_default();
+                if let TransactionStep::Prepare(writers) = &marker.step {
                     writers.iter().for_each(|writer| found.shards.insert(writer));
                     found.last.insert(shard, at);
                 }
             }
         }
-        Self { noted, found: transactions }
+        Self { stable_epoch, found: transactions }
     }
 
     /// Whether every shard that wrote has its last piece before its log's end.
-    fn is_whole(&self, transaction: TransactionId, ends: &[usize]) -> bool {
-        if u64::from(transaction.epoch) < self.noted {
+    fn is_complete(&self, transaction: TransactionId, ends: &[usize]) -> bool {
+        if u64::from(transaction.epoch) < self.stable_epoch {
             return true;
         }
         let found = &self.found[&transaction];
-        let is_there = |shard: u16| {
+        let is_present = |shard: u16| {
             let end = ends.get(usize::from(shard)).copied().unwrap_or_default();
             found.last.get(&shard).is_some_and(|at| *at < end)
         };
         let mut writers = found.shards.iter().peekable();
-        writers.peek().is_some() && writers.all(is_there)
+        writers.peek().is_some() && writers.all(is_present)
     }
 }
 
 /// Keys that are protected from expiry and eviction.
 #[derive(Default)]
-pub(crate) struct Guard {
-    is_everything: bool,
+pub(crate) struct ProtectedKeys {
+    covers_all: bool,
     keys: HashSet<u64>,
 }
 
-impl Guard {
+impl ProtectedKeys {
     pub(crate) fn is_empty(&self) -> bool {
-        !self.is_everything && self.keys.is_empty()
+        !self.covers_all && self.keys.is_empty()
     }
 
-    pub(crate) fn is_everything(&self) -> bool {
-        self.is_everything
+    pub(crate) fn covers_all(&self) -> bool {
+        self.covers_all
     }
 
     pub(crate) fn has_key(&self, seed: u64, key: &[u8]) -> bool {
-        self.is_everything || self.keys.contains(&hash_key(seed, key).hash.raw())
+        self.covers_all || self.keys.contains(&hash_key(seed, key).hash.raw())
     }
 }
 
 /// Decides, for each shard, which of the transactions at the end of its log are applied.
-/// Transactions of epochs below `noted` are known to be complete.
+/// Transactions of epochs below `stable_epoch` are known to be complete.
 #[must_use]
-pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
-    let transactions = Transactions::of(noted, shards);
+pub fn decide_transactions(
+    stable_epoch: u64,
+    shards: &[Vec<TransactionMark>],
+) -> Vec<RecoveryVerdict> {
+    let transactions = MarkerTable::new(stable_epoch, shards);
     let mut ends: Vec<usize> = shards.iter().map(Vec::len).collect();
     loop {
         let mut has_moved = false;
-        for (shard, marks) in shards.iter().enumerate() {
-            let is_broken = |mark: &TransactionMark| {
-                mark.step == TransactionStep::Commit && !transactions.is_whole(mark.id, &ends)
+        for (shard, markers) in shards.iter().enumerate() {
+            let is_broken = |marker: &TransactionMark| {
+                marker.step == TransactionStep::Commit
+                    && !transactions.is_complete(marker.id, &ends)
             };
-            if let Some(end) = marks[..ends[shard]].iter().position(is_broken) {
+            if let Some(end) = markers[..ends[shard]].iter().position(is_broken) {
                 (ends[shard], has_moved) = (end, true);
             }
         }
@@ -107,13 +111,13 @@ pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
             break;
         }
     }
-    let verdict = |(marks, end): (&Vec<TransactionMark>, &usize)| {
+    let verdict = |(markers, end): (&Vec<TransactionMark>, &usize)| {
         let is_void = |at: &usize| {
-            marks[*at].step != TransactionStep::Commit
-                && !transactions.is_whole(marks[*at].id, &ends)
+            markers[*at].step != TransactionStep::Commit
+                && !transactions.is_complete(markers[*at].id, &ends)
         };
-        Verdict {
-            end: (*end < marks.len()).then_some(*end),
+        RecoveryVerdict {
+            end: (*end < markers.len()).then_some(*end),
             void: (0..*end).filter(is_void).collect(),
         }
     };
@@ -123,14 +127,14 @@ pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
 impl Shard {
     /// The transaction markers that recovery has found and that may not be stable.
     #[must_use]
-    pub fn transaction_marks(&self) -> Vec<TransactionMark> {
+    pub fn transaction_markers(&self) -> Vec<TransactionMark> {
         self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.marks())
     }
 
     /// The epoch recorded in the pool, below which transactions are stable.
     #[must_use]
-    pub fn noted_stable(&self) -> u64 {
-        self.log.noted_stable()
+    pub fn stable_epoch(&self) -> u64 {
+        self.log.durable_stable_epoch()
     }
 
     /// Whether the recovery has its verdict on transactions.
@@ -140,23 +144,23 @@ impl Shard {
     }
 
     /// Continues a recovery with the verdict that was decided for all shards of the node.
-    pub fn decide(&mut self, verdict: &Verdict) {
+    pub fn apply_verdict(&mut self, verdict: &RecoveryVerdict) {
         if let Some(replay) = &mut self.replay
             && !replay.scan.is_decided()
         {
-            self.log.decide(&mut replay.scan, verdict);
+            self.log.apply_verdict(&mut replay.scan, verdict);
         }
     }
 
     /// Starts a piece of a transaction: everything written until [`Shard::end_group`].
     pub fn begin_group(&mut self) {
-        self.log.begin_group_of_any_size();
+        self.log.begin_unbounded_group();
     }
 
     /// Ends the piece. It is atomic with respect to a crash even without a transaction.
-    pub fn end_group(&mut self, mark: Option<&TransactionMark>) {
-        match mark {
-            Some(mark) => self.log.end_group_with(mark),
+    pub fn end_group(&mut self, marker: Option<&TransactionMark>) {
+        match marker {
+            Some(marker) => self.log.end_group_with(marker),
             None => self.log.end_group(),
         }
     }
@@ -164,7 +168,7 @@ impl Shard {
     /// Whether anything was written in the current piece.
     #[must_use]
     pub fn has_written_group(&self) -> bool {
-        self.log.has_grouped()
+        self.log.group_has_records()
     }
 
     /// Appends the `Commit` marker, after which clients may see the transaction on this shard.
@@ -172,58 +176,59 @@ impl Shard {
         self.log.append_commit(transaction);
     }
 
-    /// Reserves space for a transaction's markers until [`Shard::free_marks`], and for its
-    /// announced writes until [`Shard::free_part`]. Returns the bytes reserved for the writes.
+    /// Reserves space for a transaction's markers until [`Shard::release_markers`], and for its
+    /// announced writes until [`Shard::release_part`]. Returns the bytes reserved for the writes.
     /// `None` if there is no space; the transaction must then write nothing.
-    pub fn reserve_marks(&mut self, part: PartBytes) -> Option<usize> {
+    pub fn reserve_transaction(&mut self, part: WriteSize) -> Option<usize> {
         if self.config.in_place {
             return Some(0);
         }
-        let marks = self.marks_bytes();
-        let fits = self.has_room_for_part(part, marks);
-        let kept = if fits && self.keeps_room_for(part) { part.bytes } else { 0 };
-        if self.log.promise(marks + kept) {
-            return fits.then_some(kept);
+        let markers = self.markers_bytes();
+        let fits = self.reserve_for_part(part, markers);
+        let reserved = if fits && self.holds_space_for(part) { part.bytes } else { 0 };
+        if self.log.hold_space(markers + reserved) {
+            return fits.then_some(reserved);
         }
-        self.log.redeem(kept);
+        self.log.release_held(reserved);
         None
     }
 
     /// Releases this many bytes of a transaction's reservation, which are written now or never.
-    pub fn free_part(&mut self, bytes: usize) {
-        self.log.redeem(bytes);
+    pub fn release_part(&mut self, bytes: usize) {
+        self.log.release_held(bytes);
     }
 
     /// Releases the reservation for markers, once the last marker and any `Commit` are written.
-    pub fn free_marks(&mut self) {
+    pub fn release_markers(&mut self) {
         if !self.config.in_place {
-            self.log.redeem(self.marks_bytes());
+            self.log.release_held(self.markers_bytes());
         }
     }
 
     /// The size of three markers: one after a command's writes, the last one, and the `Commit`.
-    pub(crate) fn marks_bytes(&self) -> usize {
+    pub(crate) fn markers_bytes(&self) -> usize {
         3 * mark_bytes_max(self.config.count.into())
     }
 
     /// Protects these keys, given by hash, or all keys from expiry and eviction, because a crash
     /// may roll back their last write.
-    pub fn guard(&mut self, is_everything: bool, keys: impl Iterator<Item = u64>) {
-        self.guard.is_everything = is_everything;
+    pub fn protect_keys(&mut self, covers_all: bool, keys: impl Iterator<Item = u64>) {
+        self.guard.covers_all = covers_all;
         self.guard.keys.clear();
         self.guard.keys.extend(keys);
     }
 
     /// Removes that protection.
-    pub fn unguard(&mut self) {
+    pub fn unprotect_keys(&mut self) {
         if !self.guard.is_empty() {
-            self.guard = Guard::default();
+            self.guard = ProtectedKeys::default();
         }
     }
 
     /// Whether a key is protected from expiry and eviction.
-    pub(crate) fn is_guarded(&self, key: &[u8]) -> bool {
-        !self.guard.is_empty() && self.guard.has_key(self.config.seed, key) || self.is_away(key)
+    pub(crate) fn is_protected(&self, key: &[u8]) -> bool {
+        !self.guard.is_empty() && self.guard.has_key(self.config.seed, key)
+            || self.is_foreign_key(key)
     }
 
     /// Whether freed space waits for transactions to become stable.
@@ -235,16 +240,18 @@ impl Shard {
     /// Whether writers will soon run out of space because dead or freed space waits for
     /// transactions to become stable.
     #[must_use]
-    pub fn lacks_room_for_transactions(&self) -> bool {
+    pub fn needs_stable_transactions(&self) -> bool {
         self.log.waits_for_transactions()
-            && (self.compactor.is_low() || self.compactor.is_nearly_full() || self.is_awaited())
+            && (self.compactor.is_low()
+                || self.compactor.is_nearly_full()
+                || self.has_waiting_writers())
             || self.awaits_stable_transactions()
     }
 
     /// Records that transactions of lower epochs are durable on all shards, so the records that
     /// only they need may be dropped.
-    pub fn note_stable(&mut self, epoch: u64) {
-        self.log.note_stable(epoch);
+    pub fn set_stable_epoch(&mut self, epoch: u64) {
+        self.log.set_stable_epoch(epoch);
     }
 
     /// Whether there are transactions that are not known to be stable.
@@ -255,7 +262,7 @@ impl Shard {
 
     /// Whether no crash can roll back the writes before this position, once they are synced.
     #[must_use]
-    pub fn is_stable(&self, position: eagle_pmem::Position) -> bool {
+    pub fn is_stable(&self, position: eagle_pmem::LogPosition) -> bool {
         self.log.is_stable(position)
     }
 }

@@ -5,11 +5,11 @@
 //! that the log has everything a restart needs. It takes as long as reading every key.
 
 use crate::{
-    background::Aging,
+    background::AgingPass,
     call::DbId,
     dash::{Dash, KeyHash},
     keyspace::offset_of,
-    memory::expire::Sweeper,
+    memory::expire::ExpirySweeper,
     shard::{Shard, hash_key},
 };
 
@@ -20,14 +20,14 @@ impl Shard {
     /// # Panics
     /// If a record and its entry disagree, which means that the log or the index is corrupt.
     pub fn reload(&mut self) {
-        self.give_up_checkpoint();
+        self.abort_checkpoint();
         for db in 0..self.databases.len() {
             self.reload_database(DbId(db as u16));
         }
         self.collections.reload(&self.log);
         self.patches.reload(&self.log);
-        self.aging = Aging::default();
-        self.sweeper = Sweeper::default();
+        self.aging = AgingPass::default();
+        self.sweeper = ExpirySweeper::default();
     }
 
     fn reload_database(&mut self, db: DbId) {
@@ -41,10 +41,10 @@ impl Shard {
             let rehash = |word| KeyHash::of(seed, log.read(offset_of(word)).key());
             let expiry = record.expiry();
             let entry = word.with_expiry(expiry.is_some());
-            let place = database.dash.insert(hash_key(seed, record.key()), entry, rehash);
+            let pos = database.dash.insert(hash_key(seed, record.key()), entry, rehash);
             if let Some(at) = expiry {
                 expires += 1;
-                database.dash.note_expiry(place, at);
+                database.dash.record_expiry(pos, at);
             }
         }
         assert_eq!(expires, database.expires, "as many keys expire as before");
@@ -55,7 +55,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{call::UnixMs, shard::ShardConfig, value::Encoding};
+    use crate::{call::UnixMs, shard::ShardConfig, value::StringEncoding};
 
     #[test]
     fn everything_is_there_after_a_reload() {
@@ -70,7 +70,7 @@ mod tests {
             let value = if number % 1000 == 0 { &large[..] } else { name.as_bytes() };
             let expiry = (number % 3 == 0).then_some(UnixMs(now.0 + 1000));
             let key = shard.key(name.as_bytes());
-            shard.put_string(db, key, None, value, expiry, Encoding::Natural).unwrap();
+            shard.put_string(db, key, None, value, expiry, StringEncoding::Auto).unwrap();
         }
         let before = [0, 1].map(|db| shard.digest(DbId(db), now));
         let usage = shard.usage();

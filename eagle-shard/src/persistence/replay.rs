@@ -1,10 +1,10 @@
 //! Log replay: rebuilds the index from the records of a newly opened pool, in slices.
 //!
-//! The log yields its records ([`eagle_pmem::Scan`]), and the newest record of each key, element
-//! and chunk wins. A tombstone is inserted as if it were the key's value, so that the deleted
-//! record cannot come back in any scan order; such entries are removed at the end. Records without
-//! an owner are then dead: keys older than the last flush of their database, elements and chunks
-//! without a head record, and patches without a base.
+//! The log yields its records ([`eagle_pmem::RecoveryScan`]), and the newest record of each key,
+//! element and chunk wins. A tombstone is inserted as if it were the key's value, so that the
+//! deleted record cannot come back in any scan order; such entries are removed at the end. Records
+//! without an owner are then dead: keys older than the last flush of their database, elements and
+//! chunks without a head record, and patches without a base.
 //!
 //! The shard must not serve clients before the last slice. After it, the state is that of the last
 //! complete commit.
@@ -15,17 +15,17 @@ mod orphans;
 use std::{collections::HashMap, io};
 
 use eagle_pmem::{
-    Checkpoint, CollectionId, Kind, Log, LogConfig, Persistence, PoolError, PoolFile, PoolOffset,
-    RecoveryReport, Scan,
+    CollectionId, Log, LogConfig, MappedCheckpoint, PoolError, PoolFile, PoolOffset, RecordKind,
+    RecoveryReport, RecoveryScan, SimulatedPmem,
 };
 
-use super::{checkpoint::Taken, recovery};
+use super::{checkpoint::CheckpointIndex, recovery};
 use crate::{
     call::UnixMs,
-    dash::{Dash, Hashed, KeyHash, Located, Word},
-    keyspace::{FURTHER_TYPES_VERSION, offset_of},
+    dash::{Dash, HashedKey, IndexWord, KeyHash, LookupHint},
+    keyspace::{EXTENDED_TYPES_VERSION, offset_of},
     shard::{Shard, ShardConfig},
-    value::{Form, large::ChunkPlace},
+    value::{ValueForm, large::ChunkId},
 };
 use classify::classify;
 
@@ -38,7 +38,7 @@ const BATCH: usize = 32;
 
 /// The progress of a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Loading {
+pub struct LoadProgress {
     /// Bytes of extents that were read.
     pub bytes_done: u64,
     /// Total bytes of extents to read.
@@ -46,8 +46,8 @@ pub struct Loading {
 }
 
 /// The state of a recovery in progress.
-pub(crate) struct Replay {
-    pub(crate) scan: Scan,
+pub(crate) struct LogReplay {
+    pub(crate) scan: RecoveryScan,
     /// The last flush of each space: its record and version.
     flushed: HashMap<u16, (PoolOffset, u64)>,
     /// The last swap of databases: its record and version.
@@ -58,26 +58,26 @@ pub(crate) struct Replay {
     /// Whether the head record of a collection or a large string was found.
     has_heads: bool,
     /// Whether a key of an extended type was found.
-    has_further: bool,
+    has_extended_types: bool,
     /// Whether corrupt data is skipped instead of failing the recovery.
     accept_damage: bool,
 }
 
 /// An index entry that points at a tombstone.
 struct TombstoneEntry {
-    owner: Owner,
-    hashed: Hashed,
+    owner: RecordOwner,
+    hashed: HashedKey,
     offset: PoolOffset,
 }
 
 /// The table or structure that a record belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Owner {
+enum RecordOwner {
     /// The database with this index.
     Database(usize),
     Collection(CollectionId),
     /// A chunk of a large string, or the patch of a chunk.
-    LargeString(ChunkPlace),
+    LargeString(ChunkId),
     /// The patch of the base with this id.
     Patches(CollectionId),
     Flush(u16),
@@ -88,14 +88,14 @@ enum Owner {
 
 /// A record from the scan, with its classification.
 #[derive(Clone, Copy)]
-struct Replayed {
+struct ReplayedRecord {
     offset: PoolOffset,
     version: u64,
-    owner: Owner,
-    hashed: Option<Hashed>,
-    located: Option<Located>,
+    owner: RecordOwner,
+    hashed: Option<HashedKey>,
+    hint: Option<LookupHint>,
     /// The form of its value; `None` for a tombstone.
-    form: Option<Form>,
+    form: Option<ValueForm>,
     /// Whether it is a head record, which has dependent records.
     is_head: bool,
     expiry: Option<u64>,
@@ -118,7 +118,7 @@ pub enum ReplayError {
         /// Its byte offset in the pool.
         byte: u64,
         /// What is wrong with it.
-        what: &'static str,
+        reason: &'static str,
     },
     /// Damage was accepted, but the corrupt data cannot be copied to the quarantine file.
     Quarantine(io::Error),
@@ -144,7 +144,7 @@ impl std::fmt::Display for ReplayError {
                 write!(f, "the damaged data cannot be copied to a quarantine file: {error}")
             }
             Self::Upgrade(error) => write!(f, "its format cannot be upgraded: {error}"),
-            Self::Record { byte, what } => write!(f, "the record at byte {byte:#x} has {what}"),
+            Self::Record { byte, reason } => write!(f, "the record at byte {byte:#x} has {reason}"),
         }
     }
 }
@@ -169,7 +169,7 @@ impl Shard {
     pub fn with_pool(
         config: &ShardConfig,
         pool: PoolFile,
-        checkpoint: Option<&Checkpoint>,
+        checkpoint: Option<&MappedCheckpoint>,
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
         let superblock = *pool.superblock();
@@ -180,11 +180,11 @@ impl Shard {
             in_place: false,
             ..config.clone()
         };
-        let (state, taken) = checkpoint
-            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+        let (state, loaded) = checkpoint
+            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
             .unzip();
-        let (log, scan) = Log::of_file(pool, log_config(&config), state.as_ref())?;
-        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+        let (log, scan) = Log::from_file(pool, log_config(&config), state.as_ref())?;
+        Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
 
     /// Opens a shard on an in-memory image of a pool file. It starts out loading.
@@ -194,15 +194,15 @@ impl Shard {
     pub fn with_image(
         config: &ShardConfig,
         image: &[u8],
-        checkpoint: Option<&Checkpoint>,
+        checkpoint: Option<&MappedCheckpoint>,
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
         let config = ShardConfig { in_place: false, ..config.clone() };
-        let (state, taken) = checkpoint
-            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+        let (state, loaded) = checkpoint
+            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
             .unzip();
-        let (log, scan) = Log::of_image(image, log_config(&config), state.as_ref())?;
-        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+        let (log, scan) = Log::from_image(image, log_config(&config), state.as_ref())?;
+        Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
 
     /// The same on simulated persistent memory.
@@ -212,44 +212,44 @@ impl Shard {
     pub fn with_simulated(
         config: &ShardConfig,
         image: &[u8],
-        medium: Box<dyn Persistence>,
-        checkpoint: Option<&Checkpoint>,
+        medium: Box<dyn SimulatedPmem>,
+        checkpoint: Option<&MappedCheckpoint>,
         accept_damage: bool,
     ) -> Result<Self, PoolError> {
         let config = ShardConfig { in_place: false, ..config.clone() };
-        let (state, taken) = checkpoint
-            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+        let (state, loaded) = checkpoint
+            .and_then(|checkpoint| CheckpointIndex::read(checkpoint, config.seed, config.databases))
             .unzip();
-        let (log, scan) = Log::of_simulated(image, log_config(&config), state.as_ref(), medium)?;
-        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+        let (log, scan) = Log::from_simulated(image, log_config(&config), state.as_ref(), medium)?;
+        Ok(Self::start_recovery(config, log, scan, loaded, accept_damage))
     }
 
-    fn loading_from(
+    fn start_recovery(
         config: ShardConfig,
         log: Log,
-        scan: Scan,
-        taken: Option<Taken>,
+        scan: RecoveryScan,
+        loaded: Option<CheckpointIndex>,
         accept_damage: bool,
     ) -> Self {
-        let mut shard = Self::over(config, log);
-        match taken {
-            Some(taken) => shard.take_checkpoint(taken, scan.stale()),
+        let mut shard = Self::with_log(config, log);
+        match loaded {
+            Some(loaded) => shard.restore_checkpoint(loaded, scan.stale()),
             None => shard.reserve_as_hinted(scan.hint()),
         }
-        let marks = shard
+        let markers = shard
             .databases
             .iter()
-            .filter_map(|database| Some((database.space, (database.flush_mark?, 0))));
-        let (flushed, tombstones, shared) = (marks.collect(), Vec::new(), Vec::new());
-        let swapped = shard.swap_mark.map(|mark| (mark, 0));
-        shard.replay = Some(Box::new(Replay {
+            .filter_map(|database| Some((database.space, (database.flush_marker?, 0))));
+        let (flushed, tombstones, shared) = (markers.collect(), Vec::new(), Vec::new());
+        let swapped = shard.swap_marker.map(|marker| (marker, 0));
+        shard.replay = Some(Box::new(LogReplay {
             scan,
             flushed,
             swapped,
             tombstones,
             shared,
             has_heads: false,
-            has_further: false,
+            has_extended_types: false,
             accept_damage,
         }));
         shard
@@ -258,7 +258,7 @@ impl Shard {
     /// Stores the key count of the largest database in the log, so that recovery can presize its
     /// index.
     #[inline]
-    pub(crate) fn hint_size(&mut self) {
+    pub(crate) fn store_size_hint(&mut self) {
         if self.config.in_place {
             return;
         }
@@ -268,10 +268,10 @@ impl Shard {
         }
     }
 
-    fn reserve_as_hinted(&mut self, hint: u64) {
+    fn reserve_as_hinted(&mut self, size_hint: u64) {
         // Cap the hint: a record takes at least 16 bytes.
-        let keys = (hint & HINT_KEYS_MAX).min(self.log.medium_bytes() / 16);
-        if let Some(db) = self.databases.of_space((hint >> HINT_KEYS_BITS) as u16)
+        let keys = (size_hint & HINT_KEYS_MAX).min(self.log.medium_bytes() / 16);
+        if let Some(db) = self.databases.index_of_space((size_hint >> HINT_KEYS_BITS) as u16)
             && keys > 0
         {
             self.databases[db].dash.reserve(keys as usize);
@@ -280,13 +280,13 @@ impl Shard {
 
     /// The progress of a recovery; `None` when it has finished and its writes are durable.
     #[must_use]
-    pub fn loading(&self) -> Option<Loading> {
+    pub fn loading(&self) -> Option<LoadProgress> {
         if let Some(replay) = &self.replay {
             let (bytes_done, bytes_total) = replay.scan.progress();
-            return Some(Loading { bytes_done, bytes_total });
+            return Some(LoadProgress { bytes_done, bytes_total });
         }
         let total = self.recovery.bytes;
-        (!self.log.is_settled()).then_some(Loading { bytes_done: total, bytes_total: total })
+        (!self.log.is_recovered()).then_some(LoadProgress { bytes_done: total, bytes_total: total })
     }
 
     /// The report of the last recovery.
@@ -316,12 +316,12 @@ impl Shard {
     pub fn load(&mut self, now: UnixMs, records: usize) -> Result<(), ReplayError> {
         self.set_time(now);
         if !self.is_decided() {
-            let marks = self.transaction_marks();
+            let markers = self.transaction_markers();
             assert!(
-                marks.is_empty() || self.config.count == 1,
+                markers.is_empty() || self.config.count == 1,
                 "transactions are decided for all shards of a node together"
             );
-            self.decide(&recovery::decide(self.noted_stable(), &[marks])[0]);
+            self.apply_verdict(&recovery::decide_transactions(self.stable_epoch(), &[markers])[0]);
         }
         let Some(mut replay) = self.replay.take() else {
             return Ok(());
@@ -341,123 +341,123 @@ impl Shard {
     }
 
     /// Applies the next batch of records. Fewer than [`BATCH`] means that the scan has ended.
-    fn replay_batch(&mut self, replay: &mut Replay) -> Result<usize, ReplayError> {
+    fn replay_batch(&mut self, replay: &mut LogReplay) -> Result<usize, ReplayError> {
         let mut batch = [None; BATCH];
         let mut count = 0;
         while count < BATCH {
             let Some(found) = self.log.scan_next(&mut replay.scan) else { break };
             let replayed = classify(&found, self.config.seed, self.config.databases)?;
-            if let (Owner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
+            if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
                 self.databases[db].dash.prefetch_segment(hashed);
             }
             batch[count] = Some(replayed);
             count += 1;
         }
         for replayed in batch.iter_mut().flatten() {
-            if let (Owner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
-                replayed.located = Some(self.databases[db].dash.locate(hashed));
+            if let (RecordOwner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
+                replayed.hint = Some(self.databases[db].dash.locate(hashed));
             }
         }
         for replayed in batch.iter().flatten() {
-            if let (Owner::Database(db), Some(at)) = (replayed.owner, replayed.located) {
-                self.databases[db].dash.prefetch_place(at);
+            if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint) {
+                self.databases[db].dash.prefetch_insert(at);
             }
         }
         for replayed in batch.iter().flatten() {
-            if let (Owner::Database(db), Some(at)) = (replayed.owner, replayed.located)
+            if let (RecordOwner::Database(db), Some(at)) = (replayed.owner, replayed.hint)
                 && let Some(word) = self.databases[db].dash.candidate(at)
             {
                 self.log.prefetch(offset_of(word));
             }
         }
         for replayed in batch.iter().flatten() {
-            self.enter(replayed, replay);
+            self.apply_record(replayed, replay);
         }
         Ok(count)
     }
 
-    fn enter(&mut self, replayed: &Replayed, replay: &mut Replay) {
+    fn apply_record(&mut self, replayed: &ReplayedRecord, replay: &mut LogReplay) {
         match replayed.owner {
-            Owner::Database(db) => {
-                let heat = self.evictor.measure().fresh(self.clock);
+            RecordOwner::Database(db) => {
+                let stamp = self.evictor.metric().initial_stamp(self.clock);
                 let database = &mut self.databases[db];
                 replay.has_heads |= replayed.is_head;
-                replay.has_further |= replayed.form.is_some_and(Form::is_further);
-                let entry = Entry {
+                replay.has_extended_types |= replayed.form.is_some_and(ValueForm::is_extended);
+                let target = ReplayTarget {
                     dash: &mut database.dash,
                     log: &mut self.log,
                     seed: self.config.seed,
-                    heat,
+                    stamp,
                 };
-                let (before, after) = entry.enter(replayed, replay);
+                let (before, after) = target.insert(replayed, replay);
                 database.expires = database.expires + usize::from(after) - usize::from(before);
             }
-            Owner::Collection(id) => {
+            RecordOwner::Collection(id) => {
                 let (log, seed) = (&mut self.log, self.config.seed);
                 self.collections.change_or_add(id, seed, |elements| {
                     if replayed.form.is_some() {
-                        elements.take_order(log.read(replayed.offset));
+                        elements.infer_order(log.read(replayed.offset));
                     }
                     elements.replay(log, replayed.offset, |elements, log, hashed| {
                         let (dash, seed) = elements.table();
-                        let _ = Entry { dash, log, seed, heat: 0 }
-                            .enter(&Replayed { hashed: Some(hashed), ..*replayed }, replay);
+                        let _ = ReplayTarget { dash, log, seed, stamp: 0 }
+                            .insert(&ReplayedRecord { hashed: Some(hashed), ..*replayed }, replay);
                     });
                 });
             }
-            Owner::LargeString(place) => self.enter_chunk(place, replayed, replay),
-            Owner::Patches(id) => self.enter_patch(id, replayed, replay),
-            Owner::Flush(space) => {
+            RecordOwner::LargeString(pos) => self.apply_chunk(pos, replayed, replay),
+            RecordOwner::Patches(id) => self.apply_patch(id, replayed, replay),
+            RecordOwner::Flush(space) => {
                 let before = replay.flushed.get(&space).copied();
-                if enter_mark(&mut self.log, replayed, before) {
+                if apply_marker(&mut self.log, replayed, before) {
                     replay.flushed.insert(space, (replayed.offset, replayed.version));
                 }
             }
-            Owner::Swap => {
-                if enter_mark(&mut self.log, replayed, replay.swapped) {
+            RecordOwner::Swap => {
+                if apply_marker(&mut self.log, replayed, replay.swapped) {
                     replay.swapped = Some((replayed.offset, replayed.version));
                 }
             }
-            Owner::SharedTombstone => {
-                self.log.found_live(replayed.offset, replayed.version);
+            RecordOwner::SharedTombstone => {
+                self.log.recovered_live(replayed.offset, replayed.version);
                 replay.shared.push((replayed.offset, replayed.version));
             }
         }
     }
 
-    fn enter_chunk(&mut self, place: ChunkPlace, replayed: &Replayed, replay: &mut Replay) {
-        let [chunk, patch] = self.large.replayed(place);
+    fn apply_chunk(&mut self, pos: ChunkId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
+        let [chunk, patch] = self.large.replayed_records(pos);
         let mut is_newer =
             |old: &PoolOffset| self.log.is_newer(&mut replay.scan, replayed.version, *old);
         // A patch applies to the chunk written before it, so a newer chunk makes it dead.
-        let rivals = [chunk, patch.filter(|_| place.is_patch)];
-        if !rivals.iter().flatten().all(&mut is_newer) {
-            return self.log.found_dead(replayed.offset);
+        let existing = [chunk, patch.filter(|_| pos.is_patch)];
+        if !existing.iter().flatten().all(&mut is_newer) {
+            return self.log.recovered_dead(replayed.offset);
         }
-        let dead = if place.is_patch { [None, patch] } else { [chunk, patch.filter(is_newer)] };
-        if !place.is_patch && dead[1].is_some() {
-            self.large.take_patch(place.id, place.index);
+        let dead = if pos.is_patch { [None, patch] } else { [chunk, patch.filter(is_newer)] };
+        if !pos.is_patch && dead[1].is_some() {
+            self.large.take_patch(pos.id, pos.index);
         }
-        dead.into_iter().flatten().for_each(|old| self.log.found_superseded(old));
-        self.log.found_live(replayed.offset, replayed.version);
-        self.large.replayed_record(place, replayed.offset, self.log.read(replayed.offset).value());
+        dead.into_iter().flatten().for_each(|old| self.log.recovered_superseded(old));
+        self.log.recovered_live(replayed.offset, replayed.version);
+        self.large.replay_record(pos, replayed.offset, self.log.read(replayed.offset).value());
     }
 
-    fn enter_patch(&mut self, id: CollectionId, replayed: &Replayed, replay: &mut Replay) {
+    fn apply_patch(&mut self, id: CollectionId, replayed: &ReplayedRecord, replay: &mut LogReplay) {
         let before = self.patches.offset(&self.log, id);
         let is_newer =
             before.is_none_or(|old| self.log.is_newer(&mut replay.scan, replayed.version, old));
         if !is_newer {
-            return self.log.found_dead(replayed.offset);
+            return self.log.recovered_dead(replayed.offset);
         }
         if let Some(old) = before {
-            self.log.found_superseded(old);
+            self.log.recovered_superseded(old);
         }
-        self.log.found_live(replayed.offset, replayed.version);
+        self.log.recovered_live(replayed.offset, replayed.version);
         self.patches.set(&self.log, id, replayed.offset);
     }
 
-    fn end_replay(&mut self, mut replay: Replay) -> Result<(), ReplayError> {
+    fn end_replay(&mut self, mut replay: LogReplay) -> Result<(), ReplayError> {
         if !replay.accept_damage && !replay.scan.report().damage.is_empty() {
             return Err(ReplayError::Damaged(Box::new(replay.scan.report().clone())));
         }
@@ -472,23 +472,23 @@ impl Shard {
         let report = replay.scan.report();
         // Records that a checkpoint listed as dead may have left dependent records behind.
         let is_newer =
-            report.records > 0 || !replay.scan.stale().is_empty() || !self.flushed.is_empty();
+            report.records > 0 || !replay.scan.stale().is_empty() || !self.lazy_free.is_empty();
         if has_parts && is_newer || !report.damage.is_empty() {
             self.drop_orphans(&mut replay)?;
         }
-        self.collections.make_orders(&self.log);
+        self.collections.build_orders(&self.log);
         let damage = &replay.scan.report().damage;
         let quarantine = if damage.is_empty() {
             Ok(None)
         } else {
-            self.log.quarantine(damage, self.now.0 / 1000)
+            self.log.write_quarantine(damage, self.now.0 / 1000)
         };
         let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
         self.log.upgrade().map_err(ReplayError::Upgrade)?;
         let (report, id_max) = self.log.end_scan(replay.scan);
-        if replay.has_further {
+        if replay.has_extended_types {
             // The crash may have happened before a superblock copy recorded the version.
-            self.log.need_version(FURTHER_TYPES_VERSION);
+            self.log.require_version(EXTENDED_TYPES_VERSION);
         }
         self.ids_used = self.ids_used.max(id_max);
         self.recovery = RecoveryReport { quarantine, ..report };
@@ -496,25 +496,25 @@ impl Shard {
     }
 
     /// Removes keys that are older than the last flush of their database.
-    fn apply_flushes(&mut self, replay: &mut Replay) {
-        for (space, (mark, version)) in std::mem::take(&mut replay.flushed) {
+    fn apply_flushes(&mut self, replay: &mut LogReplay) {
+        for (space, (marker, version)) in std::mem::take(&mut replay.flushed) {
             let Some(db) = self.database_index(space) else { continue };
             let (log, seed, scan) = (&mut self.log, self.config.seed, &mut replay.scan);
             let database = &mut self.databases[db];
-            database.flush_mark = Some(mark);
+            database.flush_marker = Some(marker);
             if version == 0 {
                 // The marker comes from a checkpoint, whose index has none of the flushed keys.
                 continue;
             }
-            let is_dead = |word: &Word| log.is_newer(scan, version, offset_of(*word));
-            let dead: Vec<Word> =
+            let is_dead = |word: &IndexWord| log.is_newer(scan, version, offset_of(*word));
+            let dead: Vec<IndexWord> =
                 database.dash.iter().map(|(_, word)| word).filter(is_dead).collect();
             for word in dead {
-                let hashed = Hashed::of_key(seed, log.read(offset_of(word)).key());
+                let hashed = HashedKey::of_key(seed, log.read(offset_of(word)).key());
                 remove_if(&mut database.dash, hashed, |other| other.offset() == word.offset());
                 database.expires -= usize::from(word.has_expiry());
                 if !is_tombstone(log, word) {
-                    log.found_superseded(offset_of(word));
+                    log.recovered_superseded(offset_of(word));
                 }
             }
         }
@@ -523,12 +523,14 @@ impl Shard {
     /// Removes the index entries that point at tombstones.
     fn remove_tombstones(&mut self, tombstones: &[TombstoneEntry]) {
         for TombstoneEntry { owner, hashed, offset } in tombstones {
-            let is_it = |word: Word| word.offset() == offset.raw();
+            let is_match = |word: IndexWord| word.offset() == offset.raw();
             match *owner {
-                Owner::Database(db) => remove_if(&mut self.databases[db].dash, *hashed, is_it),
-                Owner::Collection(id) => {
+                RecordOwner::Database(db) => {
+                    remove_if(&mut self.databases[db].dash, *hashed, is_match)
+                }
+                RecordOwner::Collection(id) => {
                     self.collections
-                        .change(id, |elements| remove_if(elements.table().0, *hashed, is_it));
+                        .change(id, |elements| remove_if(elements.table().0, *hashed, is_match));
                 }
                 _ => unreachable!("chunks, patches and marks have no tombstones"),
             }
@@ -536,25 +538,25 @@ impl Shard {
     }
 
     /// Gives each database the space that the last swap assigned to it.
-    fn apply_swap(&mut self, replay: &Replay) -> Result<(), ReplayError> {
-        let Some((mark, _)) = replay.swapped else {
+    fn apply_swap(&mut self, replay: &LogReplay) -> Result<(), ReplayError> {
+        let Some((marker, _)) = replay.swapped else {
             return Ok(());
         };
-        self.swap_mark = Some(mark);
+        self.swap_marker = Some(marker);
         let spaces: Vec<u16> = self
             .log
-            .read(mark)
+            .read(marker)
             .value()
             .as_chunks::<2>()
             .0
             .iter()
             .map(|bytes| u16::from_le_bytes(*bytes))
             .collect();
-        self.databases.make(spaces.len().min(self.config.databases.into()));
+        self.databases.ensure_allocated(spaces.len().min(self.config.databases.into()));
         for (db, space) in spaces.into_iter().enumerate() {
-            match self.databases.of_space(space) {
+            match self.databases.index_of_space(space) {
                 Some(at) if at == db => {}
-                Some(at) if db < self.databases.len() => self.databases.exchange(db, at),
+                Some(at) if db < self.databases.len() => self.databases.swap_databases(db, at),
                 _ if usize::from(space) == db => {}
                 _ => {
                     return Err(ReplayError::Database {
@@ -569,40 +571,40 @@ impl Shard {
 }
 
 /// The index that a replayed record is inserted into, and its log.
-struct Entry<'a> {
+struct ReplayTarget<'a> {
     dash: &'a mut Dash,
     log: &'a mut Log,
     seed: u64,
-    heat: u16,
+    stamp: u16,
 }
 
-impl Entry<'_> {
+impl ReplayTarget<'_> {
     /// Points the key's entry at a record if it is the newest so far. Tombstones stay live until
     /// the compactor drops them. Returns whether the entry had an expiry before, and whether it has
     /// one now.
-    fn enter(self, replayed: &Replayed, replay: &mut Replay) -> (bool, bool) {
-        let Self { dash, log, seed, heat } = self;
+    fn insert(self, replayed: &ReplayedRecord, replay: &mut LogReplay) -> (bool, bool) {
+        let Self { dash, log, seed, stamp } = self;
         let hashed = replayed.hashed.expect("an indexed record has a hash");
         let key = log.read(replayed.offset).key();
-        let is_same = |word: Word| log.read(offset_of(word)).key() == key;
-        let place = match replayed.located {
+        let is_same = |word: IndexWord| log.read(offset_of(word)).key() == key;
+        let pos = match replayed.hint {
             Some(at) => dash.find_at(at, is_same),
             None => dash.find(hashed, is_same),
         };
-        let old = place.map(|place| dash.word(place));
+        let old = pos.map(|pos| dash.word(pos));
         let is_newer =
             old.is_none_or(|old| log.is_newer(&mut replay.scan, replayed.version, offset_of(old)));
         if is_newer || replayed.form.is_none() {
-            log.found_live(replayed.offset, replayed.version);
+            log.recovered_live(replayed.offset, replayed.version);
         } else {
-            log.found_dead(replayed.offset);
+            log.recovered_dead(replayed.offset);
         }
-        let had_expiry = old.is_some_and(Word::has_expiry);
+        let had_expiry = old.is_some_and(IndexWord::has_expiry);
         if !is_newer {
             return (had_expiry, had_expiry);
         }
         if let Some(old) = old.filter(|old| !is_tombstone(log, *old)) {
-            log.found_superseded(offset_of(old));
+            log.recovered_superseded(offset_of(old));
         }
         if replayed.form.is_none() {
             replay.tombstones.push(TombstoneEntry {
@@ -613,20 +615,20 @@ impl Entry<'_> {
         }
         // A tombstone's expiry is not that of a key.
         let expiry = replayed.expiry.filter(|_| replayed.form.is_some());
-        let word = Word::new(replayed.offset.raw(), replayed.form.map_or(0, Form::tag))
-            .with_heat(heat)
+        let word = IndexWord::new(replayed.offset.raw(), replayed.form.map_or(0, ValueForm::tag))
+            .with_access_stamp(stamp)
             .with_expiry(expiry.is_some());
-        let place = match place {
-            Some(place) => {
-                dash.set(place, word);
-                place
+        let pos = match pos {
+            Some(pos) => {
+                dash.set(pos, word);
+                pos
             }
             None => {
                 dash.insert(hashed, word, |word| KeyHash::of(seed, log.read(offset_of(word)).key()))
             }
         };
         if let Some(at) = expiry {
-            dash.note_expiry(place, at);
+            dash.record_expiry(pos, at);
         }
         (had_expiry, word.has_expiry())
     }
@@ -634,26 +636,30 @@ impl Entry<'_> {
 
 /// Whether an entry of the index under replay is a tombstone. All tag values are used by forms, so
 /// the record must be read.
-pub(crate) fn is_tombstone(log: &Log, word: Word) -> bool {
-    log.read(offset_of(word)).kind() == Kind::Tombstone
+pub(crate) fn is_tombstone(log: &Log, word: IndexWord) -> bool {
+    log.read(offset_of(word)).kind() == RecordKind::Tombstone
 }
 
 /// Keeps the newer of two markers. Returns whether that is the one just found.
-fn enter_mark(log: &mut Log, replayed: &Replayed, before: Option<(PoolOffset, u64)>) -> bool {
+fn apply_marker(
+    log: &mut Log,
+    replayed: &ReplayedRecord,
+    before: Option<(PoolOffset, u64)>,
+) -> bool {
     if before.is_some_and(|(_, version)| replayed.version <= version) {
-        log.found_dead(replayed.offset);
+        log.recovered_dead(replayed.offset);
         return false;
     }
     if let Some((old, _)) = before {
-        log.found_superseded(old);
+        log.recovered_superseded(old);
     }
-    log.found_live(replayed.offset, replayed.version);
+    log.recovered_live(replayed.offset, replayed.version);
     true
 }
 
-fn remove_if(dash: &mut Dash, hashed: Hashed, is_it: impl FnMut(Word) -> bool) {
-    if let Some(place) = dash.find(hashed, is_it) {
-        dash.remove(place, hashed);
+fn remove_if(dash: &mut Dash, hashed: HashedKey, is_match: impl FnMut(IndexWord) -> bool) {
+    if let Some(pos) = dash.find(hashed, is_match) {
+        dash.remove(pos, hashed);
     }
 }
 

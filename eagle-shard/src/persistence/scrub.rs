@@ -7,7 +7,7 @@
 
 use std::{collections::HashSet, ops::Range};
 
-use eagle_pmem::{MirrorPlace, ScrubPlace};
+use eagle_pmem::{FileScrubCursor, ScrubCursor};
 
 use crate::{call::UnixMs, shard::Shard};
 
@@ -34,18 +34,18 @@ pub struct ScrubStats {
 
 /// The scrubber's state.
 #[derive(Default)]
-pub(crate) struct Scrub {
-    place: ScrubPlace,
+pub(crate) struct LogScrubber {
+    position: ScrubCursor,
     bytes_per_second: u64,
     stats: ScrubStats,
     /// The remaining read allowance, in thousandths of a byte.
     credit: u64,
     last: UnixMs,
-    mirror: MirrorPlace,
+    mirror: FileScrubCursor,
     /// Corruption already found, by byte offset and extent sequence.
     known: HashSet<(u64, u64)>,
     /// Corruption that is not reported yet: offset and description.
-    untold: Vec<(u64, String)>,
+    unreported: Vec<(u64, String)>,
 }
 
 impl Shard {
@@ -62,7 +62,7 @@ impl Shard {
 
     /// Takes the corruption found since the last call: pool offset and description.
     pub fn take_scrub_damage(&mut self) -> Vec<(u64, String)> {
-        std::mem::take(&mut self.scrub.untold)
+        std::mem::take(&mut self.scrub.unreported)
     }
 
     /// Does a slice of scrubbing. Returns whether another is due immediately.
@@ -77,14 +77,14 @@ impl Shard {
         if bytes == 0 {
             return false;
         }
-        let done = self.log.scrub(&mut scrub.place, bytes);
+        let done = self.log.scrub(&mut scrub.position, bytes);
         scrub.credit =
-            if done.is_over { 0 } else { scrub.credit.saturating_sub(done.bytes * 1000) };
+            if done.is_pass_done { 0 } else { scrub.credit.saturating_sub(done.bytes * 1000) };
         scrub.stats.records += done.records;
         scrub.stats.bytes += done.bytes;
-        scrub.stats.passes += u64::from(done.is_over);
+        scrub.stats.passes += u64::from(done.is_pass_done);
         if let Some((offset, sequence, error)) = done.damage {
-            scrub.found(offset.byte(), sequence, || error.to_string());
+            scrub.record_damage(offset.byte(), sequence, || error.to_string());
         }
         scrub.credit / 1000 >= SLICE_BYTES_MAX
     }
@@ -92,15 +92,15 @@ impl Shard {
     /// The next range of the pool file to compare with memory: whole pages, up to `bytes_max`. The
     /// caller reads it past all caches and passes it to [`Shard::compare_file`]. `None` at the end
     /// of a pass, or if there is nothing to compare.
-    pub fn next_of_file(&mut self, bytes_max: u64) -> Option<Range<u64>> {
+    pub fn next_scrub_range(&mut self, bytes_max: u64) -> Option<Range<u64>> {
         let before = self.scrub.mirror;
-        let range = self.log.next_of_mirror(&mut self.scrub.mirror, bytes_max);
+        let range = self.log.next_file_scrub_range(&mut self.scrub.mirror, bytes_max);
         self.scrub.stats.file_passes +=
-            u64::from(range.is_none() && before != MirrorPlace::default());
+            u64::from(range.is_none() && before != FileScrubCursor::default());
         range
     }
 
-    /// Compares the file's bytes from `start`, as requested by [`Shard::next_of_file`], with
+    /// Compares the file's bytes from `start`, as requested by [`Shard::next_scrub_range`], with
     /// memory, or records why they cannot be read.
     pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) {
         let (scrub, log) = (&mut self.scrub, &self.log);
@@ -108,26 +108,28 @@ impl Shard {
         match bytes {
             Ok(bytes) => {
                 scrub.stats.file_bytes += bytes.len() as u64;
-                if let Some(byte) = log.differs(&scrub.mirror, start, bytes) {
-                    scrub.found(byte, sequence, || {
+                if let Some(byte) = log.find_mismatch(&scrub.mirror, start, bytes) {
+                    scrub.record_damage(byte, sequence, || {
                         "the file has not what was written there".to_owned()
                     });
                 }
             }
-            Err(why) if log.is_mirrored_still(&scrub.mirror) => {
-                scrub.found(start, sequence, || format!("the file cannot be read there: {why}"));
+            Err(reason) if log.is_still_mirrored(&scrub.mirror) => {
+                scrub.record_damage(start, sequence, || {
+                    format!("the file cannot be read there: {reason}")
+                });
             }
             Err(_) => {}
         }
     }
 }
 
-impl Scrub {
+impl LogScrubber {
     /// Counts corruption and queues its report, unless it is already known.
-    fn found(&mut self, byte: u64, sequence: u64, what: impl FnOnce() -> String) {
+    fn record_damage(&mut self, byte: u64, sequence: u64, describe: impl FnOnce() -> String) {
         if self.known.insert((byte, sequence)) {
             self.stats.damaged += 1;
-            self.untold.push((byte, what()));
+            self.unreported.push((byte, describe()));
         }
     }
 }
@@ -135,10 +137,10 @@ impl Scrub {
 #[cfg(test)]
 mod tests {
     use crate::{
-        Budget,
+        WorkBudget,
         call::{DbId, UnixMs},
         shard::{Shard, ShardConfig},
-        value::Encoding,
+        value::StringEncoding,
     };
 
     #[test]
@@ -150,16 +152,16 @@ mod tests {
         for number in 0..20_000_u32 {
             let name = number.to_string();
             let key = shard.key(name.as_bytes());
-            shard.put_string(DbId(0), key, None, &[b'x'; 100], None, Encoding::Natural).unwrap();
+            shard.put_string(DbId(0), key, None, &[b'x'; 100], None, StringEncoding::Auto).unwrap();
         }
         shard.commit();
         let mut now = UnixMs(1_700_000_000_000);
-        shard.background(now, Budget { records: 10, is_idle: false });
+        shard.run_background(now, WorkBudget { records: 10, is_idle: false });
         assert_eq!(shard.scrub_stats().bytes, 0);
         shard.set_scrub_rate(100_000);
         for _ in 0..100 {
             now.0 += 10;
-            shard.background(now, Budget { records: 10, is_idle: false });
+            shard.run_background(now, WorkBudget { records: 10, is_idle: false });
         }
         let read = shard.scrub_stats().bytes;
         assert!((95_000..110_000).contains(&read), "{read} bytes");

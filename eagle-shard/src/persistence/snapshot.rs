@@ -22,27 +22,27 @@ use std::{
     sync::Arc,
 };
 
-use eagle_pmem::{Checkpoint, CheckpointBlocks, Log, Recall};
+use eagle_pmem::{CheckpointBlocks, Log, MappedCheckpoint, RecallSignal};
 
 use crate::{
     call::{DbId, UnixMs},
     dash::Dash,
-    keyspace::Found,
+    keyspace::FoundKey,
     rdb::{
         self,
-        format::{AUX_PRODUCERS, FileWriter, ShardCut},
+        format::{AUX_PRODUCERS, RdbWriter, ShardCut},
     },
-    search::Catalog,
+    search::IndexCatalog,
     shard::{Shard, ShardConfig},
     slot::SlotBits,
     value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, collection_of},
 };
 
 /// Prefetch distance, in records.
-const PREFETCHED: usize = 16;
+const PREFETCH_DISTANCE: usize = 16;
 /// Size of the batches in which keys are sorted by record offset. In index order each record would
 /// be a cache and TLB miss, which took half of a snapshot's time.
-const SORTED: usize = 1 << 18;
+const SORT_BATCH_KEYS: usize = 1 << 18;
 
 /// The data that the snapshot reader gets at the cut. The index follows later.
 pub struct SnapshotCut {
@@ -53,13 +53,13 @@ pub struct SnapshotCut {
     /// The log position.
     pub cut: ShardCut,
     /// The time of the cut, on the clock of the shard's commands.
-    pub taken: UnixMs,
+    pub taken_at: UnixMs,
     /// Databases with their number of keys, and how many of these expire.
     pub sizes: Vec<(DbId, u64, u64)>,
     /// Memory usage of the data at the cut.
     pub memory_bytes: u64,
     /// The search index definitions. Later changes reach replicas through the replication stream.
-    pub catalog: Arc<Catalog>,
+    pub catalog: Arc<IndexCatalog>,
 }
 
 impl std::fmt::Debug for SnapshotCut {
@@ -77,11 +77,11 @@ impl Shard {
     ///
     /// # Panics
     /// If called within a command's atomic group.
-    pub fn begin_snapshot(&mut self, number: u64) {
-        self.give_up_snapshot();
-        if self.taking.as_ref().is_some_and(|taking| !taking.is_complete) {
+    pub fn start_snapshot(&mut self, number: u64) {
+        self.abort_snapshot();
+        if self.checkpoint_job.as_ref().is_some_and(|job| !job.is_complete) {
             // A segment belongs to one image at a time. The checkpoint is restarted later.
-            self.give_up_checkpoint();
+            self.abort_checkpoint();
         }
         let sizes = (0..)
             .map(DbId)
@@ -94,16 +94,16 @@ impl Shard {
         let cut = ShardCut { pool_id: self.config.pool_id, position: self.log.position().raw() };
         let log = self.log.view();
         let config = self.config.clone();
-        let taken = self.now;
+        let taken_at = self.now;
         // A flush in this turn has not reached the definitions yet.
-        self.follow_touched();
+        self.index_dirty_keys();
         let catalog = Arc::clone(self.catalog());
-        let cut = SnapshotCut { number, config, log, cut, taken, sizes, memory_bytes, catalog };
+        let cut = SnapshotCut { number, config, log, cut, taken_at, sizes, memory_bytes, catalog };
         self.snapshot_cut = Some(Box::new(cut));
         self.snapshot_number = number;
-        let blocks = CheckpointBlocks::begin(self.config.pool_id);
-        self.snapshot = Some(Box::new(self.begin_images(blocks)));
-        self.changes.note_cut();
+        let blocks = CheckpointBlocks::with_header(self.config.pool_id);
+        self.snapshot = Some(Box::new(self.start_images(blocks)));
+        self.changes.record_cut();
     }
 
     /// Takes the cut of the last snapshot.
@@ -113,16 +113,16 @@ impl Shard {
 
     /// The number of the snapshot whose index is still being written.
     #[must_use]
-    pub fn snapshot_under_way(&self) -> Option<u64> {
+    pub fn snapshot_in_progress(&self) -> Option<u64> {
         self.snapshot.is_some().then_some(self.snapshot_number)
     }
 
-    /// Takes the next bytes of the index, if there are at least `least` or it is complete. Also
+    /// Takes the next bytes of the index, if there are at least `min_bytes` or it is complete. Also
     /// returns whether they are the last.
-    pub fn take_snapshot_bytes(&mut self, least: usize) -> Option<(Vec<u8>, bool)> {
+    pub fn take_snapshot_bytes(&mut self, min_bytes: usize) -> Option<(Vec<u8>, bool)> {
         let snapshot = self.snapshot.as_mut()?;
         let is_complete = snapshot.is_complete;
-        if !is_complete && snapshot.blocks.len() < least {
+        if !is_complete && snapshot.blocks.len() < min_bytes {
             return None;
         }
         let bytes = snapshot.blocks.take();
@@ -133,17 +133,17 @@ impl Shard {
     }
 
     /// Aborts the snapshot in progress.
-    pub fn give_up_snapshot(&mut self) {
+    pub fn abort_snapshot(&mut self) {
         self.snapshot_cut = None;
         if self.snapshot.take().is_some_and(|snapshot| !snapshot.is_complete) {
-            self.give_up_images();
+            self.abort_images();
         }
     }
 
     /// Bytes of the log that a snapshot pins.
     #[must_use]
-    pub fn snapshot_bytes_kept(&self) -> u64 {
-        self.log.bytes_waiting()
+    pub fn snapshot_pinned_bytes(&self) -> u64 {
+        self.log.bytes_pinned()
     }
 }
 
@@ -154,27 +154,27 @@ impl SnapshotCut {
     /// # Panics
     /// Never: the log is a view.
     #[must_use]
-    pub fn recall(&self) -> Recall {
-        self.log.kept().expect("a view has a guard").recall()
+    pub fn recall(&self) -> RecallSignal {
+        self.log.view_guard().expect("a view has a guard").recall_signal()
     }
 }
 
 /// A read-only shard with the state at the cut.
-pub struct Frozen(Shard);
+pub struct FrozenShard(Shard);
 
-impl std::fmt::Debug for Frozen {
+impl std::fmt::Debug for FrozenShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Frozen").finish_non_exhaustive()
     }
 }
 
-impl Frozen {
+impl FrozenShard {
     /// Opens the shard from a cut and its index. `None` if the index does not match the cut.
     #[must_use]
-    pub fn open(cut: SnapshotCut, index: &Checkpoint) -> Option<Self> {
-        let mut shard = Shard::over(cut.config, cut.log);
-        shard.now = cut.taken;
-        shard.take_index(index)?;
+    pub fn open(cut: SnapshotCut, index: &MappedCheckpoint) -> Option<Self> {
+        let mut shard = Shard::with_log(cut.config, cut.log);
+        shard.now = cut.taken_at;
+        shard.restore_snapshot_index(index)?;
         Some(Self(shard))
     }
 
@@ -182,19 +182,19 @@ impl Frozen {
     /// replication stream then says which ones expired. The stream may extend their expiry instead
     /// if they come from a server that is ahead of this one, as on a replica or in a slot
     /// migration.
-    pub fn keep_expired(&mut self) {
+    pub fn include_expired(&mut self) {
         self.0.now = UnixMs(0);
     }
 
     /// Whether any hash field has an expiry. Examines every hash that may have one.
     #[must_use]
-    pub fn has_field_times(&self) -> bool {
+    pub fn has_field_expiries(&self) -> bool {
         let shard = &self.0;
-        shard.databases.iter().flat_map(|database| database.dash.iter()).any(|(place, word)| {
-            let found = Found::new(&shard.log, place, word);
+        shard.databases.iter().flat_map(|database| database.dash.iter()).any(|(pos, word)| {
+            let found = FoundKey::new(&shard.log, pos, word);
             Shard::is_timed(found)
                 && !(word.has_expiry() && shard.has_expired(found, shard.now))
-                && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_times())
+                && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_expiries())
         })
     }
 
@@ -202,8 +202,8 @@ impl Frozen {
     #[must_use]
     pub fn module_types(&self) -> Vec<rdb::ModuleType> {
         let mut types = Vec::new();
-        for (place, word) in self.0.databases.iter().flat_map(|database| database.dash.iter()) {
-            let module_type = match Found::new(&self.0.log, place, word).form() {
+        for (pos, word) in self.0.databases.iter().flat_map(|database| database.dash.iter()) {
+            let module_type = match FoundKey::new(&self.0.log, pos, word).form() {
                 form if form == DOCUMENT.form => rdb::ModuleType::Json,
                 form if form == BLOOM.form => rdb::ModuleType::Bloom,
                 _ => continue,
@@ -216,25 +216,25 @@ impl Frozen {
     }
 
     /// Excludes the keys of these slots from the output.
-    pub fn leave_out(&mut self, slots: Option<Arc<SlotBits>>) {
-        self.0.set_away(slots);
+    pub fn exclude_slots(&mut self, slots: Option<Arc<SlotBits>>) {
+        self.0.set_foreign_slots(slots);
     }
 
-    /// Writes all keys that had not expired at the cut. Calls `told` for each key visited.
+    /// Writes all keys that had not expired at the cut. Calls `on_key` for each key visited.
     ///
     /// # Errors
     /// Writing the file failed.
     pub fn write<W: Write>(
         &mut self,
-        file: &mut FileWriter<W>,
-        mut told: impl FnMut(),
+        file: &mut RdbWriter<W>,
+        mut on_key: impl FnMut(),
     ) -> io::Result<()> {
         for db in (0..self.0.databases.len() as u16).map(DbId) {
             // Take the index out, since the ordered indexes of collections are built and dropped
             // meanwhile.
             let dash =
                 std::mem::replace(&mut self.0.databases[usize::from(db.0)].dash, Dash::new());
-            let written = self.write_database(db, &dash, file, &mut told);
+            let written = self.write_database(db, &dash, file, &mut on_key);
             self.0.databases[usize::from(db.0)].dash = dash;
             written?;
         }
@@ -245,28 +245,28 @@ impl Frozen {
         &mut self,
         db: DbId,
         dash: &Dash,
-        file: &mut FileWriter<W>,
-        told: &mut impl FnMut(),
+        file: &mut RdbWriter<W>,
+        on_key: &mut impl FnMut(),
     ) -> io::Result<()> {
         let mut entries = dash.iter();
-        let mut sorted: Vec<Found> = Vec::new();
+        let mut sorted: Vec<FoundKey> = Vec::new();
         loop {
             sorted.clear();
-            let found = |(place, word)| Found::new(&self.0.log, place, word);
-            sorted.extend(entries.by_ref().take(SORTED).map(found));
+            let found = |(pos, word)| FoundKey::new(&self.0.log, pos, word);
+            sorted.extend(entries.by_ref().take(SORT_BATCH_KEYS).map(found));
             if sorted.is_empty() {
                 return Ok(());
             }
             sorted.sort_unstable_by_key(|found| found.offset().raw());
             for (nth, found) in sorted.iter().enumerate() {
-                if let Some(ahead) = sorted.get(nth + PREFETCHED) {
+                if let Some(ahead) = sorted.get(nth + PREFETCH_DISTANCE) {
                     self.0.log.prefetch(ahead.offset());
                 }
                 let has_expired = found.word.has_expiry() && self.0.has_expired(*found, self.0.now);
-                if !has_expired && !self.0.is_away(self.0.log.read(found.offset()).key()) {
+                if !has_expired && !self.0.is_foreign_key(self.0.log.read(found.offset()).key()) {
                     self.write_key(db, *found, file)?;
                 }
-                told();
+                on_key();
             }
         }
     }
@@ -274,20 +274,20 @@ impl Frozen {
     fn write_key<W: Write>(
         &mut self,
         db: DbId,
-        found: Found,
-        file: &mut FileWriter<W>,
+        found: FoundKey,
+        file: &mut RdbWriter<W>,
     ) -> io::Result<()> {
         let shard = &mut self.0;
         let is_ordered = [LIST.form, STREAM.form, DOCUMENT.form].contains(&found.form());
         let id = if is_ordered { collection_of(shard.log.read(found.offset())) } else { None };
         if let Some(id) = id {
-            shard.collections.make_order(&shard.log, id);
+            shard.collections.build_order(&shard.log, id);
         }
         if found.form() == STREAM.form
             && let Some(producers) =
-                shard.stream(Some(found)).ok().and_then(|stream| rdb::producers_of(&stream))
+                shard.stream(Some(found)).ok().and_then(|stream| rdb::dump_producers(&stream))
         {
-            file.put_beside(db, AUX_PRODUCERS, &producers);
+            file.put_key_aux(db, AUX_PRODUCERS, &producers);
         }
         file.begin_key(db, shard.expiry(found));
         rdb::write_value(shard, found, file.format(), file);

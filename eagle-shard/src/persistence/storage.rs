@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use eagle_pmem::{Domain, PoolError, PoolFile, Position, Stage, SyncMark};
+use eagle_pmem::{LogPosition, PersistenceDomain, PoolError, PoolFile, Stage, SyncMark};
 
 use crate::shard::Shard;
 
 impl Shard {
     /// The persistence domain of the log.
     #[must_use]
-    pub fn domain(&self) -> &Domain {
+    pub fn domain(&self) -> &PersistenceDomain {
         self.log.domain()
     }
 
@@ -25,8 +25,8 @@ impl Shard {
     /// Whether a commit is durable as soon as [`Shard::commit`] returns, so that nothing must be
     /// written.
     #[must_use]
-    pub fn commits_at_once(&self) -> bool {
-        self.log.commits_at_once()
+    pub fn commits_immediately(&self) -> bool {
+        self.log.commits_synchronously()
     }
 
     /// The bytes of a range named by a commit. They do not move until the commit is reported as
@@ -64,24 +64,24 @@ impl Shard {
 
     /// Starts writing everything that [`Shard::commit_to_write`] has committed. Returns its end
     /// position and the pool ranges.
-    pub fn begin_write(&mut self) -> (Position, Vec<Range<u64>>) {
+    pub fn begin_write(&mut self) -> (LogPosition, Vec<Range<u64>>) {
         self.log.begin_write()
     }
 
     /// Reports that commits up to `position` are written, and so survive a process crash.
-    pub fn written(&mut self, position: Position) {
-        self.log.written(position);
+    pub fn on_written(&mut self, position: LogPosition) {
+        self.log.finish_write(position);
     }
 
-    /// Starts a sync. It covers every commit reported by [`Shard::written`].
+    /// Starts a sync. It covers every commit reported by [`Shard::on_written`].
     pub fn begin_sync(&mut self) -> SyncMark {
         self.log.begin_sync()
     }
 
     /// Completes a sync. Another commit may then be due; see [`Shard::position`].
-    pub fn end_sync(&mut self, mark: SyncMark) {
-        self.log.end_sync(mark);
-        if self.replay.is_none() && self.log.is_settled() && !self.lost_heads.is_empty() {
+    pub fn end_sync(&mut self, marker: SyncMark) {
+        self.log.end_sync(marker);
+        if self.replay.is_none() && self.log.is_recovered() && !self.lost_heads.is_empty() {
             self.delete_lost_heads();
         }
     }
@@ -97,25 +97,25 @@ impl Shard {
     /// reclaim the memory of dead records.
     #[must_use]
     pub fn wants_sync(&self) -> bool {
-        self.log.wants_sync() || self.awaits_room()
+        self.log.wants_sync() || self.needs_sync_for_space()
     }
 
     /// File ranges to allocate and fill with zeros in the background. Returns `None` from then
-    /// until [`Shard::grown`] or [`Shard::growth_failed`] is called.
+    /// until [`Shard::on_grown`] or [`Shard::on_growth_failed`] is called.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         self.log.next_growth()
     }
 
     /// File ranges to return to the file system in the background, by punching holes. Returns
-    /// `None` from then until [`Shard::punched`] is called.
+    /// `None` from then until [`Shard::on_punched`] is called.
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
         self.log.next_punch()
     }
 
     /// Reports whether the holes were punched. If the file system cannot do that, it is not tried
     /// again.
-    pub fn punched(&mut self, is_done: bool) {
-        self.log.punched(is_done);
+    pub fn on_punched(&mut self, is_done: bool) {
+        self.log.finish_punch(is_done);
     }
 
     /// Reports that the growth is done: the zeros are written and, if commits are durable
@@ -123,16 +123,16 @@ impl Shard {
     ///
     /// # Errors
     /// The new bytes cannot be mapped: the growth has failed.
-    pub fn grown(&mut self) -> Result<(), PoolError> {
-        self.log.grown()?;
+    pub fn on_grown(&mut self) -> Result<(), PoolError> {
+        self.log.finish_growth()?;
         // Otherwise an idle shard would keep reporting that it is full.
-        self.measure_room();
+        self.update_free_space();
         Ok(())
     }
 
     /// Reports that the growth failed. Until one succeeds, writes that need more space are
     /// rejected. Returns whether the next attempt is smaller, and may succeed immediately.
-    pub fn growth_failed(&mut self) -> bool {
+    pub fn on_growth_failed(&mut self) -> bool {
         self.log.growth_failed()
     }
 
@@ -150,8 +150,8 @@ impl Shard {
 
     /// Bytes that count as used ([`Shard::memory`]) but are freed by the next sync or two.
     #[must_use]
-    pub fn memory_awaiting(&self) -> u64 {
-        self.log.bytes_awaiting()
+    pub fn memory_awaiting_sync(&self) -> u64 {
+        self.log.bytes_reclaim_pending()
     }
 
     /// The current size of the pool file in bytes.

@@ -20,24 +20,24 @@
 //! `DEL` still writes tombstones with the full key, so that an acknowledged delete never depends on
 //! a hash.
 
-use eagle_pmem::{Kind, PoolOffset, RecordParts, Scan, layout::record_bytes_max};
+use eagle_pmem::{PoolOffset, RecordKind, RecordParts, RecoveryScan, layout::record_bytes_max};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::replay::is_tombstone;
 use crate::{
     call::DbId,
-    dash::{Hashed, KeyHash, Word},
-    keyspace::{Found, change::Event, offset_of},
+    dash::{HashedKey, IndexWord, KeyHash},
+    keyspace::{FoundKey, change::KeyEvent, offset_of},
     shard::Shard,
     slot::{SLOT_COUNT, SlotId},
 };
 
 /// The tag of a shared tombstone. A tombstone of one record has the kind of that record, which is
 /// never 0.
-pub(crate) const SHARED: u8 = 0;
+pub(crate) const SHARED_TAG: u8 = 0;
 
 /// Bytes of a key in a shared tombstone.
-const NAME_BYTES: usize = 12;
+const SIGNATURE_BYTES: usize = 12;
 /// Maximum keys per shared tombstone: few enough that it fits the rest of most extents.
 const SHARED_KEYS_MAX: usize = 128;
 /// Bits of the check.
@@ -50,7 +50,7 @@ const _: () = assert!(SLOT_COUNT << CHECK_BITS == 1 << u32::BITS);
 
 /// Removed keys whose shared tombstone has not been written yet.
 #[derive(Default)]
-pub(crate) struct Forgotten {
+pub(crate) struct PendingTombstone {
     space: u16,
     value: Vec<u8>,
 }
@@ -59,59 +59,66 @@ impl Shard {
     /// Removes an expired or evicted key. Returns false, and keeps the key, if there is no space
     /// for its tombstone.
     ///
-    /// [`Shard::end_forgetting`] must follow before any command runs.
-    pub(crate) fn forget(&mut self, db: DbId, hashed: Hashed, found: Found, why: Event) -> bool {
+    /// [`Shard::flush_tombstones`] must follow before any command runs.
+    pub(crate) fn remove_batched(
+        &mut self,
+        db: DbId,
+        hashed: HashedKey,
+        found: FoundKey,
+        reason: KeyEvent,
+    ) -> bool {
         if self.config.in_place {
-            self.changed_found(db, found, why);
+            self.notify_found(db, found, reason);
             self.unlink(db, hashed, found);
-            self.disown(found.form(), found.offset());
+            self.drop_dependents(found.form(), found.offset());
             self.log.delete(found.offset());
             return true;
         }
         let space = self.databases.space(usize::from(db.0));
-        if space != self.forgotten.space
-            || self.forgotten.value.len() == SHARED_KEYS_MAX * NAME_BYTES
+        if space != self.pending_tombstone.space
+            || self.pending_tombstone.value.len() == SHARED_KEYS_MAX * SIGNATURE_BYTES
         {
-            self.end_forgetting();
-            self.forgotten.space = space;
+            self.flush_tombstones();
+            self.pending_tombstone.space = space;
         }
         // A pending shared tombstone must always fit the open extent, because compaction may take
         // the last free one meanwhile.
-        let is_last = !self.log.fits_open(shared_bytes(self.forgotten.value.len() + NAME_BYTES));
+        let is_last =
+            !self.log.fits_open(shared_bytes(self.pending_tombstone.value.len() + SIGNATURE_BYTES));
         if is_last {
-            self.end_forgetting();
-            if self.log.reserve_privileged(shared_bytes(NAME_BYTES)).is_err() {
+            self.flush_tombstones();
+            if self.log.reserve_privileged(shared_bytes(SIGNATURE_BYTES)).is_err() {
                 return false;
             }
         }
-        let name = Name::of(self.config.seed, hashed, self.record(found).key());
-        self.forgotten.value.extend_from_slice(&name.to_bytes());
+        let signature = KeySignature::new(self.config.seed, hashed, self.record(found).key());
+        self.pending_tombstone.value.extend_from_slice(&signature.to_bytes());
         if is_last {
             // Write it before the key's record dies: its extent may be freed then, but is not
             // reused before this is durable.
-            self.end_forgetting();
+            self.flush_tombstones();
         }
-        self.changed_found(db, found, why);
+        self.notify_found(db, found, reason);
         self.unlink(db, hashed, found);
-        self.disown(found.form(), found.offset());
+        self.drop_dependents(found.form(), found.offset());
         self.log.kill(found.offset());
         true
     }
 
     /// Writes the pending shared tombstone.
-    pub(crate) fn end_forgetting(&mut self) {
-        if self.forgotten.value.is_empty() {
+    pub(crate) fn flush_tombstones(&mut self) {
+        if self.pending_tombstone.value.is_empty() {
             return;
         }
-        let mut value = std::mem::take(&mut self.forgotten.value);
+        let mut value = std::mem::take(&mut self.pending_tombstone.value);
         let pieces: &[&[u8]] = &[&value];
-        self.log.append_own_tombstone(&RecordParts {
-            tag: SHARED,
-            db: self.forgotten.space,
-            ..RecordParts::new(Kind::Tombstone, &[], pieces)
+        self.log.append_custom_tombstone(&RecordParts {
+            tag: SHARED_TAG,
+            db: self.pending_tombstone.space,
+            ..RecordParts::new(RecordKind::Tombstone, &[], pieces)
         });
         value.clear();
-        self.forgotten.value = value;
+        self.pending_tombstone.value = value;
     }
 
     /// Removes the keys of shared tombstones from the index that replay has built, except those
@@ -119,25 +126,30 @@ impl Shard {
     pub(crate) fn apply_shared_tombstones(
         &mut self,
         shared: &[(PoolOffset, u64)],
-        scan: &mut Scan,
+        scan: &mut RecoveryScan,
     ) {
         let seed = self.config.seed;
         for (offset, version) in shared {
             let shared = self.log.read(*offset);
             let Some(db) = self.database_index(shared.db()) else { continue };
-            let keys: Vec<Name> = shared.value().as_chunks().0.iter().map(Name::parse).collect();
-            for name in keys {
+            let keys: Vec<KeySignature> =
+                shared.value().as_chunks().0.iter().map(KeySignature::parse).collect();
+            for signature in keys {
                 let (log, dash) = (&self.log, &self.databases[db].dash);
-                let is_it = |word: Word| {
+                let is_match = |word: IndexWord| {
                     !is_tombstone(log, word)
-                        && Name::of(seed, name.hashed, log.read(offset_of(word)).key()) == name
+                        && KeySignature::new(
+                            seed,
+                            signature.hashed,
+                            log.read(offset_of(word)).key(),
+                        ) == signature
                 };
-                let Some(place) = dash.find(name.hashed, is_it) else { continue };
-                let word = dash.word(place);
+                let Some(pos) = dash.find(signature.hashed, is_match) else { continue };
+                let word = dash.word(pos);
                 if self.log.is_older(scan, offset_of(word), *version) {
-                    self.databases[db].dash.remove(place, name.hashed);
+                    self.databases[db].dash.remove(pos, signature.hashed);
                     self.databases[db].expires -= usize::from(word.has_expiry());
-                    self.log.found_superseded(offset_of(word));
+                    self.log.recovered_superseded(offset_of(word));
                 }
             }
         }
@@ -146,21 +158,21 @@ impl Shard {
 
 /// The hashes that identify a key in a shared tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Name {
-    hashed: Hashed,
+struct KeySignature {
+    hashed: HashedKey,
     check: u32,
 }
 
-impl Name {
+impl KeySignature {
     /// The signature of a key with this hash.
-    fn of(seed: u64, hashed: Hashed, key: &[u8]) -> Self {
-        let is_it = KeyHash::of(seed, key) == hashed.hash;
+    fn new(seed: u64, hashed: HashedKey, key: &[u8]) -> Self {
+        let is_match = KeyHash::of(seed, key) == hashed.hash;
         let check = xxh3_64_with_seed(key, seed ^ CHECK_SEED) as u32 & CHECK_MAX;
-        Self { hashed, check: if is_it { check } else { u32::MAX } }
+        Self { hashed, check: if is_match { check } else { u32::MAX } }
     }
 
-    fn to_bytes(self) -> [u8; NAME_BYTES] {
-        let mut bytes = [0; NAME_BYTES];
+    fn to_bytes(self) -> [u8; SIGNATURE_BYTES] {
+        let mut bytes = [0; SIGNATURE_BYTES];
         bytes[..8].copy_from_slice(&self.hashed.hash.raw().to_le_bytes());
         bytes[8..].copy_from_slice(
             &(u32::from(self.hashed.slot.get()) << CHECK_BITS | self.check).to_le_bytes(),
@@ -168,18 +180,18 @@ impl Name {
         bytes
     }
 
-    fn parse(bytes: &[u8; NAME_BYTES]) -> Self {
+    fn parse(bytes: &[u8; SIGNATURE_BYTES]) -> Self {
         let (hash, rest) = bytes.split_first_chunk().expect("12 bytes");
         let rest = u32::from_le_bytes(rest.try_into().expect("4 bytes"));
         let slot = SlotId::new((rest >> CHECK_BITS) as u16).expect("14 bits");
-        let hashed = Hashed { slot, hash: KeyHash::from_raw(u64::from_le_bytes(*hash)) };
+        let hashed = HashedKey { slot, hash: KeyHash::from_raw(u64::from_le_bytes(*hash)) };
         Self { hashed, check: rest & CHECK_MAX }
     }
 }
 
 /// Whether a record's value is a valid shared tombstone.
-pub(crate) fn is_sound(value: &[u8]) -> bool {
-    !value.is_empty() && value.len().is_multiple_of(NAME_BYTES)
+pub(crate) fn is_valid_shared_tombstone(value: &[u8]) -> bool {
+    !value.is_empty() && value.len().is_multiple_of(SIGNATURE_BYTES)
 }
 
 /// Maximum record size of a shared tombstone with a value of this length.
@@ -192,13 +204,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shared_tombstone_names_its_keys() {
+    fn shared_tombstone_identifies_its_keys() {
         // A signature round-trips, and does not match another key even with the same hash.
         for key in [&b"key"[..], b"{tag}key", b"", &[7; 300]] {
-            let name = Name::of(1, Hashed::of_key(1, key), key);
-            assert_eq!(Name::parse(&name.to_bytes()), name);
-            assert!(Name::of(1, name.hashed, b"other") != name);
+            let signature = KeySignature::new(1, HashedKey::of_key(1, key), key);
+            assert_eq!(KeySignature::parse(&signature.to_bytes()), signature);
+            assert!(KeySignature::new(1, signature.hashed, b"other") != signature);
         }
-        assert!(is_sound(&[0; 24]) && !is_sound(&[0; 23]) && !is_sound(&[]));
+        assert!(
+            is_valid_shared_tombstone(&[0; 24])
+                && !is_valid_shared_tombstone(&[0; 23])
+                && !is_valid_shared_tombstone(&[])
+        );
     }
 }

@@ -3,44 +3,44 @@
 //! From: the formats that RedisBloom reads.
 
 use super::{
-    format::{Put, put_long_string},
-    module::{self, double, put_double, put_unsigned, unsigned},
-    read::Reader,
+    format::{RdbSink, put_long_string},
+    module::{self, put_double, put_unsigned, read_double, read_unsigned},
+    read::RdbReader,
 };
 use crate::value::{
     BLOOM,
-    bloom::{Chain, Filters, Link},
+    bloom::{BloomChain, BloomFilter, SubFilter},
 };
 
 /// The version that is written.
 pub(super) const VERSION: u64 = 4;
 /// The first version with options, and the first with the expansion rate.
-const VERSION_OF_OPTIONS: u64 = 2;
-const VERSION_OF_GROWTH: u64 = 4;
+const OPTIONS_VERSION: u64 = 2;
+const EXPANSION_VERSION: u64 = 4;
 
 /// Bytes that are written at once.
-const WRITTEN_BYTES: usize = 1 << 20;
+const WRITE_CHUNK_BYTES: usize = 1 << 20;
 
 /// Writes the filters, after their type byte and key.
-pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
+pub(super) fn write(filters: &BloomFilter<'_>, out: &mut impl RdbSink) {
     let chain = &filters.chain;
     module::begin(BLOOM.name, VERSION, out);
-    for fact in [chain.size, chain.links.len() as u64, chain.options().into(), chain.growth.into()]
+    for field in [chain.size, chain.links.len() as u64, chain.options().into(), chain.growth.into()]
     {
-        put_unsigned(fact, out);
+        put_unsigned(field, out);
     }
     for (nth, link) in chain.links.iter().enumerate() {
         put_unsigned(link.capacity, out);
         put_double(link.error, out);
         put_unsigned(link.hashes.into(), out);
-        put_double(link.bits_an_item, out);
+        put_double(link.bits_per_item, out);
         put_unsigned(link.bits, out);
         put_unsigned(link.power.into(), out);
         module::begin_string(out);
         let end = link.bytes as usize;
         let pieces = |emit: &mut dyn FnMut(&[u8])| {
-            for start in (0..end).step_by(WRITTEN_BYTES) {
-                emit(&filters.read(nth, start, WRITTEN_BYTES.min(end - start)));
+            for start in (0..end).step_by(WRITE_CHUNK_BYTES) {
+                emit(&filters.read(nth, start, WRITE_CHUNK_BYTES.min(end - start)));
             }
         };
         // Compress for `DUMP` too: a nearly empty filter takes almost no memory in the shard.
@@ -52,37 +52,37 @@ pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
 }
 
 /// Reads the data after the module id, and returns it as the entries of a record.
-pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     if version > VERSION {
         return None;
     }
-    let (size, count) = (unsigned(reader)?, unsigned(reader)?);
-    let options = if version < VERSION_OF_OPTIONS { 0 } else { unsigned(reader)? };
-    let growth = if version < VERSION_OF_GROWTH { 2 } else { unsigned(reader)? };
+    let (size, count) = (read_unsigned(reader)?, read_unsigned(reader)?);
+    let options = if version < OPTIONS_VERSION { 0 } else { read_unsigned(reader)? };
+    let growth = if version < EXPANSION_VERSION { 2 } else { read_unsigned(reader)? };
     let (mut links, mut bits) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        let (capacity, error) = (unsigned(reader)?, double(reader)?);
-        let (hashes, bits_an_item) = (unsigned(reader)?, double(reader)?);
+        let (capacity, error) = (read_unsigned(reader)?, read_double(reader)?);
+        let (hashes, bits_per_item) = (read_unsigned(reader)?, read_double(reader)?);
         let (count, power) = match version {
-            0 => ((capacity as f64 * bits_an_item) as u64, 0),
-            _ => (unsigned(reader)?, unsigned(reader)?),
+            0 => ((capacity as f64 * bits_per_item) as u64, 0),
+            _ => (read_unsigned(reader)?, read_unsigned(reader)?),
         };
         module::expect_string(reader)?;
         // The bits are decompressed only after the chain is validated, and never as a whole.
         bits.push(*reader);
-        links.push(Link {
+        links.push(SubFilter {
             bytes: reader.skip_string()? as u64,
             bits: count,
-            size: unsigned(reader)?,
+            size: read_unsigned(reader)?,
             error,
-            bits_an_item,
+            bits_per_item,
             hashes: u32::try_from(hashes).ok()?,
             capacity,
             power: u8::try_from(power).ok()?,
         });
     }
     let (options, growth) = (u32::try_from(options).ok()?, u32::try_from(growth).ok()?);
-    let mut filters = Filters::new(Chain::known(size, options, growth, links)?);
+    let mut filters = BloomFilter::new(BloomChain::from_parts(size, options, growth, links)?);
     for (nth, mut bits) in bits.into_iter().enumerate() {
         let mut start = 0;
         bits.string_pieces(|piece| {
@@ -101,7 +101,7 @@ mod tests {
         shard::{Shard, ShardConfig},
         value::{
             BLOOM,
-            bloom::{Chain, Filters},
+            bloom::{BloomChain, BloomFilter},
         },
     };
 
@@ -111,7 +111,8 @@ mod tests {
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         let (db, from, to) = (DbId(0), shard.key(b"from"), shard.key(b"to"));
         for count in [1_u32, 5000] {
-            let mut filters = Filters::new(Chain::new(100, 0.01, 2, false).expect("small"));
+            let mut filters =
+                BloomFilter::new(BloomChain::new(100, 0.01, 2, false).expect("small"));
             for number in 0..count {
                 filters.add(&number.to_le_bytes());
             }

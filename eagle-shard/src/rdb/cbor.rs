@@ -5,8 +5,8 @@
 //!
 //! From: RFC 8949, and RFC 8746 for arrays of numbers; the formats that RedisJSON reads.
 
-use super::read::Reader;
-use crate::value::document::{Document, Token, read as text, write};
+use super::read::RdbReader;
+use crate::value::document::{JsonDocument, JsonToken, read as text, write};
 
 const NUMBER: u8 = 0;
 const NEGATIVE: u8 = 1;
@@ -17,31 +17,31 @@ const MAP: u8 = 5;
 const TAG: u8 = 6;
 
 /// Tag of a string that is assigned the next number.
-const DEFINED: u64 = 6;
+const STRING_DEFINITION: u64 = 6;
 /// Tag of a reference to a numbered string.
-const KNOWN: u64 = 7;
+const STRING_REFERENCE: u64 = 7;
 
 /// Decodes a document.
-pub(super) fn read(bytes: &[u8]) -> Option<Document> {
-    let mut decoder = Decoder { reader: Reader(bytes), strings: Vec::new() };
-    let mut tree = Document::default();
-    decoder.value(&mut tree)?;
+pub(super) fn read(bytes: &[u8]) -> Option<JsonDocument> {
+    let mut decoder = CborDecoder { reader: RdbReader(bytes), strings: Vec::new() };
+    let mut tree = JsonDocument::default();
+    decoder.read_value(&mut tree)?;
     if !decoder.reader.0.is_empty() {
         return None;
     }
     // A corrupt document may have duplicate keys.
-    text::read(&write::write(tree.root(), &write::Layout::default())).ok()
+    text::read(&write::write(tree.root(), &write::JsonLayout::default())).ok()
 }
 
-struct Decoder<'a> {
-    reader: Reader<'a>,
+struct CborDecoder<'a> {
+    reader: RdbReader<'a>,
     /// Strings by their numbers.
     strings: Vec<Vec<u8>>,
 }
 
-impl Decoder<'_> {
+impl CborDecoder<'_> {
     /// Reads an item's head: major type, additional information and argument.
-    fn head(&mut self) -> Option<(u8, u8, u64)> {
+    fn read_head(&mut self) -> Option<(u8, u8, u64)> {
         let first = self.reader.byte()?;
         let number = match first & 31 {
             small @ 0..=23 => u64::from(small),
@@ -54,62 +54,62 @@ impl Decoder<'_> {
         Some((first >> 5, first & 31, number))
     }
 
-    fn value(&mut self, tree: &mut Document) -> Option<()> {
-        let (kind, form, number) = self.head()?;
+    fn read_value(&mut self, tree: &mut JsonDocument) -> Option<()> {
+        let (kind, form, number) = self.read_head()?;
         let token = match kind {
-            NUMBER => i64::try_from(number).map_or(Token::Unsigned(number), Token::Integer),
-            NEGATIVE => Token::Integer(-1 - i64::try_from(number).ok()?),
-            TEXT => return self.take_text(number, tree),
+            NUMBER => i64::try_from(number).map_or(JsonToken::Unsigned(number), JsonToken::Integer),
+            NEGATIVE => JsonToken::Integer(-1 - i64::try_from(number).ok()?),
+            TEXT => return self.read_text(number, tree),
             ARRAY => {
-                tree.push(Token::Array).ok()?;
-                (0..number).try_for_each(|_| self.value(tree))?;
-                Token::End
+                tree.push(JsonToken::Array).ok()?;
+                (0..number).try_for_each(|_| self.read_value(tree))?;
+                JsonToken::End
             }
             MAP => {
-                tree.push(Token::Object).ok()?;
+                tree.push(JsonToken::Object).ok()?;
                 for _ in 0..number {
-                    let (kind, _, number) = self.head()?;
-                    let key = self.string(kind, number)?;
-                    tree.push(Token::Key(&key)).ok()?;
-                    self.value(tree)?;
+                    let (kind, _, number) = self.read_head()?;
+                    let key = self.read_string(kind, number)?;
+                    tree.push(JsonToken::Key(&key)).ok()?;
+                    self.read_value(tree)?;
                 }
-                Token::End
+                JsonToken::End
             }
-            TAG if number == DEFINED || number == KNOWN => {
-                let whole = self.string(kind, number)?;
-                return tree.push(Token::String(&whole)).ok();
+            TAG if number == STRING_DEFINITION || number == STRING_REFERENCE => {
+                let content = self.read_string(kind, number)?;
+                return tree.push(JsonToken::String(&content)).ok();
             }
-            TAG => return self.numbers(number, tree),
+            TAG => return self.read_typed_array(number, tree),
             BYTES => return None,
             _ => match form {
-                20 | 21 => Token::Bool(form == 21),
-                22 | 23 => Token::Null,
-                25 => finite(f64::from(half(number as u16))),
-                26 => finite(f64::from(f32::from_bits(number as u32))),
-                27 => finite(f64::from_bits(number)),
+                20 | 21 => JsonToken::Bool(form == 21),
+                22 | 23 => JsonToken::Null,
+                25 => float_token(f64::from(decode_f16(number as u16))),
+                26 => float_token(f64::from(f32::from_bits(number as u32))),
+                27 => float_token(f64::from_bits(number)),
                 _ => return None,
             },
         };
         tree.push(token).ok()
     }
 
-    fn take_text(&mut self, len: u64, tree: &mut Document) -> Option<()> {
-        let whole = self.reader.take(usize::try_from(len).ok()?)?;
-        tree.push(Token::String(whole)).ok()
+    fn read_text(&mut self, len: u64, tree: &mut JsonDocument) -> Option<()> {
+        let content = self.reader.take(usize::try_from(len).ok()?)?;
+        tree.push(JsonToken::String(content)).ok()
     }
 
     /// Reads a string after its head: a literal, a definition or a reference.
-    fn string(&mut self, kind: u8, number: u64) -> Option<Vec<u8>> {
+    fn read_string(&mut self, kind: u8, number: u64) -> Option<Vec<u8>> {
         match (kind, number) {
             (TEXT, len) => self.reader.take(usize::try_from(len).ok()?).map(<[u8]>::to_vec),
-            (TAG, DEFINED) => {
-                let (_, _, len) = self.head().filter(|(kind, ..)| *kind == TEXT)?;
+            (TAG, STRING_DEFINITION) => {
+                let (_, _, len) = self.read_head().filter(|(kind, ..)| *kind == TEXT)?;
                 let string = self.reader.take(usize::try_from(len).ok()?)?.to_vec();
                 self.strings.push(string.clone());
                 Some(string)
             }
-            (TAG, KNOWN) => {
-                let (_, _, number) = self.head().filter(|(kind, ..)| *kind == NUMBER)?;
+            (TAG, STRING_REFERENCE) => {
+                let (_, _, number) = self.read_head().filter(|(kind, ..)| *kind == NUMBER)?;
                 self.strings.get(usize::try_from(number).ok()?).cloned()
             }
             _ => None,
@@ -117,61 +117,63 @@ impl Decoder<'_> {
     }
 
     /// Reads a typed array of numbers with this tag.
-    fn numbers(&mut self, tag: u64, tree: &mut Document) -> Option<()> {
-        let (_, _, len) = self.head().filter(|(kind, ..)| *kind == BYTES)?;
+    fn read_typed_array(&mut self, tag: u64, tree: &mut JsonDocument) -> Option<()> {
+        let (_, _, len) = self.read_head().filter(|(kind, ..)| *kind == BYTES)?;
         let bytes = self.reader.take(usize::try_from(len).ok()?)?;
-        tree.push(Token::Array).ok()?;
+        tree.push(JsonToken::Array).ok()?;
         match tag {
-            64 => each(bytes, tree, |[byte]| integer(byte)),
-            72 => each(bytes, tree, |byte| integer(i8::from_le_bytes(byte))),
-            69 => each(bytes, tree, |bytes| integer(u16::from_le_bytes(bytes))),
-            77 => each(bytes, tree, |bytes| integer(i16::from_le_bytes(bytes))),
-            70 => each(bytes, tree, |bytes| integer(u32::from_le_bytes(bytes))),
-            78 => each(bytes, tree, |bytes| integer(i32::from_le_bytes(bytes))),
-            71 => each(bytes, tree, |bytes| {
+            64 => push_numbers(bytes, tree, |[byte]| integer(byte)),
+            72 => push_numbers(bytes, tree, |byte| integer(i8::from_le_bytes(byte))),
+            69 => push_numbers(bytes, tree, |bytes| integer(u16::from_le_bytes(bytes))),
+            77 => push_numbers(bytes, tree, |bytes| integer(i16::from_le_bytes(bytes))),
+            70 => push_numbers(bytes, tree, |bytes| integer(u32::from_le_bytes(bytes))),
+            78 => push_numbers(bytes, tree, |bytes| integer(i32::from_le_bytes(bytes))),
+            71 => push_numbers(bytes, tree, |bytes| {
                 let number = u64::from_le_bytes(bytes);
-                i64::try_from(number).map_or(Token::Unsigned(number), Token::Integer)
+                i64::try_from(number).map_or(JsonToken::Unsigned(number), JsonToken::Integer)
             }),
-            79 => each(bytes, tree, |bytes| integer(i64::from_le_bytes(bytes))),
-            84 => each(bytes, tree, |bytes| shortest(half(u16::from_le_bytes(bytes)))),
-            85 => each(bytes, tree, |bytes| shortest(f32::from_le_bytes(bytes))),
-            86 => each(bytes, tree, |bytes| finite(f64::from_le_bytes(bytes))),
-            // bfloat16: the upper half of an `f32`.
-            0x1_0000 => {
-                each(bytes, tree, |[low, high]| shortest(f32::from_le_bytes([0, 0, low, high])))
+            79 => push_numbers(bytes, tree, |bytes| integer(i64::from_le_bytes(bytes))),
+            84 => {
+                push_numbers(bytes, tree, |bytes| f32_token(decode_f16(u16::from_le_bytes(bytes))))
             }
+            85 => push_numbers(bytes, tree, |bytes| f32_token(f32::from_le_bytes(bytes))),
+            86 => push_numbers(bytes, tree, |bytes| float_token(f64::from_le_bytes(bytes))),
+            // bfloat16: the upper half of an `f32`.
+            0x1_0000 => push_numbers(bytes, tree, |[low, high]| {
+                f32_token(f32::from_le_bytes([0, 0, low, high]))
+            }),
             _ => None,
         }?;
-        tree.push(Token::End).ok()
+        tree.push(JsonToken::End).ok()
     }
 }
 
 /// Appends numbers of `N` bytes each.
-fn each<const N: usize>(
+fn push_numbers<const N: usize>(
     bytes: &[u8],
-    tree: &mut Document,
-    token: impl Fn([u8; N]) -> Token<'static>,
+    tree: &mut JsonDocument,
+    token: impl Fn([u8; N]) -> JsonToken<'static>,
 ) -> Option<()> {
     let (numbers, []) = bytes.as_chunks::<N>() else { return None };
     numbers.iter().try_for_each(|number| tree.push(token(*number)).ok())
 }
 
-fn integer(number: impl Into<i64>) -> Token<'static> {
-    Token::Integer(number.into())
+fn integer(number: impl Into<i64>) -> JsonToken<'static> {
+    JsonToken::Integer(number.into())
 }
 
 /// RedisJSON represents NaN and infinity as null.
-fn finite(number: f64) -> Token<'static> {
-    if number.is_finite() { Token::Float(number) } else { Token::Null }
+fn float_token(number: f64) -> JsonToken<'static> {
+    if number.is_finite() { JsonToken::Float(number) } else { JsonToken::Null }
 }
 
 /// Converts an `f32` through its shortest decimal form, which is how RedisJSON prints it.
-fn shortest(number: f32) -> Token<'static> {
-    finite(number.to_string().parse().unwrap_or(f64::NAN))
+fn f32_token(number: f32) -> JsonToken<'static> {
+    float_token(number.to_string().parse().unwrap_or(f64::NAN))
 }
 
 /// Decodes a half-precision float: a sign, 5 bits of exponent and 10 bits of mantissa.
-fn half(bits: u16) -> f32 {
+fn decode_f16(bits: u16) -> f32 {
     let (exponent, digits) = (i32::from(bits >> 10 & 31), f32::from(bits & 0x3ff));
     let size = match exponent {
         0 => digits * 2_f32.powi(-24),
@@ -186,8 +188,8 @@ fn half(bits: u16) -> f32 {
 mod tests {
     use super::*;
 
-    fn shown(bytes: &[u8]) -> Option<String> {
-        let text = write::write(read(bytes)?.root(), &write::Layout::default());
+    fn to_json(bytes: &[u8]) -> Option<String> {
+        let text = write::write(read(bytes)?.root(), &write::JsonLayout::default());
         Some(String::from_utf8(text).expect("UTF-8"))
     }
 
@@ -214,8 +216,8 @@ mod tests {
             (b"\x62\xff\xfe", ""),
         ] {
             let expected = Some(expected.to_owned()).filter(|text| !text.is_empty());
-            assert_eq!(shown(bytes), expected, "{}", bytes.escape_ascii());
+            assert_eq!(to_json(bytes), expected, "{}", bytes.escape_ascii());
         }
-        assert_eq!(shown(&[&[0x81; 200][..], b"\x01"].concat()), None, "it is too deep");
+        assert_eq!(to_json(&[&[0x81; 200][..], b"\x01"].concat()), None, "it is too deep");
     }
 }

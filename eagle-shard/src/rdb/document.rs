@@ -7,13 +7,13 @@
 
 use super::{
     cbor,
-    format::Put,
-    module::{self, double, signed, string, unsigned},
-    read::Reader,
+    format::RdbSink,
+    module::{self, read_double, read_signed, read_string, read_unsigned},
+    read::RdbReader,
 };
 use crate::value::{
     DOCUMENT,
-    document::{Document, Token, read as text, write},
+    document::{JsonDocument, JsonToken, read as text, write},
 };
 
 /// The version that is written: only the JSON text.
@@ -22,35 +22,35 @@ pub(super) const VERSION: u64 = 3;
 pub(super) const VERSION_MAX: u64 = 5;
 
 /// Writes a document, after its type byte and key.
-pub(super) fn write(document: &Document, out: &mut impl Put) {
+pub(super) fn write(document: &JsonDocument, out: &mut impl RdbSink) {
     module::begin(DOCUMENT.name, VERSION, out);
     module::begin_string(out);
-    out.put_string(&write::write(document.root(), &write::Layout::default()));
+    out.put_string(&write::write(document.root(), &write::JsonLayout::default()));
     module::end(out);
 }
 
 /// Reads the data after the module id.
-pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Document> {
+pub(super) fn read(reader: &mut RdbReader<'_>, version: u64) -> Option<JsonDocument> {
     match version {
         0 => {
-            let mut tree = Document::default();
-            node(reader, &mut tree)?;
+            let mut tree = JsonDocument::default();
+            read_node(reader, &mut tree)?;
             // Old trees may have duplicate keys, and strings of arbitrary bytes.
-            text::read(&write::write(tree.root(), &write::Layout::default())).ok()
+            text::read(&write::write(tree.root(), &write::JsonLayout::default())).ok()
         }
         2 => {
-            let document = text::read(&string(reader)?).ok()?;
-            if unsigned(reader)? > 0 {
+            let document = text::read(&read_string(reader)?).ok()?;
+            if read_unsigned(reader)? > 0 {
                 // The names of an index and of a field.
-                string(reader)?;
-                string(reader)?;
+                read_string(reader)?;
+                read_string(reader)?;
             }
             Some(document)
         }
-        VERSION => text::read(&string(reader)?).ok(),
-        4 => cbor::read(&string(reader)?),
+        VERSION => text::read(&read_string(reader)?).ok(),
+        4 => cbor::read(&read_string(reader)?),
         // The other variants refer to strings of earlier documents.
-        VERSION_MAX => match string(reader)?.split_first()? {
+        VERSION_MAX => match read_string(reader)?.split_first()? {
             (0 | 3, document) => cbor::read(document),
             _ => None,
         },
@@ -59,7 +59,7 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Document> {
 }
 
 /// Reads a node and its subtree.
-fn node(reader: &mut Reader<'_>, tree: &mut Document) -> Option<()> {
+fn read_node(reader: &mut RdbReader<'_>, tree: &mut JsonDocument) -> Option<()> {
     const NULL: u64 = 1;
     const TEXT: u64 = 2;
     const FLOAT: u64 = 4;
@@ -68,27 +68,27 @@ fn node(reader: &mut Reader<'_>, tree: &mut Document) -> Option<()> {
     const OBJECT: u64 = 0x20;
     const ARRAY: u64 = 0x40;
     const MEMBER: u64 = 0x80;
-    let whole;
-    let token = match unsigned(reader)? {
-        NULL => Token::Null,
+    let content;
+    let token = match read_unsigned(reader)? {
+        NULL => JsonToken::Null,
         TEXT => {
-            whole = string(reader)?;
-            Token::String(&whole)
+            content = read_string(reader)?;
+            JsonToken::String(&content)
         }
-        FLOAT => Token::Float(double(reader)?),
-        INTEGER => Token::Integer(signed(reader)?),
-        BOOLEAN => Token::Bool(string(reader)? == b"1"),
+        FLOAT => JsonToken::Float(read_double(reader)?),
+        INTEGER => JsonToken::Integer(read_signed(reader)?),
+        BOOLEAN => JsonToken::Bool(read_string(reader)? == b"1"),
         kind @ (OBJECT | ARRAY) => {
             let is_object = kind == OBJECT;
-            tree.push(if is_object { Token::Object } else { Token::Array }).ok()?;
-            for _ in 0..unsigned(reader)? {
+            tree.push(if is_object { JsonToken::Object } else { JsonToken::Array }).ok()?;
+            for _ in 0..read_unsigned(reader)? {
                 if is_object {
-                    unsigned(reader).filter(|node| *node == MEMBER)?;
-                    tree.push(Token::Key(&string(reader)?)).ok()?;
+                    read_unsigned(reader).filter(|opcode| *opcode == MEMBER)?;
+                    tree.push(JsonToken::Key(&read_string(reader)?)).ok()?;
                 }
-                node(reader, tree)?;
+                read_node(reader, tree)?;
             }
-            Token::End
+            JsonToken::End
         }
         _ => return None,
     };
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::{
         call::{DbId, UnixMs},
-        rdb::{Value, load},
+        rdb::{RdbValue, load},
         shard::{Shard, ShardConfig},
     };
 
@@ -109,10 +109,10 @@ mod tests {
         let mut bytes = b"\x81\x45\xe2\x52\x38\xdf\x91\x2c".to_vec();
         bytes.push(version);
         bytes.extend_from_slice(body);
-        let Value::Document(document) = module::read(&mut Reader(&bytes))? else {
+        let RdbValue::Document(document) = module::read(&mut RdbReader(&bytes))? else {
             panic!("a document")
         };
-        let text = write::write(document.root(), &write::Layout::default());
+        let text = write::write(document.root(), &write::JsonLayout::default());
         Some(String::from_utf8(text).expect("UTF-8"))
     }
 
@@ -129,7 +129,7 @@ mod tests {
             let found = shard.find(db, from, UnixMs(1)).expect("it is there");
             let payload = shard.dump(found);
             let value = load(&payload).expect("a payload");
-            assert!(value == Value::Document(Box::new(document)));
+            assert!(value == RdbValue::Document(Box::new(document)));
             let old = shard.find(db, to, UnixMs(1));
             shard.put_value(db, to, old, &value, None).expect("room");
             let found = shard.find(db, to, UnixMs(1)).expect("it is there");

@@ -7,21 +7,21 @@
 //! RDB files have the same records, before the databases.
 
 use super::{
-    Dialect, FOOTER, Refused, VERSION,
+    FOOTER_BYTES, PayloadError, RdbDialect, VERSION,
     format::{opcode, put_string},
-    read::Reader,
-    sum_of,
+    payload_checksum,
+    read::RdbReader,
 };
 
 /// The payload of `FUNCTION DUMP`.
 pub fn dump_functions<'s>(sources: impl Iterator<Item = &'s [u8]>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(FOOTER);
+    let mut out = Vec::with_capacity(FOOTER_BYTES);
     for source in sources {
         out.push(opcode::FUNCTION);
         put_string(&mut out, source);
     }
     out.extend_from_slice(&VERSION.to_le_bytes());
-    let sum = sum_of(&out);
+    let sum = payload_checksum(&out);
     out.extend_from_slice(&sum.to_le_bytes());
     out
 }
@@ -30,17 +30,17 @@ pub fn dump_functions<'s>(sources: impl Iterator<Item = &'s [u8]>) -> Vec<u8> {
 ///
 /// # Errors
 /// The payload is invalid.
-pub fn load_functions(payload: &[u8]) -> Result<Vec<Vec<u8>>, Refused> {
-    let (body, sum) = payload.split_last_chunk::<8>().ok_or(Refused::Checksum)?;
-    let (records, version) = body.split_last_chunk::<2>().ok_or(Refused::Checksum)?;
-    let is_known = Dialect::of_version(u16::from_le_bytes(*version).into()).is_some();
-    if !is_known || sum_of(body) != u64::from_le_bytes(*sum) {
-        return Err(Refused::Checksum);
+pub fn load_functions(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    let (body, sum) = payload.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
+    let (records, version) = body.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
+    let is_known = RdbDialect::from_version(u16::from_le_bytes(*version).into()).is_some();
+    if !is_known || payload_checksum(body) != u64::from_le_bytes(*sum) {
+        return Err(PayloadError::Checksum);
     }
-    let (mut reader, mut sources) = (Reader(records), Vec::new());
+    let (mut reader, mut sources) = (RdbReader(records), Vec::new());
     while let Some(kind) = reader.byte() {
         let source = reader.string().filter(|_| kind == opcode::FUNCTION);
-        sources.push(source.ok_or(Refused::Format)?);
+        sources.push(source.ok_or(PayloadError::Malformed)?);
     }
     Ok(sources)
 }
@@ -56,6 +56,6 @@ mod tests {
         let mut payload = dump_functions(sources.into_iter());
         assert_eq!(load_functions(&payload).unwrap(), sources);
         payload[3] ^= 1;
-        assert_eq!(load_functions(&payload), Err(Refused::Checksum));
+        assert_eq!(load_functions(&payload), Err(PayloadError::Checksum));
     }
 }

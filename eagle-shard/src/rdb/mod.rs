@@ -20,12 +20,13 @@
 //! fields, 8.8 for newer streams; `rdb.c` of Valkey 9.
 
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
     value::{
-        self, DOCUMENT, Entry, ScoreBytes, document::Document, stream::Stream, string::Encoding,
+        self, DOCUMENT, EntryRef, ScoreBytes, document::JsonDocument, stream::StreamView,
+        string::StringEncoding,
     },
 };
 
@@ -48,22 +49,22 @@ use stream::StreamValue;
 /// The RDB version of written payloads: that of Redis 7.0.
 const VERSION: u16 = 10;
 /// The RDB version for a hash with expiring fields: that of Redis 7.4.
-const VERSION_OF_TIMES: u16 = 12;
+const FIELD_EXPIRY_VERSION: u16 = 12;
 /// The same for Valkey 9.
-const VERSION_OF_VALKEY: u16 = 80;
+const VALKEY_VERSION: u16 = 80;
 /// Bytes of version and checksum.
-const FOOTER: usize = 10;
+const FOOTER_BYTES: usize = 10;
 
 /// The server family. From type 22 on, Redis and Valkey use the same type numbers differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum RdbDialect {
     Redis,
     Valkey,
 }
 
-impl Dialect {
+impl RdbDialect {
     /// The family that writes this version. `None` if the version is not known.
-    fn of_version(version: u32) -> Option<Self> {
+    fn from_version(version: u32) -> Option<Self> {
         match version {
             1..=15 => Some(Self::Redis),
             80..=81 => Some(Self::Valkey),
@@ -74,7 +75,7 @@ impl Dialect {
 
 /// How a hash with expiring fields is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum RdbFormat {
     /// Without the expiry times, so that all servers can read it.
     Plain,
     /// For Redis 7.4 and later.
@@ -84,7 +85,7 @@ pub enum Format {
 }
 
 /// The checksum of a payload.
-fn sum_of(bytes: &[u8]) -> u64 {
+fn payload_checksum(bytes: &[u8]) -> u64 {
     crc_fast::checksum(format::CHECKSUM, bytes)
 }
 
@@ -94,7 +95,7 @@ mod kind {
     pub(super) const LIST: u8 = 1;
     pub(super) const SET: u8 = 2;
     /// With scores as text.
-    pub(super) const SORTED_SET_OF_TEXTS: u8 = 3;
+    pub(super) const SORTED_SET_TEXT_SCORES: u8 = 3;
     pub(super) const HASH: u8 = 4;
     pub(super) const SORTED_SET: u8 = 5;
     /// A module's value, in parts that can be skipped.
@@ -104,20 +105,20 @@ mod kind {
     pub(super) const SET_INTSET: u8 = 11;
     pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
     pub(super) const HASH_ZIPLIST: u8 = 13;
-    pub(super) const LIST_OF_ZIPLISTS: u8 = 14;
+    pub(super) const LIST_QUICKLIST: u8 = 14;
     pub(super) const STREAM: u8 = 15;
     pub(super) const HASH_LISTPACK: u8 = 16;
     pub(super) const SORTED_SET_LISTPACK: u8 = 17;
-    pub(super) const LIST_OF_LISTPACKS: u8 = 18;
+    pub(super) const LIST_QUICKLIST_2: u8 = 18;
     /// Adds the highest deleted ID and each group's count of entries read.
     pub(super) const STREAM_2: u8 = 19;
     pub(super) const SET_LISTPACK: u8 = 20;
     /// Adds the time when a consumer was last active.
     pub(super) const STREAM_3: u8 = 21;
     /// With the earliest expiry, and each field preceded by its expiry.
-    pub(super) const HASH_WITH_TIMES: u8 = 24;
+    pub(super) const HASH_METADATA: u8 = 24;
     /// The same as a listpack, with each expiry after its value.
-    pub(super) const HASH_LISTPACK_WITH_TIMES: u8 = 25;
+    pub(super) const HASH_LISTPACK_EX: u8 = 25;
     /// Adds the state of idempotent producers.
     pub(super) const STREAM_4: u8 = 26;
     /// Adds the pending entries without a consumer.
@@ -127,8 +128,8 @@ mod kind {
     /// Expiring fields, as Valkey 9 writes them. Redis uses this number for another encoding.
     pub(super) const HASH_EXPIRING_VALKEY: u8 = 22;
     /// Expiring fields, as the release candidates of Redis 7.4 wrote them.
-    pub(super) const HASH_EXPIRING_EARLY: u8 = 22;
-    pub(super) const HASH_LISTPACK_EXPIRING_EARLY: u8 = 23;
+    pub(super) const HASH_METADATA_PRE_GA: u8 = 22;
+    pub(super) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
 
     pub(super) const fn is_stream(kind: u8) -> bool {
         matches!(kind, STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5)
@@ -140,7 +141,7 @@ pub type TimedField = (Vec<u8>, Vec<u8>, Option<UnixMs>);
 
 /// A parsed RDB value.
 #[derive(Debug, PartialEq)]
-pub enum Value {
+pub enum RdbValue {
     /// A string.
     String(Vec<u8>),
     /// A list.
@@ -156,56 +157,56 @@ pub enum Value {
     /// A stream.
     Stream(Box<StreamValue>),
     /// A JSON document.
-    Document(Box<Document>),
+    Document(Box<JsonDocument>),
     /// Bloom filters, as entries of a record.
     Bloom(Vec<(Vec<u8>, Vec<u8>)>),
 }
 
 /// Why a payload is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum PayloadError {
     /// The checksum is wrong, or the version is too new.
     Checksum,
     /// The value is malformed or of an unknown type.
-    Format,
+    Malformed,
 }
 
 /// Reads the payload of `RESTORE`.
 ///
 /// # Errors
 /// The payload is invalid.
-pub fn load(payload: &[u8]) -> Result<Value, Refused> {
-    let (body, sum) = payload.split_last_chunk::<8>().ok_or(Refused::Checksum)?;
-    let (value, version) = body.split_last_chunk::<2>().ok_or(Refused::Checksum)?;
-    let dialect = Dialect::of_version(u16::from_le_bytes(*version).into());
-    let dialect = dialect.filter(|_| sum_of(body) == u64::from_le_bytes(*sum));
-    read::value(value, dialect.ok_or(Refused::Checksum)?).ok_or(Refused::Format)
+pub fn load(payload: &[u8]) -> Result<RdbValue, PayloadError> {
+    let (body, checksum) = payload.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
+    let (value, version) = body.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
+    let dialect = RdbDialect::from_version(u16::from_le_bytes(*version).into());
+    let dialect = dialect.filter(|_| payload_checksum(body) == u64::from_le_bytes(*checksum));
+    read::value(value, dialect.ok_or(PayloadError::Checksum)?).ok_or(PayloadError::Malformed)
 }
 
 /// Appends the version and checksum to a value.
-fn end_payload(mut out: Vec<u8>) -> Vec<u8> {
+fn finish_payload(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out[0] {
-        kind::HASH_WITH_TIMES => VERSION_OF_TIMES,
-        kind::HASH_EXPIRING_VALKEY => VERSION_OF_VALKEY,
+        kind::HASH_METADATA => FIELD_EXPIRY_VERSION,
+        kind::HASH_EXPIRING_VALKEY => VALKEY_VERSION,
         _ => VERSION,
     };
     out.extend_from_slice(&version.to_le_bytes());
-    let sum = sum_of(&out);
-    out.extend_from_slice(&sum.to_le_bytes());
+    let checksum = payload_checksum(&out);
+    out.extend_from_slice(&checksum.to_le_bytes());
     out
 }
 
 /// Converts the payload of a hash with expiring fields for Valkey 9. `None` for other values, which
 /// need no conversion.
 #[must_use]
-pub fn for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
-    let Ok(Value::TimedHash(fields)) = load(payload) else { return None };
+pub fn convert_for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
+    let Ok(RdbValue::TimedHash(fields)) = load(payload) else { return None };
     let mut out = vec![kind::HASH_EXPIRING_VALKEY];
     format::put_number(&mut out, fields.len() as u64);
     for (field, value, time) in &fields {
-        write::field_for_valkey((field, value), *time, &mut out);
+        write::write_valkey_field((field, value), *time, &mut out);
     }
-    Some(end_payload(out))
+    Some(finish_payload(out))
 }
 
 /// A type that other servers load only if they have its module.
@@ -220,7 +221,7 @@ pub enum ModuleType {
 /// The module type of a payload, if it has one. The first ten bytes are enough.
 #[must_use]
 pub fn module_type(payload: &[u8]) -> Option<ModuleType> {
-    let module = read::Reader(payload.strip_prefix(&[kind::MODULE])?).number()?;
+    let module = read::RdbReader(payload.strip_prefix(&[kind::MODULE])?).number()?;
     let is_json = module::type_name(module)? == DOCUMENT.name;
     Some(if is_json { ModuleType::Json } else { ModuleType::Bloom })
 }
@@ -231,8 +232,8 @@ pub(crate) fn is_document(payload: &[u8]) -> bool {
 }
 
 /// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.
-pub(crate) fn is_for_all(payload: &[u8]) -> bool {
-    let version = payload.last_chunk::<FOOTER>().and_then(|footer| footer.first_chunk());
+pub(crate) fn is_portable(payload: &[u8]) -> bool {
+    let version = payload.last_chunk::<FOOTER_BYTES>().and_then(|footer| footer.first_chunk());
     payload.first().is_some_and(|kind| *kind <= kind::STREAM_2)
         && version.is_some_and(|version| u16::from_le_bytes(*version) <= VERSION)
 }
@@ -240,16 +241,16 @@ pub(crate) fn is_for_all(payload: &[u8]) -> bool {
 /// Writes the type, name and value of a key to an RDB file.
 pub(crate) fn write_value(
     shard: &Shard,
-    found: Found,
-    format: Format,
-    file: &mut impl format::Put,
+    found: FoundKey,
+    format: RdbFormat,
+    file: &mut impl format::RdbSink,
 ) {
     write::value(shard, found, Some(shard.record(found).key()), format, file);
 }
 
 /// Serializes a stream's producers and released entries for [`format::AUX_PRODUCERS`]. `None` if it
 /// has neither.
-pub(crate) fn producers_of(stream: &Stream<'_>) -> Option<Vec<u8>> {
+pub(crate) fn dump_producers(stream: &StreamView<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     (stream.has_producers() || stream::has_released(stream))
         .then(|| stream::write_producers(stream, &mut out))?;
@@ -259,20 +260,20 @@ pub(crate) fn producers_of(stream: &Stream<'_>) -> Option<Vec<u8>> {
 impl Shard {
     /// The payload of `DUMP`.
     #[must_use]
-    pub fn dump(&self, found: Found) -> Vec<u8> {
-        self.dump_in(found, Format::Redis)
+    pub fn dump(&self, found: FoundKey) -> Vec<u8> {
+        self.dump_as(found, RdbFormat::Redis)
     }
 
     /// The payload for a server that reads this format.
-    pub(crate) fn dump_in(&self, found: Found, format: Format) -> Vec<u8> {
-        let mut out = Vec::with_capacity(64 + FOOTER);
+    pub(crate) fn dump_as(&self, found: FoundKey, format: RdbFormat) -> Vec<u8> {
+        let mut out = Vec::with_capacity(64 + FOOTER_BYTES);
         write::value(self, found, None, format, &mut out);
         if let Ok(stream) = self.stream(Some(found))
-            && let Some(producers) = producers_of(&stream)
+            && let Some(producers) = dump_producers(&stream)
         {
             out.extend_from_slice(&producers);
         }
-        end_payload(out)
+        finish_payload(out)
     }
 
     /// Stores a value under a key, replacing `old` of any type.
@@ -282,51 +283,51 @@ impl Shard {
     pub fn put_value(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
-        value: &Value,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
+        value: &RdbValue,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         match value {
-            Value::String(bytes) => {
-                return self.put_string(db, key, old, bytes, expiry, Encoding::Natural);
+            RdbValue::String(bytes) => {
+                return self.put_string(db, key, old, bytes, expiry, StringEncoding::Auto);
             }
-            Value::List(items) => {
+            RdbValue::List(items) => {
                 let items: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
                 self.replace_list(db, key, old, &items)?;
             }
-            Value::Set(members) => {
+            RdbValue::Set(members) => {
                 let members = members.iter().map(|member| (&member[..], &[][..]));
                 self.replace_entries(&value::SET, db, key, old, members)?;
             }
-            Value::Hash(fields) => {
+            RdbValue::Hash(fields) => {
                 let fields = fields.iter().map(|(field, value)| (&field[..], &value[..]));
                 self.replace_entries(&value::HASH, db, key, old, fields)?;
             }
-            Value::TimedHash(fields) => self.replace_timed(db, key, old, fields)?,
-            Value::SortedSet(members) => {
+            RdbValue::TimedHash(fields) => self.replace_timed(db, key, old, fields)?,
+            RdbValue::SortedSet(members) => {
                 let members: Vec<(&[u8], ScoreBytes)> = members
                     .iter()
-                    .map(|(member, score)| (&member[..], ScoreBytes::of(*score)))
+                    .map(|(member, score)| (&member[..], ScoreBytes::encode(*score)))
                     .collect();
                 let entries = members
                     .iter()
-                    .map(|(member, score)| -> Entry<'_> { (member, score.as_slice()) });
+                    .map(|(member, score)| -> EntryRef<'_> { (member, score.as_slice()) });
                 self.replace_entries(&value::SORTED_SET, db, key, old, entries)?;
             }
-            Value::Bloom(entries) => {
+            RdbValue::Bloom(entries) => {
                 let entries = entries.iter().map(|(name, value)| (&name[..], &value[..]));
                 self.replace_entries(&value::BLOOM, db, key, old, entries)?;
             }
-            Value::Document(document) => {
+            RdbValue::Document(document) => {
                 return self.put_document(db, key, old, document, expiry);
             }
-            Value::Stream(stream) => {
+            RdbValue::Stream(stream) => {
                 let changes = stream.changes();
                 if let Some(found) = old {
                     // Reserve space first: the old value is removed only if the new one fits.
                     let bytes = self.stream_change_bytes_max(key, found, &changes);
-                    self.make_room(bytes)?;
+                    self.reserve_space(bytes)?;
                     let found = self.find_again(db, key);
                     self.remove(db, key, found);
                 }
@@ -359,14 +360,14 @@ mod tests {
         // DUMP of the string 10, from the Redis manual; then with one bit flipped; then an unknown
         // type.
         let payload = bytes("00 c0 0a 09 00 be 6d 06 89 5a 28 00 0a");
-        assert_eq!(load(&payload), Ok(Value::String(b"10".to_vec())));
+        assert_eq!(load(&payload), Ok(RdbValue::String(b"10".to_vec())));
         let mut changed = payload.clone();
         changed[2] ^= 1;
-        assert_eq!(load(&changed), Err(Refused::Checksum));
-        assert_eq!(load(b"short"), Err(Refused::Checksum));
+        assert_eq!(load(&changed), Err(PayloadError::Checksum));
+        assert_eq!(load(b"short"), Err(PayloadError::Checksum));
         let mut unknown = vec![99, 9, 0];
-        unknown.extend_from_slice(&sum_of(&unknown).to_le_bytes());
-        assert_eq!(load(&unknown), Err(Refused::Format));
+        unknown.extend_from_slice(&payload_checksum(&unknown).to_le_bytes());
+        assert_eq!(load(&unknown), Err(PayloadError::Malformed));
     }
 
     #[test]
@@ -384,10 +385,10 @@ mod tests {
         let field = |name: &[u8], value: &[u8], time| (name.to_vec(), value.to_vec(), time);
         assert_eq!(
             load(&packed),
-            Ok(Value::TimedHash(vec![field(b"b", b"2", time), field(b"a", b"1", None)]))
+            Ok(RdbValue::TimedHash(vec![field(b"b", b"2", time), field(b"a", b"1", None)]))
         );
         let value = load(&table).expect("a payload");
-        assert_eq!(value, Value::TimedHash(vec![field(b"field", b"value", time)]));
+        assert_eq!(value, RdbValue::TimedHash(vec![field(b"field", b"value", time)]));
         let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
         let key = shard.key(b"hash");
         shard.put_value(db, key, None, &value, None).expect("room");
@@ -404,7 +405,7 @@ mod tests {
         let found = shard.find(db, key, UnixMs(1)).expect("it is there");
         assert_eq!(
             load(&shard.dump(found)),
-            Ok(Value::Hash(vec![(b"field".to_vec(), b"value".to_vec())]))
+            Ok(RdbValue::Hash(vec![(b"field".to_vec(), b"value".to_vec())]))
         );
     }
 
@@ -412,36 +413,36 @@ mod tests {
     fn payload(value: &str, version: u16) -> Vec<u8> {
         let mut payload = bytes(value);
         payload.extend_from_slice(&version.to_le_bytes());
-        let sum = sum_of(&payload);
-        payload.extend_from_slice(&sum.to_le_bytes());
+        let checksum = payload_checksum(&payload);
+        payload.extend_from_slice(&checksum.to_le_bytes());
         payload
     }
 
     #[test]
-    fn a_number_of_a_type_means_what_the_server_means_by_it() {
+    fn type_numbers_are_read_according_to_the_dialect() {
         // DUMP by Valkey 9.1.2 of a hash with one expiring field; the Redis 7.4 release candidate's
         // encoding with the same type number; and an unknown version.
         let valkey =
             "16 02 01 66 01 76 00 60 22 25 aa 3f 00 00 01 67 01 77 ff ff ff ff ff ff ff ff";
         let early = "16 02 81 00 00 3f aa 25 22 60 00 01 66 01 76 00 01 67 01 77";
         let field = |name: &[u8], value: &[u8], time| (name.to_vec(), value.to_vec(), time);
-        let hash = Value::TimedHash(vec![
+        let hash = RdbValue::TimedHash(vec![
             field(b"f", b"v", Some(UnixMs(70_000_000_000_000))),
             field(b"g", b"w", None),
         ]);
         assert_eq!(payload(valkey, 80)[28..], bytes("b3 6d 87 eb c2 92 4f bd"));
         assert_eq!(load(&payload(valkey, 80)), Ok(hash));
         assert_eq!(load(&payload(early, 12)), load(&payload(valkey, 80)));
-        assert_eq!(load(&payload(valkey, 79)), Err(Refused::Checksum));
+        assert_eq!(load(&payload(valkey, 79)), Err(PayloadError::Checksum));
         let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
         let key = shard.key(b"hash");
         let value = load(&payload(valkey, 80)).expect("a payload");
         shard.put_value(DbId(0), key, None, &value, None).expect("room");
         let found = shard.find(DbId(0), key, UnixMs(1)).expect("it is there");
-        let written = shard.dump_in(found, Format::Valkey);
-        assert_eq!(read::value(&written, Dialect::Valkey), Some(value));
-        let plain = shard.dump_in(found, Format::Plain);
-        assert!(is_for_all(&plain) && matches!(load(&plain), Ok(Value::Hash(_))));
+        let written = shard.dump_as(found, RdbFormat::Valkey);
+        assert_eq!(read::value(&written, RdbDialect::Valkey), Some(value));
+        let plain = shard.dump_as(found, RdbFormat::Plain);
+        assert!(is_portable(&plain) && matches!(load(&plain), Ok(RdbValue::Hash(_))));
     }
 
     /// The node of a stream with three entries.
@@ -450,18 +451,18 @@ mod tests {
                            0201 0101 0001 8176 02 0401 0201 0201 0001 8176 02 0401 ff";
 
     #[test]
-    fn streams_are_counted_anew() {
+    fn stream_lengths_are_recounted() {
         // Redis 5.0-rc did not decrement the length on XDEL. Such a stream declares four entries,
         // in the encodings of Redis 5 and Redis 7.
-        for (kind, facts) in [("0f", "04 0300"), ("13", "04 0300 0100 0000 02")] {
-            let value = load(&payload(&format!("{kind} {ENTRIES} {facts} 00"), 10));
+        for (kind, metadata) in [("0f", "04 0300"), ("13", "04 0300 0100 0000 02")] {
+            let value = load(&payload(&format!("{kind} {ENTRIES} {metadata} 00"), 10));
             let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
             let key = shard.key(b"stream");
             let value = value.expect("Redis loads it");
             shard.put_value(DbId(0), key, None, &value, None).expect("room");
             let found = shard.find(DbId(0), key, UnixMs(1));
             let stream = shard.stream(found).expect("a stream");
-            assert_eq!((stream.len(), stream.facts().added), (3, 3));
+            assert_eq!((stream.len(), stream.metadata().added), (3, 3));
         }
     }
 
@@ -472,15 +473,15 @@ mod tests {
             (b"a".to_vec(), b"1".to_vec(), Some(UnixMs(1_900_000_000_000))),
             (b"b".to_vec(), b"2".to_vec(), None),
         ];
-        let mut table = vec![kind::HASH_WITH_TIMES];
+        let mut table = vec![kind::HASH_METADATA];
         table.extend_from_slice(&1_900_000_000_000_u64.to_le_bytes());
         table.extend_from_slice(b"\x02\x01\x01a\x011\x00\x01b\x012");
-        let payload = end_payload(table);
-        assert_eq!(load(&payload), Ok(Value::TimedHash(fields)));
-        let other = for_valkey(&payload).expect("it is one");
-        assert_eq!(other[other.len() - FOOTER..][..2], VERSION_OF_VALKEY.to_le_bytes());
+        let payload = finish_payload(table);
+        assert_eq!(load(&payload), Ok(RdbValue::TimedHash(fields)));
+        let other = convert_for_valkey(&payload).expect("it is one");
+        assert_eq!(other[other.len() - FOOTER_BYTES..][..2], VALKEY_VERSION.to_le_bytes());
         assert_eq!(load(&other), load(&payload));
-        assert_eq!(for_valkey(&end_payload(vec![kind::STRING, 1, b'a'])), None);
+        assert_eq!(convert_for_valkey(&finish_payload(vec![kind::STRING, 1, b'a'])), None);
     }
 
     #[test]
@@ -510,14 +511,14 @@ mod tests {
     }
 
     #[test]
-    fn damaged_payloads_are_refused_and_harm_nothing() {
+    fn corrupt_payloads_are_rejected_without_panic() {
         // On arbitrary bytes the reader neither panics nor allocates for data that is not there.
         let mut rng = fastrand::Rng::with_seed(5);
         for _ in 0..200_000 {
             let mut value = vec![rng.u8(0..30)];
             (0..rng.usize(0..60))
                 .for_each(|_| value.push(if rng.bool() { rng.u8(..) } else { rng.u8(0..8) }));
-            let dialect = if rng.bool() { Dialect::Redis } else { Dialect::Valkey };
+            let dialect = if rng.bool() { RdbDialect::Redis } else { RdbDialect::Valkey };
             let _ = read::value(&value, dialect);
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! From: `module.c` and `rdb.c` of Redis 7.2.
 
-use super::{Value, bloom, document, format::Put, format::put_number, read::Reader};
+use super::{RdbValue, bloom, document, format::RdbSink, format::put_number, read::RdbReader};
 use crate::value::{BLOOM, DOCUMENT};
 
 /// The opcode before each item that a module wrote.
@@ -39,76 +39,76 @@ const fn id(name: &str) -> u64 {
 
 /// The `TYPE` name for a module id. `None` if the module is unsupported or its version too new.
 pub(super) fn type_name(module: u64) -> Option<&'static str> {
-    let own = [(DOCUMENT.name, document::VERSION_MAX), (BLOOM.name, bloom::VERSION)];
+    let supported = [(DOCUMENT.name, document::VERSION_MAX), (BLOOM.name, bloom::VERSION)];
     let version = module & ((1 << VERSION_BITS) - 1);
-    let is_it = |name, last| id(name) == module >> VERSION_BITS && version <= last;
-    own.into_iter().find(|(name, last)| is_it(name, *last)).map(|(name, _)| name)
+    let is_match = |name, last| id(name) == module >> VERSION_BITS && version <= last;
+    supported.into_iter().find(|(name, last)| is_match(name, *last)).map(|(name, _)| name)
 }
 
 /// Reads a module value, after its type byte.
-pub(super) fn read(reader: &mut Reader<'_>) -> Option<Value> {
+pub(super) fn read(reader: &mut RdbReader<'_>) -> Option<RdbValue> {
     let module = reader.number()?;
     let version = module & ((1 << VERSION_BITS) - 1);
     let value = match type_name(module)? {
         name if name == DOCUMENT.name => {
-            Value::Document(Box::new(document::read(reader, version)?))
+            RdbValue::Document(Box::new(document::read(reader, version)?))
         }
-        _ => Value::Bloom(bloom::read(reader, version)?),
+        _ => RdbValue::Bloom(bloom::read(reader, version)?),
     };
     reader.number().filter(|kind| *kind == END)?;
     Some(value)
 }
 
 /// Reads an unsigned integer.
-pub(super) fn unsigned(reader: &mut Reader<'_>) -> Option<u64> {
+pub(super) fn read_unsigned(reader: &mut RdbReader<'_>) -> Option<u64> {
     reader.number().filter(|kind| *kind == UNSIGNED)?;
     reader.number()
 }
 
 /// Reads a signed integer.
-pub(super) fn signed(reader: &mut Reader<'_>) -> Option<i64> {
+pub(super) fn read_signed(reader: &mut RdbReader<'_>) -> Option<i64> {
     reader.number().filter(|kind| *kind == SIGNED)?;
     reader.number().map(u64::cast_signed)
 }
 
 /// Reads a double.
-pub(super) fn double(reader: &mut Reader<'_>) -> Option<f64> {
+pub(super) fn read_double(reader: &mut RdbReader<'_>) -> Option<f64> {
     reader.number().filter(|kind| *kind == DOUBLE)?;
     reader.chunk().map(f64::from_le_bytes)
 }
 
 /// Reads a string.
-pub(super) fn string(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
+pub(super) fn read_string(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
     expect_string(reader)?;
     reader.string()
 }
 
 /// Reads the tag before a string.
-pub(super) fn expect_string(reader: &mut Reader<'_>) -> Option<()> {
+pub(super) fn expect_string(reader: &mut RdbReader<'_>) -> Option<()> {
     reader.number().filter(|kind| *kind == STRING).map(drop)
 }
 
 /// Begins a value of the type with this name and version.
-pub(super) fn begin(name: &str, version: u64, out: &mut impl Put) {
+pub(super) fn begin(name: &str, version: u64, out: &mut impl RdbSink) {
     put_number(out, id(name) << VERSION_BITS | version);
 }
 
-pub(super) fn put_unsigned(number: u64, out: &mut impl Put) {
+pub(super) fn put_unsigned(number: u64, out: &mut impl RdbSink) {
     put_number(out, UNSIGNED);
     put_number(out, number);
 }
 
-pub(super) fn put_double(number: f64, out: &mut impl Put) {
+pub(super) fn put_double(number: f64, out: &mut impl RdbSink) {
     put_number(out, DOUBLE);
     out.put(&number.to_le_bytes());
 }
 
 /// Begins a string, whose length and bytes follow.
-pub(super) fn begin_string(out: &mut impl Put) {
+pub(super) fn begin_string(out: &mut impl RdbSink) {
     put_number(out, STRING);
 }
 
 /// Ends a value.
-pub(super) fn end(out: &mut impl Put) {
+pub(super) fn end(out: &mut impl RdbSink) {
     put_number(out, END);
 }

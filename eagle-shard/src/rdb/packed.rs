@@ -3,7 +3,7 @@
 //!
 //! From: `listpack.c`, `ziplist.c`, `intset.c` and `zipmap.c` of Redis 7.2.
 
-use super::read::Reader;
+use super::read::RdbReader;
 
 /// The terminator after the last item.
 const END: u8 = 255;
@@ -13,7 +13,7 @@ fn text(number: i64) -> Vec<u8> {
 }
 
 /// Reads a little-endian signed integer of this many bytes.
-fn integer(reader: &mut Reader<'_>, bytes: usize) -> Option<i64> {
+fn read_integer(reader: &mut RdbReader<'_>, bytes: usize) -> Option<i64> {
     let taken = reader.take(bytes)?;
     let raw = taken.iter().rev().fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
     let free = 64 - 8 * bytes as u32;
@@ -35,14 +35,14 @@ pub(super) fn listpack_first(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Skips the header of a listpack: its size and its item count, which may be unknown.
-fn listpack_items(bytes: &[u8]) -> Option<Reader<'_>> {
-    bytes.get(6..).map(Reader)
+fn listpack_items(bytes: &[u8]) -> Option<RdbReader<'_>> {
+    bytes.get(6..).map(RdbReader)
 }
 
-fn listpack_item(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
+fn listpack_item(reader: &mut RdbReader<'_>) -> Option<Vec<u8>> {
     let before = reader.0.len();
     let first = reader.byte()?;
-    let string = |reader: &mut Reader<'_>, len: usize| reader.take(len).map(<[u8]>::to_vec);
+    let string = |reader: &mut RdbReader<'_>, len: usize| reader.take(len).map(<[u8]>::to_vec);
     let item = match first {
         0..=127 => text(i64::from(first)),
         128..=191 => string(reader, usize::from(first & 63))?,
@@ -58,8 +58,8 @@ fn listpack_item(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
             let len = u32::from_le_bytes(reader.chunk()?);
             string(reader, len as usize)?
         }
-        241..=243 => text(integer(reader, usize::from(first) - 239)?),
-        244 => text(integer(reader, 8)?),
+        241..=243 => text(read_integer(reader, usize::from(first) - 239)?),
+        244 => text(read_integer(reader, 8)?),
         _ => return None,
     };
     // Skip the item's trailing length, which is for reading backwards.
@@ -80,24 +80,24 @@ fn back_len(len: usize) -> usize {
 
 /// A listpack that is being written.
 #[derive(Debug, Default)]
-pub(super) struct Listpack {
+pub(super) struct ListpackWriter {
     items: Vec<u8>,
     count: usize,
 }
 
-impl Listpack {
+impl ListpackWriter {
     fn end_item(&mut self, begin: usize) {
         let len = self.items.len() - begin;
         let bytes = back_len(len);
         // Seven bits per byte, the highest first. All but the first byte have the top bit set.
         for at in (0..bytes).rev() {
-            let mark = if at + 1 == bytes { 0 } else { 128 };
-            self.items.push((len >> (7 * at) & 127) as u8 | mark);
+            let flag = if at + 1 == bytes { 0 } else { 128 };
+            self.items.push((len >> (7 * at) & 127) as u8 | flag);
         }
         self.count += 1;
     }
 
-    pub(super) fn integer(&mut self, number: i64) {
+    pub(super) fn push_integer(&mut self, number: i64) {
         let begin = self.items.len();
         if let Ok(small @ 0..=127) = u8::try_from(number) {
             self.items.push(small);
@@ -108,7 +108,7 @@ impl Listpack {
         self.end_item(begin);
     }
 
-    pub(super) fn string(&mut self, bytes: &[u8]) {
+    pub(super) fn push_string(&mut self, bytes: &[u8]) {
         let begin = self.items.len();
         match bytes.len() {
             len @ 0..=63 => self.items.push(128 | len as u8),
@@ -135,7 +135,7 @@ impl Listpack {
 
 /// The items of a ziplist.
 pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut reader = Reader(bytes);
+    let mut reader = RdbReader(bytes);
     // Skip its size, the offset of its last item, and the item count.
     reader.take(10)?;
     let mut items = Vec::new();
@@ -146,7 +146,7 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
             _ => {}
         }
         let first = reader.byte()?;
-        let string = |reader: &mut Reader<'_>, len: usize| reader.take(len).map(<[u8]>::to_vec);
+        let string = |reader: &mut RdbReader<'_>, len: usize| reader.take(len).map(<[u8]>::to_vec);
         items.push(match first {
             0..=63 => string(&mut reader, usize::from(first))?,
             64..=127 => {
@@ -157,11 +157,11 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
                 let len = u32::from_be_bytes(reader.chunk()?);
                 string(&mut reader, len as usize)?
             }
-            0xc0 => text(integer(&mut reader, 2)?),
-            0xd0 => text(integer(&mut reader, 4)?),
-            0xe0 => text(integer(&mut reader, 8)?),
-            0xf0 => text(integer(&mut reader, 3)?),
-            0xfe => text(integer(&mut reader, 1)?),
+            0xc0 => text(read_integer(&mut reader, 2)?),
+            0xd0 => text(read_integer(&mut reader, 4)?),
+            0xe0 => text(read_integer(&mut reader, 8)?),
+            0xf0 => text(read_integer(&mut reader, 3)?),
+            0xfe => text(read_integer(&mut reader, 1)?),
             0xf1..=0xfd => text(i64::from(first & 15) - 1),
             _ => return None,
         });
@@ -170,18 +170,18 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
 
 /// The members of a set of integers.
 pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut reader = Reader(bytes);
+    let mut reader = RdbReader(bytes);
     let (width, len) = (
         u32::from_le_bytes(reader.chunk()?) as usize,
         u32::from_le_bytes(reader.chunk()?) as usize,
     );
-    let is_whole = matches!(width, 2 | 4 | 8) && reader.0.len() == width * len;
-    is_whole.then(|| (0..len).filter_map(|_| integer(&mut reader, width).map(text)).collect())
+    let is_valid = matches!(width, 2 | 4 | 8) && reader.0.len() == width * len;
+    is_valid.then(|| (0..len).filter_map(|_| read_integer(&mut reader, width).map(text)).collect())
 }
 
 /// The fields and values of a zipmap, which Redis 2.4 wrote.
 pub(super) fn zipmap(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut reader = Reader(bytes);
+    let mut reader = RdbReader(bytes);
     reader.byte()?;
     let mut items = Vec::new();
     loop {
@@ -207,9 +207,9 @@ mod tests {
         let strings: Vec<Vec<u8>> =
             [0, 1, 63, 64, 127, 4095, 4096, 20_000].map(|len| vec![b'x'; len]).to_vec();
         let numbers = [0, 127, 128, -1, i64::MIN, i64::MAX];
-        let mut packed = Listpack::default();
-        strings.iter().for_each(|string| packed.string(string));
-        numbers.iter().for_each(|number| packed.integer(*number));
+        let mut packed = ListpackWriter::default();
+        strings.iter().for_each(|string| packed.push_string(string));
+        numbers.iter().for_each(|number| packed.push_integer(*number));
         let expected: Vec<Vec<u8>> = strings.into_iter().chain(numbers.map(text)).collect();
         assert_eq!(listpack(&packed.finish()), Some(expected));
     }

@@ -1,27 +1,29 @@
 //! Parses RDB values in all encodings that Redis has had.
 
-use super::{Dialect, TimedField, Value, format::opcode, kind, module, packed, snapshot, stream};
+use super::{
+    RdbDialect, RdbValue, TimedField, format::opcode, kind, module, packed, snapshot, stream,
+};
 use crate::call::UnixMs;
 
 /// Maximum decompressed length of a string.
-pub(super) const UNPACKED_MAX: usize = 512 << 20;
+pub(super) const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 /// Bytes decompressed at a time when a string is read in pieces.
-const UNPACKED_PIECE: usize = 64 << 10;
+const DECOMPRESSED_PIECE_BYTES: usize = 64 << 10;
 /// Maximum distance of an LZF back-reference.
 const LZF_WINDOW: usize = 8 << 10;
 
 /// A cursor over the remaining bytes of RDB data.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct RdbReader<'a>(pub(super) &'a [u8]);
 
 /// A length, or the special encoding of a string.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Length {
+pub(super) enum RdbLength {
     Plain(u64),
     Special(u8),
 }
 
-impl<'a> Reader<'a> {
+impl<'a> RdbReader<'a> {
     pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -38,23 +40,23 @@ impl<'a> Reader<'a> {
         self.chunk::<1>().map(|[byte]| byte)
     }
 
-    pub(super) fn any_length(&mut self) -> Option<Length> {
+    pub(super) fn read_length(&mut self) -> Option<RdbLength> {
         let first = self.byte()?;
         Some(match first >> 6 {
-            0 => Length::Plain(u64::from(first & 63)),
-            1 => Length::Plain(u64::from(first & 63) << 8 | u64::from(self.byte()?)),
-            3 => Length::Special(first & 63),
-            _ if first == 0x80 => Length::Plain(u64::from(u32::from_be_bytes(self.chunk()?))),
-            _ if first == 0x81 => Length::Plain(u64::from_be_bytes(self.chunk()?)),
+            0 => RdbLength::Plain(u64::from(first & 63)),
+            1 => RdbLength::Plain(u64::from(first & 63) << 8 | u64::from(self.byte()?)),
+            3 => RdbLength::Special(first & 63),
+            _ if first == 0x80 => RdbLength::Plain(u64::from(u32::from_be_bytes(self.chunk()?))),
+            _ if first == 0x81 => RdbLength::Plain(u64::from_be_bytes(self.chunk()?)),
             _ => return None,
         })
     }
 
     /// A number.
     pub(super) fn number(&mut self) -> Option<u64> {
-        match self.any_length()? {
-            Length::Plain(number) => Some(number),
-            Length::Special(_) => None,
+        match self.read_length()? {
+            RdbLength::Plain(number) => Some(number),
+            RdbLength::Special(_) => None,
         }
     }
 
@@ -66,27 +68,27 @@ impl<'a> Reader<'a> {
     /// A string: plain, an integer, or compressed.
     pub(super) fn string(&mut self) -> Option<Vec<u8>> {
         let integer = |number: i64| Some(number.to_string().into_bytes());
-        match self.any_length()? {
-            Length::Plain(len) => self.take(usize::try_from(len).ok()?).map(<[u8]>::to_vec),
-            Length::Special(0) => integer(i64::from(i8::from_le_bytes(self.chunk()?))),
-            Length::Special(1) => integer(i64::from(i16::from_le_bytes(self.chunk()?))),
-            Length::Special(2) => integer(i64::from(i32::from_le_bytes(self.chunk()?))),
-            Length::Special(3) => {
+        match self.read_length()? {
+            RdbLength::Plain(len) => self.take(usize::try_from(len).ok()?).map(<[u8]>::to_vec),
+            RdbLength::Special(0) => integer(i64::from(i8::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(1) => integer(i64::from(i16::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(2) => integer(i64::from(i32::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(3) => {
                 let (packed, len) = (self.count()?, self.number()?);
-                let len = usize::try_from(len).ok().filter(|len| *len <= UNPACKED_MAX)?;
-                unpack(self.take(packed)?, len)
+                let len = usize::try_from(len).ok().filter(|len| *len <= DECOMPRESSED_BYTES_MAX)?;
+                decompress(self.take(packed)?, len)
             }
-            Length::Special(_) => None,
+            RdbLength::Special(_) => None,
         }
     }
 
     /// Skips a string without decompressing it. Returns the length that it declares.
     pub(super) fn skip_string(&mut self) -> Option<usize> {
         let mut rest = *self;
-        let (stored, len) = match rest.any_length()? {
-            Length::Plain(len) => (usize::try_from(len).ok()?, len),
-            Length::Special(3) => (rest.count()?, rest.number()?),
-            Length::Special(_) => return self.string().map(|digits| digits.len()),
+        let (stored, len) = match rest.read_length()? {
+            RdbLength::Plain(len) => (usize::try_from(len).ok()?, len),
+            RdbLength::Special(3) => (rest.count()?, rest.number()?),
+            RdbLength::Special(_) => return self.string().map(|digits| digits.len()),
         };
         rest.take(stored)?;
         *self = rest;
@@ -96,12 +98,12 @@ impl<'a> Reader<'a> {
     /// Reads a string. A compressed one is decompressed piece by piece.
     pub(super) fn string_pieces(&mut self, mut emit: impl FnMut(&[u8])) -> Option<()> {
         let mut rest = *self;
-        if !matches!(rest.any_length()?, Length::Special(3)) {
+        if !matches!(rest.read_length()?, RdbLength::Special(3)) {
             return self.string().map(|whole| emit(&whole));
         }
         let (packed, len) = (rest.count()?, usize::try_from(rest.number()?).ok()?);
-        let mut unpacker = Unpacker::new(rest.take(packed)?, len);
-        while let piece @ [_, ..] = unpacker.next_piece(UNPACKED_PIECE)? {
+        let mut decompressor = LzfDecompressor::new(rest.take(packed)?, len);
+        while let piece @ [_, ..] = decompressor.next_piece(DECOMPRESSED_PIECE_BYTES)? {
             emit(piece);
         }
         *self = rest;
@@ -124,17 +126,17 @@ impl<'a> Reader<'a> {
 }
 
 /// Decompresses LZF: literal runs and back-references.
-pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    let (mut input, mut out) = (Reader(packed), Vec::new());
+pub(super) fn decompress(packed: &[u8], len: usize) -> Option<Vec<u8>> {
+    let (mut input, mut out) = (RdbReader(packed), Vec::new());
     while !input.0.is_empty() && out.len() <= len {
-        unpack_run(&mut input, &mut out)?;
+        decompress_run(&mut input, &mut out)?;
     }
     (out.len() == len).then_some(out)
 }
 
 /// Decompresses one literal run or back-reference.
 #[inline]
-fn unpack_run(input: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
+fn decompress_run(input: &mut RdbReader<'_>, out: &mut Vec<u8>) -> Option<()> {
     let control = usize::from(input.byte()?);
     if control < 32 {
         out.extend_from_slice(input.take(control + 1)?);
@@ -151,8 +153,8 @@ fn unpack_run(input: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
 }
 
 /// Decompresses LZF piece by piece, with the memory of one piece.
-pub(super) struct Unpacker<'a> {
-    input: Reader<'a>,
+pub(super) struct LzfDecompressor<'a> {
+    input: RdbReader<'a>,
     /// Bytes that were not returned yet.
     left: usize,
     window: Vec<u8>,
@@ -160,10 +162,10 @@ pub(super) struct Unpacker<'a> {
     returned: usize,
 }
 
-impl<'a> Unpacker<'a> {
+impl<'a> LzfDecompressor<'a> {
     /// For a string of `len` bytes.
     pub(super) fn new(packed: &'a [u8], len: usize) -> Self {
-        Self { input: Reader(packed), left: len, window: Vec::new(), returned: 0 }
+        Self { input: RdbReader(packed), left: len, window: Vec::new(), returned: 0 }
     }
 
     /// The next `bytes` bytes, or fewer at the end, and none after it. `None` if the input is
@@ -174,7 +176,7 @@ impl<'a> Unpacker<'a> {
         let len = bytes.min(self.left);
         (self.returned, self.left) = (start + len, self.left - len);
         while self.window.len() < self.returned {
-            unpack_run(&mut self.input, &mut self.window)?;
+            decompress_run(&mut self.input, &mut self.window)?;
         }
         let has_more = !self.input.0.is_empty() || self.window.len() > self.returned;
         (self.left > 0 || !has_more).then(|| &self.window[start..self.returned])
@@ -190,14 +192,14 @@ fn pairs(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     Some(pairs)
 }
 
-fn scored(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, f64)>> {
+fn parse_scores(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, f64)>> {
     let score =
         |text: Vec<u8>| eagle_resp::number::parse_f64(&text).filter(|score| !score.is_nan());
     pairs(items)?.into_iter().map(|(member, text)| Some((member, score(text)?))).collect()
 }
 
 /// Reads hash fields, each preceded by its expiry relative to `first`; 0 means none.
-fn timed_fields(reader: &mut Reader<'_>, first: u64) -> Option<Vec<TimedField>> {
+fn timed_fields(reader: &mut RdbReader<'_>, first: u64) -> Option<Vec<TimedField>> {
     let count = reader.count()?;
     let field = |_| {
         let time = match reader.number()? {
@@ -210,7 +212,7 @@ fn timed_fields(reader: &mut Reader<'_>, first: u64) -> Option<Vec<TimedField>> 
 }
 
 /// The same in Valkey's encoding: each expiry follows its value, and -1 means none.
-fn valkey_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
+fn valkey_fields(reader: &mut RdbReader<'_>) -> Option<Vec<TimedField>> {
     let count = reader.count()?;
     let field = |_| {
         let (field, value) = (reader.string()?, reader.string()?);
@@ -221,7 +223,7 @@ fn valkey_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
 }
 
 /// The same in a listpack: field, value and time, in turn.
-fn packed_timed_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
+fn packed_timed_fields(reader: &mut RdbReader<'_>) -> Option<Vec<TimedField>> {
     let mut items = packed::listpack(&reader.string()?)?.into_iter();
     let mut fields = Vec::with_capacity(items.len() / 3);
     while let Some(field) = items.next() {
@@ -234,24 +236,24 @@ fn packed_timed_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
 }
 
 /// Parses a value, starting at its type byte. `None` if it is malformed or an empty collection.
-pub(super) fn value(bytes: &[u8], dialect: Dialect) -> Option<Value> {
-    let mut reader = Reader(bytes);
+pub(super) fn value(bytes: &[u8], dialect: RdbDialect) -> Option<RdbValue> {
+    let mut reader = RdbReader(bytes);
     let mut kind = reader.byte()?;
-    if kind == opcode::KEY_META && dialect == Dialect::Redis {
+    if kind == opcode::KEY_META && dialect == RdbDialect::Redis {
         snapshot::skip::metadata(&mut reader)?;
         kind = reader.byte()?;
     }
     let value = match kind {
-        kind::STRING => Value::String(reader.string()?),
-        kind::LIST => Value::List(reader.strings()?),
-        kind::SET => Value::Set(reader.strings()?),
+        kind::STRING => RdbValue::String(reader.string()?),
+        kind::LIST => RdbValue::List(reader.strings()?),
+        kind::SET => RdbValue::Set(reader.strings()?),
         kind::HASH => {
             let count = reader.count()?;
             let field = |_| Some((reader.string()?, reader.string()?));
-            Value::Hash((0..count).map(field).collect::<Option<_>>()?)
+            RdbValue::Hash((0..count).map(field).collect::<Option<_>>()?)
         }
-        kind::SORTED_SET | kind::SORTED_SET_OF_TEXTS => {
-            let score = |reader: &mut Reader<'_>| match kind {
+        kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => {
+            let score = |reader: &mut RdbReader<'_>| match kind {
                 kind::SORTED_SET => {
                     reader.chunk().map(f64::from_le_bytes).filter(|score| !score.is_nan())
                 }
@@ -259,43 +261,45 @@ pub(super) fn value(bytes: &[u8], dialect: Dialect) -> Option<Value> {
             };
             let count = reader.count()?;
             let member = |_| Some((reader.string()?, score(&mut reader)?));
-            Value::SortedSet((0..count).map(member).collect::<Option<_>>()?)
+            RdbValue::SortedSet((0..count).map(member).collect::<Option<_>>()?)
         }
-        kind::HASH_EXPIRING_VALKEY if dialect == Dialect::Valkey => {
-            Value::TimedHash(valkey_fields(&mut reader)?)
+        kind::HASH_EXPIRING_VALKEY if dialect == RdbDialect::Valkey => {
+            RdbValue::TimedHash(valkey_fields(&mut reader)?)
         }
-        kind::HASH_EXPIRING_EARLY..=kind::HASH_LISTPACK_WITH_TIMES
-            if dialect == Dialect::Valkey =>
-        {
+        kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX if dialect == RdbDialect::Valkey => {
             return None;
         }
         // Their times are absolute.
-        kind::HASH_EXPIRING_EARLY => Value::TimedHash(timed_fields(&mut reader, 1)?),
-        kind::HASH_LISTPACK_EXPIRING_EARLY => Value::TimedHash(packed_timed_fields(&mut reader)?),
-        kind::HASH_WITH_TIMES => {
+        kind::HASH_METADATA_PRE_GA => RdbValue::TimedHash(timed_fields(&mut reader, 1)?),
+        kind::HASH_LISTPACK_EX_PRE_GA => RdbValue::TimedHash(packed_timed_fields(&mut reader)?),
+        kind::HASH_METADATA => {
             let first = u64::from_le_bytes(reader.chunk()?);
-            Value::TimedHash(timed_fields(&mut reader, first)?)
+            RdbValue::TimedHash(timed_fields(&mut reader, first)?)
         }
-        kind::HASH_LISTPACK_WITH_TIMES => {
+        kind::HASH_LISTPACK_EX => {
             // Skip the earliest expiry, which is also in the listpack.
             reader.take(8)?;
-            Value::TimedHash(packed_timed_fields(&mut reader)?)
+            RdbValue::TimedHash(packed_timed_fields(&mut reader)?)
         }
-        kind::HASH_ZIPMAP => Value::Hash(pairs(packed::zipmap(&reader.string()?)?)?),
-        kind::LIST_ZIPLIST => Value::List(packed::ziplist(&reader.string()?)?),
-        kind::SET_INTSET => Value::Set(packed::intset(&reader.string()?)?),
-        kind::SORTED_SET_ZIPLIST => Value::SortedSet(scored(packed::ziplist(&reader.string()?)?)?),
-        kind::HASH_ZIPLIST => Value::Hash(pairs(packed::ziplist(&reader.string()?)?)?),
-        kind::HASH_LISTPACK => Value::Hash(pairs(packed::listpack(&reader.string()?)?)?),
+        kind::HASH_ZIPMAP => RdbValue::Hash(pairs(packed::zipmap(&reader.string()?)?)?),
+        kind::LIST_ZIPLIST => RdbValue::List(packed::ziplist(&reader.string()?)?),
+        kind::SET_INTSET => RdbValue::Set(packed::intset(&reader.string()?)?),
+        kind::SORTED_SET_ZIPLIST => {
+            RdbValue::SortedSet(parse_scores(packed::ziplist(&reader.string()?)?)?)
+        }
+        kind::HASH_ZIPLIST => RdbValue::Hash(pairs(packed::ziplist(&reader.string()?)?)?),
+        kind::HASH_LISTPACK => RdbValue::Hash(pairs(packed::listpack(&reader.string()?)?)?),
         kind::SORTED_SET_LISTPACK => {
-            Value::SortedSet(scored(packed::listpack(&reader.string()?)?)?)
+            RdbValue::SortedSet(parse_scores(packed::listpack(&reader.string()?)?)?)
         }
-        kind::SET_LISTPACK => Value::Set(packed::listpack(&reader.string()?)?),
-        kind::LIST_OF_ZIPLISTS | kind::LIST_OF_LISTPACKS => Value::List(nodes(&mut reader, kind)?),
+        kind::SET_LISTPACK => RdbValue::Set(packed::listpack(&reader.string()?)?),
+        kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
+            RdbValue::List(read_quicklist(&mut reader, kind)?)
+        }
         kind if kind::is_stream(kind) => {
             let mut stream = stream::read(&mut reader, kind)?;
             stream.read_producers(&mut reader);
-            Value::Stream(Box::new(stream))
+            RdbValue::Stream(Box::new(stream))
         }
         kind::MODULE => module::read(&mut reader)?,
         _ => return None,
@@ -304,22 +308,24 @@ pub(super) fn value(bytes: &[u8], dialect: Dialect) -> Option<Value> {
 }
 
 /// Whether a value is a collection without any element.
-fn is_empty(value: &Value) -> bool {
+fn is_empty(value: &RdbValue) -> bool {
     match value {
-        Value::List(items) | Value::Set(items) => items.is_empty(),
-        Value::SortedSet(members) => members.is_empty(),
-        Value::Hash(fields) => fields.is_empty(),
-        Value::TimedHash(fields) => fields.is_empty(),
-        Value::String(_) | Value::Stream(_) | Value::Document(_) | Value::Bloom(_) => false,
+        RdbValue::List(items) | RdbValue::Set(items) => items.is_empty(),
+        RdbValue::SortedSet(members) => members.is_empty(),
+        RdbValue::Hash(fields) => fields.is_empty(),
+        RdbValue::TimedHash(fields) => fields.is_empty(),
+        RdbValue::String(_) | RdbValue::Stream(_) | RdbValue::Document(_) | RdbValue::Bloom(_) => {
+            false
+        }
     }
 }
 
 /// Reads a quicklist, whose nodes are either packed or a single long item.
-fn nodes(reader: &mut Reader<'_>, kind: u8) -> Option<Vec<Vec<u8>>> {
+fn read_quicklist(reader: &mut RdbReader<'_>, kind: u8) -> Option<Vec<Vec<u8>>> {
     const PLAIN: u64 = 1;
     let mut items = Vec::new();
     for _ in 0..reader.count()? {
-        if kind == kind::LIST_OF_ZIPLISTS {
+        if kind == kind::LIST_QUICKLIST {
             items.extend(packed::ziplist(&reader.string()?)?);
         } else if reader.number()? == PLAIN {
             items.push(reader.string()?);
@@ -338,9 +344,9 @@ mod tests {
     fn compressed_strings_are_unpacked() {
         // A literal run, then a self-overlapping back-reference. A reference before the start is
         // rejected.
-        assert_eq!(unpack(b"\x00a\xe0\x05\x00", 15), Some(vec![b'a'; 15]));
-        assert_eq!(unpack(b"\x02abc\x20\x02", 6), Some(b"abcabc".to_vec()));
-        assert_eq!(unpack(b"\x00a\x20\x05", 4), None);
-        assert_eq!(unpack(b"\x02abc", 4), None);
+        assert_eq!(decompress(b"\x00a\xe0\x05\x00", 15), Some(vec![b'a'; 15]));
+        assert_eq!(decompress(b"\x02abc\x20\x02", 6), Some(b"abcabc".to_vec()));
+        assert_eq!(decompress(b"\x00a\x20\x05", 4), None);
+        assert_eq!(decompress(b"\x02abc", 4), None);
     }
 }

@@ -15,14 +15,15 @@
 use std::{collections::BTreeSet, ops::ControlFlow};
 
 use super::{
-    format::{AUX_PRODUCERS, Put, put_number, put_string},
+    format::{AUX_PRODUCERS, RdbSink, put_number, put_string},
     kind,
-    packed::{Listpack, listpack, listpack_first},
-    read::Reader,
-    snapshot::Take,
+    packed::{ListpackWriter, listpack, listpack_first},
+    read::RdbReader,
+    snapshot::CommandSink,
 };
 use crate::value::stream::{
-    Changes, Consumer, Facts, Group, IdText, Pending, Producers, Sent, Stream, StreamId,
+    ConsumerGroup, IdText, IdempotencyKey, PendingEntry, ProducerStats, StreamChanges,
+    StreamConsumer, StreamId, StreamMeta, StreamView,
 };
 
 const IS_DELETED: i64 = 1;
@@ -38,14 +39,14 @@ const NODE_BYTES: usize = 4096;
 const ENTRY_ITEMS: usize = 4;
 
 /// The placeholder consumer for pending entries without an owner. Any consumer may claim them.
-const NOBODY: &[u8] = b"nobody";
+const PLACEHOLDER_CONSUMER: &[u8] = b"nobody";
 
 /// Marks the start of a stream's producer state. In `DUMP` payloads it follows the stream, where
 /// Redis and Valkey ignore it. In snapshots it precedes the key.
-const PRODUCERS: &[u8] = AUX_PRODUCERS;
+const PRODUCERS_MARKER: &[u8] = AUX_PRODUCERS;
 
 /// Begins the list of released entries, which follows the producers. Older releases do not read it.
-const RELEASED: &[u8] = b"released";
+const RELEASED_MARKER: &[u8] = b"released";
 
 /// A consumer group that was read.
 #[derive(Debug, Default, PartialEq)]
@@ -55,11 +56,12 @@ struct GroupValue {
     read: Option<u64>,
     consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
     /// IDs with their consumer's number, delivery time and delivery count.
-    pending: Vec<(StreamId, Pending)>,
+    pending: Vec<(StreamId, PendingEntry)>,
     /// Pending entries that `XNACK` has released, in that order. In `pending` they belong to
-    /// [`NOBODY`].
+    /// [`PLACEHOLDER_CONSUMER`].
     released: Vec<StreamId>,
-    /// Whether the last consumer is [`NOBODY`] and exists only for the released entries.
+    /// Whether the last consumer is [`PLACEHOLDER_CONSUMER`] and exists only for the released
+    /// entries.
     has_placeholder: bool,
 }
 
@@ -70,7 +72,7 @@ impl GroupValue {
     }
 
     /// The released entries in their order.
-    fn released_entries(&self) -> impl Iterator<Item = (StreamId, Pending)> {
+    fn released_entries(&self) -> impl Iterator<Item = (StreamId, PendingEntry)> {
         let find = |id: &StreamId| self.pending.binary_search_by_key(id, |(id, _)| *id).ok();
         self.released.iter().filter_map(find).map(|at| self.pending[at])
     }
@@ -78,21 +80,21 @@ impl GroupValue {
     /// Sets the released entries. The placeholder must own no other entry.
     fn set_released(&mut self, released: Vec<StreamId>, has_placeholder: bool) {
         let ids: BTreeSet<StreamId> = released.iter().copied().collect();
-        let is_last = |pending: &Pending| pending.consumer + 1 == self.consumers.len() as u64;
+        let is_last = |pending: &PendingEntry| pending.consumer + 1 == self.consumers.len() as u64;
         self.has_placeholder = has_placeholder
-            && self.consumers.last().is_some_and(|(name, ..)| name == NOBODY)
+            && self.consumers.last().is_some_and(|(name, ..)| name == PLACEHOLDER_CONSUMER)
             && self.pending.iter().all(|(id, pending)| !is_last(pending) || ids.contains(id));
         self.released = released;
     }
 
     /// Emits the commands that release entries, which must already be pending.
-    fn release_requests<E>(&self, key: &[u8], take: Take<'_, E>) -> Result<(), E> {
+    fn emit_release_commands<E>(&self, key: &[u8], emit: CommandSink<'_, E>) -> Result<(), E> {
         for (id, _) in self.released_entries() {
             let mut text = IdText::default();
-            take(&[b"XNACK", key, &self.name, b"FAIL", b"IDS", b"1", id.write(&mut text)])?;
+            emit(&[b"XNACK", key, &self.name, b"FAIL", b"IDS", b"1", id.write(&mut text)])?;
         }
         if self.has_placeholder {
-            take(&[b"XGROUP", b"DELCONSUMER", key, &self.name, NOBODY])?;
+            emit(&[b"XGROUP", b"DELCONSUMER", key, &self.name, PLACEHOLDER_CONSUMER])?;
         }
         Ok(())
     }
@@ -102,36 +104,37 @@ impl GroupValue {
 #[derive(Debug, Default, PartialEq)]
 pub struct StreamValue {
     entries: Vec<(StreamId, Vec<Vec<u8>>)>,
-    facts: Facts,
+    meta: StreamMeta,
     groups: Vec<GroupValue>,
     /// The producer state: producer name, idempotency ID and entry ID.
-    sent: Vec<(Vec<u8>, Vec<u8>, StreamId)>,
+    idempotent_ids: Vec<(Vec<u8>, Vec<u8>, StreamId)>,
 }
 
 impl StreamValue {
     /// Reads the output of [`write_producers`] after a stream, if present.
-    pub(super) fn read_producers(&mut self, reader: &mut Reader<'_>) -> Option<()> {
-        reader.0 = reader.0.strip_prefix(PRODUCERS)?;
+    pub(super) fn read_producers(&mut self, reader: &mut RdbReader<'_>) -> Option<()> {
+        reader.0 = reader.0.strip_prefix(PRODUCERS_MARKER)?;
         let mut number = || reader.number();
-        let producers = Producers {
+        let producers = ProducerStats {
             duration_s: number()?,
-            names_max: number()?,
+            ids_max: number()?,
             added: number()?,
             duplicates: number()?,
         };
         let count = reader.count()?;
-        let sent = (0..count).map(|_| Some((reader.string()?, reader.string()?, raw_id(reader)?)));
-        self.sent = sent.collect::<Option<_>>()?;
-        self.facts.producers = producers;
+        let sent =
+            (0..count).map(|_| Some((reader.string()?, reader.string()?, read_raw_id(reader)?)));
+        self.idempotent_ids = sent.collect::<Option<_>>()?;
+        self.meta.producers = producers;
         self.read_released(reader)
     }
 
     /// Reads the output of [`write_released`].
-    fn read_released(&mut self, reader: &mut Reader<'_>) -> Option<()> {
-        reader.0 = reader.0.strip_prefix(RELEASED)?;
+    fn read_released(&mut self, reader: &mut RdbReader<'_>) -> Option<()> {
+        reader.0 = reader.0.strip_prefix(RELEASED_MARKER)?;
         for group in &mut self.groups {
             let (has_placeholder, count) = (reader.number()? == 1, reader.count()?);
-            let released = (0..count).map(|_| raw_id(reader)).collect::<Option<_>>()?;
+            let released = (0..count).map(|_| read_raw_id(reader)).collect::<Option<_>>()?;
             group.set_released(released, has_placeholder);
         }
         Some(())
@@ -139,14 +142,18 @@ impl StreamValue {
 
     /// Makes the metadata consistent with the entries, given their count and their first and last
     /// IDs.
-    pub(super) fn fit(&mut self, kind: u8, (count, first, last): (u64, StreamId, StreamId)) {
-        let facts = &mut self.facts;
-        facts.last = facts.last.max(last).max(facts.max_deleted);
-        facts.added = facts.added.max(count);
+    pub(super) fn fix_metadata(
+        &mut self,
+        kind: u8,
+        (count, first, last): (u64, StreamId, StreamId),
+    ) {
+        let meta = &mut self.meta;
+        meta.last = meta.last.max(last).max(meta.max_deleted);
+        meta.added = meta.added.max(count);
         if kind == kind::STREAM {
             // Redis 7 estimates what older servers do not write.
-            facts.added = count;
-            let last = facts.last;
+            meta.added = count;
+            let last = meta.last;
             for group in &mut self.groups {
                 group.read = match group.last {
                     _ if count == 0 => Some(0),
@@ -160,9 +167,9 @@ impl StreamValue {
     }
 
     /// The changes that turn an empty stream into this one.
-    pub(super) fn changes(&self) -> Changes {
-        let mut stream = Stream::new(None);
-        stream.set_facts(self.facts);
+    pub(super) fn changes(&self) -> StreamChanges {
+        let mut stream = StreamView::new(None);
+        stream.set_metadata(self.meta);
         for (id, fields) in &self.entries {
             stream.add(*id, fields.iter().map(Vec::as_slice));
         }
@@ -171,37 +178,41 @@ impl StreamValue {
             let mut group = stream.group(&value.name).unwrap_or_default();
             for (name, seen_ms, active_ms) in value.real_consumers() {
                 let consumer = stream.add_consumer((&value.name, &mut group), name, *seen_ms);
-                stream.set_consumer(group, name, Consumer { active_ms: *active_ms, ..consumer });
+                stream.set_consumer(
+                    group,
+                    name,
+                    StreamConsumer { active_ms: *active_ms, ..consumer },
+                );
             }
             value.pending.iter().for_each(|(id, pending)| stream.set_pending(group, *id, *pending));
-            for (id, Pending { deliveries, .. }) in value.released_entries() {
+            for (id, PendingEntry { deliveries, .. }) in value.released_entries() {
                 group.releases += 1;
-                let (consumer, release) = (Pending::NOBODY, group.releases);
-                let released = Pending { consumer, delivered_ms: 0, deliveries, release };
+                let (consumer, release) = (PendingEntry::NO_CONSUMER, group.releases);
+                let released = PendingEntry { consumer, delivered_ms: 0, deliveries, release };
                 stream.set_pending(group, id, released);
             }
             stream.set_group(&value.name, group);
         }
-        for (producer, name, id) in &self.sent {
+        for (producer, name, id) in &self.idempotent_ids {
             // Expired ones are removed later.
-            stream.remember(Sent { producer, name }, *id, 0);
+            stream.track_idempotent(IdempotencyKey { producer, id: name }, *id, 0);
         }
         stream.into_changes()
     }
 
     /// Emits the commands that recreate its groups and metadata, to follow those for its entries.
     /// `first` is the ID of its first entry.
-    pub(super) fn requests<E>(
+    pub(super) fn emit_commands<E>(
         &self,
         key: &[u8],
         first: Option<StreamId>,
-        take: Take<'_, E>,
+        emit: CommandSink<'_, E>,
     ) -> Result<(), E> {
         let text = |id: StreamId| id.write(&mut IdText::default()).to_vec();
         for group in &self.groups {
             let read = group.read.map_or_else(|| "-1".to_owned(), |read| read.to_string());
             let (name, last) = (&group.name[..], text(group.last));
-            take(&[
+            emit(&[
                 b"XGROUP",
                 b"CREATE",
                 key,
@@ -212,72 +223,72 @@ impl StreamValue {
                 read.as_bytes(),
             ])?;
             for (consumer, ..) in &group.consumers {
-                take(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer])?;
+                emit(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer])?;
             }
             for (id, pending) in &group.pending {
                 let Some((consumer, ..)) = group.consumers.get(pending.consumer as usize) else {
                     continue;
                 };
                 let may_be_deleted =
-                    first.is_none_or(|first| *id < first) || *id <= self.facts.max_deleted;
+                    first.is_none_or(|first| *id < first) || *id <= self.meta.max_deleted;
                 let (id, time) = (text(*id), pending.delivered_ms.to_string());
                 let count = pending.deliveries.to_string();
                 let head = [b"XCLAIM", key, name, consumer, b"0", &id, b"TIME", time.as_bytes()];
                 let mut request =
                     [&head[..], &[b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID"]].concat();
                 request.extend(may_be_deleted.then_some(&b"KEEPDELETED"[..]));
-                take(&request)?;
+                emit(&request)?;
             }
-            group.release_requests(key, take)?;
+            group.emit_release_commands(key, emit)?;
         }
-        let added = self.facts.added.to_string();
-        let (last, deleted) = (text(self.facts.last), text(self.facts.max_deleted));
+        let added = self.meta.added.to_string();
+        let (last, deleted) = (text(self.meta.last), text(self.meta.max_deleted));
         let deleted: [&[u8]; 2] = [b"MAXDELETEDID", &deleted];
-        take(
+        emit(
             &[&[b"XSETID", key, &last, b"ENTRIESADDED", added.as_bytes()], &deleted[..]].concat(),
         )?;
-        let producers = self.facts.producers;
-        if (producers.duration_s, producers.names_max) != (0, 0) {
+        let producers = self.meta.producers;
+        if (producers.duration_s, producers.ids_max) != (0, 0) {
             let [duration, names] =
-                [producers.duration_s(), producers.names_max()].map(|number| number.to_string());
+                [producers.duration_s(), producers.ids_max()].map(|number| number.to_string());
             let names: [&[u8]; 2] = [b"IDMP-MAXSIZE", names.as_bytes()];
-            take(
+            emit(
                 &[&[b"XCFGSET", key, b"IDMP-DURATION", duration.as_bytes()], &names[..]].concat(),
             )?;
         }
-        self.sent.iter().try_for_each(|(producer, name, id)| {
-            take(&[b"XIDMPRECORD", key, producer, name, &text(*id)])
+        self.idempotent_ids.iter().try_for_each(|(producer, name, id)| {
+            emit(&[b"XIDMPRECORD", key, producer, name, &text(*id)])
         })
     }
 }
 
 /// Reads an ID of 16 big-endian bytes.
-fn raw_id(reader: &mut Reader<'_>) -> Option<StreamId> {
+fn read_raw_id(reader: &mut RdbReader<'_>) -> Option<StreamId> {
     reader.take(16).map(StreamId::from_bytes)
 }
 
-fn id(reader: &mut Reader<'_>) -> Option<StreamId> {
+fn id(reader: &mut RdbReader<'_>) -> Option<StreamId> {
     Some(StreamId { ms: reader.number()?, seq: reader.number()? })
 }
 
 /// Reads a stream, after its type byte.
-pub(super) fn read(reader: &mut Reader<'_>, kind: u8) -> Option<StreamValue> {
+pub(super) fn read(reader: &mut RdbReader<'_>, kind: u8) -> Option<StreamValue> {
     let mut value = StreamValue::default();
     for _ in 0..reader.count()? {
         let first = reader.string()?;
         let first = (first.len() == 16).then(|| StreamId::from_bytes(&first))?;
         read_node(first, listpack(&reader.string()?)?, &mut value.entries)?;
     }
-    read_end(reader, kind, &mut value)?;
+    read_trailer(reader, kind, &mut value)?;
     let edge = |entry: Option<&(StreamId, _)>| entry.map_or(StreamId::ZERO, |(id, _)| *id);
     let (first, last) = (edge(value.entries.first()), edge(value.entries.last()));
-    value.fit(kind, (value.entries.len() as u64, first, last));
+    value.fix_metadata(kind, (value.entries.len() as u64, first, last));
     Some(value)
 }
 
 /// Whether a stream's declared length differs from the counts in its nodes.
 pub(super) fn is_miscounted(bytes: &[u8]) -> Option<bool> {
-    let (mut reader, mut live) = (Reader(bytes), 0);
+    let (mut reader, mut live) = (RdbReader(bytes), 0);
     for _ in 0..reader.count()? {
         reader.string()?;
         live += eagle_resp::number::parse_u64(&listpack_first(&reader.string()?)?)?;
@@ -286,13 +297,17 @@ pub(super) fn is_miscounted(bytes: &[u8]) -> Option<bool> {
 }
 
 /// Reads the data after the entries. Returns the stream's declared length.
-pub(super) fn read_end(reader: &mut Reader<'_>, kind: u8, value: &mut StreamValue) -> Option<u64> {
+pub(super) fn read_trailer(
+    reader: &mut RdbReader<'_>,
+    kind: u8,
+    value: &mut StreamValue,
+) -> Option<u64> {
     let len = reader.number()?;
-    value.facts = Facts { last: id(reader)?, added: len, ..Facts::default() };
+    value.meta = StreamMeta { last: id(reader)?, added: len, ..StreamMeta::default() };
     if kind >= kind::STREAM_2 {
         // The first entry's ID is known.
         id(reader)?;
-        (value.facts.max_deleted, value.facts.added) = (id(reader)?, reader.number()?);
+        (value.meta.max_deleted, value.meta.added) = (id(reader)?, reader.number()?);
     }
     for _ in 0..reader.count()? {
         value.groups.push(read_group(reader, kind)?);
@@ -305,20 +320,20 @@ pub(super) fn read_end(reader: &mut Reader<'_>, kind: u8, value: &mut StreamValu
 
 /// Reads the settings and IDs of idempotent producers in Redis' encoding. The IDs that Redis
 /// derived from fields (`IDMPAUTO`) never match those that EagleDB derives.
-fn read_redis_producers(reader: &mut Reader<'_>, value: &mut StreamValue) -> Option<()> {
+fn read_redis_producers(reader: &mut RdbReader<'_>, value: &mut StreamValue) -> Option<()> {
     // The limits of `XCFGSET`.
-    let (duration_s, names_max) = (reader.number()?.min(86_400), reader.number()?.min(10_000));
+    let (duration_s, ids_max) = (reader.number()?.min(86_400), reader.number()?.min(10_000));
     for _ in 0..reader.count()? {
         let producer = reader.string()?;
         for _ in 0..reader.count()? {
             let (name, entry) = (reader.string()?, id(reader)?);
-            if entry <= value.facts.last {
-                value.sent.push((producer.clone(), name, entry));
+            if entry <= value.meta.last {
+                value.idempotent_ids.push((producer.clone(), name, entry));
             }
         }
     }
     let (added, duplicates) = (reader.number()?, reader.number()?);
-    value.facts.producers = Producers { duration_s, names_max, added, duplicates };
+    value.meta.producers = ProducerStats { duration_s, ids_max, added, duplicates };
     Some(())
 }
 
@@ -363,19 +378,19 @@ pub(super) fn read_node(
     Some(())
 }
 
-fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
-    let ms = |reader: &mut Reader<'_>| reader.chunk().map(u64::from_le_bytes);
+fn read_group(reader: &mut RdbReader<'_>, kind: u8) -> Option<GroupValue> {
+    let ms = |reader: &mut RdbReader<'_>| reader.chunk().map(u64::from_le_bytes);
     let mut group =
         GroupValue { name: reader.string()?, last: id(reader)?, ..GroupValue::default() };
     if kind >= kind::STREAM_2 {
         group.read = Some(reader.number()?).filter(|read| *read != u64::MAX);
     }
     for _ in 0..reader.count()? {
-        let id = raw_id(reader)?;
-        let pending = Pending {
+        let id = read_raw_id(reader)?;
+        let pending = PendingEntry {
             delivered_ms: ms(reader)?,
             deliveries: reader.number()?,
-            ..Pending::default()
+            ..PendingEntry::default()
         };
         group.pending.push((id, pending));
     }
@@ -386,7 +401,7 @@ fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
         let active_ms = if kind >= kind::STREAM_3 { ms(reader)? } else { seen_ms };
         group.consumers.push((name, seen_ms, Some(active_ms).filter(|ms| *ms != u64::MAX)));
         for _ in 0..reader.count()? {
-            let id = raw_id(reader)?;
+            let id = read_raw_id(reader)?;
             let at = group.pending.binary_search_by_key(&id, |(id, _)| *id).ok()?;
             group.pending[at].1.consumer = number;
             are_owned[at] = true;
@@ -394,56 +409,56 @@ fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
     }
     let mut released = Vec::new();
     if kind >= kind::STREAM_5 {
-        released = (0..reader.count()?).map(|_| raw_id(reader)).collect::<Option<_>>()?;
+        released = (0..reader.count()?).map(|_| read_raw_id(reader)).collect::<Option<_>>()?;
     }
     if are_owned.contains(&false) {
-        let known = group.consumers.iter().position(|(name, ..)| name == NOBODY);
+        let known = group.consumers.iter().position(|(name, ..)| name == PLACEHOLDER_CONSUMER);
         let nobody = known.unwrap_or_else(|| {
-            group.consumers.push((NOBODY.to_vec(), 0, None));
+            group.consumers.push((PLACEHOLDER_CONSUMER.to_vec(), 0, None));
             group.consumers.len() - 1
         });
-        let of_nobody = group.pending.iter_mut().zip(are_owned).filter(|(_, is_owned)| !is_owned);
-        of_nobody.for_each(|((_, pending), _)| pending.consumer = nobody as u64);
+        let unowned = group.pending.iter_mut().zip(are_owned).filter(|(_, is_owned)| !is_owned);
+        unowned.for_each(|((_, pending), _)| pending.consumer = nobody as u64);
         group.set_released(released, known.is_none());
     }
     Some(group)
 }
 
 /// Writes a stream, after its type byte.
-pub(super) fn write(stream: &Stream<'_>, out: &mut impl Put) {
+pub(super) fn write(stream: &StreamView<'_>, out: &mut impl RdbSink) {
     // The node count comes first. So the nodes are built twice, since a long stream may not fit
     // into memory twice.
     let mut nodes = 0;
     for_each_node(stream, |_| {
         nodes += 1;
-        out.go_on()
+        out.control_flow()
     });
     put_number(out, nodes);
     for_each_node(stream, |node| {
         put_string(out, &node.first.to_bytes());
         out.put_string(&node.finish());
-        out.go_on()
+        out.control_flow()
     });
-    let facts = stream.facts();
+    let meta = stream.metadata();
     put_number(out, stream.len() as u64);
-    for id in [facts.last, stream.first(), facts.max_deleted] {
+    for id in [meta.last, stream.first(), meta.max_deleted] {
         put_number(out, id.ms);
         put_number(out, id.seq);
     }
-    put_number(out, facts.added);
+    put_number(out, meta.added);
     put_number(out, stream.group_count() as u64);
-    stream.groups(|name, group| write_group(stream, name, group, out));
+    stream.for_each_group(|name, group| write_group(stream, name, group, out));
 }
 
 /// Writes a stream's producer state and released entries.
-pub(super) fn write_producers(stream: &Stream<'_>, out: &mut impl Put) {
-    out.put(PRODUCERS);
-    let Producers { duration_s, names_max, added, duplicates } = stream.facts().producers;
-    [duration_s, names_max, added, duplicates].iter().for_each(|number| put_number(out, *number));
-    put_number(out, stream.name_count() as u64);
-    stream.for_each_sent(|sent, id| {
+pub(super) fn write_producers(stream: &StreamView<'_>, out: &mut impl RdbSink) {
+    out.put(PRODUCERS_MARKER);
+    let ProducerStats { duration_s, ids_max, added, duplicates } = stream.metadata().producers;
+    [duration_s, ids_max, added, duplicates].iter().for_each(|number| put_number(out, *number));
+    put_number(out, stream.idempotency_id_count() as u64);
+    stream.for_each_idempotent(|sent, id| {
         put_string(out, sent.producer);
-        put_string(out, sent.name);
+        put_string(out, sent.id);
         out.put(&id.to_bytes());
     });
     if has_released(stream) {
@@ -452,21 +467,23 @@ pub(super) fn write_producers(stream: &Stream<'_>, out: &mut impl Put) {
 }
 
 /// Whether some group has released entries.
-pub(super) fn has_released(stream: &Stream<'_>) -> bool {
+pub(super) fn has_released(stream: &StreamView<'_>) -> bool {
     stream.all_groups().iter().any(|(_, group)| stream.released_count(*group) > 0)
 }
 
-/// Writes for each group whether [`NOBODY`] is a placeholder, and its released entries in order.
-fn write_released(stream: &Stream<'_>, out: &mut impl Put) {
-    out.put(RELEASED);
-    stream.groups(|_, group| {
+/// Writes for each group whether [`PLACEHOLDER_CONSUMER`] is a placeholder, and its released
+/// entries in order.
+fn write_released(stream: &StreamView<'_>, out: &mut impl RdbSink) {
+    out.put(RELEASED_MARKER);
+    stream.for_each_group(|_, group| {
         let mut released = Vec::new();
-        stream.pendings(group, StreamId::ZERO, |id, pending| {
+        stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
             released.extend(pending.is_released().then_some((pending.release, id)));
             ControlFlow::Continue(())
         });
         released.sort_unstable();
-        let has_placeholder = !released.is_empty() && stream.consumer(group, NOBODY).is_none();
+        let has_placeholder =
+            !released.is_empty() && stream.consumer(group, PLACEHOLDER_CONSUMER).is_none();
         put_number(out, u64::from(has_placeholder));
         put_number(out, released.len() as u64);
         released.iter().for_each(|(_, id)| out.put(&id.to_bytes()));
@@ -474,7 +491,7 @@ fn write_released(stream: &Stream<'_>, out: &mut impl Put) {
 }
 
 /// Groups the entries into nodes, until `emit` breaks.
-fn for_each_node(stream: &Stream<'_>, mut emit: impl FnMut(NodeWriter) -> ControlFlow<()>) {
+fn for_each_node(stream: &StreamView<'_>, mut emit: impl FnMut(NodeWriter) -> ControlFlow<()>) {
     let mut node = NodeWriter::default();
     stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
         if node.entries == NODE_ENTRIES || node.bytes >= NODE_BYTES {
@@ -489,41 +506,41 @@ fn for_each_node(stream: &Stream<'_>, mut emit: impl FnMut(NodeWriter) -> Contro
     }
 }
 
-fn write_group(stream: &Stream<'_>, name: &[u8], group: Group, out: &mut impl Put) {
+fn write_group(stream: &StreamView<'_>, name: &[u8], group: ConsumerGroup, out: &mut impl RdbSink) {
     put_string(out, name);
     put_number(out, group.last.ms);
     put_number(out, group.last.seq);
     put_number(out, group.read.unwrap_or(u64::MAX));
     put_number(out, stream.pending_count(group) as u64);
-    stream.pendings(group, StreamId::ZERO, |id, pending| {
+    stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
         out.put(&id.to_bytes());
         out.put(&pending.delivered_ms.to_le_bytes());
         put_number(out, pending.deliveries);
-        out.go_on()
+        out.control_flow()
     });
     // Older servers do not support entries without a consumer.
-    let nobody = Consumer { number: Pending::NOBODY, ..Consumer::default() };
-    let is_somebody = stream.consumer(group, NOBODY).is_some();
-    let is_new = !is_somebody && stream.released_count(group) > 0;
+    let nobody = StreamConsumer { number: PendingEntry::NO_CONSUMER, ..StreamConsumer::default() };
+    let has_named_placeholder = stream.consumer(group, PLACEHOLDER_CONSUMER).is_some();
+    let is_new = !has_named_placeholder && stream.released_count(group) > 0;
     put_number(out, (stream.consumer_count(group) + usize::from(is_new)) as u64);
-    let mut write = |name: &[u8], seen_ms: u64, all: &[Consumer]| {
+    let mut write = |name: &[u8], seen_ms: u64, all: &[StreamConsumer]| {
         put_string(out, name);
         out.put(&seen_ms.to_le_bytes());
         let owned = all.iter().map(|consumer| stream.owned_count(group, *consumer));
         put_number(out, owned.sum::<usize>() as u64);
         for consumer in all {
-            stream.owned(group, *consumer, StreamId::ZERO, |id| {
+            stream.for_each_owned(group, *consumer, StreamId::ZERO, |id| {
                 out.put(&id.to_bytes());
-                out.go_on()
+                out.control_flow()
             });
         }
     };
-    stream.consumers(group, |name, consumer| {
+    stream.for_each_consumer(group, |name, consumer| {
         let all = [consumer, nobody];
-        write(name, consumer.seen_ms, if name == NOBODY { &all } else { &all[..1] });
+        write(name, consumer.seen_ms, if name == PLACEHOLDER_CONSUMER { &all } else { &all[..1] });
     });
     if is_new {
-        write(NOBODY, 0, &[nobody]);
+        write(PLACEHOLDER_CONSUMER, 0, &[nobody]);
     }
 }
 
@@ -534,11 +551,11 @@ struct NodeWriter {
     fields: Vec<Vec<u8>>,
     entries: usize,
     bytes: usize,
-    items: Vec<Item>,
+    items: Vec<NodeItem>,
 }
 
 #[derive(Debug)]
-enum Item {
+enum NodeItem {
     Number(i64),
     Text(Vec<u8>),
 }
@@ -552,34 +569,35 @@ impl NodeWriter {
         }
         let is_same = fields().copied().eq(self.fields.iter().map(Vec::as_slice));
         let count = pairs.len() as i64 / 2;
-        let less = [id.ms.wrapping_sub(self.first.ms), id.seq.wrapping_sub(self.first.seq)]
+        let delta = [id.ms.wrapping_sub(self.first.ms), id.seq.wrapping_sub(self.first.seq)]
             .map(|part| part as i64);
-        self.items.push(Item::Number(if is_same { HAS_SAME_FIELDS } else { 0 }));
-        self.items.extend(less.map(Item::Number));
+        self.items.push(NodeItem::Number(if is_same { HAS_SAME_FIELDS } else { 0 }));
+        self.items.extend(delta.map(NodeItem::Number));
         if is_same {
-            self.items
-                .extend(pairs.iter().skip(1).step_by(2).map(|value| Item::Text(value.to_vec())));
-            self.items.push(Item::Number(count + 3));
+            self.items.extend(
+                pairs.iter().skip(1).step_by(2).map(|value| NodeItem::Text(value.to_vec())),
+            );
+            self.items.push(NodeItem::Number(count + 3));
         } else {
-            self.items.push(Item::Number(count));
-            self.items.extend(pairs.iter().map(|item| Item::Text(item.to_vec())));
-            self.items.push(Item::Number(2 * count + 4));
+            self.items.push(NodeItem::Number(count));
+            self.items.extend(pairs.iter().map(|item| NodeItem::Text(item.to_vec())));
+            self.items.push(NodeItem::Number(2 * count + 4));
         }
         self.entries += 1;
         self.bytes += pairs.iter().map(|item| item.len()).sum::<usize>();
     }
 
     fn finish(self) -> Vec<u8> {
-        let mut packed = Listpack::default();
+        let mut packed = ListpackWriter::default();
         [self.entries as i64, 0, self.fields.len() as i64]
             .iter()
-            .for_each(|number| packed.integer(*number));
-        self.fields.iter().for_each(|field| packed.string(field));
-        packed.integer(0);
+            .for_each(|number| packed.push_integer(*number));
+        self.fields.iter().for_each(|field| packed.push_string(field));
+        packed.push_integer(0);
         for item in &self.items {
             match item {
-                Item::Number(number) => packed.integer(*number),
-                Item::Text(text) => packed.string(text),
+                NodeItem::Number(number) => packed.push_integer(*number),
+                NodeItem::Text(text) => packed.push_string(text),
             }
         }
         packed.finish()

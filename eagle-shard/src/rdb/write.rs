@@ -1,27 +1,27 @@
 //! Writes RDB values in the plain encodings, which every server that has the type can read.
 
 use super::{
-    Format, bloom, document,
-    format::{Put, put_long_string, put_number},
+    RdbFormat, bloom, document,
+    format::{RdbSink, put_long_string, put_number},
     kind, stream,
 };
 use crate::{
     call::UnixMs,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
-    value::{self, Entries, bloom::Filters, decode_score, string::StringRef},
+    value::{self, CollectionView, bloom::BloomFilter, decode_score, string::StringRef},
 };
 
 /// Writes the type byte and value of a key. In an RDB file, the key's name goes between them.
 pub(super) fn value(
     shard: &Shard,
-    found: Found,
+    found: FoundKey,
     key: Option<&[u8]>,
-    format: Format,
-    out: &mut impl Put,
+    format: RdbFormat,
+    out: &mut impl RdbSink,
 ) {
     if let Ok(bytes) = shard.string(found) {
-        begin(out, kind::STRING, key);
+        write_type_and_key(out, kind::STRING, key);
         match bytes {
             StringRef::Whole(bytes) => out.put_string(bytes),
             StringRef::Chunks(pieces) => {
@@ -30,42 +30,42 @@ pub(super) fn value(
             }
         }
     } else if let Ok(list) = shard.entries(&value::LIST, found) {
-        begin(out, kind::LIST, key);
+        write_type_and_key(out, kind::LIST, key);
         put_number(out, list.len() as u64);
         list.items(0, false, |item| {
             out.put_string(item);
-            out.go_on()
+            out.control_flow()
         });
     } else if let Ok(set) = shard.entries(&value::SET, found) {
-        begin(out, kind::SET, key);
+        write_type_and_key(out, kind::SET, key);
         put_number(out, set.len() as u64);
         set.try_for_each(|(member, _)| {
             out.put_string(member);
-            out.go_on()
+            out.control_flow()
         });
     } else if let Ok(entries) = shard.entries(&value::HASH, found) {
         hash(entries, Shard::is_timed(found), key, format, out);
     } else if let Ok(set) = shard.entries(&value::SORTED_SET, found) {
-        begin(out, kind::SORTED_SET, key);
+        write_type_and_key(out, kind::SORTED_SET, key);
         put_number(out, set.len() as u64);
         set.try_for_each(|(member, score)| {
             out.put_string(member);
             out.put(&decode_score(score).to_le_bytes());
-            out.go_on()
+            out.control_flow()
         });
     } else if let Ok(written) = shard.document(found) {
-        begin(out, kind::MODULE, key);
+        write_type_and_key(out, kind::MODULE, key);
         document::write(&written, out);
     } else if let Ok(entries) = shard.entries(&value::BLOOM, found) {
-        begin(out, kind::MODULE, key);
-        bloom::write(&Filters::open(entries).expect("a filter has a header"), out);
+        write_type_and_key(out, kind::MODULE, key);
+        bloom::write(&BloomFilter::open(entries).expect("a filter has a header"), out);
     } else if let Ok(stream) = shard.stream(Some(found)) {
-        begin(out, kind::STREAM_2, key);
+        write_type_and_key(out, kind::STREAM_2, key);
         stream::write(&stream, out);
     }
 }
 
-fn begin(out: &mut impl Put, kind: u8, key: Option<&[u8]>) {
+fn write_type_and_key(out: &mut impl RdbSink, kind: u8, key: Option<&[u8]>) {
     out.put(&[kind]);
     if let Some(key) = key {
         out.put_string(key);
@@ -73,31 +73,37 @@ fn begin(out: &mut impl Put, kind: u8, key: Option<&[u8]>) {
 }
 
 /// Writes a hash. The fields of a timed hash may expire.
-fn hash(hash: Entries<'_>, is_timed: bool, key: Option<&[u8]>, format: Format, out: &mut impl Put) {
+fn hash(
+    hash: CollectionView<'_>,
+    is_timed: bool,
+    key: Option<&[u8]>,
+    format: RdbFormat,
+    out: &mut impl RdbSink,
+) {
     let (count, first) = if is_timed { count_timed(hash) } else { (hash.len(), None) };
     match (first, format) {
-        (Some(first), Format::Redis) => {
-            begin(out, kind::HASH_WITH_TIMES, key);
-            return hash_with_times(hash, count, first, out);
+        (Some(first), RdbFormat::Redis) => {
+            write_type_and_key(out, kind::HASH_METADATA, key);
+            return write_timed_hash(hash, count, first, out);
         }
-        (Some(_), Format::Valkey) => {
-            begin(out, kind::HASH_EXPIRING_VALKEY, key);
-            return hash_for_valkey(hash, count, out);
+        (Some(_), RdbFormat::Valkey) => {
+            write_type_and_key(out, kind::HASH_EXPIRING_VALKEY, key);
+            return write_valkey_hash(hash, count, out);
         }
         _ => {}
     }
-    begin(out, kind::HASH, key);
+    write_type_and_key(out, kind::HASH, key);
     put_number(out, count as u64);
     hash.try_for_each(|(field, value)| {
         out.put_string(field);
         out.put_string(value);
-        out.go_on()
+        out.control_flow()
     });
 }
 
 /// The number of visible fields of a hash, and their earliest expiry, if any. Computed here because
 /// the snapshot reader has no ordered index.
-fn count_timed(hash: Entries<'_>) -> (usize, Option<UnixMs>) {
+fn count_timed(hash: CollectionView<'_>) -> (usize, Option<UnixMs>) {
     let (mut count, mut first) = (0, None);
     hash.for_each_timed(|_, time| {
         count += 1;
@@ -106,11 +112,11 @@ fn count_timed(hash: Entries<'_>) -> (usize, Option<UnixMs>) {
     (count, first)
 }
 
-fn hash_with_times(hash: Entries<'_>, count: usize, first: UnixMs, out: &mut impl Put) {
+fn write_timed_hash(hash: CollectionView<'_>, count: usize, first: UnixMs, out: &mut impl RdbSink) {
     out.put(&first.0.to_le_bytes());
     put_number(out, count as u64);
     hash.for_each_timed(|(field, value), time| {
-        if out.go_on().is_continue() {
+        if out.control_flow().is_continue() {
             // 0 means that the field never expires.
             put_number(out, time.map_or(0, |time| time.0 - first.0 + 1));
             out.put_string(field);
@@ -119,19 +125,19 @@ fn hash_with_times(hash: Entries<'_>, count: usize, first: UnixMs, out: &mut imp
     });
 }
 
-fn hash_for_valkey(hash: Entries<'_>, count: usize, out: &mut impl Put) {
+fn write_valkey_hash(hash: CollectionView<'_>, count: usize, out: &mut impl RdbSink) {
     put_number(out, count as u64);
     hash.for_each_timed(|(field, value), time| {
-        if out.go_on().is_continue() {
-            field_for_valkey((field, value), time, out);
+        if out.control_flow().is_continue() {
+            write_valkey_field((field, value), time, out);
         }
     });
 }
 
-pub(super) fn field_for_valkey(
+pub(super) fn write_valkey_field(
     (field, value): (&[u8], &[u8]),
     time: Option<UnixMs>,
-    out: &mut impl Put,
+    out: &mut impl RdbSink,
 ) {
     out.put_string(field);
     out.put_string(value);

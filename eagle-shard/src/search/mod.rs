@@ -31,10 +31,10 @@ mod vector;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use exec::coordinator::converse;
-pub use exec::coordinator::{Conversation, SearchStep};
+pub(crate) use exec::coordinator::search_single_shard;
+pub use exec::coordinator::{SearchCoordinator, SearchStep};
 pub use exec::memory::{SEARCH_OUT_OF_MEMORY, SearchMemory};
-pub use exec::participants::{Answered, Audience, ShardPlace};
-pub(crate) use index::shard_indexes::{LocalIndexes, Touched};
-pub use schema::catalog::Catalog;
-pub use schema::key_access::IndexReach;
+pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
+pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
+pub use schema::catalog::IndexCatalog;
+pub use schema::key_access::IndexKeyAccess;

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::exec::{
-    coordinator::{Conversation, SearchStep},
-    participants::{Answered, Audience, ShardPlace},
-    shard_search::Answer,
+    coordinator::{SearchCoordinator, SearchStep},
+    participants::{ReceivedResponse, SearchTargets, ShardAddress},
+    shard_search::ResultSlice,
 };
 use crate::{
     call::{Call, DbId, UnixMs},
     command::{
-        lookup::Lookup,
-        refusal::{self, Named},
+        lookup::SpecLookup,
+        request_check::{self, ResolvedCommand},
         rows,
     },
     shard::{Shard, ShardConfig},
-    spec::SearchTopic,
+    spec::SearchKind,
 };
 
 /// Splits a line into arguments. `^` stands for a space within one.
@@ -27,34 +27,35 @@ fn words(line: &str) -> OwnedArgs {
 }
 
 /// A shard with index definitions, and a clock.
-struct Bench {
+struct SearchFixture {
     shard: Shard,
-    rows: Lookup,
+    commands: SpecLookup,
     now: u64,
 }
 
-impl Bench {
+impl SearchFixture {
     /// A shard that has executed these commands, including index definitions.
     fn new(lines: &[&str]) -> Self {
         let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
-        let (shard, rows) = (Shard::new(config).unwrap(), Lookup::new(rows()));
-        let mut bench = Self { shard, rows, now: 1_000_000 };
+        let (shard, commands) = (Shard::new(config).unwrap(), SpecLookup::new(rows()));
+        let mut fixture = Self { shard, commands, now: 1_000_000 };
         for line in lines {
-            bench.ask(line);
+            fixture.run(line);
         }
-        bench
+        fixture
     }
 
     fn define(&mut self, line: &str) -> Result<i64, String> {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        let (catalog, number) = self.shard.catalog().after(args.as_args())?;
-        self.shard.follow_catalog(&catalog.into(), false);
+        let (catalog, number) = self.shard.catalog().with_command(args.as_args())?;
+        self.shard.set_catalog(&catalog.into(), false);
         Ok(number)
     }
 
     fn request(&mut self, args: &OwnedArgs, protocol: Protocol) -> String {
         let args = args.as_args();
-        let Named::Row(spec) = refusal::find(&self.rows, args) else {
+        let ResolvedCommand::Known(spec) = request_check::resolve_command(&self.commands, args)
+        else {
             panic!("no command: {args:?}")
         };
         let mut out = Vec::new();
@@ -65,7 +66,7 @@ impl Bench {
     }
 
     /// Executes a line, and returns the reply.
-    fn ask(&mut self, line: &str) -> String {
+    fn run(&mut self, line: &str) -> String {
         if ["ft.create", "ft.alter", "ft.synupdate", "ft.aliasadd", "ft.dictadd", "ft.config"]
             .iter()
             .any(|name| line.starts_with(name))
@@ -77,7 +78,7 @@ impl Bench {
 
     /// The match count of a query, followed by its keys in order.
     fn keys(&mut self, query: &str) -> String {
-        let reply = self.ask(&format!("FT.SEARCH i {query} NOCONTENT LIMIT 0 1000"));
+        let reply = self.run(&format!("FT.SEARCH i {query} NOCONTENT LIMIT 0 1000"));
         reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).collect::<Vec<_>>().join(" ")
     }
 }
@@ -93,9 +94,9 @@ const BOOKS: [&str; 6] = [
 ];
 
 #[test]
-fn queries_find_what_they_say() {
+fn queries_match_the_expected_documents() {
     // Covers all field types, stemming, and all operators.
-    let mut bench = Bench::new(&BOOKS);
+    let mut fixture = SearchFixture::new(&BOOKS);
     for (query, found) in [
         ("*", ":3 book:1 book:2 book:3"),
         ("eagle", ":2 book:1 book:2"),
@@ -124,40 +125,40 @@ fn queries_find_what_they_say() {
         ("the", ":0"),
         ("* SORTBY kind ASC", ":3 book:2 book:1 book:3"),
     ] {
-        assert_eq!(bench.keys(query), found, "{query}");
+        assert_eq!(fixture.keys(query), found, "{query}");
     }
-    assert_eq!(bench.ask("FT.SEARCH nosuch *"), "-ERR nosuch: no such index");
+    assert_eq!(fixture.run("FT.SEARCH nosuch *"), "-ERR nosuch: no such index");
 }
 
 #[test]
-fn words_are_found_by_sound_and_meaning() {
+fn terms_match_by_phonetics_and_synonyms() {
     // They apply if the schema enables them and the query is not verbatim. Synonyms apply to later
     // writes, and without `SKIPINITIALSCAN` to all documents.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA t TEXT PHONETIC dm:en note TEXT INDEXEMPTY",
         "HSET a t Jon",
         "HSET b t John note ^",
         "HSET c t child",
         "HSET e note ",
     ]);
-    assert_eq!(bench.keys("Jon"), ":2 a b");
-    assert_eq!(bench.keys("Jon VERBATIM"), ":1 a");
-    bench.ask("ft.synupdate i g SKIPINITIALSCAN boy child");
-    bench.ask("HSET d t child");
-    assert_eq!(bench.keys("boy"), ":1 d");
-    bench.ask("HSET c t a^child");
-    assert_eq!(bench.keys("boy"), ":2 c d");
-    bench.ask("HSET f t offspring");
-    bench.ask("ft.synupdate i g offspring");
-    assert_eq!(bench.keys("boy"), ":3 c d f");
-    assert_eq!(bench.keys("@note:''"), ":1 e");
-    assert_eq!(bench.keys("-@note:''"), ":5 a b c d f");
+    assert_eq!(fixture.keys("Jon"), ":2 a b");
+    assert_eq!(fixture.keys("Jon VERBATIM"), ":1 a");
+    fixture.run("ft.synupdate i g SKIPINITIALSCAN boy child");
+    fixture.run("HSET d t child");
+    assert_eq!(fixture.keys("boy"), ":1 d");
+    fixture.run("HSET c t a^child");
+    assert_eq!(fixture.keys("boy"), ":2 c d");
+    fixture.run("HSET f t offspring");
+    fixture.run("ft.synupdate i g offspring");
+    assert_eq!(fixture.keys("boy"), ":3 c d f");
+    assert_eq!(fixture.keys("@note:''"), ":1 e");
+    assert_eq!(fixture.keys("-@note:''"), ":5 a b c d f");
 }
 
 #[test]
-fn words_without_stems_have_sounds_and_synonyms() {
+fn nostem_fields_keep_phonetics_and_synonyms() {
     // `NOSTEM` only disables stemming.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA t TEXT NOSTEM PHONETIC dm:en",
         "ft.synupdate i g boy child",
         "HSET a t Jon",
@@ -172,49 +173,49 @@ fn words_without_stems_have_sounds_and_synonyms() {
         ("@t:king", ":0"),
         ("@t:kings", ":1 d"),
     ] {
-        assert_eq!(bench.keys(query), found, "{query}");
+        assert_eq!(fixture.keys(query), found, "{query}");
     }
 }
 
 #[test]
-fn the_memory_of_vectors_is_known() {
+fn info_reports_vector_memory() {
     // Two vectors of 8 bytes each, and a document without one.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA t TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
         "HSET a t sea",
         "HSET b v 12345678",
         "HSET c v 12345678",
     ]);
-    let reply = bench.ask("FT.INFO i");
+    let reply = fixture.run("FT.INFO i");
     let size = reply.split("vector_index_sz_mb ").nth(1).and_then(|rest| rest.split(' ').nth(1));
     let size = size.and_then(|size| size.parse::<f64>().ok());
     assert_eq!(size.map(|size| (size * 1024.0 * 1024.0).round()), Some(16.0), "{reply}");
 }
 
 #[test]
-fn the_best_suggestions_are_found_wherever_they_stand() {
+fn the_best_suggestions_are_found_at_any_position() {
     // They sort after very many others with the same prefix. Each is returned once, although
     // several fuzzy prefixes match it.
-    let mut bench = Bench::new(&[]);
+    let mut fixture = SearchFixture::new(&[]);
     let suggestions: Vec<Vec<u8>> = (0..51_000)
         .map(|number| [format!("a{number:05}\0\0").as_bytes(), &1.0_f64.to_le_bytes()].concat())
         .collect();
     for some in suggestions.chunks(1000) {
         let pairs = some.iter().flat_map(|suggestion| [&b"0"[..], suggestion]);
         let line = [&b"ZADD"[..], b"key"].into_iter().chain(pairs).collect();
-        bench.request(&line, Protocol::Resp2);
+        fixture.request(&line, Protocol::Resp2);
     }
-    bench.ask("FT.SUGADD key az 9");
-    bench.ask("FT.SUGADD key axe 8");
-    assert_eq!(bench.ask("FT.SUGGET key a MAX 2"), "*2 $2 az $3 axe");
-    assert_eq!(bench.ask("FT.SUGGET key ax FUZZY MAX 3"), "*3 $3 axe $2 az $6 a00000");
+    fixture.run("FT.SUGADD key az 9");
+    fixture.run("FT.SUGADD key axe 8");
+    assert_eq!(fixture.run("FT.SUGGET key a MAX 2"), "*2 $2 az $3 axe");
+    assert_eq!(fixture.run("FT.SUGGET key ax FUZZY MAX 3"), "*3 $3 axe $2 az $6 a00000");
 }
 
 #[test]
-fn an_index_follows_each_change() {
+fn an_index_reflects_each_change() {
     // Fields are set, incremented and deleted. Keys are renamed, copied, expired, replaced and
     // flushed.
-    let mut bench = Bench::new(&BOOKS);
+    let mut fixture = SearchFixture::new(&BOOKS);
     for (command, query, found) in [
         ("HSET book:1 title Ships", "eagle", ":1 book:2"),
         ("HINCRBY book:1 price 15", "@price:[25^25]", ":1 book:1"),
@@ -231,20 +232,20 @@ fn an_index_follows_each_change() {
         ("DEL nothing", "*", ":2 book:2 book:3"),
         ("MOVE book:2 1", "*", ":1 book:3"),
     ] {
-        bench.ask(command);
-        bench.now += if command == "DEL nothing" { 600 } else { 0 };
-        assert_eq!(bench.keys(query), found, "{command}, {query}");
+        fixture.run(command);
+        fixture.now += if command == "DEL nothing" { 600 } else { 0 };
+        assert_eq!(fixture.keys(query), found, "{command}, {query}");
     }
-    bench.ask("FLUSHALL");
-    assert_eq!(bench.ask("FT._LIST"), "*0");
-    assert!(bench.shard.end_indexing() && bench.shard.search.bytes() == 0);
+    fixture.run("FLUSHALL");
+    assert_eq!(fixture.run("FT._LIST"), "*0");
+    assert!(fixture.shard.end_indexing() && fixture.shard.search.bytes() == 0);
 }
 
 #[test]
 fn documents_are_found_by_their_paths() {
     // Arrays hold several tags, texts or vector components. Hashes with the same prefix are not
     // indexed.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "JSON.SET book:1 $ {\"t\":\"Eagles\",\"k\":[\"a,b\",\"c\"],\"n\":5,\"v\":[1,0],\"o\":{\"x\":\"sea\"}}",
         "ft.create i ON JSON PREFIX 1 book: SCHEMA $.t AS title TEXT $.k AS kind TAG $.n AS n \
          NUMERIC SORTABLE $.o.x AS x TAG $.v AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 \
@@ -270,95 +271,97 @@ fn documents_are_found_by_their_paths() {
         ("DEL book:2", "*", ":0"),
     ] {
         if !command.is_empty() {
-            bench.ask(command);
+            fixture.run(command);
         }
-        assert_eq!(bench.keys(query), found, "{command}, {query}");
+        assert_eq!(fixture.keys(query), found, "{command}, {query}");
     }
-    bench.ask("JSON.SET book:4 $ {\"t\":\"x\",\"n\":2.50}");
+    fixture.run("JSON.SET book:4 $ {\"t\":\"x\",\"n\":2.50}");
     assert_eq!(
-        bench.ask("FT.SEARCH i x RETURN 4 $.n title AS name"),
+        fixture.run("FT.SEARCH i x RETURN 4 $.n title AS name"),
         "*3 :1 $6 book:4 *4 $3 $.n $3 2.5 $4 name $1 x"
     );
-    assert_eq!(bench.ask("FT.SEARCH i x"), "*3 :1 $6 book:4 *2 $1 $ $17 {\"t\":\"x\",\"n\":2.5}");
+    assert_eq!(fixture.run("FT.SEARCH i x"), "*3 :1 $6 book:4 *2 $1 $ $17 {\"t\":\"x\",\"n\":2.5}");
 }
 
 #[test]
-fn keys_that_were_there_are_indexed() {
+fn existing_keys_are_indexed() {
     // The first search waits for the build. Adding an attribute reindexes all keys.
     let mut lines = BOOKS;
     lines.rotate_left(1);
-    let mut bench = Bench::new(&lines);
-    assert!(bench.ask("FT.INFO i").contains("indexing :1"));
-    assert_eq!(bench.keys("eagle"), ":2 book:1 book:2");
-    assert_eq!(bench.ask("ft.alter i SCHEMA ADD kind AS sort TEXT"), "0");
-    assert_eq!(bench.keys("@sort:man"), ":1 book:3");
-    assert!(bench.ask("FT.INFO i").contains("num_docs :3"));
+    let mut fixture = SearchFixture::new(&lines);
+    assert!(fixture.run("FT.INFO i").contains("indexing :1"));
+    assert_eq!(fixture.keys("eagle"), ":2 book:1 book:2");
+    assert_eq!(fixture.run("ft.alter i SCHEMA ADD kind AS sort TEXT"), "0");
+    assert_eq!(fixture.keys("@sort:man"), ":1 book:3");
+    assert!(fixture.run("FT.INFO i").contains("num_docs :3"));
 }
 
 #[test]
-fn replies_have_the_shapes_that_clients_know() {
+fn replies_have_the_redisearch_format() {
     // Fields, scores and sort keys in RESP2; a map in RESP3.
-    let mut bench = Bench::new(&BOOKS);
-    let reply = bench.ask("FT.SEARCH i @price:[10^10] RETURN 3 title AS name");
+    let mut fixture = SearchFixture::new(&BOOKS);
+    let reply = fixture.run("FT.SEARCH i @price:[10^10] RETURN 3 title AS name");
     assert_eq!(reply, "*3 :1 $6 book:1 *2 $4 name $13 The Sea Eagle");
-    let reply = bench.ask("FT.SEARCH i * SORTBY price DESC WITHSORTKEYS NOCONTENT LIMIT 0 1");
+    let reply = fixture.run("FT.SEARCH i * SORTBY price DESC WITHSORTKEYS NOCONTENT LIMIT 0 1");
     assert_eq!(reply, "*3 :3 $6 book:3 $3 #30");
-    let reply = bench.ask("FT.SEARCH i @price:[30^30] WITHSCORES NOCONTENT SCORER TFIDF");
+    let reply = fixture.run("FT.SEARCH i @price:[30^30] WITHSCORES NOCONTENT SCORER TFIDF");
     assert_eq!(reply, "*3 :1 $6 book:3 $1 1");
     let words = ["FT.SEARCH", "i", "@price:[30 30]", "NOCONTENT"];
     let words = words.iter().map(|word| word.as_bytes()).collect();
     assert_eq!(
-        bench.request(&words, Protocol::Resp3),
+        fixture.request(&words, Protocol::Resp3),
         "%5 $10 attributes *0 $7 warning *0 $13 total_results :1 $6 format $6 STRING $7 results *1 \
          %2 $2 id $6 book:3 $6 values *0"
     );
-    assert_eq!(bench.ask("FT.TAGVALS i kind"), "*3 $4 bird $3 man $5 water");
-    let reply = bench.ask("FT.SEARCH i sea RETURN 1 title HIGHLIGHT TAGS [ ]");
+    assert_eq!(fixture.run("FT.TAGVALS i kind"), "*3 $4 bird $3 man $5 water");
+    let reply = fixture.run("FT.SEARCH i sea RETURN 1 title HIGHLIGHT TAGS [ ]");
     assert!(reply.ends_with("The [Sea] Eagle"), "{reply}");
 }
 
 #[test]
-fn fields_without_an_index_find_nothing() {
+fn noindex_fields_match_nothing() {
     // Results can still be sorted by them.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA n NUMERIC SORTABLE NOINDEX m NUMERIC",
         "HSET a n 2 m 1",
         "HSET b n 1 m 1",
     ]);
-    assert_eq!(bench.keys("@n:[0^9]"), ":0");
-    assert_eq!(bench.keys("@m:[0^9] SORTBY n ASC"), ":2 b a");
+    assert_eq!(fixture.keys("@n:[0^9]"), ":0");
+    assert_eq!(fixture.keys("@m:[0^9] SORTBY n ASC"), ":2 b a");
 }
 
 #[test]
 fn a_query_has_a_language_of_its_own() {
     // Query terms are stemmed in that language, whatever the language of the documents.
-    let mut bench =
-        Bench::new(&["ft.create i LANGUAGE german SCHEMA t TEXT", "HSET a t Die^Kinder^spielen"]);
-    assert_eq!(bench.keys("Kindern LANGUAGE german"), ":1 a");
-    assert_eq!(bench.keys("Kindern LANGUAGE english"), ":0");
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i LANGUAGE german SCHEMA t TEXT",
+        "HSET a t Die^Kinder^spielen",
+    ]);
+    assert_eq!(fixture.keys("Kindern LANGUAGE german"), ":1 a");
+    assert_eq!(fixture.keys("Kindern LANGUAGE english"), ":0");
 }
 
 #[test]
 fn rows_are_grouped_and_sorted() {
     // Covers fields that only the pipeline names, and reading through a cursor.
-    let mut bench = Bench::new(&BOOKS);
-    let reply = bench.ask(
+    let mut fixture = SearchFixture::new(&BOOKS);
+    let reply = fixture.run(
         "FT.AGGREGATE i * GROUPBY 1 @kind REDUCE COUNT 0 AS n REDUCE SUM 1 @price SORTBY 2 @kind \
          DESC LIMIT 0 1",
     );
     assert_eq!(reply, "*2 :3 *6 $4 kind $3 man $1 n $1 1 $25 __generated_aliassumprice $2 30");
-    let reply = bench.ask("FT.AGGREGATE i @price<25 LOAD 1 @__key WITHCURSOR COUNT 1");
+    let reply = fixture.run("FT.AGGREGATE i @price<25 LOAD 1 @__key WITHCURSOR COUNT 1");
     let cursor = reply.rsplit(':').next().unwrap().to_owned();
     assert!(reply.starts_with("*2 *2 :2 *2 $5 __key $6 book:1 :"), "{reply}");
-    let reply = bench.ask(&format!("FT.CURSOR READ i {cursor}"));
+    let reply = fixture.run(&format!("FT.CURSOR READ i {cursor}"));
     assert_eq!(reply, "*2 *2 :1 *2 $5 __key $6 book:2 :0");
-    assert!(bench.ask(&format!("FT.CURSOR DEL i {cursor}")).starts_with("-ERR"));
+    assert!(fixture.run(&format!("FT.CURSOR DEL i {cursor}")).starts_with("-ERR"));
 }
 
 #[test]
 fn the_nearest_vectors_are_found() {
     // KNN with a filter and ordered by distance, and a range query.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 kind TAG",
     ]);
     let blob = |x: f32, y: f32| [x.to_le_bytes(), y.to_le_bytes()].concat();
@@ -367,14 +370,14 @@ fn the_nearest_vectors_are_found() {
     {
         let v = blob(x, 0.0);
         let words: [&[u8]; 6] = [b"HSET", key.as_bytes(), b"v", &v, b"kind", kind.as_bytes()];
-        bench.request(&words.into_iter().collect(), Protocol::Resp2);
+        fixture.request(&words.into_iter().collect(), Protocol::Resp2);
     }
     let mut find = |query: &str, rest: &str| {
         let v = blob(0.0, 0.0);
         let mut words: Vec<&[u8]> =
             vec![b"FT.SEARCH", b"i", query.as_bytes(), b"PARAMS", b"2", b"v", &v];
         words.extend(rest.split(' ').map(str::as_bytes));
-        bench.request(&words.into_iter().collect(), Protocol::Resp2)
+        fixture.request(&words.into_iter().collect(), Protocol::Resp2)
     };
     assert_eq!(
         find("*=>[KNN 2 @v $v]", "RETURN 1 __v_score"),
@@ -394,10 +397,10 @@ fn the_nearest_vectors_are_found() {
 }
 
 #[test]
-fn words_and_vectors_are_searched_together() {
+fn hybrid_search_fuses_text_and_vector_results() {
     // Documents that match both come first. Covers RRF and linear fusion, loaded fields and a
     // vector filter. A vector is two letters here.
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i SCHEMA t TEXT n NUMERIC v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2",
         "HSET a t sea n 1 v aa",
         "HSET b t eagle n 2 v ab",
@@ -412,27 +415,28 @@ fn words_and_vectors_are_searched_together() {
         ("RANGE 2 RADIUS 1 FILTER @n:[1^1]|@n:[4^4] LOAD 1 @__key", "a b c"),
         ("KNN 2 K 1 LOAD 1 @n SORTBY 2 @n DESC", "3 2 1"),
     ] {
-        let reply = bench.ask(&format!("FT.HYBRID i SEARCH eagle VSIM @v aa {options}"));
+        let reply = fixture.run(&format!("FT.HYBRID i SEARCH eagle VSIM @v aa {options}"));
         let rows = reply.split("$7 results ").nth(1).and_then(|rest| rest.split(" $8").next());
         let words = rows.unwrap_or_else(|| panic!("{reply}")).split(' ');
         let words: Vec<&str> =
             words.filter(|word| !word.starts_with(['*', '$', '_']) && *word != "n").collect();
         assert_eq!(words.join(" "), found, "{options}: {reply}");
     }
-    let reply = bench.ask("FT.HYBRID i SEARCH eagle VSIM @t aa");
+    let reply = fixture.run("FT.HYBRID i SEARCH eagle VSIM @t aa");
     assert_eq!(reply, "-ERR Expected a VECTOR field: t");
 }
 
 #[test]
 fn a_hybrid_search_takes_ten_vectors_of_any_field() {
     // The field name may contain special characters of the query language.
-    let mut bench =
-        Bench::new(&["ft.create i SCHEMA v-1 VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2"]);
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA v-1 VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2",
+    ]);
     for letter in 'a'..='z' {
-        bench.ask(&format!("HSET {letter} v-1 a{letter}"));
+        fixture.run(&format!("HSET {letter} v-1 a{letter}"));
     }
     for (options, total) in [("LIMIT 0 1", 10), ("KNN 2 K 15", 15), ("RANGE 2 RADIUS 4", 3)] {
-        let reply = bench.ask(&format!("FT.HYBRID i SEARCH eagle VSIM @v-1 aa {options}"));
+        let reply = fixture.run(&format!("FT.HYBRID i SEARCH eagle VSIM @v-1 aa {options}"));
         assert!(reply.contains(&format!("total_results :{total} ")), "{options}: {reply}");
     }
 }
@@ -440,35 +444,40 @@ fn a_hybrid_search_takes_ten_vectors_of_any_field() {
 #[test]
 fn a_search_of_many_documents_is_done_in_slices() {
     // All are counted, and the best come first, whatever the number of slices.
-    let mut bench = Bench::new(&["ft.create i SCHEMA n NUMERIC SORTABLE t TEXT"]);
+    let mut fixture = SearchFixture::new(&["ft.create i SCHEMA n NUMERIC SORTABLE t TEXT"]);
     for number in 0..15_000 {
-        bench.ask(&format!("HSET doc:{number} n {} t word", number * 7 % 15_000));
+        fixture.run(&format!("HSET doc:{number} n {} t word", number * 7 % 15_000));
     }
-    let reply = bench.ask("FT.SEARCH i word SORTBY n DESC NOCONTENT WITHSORTKEYS LIMIT 10 1");
+    let reply = fixture.run("FT.SEARCH i word SORTBY n DESC NOCONTENT WITHSORTKEYS LIMIT 10 1");
     assert!(reply.starts_with("*3 :15000 $") && reply.ends_with("#14989"), "{reply}");
-    let reply = bench.ask("FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum");
+    let reply = fixture.run("FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum");
     assert_eq!(reply, "*2 :1 *2 $3 sum $9 112492500");
 }
 
-impl Bench {
+impl SearchFixture {
     /// Runs a search in which each slice takes `ms` milliseconds.
-    fn ask_slowly(&mut self, line: &str, ms: u64) -> String {
+    fn run_slowly(&mut self, line: &str, ms: u64) -> String {
         let args = words(line);
-        let audience = Audience { places: vec![ShardPlace::own(0)], cores: 1, own: 0 };
+        let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
         let is_aggregation = line.starts_with("FT.AGGREGATE");
-        let topic = if is_aggregation { SearchTopic::Rows } else { SearchTopic::Documents };
+        let topic = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
         let protocol = Protocol::Resp3;
         let now = UnixMs(self.now);
-        let (mut conversation, mut step) =
-            Conversation::begin(&self.shard, topic, args.as_args(), protocol, audience, now);
+        let (mut coordinator, mut step) =
+            SearchCoordinator::start(&self.shard, topic, args.as_args(), protocol, targets, now);
         loop {
             match step {
                 SearchStep::Reply(reply) => return String::from_utf8_lossy(&reply).into_owned(),
-                SearchStep::Ask(asked) => {
+                SearchStep::Send(requests) => {
                     self.now += ms;
-                    let answer = self.shard.search_share(asked[0].1.as_args());
-                    let answer = Answered { question: 0, place: asked[0].0, answer: &answer };
-                    step = conversation.go_on(&mut self.shard, &[answer], UnixMs(self.now));
+                    let response = self.shard.handle_search_request(requests[0].1.as_args());
+                    let response =
+                        ReceivedResponse { request: 0, shard: requests[0].0, response: &response };
+                    step = coordinator.handle_responses(
+                        &mut self.shard,
+                        &[response],
+                        UnixMs(self.now),
+                    );
                 }
             }
         }
@@ -476,43 +485,48 @@ impl Bench {
 }
 
 #[test]
-fn a_search_ends_when_its_time_is_over() {
+fn a_search_stops_at_its_timeout() {
     // It returns partial results and a warning, or an error, depending on `ON_TIMEOUT`. The timeout
     // does not run until the index is built.
-    let mut bench = Bench::new(&[]);
+    let mut fixture = SearchFixture::new(&[]);
     for number in 0..2000 {
-        bench.ask(&format!("HSET doc:{number} t word{number}"));
+        fixture.run(&format!("HSET doc:{number} t word{number}"));
     }
-    bench.ask("ft.create i SCHEMA t TEXT");
+    fixture.run("ft.create i SCHEMA t TEXT");
     let found = |reply: &str| reply.matches("extra_attributes").count();
-    let late = |reply: &str| reply.contains("Timeout limit was reached");
-    let reply = bench.ask_slowly("FT.SEARCH i * LIMIT 0 2000", 1);
-    assert!(found(&reply) == 2000 && !late(&reply));
+    let timed_out = |reply: &str| reply.contains("Timeout limit was reached");
+    let reply = fixture.run_slowly("FT.SEARCH i * LIMIT 0 2000", 1);
+    assert!(found(&reply) == 2000 && !timed_out(&reply));
     for line in ["FT.SEARCH i * LIMIT 0 2000", "FT.SEARCH i *9 LIMIT 0 2000"] {
-        let reply = bench.ask_slowly(line, 200);
-        assert!((1..200).contains(&found(&reply)) && late(&reply), "{line}: {}", found(&reply));
-        let reply = bench.ask_slowly(&format!("{line} TIMEOUT 0"), 200);
-        assert!(found(&reply) >= 200 && !late(&reply));
+        let reply = fixture.run_slowly(line, 200);
+        assert!(
+            (1..200).contains(&found(&reply)) && timed_out(&reply),
+            "{line}: {}",
+            found(&reply)
+        );
+        let reply = fixture.run_slowly(&format!("{line} TIMEOUT 0"), 200);
+        assert!(found(&reply) >= 200 && !timed_out(&reply));
     }
-    bench.ask("ft.config|set SET on_timeout fail");
-    let reply = bench.ask_slowly("FT.SEARCH i * LIMIT 0 2000", 200);
+    fixture.run("ft.config|set SET on_timeout fail");
+    let reply = fixture.run_slowly("FT.SEARCH i * LIMIT 0 2000", 200);
     assert_eq!(reply, "-ERR Timeout limit was reached\r\n");
 }
 
 #[test]
-fn the_nearest_and_cursors_take_their_time() {
+fn knn_and_cursors_have_no_default_timeout() {
     // Only an explicit `TIMEOUT` limits them.
-    let mut bench =
-        Bench::new(&["ft.create i SCHEMA v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2"]);
+    let mut fixture = SearchFixture::new(&[
+        "ft.create i SCHEMA v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2",
+    ]);
     for number in 0..200 {
-        bench.ask(&format!("HSET doc:{number} v aa"));
+        fixture.run(&format!("HSET doc:{number} v aa"));
     }
     for line in [
         "FT.SEARCH i *=>[KNN^200^@v^$v] PARAMS 2 v aa LIMIT 0 200",
         "FT.AGGREGATE i * LOAD 1 @v WITHCURSOR COUNT 200",
     ] {
         let mut found = |line: &str| {
-            let reply = bench.ask_slowly(line, 200);
+            let reply = fixture.run_slowly(line, 200);
             reply.matches("extra_attributes").count()
         };
         assert_eq!(found(line), 200, "{line}");
@@ -523,7 +537,7 @@ fn the_nearest_and_cursors_take_their_time() {
 #[test]
 fn large_shapes_are_compared_in_slices() {
     // Each document takes a slice here, because all edges of both shapes are compared.
-    let mut bench = Bench::new(&["ft.create i SCHEMA s GEOSHAPE FLAT"]);
+    let mut fixture = SearchFixture::new(&["ft.create i SCHEMA s GEOSHAPE FLAT"]);
     let polygon = |size: f64| {
         let corner = |at: u8| {
             let (y, x) = (f64::from(at) * std::f64::consts::TAU / 100.0).sin_cos();
@@ -532,13 +546,13 @@ fn large_shapes_are_compared_in_slices() {
         format!("POLYGON(({}))", (0..100).map(corner).collect::<Vec<_>>().join(","))
     };
     for number in 0..30 {
-        bench.ask(&format!("HSET doc:{number} s {}", polygon(1.0 + f64::from(number))));
+        fixture.run(&format!("HSET doc:{number} s {}", polygon(1.0 + f64::from(number))));
     }
-    let begin = bench.now;
+    let begin = fixture.now;
     let line = format!("FT.SEARCH i @s:[within^$p] PARAMS 2 p {} LIMIT 0 30", polygon(20.5));
-    let reply = bench.ask_slowly(&line, 1);
+    let reply = fixture.run_slowly(&line, 1);
     assert_eq!(reply.matches("extra_attributes").count(), 20, "{reply}");
-    assert!(bench.now - begin >= 30, "{} slices", bench.now - begin);
+    assert!(fixture.now - begin >= 30, "{} slices", fixture.now - begin);
 }
 
 #[test]
@@ -546,39 +560,40 @@ fn a_document_that_matches_all_the_time_is_found() {
     // This holds although its terms change between slices, some to new terms, and other documents
     // are added and deleted.
     let mut rng = fastrand::Rng::with_seed(1);
-    let mut bench = Bench::new(&["ft.create i SCHEMA t TEXT NOSTEM g TAG"]);
+    let mut fixture = SearchFixture::new(&["ft.create i SCHEMA t TEXT NOSTEM g TAG"]);
     let set = |key: &str, rng: &mut fastrand::Rng| {
         let (word, tag) = (rng.u32(..3000), rng.u32(..3000));
         format!("HSET {key} t w{word}sea^w{tag} g t{tag}sea")
     };
     for number in 0..600 {
-        bench.ask(&set(&format!("k{number}"), &mut rng));
+        fixture.run(&set(&format!("k{number}"), &mut rng));
     }
     for query in ["*sea", "w'w*s?a'", "@g:{*sea}", "%%w12sea%%|*ea"] {
         let line = format!("#search find ft.search i {query} NOCONTENT LIMIT 0 9999");
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        let (mut keys, mut asked, mut slices) = (Vec::new(), args, 0);
+        let (mut keys, mut requests, mut slices) = (Vec::new(), args, 0);
         loop {
-            let answer = bench.shard.search_share(asked.as_args());
-            if answer == b"." {
+            let response = fixture.shard.handle_search_request(requests.as_args());
+            if response == b"." {
                 // The index is being built.
                 continue;
             }
-            let Answer { run, found, .. } = Answer::read(&answer[1..]).expect("an answer");
+            let ResultSlice { task, found, .. } =
+                ResultSlice::read(&response[1..]).expect("an answer");
             keys.extend(found.into_iter().map(|found| found.key));
-            if run == 0 {
+            if task == 0 {
                 break;
             }
             slices += 1;
             for _ in 0..20 {
                 let key = format!("k{}", rng.u32(..600));
-                bench.ask(&set(&key, &mut rng));
+                fixture.run(&set(&key, &mut rng));
                 let other = format!("x{}", rng.u32(..50));
                 let line = set(&other, &mut rng);
-                bench.ask(if rng.bool() { &line } else { "DEL x1 x2 x3 x4 x5 x6 x7 x8 x9" });
+                fixture.run(if rng.bool() { &line } else { "DEL x1 x2 x3 x4 x5 x6 x7 x8 x9" });
             }
-            asked =
-                ["#search", "more", &run.to_string()].iter().map(|word| word.as_bytes()).collect();
+            requests =
+                ["#search", "more", &task.to_string()].iter().map(|word| word.as_bytes()).collect();
         }
         keys.retain(|key| key.starts_with(b"k"));
         keys.sort_unstable();
@@ -590,69 +605,72 @@ fn a_document_that_matches_all_the_time_is_found() {
 }
 
 /// A hash as a client sees it.
-type Fields = BTreeMap<String, String>;
+type HashFields = BTreeMap<String, String>;
 
 /// A query, with a predicate that says which documents it should match.
-type Question = (String, Box<dyn Fn(&Fields) -> bool>);
+type QueryCase = (String, Box<dyn Fn(&HashFields) -> bool>);
 
-fn questions(word: u8) -> Vec<Question> {
-    fn question(query: &str, is_it: impl Fn(&Fields) -> bool + 'static) -> Question {
-        (query.to_owned(), Box::new(is_it))
+fn query_cases(word: u8) -> Vec<QueryCase> {
+    fn query_case(query: &str, predicate: impl Fn(&HashFields) -> bool + 'static) -> QueryCase {
+        (query.to_owned(), Box::new(predicate))
     }
-    fn any(field: &'static str, is_it: impl Fn(&str) -> bool) -> impl Fn(&Fields) -> bool {
+    fn any(field: &'static str, predicate: impl Fn(&str) -> bool) -> impl Fn(&HashFields) -> bool {
         move |fields| {
             let text = fields.get(field);
             text.is_some_and(|text| {
-                text.split([' ', ',']).any(|known| !known.is_empty() && is_it(known))
+                text.split([' ', ',']).any(|known| !known.is_empty() && predicate(known))
             })
         }
     }
     let (low, high) = (i32::from(word) / 2, i32::from(word));
-    let number = move |fields: &Fields| {
+    let number = move |fields: &HashFields| {
         let number = fields.get("n").and_then(|text| text.parse::<i32>().ok());
         number.is_some_and(|number| (low..=high).contains(&number))
     };
-    let place = move |fields: &Fields| {
+    let x_of = move |fields: &HashFields| {
         let text = fields.get("s").and_then(|text| text.strip_prefix("POINT(")?.split(' ').next());
         text.and_then(|text| text.parse::<i32>().ok())
     };
     let area = format!("PARAMS 2 p POLYGON((-1^-1,{high}.5^-1,{high}.5^1,-1^1))");
     let tag = format!("g{word}");
     vec![
-        question("*", |_| true),
-        question(&format!("@t:w{word}"), any("t", move |known| known == format!("w{word}"))),
-        question(&format!("@t:*{word}"), any("t", move |known| known.ends_with(&word.to_string()))),
-        question("@t:w*", any("t", |known| known.starts_with('w'))),
-        question(&format!("-@t:w'?{word}'"), move |fields| {
+        query_case("*", |_| true),
+        query_case(&format!("@t:w{word}"), any("t", move |known| known == format!("w{word}"))),
+        query_case(
+            &format!("@t:*{word}"),
+            any("t", move |known| known.ends_with(&word.to_string())),
+        ),
+        query_case("@t:w*", any("t", |known| known.starts_with('w'))),
+        query_case(&format!("-@t:w'?{word}'"), move |fields| {
             !any("t", |known| known[1..] == word.to_string())(fields)
         }),
-        question("@t:''", |fields| fields.get("t").is_some_and(String::is_empty)),
-        question(&format!("@g:{{{tag}}}"), any("g", move |known| known == format!("g{word}"))),
-        question(&format!("-@g:{{{tag}|*1}}"), move |fields| {
+        query_case("@t:''", |fields| fields.get("t").is_some_and(String::is_empty)),
+        query_case(&format!("@g:{{{tag}}}"), any("g", move |known| known == format!("g{word}"))),
+        query_case(&format!("-@g:{{{tag}|*1}}"), move |fields| {
             !any("g", |known| known == format!("g{word}") || known.ends_with('1'))(fields)
         }),
-        question(&format!("@n:[{low}^{high}]"), number),
-        question(&format!("@s:[within^$p] {area}"), move |fields| {
-            place(fields).is_some_and(|place| place <= high)
+        query_case(&format!("@n:[{low}^{high}]"), number),
+        query_case(&format!("@s:[within^$p] {area}"), move |fields| {
+            x_of(fields).is_some_and(|x_of| x_of <= high)
         }),
-        question(&format!("@s:[disjoint^$p] {area}"), move |fields| {
-            place(fields).is_some_and(|place| place > high)
+        query_case(&format!("@s:[disjoint^$p] {area}"), move |fields| {
+            x_of(fields).is_some_and(|x_of| x_of > high)
         }),
     ]
 }
 
 /// All hashes whose keys begin with `d`.
-fn documents(bench: &mut Bench) -> BTreeMap<String, Fields> {
+fn documents(fixture: &mut SearchFixture) -> BTreeMap<String, HashFields> {
     let mut documents = BTreeMap::new();
     for number in 0..6 {
         let key = format!("d{number}");
-        let reply = bench.ask(&format!("HGETALL {key}"));
+        let reply = fixture.run(&format!("HGETALL {key}"));
         if !reply.starts_with('*') || reply == "*0" {
             continue;
         }
-        let mut fields = Fields::new();
+        let mut fields = HashFields::new();
         for field in ["t", "g", "n", "s"] {
-            let reply = bench.ask(&format!("HGET {key} {field}"));
+            let reply = fixture.run(&format!("HGET {key} {field}"));
             let value = reply.split_once(' ').map(|(_, value)| value.to_owned());
             let value = value.or_else(|| (reply == "$0").then(String::new));
             fields.extend(value.map(|value| (field.to_owned(), value)));
@@ -669,7 +687,7 @@ fn an_index_finds_what_a_naive_search_finds() {
     let seed = seed.unwrap_or_else(|| fastrand::u64(..));
     println!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut bench = Bench::new(&[
+    let mut fixture = SearchFixture::new(&[
         "ft.create i PREFIX 1 d SCHEMA t TEXT NOSTEM INDEXEMPTY g TAG n NUMERIC s GEOSHAPE FLAT",
     ]);
     for _ in 0..400 {
@@ -692,18 +710,18 @@ fn an_index_finds_what_a_naive_search_finds() {
             18 => "SWAPDB 0 1".to_owned(),
             _ => format!("PERSIST {one}"),
         };
-        bench.ask(&command);
-        bench.now += u64::from(rng.u8(..8));
-        let documents = documents(&mut bench);
-        for (query, is_it) in questions(rng.u8(..9)) {
-            let found = bench.keys(&query);
+        fixture.run(&command);
+        fixture.now += u64::from(rng.u8(..8));
+        let documents = documents(&mut fixture);
+        for (query, predicate) in query_cases(rng.u8(..9)) {
+            let found = fixture.keys(&query);
             let mut found: Vec<&str> = found.split(' ').skip(1).collect();
             found.sort_unstable();
-            let expected = documents.iter().filter(|(_, fields)| is_it(fields));
+            let expected = documents.iter().filter(|(_, fields)| predicate(fields));
             let expected: Vec<&str> = expected.map(|(key, _)| key.as_str()).collect();
             assert_eq!(found, expected, "EAGLE_SEED={seed}: {command}, {query}");
         }
     }
-    bench.ask("FLUSHALL");
-    assert_eq!((&*bench.ask("FT._LIST"), bench.shard.search.bytes()), ("*0", 0));
+    fixture.run("FLUSHALL");
+    assert_eq!((&*fixture.run("FT._LIST"), fixture.shard.search.bytes()), ("*0", 0));
 }

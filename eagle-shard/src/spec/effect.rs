@@ -2,12 +2,12 @@
 
 /// What is sent to replicas to reproduce a command's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum ReplEffect {
     /// The same command.
-    Same,
+    Verbatim,
     /// The same command, unless it has one of these options; then the new value of each changed
     /// key. Another server would get a different result, or does not know the option.
-    SameWithout(&'static [&'static str]),
+    VerbatimUnless(&'static [&'static str]),
     /// The same command under another name, without the argument at this index.
     Renamed {
         /// The name.
@@ -20,11 +20,11 @@ pub enum Effect {
     /// The key's new expiry, or its deletion.
     Expiry,
     /// The command with this name, on the key that this one popped from.
-    Taken(&'static str),
+    Popped(&'static str),
     /// The items in its reply, popped from its first key and pushed onto its second.
-    Passed,
+    ItemsMoved,
     /// `SREM` of the members in its reply.
-    Members,
+    MembersRemoved,
     /// The new state of the fields that it names.
     Fields {
         /// Arguments per field.
@@ -33,11 +33,11 @@ pub enum Effect {
     /// The payload that it restored, and when the key expires.
     Payload,
     /// `XADD` with the ID of the entry.
-    Added,
+    StreamAdd,
     /// `XTRIM` to the stream's new length.
-    Trimmed,
+    StreamTrim,
     /// The group's new read position and pending entries.
-    Read,
+    GroupRead,
     /// The updated pending entries. Their IDs are its arguments from this index on, or else in its
     /// reply.
     Claimed {
@@ -46,7 +46,7 @@ pub enum Effect {
     },
     /// The same command, sent separately, because older servers do not know it and can do without
     /// it.
-    SameApart,
+    VerbatimSeparate,
     /// `XDEL` and `XACK` of the entries that it deleted and acknowledged.
     Deleted {
         /// The index of its first option. A group may precede it.
@@ -55,7 +55,7 @@ pub enum Effect {
     /// The new value of each changed key.
     Keys,
     /// The effect of the command nested in its arguments (`#combine`).
-    Within,
+    Nested,
     /// Nothing: it is a step of another command, which is propagated instead.
     Nothing,
 }

@@ -7,13 +7,13 @@ use super::KeyFlags;
 bitflags::bitflags! {
     /// Special behaviour of a command.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Traits: u8 {
+    pub struct CommandTraits: u8 {
         /// Changes nothing if a key that it would write exists (`RENAMENX`, `MSETNX`).
-        const KEEPS_OLD = 1 << 0;
+        const NO_OVERWRITE = 1 << 0;
         /// Updates access stamps even with `CLIENT NO-TOUCH` (`TOUCH`).
         const ALWAYS_TOUCHES = 1 << 1;
         /// `MONITOR` shows it after the commands that it runs (`EXEC`).
-        const SHOWN_LAST = 1 << 2;
+        const MONITOR_LAST = 1 << 2;
         /// Its running time is bounded by the length of its reply (`HGETALL`).
         const BOUNDED_BY_REPLY = 1 << 3;
         /// Does not reset the `CLIENT CACHING` flag (`CLIENT`).
@@ -21,21 +21,21 @@ bitflags::bitflags! {
         /// Runs locally on keys of a slot that is being imported or migrated (`MIGRATE`).
         const MOVES_KEYS = 1 << 5;
         /// Changes nothing, and its reply is one string (`GET`).
-        const SHOWS_STRING = 1 << 6;
+        const RETURNS_STRING = 1 << 6;
         /// Stores its last required argument under its key, as a string (`SET`).
-        const TAKES_STRING = 1 << 7;
+        const STORES_STRING = 1 << 7;
     }
 }
 
 /// Which arguments of a command are redacted in logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Secrets {
+pub enum SecretArgs {
     /// None.
     None,
     /// All from this index on.
     From(usize),
     /// The arguments after certain options. The options start at `first`.
-    Behind {
+    AfterOptions {
         /// Index of the first option.
         first: usize,
         /// Options, and how many arguments of each are secret.
@@ -45,10 +45,10 @@ pub enum Secrets {
     Settings,
 }
 
-impl Secrets {
+impl SecretArgs {
     /// Whether the argument at `index` is secret. `is_secret_setting` identifies the directives.
     #[must_use]
-    pub fn has(
+    pub fn is_secret(
         self,
         args: Args<'_>,
         index: usize,
@@ -57,8 +57,8 @@ impl Secrets {
         match self {
             Self::None => false,
             Self::From(first) => index >= first,
-            Self::Behind { first, options } => options.iter().any(|(option, words)| {
-                let before = index.saturating_sub(*words).max(first)..index;
+            Self::AfterOptions { first, options } => options.iter().any(|(option, count)| {
+                let before = index.saturating_sub(*count).max(first)..index;
                 before.into_iter().any(|at| args[at].eq_ignore_ascii_case(option.as_bytes()))
             }),
             Self::Settings => index > 2 && index % 2 == 1 && is_secret_setting(&args[index - 1]),
@@ -67,14 +67,14 @@ impl Secrets {
 }
 
 /// Returns the error if a request is invalid in cluster mode, where clients have only one database.
-pub type InCluster = fn(Args<'_>) -> Option<&'static str>;
+pub type ClusterCheck = fn(Args<'_>) -> Option<&'static str>;
 
 /// Computes a request's key access flags from its options: the arguments after the required ones.
-pub type ByOptions = for<'a> fn(&mut dyn Iterator<Item = &'a [u8]>) -> KeyFlags;
+pub type VariableFlagsFn = for<'a> fn(&mut dyn Iterator<Item = &'a [u8]>) -> KeyFlags;
 
 /// Which search indexes a command uses. Its user needs permission for all keys that they may cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Indexes {
+pub enum IndexAccess {
     /// None.
     None,
     /// Those named by the arguments at these indices.
@@ -85,7 +85,7 @@ pub enum Indexes {
     Dropped,
 }
 
-impl Indexes {
+impl IndexAccess {
     /// The index that the first argument names.
     pub const FIRST: Self = Self::Named(&[1]);
 }

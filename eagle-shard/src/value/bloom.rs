@@ -20,7 +20,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Entries;
+use super::CollectionView;
 
 /// Maximum total size of a chain's bit arrays, in bytes.
 pub const BYTES_MAX: u64 = 512 << 20;
@@ -44,14 +44,14 @@ const LN_2_SQUARED: f64 = 480_453_013_918_201.0 / 1e15;
 
 /// Options: the bit count is not rounded to a power of two, hashes have 64 bits, and the chain does
 /// not grow.
-const PLAIN: u32 = 1;
-const WIDE: u32 = 4;
-const FIXED: u32 = 8;
-const OPTIONS: u32 = 15;
+const NO_ROUND: u32 = 1;
+const FORCE_64: u32 = 4;
+const NO_SCALING: u32 = 8;
+const ALL_OPTIONS: u32 = 15;
 
 /// The parameters of one filter in a chain.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Link {
+pub struct SubFilter {
     /// The size of its bit array in bytes.
     pub bytes: u64,
     /// The same in bits.
@@ -61,7 +61,7 @@ pub struct Link {
     /// Its false positive rate.
     pub error: f64,
     /// Bits for each item.
-    pub bits_an_item: f64,
+    pub bits_per_item: f64,
     /// Bits that an item sets.
     pub hashes: u32,
     /// Its capacity in items.
@@ -70,16 +70,16 @@ pub struct Link {
     pub power: u8,
 }
 
-impl Link {
+impl SubFilter {
     fn new(capacity: u64, error: f64) -> Self {
-        let bits_an_item = (error.ln() / LN_2_SQUARED).abs();
-        let bytes = ((capacity as f64 * bits_an_item) as u64).clamp(1, 1 << 60).div_ceil(64) * 8;
-        let hashes = (LN_2 * bits_an_item).ceil() as u32;
-        Self { bytes, bits: 8 * bytes, size: 0, error, bits_an_item, hashes, capacity, power: 0 }
+        let bits_per_item = (error.ln() / LN_2_SQUARED).abs();
+        let bytes = ((capacity as f64 * bits_per_item) as u64).clamp(1, 1 << 60).div_ceil(64) * 8;
+        let hashes = (LN_2 * bits_per_item).ceil() as u32;
+        Self { bytes, bits: 8 * bytes, size: 0, error, bits_per_item, hashes, capacity, power: 0 }
     }
 
-    fn is_sound(&self) -> bool {
-        let hashes = (LN_2 * self.bits_an_item).ceil() as u32;
+    fn is_valid(&self) -> bool {
+        let hashes = (LN_2 * self.bits_per_item).ceil() as u32;
         (f64::MIN_POSITIVE..1.0).contains(&self.error)
             && self.bytes <= BYTES_MAX
             && self.bits != 0
@@ -91,47 +91,47 @@ impl Link {
     }
 
     /// The bit positions of an item with these hashes.
-    fn places(&self, (first, step): (u64, u64)) -> impl Iterator<Item = u64> + use<> {
+    fn bit_positions(&self, (first, step): (u64, u64)) -> impl Iterator<Item = u64> + use<> {
         let count = if self.power > 0 { 1 << self.power } else { self.bits };
-        let place = move |nth| first.wrapping_add(step.wrapping_mul(nth)) % count;
-        (0..u64::from(self.hashes)).map(place)
+        let position = move |nth| first.wrapping_add(step.wrapping_mul(nth)) % count;
+        (0..u64::from(self.hashes)).map(position)
     }
 }
 
 /// The header of a chain: everything except its bits.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Chain {
+pub struct BloomChain {
     /// Items that were added.
     pub size: u64,
     options: u32,
     /// The factor by which each filter's capacity exceeds the previous one's.
     pub growth: u32,
     /// Its filters, the newest last.
-    pub links: Vec<Link>,
+    pub links: Vec<SubFilter>,
 }
 
-impl Chain {
+impl BloomChain {
     /// An empty chain with this capacity. `None` if it would be too large.
     #[must_use]
     pub fn new(capacity: u64, error: f64, growth: u32, is_fixed: bool) -> Option<Self> {
-        let (options, part) = if is_fixed { (FIXED, 1.0) } else { (0, TIGHTENING) };
-        let links = vec![Link::new(capacity, error * part)];
-        let chain = Self { size: 0, options: PLAIN | WIDE | options, growth, links };
+        let (options, part) = if is_fixed { (NO_SCALING, 1.0) } else { (0, TIGHTENING) };
+        let links = vec![SubFilter::new(capacity, error * part)];
+        let chain = Self { size: 0, options: NO_ROUND | FORCE_64 | options, growth, links };
         (chain.bytes() <= BYTES_MAX).then_some(chain)
     }
 
     /// A chain with parameters from another server. `None` if they are invalid.
     #[must_use]
-    pub fn known(size: u64, options: u32, growth: u32, links: Vec<Link>) -> Option<Self> {
+    pub fn from_parts(size: u64, options: u32, growth: u32, links: Vec<SubFilter>) -> Option<Self> {
         let chain = Self { size, options, growth, links };
-        let is_sound = (1..=FILTERS_MAX).contains(&chain.links.len())
-            && options & !OPTIONS == 0
+        let is_valid = (1..=FILTERS_MAX).contains(&chain.links.len())
+            && options & !ALL_OPTIONS == 0
             && i64::try_from(size).is_ok()
-            && chain.links.iter().all(Link::is_sound)
+            && chain.links.iter().all(SubFilter::is_valid)
             && chain.bytes() <= BYTES_MAX
             && chain.links.iter().try_fold(0_u64, |sum, link| sum.checked_add(link.size))
                 == Some(size);
-        is_sound.then_some(chain)
+        is_valid.then_some(chain)
     }
 
     /// Its options, as RedisBloom numbers them.
@@ -143,7 +143,7 @@ impl Chain {
     /// Whether it does not grow.
     #[must_use]
     pub const fn is_fixed(&self) -> bool {
-        self.options & FIXED != 0
+        self.options & NO_SCALING != 0
     }
 
     /// Bytes of all bits.
@@ -156,26 +156,27 @@ impl Chain {
     #[must_use]
     pub fn read(header: &[u8]) -> Option<Self> {
         let (head, links) = header.split_at_checked(HEAD_BYTES)?;
-        let half = |bytes: &[u8], at: usize| {
+        let u32_at = |bytes: &[u8], at: usize| {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"))
         };
-        let whole = |bytes: &[u8], at: usize| {
+        let u64_at = |bytes: &[u8], at: usize| {
             u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
         };
-        let link = |bytes: &[u8; LINK_BYTES]| Link {
-            bytes: whole(bytes, 0),
-            bits: whole(bytes, 8),
-            size: whole(bytes, 16),
-            error: f64::from_bits(whole(bytes, 24)),
-            bits_an_item: f64::from_bits(whole(bytes, 32)),
-            hashes: half(bytes, 40),
-            capacity: whole(bytes, 44),
+        let link = |bytes: &[u8; LINK_BYTES]| SubFilter {
+            bytes: u64_at(bytes, 0),
+            bits: u64_at(bytes, 8),
+            size: u64_at(bytes, 16),
+            error: f64::from_bits(u64_at(bytes, 24)),
+            bits_per_item: f64::from_bits(u64_at(bytes, 32)),
+            hashes: u32_at(bytes, 40),
+            capacity: u64_at(bytes, 44),
             power: bytes[52],
         };
         let (links, []) = links.as_chunks::<LINK_BYTES>() else { return None };
-        let is_whole = half(head, 8) as usize == links.len();
+        let is_complete = u32_at(head, 8) as usize == links.len();
         let links = links.iter().map(link).collect();
-        Self::known(whole(head, 0), half(head, 12), half(head, 16), links).filter(|_| is_whole)
+        Self::from_parts(u64_at(head, 0), u32_at(head, 12), u32_at(head, 16), links)
+            .filter(|_| is_complete)
     }
 
     /// Serializes the header.
@@ -183,13 +184,13 @@ impl Chain {
     pub fn write(&self) -> Vec<u8> {
         let mut header = Vec::with_capacity(HEAD_BYTES + LINK_BYTES * self.links.len());
         header.extend_from_slice(&self.size.to_le_bytes());
-        for half in [self.links.len() as u32, self.options, self.growth] {
-            header.extend_from_slice(&half.to_le_bytes());
+        for field in [self.links.len() as u32, self.options, self.growth] {
+            header.extend_from_slice(&field.to_le_bytes());
         }
         for link in &self.links {
-            let [error, bits_an_item] = [link.error, link.bits_an_item].map(f64::to_bits);
-            for whole in [link.bytes, link.bits, link.size, error, bits_an_item] {
-                header.extend_from_slice(&whole.to_le_bytes());
+            let [error, bits_per_item] = [link.error, link.bits_per_item].map(f64::to_bits);
+            for field in [link.bytes, link.bits, link.size, error, bits_per_item] {
+                header.extend_from_slice(&field.to_le_bytes());
             }
             header.extend_from_slice(&link.hashes.to_le_bytes());
             header.extend_from_slice(&link.capacity.to_le_bytes());
@@ -200,7 +201,7 @@ impl Chain {
 
     /// The two hashes from which an item's bit positions are derived.
     fn hashes(&self, item: &[u8]) -> (u64, u64) {
-        if self.options & WIDE == 0 {
+        if self.options & FORCE_64 == 0 {
             let first = hash32(item, 0x9747_b28c);
             return (first.into(), hash32(item, first).into());
         }
@@ -211,11 +212,11 @@ impl Chain {
 
 /// The result of adding an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Added {
+pub enum BloomAdd {
     /// It is new.
     New,
     /// It was present, or is a false positive.
-    Known,
+    Present,
     /// The filter is full, and the chain does not grow.
     Full,
     /// The chain cannot grow further.
@@ -223,10 +224,10 @@ pub enum Added {
 }
 
 /// A chain with its bits: the stored ones, and those that a command has changed.
-pub struct Filters<'a> {
+pub struct BloomFilter<'a> {
     /// Its header.
-    pub chain: Chain,
-    kept: Option<Entries<'a>>,
+    pub chain: BloomChain,
+    stored: Option<CollectionView<'a>>,
     changed: BTreeMap<[u8; 6], [u8; CHUNK_BYTES]>,
 }
 
@@ -237,23 +238,23 @@ fn chunk_key(link: usize, chunk: usize) -> [u8; 6] {
     key
 }
 
-impl<'a> Filters<'a> {
+impl<'a> BloomFilter<'a> {
     /// A chain with no bit set.
     #[must_use]
-    pub const fn new(chain: Chain) -> Self {
-        Self { chain, kept: None, changed: BTreeMap::new() }
+    pub const fn new(chain: BloomChain) -> Self {
+        Self { chain, stored: None, changed: BTreeMap::new() }
     }
 
     /// Opens a stored chain.
     #[must_use]
-    pub fn open(entries: Entries<'a>) -> Option<Self> {
-        let chain = Chain::read(entries.get(HEADER)?)?;
-        Some(Self { chain, kept: Some(entries), changed: BTreeMap::new() })
+    pub fn open(entries: CollectionView<'a>) -> Option<Self> {
+        let chain = BloomChain::read(entries.get(HEADER)?)?;
+        Some(Self { chain, stored: Some(entries), changed: BTreeMap::new() })
     }
 
     fn chunk(&self, key: &[u8; 6]) -> Option<&[u8]> {
         let changed = self.changed.get(key).map(<[u8; CHUNK_BYTES]>::as_slice);
-        changed.or_else(|| self.kept.as_ref()?.get(key))
+        changed.or_else(|| self.stored.as_ref()?.get(key))
     }
 
     fn has_bit(&self, link: usize, bit: u64) -> bool {
@@ -264,56 +265,56 @@ impl<'a> Filters<'a> {
 
     /// Whether an item was probably added.
     #[must_use]
-    pub fn has(&self, item: &[u8]) -> bool {
+    pub fn contains(&self, item: &[u8]) -> bool {
         let hashes = self.chain.hashes(item);
         let mut links = self.chain.links.iter().enumerate().rev();
-        links.any(|(nth, link)| link.places(hashes).all(|bit| self.has_bit(nth, bit)))
+        links.any(|(nth, link)| link.bit_positions(hashes).all(|bit| self.has_bit(nth, bit)))
     }
 
     /// Adds an item.
-    pub fn add(&mut self, item: &[u8]) -> Added {
-        if self.has(item) {
-            return Added::Known;
+    pub fn add(&mut self, item: &[u8]) -> BloomAdd {
+        if self.contains(item) {
+            return BloomAdd::Present;
         }
         // A restored chain may claim any size, and a header with a larger one cannot be read.
         if self.chain.size == i64::MAX.cast_unsigned() {
-            return Added::TooLarge;
+            return BloomAdd::TooLarge;
         }
         let hashes = self.chain.hashes(item);
         let last = self.chain.links.last().expect("a chain has a filter");
         if last.size >= last.capacity {
             if self.chain.is_fixed() {
-                return Added::Full;
+                return BloomAdd::Full;
             }
             let capacity = last.capacity.checked_mul(self.chain.growth.into());
             let Some(capacity) = capacity.filter(|capacity| *capacity > 0) else {
-                return Added::TooLarge;
+                return BloomAdd::TooLarge;
             };
-            let next = Link::new(capacity, last.error * TIGHTENING);
+            let next = SubFilter::new(capacity, last.error * TIGHTENING);
             let bytes = self.chain.bytes().saturating_add(next.bytes);
-            if bytes > BYTES_MAX || self.chain.links.len() == FILTERS_MAX || !next.is_sound() {
-                return Added::TooLarge;
+            if bytes > BYTES_MAX || self.chain.links.len() == FILTERS_MAX || !next.is_valid() {
+                return BloomAdd::TooLarge;
             }
             self.chain.links.push(next);
         }
         let nth = self.chain.links.len() - 1;
-        for bit in self.chain.links[nth].places(hashes) {
+        for bit in self.chain.links[nth].bit_positions(hashes) {
             let byte = (bit / 8) as usize;
             let old = self.read(nth, byte, 1)[0];
             self.write(nth, byte, &[old | 1 << (bit % 8)]);
         }
         self.chain.links[nth].size += 1;
         self.chain.size += 1;
-        Added::New
+        BloomAdd::New
     }
 
     /// Reads a range of a filter's bit array.
     #[must_use]
     pub fn read(&self, link: usize, start: usize, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        for (chunk, within, place) in pieces(start, len) {
+        for (chunk, within, range) in chunk_ranges(start, len) {
             if let Some(chunk) = self.chunk(&chunk_key(link, chunk)) {
-                bytes[place].copy_from_slice(&chunk[within]);
+                bytes[range].copy_from_slice(&chunk[within]);
             }
         }
         bytes
@@ -321,15 +322,15 @@ impl<'a> Filters<'a> {
 
     /// Writes a range of a filter's bit array.
     pub fn write(&mut self, link: usize, start: usize, bytes: &[u8]) {
-        for (chunk, within, place) in pieces(start, bytes.len()) {
+        for (chunk, within, range) in chunk_ranges(start, bytes.len()) {
             let key = chunk_key(link, chunk);
             let old = self.chunk(&key);
-            if old.is_none() && bytes[place.clone()].iter().all(|byte| *byte == 0) {
+            if old.is_none() && bytes[range.clone()].iter().all(|byte| *byte == 0) {
                 continue;
             }
             let mut new = [0; CHUNK_BYTES];
             new.copy_from_slice(old.unwrap_or(&[0; CHUNK_BYTES]));
-            new[within].copy_from_slice(&bytes[place]);
+            new[within].copy_from_slice(&bytes[range]);
             self.changed.insert(key, new);
         }
     }
@@ -344,7 +345,7 @@ impl<'a> Filters<'a> {
 
 /// Splits a byte range by chunk: the chunk index, the range in the chunk, and the range in the
 /// buffer.
-fn pieces(
+fn chunk_ranges(
     start: usize,
     len: usize,
 ) -> impl Iterator<Item = (usize, std::ops::Range<usize>, std::ops::Range<usize>)> {
@@ -399,16 +400,18 @@ mod tests {
     /// Bytes, bits, hashes, capacity and items of each filter, after the numbers up to `count` were
     /// added.
     fn grown(capacity: u64, error: f64, count: u32) -> (u64, Vec<[u64; 5]>) {
-        let mut filters = Filters::new(Chain::new(capacity, error, 2, false).expect("small"));
+        let mut filters =
+            BloomFilter::new(BloomChain::new(capacity, error, 2, false).expect("small"));
         for number in 0..count {
             filters.add(number.to_string().as_bytes());
         }
-        assert!((0..count).all(|number| filters.has(number.to_string().as_bytes())));
-        assert_eq!(Chain::read(&filters.chain.write()), Some(filters.chain.clone()));
+        assert!((0..count).all(|number| filters.contains(number.to_string().as_bytes())));
+        assert_eq!(BloomChain::read(&filters.chain.write()), Some(filters.chain.clone()));
         let links = filters.chain.links.iter();
-        let facts =
-            |link: &Link| [link.bytes, link.bits, link.hashes.into(), link.capacity, link.size];
-        (filters.chain.size, links.map(facts).collect())
+        let parameters = |link: &SubFilter| {
+            [link.bytes, link.bits, link.hashes.into(), link.capacity, link.size]
+        };
+        (filters.chain.size, links.map(parameters).collect())
     }
 
     #[test]
@@ -442,24 +445,24 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_make_no_sense_are_refused() {
+    fn invalid_headers_are_rejected() {
         // The header of a two-filter chain is truncated at, or has a bit flipped in, each byte.
-        let mut filters = Filters::new(Chain::new(2, 0.01, 2, false).expect("small"));
+        let mut filters = BloomFilter::new(BloomChain::new(2, 0.01, 2, false).expect("small"));
         for item in [b"a", b"b", b"c"] {
             filters.add(item);
         }
         let header = filters.chain.write();
         assert_eq!(filters.chain.links.len(), 2);
         for at in 0..header.len() {
-            assert_eq!(Chain::read(&header[..at]), None);
+            assert_eq!(BloomChain::read(&header[..at]), None);
             let mut changed = header.clone();
             changed[at] ^= 0x80;
             // No header causes a panic.
-            if let Some(chain) = Chain::read(&changed) {
-                let mut filters = Filters::new(chain);
+            if let Some(chain) = BloomChain::read(&changed) {
+                let mut filters = BloomFilter::new(chain);
                 filters.add(b"item");
             }
         }
-        assert_eq!(Chain::new(1 << 30, 0.000_001, 2, false), None);
+        assert_eq!(BloomChain::new(1 << 30, 0.000_001, 2, false), None);
     }
 }

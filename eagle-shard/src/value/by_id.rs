@@ -7,13 +7,13 @@ use ahash::{AHasher, RandomState};
 use eagle_pmem::CollectionId;
 
 /// A map keyed by collection id.
-pub(crate) type ById<V> = HashMap<CollectionId, V, SameSeeds>;
+pub(crate) type IdMap<V> = HashMap<CollectionId, V, FixedSeedHasher>;
 
 /// A hasher with fixed seeds, the same in every process.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SameSeeds;
+pub(crate) struct FixedSeedHasher;
 
-impl BuildHasher for SameSeeds {
+impl BuildHasher for FixedSeedHasher {
     type Hasher = AHasher;
 
     #[inline]

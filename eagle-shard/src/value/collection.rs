@@ -15,25 +15,25 @@
 //! ```
 //!
 //! With a persistent log, each change of a packed collection rewrites its record, or above 1 KiB
-//! writes a patch (`patch`). Read commands use a view ([`Entries`]). Write commands use a few
-//! methods of the shard, which take the result of [`Shard::find`] and the type's descriptor
-//! ([`Shape`]).
+//! writes a patch (`patch`). Read commands use a view ([`CollectionView`]). Write commands use a
+//! few methods of the shard, which take the result of [`Shard::find`] and the type's descriptor
+//! ([`CollectionType`]).
 //!
 //! From: `t_hash.c` and `t_set.c` of Redis 7.2, for the conversion thresholds.
 
-use eagle_pmem::{CollectionId, Kind, layout::record_bytes_max};
+use eagle_pmem::{CollectionId, RecordKind, layout::record_bytes_max};
 
 use super::{
-    HASH, PackedLimits, Shape, TIMED_HASH, collection_of,
-    elements::{Elements, PREFETCHED, element_bytes_max},
-    order::Order,
-    packed::{self, Packed, Packing},
-    patch::{Patched, Patching},
+    CollectionType, HASH, PackedLimits, TIMED_HASH, collection_of,
+    elements::{ElementTable, PREFETCH_DISTANCE, element_bytes_max},
+    order::ElementOrder,
+    packed::{self, PackedEditor, PackedView},
+    patch::{PatchBuilder, PatchedView},
 };
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
 };
 
@@ -43,30 +43,30 @@ mod members;
 pub mod ranked;
 pub(crate) mod timed;
 
-pub use entries::{Entries, Entry};
+pub use entries::{CollectionView, EntryRef};
 
 impl PackedLimits {
     /// Whether a packed collection with `step` items per entry is within these limits and those of
     /// the packed format.
-    fn allow(&self, packed: Packed<'_>, step: usize) -> bool {
-        self.allow_size(packed.len(), packed.bytes_len(), step)
+    fn allows(&self, packed: PackedView<'_>, step: usize) -> bool {
+        self.allows_size(packed.len(), packed.bytes_len(), step)
     }
 
     /// The same for a collection of this many items and bytes.
-    fn allow_size(&self, items: usize, bytes: usize, step: usize) -> bool {
+    fn allows_size(&self, items: usize, bytes: usize, step: usize) -> bool {
         items <= (self.entries_max.saturating_mul(step)).min(packed::ITEMS_MAX)
             && bytes <= packed::BYTES_MAX
     }
 
     /// Whether these entries may be packed. As in Redis, too many entries make a collection large
     /// even if some are duplicates.
-    fn allow_entries<'p>(&self, mut entries: impl Iterator<Item = Entry<'p>> + Clone) -> bool {
+    fn allows_entries<'p>(&self, mut entries: impl Iterator<Item = EntryRef<'p>> + Clone) -> bool {
         entries.clone().count() <= self.entries_max
-            && entries.all(|(item, value)| self.allow_item(item) && self.allow_item(value))
+            && entries.all(|(item, value)| self.allows_item(item) && self.allows_item(value))
     }
 
     /// Whether an item may be packed.
-    fn allow_item(&self, item: &[u8]) -> bool {
+    fn allows_item(&self, item: &[u8]) -> bool {
         item.len() <= self.item_bytes_max.min(packed::BYTES_MAX)
     }
 }
@@ -77,26 +77,30 @@ impl Shard {
     /// # Errors
     /// The key holds another type.
     #[inline]
-    pub fn entries(&self, shape: &'static Shape, found: Found) -> Result<Entries<'_>, Error> {
+    pub fn entries(
+        &self,
+        shape: &'static CollectionType,
+        found: FoundKey,
+    ) -> Result<CollectionView<'_>, Error> {
         if found.form() != shape.form {
             let is_hash = found.form() == TIMED_HASH.form && shape.form == HASH.form;
             return if is_hash {
-                self.entries(&TIMED_HASH, found).map(|hash| hash.shown_at(self.field_clock()))
+                self.entries(&TIMED_HASH, found).map(|hash| hash.visible_at(self.field_clock()))
             } else {
                 Err(Error::WrongType)
             };
         }
         let record = self.record(found);
         let Some(id) = record.id() else {
-            return Ok(Entries::packed(shape, Packed::new(record.value())));
+            return Ok(CollectionView::packed(shape, PackedView::new(record.value())));
         };
-        if record.kind() == Kind::Head {
-            return Ok(Entries::large(shape, self.collections.get(id), &self.log));
+        if record.kind() == RecordKind::Head {
+            return Ok(CollectionView::large(shape, self.collections.get(id), &self.log));
         }
-        let base = Packed::new(record.value());
+        let base = PackedView::new(record.value());
         Ok(match self.patches.get(&self.log, record) {
-            Some(patch) => Entries::patched(shape, Patched::new(base, patch.value())),
-            None => Entries::packed(shape, base),
+            Some(patch) => CollectionView::patched(shape, PatchedView::new(base, patch.value())),
+            None => CollectionView::packed(shape, base),
         })
     }
 
@@ -106,11 +110,11 @@ impl Shard {
     /// Another type, or out of memory. Nothing was changed.
     pub fn put_entries<'p>(
         &mut self,
-        shape: &'static Shape,
+        shape: &'static CollectionType,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
         if let Some(found) = old {
             if Self::is_timed(found) && shape.form == HASH.form {
@@ -124,19 +128,19 @@ impl Shard {
                 return self.put_elements(shape, id, entries);
             }
             if self.config.in_place
-                && shape.step > 1
-                && shape.order == Order::None
+                && shape.items_per_entry > 1
+                && shape.order == ElementOrder::None
                 && self.set_value_in_place(shape, found, entries.clone())
             {
                 self.touch(db, found);
                 return Ok(0);
             }
-            if let Some(added) = self.patch_in(shape, db, key, found, entries.clone())? {
+            if let Some(added) = self.patch_add(shape, db, key, found, entries.clone())? {
                 return Ok(added);
             }
         }
         let expiry = old.and_then(|found| self.expiry(found));
-        self.pack_in(shape, (db, key), old, (old, expiry), entries)
+        self.rewrite_with_entries(shape, (db, key), old, (old, expiry), entries)
     }
 
     /// Stores a collection of these entries under a key, replacing `old` of any type. Returns their
@@ -146,45 +150,45 @@ impl Shard {
     /// Out of memory. Nothing was changed.
     pub fn replace_entries<'p>(
         &mut self,
-        shape: &'static Shape,
+        shape: &'static CollectionType,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        self.pack_in(shape, (db, key), old, (None, None), entries)
+        self.rewrite_with_entries(shape, (db, key), old, (None, None), entries)
     }
 
     /// Rewrites the collection of `base`, or an empty one, with additional entries under a key,
     /// replacing `old`. Returns how many are new.
-    fn pack_in<'p>(
+    fn rewrite_with_entries<'p>(
         &mut self,
-        shape: &'static Shape,
-        (db, key): (DbId, Key<'_>),
-        old: Option<Found>,
-        (base, expiry): (Option<Found>, Option<UnixMs>),
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        shape: &'static CollectionType,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        (base, expiry): (Option<FoundKey>, Option<UnixMs>),
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        let mut packing = std::mem::take(&mut self.packing);
-        self.begin_packing(&mut packing, base);
-        let before = packing.packed().len();
+        let mut editor = std::mem::take(&mut self.packed_editor);
+        self.load_packed(&mut editor, base);
+        let before = editor.packed().len();
         let added =
-            if pack(&mut packing, shape, (shape.limits)(&self.config.packed), entries.clone()) {
-                let added = (packing.packed().len() - before) / shape.step;
+            if pack(&mut editor, shape, (shape.limits)(&self.config.packed), entries.clone()) {
+                let added = (editor.packed().len() - before) / shape.items_per_entry;
                 if let Some(found) = base
                     && added == 0
-                    && shape.step == 1
+                    && shape.items_per_entry == 1
                 {
-                    self.packing = packing;
+                    self.packed_editor = editor;
                     self.touch(db, found);
                     return Ok(0);
                 }
-                self.put_packed(db, key, old, shape.form, &mut packing, expiry).map(|()| added)
+                self.put_packed(db, key, old, shape.form, &mut editor, expiry).map(|()| added)
             } else {
-                self.begin_packing(&mut packing, base);
-                self.make_large(shape, (db, key), old, expiry, packing.packed(), entries)
+                self.load_packed(&mut editor, base);
+                self.convert_to_large(shape, (db, key), old, expiry, editor.packed(), entries)
             };
-        self.packing = packing;
+        self.packed_editor = editor;
         added
     }
 
@@ -193,12 +197,12 @@ impl Shard {
     ///
     /// # Errors
     /// Another type, or out of memory: nothing was changed.
-    pub fn take_entries<'f>(
+    pub fn remove_entries<'f>(
         &mut self,
-        shape: &'static Shape,
+        shape: &'static CollectionType,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         items: impl Iterator<Item = &'f [u8]> + Clone,
     ) -> Result<usize, Error> {
         let shape =
@@ -206,20 +210,20 @@ impl Shard {
         check_type(shape, found)?;
         if let Some(id) = collection_of(self.record(found)) {
             self.touch(db, found);
-            return Ok(self.take_elements(db, key, found, id, items));
+            return Ok(self.remove_elements(db, key, found, id, items));
         }
-        if let Some(taken) = self.patch_out(shape, db, key, found, items.clone())? {
-            return Ok(taken);
+        if let Some(removed) = self.patch_remove(shape, db, key, found, items.clone())? {
+            return Ok(removed);
         }
-        let mut packing = std::mem::take(&mut self.packing);
-        self.begin_packing(&mut packing, Some(found));
-        let before = packing.packed().len();
+        let mut editor = std::mem::take(&mut self.packed_editor);
+        self.load_packed(&mut editor, Some(found));
+        let before = editor.packed().len();
         for item in items {
-            if let Some(spot) = packing.packed().find(item, shape.step) {
-                packing.remove(spot, shape.step);
+            if let Some(span) = editor.packed().find(item, shape.items_per_entry) {
+                editor.remove(span, shape.items_per_entry);
             }
         }
-        let left = packing.packed().len();
+        let left = editor.packed().len();
         let done = if left == before {
             Ok(())
         } else if left == 0 {
@@ -227,19 +231,19 @@ impl Shard {
             Ok(())
         } else {
             let expiry = self.expiry(found);
-            self.put_packed(db, key, Some(found), shape.form, &mut packing, expiry)
+            self.put_packed(db, key, Some(found), shape.form, &mut editor, expiry)
         };
-        self.packing = packing;
-        done.map(|()| (before - left) / shape.step)
+        self.packed_editor = editor;
+        done.map(|()| (before - left) / shape.items_per_entry)
     }
 
     /// The most that adding or removing one item may append. A packed collection may be rewritten
     /// or become large.
     pub(crate) fn change_bytes_max(
         &self,
-        shape: &'static Shape,
-        key: Key<'_>,
-        old: Option<Found>,
+        shape: &'static CollectionType,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         item: &[u8],
     ) -> usize {
         let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + 2 * element_bytes_max(item, &[]);
@@ -255,58 +259,59 @@ impl Shard {
 
     /// Adds entries with a patch. Returns how many are new, or `None`, with nothing changed, if a
     /// full rewrite is needed.
-    fn patch_in<'p>(
+    fn patch_add<'p>(
         &mut self,
-        shape: &'static Shape,
+        shape: &'static CollectionType,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        key: KeyRef<'_>,
+        found: FoundKey,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<Option<usize>, Error> {
         let limits = *(shape.limits)(&self.config.packed);
-        let mut patching = std::mem::take(&mut self.patching);
-        let added = self.begin_patch(found, &mut patching).and_then(|base| match shape.step {
-            _ if shape.order != Order::None => {
-                ranked::patch(&mut patching, base, shape.order, &limits, entries)
-            }
-            1 => members::patch(&mut patching, base, &limits, entries.map(|(member, _)| member)),
-            _ => patch(&mut patching, base, &limits, entries),
-        });
+        let mut builder = std::mem::take(&mut self.patch_builder);
+        let added =
+            self.load_patch(found, &mut builder).and_then(|base| match shape.items_per_entry {
+                _ if shape.order != ElementOrder::None => {
+                    ranked::patch(&mut builder, base, shape.order, &limits, entries)
+                }
+                1 => members::patch(&mut builder, base, &limits, entries.map(|(member, _)| member)),
+                _ => patch(&mut builder, base, &limits, entries),
+            });
         let done = match added {
-            Some(0) if shape.step == 1 => {
+            Some(0) if shape.items_per_entry == 1 => {
                 self.touch(db, found);
                 Ok(true)
             }
-            Some(_) => self.put_patch(db, key, found, &mut patching, Self::make_room),
+            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
             None => Ok(false),
         };
-        self.patching = patching;
+        self.patch_builder = builder;
         Ok(if done? { added } else { None })
     }
 
     /// Removes items with a patch. Returns how many were removed, or `None`, with nothing changed,
     /// if a full rewrite is needed.
-    fn patch_out<'f>(
+    fn patch_remove<'f>(
         &mut self,
-        shape: &'static Shape,
+        shape: &'static CollectionType,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         items: impl Iterator<Item = &'f [u8]>,
     ) -> Result<Option<usize>, Error> {
-        let mut patching = std::mem::take(&mut self.patching);
-        let counts = self.begin_patch(found, &mut patching).and_then(|base| {
-            let before = patching.patched(base).len();
+        let mut builder = std::mem::take(&mut self.patch_builder);
+        let counts = self.load_patch(found, &mut builder).and_then(|base| {
+            let before = builder.patched(base).len();
             for item in items {
-                if let Some((number, _)) = patching.patched(base).find(item, shape.step) {
-                    patching.splice(base, number, shape.step, &[]);
+                if let Some((number, _)) = builder.patched(base).find(item, shape.items_per_entry) {
+                    builder.splice(base, number, shape.items_per_entry, &[]);
                 }
-                if patching.is_too_large(base) {
+                if builder.is_too_large(base) {
                     return None;
                 }
             }
-            let left = patching.patched(base).len();
-            Some(((before - left) / shape.step, left))
+            let left = builder.patched(base).len();
+            Some(((before - left) / shape.items_per_entry, left))
         });
         let done = match counts {
             None => Ok(false),
@@ -316,9 +321,9 @@ impl Shard {
                 Ok(true)
             }
             // It takes less space in the end.
-            Some(_) => self.put_patch(db, key, found, &mut patching, Self::make_privileged_room),
+            Some(_) => self.put_patch(db, key, found, &mut builder, Self::reserve_privileged),
         };
-        self.patching = patching;
+        self.patch_builder = builder;
         Ok(if done? { counts.map(|counts| counts.0) } else { None })
     }
 
@@ -326,44 +331,45 @@ impl Shard {
     /// unchanged, and the log allows it.
     fn set_value_in_place<'p>(
         &mut self,
-        shape: &'static Shape,
-        found: Found,
-        mut entries: impl Iterator<Item = Entry<'p>>,
+        shape: &'static CollectionType,
+        found: FoundKey,
+        mut entries: impl Iterator<Item = EntryRef<'p>>,
     ) -> bool {
         let (Some((item, value)), None) = (entries.next(), entries.next()) else {
             return false;
         };
         let limits = (shape.limits)(&self.config.packed);
-        let packed = Packed::new(self.record(found).value());
-        let Some(spot) = packed.find(item, shape.step).map(|spot| packed.behind(spot)) else {
+        let packed = PackedView::new(self.record(found).value());
+        let Some(span) =
+            packed.find(item, shape.items_per_entry).map(|span| packed.next_span(span))
+        else {
             return false;
         };
-        let stays = spot.bytes().len() == value.len()
-            && limits.allow_item(value)
-            && limits.allow(packed, shape.step);
-        stays
-            && self
-                .log
-                .change_value(found.offset(), |bytes| bytes[spot.bytes()].copy_from_slice(value))
+        let fits = span.bytes().len() == value.len()
+            && limits.allows_item(value)
+            && limits.allows(packed, shape.items_per_entry);
+        fits && self
+            .log
+            .change_value(found.offset(), |bytes| bytes[span.bytes()].copy_from_slice(value))
     }
 
     /// Converts a collection to the large form: writes `packed` and then `entries` as elements, and
     /// a head record that replaces `old`. Returns how many are new.
-    fn make_large<'p>(
+    fn convert_to_large<'p>(
         &mut self,
-        shape: &'static Shape,
-        (db, key): (DbId, Key<'_>),
-        old: Option<Found>,
+        shape: &'static CollectionType,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
         expiry: Option<UnixMs>,
-        packed: Packed<'_>,
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        packed: PackedView<'_>,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
-        let before = Entries::packed(shape, packed);
+        let before = CollectionView::packed(shape, packed);
         let mut others = record_bytes_max(key.bytes.len(), 0);
         before.for_each(|(item, value)| others += element_bytes_max(item, value));
         let bytes = others + elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (moved, _) = self.make_room_for_each(bytes, sizes.chain([others]))?;
+        let (moved, _) = self.reserve_for_each(bytes, sizes.chain([others]))?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
         let id = self.new_collection(shape.order);
         let log = &mut self.log;
@@ -379,23 +385,23 @@ impl Shard {
 
     fn put_elements<'p>(
         &mut self,
-        shape: &Shape,
+        shape: &CollectionType,
         id: CollectionId,
-        entries: impl Iterator<Item = Entry<'p>> + Clone,
+        entries: impl Iterator<Item = EntryRef<'p>> + Clone,
     ) -> Result<usize, Error> {
         let bytes = elements_bytes(entries.clone());
         let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
-        let (_, lie) = self.make_room_for_each(bytes, sizes)?;
-        lie.begin_group(&mut self.log, bytes);
-        if shape.order == Order::Time {
-            self.collections.change(id, Elements::begin_times);
+        let (_, placement) = self.reserve_for_each(bytes, sizes)?;
+        placement.begin_group(&mut self.log, bytes);
+        if shape.order == ElementOrder::Expiry {
+            self.collections.change(id, ElementTable::enable_expiries);
         }
         let log = &mut self.log;
-        let put = if shape.step == 1 { Elements::add } else { Elements::put };
+        let put = if shape.items_per_entry == 1 { ElementTable::add } else { ElementTable::put };
         let added = self.collections.change(id, |elements| {
             let (mut ahead, mut added) = (entries.clone().map(|entry| entry.0), 0);
             for (nth, (item, value)) in entries.enumerate() {
-                if nth % PREFETCHED == 0 {
+                if nth % PREFETCH_DISTANCE == 0 {
                     elements.prefetch(log, &mut ahead);
                 }
                 added += usize::from(put(elements, log, item, value));
@@ -407,94 +413,96 @@ impl Shard {
     }
 
     /// Removes elements. Space for the tombstones was reserved before the command started.
-    fn take_elements<'f>(
+    fn remove_elements<'f>(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         id: CollectionId,
         items: impl Iterator<Item = &'f [u8]> + Clone,
     ) -> usize {
         let tombstones = tombstones_bytes_max(items.clone());
         self.log.begin_group(tombstones + record_bytes_max(key.bytes.len(), 0));
         let log = &mut self.log;
-        let (taken, left) = self.collections.change(id, |elements| {
-            let (mut ahead, mut taken) = (items.clone(), 0);
+        let (removed, left) = self.collections.change(id, |elements| {
+            let (mut ahead, mut removed) = (items.clone(), 0);
             for (nth, item) in items.enumerate() {
-                if nth % PREFETCHED == 0 {
+                if nth % PREFETCH_DISTANCE == 0 {
                     elements.prefetch(log, &mut ahead);
                 }
-                taken += usize::from(elements.remove(log, item));
+                removed += usize::from(elements.remove(log, item));
             }
-            (taken, elements.len())
+            (removed, elements.len())
         });
         if left == 0 {
             self.remove(db, key, found);
         }
         self.log.end_group();
-        taken
+        removed
     }
 }
 
 #[inline]
-fn check_type(shape: &Shape, found: Found) -> Result<(), Error> {
+fn check_type(shape: &CollectionType, found: FoundKey) -> Result<(), Error> {
     if found.form() == shape.form { Ok(()) } else { Err(Error::WrongType) }
 }
 
 /// Adds `entries` to a packed collection. Returns false, leaving it in an unspecified state, if it
 /// must become large.
 fn pack<'p>(
-    packing: &mut Packing,
-    shape: &Shape,
+    editor: &mut PackedEditor,
+    shape: &CollectionType,
     limits: &PackedLimits,
-    entries: impl Iterator<Item = Entry<'p>> + Clone,
+    entries: impl Iterator<Item = EntryRef<'p>> + Clone,
 ) -> bool {
-    if shape.step == 1 {
-        return members::pack(packing, limits, entries.map(|(member, _)| member));
+    if shape.items_per_entry == 1 {
+        return members::pack(editor, limits, entries.map(|(member, _)| member));
     }
-    if shape.order != Order::None {
-        return ranked::pack(packing, shape.order, limits, entries);
+    if shape.order != ElementOrder::None {
+        return ranked::pack(editor, shape.order, limits, entries);
     }
-    if !limits.allow_entries(entries.clone()) {
+    if !limits.allows_entries(entries.clone()) {
         return false;
     }
     for (item, value) in entries {
-        match packing.packed().find(item, shape.step) {
-            Some(spot) => packing.replace(packing.packed().behind(spot), value),
-            None if packing.packed().len() + shape.step > packed::ITEMS_MAX => return false,
-            None => [item, value].iter().for_each(|item| packing.push(item)),
+        match editor.packed().find(item, shape.items_per_entry) {
+            Some(span) => editor.replace(editor.packed().next_span(span), value),
+            None if editor.packed().len() + shape.items_per_entry > packed::ITEMS_MAX => {
+                return false;
+            }
+            None => [item, value].iter().for_each(|item| editor.push(item)),
         }
     }
-    limits.allow(packing.packed(), shape.step)
+    limits.allows(editor.packed(), shape.items_per_entry)
 }
 
 /// Adds `entries` to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
 /// needed.
 fn patch<'p>(
-    patching: &mut Patching,
-    base: Packed<'_>,
+    builder: &mut PatchBuilder,
+    base: PackedView<'_>,
     limits: &PackedLimits,
-    entries: impl Iterator<Item = Entry<'p>> + Clone,
+    entries: impl Iterator<Item = EntryRef<'p>> + Clone,
 ) -> Option<usize> {
-    if !limits.allow_entries(entries.clone()) {
+    if !limits.allows_entries(entries.clone()) {
         return None;
     }
-    let before = patching.patched(base).len();
+    let before = builder.patched(base).len();
     for (item, value) in entries {
-        let patched = patching.patched(base);
+        let patched = builder.patched(base);
         match (patched.find(item, 2), patched.len()) {
-            (Some((number, _)), _) => patching.splice(base, number + 1, 1, &[value]),
+            (Some((number, _)), _) => builder.splice(base, number + 1, 1, &[value]),
             (None, len) if len + 2 <= packed::ITEMS_MAX => {
-                patching.splice(base, len, 0, &[item, value]);
+                builder.splice(base, len, 0, &[item, value]);
             }
             _ => return None,
         }
-        if patching.is_too_large(base) {
+        if builder.is_too_large(base) {
             return None;
         }
     }
-    let len = patching.patched(base).len();
-    let is_allowed = limits.allow_size(len, base.bytes_len() + patching.bytes_len(), 2);
+    let len = builder.patched(base).len();
+    let is_allowed = limits.allows_size(len, base.bytes_len() + builder.bytes_len(), 2);
     is_allowed.then_some((len - before) / 2)
 }
 
@@ -503,7 +511,7 @@ pub(crate) fn tombstones_bytes_max<'f>(items: impl Iterator<Item = &'f [u8]>) ->
     items.map(|item| record_bytes_max(item.len(), 0)).sum()
 }
 
-fn elements_bytes<'p>(entries: impl Iterator<Item = Entry<'p>>) -> usize {
+fn elements_bytes<'p>(entries: impl Iterator<Item = EntryRef<'p>>) -> usize {
     entries.map(|(item, value)| element_bytes_max(item, value)).sum()
 }
 

@@ -14,63 +14,63 @@
 //! after its elements, so a crash leaves all or nothing; a change of several elements is an atomic
 //! group.
 //!
-//! Elements of lists have positions, and many may share a record ([`places`]).
+//! Elements of lists have positions, and many may share a record ([`sequence`]).
 //!
 //! Invariant: the table holds exactly the collections with a head in the index, and those being
 //! imported (`arrivals`).
 
 use eagle_pmem::{
-    CheckpointBlocks, CollectionId, Edit, Kind, Log, PoolOffset, Record, RecordParts,
+    CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,
     layout::record_bytes_max,
 };
 
 use std::{cmp::Ordering, collections::HashSet};
 
-mod ahead;
-pub(crate) mod places;
+mod prefetch;
+pub(crate) mod sequence;
 
 use super::{
-    Form,
-    by_id::ById,
+    ValueForm,
+    by_id::IdMap,
     node,
-    order::Order,
-    tree::{Ranked, Spot, Tree},
+    order::ElementOrder,
+    tree::{RankTree, TreeEntry, TreeProbe},
 };
 use crate::{
-    call::{DbId, Key, UnixMs},
-    dash::{Cursor, Dash, Hashed, KeyHash, Located, Place, Word},
-    keyspace::{Found, NewValue, flush::Dead, offset_of},
-    persistence::checkpoint::{COLLECTIONS_FROM, Cut},
+    call::{DbId, KeyRef, UnixMs},
+    dash::{Dash, DashCursor, EntryPos, HashedKey, IndexWord, KeyHash, LookupHint},
+    keyspace::{FoundKey, NewValue, flush::LazyFreeItem, offset_of},
+    persistence::checkpoint::{COLLECTIONS_FROM, CheckpointCut},
     shard::Shard,
 };
 
 /// Prefetch distance in records, and the number of fields that are looked up together.
-pub(crate) const PREFETCHED: usize = 16;
+pub(crate) const PREFETCH_DISTANCE: usize = 16;
 
 /// The number of records sampled to estimate memory usage.
-const SAMPLED: usize = 64;
+const MEMORY_SAMPLES: usize = 64;
 
 /// The elements of one large collection.
-pub(crate) struct Elements {
+pub(crate) struct ElementTable {
     id: CollectionId,
     /// The hash seed of its elements, derived from the shard's seed and its id.
     seed: u64,
     dash: Dash,
-    order: Order,
+    order: ElementOrder,
     /// The ordered index, if the elements have an order; for a hash, of those that expire. It may
     /// be absent during replay.
-    tree: Option<Box<Tree>>,
+    tree: Option<Box<RankTree>>,
     /// The number of loose records at each end ([`super::node`]).
     loose: [u32; 2],
     /// Whether replay has found a limit record, so that loose records may be dead.
     has_new_limit: bool,
 }
 
-impl Elements {
-    fn new(id: CollectionId, seed: u64, order: Order) -> Self {
+impl ElementTable {
+    fn new(id: CollectionId, seed: u64, order: ElementOrder) -> Self {
         // An odd multiplier, so that consecutive ids give unrelated seeds.
         let seed = seed ^ id.raw().wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let tree = (order != Order::None).then(|| Box::new(Tree::new()));
+        let tree = (order != ElementOrder::None).then(|| Box::new(RankTree::new()));
         Self { id, seed, dash: Dash::new(), order, tree, loose: [0; 2], has_new_limit: false }
     }
 
@@ -78,7 +78,7 @@ impl Elements {
     #[inline]
     pub(crate) fn len(&self) -> usize {
         match &self.tree {
-            Some(tree) if self.order == Order::Place => tree.len(),
+            Some(tree) if self.order == ElementOrder::Position => tree.len(),
             _ => self.dash.len(),
         }
     }
@@ -93,19 +93,19 @@ impl Elements {
         (&mut self.dash, self.seed)
     }
 
-    pub(crate) fn hashed(&self, field: &[u8]) -> Hashed {
-        Hashed::of_element(KeyHash::of(self.seed, field))
+    pub(crate) fn hashed(&self, field: &[u8]) -> HashedKey {
+        HashedKey::of_element(KeyHash::of(self.seed, field))
     }
 
-    fn find(&self, log: &Log, hashed: Hashed, field: &[u8]) -> Option<Place> {
+    fn find(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<EntryPos> {
         self.dash.find(hashed, |word| log.read(offset_of(word)).key() == field)
     }
 
     /// The record of a field.
     #[inline]
     pub(crate) fn get<'l>(&self, log: &'l Log, field: &[u8]) -> Option<Record<'l>> {
-        let place = self.find(log, self.hashed(field), field)?;
-        Some(log.read(offset_of(self.dash.word(place))))
+        let pos = self.find(log, self.hashed(field), field)?;
+        Some(log.read(offset_of(self.dash.word(pos))))
     }
 
     /// The records of all elements, in arbitrary order.
@@ -118,7 +118,7 @@ impl Elements {
         log: &'s Log,
     ) -> impl Iterator<Item = (PoolOffset, Record<'s>)> {
         let mut ahead = self.dash.iter().map(|(_, word)| offset_of(word));
-        ahead.by_ref().take(PREFETCHED).for_each(|offset| log.prefetch(offset));
+        ahead.by_ref().take(PREFETCH_DISTANCE).for_each(|offset| log.prefetch(offset));
         self.dash.iter().map(move |(_, word)| {
             if let Some(offset) = ahead.next() {
                 log.prefetch(offset);
@@ -132,74 +132,74 @@ impl Elements {
     /// # Panics
     /// If the elements have no order.
     #[inline]
-    pub(crate) fn tree(&self) -> &Tree {
+    pub(crate) fn tree(&self) -> &RankTree {
         self.tree.as_ref().expect("a type with an order")
     }
 
     /// The ordered index, if there is one.
     #[inline]
-    pub(crate) fn ordered(&self) -> Option<&Tree> {
+    pub(crate) fn ordered(&self) -> Option<&RankTree> {
         self.tree.as_deref()
     }
 
     /// How the elements are ordered.
     #[inline]
-    pub(crate) fn order(&self) -> Order {
+    pub(crate) fn order(&self) -> ElementOrder {
         self.order
     }
 
     /// Allows elements with an expiry from now on.
-    pub(crate) fn begin_times(&mut self) {
-        if self.order == Order::None {
-            (self.order, self.tree) = (Order::Time, Some(Box::new(Tree::new())));
+    pub(crate) fn enable_expiries(&mut self) {
+        if self.order == ElementOrder::None {
+            (self.order, self.tree) = (ElementOrder::Expiry, Some(Box::new(RankTree::new())));
         }
     }
 
     /// Sets the order from the tag of an element that replay has found.
-    pub(crate) fn take_order(&mut self, element: Record<'_>) {
-        if self.order == Order::None {
-            self.order = Order::of_tag(element.tag()).unwrap_or(Order::None);
+    pub(crate) fn infer_order(&mut self, element: Record<'_>) {
+        if self.order == ElementOrder::None {
+            self.order = ElementOrder::from_tag(element.tag()).unwrap_or(ElementOrder::None);
         }
     }
 
     /// Adds an element's record to the ordered index.
     #[inline]
-    fn enter(&mut self, log: &Log, offset: PoolOffset) {
+    fn index_element(&mut self, log: &Log, offset: PoolOffset) {
         if let Some(tree) = &mut self.tree
             && let record = log.read(offset)
-            && self.order.ranks(record)
+            && self.order.is_ranked(record)
         {
-            let key = self.order.key(record.key(), record.value());
-            let ranked = Ranked::new(key, offset);
-            if self.order != Order::Place {
+            let key = self.order.rank_key(record.key(), record.value());
+            let ranked = TreeEntry::new(key, offset);
+            if self.order != ElementOrder::Position {
                 return tree.insert(ranked, &compare(log, record.key()));
             }
             let weight = self.weight(log, record);
-            self.note_loose(record.tag(), 1);
+            self.adjust_loose_count(record.tag(), 1);
             let tree = self.tree.as_mut().expect("it is there");
-            tree.insert(ranked.weighing(weight), &compare(log, record.key()));
+            tree.insert(ranked.with_weight(weight), &compare(log, record.key()));
         }
     }
 
     /// Removes an element's record from the ordered index. It must not have changed yet.
     #[inline]
-    fn leave(&mut self, log: &Log, offset: PoolOffset) {
+    fn unindex_element(&mut self, log: &Log, offset: PoolOffset) {
         if let Some(tree) = &mut self.tree
             && let record = log.read(offset)
-            && self.order.ranks(record)
+            && self.order.is_ranked(record)
         {
-            let key = self.order.key(record.key(), record.value());
-            let left = tree.remove(Spot { key, compare: &compare(log, record.key()) });
-            debug_assert_eq!(left.map(Ranked::offset), Some(offset));
-            self.note_loose(record.tag(), -1);
+            let key = self.order.rank_key(record.key(), record.value());
+            let removed = tree.remove(TreeProbe { key, compare: &compare(log, record.key()) });
+            debug_assert_eq!(removed.map(TreeEntry::offset), Some(offset));
+            self.adjust_loose_count(record.tag(), -1);
         }
     }
 
     /// The record of a replayed element, if it belongs in the ordered index.
-    fn ranked_record(&self, log: &Log, hashed: Hashed, field: &[u8]) -> Option<PoolOffset> {
+    fn ranked_record(&self, log: &Log, hashed: HashedKey, field: &[u8]) -> Option<PoolOffset> {
         let offset = offset_of(self.dash.word(self.find(log, hashed, field)?));
         let record = log.read(offset);
-        (record.kind() == Kind::Element && self.order.ranks(record)).then_some(offset)
+        (record.kind() == RecordKind::Element && self.order.is_ranked(record)).then_some(offset)
     }
 
     /// Replays a record. An ordered index from a checkpoint is maintained; any other is built at
@@ -208,10 +208,11 @@ impl Elements {
         &mut self,
         log: &mut Log,
         record: PoolOffset,
-        enter: impl FnOnce(&mut Self, &mut Log, Hashed),
+        enter: impl FnOnce(&mut Self, &mut Log, HashedKey),
     ) {
         let hashed = self.hashed(log.read(record).key());
-        self.has_new_limit |= log.read(record).tag() == node::LIMIT && self.order == Order::Place;
+        self.has_new_limit |=
+            log.read(record).tag() == node::LIMIT && self.order == ElementOrder::Position;
         if self.tree.is_none() {
             return enter(self, log, hashed);
         }
@@ -219,43 +220,44 @@ impl Elements {
         enter(self, log, hashed);
         let after = self.ranked_record(log, hashed, log.read(record).key());
         if before != after {
-            before.into_iter().for_each(|offset| self.leave(log, offset));
-            after.into_iter().for_each(|offset| self.enter(log, offset));
+            before.into_iter().for_each(|offset| self.unindex_element(log, offset));
+            after.into_iter().for_each(|offset| self.index_element(log, offset));
         }
-        self.weigh_node_of(log, record);
+        self.update_node_weight(log, record);
     }
 
     /// Builds the ordered index after a replay, unless the checkpoint had it. If replay found no
     /// element, the first one gives the order.
-    fn make_order(&mut self, log: &Log) {
-        let is_whole = |tree: &Tree| match self.order {
+    fn build_order(&mut self, log: &Log) {
+        let is_complete = |tree: &RankTree| match self.order {
             // Markers and limits are not in the ordered index.
-            Order::Place | Order::Time => true,
+            ElementOrder::Position | ElementOrder::Expiry => true,
             _ => tree.len() == self.dash.len(),
         };
-        if self.ordered().is_some_and(is_whole) {
+        if self.ordered().is_some_and(is_complete) {
             return self.count_loose(log);
         }
         let first = self.dash.iter().next().map(|(_, word)| log.read(offset_of(word)));
-        first.into_iter().for_each(|element| self.take_order(element));
-        if self.order == Order::None {
+        first.into_iter().for_each(|element| self.infer_order(element));
+        if self.order == ElementOrder::None {
             return;
         }
-        let mut entries: Vec<Ranked> = self
+        let mut entries: Vec<TreeEntry> = self
             .records_with_offsets(log)
-            .filter(|(_, record)| self.order.ranks(*record))
+            .filter(|(_, record)| self.order.is_ranked(*record))
             .map(|(offset, record)| {
-                let ranked = Ranked::new(self.order.key(record.key(), record.value()), offset);
+                let ranked =
+                    TreeEntry::new(self.order.rank_key(record.key(), record.value()), offset);
                 if record.tag() == node::NODE {
-                    ranked.weighing(self.weight(log, record))
+                    ranked.with_weight(self.weight(log, record))
                 } else {
                     ranked
                 }
             })
             .collect();
-        let item = |entry: &Ranked| log.read(entry.offset()).key();
+        let item = |entry: &TreeEntry| log.read(entry.offset()).key();
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key).then_with(|| item(a).cmp(item(b))));
-        self.tree = Some(Box::new(Tree::of_sorted(&entries)));
+        self.tree = Some(Box::new(RankTree::from_sorted(&entries)));
         self.count_loose(log);
     }
 
@@ -264,17 +266,17 @@ impl Elements {
     /// # Panics
     /// If there is none.
     pub(crate) fn random<'l>(&self, log: &'l Log, rng: &mut fastrand::Rng) -> Record<'l> {
-        let place = self.dash.random(rng).expect("a collection has elements");
-        log.read(offset_of(self.dash.word(place)))
+        let pos = self.dash.random(rng).expect("a collection has elements");
+        log.read(offset_of(self.dash.word(pos)))
     }
 
     /// Continues a scan: visits the records of one bucket and returns the next cursor.
     pub(crate) fn scan<'l>(
         &self,
         log: &'l Log,
-        cursor: Cursor,
+        cursor: DashCursor,
         mut emit: impl FnMut(Record<'l>),
-    ) -> Cursor {
+    ) -> DashCursor {
         self.dash.scan(cursor, |word, _| emit(log.read(offset_of(word))))
     }
 
@@ -283,10 +285,10 @@ impl Elements {
     pub(crate) fn slice(
         &self,
         log: &Log,
-        mut cursor: Cursor,
+        mut cursor: DashCursor,
         (elements, bytes): (usize, usize),
         slice: &mut Vec<PoolOffset>,
-    ) -> (Cursor, usize) {
+    ) -> (DashCursor, usize) {
         let mut copy_bytes = 0;
         while slice.len() < elements && copy_bytes < bytes {
             let first = slice.len();
@@ -298,7 +300,7 @@ impl Elements {
             copy_bytes += records
                 .map(|record| element_bytes_max(record.key(), record.value()))
                 .sum::<usize>();
-            if cursor == Cursor::START {
+            if cursor == DashCursor::START {
                 break;
             }
         }
@@ -308,7 +310,7 @@ impl Elements {
     /// Memory of table and records in bytes, estimated from a sample.
     pub(crate) fn memory_usage(&self, log: &Log) -> usize {
         let (mut sampled, mut bytes) = (0, 0);
-        for record in self.records(log).take(SAMPLED) {
+        for record in self.records(log).take(MEMORY_SAMPLES) {
             (sampled, bytes) = (sampled + 1, bytes + record.bytes_on_medium());
         }
         self.bytes() + bytes * self.dash.len() / sampled.max(1)
@@ -328,27 +330,27 @@ impl Elements {
         (tag, value): (u8, &[u8]),
     ) -> bool {
         let hashed = self.hashed(field);
-        let Some(place) = self.find(log, hashed, field) else {
+        let Some(pos) = self.find(log, hashed, field) else {
             self.append(log, hashed, field, (tag, value));
             return true;
         };
         let value: &[&[u8]] = &[value];
         let parts = self.parts(tag, field, value);
-        let word = self.dash.word(place);
-        self.leave(log, offset_of(word));
+        let word = self.dash.word(pos);
+        self.unindex_element(log, offset_of(word));
         let offset = if log.overwrite(offset_of(word), &parts) {
             offset_of(word)
         } else {
             let offset = log.append(&parts);
             log.kill(offset_of(word));
-            self.dash.set(place, word.with_offset(offset.raw()));
+            self.dash.set(pos, word.with_offset(offset.raw()));
             offset
         };
-        self.enter(log, offset);
+        self.index_element(log, offset);
         false
     }
 
-    /// Like [`Elements::put`], but leaves an existing field unchanged.
+    /// Like [`ElementTable::put`], but leaves an existing field unchanged.
     pub(crate) fn add(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
         let hashed = self.hashed(field);
         let is_new = self.find(log, hashed, field).is_none();
@@ -358,21 +360,31 @@ impl Elements {
         is_new
     }
 
-    fn append(&mut self, log: &mut Log, hashed: Hashed, field: &[u8], (tag, value): (u8, &[u8])) {
+    fn append(
+        &mut self,
+        log: &mut Log,
+        hashed: HashedKey,
+        field: &[u8],
+        (tag, value): (u8, &[u8]),
+    ) {
         let value: &[&[u8]] = &[value];
         let offset = log.append(&self.parts(tag, field, value));
         self.insert(log, hashed, offset);
-        self.enter(log, offset);
+        self.index_element(log, offset);
     }
 
     fn parts<'p>(&self, tag: u8, field: &'p [u8], value: &'p [&'p [u8]]) -> RecordParts<'p> {
-        RecordParts { id: Some(self.id), tag, ..RecordParts::new(Kind::Element, field, value) }
+        RecordParts {
+            id: Some(self.id),
+            tag,
+            ..RecordParts::new(RecordKind::Element, field, value)
+        }
     }
 
     /// Adds copies of another collection's elements, except fields that already exist. Space for
     /// them must be reserved.
     pub(crate) fn add_copies(&mut self, log: &mut Log, sources: &[PoolOffset]) {
-        for batch in sources.chunks(PREFETCHED) {
+        for batch in sources.chunks(PREFETCH_DISTANCE) {
             for source in batch {
                 self.locate(log.read(*source));
             }
@@ -380,20 +392,22 @@ impl Elements {
                 let field = log.read(*source).key();
                 let hashed = self.hashed(field);
                 if self.find(log, hashed, field).is_none() {
-                    let offset =
-                        log.append_copy(*source, &Edit { id: Some(self.id), ..Edit::default() });
+                    let offset = log.append_copy(
+                        *source,
+                        &RecordEdit { id: Some(self.id), ..RecordEdit::default() },
+                    );
                     self.insert(log, hashed, offset);
-                    self.enter(log, offset);
-                    self.weigh_node_of(log, offset);
+                    self.index_element(log, offset);
+                    self.update_node_weight(log, offset);
                 }
             }
         }
     }
 
-    fn insert(&mut self, log: &Log, hashed: Hashed, offset: PoolOffset) {
+    fn insert(&mut self, log: &Log, hashed: HashedKey, offset: PoolOffset) {
         let seed = self.seed;
         let rehash = |word| KeyHash::of(seed, log.read(offset_of(word)).key());
-        self.dash.insert(hashed, Word::new(offset.raw(), 0), rehash);
+        self.dash.insert(hashed, IndexWord::new(offset.raw(), 0), rehash);
     }
 
     fn reload(&mut self, log: &Log) {
@@ -404,50 +418,50 @@ impl Elements {
             self.insert(log, self.hashed(element.key()), offset_of(word));
         }
         self.tree = None;
-        self.make_order(log);
+        self.build_order(log);
     }
 
     /// Removes an element from the table and returns its record, which the caller must kill.
-    fn forget(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
+    fn detach(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
         let hashed = self.hashed(field);
-        let place = self.find(log, hashed, field)?;
-        self.leave(log, offset_of(self.dash.word(place)));
-        Some(offset_of(self.dash.remove(place, hashed)))
+        let pos = self.find(log, hashed, field)?;
+        self.unindex_element(log, offset_of(self.dash.word(pos)));
+        Some(offset_of(self.dash.remove(pos, hashed)))
     }
 
     /// Removes a field, with a tombstone if the log is persistent; its space must be reserved.
     /// Returns whether it existed.
     pub(crate) fn remove(&mut self, log: &mut Log, field: &[u8]) -> bool {
-        let removed = self.forget(log, field);
+        let removed = self.detach(log, field);
         removed.into_iter().for_each(|offset| log.delete(offset));
         removed.is_some()
     }
 
     /// The lookup hint for an element's record.
-    pub(crate) fn locate(&self, element: Record<'_>) -> Located {
+    pub(crate) fn locate(&self, element: Record<'_>) -> LookupHint {
         self.dash.locate(self.hashed(element.key()))
     }
 
     /// Prefetches the index words for a hint.
-    pub(crate) fn prefetch_words(&self, at: Located) {
+    pub(crate) fn prefetch_words(&self, at: LookupHint) {
         self.dash.prefetch_words(at);
     }
 
     /// The entry that points at `offset`.
-    pub(crate) fn place_of(&self, at: Located, offset: PoolOffset) -> Option<Place> {
+    pub(crate) fn find_offset(&self, at: LookupHint, offset: PoolOffset) -> Option<EntryPos> {
         self.dash.find_at(at, |word| word.offset() == offset.raw())
     }
 
     /// Updates an element whose record was relocated.
-    pub(crate) fn moved(&mut self, log: &Log, place: Place, offset: PoolOffset) {
-        let word = self.dash.word(place);
-        self.dash.set(place, word.with_offset(offset.raw()));
+    pub(crate) fn on_moved(&mut self, log: &Log, pos: EntryPos, offset: PoolOffset) {
+        let word = self.dash.word(pos);
+        self.dash.set(pos, word.with_offset(offset.raw()));
         if let Some(tree) = &mut self.tree
             && let record = log.read(offset)
-            && self.order.ranks(record)
+            && self.order.is_ranked(record)
         {
-            let key = self.order.key(record.key(), record.value());
-            tree.moved(Spot { key, compare: &compare(log, record.key()) }, offset);
+            let key = self.order.rank_key(record.key(), record.value());
+            tree.on_moved(TreeProbe { key, compare: &compare(log, record.key()) }, offset);
         }
     }
 }
@@ -459,35 +473,35 @@ fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering 
 
 /// The large collections of a shard, by id.
 #[derive(Default)]
-pub(crate) struct Collections {
-    by_id: ById<Box<Elements>>,
+pub(crate) struct CollectionTable {
+    by_id: IdMap<Box<ElementTable>>,
     /// Memory of their tables in bytes.
     elements_bytes: usize,
     /// The checkpoint in progress.
-    cut: Option<Cut>,
+    cut: Option<CheckpointCut>,
 }
 
-impl Collections {
+impl CollectionTable {
     /// Starts a checkpoint. Each existing collection is written in its current state, by
-    /// [`Collections::image_slice`] or just before it changes. Returns their ids.
-    pub(crate) fn begin_image(&mut self, cut: Cut) -> Vec<CollectionId> {
+    /// [`CollectionTable::write_image_slice`] or just before it changes. Returns their ids.
+    pub(crate) fn start_image(&mut self, cut: CheckpointCut) -> Vec<CollectionId> {
         self.cut = Some(cut);
         self.by_id.keys().copied().collect()
     }
 
-    /// Writes up to `segments` segments of a collection's table, like [`Dash::image_slice`]. A
-    /// deleted collection has nothing to write.
-    pub(crate) fn image_slice(
+    /// Writes up to `segments` segments of a collection's table, like [`Dash::write_image_slice`].
+    /// A deleted collection has nothing to write.
+    pub(crate) fn write_image_slice(
         &mut self,
         id: CollectionId,
         segments: usize,
         to: &mut CheckpointBlocks,
     ) -> usize {
         self.by_id.get_mut(&id).map_or(0, |elements| {
-            begin_image_of(self.cut, elements);
-            let done = elements.dash.image_slice(segments, to);
+            start_collection_image(self.cut, elements);
+            let done = elements.dash.write_image_slice(segments, to);
             let order = elements.tree.as_mut().filter(|_| done < segments);
-            done + order.map_or(0, |tree| tree.image_slice(segments - done, to))
+            done + order.map_or(0, |tree| tree.write_image_slice(segments - done, to))
         })
     }
 
@@ -497,7 +511,7 @@ impl Collections {
     }
 
     /// Aborts the checkpoint.
-    pub(crate) fn give_up_image(&mut self) {
+    pub(crate) fn abort_image(&mut self) {
         self.cut = None;
         for elements in self.by_id.values_mut() {
             elements.dash.end_image();
@@ -513,23 +527,23 @@ impl Collections {
     /// Memory of all tables in bytes. O(1).
     pub(crate) fn bytes(&self) -> usize {
         self.elements_bytes
-            + self.by_id.capacity() * (size_of::<(CollectionId, Box<Elements>)>() + 1)
+            + self.by_id.capacity() * (size_of::<(CollectionId, Box<ElementTable>)>() + 1)
     }
 
     /// The elements of a collection that must exist.
     #[inline]
-    pub(crate) fn get(&self, id: CollectionId) -> &Elements {
+    pub(crate) fn get(&self, id: CollectionId) -> &ElementTable {
         &self.by_id[&id]
     }
 
     /// The elements of a collection, if it exists.
-    pub(crate) fn find(&self, id: CollectionId) -> Option<&Elements> {
+    pub(crate) fn find(&self, id: CollectionId) -> Option<&ElementTable> {
         self.by_id.get(&id).map(|elements| &**elements)
     }
 
     /// Adds an empty collection under a new id.
-    pub(crate) fn add(&mut self, id: CollectionId, seed: u64, order: Order) {
-        let elements = Elements::new(id, seed, order);
+    pub(crate) fn add(&mut self, id: CollectionId, seed: u64, order: ElementOrder) {
+        let elements = ElementTable::new(id, seed, order);
         self.elements_bytes += elements.bytes();
         let before = self.by_id.insert(id, Box::new(elements));
         assert!(before.is_none(), "an id is used once");
@@ -540,10 +554,10 @@ impl Collections {
     pub(crate) fn change<T>(
         &mut self,
         id: CollectionId,
-        change: impl FnOnce(&mut Elements) -> T,
+        change: impl FnOnce(&mut ElementTable) -> T,
     ) -> T {
         let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
-        begin_image_of(self.cut, elements);
+        start_collection_image(self.cut, elements);
         let before = elements.bytes();
         let result = change(elements);
         self.elements_bytes = self.elements_bytes + elements.bytes() - before;
@@ -555,10 +569,10 @@ impl Collections {
         &mut self,
         id: CollectionId,
         seed: u64,
-        change: impl FnOnce(&mut Elements),
+        change: impl FnOnce(&mut ElementTable),
     ) {
         if self.find(id).is_none() {
-            self.add(id, seed, Order::None);
+            self.add(id, seed, ElementOrder::None);
         }
         self.change(id, change);
     }
@@ -573,19 +587,19 @@ impl Collections {
     }
 
     /// Builds the ordered indexes of all collections after a replay.
-    pub(crate) fn make_orders(&mut self, log: &Log) {
+    pub(crate) fn build_orders(&mut self, log: &Log) {
         for elements in self.by_id.values_mut() {
             let before = elements.bytes();
-            elements.make_order(log);
+            elements.build_order(log);
             self.elements_bytes = self.elements_bytes + elements.bytes() - before;
         }
     }
 
     /// Builds the ordered index of one collection for a snapshot reader, which then calls
-    /// [`Collections::drop_order`].
-    pub(crate) fn make_order(&mut self, log: &Log, id: CollectionId) {
+    /// [`CollectionTable::drop_order`].
+    pub(crate) fn build_order(&mut self, log: &Log, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
-            elements.make_order(log);
+            elements.build_order(log);
         }
     }
 
@@ -602,17 +616,23 @@ impl Collections {
     }
 
     /// The ordered indexes of all collections that have one.
-    pub(crate) fn trees(&self) -> impl Iterator<Item = (CollectionId, Order, &Tree)> {
+    pub(crate) fn trees(&self) -> impl Iterator<Item = (CollectionId, ElementOrder, &RankTree)> {
         self.by_id
             .iter()
             .filter_map(|(id, elements)| Some((*id, elements.order, elements.ordered()?)))
     }
 
     /// Restores a collection's ordered index from a checkpoint. Replay then maintains it.
-    pub(crate) fn restore_order(&mut self, id: CollectionId, order: Order, entries: &[Ranked]) {
+    pub(crate) fn restore_order(
+        &mut self,
+        id: CollectionId,
+        order: ElementOrder,
+        entries: &[TreeEntry],
+    ) {
         if self.by_id.contains_key(&id) {
             self.change(id, |elements| {
-                (elements.order, elements.tree) = (order, Some(Box::new(Tree::of_sorted(entries))));
+                (elements.order, elements.tree) =
+                    (order, Some(Box::new(RankTree::from_sorted(entries))));
             });
         }
     }
@@ -623,18 +643,22 @@ impl Collections {
     }
 
     /// Removes the collections that `keep` rejects, and returns their elements.
-    pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<Dead> {
-        let gone: Vec<CollectionId> = self.by_id.keys().copied().filter(|id| !keep(*id)).collect();
-        gone.into_iter().flat_map(|id| self.remove(id)).collect()
+    pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<LazyFreeItem> {
+        let dropped: Vec<CollectionId> =
+            self.by_id.keys().copied().filter(|id| !keep(*id)).collect();
+        dropped.into_iter().flat_map(|id| self.remove(id)).collect()
     }
 
     /// Removes a collection, and returns its elements for the lazy-free queue.
-    pub(crate) fn remove(&mut self, id: CollectionId) -> impl Iterator<Item = Dead> + use<> {
+    pub(crate) fn remove(
+        &mut self,
+        id: CollectionId,
+    ) -> impl Iterator<Item = LazyFreeItem> + use<> {
         let mut elements = self.by_id.remove(&id).expect("every head record has its collection");
-        begin_image_of(self.cut, &mut elements);
+        start_collection_image(self.cut, &mut elements);
         self.elements_bytes -= elements.bytes();
-        let tree = elements.tree.take().map(Dead::Order);
-        tree.into_iter().chain([Dead::Table(elements.dash.into_remains())])
+        let tree = elements.tree.take().map(LazyFreeItem::Order);
+        tree.into_iter().chain([LazyFreeItem::Table(elements.dash.detach())])
     }
 
     /// Rebuilds each table from the records that it points at.
@@ -658,33 +682,33 @@ impl Collections {
         for (id, elements) in &self.by_id {
             bytes += elements.bytes();
             let mut ranked = 0;
-            for (place, word) in elements.dash.iter() {
+            for (pos, word) in elements.dash.iter() {
                 let record = log.read(offset_of(word));
-                assert_eq!((record.kind(), record.id()), (Kind::Element, Some(*id)));
-                let is_beside = matches!(record.tag(), node::MARK | node::LIMIT)
-                    || record.tag() == Order::None.tag();
-                assert!(elements.order.ranks(record) || is_beside, "a tag of another order");
-                ranked += usize::from(elements.order.ranks(record));
+                assert_eq!((record.kind(), record.id()), (RecordKind::Element, Some(*id)));
+                let is_unranked = matches!(record.tag(), node::MARKER | node::LIMIT)
+                    || record.tag() == ElementOrder::None.tag();
+                assert!(elements.order.is_ranked(record) || is_unranked, "a tag of another order");
+                ranked += usize::from(elements.order.is_ranked(record));
                 assert_eq!(
                     elements.find(log, elements.hashed(record.key()), record.key()),
-                    Some(place)
+                    Some(pos)
                 );
                 offsets.push(offset_of(word));
             }
             if let Some(tree) = &elements.tree {
-                let entry = |ranked: Ranked| (ranked.key, log.read(ranked.offset()).key());
-                assert!(tree.from(0).map(entry).is_sorted(), "elements are in order");
-                assert!(tree.from(0).all(
+                let entry = |ranked: TreeEntry| (ranked.key, log.read(ranked.offset()).key());
+                assert!(tree.iter_from(0).map(entry).is_sorted(), "elements are in order");
+                assert!(tree.iter_from(0).all(
                     |ranked| ranked.weight() == elements.weight(log, log.read(ranked.offset()))
                 ));
-                assert!(tree.from(0).count() == ranked && elements.are_loose_at_ends(log));
+                assert!(tree.iter_from(0).count() == ranked && elements.are_loose_at_ends(log));
                 assert!(
                     ranked == elements.len()
-                        || matches!(elements.order, Order::Time | Order::Place)
+                        || matches!(elements.order, ElementOrder::Expiry | ElementOrder::Position)
                 );
                 let in_table: HashSet<u64> =
                     elements.dash.iter().map(|(_, word)| word.offset()).collect();
-                assert!(tree.from(0).all(|ranked| in_table.contains(&ranked.offset().raw())));
+                assert!(tree.iter_from(0).all(|ranked| in_table.contains(&ranked.offset().raw())));
             }
         }
         assert_eq!(bytes, self.elements_bytes, "memory of collections is counted");
@@ -695,21 +719,21 @@ impl Collections {
 /// Starts writing a collection to the checkpoint in progress, unless that has started or it did not
 /// exist at the cut.
 #[inline]
-fn begin_image_of(cut: Option<Cut>, elements: &mut Elements) {
+fn start_collection_image(cut: Option<CheckpointCut>, elements: &mut ElementTable) {
     if let Some(cut) = cut
         && elements.id.raw() <= cut.ids
         && elements.dash.imaged_for() != cut.number
     {
-        elements.dash.begin_image(cut.number, COLLECTIONS_FROM + elements.id.raw());
+        elements.dash.start_image(cut.number, COLLECTIONS_FROM + elements.id.raw());
         if let Some(tree) = &mut elements.tree {
-            tree.begin_image(cut.number, elements.id, elements.order);
+            tree.start_image(cut.number, elements.id, elements.order);
         }
     }
 }
 
 impl Shard {
     /// Creates an empty collection without a head record.
-    pub(crate) fn new_collection(&mut self, order: Order) -> CollectionId {
+    pub(crate) fn new_collection(&mut self, order: ElementOrder) -> CollectionId {
         let id = self.new_id();
         self.collections.add(id, self.config.seed, order);
         id
@@ -720,27 +744,27 @@ impl Shard {
     pub(crate) fn put_collection_head(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
-        form: Form,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
+        form: ValueForm,
         id: CollectionId,
         expiry: Option<UnixMs>,
     ) {
         let head = NewValue {
             form,
-            kind: Kind::Head,
+            kind: RecordKind::Head,
             tag: form.collection_tag(),
             expiry,
             id: Some(id),
             value: &[],
         };
-        let offset = self.log.append(&self.parts(db, key, head));
-        self.point(db, key, old, offset, form, expiry);
+        let offset = self.log.append(&self.record_parts(db, key, head));
+        self.link_record(db, key, old, offset, form, expiry);
     }
 
     /// Queues a collection's elements for lazy freeing.
     pub(crate) fn drop_elements(&mut self, id: CollectionId) {
-        self.collections.remove(id).for_each(|dead| self.flushed.push(dead));
+        self.collections.remove(id).for_each(|dead| self.lazy_free.push(dead));
     }
 }
 

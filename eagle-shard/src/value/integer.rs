@@ -7,15 +7,15 @@ use eagle_resp::number;
 
 /// An integer in packed form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Integer {
+pub(crate) struct PackedInt {
     bytes: [u8; 8],
     len: usize,
 }
 
-impl Integer {
+impl PackedInt {
     /// Packs a text. `None` unless it is an integer in Redis' canonical form.
     #[inline]
-    pub(crate) fn of(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let number = number::parse_i64(text)?;
         let bits = 65 - (number ^ (number >> 63)).leading_zeros() as usize;
         Some(Self { bytes: number.to_le_bytes(), len: bits.div_ceil(8) })
@@ -65,7 +65,7 @@ mod tests {
             (i64::MAX, 8),
             (i64::MIN, 8),
         ] {
-            let integer = Integer::of(number.to_string().as_bytes()).expect("an integer");
+            let integer = PackedInt::parse(number.to_string().as_bytes()).expect("an integer");
             assert_eq!((integer.item().len(), decode(integer.item())), (len, number));
         }
     }
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn only_what_redis_would_write_is_an_integer() {
         for text in ["", "+1", "01", "-0", " 1", "1.0", "9223372036854775808"] {
-            assert_eq!(Integer::of(text.as_bytes()), None, "{text}");
+            assert_eq!(PackedInt::parse(text.as_bytes()), None, "{text}");
         }
     }
 }

@@ -18,7 +18,7 @@
 //! one.
 //!
 //! Invariant: each string in the table has a head in the index or the lazy-free queue, or is still
-//! being received ([`super::arriving`]).
+//! being received ([`super::incoming`]).
 
 mod change;
 mod patch;
@@ -27,14 +27,14 @@ mod pieces;
 use std::convert::Infallible;
 
 use eagle_pmem::{
-    CheckpointBlocks, CollectionId, Kind, Log, PoolOffset, Record, layout::record_bytes_max,
+    CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind, layout::record_bytes_max,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{by_id::ById, spare::Spare, string::Encoding};
-use crate::persistence::checkpoint::{Cut, STRING, STRING_PATCHES, words_to_bytes};
+use super::{by_id::IdMap, spare::SpareChunk, string::StringEncoding};
+use crate::persistence::checkpoint::{CheckpointCut, STRING, STRING_PATCHES, words_to_bytes};
 
-pub(crate) use pieces::{Pieces, ZEROS, is_hole};
+pub(crate) use pieces::{ChunkedSlice, ZEROS, is_hole};
 
 /// Bytes of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
@@ -43,7 +43,7 @@ pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_KEY_BYTES: usize = 4;
 
 /// The tag of a patch. That of a chunk is 0.
-const PATCH: u8 = 1;
+const PATCH_TAG: u8 = 1;
 
 /// No record: the chunk is all zeros, or it has no patch.
 const HOLE: u64 = 0;
@@ -58,7 +58,7 @@ pub(crate) const HEAD_BYTES: usize = 16;
 
 /// Identifies a chunk or chunk patch of a large string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ChunkPlace {
+pub(crate) struct ChunkId {
     pub(crate) id: CollectionId,
     /// The index of the chunk.
     pub(crate) index: usize,
@@ -66,7 +66,7 @@ pub(crate) struct ChunkPlace {
     pub(crate) is_patch: bool,
 }
 
-impl ChunkPlace {
+impl ChunkId {
     pub(crate) const fn chunk(id: CollectionId, index: usize) -> Self {
         Self { id, index, is_patch: false }
     }
@@ -76,29 +76,29 @@ impl ChunkPlace {
     }
 
     /// The chunk id stored in a record.
-    pub(crate) fn of(record: Record<'_>) -> Option<Self> {
+    pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         let index = u32::from_le_bytes(record.key().try_into().ok()?) as usize;
-        Some(Self { id: record.id()?, index, is_patch: record.tag() == PATCH })
+        Some(Self { id: record.id()?, index, is_patch: record.tag() == PATCH_TAG })
     }
 }
 
 /// The record offsets of a string's chunks, or of their patches.
 #[derive(Debug, Default)]
-struct Table {
+struct ChunkTable {
     /// By chunk index; [`HOLE`] where there is none.
     offsets: Vec<u64>,
     /// The hash of each one's content and index; 0 for holes, and with a non-persistent log.
-    stamps: Vec<u64>,
+    hashes: Vec<u64>,
 }
 
-impl Table {
+impl ChunkTable {
     fn extend(&mut self, count: usize) {
         if self.offsets.is_empty() {
             // Zeros from the allocator take no memory until they are touched.
-            (self.offsets, self.stamps) = (vec![HOLE; count], vec![0; count]);
+            (self.offsets, self.hashes) = (vec![HOLE; count], vec![0; count]);
         } else if count > self.offsets.len() {
             self.offsets.resize(count, HOLE);
-            self.stamps.resize(count, 0);
+            self.hashes.resize(count, 0);
         }
     }
 
@@ -107,32 +107,32 @@ impl Table {
         raw.map(PoolOffset::from_raw)
     }
 
-    fn sum(&self) -> u64 {
-        self.stamps.iter().fold(0, |sum, stamp| sum ^ stamp)
+    fn checksum(&self) -> u64 {
+        self.hashes.iter().fold(0, |checksum, hash| checksum ^ hash)
     }
 }
 
 /// The records of one string.
 #[derive(Debug, Default)]
 struct LargeString {
-    chunks: Table,
+    chunks: ChunkTable,
     /// It ends with the last chunk that ever had a patch.
-    patches: Table,
+    patches: ChunkTable,
     /// The last checkpoint that it was written into.
-    imaged: u32,
+    imaged_for: u32,
 }
 
 impl LargeString {
-    fn table(&mut self, is_patch: bool) -> &mut Table {
+    fn table(&mut self, is_patch: bool) -> &mut ChunkTable {
         if is_patch { &mut self.patches } else { &mut self.chunks }
     }
 
-    fn sum(&self) -> u64 {
-        self.chunks.sum() ^ self.patches.sum()
+    fn checksum(&self) -> u64 {
+        self.chunks.checksum() ^ self.patches.checksum()
     }
 
     /// The number of slots in its tables.
-    fn places(&self) -> usize {
+    fn slots(&self) -> usize {
         self.chunks.offsets.len() + self.patches.offsets.len()
     }
 
@@ -151,8 +151,8 @@ impl LargeString {
         let id = id.raw().to_le_bytes();
         for (block, table) in [(STRING, &self.chunks), (STRING_PATCHES, &self.patches)] {
             if block == STRING || !table.offsets.is_empty() {
-                let (offsets, stamps) = (&table.offsets, &table.stamps);
-                write(block, &[&id, &words_to_bytes(offsets), &words_to_bytes(stamps)])?;
+                let (offsets, hashes) = (&table.offsets, &table.hashes);
+                write(block, &[&id, &words_to_bytes(offsets), &words_to_bytes(hashes)])?;
             }
         }
         Ok(())
@@ -160,23 +160,23 @@ impl LargeString {
 }
 
 /// The hash of a chunk's or patch's content and index; never 0.
-fn stamp_of(place: ChunkPlace, content: &[u8]) -> u64 {
-    let seed = place.index as u64 | u64::from(place.is_patch) << u32::BITS;
+fn hash_chunk(chunk_id: ChunkId, content: &[u8]) -> u64 {
+    let seed = chunk_id.index as u64 | u64::from(chunk_id.is_patch) << u32::BITS;
     xxh3_64_with_seed(content, seed) | 1
 }
 
 /// The large strings of a shard, by id.
 #[derive(Debug, Default)]
 pub(crate) struct LargeStrings {
-    strings: ById<LargeString>,
+    strings: IdMap<LargeString>,
     /// The number of table slots of all strings.
-    places: usize,
-    /// The number of strings without a head record yet: see [`super::arriving`].
-    pub(super) arriving: usize,
+    slots: usize,
+    /// The number of strings without a head record yet: see [`super::incoming`].
+    pub(super) incoming: usize,
     /// Dead chunks whose space is kept for reuse: see [`super::spare`].
-    pub(super) spare: Vec<Spare>,
+    pub(super) spare: Vec<SpareChunk>,
     /// The checkpoint in progress, and the blocks written early for it.
-    cut: Option<Cut>,
+    cut: Option<CheckpointCut>,
     blocks: CheckpointBlocks,
 }
 
@@ -184,7 +184,7 @@ impl LargeStrings {
     /// Memory of the table in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let entry = size_of::<(CollectionId, LargeString)>() + 1;
-        self.strings.capacity() * entry + self.places * 2 * size_of::<u64>()
+        self.strings.capacity() * entry + self.slots * 2 * size_of::<u64>()
     }
 
     /// Whether there are no large strings.
@@ -193,15 +193,15 @@ impl LargeStrings {
     }
 
     /// Starts a checkpoint. Each existing string is written in its current state, by
-    /// [`LargeStrings::image`] or just before it changes. Returns their ids.
-    pub(crate) fn begin_image(&mut self, cut: Cut) -> Vec<CollectionId> {
+    /// [`LargeStrings::write_image`] or just before it changes. Returns their ids.
+    pub(crate) fn start_image(&mut self, cut: CheckpointCut) -> Vec<CollectionId> {
         self.cut = Some(cut);
         self.strings.keys().copied().collect()
     }
 
     /// Writes a string if it still exists and was not written yet. Also moves the blocks written
     /// early to `to`.
-    pub(crate) fn image(&mut self, id: CollectionId, to: &mut CheckpointBlocks) {
+    pub(crate) fn write_image(&mut self, id: CollectionId, to: &mut CheckpointBlocks) {
         if self.strings.contains_key(&id) {
             self.before_change(id);
         }
@@ -221,11 +221,11 @@ impl LargeStrings {
             return;
         };
         let string = self.strings.get_mut(&id).expect("a string that changes is there");
-        if string.imaged != cut.number {
-            string.imaged = cut.number;
+        if string.imaged_for != cut.number {
+            string.imaged_for = cut.number;
             let blocks = &mut self.blocks;
             let Ok(()) = string.write_blocks(id, |kind, payload| {
-                blocks.block(kind, payload);
+                blocks.add_block(kind, payload);
                 Ok::<_, Infallible>(())
             });
         }
@@ -235,9 +235,9 @@ impl LargeStrings {
     fn change<T>(&mut self, id: CollectionId, change: impl FnOnce(&mut LargeString) -> T) -> T {
         self.before_change(id);
         let string = self.strings.get_mut(&id).expect("a live record has a string");
-        let before = string.places();
+        let before = string.slots();
         let changed = change(string);
-        self.places = self.places + string.places() - before;
+        self.slots = self.slots + string.slots() - before;
         changed
     }
 
@@ -248,20 +248,20 @@ impl LargeStrings {
     }
 
     /// How many strings should have a head.
-    pub(crate) fn heads(&self) -> usize {
-        self.strings.len() - self.arriving
+    pub(crate) fn head_count(&self) -> usize {
+        self.strings.len() - self.incoming
     }
 
     /// Whether a record is the head of an existing string.
     pub(crate) fn has_head(&self, record: Record<'_>) -> bool {
-        record.kind() == Kind::Head
+        record.kind() == RecordKind::Head
             && super::collection_of(record).is_none()
             && record.id().is_some_and(|id| self.strings.contains_key(&id))
     }
 
     /// Whether any string is being received.
-    pub(crate) fn are_arriving(&self) -> bool {
-        self.arriving > 0
+    pub(crate) fn has_incoming(&self) -> bool {
+        self.incoming > 0
     }
 
     /// The offsets of a string's chunks. They have no patches while it is being received.
@@ -270,47 +270,47 @@ impl LargeStrings {
     }
 
     /// The string with this head.
-    pub(crate) fn pieces<'a>(&'a self, log: &'a Log, head: Record<'a>) -> Pieces<'a> {
+    pub(crate) fn pieces<'a>(&'a self, log: &'a Log, head: Record<'a>) -> ChunkedSlice<'a> {
         let LargeString { chunks, patches, .. } = &self.strings[&id_of(head)];
         let (chunks, patches) = (&chunks.offsets, &patches.offsets);
-        Pieces { log, chunks, patches, start: 0, end: len_of(head) }
+        ChunkedSlice { log, chunks, patches, start: 0, end: len_of(head) }
     }
 
     /// Bytes of the records of the string with this head, and of their tables.
     pub(crate) fn memory_usage(&self, log: &Log, head: Record<'_>) -> usize {
         let string = &self.strings[&id_of(head)];
         let bytes: usize = string.records().map(|offset| log.read(offset).bytes_on_medium()).sum();
-        bytes + string.places() * 2 * size_of::<u64>()
+        bytes + string.slots() * 2 * size_of::<u64>()
     }
 
     /// Whether this record is the current one for its chunk or patch.
     pub(crate) fn owns(&self, record: Record<'_>, offset: PoolOffset) -> bool {
-        ChunkPlace::of(record).is_some_and(|place| self.offset(place) == Some(offset))
+        ChunkId::from_record(record).is_some_and(|chunk_id| self.offset(chunk_id) == Some(offset))
     }
 
     /// Updates a chunk or patch whose record was relocated.
-    pub(crate) fn moved(&mut self, place: ChunkPlace, offset: PoolOffset) {
-        self.change(place.id, |string| {
-            string.table(place.is_patch).offsets[place.index] = offset.raw();
+    pub(crate) fn on_moved(&mut self, chunk_id: ChunkId, offset: PoolOffset) {
+        self.change(chunk_id.id, |string| {
+            string.table(chunk_id.is_patch).offsets[chunk_id.index] = offset.raw();
         });
     }
 
     /// Sets the record of a chunk or patch. Returns the previous one's offset.
-    fn set(&mut self, place: ChunkPlace, offset: PoolOffset, stamp: u64) -> Option<PoolOffset> {
-        self.change(place.id, |string| {
-            let table = string.table(place.is_patch);
-            table.extend(place.index + 1);
-            let before = table.get(place.index);
-            (table.offsets[place.index], table.stamps[place.index]) = (offset.raw(), stamp);
+    fn set(&mut self, chunk_id: ChunkId, offset: PoolOffset, hash: u64) -> Option<PoolOffset> {
+        self.change(chunk_id.id, |string| {
+            let table = string.table(chunk_id.is_patch);
+            table.extend(chunk_id.index + 1);
+            let before = table.get(chunk_id.index);
+            (table.offsets[chunk_id.index], table.hashes[chunk_id.index]) = (offset.raw(), hash);
             before
         })
     }
 
     /// Removes the patch of a chunk. The caller must mark the returned record as dead.
     pub(crate) fn take_patch(&mut self, id: CollectionId, index: usize) -> Option<PoolOffset> {
-        let patch = self.offset(ChunkPlace::patch(id, index))?;
+        let patch = self.offset(ChunkId::patch(id, index))?;
         self.change(id, |string| {
-            (string.patches.offsets[index], string.patches.stamps[index]) = (HOLE, 0);
+            (string.patches.offsets[index], string.patches.hashes[index]) = (HOLE, 0);
         });
         Some(patch)
     }
@@ -325,42 +325,37 @@ impl LargeStrings {
     fn remove(&mut self, id: CollectionId) -> Vec<u64> {
         self.before_change(id);
         let string = self.strings.remove(&id).expect("a head has its string");
-        self.places -= string.places();
+        self.slots -= string.slots();
         let mut records = string.chunks.offsets;
         records.extend(string.patches.offsets);
         records
     }
 
     /// The chunk and patch that replay has found so far for this index.
-    pub(crate) fn replayed(&mut self, place: ChunkPlace) -> [Option<PoolOffset>; 2] {
-        let ChunkPlace { id, index, .. } = place;
-        self.replayed_string(id, index + 1);
-        [ChunkPlace::chunk(id, index), ChunkPlace::patch(id, index)].map(|place| self.offset(place))
+    pub(crate) fn replayed_records(&mut self, chunk_id: ChunkId) -> [Option<PoolOffset>; 2] {
+        let ChunkId { id, index, .. } = chunk_id;
+        self.ensure_string(id, index + 1);
+        [ChunkId::chunk(id, index), ChunkId::patch(id, index)].map(|chunk_id| self.offset(chunk_id))
     }
 
     /// Records the newest record that replay has found so far for a chunk or patch.
-    pub(crate) fn replayed_record(
-        &mut self,
-        place: ChunkPlace,
-        offset: PoolOffset,
-        content: &[u8],
-    ) {
-        self.set(place, offset, stamp_of(place, content));
+    pub(crate) fn replay_record(&mut self, chunk_id: ChunkId, offset: PoolOffset, content: &[u8]) {
+        self.set(chunk_id, offset, hash_chunk(chunk_id, content));
     }
 
     /// Replays a head record, which sets the string's length. Returns whether the chunks match its
     /// checksum.
-    pub(crate) fn replayed_head(&mut self, head: Record<'_>) -> bool {
-        self.replayed_string(id_of(head), len_of(head).div_ceil(CHUNK_BYTES));
-        self.is_whole(head)
+    pub(crate) fn replay_head(&mut self, head: Record<'_>) -> bool {
+        self.ensure_string(id_of(head), len_of(head).div_ceil(CHUNK_BYTES));
+        self.is_intact(head)
     }
 
     /// Whether the chunks of the string with this head match its checksum.
-    pub(crate) fn is_whole(&self, head: Record<'_>) -> bool {
-        self.sum(id_of(head)) == sum_of(head)
+    pub(crate) fn is_intact(&self, head: Record<'_>) -> bool {
+        self.checksum(id_of(head)) == stored_checksum(head)
     }
 
-    fn replayed_string(&mut self, id: CollectionId, chunks: usize) {
+    fn ensure_string(&mut self, id: CollectionId, chunks: usize) {
         if !self.strings.contains_key(&id) {
             self.add(id, 0);
         }
@@ -381,24 +376,24 @@ impl LargeStrings {
         id: CollectionId,
         is_patch: bool,
         offsets: Vec<u64>,
-        stamps: Vec<u64>,
+        hashes: Vec<u64>,
     ) {
-        self.replayed_string(id, 0);
-        self.change(id, |string| *string.table(is_patch) = Table { offsets, stamps });
+        self.ensure_string(id, 0);
+        self.change(id, |string| *string.table(is_patch) = ChunkTable { offsets, hashes });
     }
 
     /// Removes the strings that `keep` rejects, and returns their records.
     pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<Vec<u64>> {
-        let gone: Vec<CollectionId> =
+        let dropped: Vec<CollectionId> =
             self.strings.keys().copied().filter(|id| !keep(*id)).collect();
-        gone.into_iter().map(|id| self.remove(id)).collect()
+        dropped.into_iter().map(|id| self.remove(id)).collect()
     }
 
     /// Drops all strings.
     pub(crate) fn clear(&mut self) {
-        self.strings = ById::default();
+        self.strings = IdMap::default();
         self.spare = Vec::new();
-        self.places = 0;
+        self.slots = 0;
     }
 
     fn extend(&mut self, id: CollectionId, count: usize) {
@@ -406,23 +401,23 @@ impl LargeStrings {
     }
 
     /// The record offset of a chunk or patch, if it has one.
-    pub(super) fn offset(&self, place: ChunkPlace) -> Option<PoolOffset> {
-        self.table(place)?.get(place.index)
+    pub(super) fn offset(&self, chunk_id: ChunkId) -> Option<PoolOffset> {
+        self.table(chunk_id)?.get(chunk_id.index)
     }
 
     /// The hash of a chunk or patch.
-    fn stamp(&self, place: ChunkPlace) -> u64 {
-        self.table(place).map_or(0, |table| table.stamps[place.index])
+    fn chunk_hash(&self, chunk_id: ChunkId) -> u64 {
+        self.table(chunk_id).map_or(0, |table| table.hashes[chunk_id.index])
     }
 
-    fn table(&self, place: ChunkPlace) -> Option<&Table> {
-        let string = self.strings.get(&place.id)?;
-        Some(if place.is_patch { &string.patches } else { &string.chunks })
+    fn table(&self, chunk_id: ChunkId) -> Option<&ChunkTable> {
+        let string = self.strings.get(&chunk_id.id)?;
+        Some(if chunk_id.is_patch { &string.patches } else { &string.chunks })
     }
 
     /// The checksum of a string.
-    fn sum(&self, id: CollectionId) -> u64 {
-        self.strings[&id].sum()
+    fn checksum(&self, id: CollectionId) -> u64 {
+        self.strings[&id].checksum()
     }
 
     /// The offsets of a string's records.
@@ -442,7 +437,7 @@ fn len_of(head: Record<'_>) -> usize {
 }
 
 /// The checksum stored in a head.
-fn sum_of(head: Record<'_>) -> u64 {
+fn stored_checksum(head: Record<'_>) -> u64 {
     number_of(head, 1)
 }
 
@@ -455,14 +450,14 @@ pub(crate) fn is_head(record: Record<'_>) -> bool {
     record.id().is_some()
         && record.value().len() == HEAD_BYTES
         && number_of(record, 0) <= LARGE_BYTES_MAX as u64
-        && Encoding::from_byte(record.tag()).is_some()
+        && StringEncoding::from_byte(record.tag()).is_some()
 }
 
 /// Whether a record is a valid chunk or patch.
 pub(crate) fn is_chunk(record: Record<'_>) -> bool {
-    ChunkPlace::of(record).is_some_and(|place| place.index < CHUNKS_MAX)
+    ChunkId::from_record(record).is_some_and(|chunk_id| chunk_id.index < CHUNKS_MAX)
         && match record.tag() {
-            PATCH => patch::is_sound(record.value()),
+            PATCH_TAG => patch::is_valid(record.value()),
             tag => tag == 0 && record.value().len() <= CHUNK_BYTES,
         }
 }

@@ -8,43 +8,44 @@
 //! tag of a chunked string, and their records identify them. A pool with such a record needs format
 //! version 7.
 
-use eagle_pmem::{CollectionId, Kind, Log, Record};
+use eagle_pmem::{CollectionId, Log, Record, RecordKind};
 
-pub mod arriving;
 pub mod bloom;
 pub(crate) mod by_id;
 pub mod collection;
 pub mod document;
 pub(crate) mod elements;
+pub mod incoming;
 pub(crate) mod integer;
 pub(crate) mod large;
 pub(crate) mod node;
 pub(crate) mod order;
 pub(crate) mod packed;
 pub(crate) mod patch;
-pub mod shape;
 pub(crate) mod spare;
 pub mod stream;
 pub mod string;
 pub(crate) mod tree;
+pub mod types;
 
 use crate::{
-    dash::{TAG_BITS, Word},
+    dash::{IndexWord, TAG_BITS},
     keyspace::offset_of,
 };
-use order::Order;
+use order::ElementOrder;
 
 pub(crate) use collection::tombstones_bytes_max;
-pub use collection::{Entries, Entry, ranked::Bound};
+pub use collection::{CollectionView, EntryRef, ranked::RankBound};
 pub(crate) use order::{ScoreBytes, decode_score};
-pub use shape::{
-    BLOOM, DOCUMENT, HASH, LIST, Limits, PackedLimits, SET, SORTED_SET, STREAM, Shape, TIMED_HASH,
+pub use string::{StringEncoding, StringRef};
+pub use types::{
+    BLOOM, CollectionType, DOCUMENT, EncodingLimits, HASH, LIST, PackedLimits, SET, SORTED_SET,
+    STREAM, TIMED_HASH,
 };
-pub use string::{Encoding, StringRef};
 
 /// The type of a value, and how it is stored in records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ValueForm {
     /// A string in one record.
     String,
     /// A string in chunks. The key's record is their head record.
@@ -61,26 +62,26 @@ const FIRST_COLLECTION: u8 = 2;
 const LARGE_STRING: u8 = 1;
 
 /// The number of the first extended type.
-const FIRST_FURTHER: u8 = 1 << TAG_BITS;
+const FIRST_EXTENDED: u8 = 1 << TAG_BITS;
 
 /// The flag added to the form number in the tag of a collection's packed or head record, to tell it
 /// from a string encoding.
-const COLLECTION: u8 = 0x10;
+const COLLECTION_FLAG: u8 = 0x10;
 
-impl Form {
+impl ValueForm {
     /// Its number.
     #[inline]
     pub(crate) const fn number(self) -> u8 {
         match self {
             Self::String => 0,
             Self::LargeString => LARGE_STRING,
-            Self::Collection(row) => FIRST_COLLECTION + row,
+            Self::Collection(index) => FIRST_COLLECTION + index,
         }
     }
 
     /// The form with this number, which must be valid.
     #[inline]
-    pub(crate) const fn of_number(number: u8) -> Self {
+    pub(crate) const fn from_number(number: u8) -> Self {
         match number {
             0 => Self::String,
             LARGE_STRING => Self::LargeString,
@@ -90,42 +91,45 @@ impl Form {
 
     /// Whether this is an extended type, which only the record identifies.
     #[inline]
-    pub(crate) const fn is_further(self) -> bool {
-        self.number() >= FIRST_FURTHER
+    pub(crate) const fn is_extended(self) -> bool {
+        self.number() >= FIRST_EXTENDED
     }
 
     /// The tag of its entries.
     #[inline]
     pub(crate) const fn tag(self) -> u8 {
-        if self.is_further() { LARGE_STRING } else { self.number() }
+        if self.is_extended() { LARGE_STRING } else { self.number() }
     }
 
     /// The form of an entry.
     #[inline]
-    pub(crate) fn of_entry(log: &Log, word: Word) -> Self {
+    pub(crate) fn from_entry(log: &Log, word: IndexWord) -> Self {
         match word.tag() {
-            LARGE_STRING => Self::of_record(log.read(offset_of(word))).unwrap_or(Self::LargeString),
-            tag => Self::of_number(tag),
+            LARGE_STRING => {
+                Self::from_record(log.read(offset_of(word))).unwrap_or(Self::LargeString)
+            }
+            tag => Self::from_number(tag),
         }
     }
 
     /// The form with this number; `None` if it is invalid.
-    pub(crate) fn known(number: u8) -> Option<Self> {
-        Some(Self::of_number(number)).filter(|form| match form {
-            Self::Collection(row) => usize::from(*row) < shape::SHAPES.len(),
+    pub(crate) fn try_from_number(number: u8) -> Option<Self> {
+        Some(Self::from_number(number)).filter(|form| match form {
+            Self::Collection(index) => usize::from(*index) < types::COLLECTION_TYPES.len(),
             Self::String | Self::LargeString => true,
         })
     }
 
     /// The form of a record, for replay. Records without a key count as strings. `None` if the tag
     /// is invalid.
-    pub(crate) fn of_record(record: Record<'_>) -> Option<Self> {
+    pub(crate) fn from_record(record: Record<'_>) -> Option<Self> {
         match record.kind() {
-            Kind::Packed | Kind::Head if record.tag() & COLLECTION != 0 => {
-                Self::known(record.tag() ^ COLLECTION).filter(|form| form.shape().is_some())
+            RecordKind::Packed | RecordKind::Head if record.tag() & COLLECTION_FLAG != 0 => {
+                Self::try_from_number(record.tag() ^ COLLECTION_FLAG)
+                    .filter(|form| form.shape().is_some())
             }
-            Kind::Head => Some(Self::LargeString),
-            Kind::Packed => None,
+            RecordKind::Head => Some(Self::LargeString),
+            RecordKind::Packed => None,
             _ => Some(Self::String),
         }
     }
@@ -133,26 +137,26 @@ impl Form {
     /// The record tag for a collection of this form, by which replay identifies it.
     #[inline]
     pub(crate) const fn collection_tag(self) -> u8 {
-        COLLECTION | self.number()
+        COLLECTION_FLAG | self.number()
     }
 
     /// The descriptor of its type; `None` for strings.
     #[inline]
-    pub(crate) fn shape(self) -> Option<&'static Shape> {
+    pub(crate) fn shape(self) -> Option<&'static CollectionType> {
         match self {
             Self::String | Self::LargeString => None,
-            Self::Collection(row) => Some(shape::SHAPES[usize::from(row)]),
+            Self::Collection(index) => Some(types::COLLECTION_TYPES[usize::from(index)]),
         }
     }
 
     /// How the entries of its type are ordered.
-    pub(crate) fn order(self) -> Order {
-        self.shape().map_or(Order::None, |shape| shape.order)
+    pub(crate) fn order(self) -> ElementOrder {
+        self.shape().map_or(ElementOrder::None, |shape| shape.order)
     }
 
     /// Packed items per entry.
-    pub(crate) fn step(self) -> usize {
-        self.shape().map_or(1, |shape| shape.step)
+    pub(crate) fn items_per_entry(self) -> usize {
+        self.shape().map_or(1, |shape| shape.items_per_entry)
     }
 
     /// The type, as `TYPE` prints it.
@@ -164,7 +168,7 @@ impl Form {
 
 /// Whether a record is the head of a large collection.
 pub(crate) fn is_collection_head(record: Record<'_>) -> bool {
-    record.kind() == Kind::Head && record.tag() & COLLECTION != 0
+    record.kind() == RecordKind::Head && record.tag() & COLLECTION_FLAG != 0
 }
 
 /// The id of the large collection that a record is the head of.

@@ -26,13 +26,13 @@ use eagle_pmem::Record;
 use smallvec::SmallVec;
 
 use super::{
-    collection::Entry,
+    collection::EntryRef,
     elements::element_bytes_max,
-    order::Order,
-    packed::{Items, is_items, write_item},
+    order::ElementOrder,
+    packed::{PackedItems, items_end, write_item},
     stream::StreamId,
 };
-use entries::Entries;
+use entries::NodeEntries;
 
 /// Maximum items per node: the number of bits in a marker.
 pub(crate) const ITEMS_MAX: usize = u64::BITS as usize;
@@ -44,35 +44,35 @@ const ITEM_BYTES_MAX: usize = 1 << 10;
 const HEADER: usize = 1;
 
 /// The length of a position, which is the key of a list item.
-pub(crate) const PLACE: usize = 8;
+pub(crate) const POSITION_BYTES: usize = 8;
 /// The length of an ID, which is the key of a stream entry.
-const ID: usize = 16;
+const ID_BYTES: usize = 16;
 
 /// The key of an element that may be a node.
-pub(crate) type Field = SmallVec<[u8; ID]>;
+pub(crate) type ElementKey = SmallVec<[u8; ID_BYTES]>;
 
 /// The tag of a node.
 pub(crate) const NODE: u8 = 4;
-/// The tag of a marker. Its key is the node's key followed by [`MARK_END`].
-pub(crate) const MARK: u8 = 5;
+/// The tag of a marker. Its key is the node's key followed by [`MARKER_SUFFIX`].
+pub(crate) const MARKER: u8 = 5;
 /// The tags of loose records, by end.
 pub(crate) const LOOSE: [u8; 2] = [6, 7];
 /// The tag of a limit record. Its key is the tag of the loose records that it applies to.
 pub(crate) const LIMIT: u8 = 8;
 
-const MARK_END: u8 = 0xFF;
+const MARKER_SUFFIX: u8 = 0xFF;
 
 /// An end of a list or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum SequenceEnd {
     First = 0,
     Last = 1,
 }
 
-impl End {
+impl SequenceEnd {
     /// The end at which a record with this tag is loose.
     #[inline]
-    pub(crate) const fn of_loose(tag: u8) -> Option<Self> {
+    pub(crate) const fn from_loose_tag(tag: u8) -> Option<Self> {
         match tag {
             tag if tag == LOOSE[0] => Some(Self::First),
             tag if tag == LOOSE[1] => Some(Self::Last),
@@ -94,8 +94,8 @@ pub(crate) const fn is_tag(tag: u8) -> bool {
 
 /// Whether an element with this tag belongs in the ordered index.
 #[inline]
-pub(crate) const fn has_place(tag: u8) -> bool {
-    tag == NODE || End::of_loose(tag).is_some()
+pub(crate) const fn has_position(tag: u8) -> bool {
+    tag == NODE || SequenceEnd::from_loose_tag(tag).is_some()
 }
 
 /// Whether an item is too long for a node.
@@ -105,87 +105,93 @@ pub(crate) const fn is_long(item: &[u8]) -> bool {
 }
 
 /// Whether an untrusted record is a valid positioned element, marker or limit.
-pub(crate) fn is_sound(element: Record<'_>) -> bool {
+pub(crate) fn is_valid(element: Record<'_>) -> bool {
     let (key, value) = (element.key(), element.value());
     match element.tag() {
         NODE => {
             let Some((count, items)) = value.split_first() else { return false };
             let count = usize::from(*count);
-            let are_sound = match key.len() {
-                PLACE => is_items(items, 0, count) == Some(items.len()),
-                _ => is_entry(key) && Entries::are_sound(key, items, count),
+            let are_valid = match key.len() {
+                POSITION_BYTES => items_end(items, 0, count) == Some(items.len()),
+                _ => is_entry(key) && NodeEntries::are_valid(key, items, count),
             };
-            (1..=ITEMS_MAX).contains(&count) && are_sound
+            (1..=ITEMS_MAX).contains(&count) && are_valid
         }
-        MARK => node_of(key).is_some() && value.len() == size_of::<u64>(),
-        LIMIT => key.len() == 1 && End::of_loose(key[0]).is_some() && value.len() >= PLACE,
-        _ => key.len() >= PLACE,
+        MARKER => node_key(key).is_some() && value.len() == size_of::<u64>(),
+        LIMIT => {
+            key.len() == 1
+                && SequenceEnd::from_loose_tag(key[0]).is_some()
+                && value.len() >= POSITION_BYTES
+        }
+        _ => key.len() >= POSITION_BYTES,
     }
 }
 
 /// Whether a key is that of a stream entry.
 #[inline]
 pub(crate) fn is_entry(key: &[u8]) -> bool {
-    key.len() == ID && key != [0; ID]
+    key.len() == ID_BYTES && key != [0; ID_BYTES]
 }
 
 /// The key of a node's marker.
 #[inline]
-pub(crate) fn mark_of(node: &[u8]) -> SmallVec<[u8; 24]> {
+pub(crate) fn marker_key(node: &[u8]) -> SmallVec<[u8; 24]> {
     let mut key = SmallVec::from_slice(node);
-    key.push(MARK_END);
+    key.push(MARKER_SUFFIX);
     key
 }
 
 /// The node key for a marker key. `None` if it is not a marker key.
 #[inline]
-pub(crate) fn node_of(mark: &[u8]) -> Option<&[u8]> {
-    mark.strip_suffix(&[MARK_END]).filter(|node| node.len() == PLACE || is_entry(node))
+pub(crate) fn node_key(marker: &[u8]) -> Option<&[u8]> {
+    marker
+        .strip_suffix(&[MARKER_SUFFIX])
+        .filter(|node| node.len() == POSITION_BYTES || is_entry(node))
 }
 
 /// A view of a node's items.
 #[derive(Clone, Copy)]
-pub(crate) struct Node<'a> {
+pub(crate) struct NodeView<'a> {
     key: &'a [u8],
     value: &'a [u8],
     /// The bitmap of deleted items.
-    pub(crate) gone: u64,
+    pub(crate) deleted: u64,
 }
 
-impl<'a> Node<'a> {
+impl<'a> NodeView<'a> {
     /// A view of a node record with this bitmap of deleted items.
     #[inline]
-    pub(crate) fn new(record: Record<'a>, gone: u64) -> Self {
-        Self { key: record.key(), value: record.value(), gone }
+    pub(crate) fn new(record: Record<'a>, deleted: u64) -> Self {
+        Self { key: record.key(), value: record.value(), deleted }
     }
 
     /// The number of items written, including deleted ones.
     #[inline]
-    pub(crate) fn written(record: Record<'_>) -> usize {
+    pub(crate) fn stored_count(record: Record<'_>) -> usize {
         usize::from(record.value()[0])
     }
 
     /// The number of live items.
     #[inline]
     pub(crate) fn len(self) -> usize {
-        usize::from(self.value[0]) - self.gone.count_ones() as usize
+        usize::from(self.value[0]) - self.deleted.count_ones() as usize
     }
 
     /// Visits the live items from an index on, until `emit` breaks.
     #[inline]
-    pub(crate) fn up(
+    pub(crate) fn visit_forward(
         self,
         from: usize,
-        mut emit: impl FnMut(Entry<'_>) -> ControlFlow<()>,
+        mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        if self.key.len() == PLACE {
+        if self.key.len() == POSITION_BYTES {
             return self
-                .living(Items::from(self.value, HEADER))
+                .live_items(PackedItems::from(self.value, HEADER))
                 .skip(from)
                 .try_for_each(|item| emit((self.key, item)));
         }
         let mut fields = Vec::new();
-        self.living(self.entries()).skip(from).try_for_each(|entry| {
+        self.live_items(self.entries()).skip(from).try_for_each(|entry| {
             fields.clear();
             entry.write(&mut fields);
             emit((&entry.id.to_bytes(), &fields))
@@ -193,19 +199,19 @@ impl<'a> Node<'a> {
     }
 
     /// The same, backwards to the first.
-    pub(crate) fn down(
+    pub(crate) fn visit_backward(
         self,
         from: usize,
-        mut emit: impl FnMut(Entry<'_>) -> ControlFlow<()>,
+        mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         let count = from.saturating_add(1);
-        if self.key.len() == PLACE {
+        if self.key.len() == POSITION_BYTES {
             let items: SmallVec<[&[u8]; ITEMS_MAX]> =
-                self.living(Items::from(self.value, HEADER)).take(count).collect();
+                self.live_items(PackedItems::from(self.value, HEADER)).take(count).collect();
             return items.into_iter().rev().try_for_each(|item| emit((self.key, item)));
         }
         let (entries, mut fields) =
-            (self.living(self.entries()).take(count).collect::<Vec<_>>(), Vec::new());
+            (self.live_items(self.entries()).take(count).collect::<Vec<_>>(), Vec::new());
         entries.into_iter().rev().try_for_each(|entry| {
             fields.clear();
             entry.write(&mut fields);
@@ -213,23 +219,23 @@ impl<'a> Node<'a> {
         })
     }
 
-    fn entries(self) -> Entries<'a> {
-        Entries::new(self.key, &self.value[HEADER..])
+    fn entries(self) -> NodeEntries<'a> {
+        NodeEntries::new(self.key, &self.value[HEADER..])
     }
 
-    fn living<T>(self, items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
-        let mut gone = self.gone;
+    fn live_items<T>(self, items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+        let mut deleted = self.deleted;
         items.filter(move |_| {
-            let is_there = gone & 1 == 0;
-            gone >>= 1;
-            is_there
+            let is_live = deleted & 1 == 0;
+            deleted >>= 1;
+            is_live
         })
     }
 
     /// The number of entries in a stream node with lower IDs than this key, and whether one has it.
     pub(crate) fn rank(self, key: &[u8]) -> (usize, bool) {
         let id = StreamId::from_bytes(key);
-        let mut entries = self.living(self.entries());
+        let mut entries = self.live_items(self.entries());
         let mut rank = 0;
         let found = entries.find(|entry| {
             rank += usize::from(entry.id < id);
@@ -242,8 +248,8 @@ impl<'a> Node<'a> {
     pub(crate) fn bits(self, range: &Range<usize>) -> u64 {
         let without_first =
             |bits: u64, count: usize| (0..count).fold(bits, |bits, _| bits & bits.wrapping_sub(1));
-        let there = !self.gone & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
-        let from = without_first(there, range.start);
+        let live = !self.deleted & u64::MAX >> (ITEMS_MAX - usize::from(self.value[0]));
+        let from = without_first(live, range.start);
         from & !without_first(from, range.len())
     }
 }
@@ -251,9 +257,9 @@ impl<'a> Node<'a> {
 /// Packs items into nodes of about equal size, in order.
 pub(crate) struct NodeWriter {
     bytes: Vec<u8>,
-    records: SmallVec<[Written; 4]>,
+    records: SmallVec<[NodeRecord; 4]>,
     /// Items per node.
-    each: usize,
+    items_per_node: usize,
     /// The item count of the open node, which is not in `records` yet, and its first and last ID.
     count: usize,
     ids: (StreamId, StreamId),
@@ -261,13 +267,13 @@ pub(crate) struct NodeWriter {
 }
 
 /// The records produced by packing items.
-pub(crate) struct Nodes {
+pub(crate) struct NodeRecords {
     bytes: Vec<u8>,
-    records: SmallVec<[Written; 4]>,
+    records: SmallVec<[NodeRecord; 4]>,
 }
 
 /// One of those records.
-struct Written {
+struct NodeRecord {
     end: usize,
     tag: u8,
     id: StreamId,
@@ -276,9 +282,16 @@ struct Written {
 impl NodeWriter {
     /// A writer for this many items.
     pub(crate) fn new(items: usize) -> Self {
-        let each = items.div_ceil(items.div_ceil(ITEMS_MAX).max(1));
+        let items_per_node = items.div_ceil(items.div_ceil(ITEMS_MAX).max(1));
         let ids = (StreamId::ZERO, StreamId::ZERO);
-        Self { bytes: Vec::new(), records: SmallVec::new(), each, count: 0, ids, names: Vec::new() }
+        Self {
+            bytes: Vec::new(),
+            records: SmallVec::new(),
+            items_per_node,
+            count: 0,
+            ids,
+            names: Vec::new(),
+        }
     }
 
     /// Adds the next item of a list.
@@ -300,7 +313,7 @@ impl NodeWriter {
 
     fn begin(&mut self, item: &[u8]) {
         let bytes = self.bytes.len() - self.records.last().map_or(0, |record| record.end);
-        if self.count == self.each || is_long(item) || bytes + item.len() > BYTES_MAX {
+        if self.count == self.items_per_node || is_long(item) || bytes + item.len() > BYTES_MAX {
             self.close();
         }
         if self.count == 0 {
@@ -324,32 +337,32 @@ impl NodeWriter {
                 let value = &self.bytes[begin + HEADER..];
                 let mut item = Vec::with_capacity(value.len());
                 if self.ids.0 == StreamId::ZERO {
-                    item.extend(Items::from(value, 0).flatten());
+                    item.extend(PackedItems::from(value, 0).flatten());
                 } else {
-                    Entries::new(&self.ids.0.to_bytes(), value)
+                    NodeEntries::new(&self.ids.0.to_bytes(), value)
                         .for_each(|entry| entry.write(&mut item));
                 }
                 self.bytes.truncate(begin);
                 self.bytes.extend_from_slice(&item);
-                Order::Place.tag()
+                ElementOrder::Position.tag()
             }
             count => {
                 self.bytes[begin] = count as u8;
                 NODE
             }
         };
-        self.records.push(Written { end: self.bytes.len(), tag, id: self.ids.0 });
+        self.records.push(NodeRecord { end: self.bytes.len(), tag, id: self.ids.0 });
         self.count = 0;
     }
 
     /// Closes the last node and returns the records.
-    pub(crate) fn finish(mut self) -> Nodes {
+    pub(crate) fn finish(mut self) -> NodeRecords {
         self.close();
-        Nodes { bytes: self.bytes, records: self.records }
+        NodeRecords { bytes: self.bytes, records: self.records }
     }
 }
 
-impl Nodes {
+impl NodeRecords {
     /// The number of records.
     pub(crate) fn len(&self) -> usize {
         self.records.len()
@@ -357,7 +370,7 @@ impl Nodes {
 
     /// Their maximum size in the log in bytes, assuming stream keys.
     pub(crate) fn bytes_max(&self) -> usize {
-        self.records().map(|(_, value)| element_bytes_max(&[0; ID], value)).sum()
+        self.records().map(|(_, value)| element_bytes_max(&[0; ID_BYTES], value)).sum()
     }
 
     /// The tag and the value of each.
@@ -370,7 +383,7 @@ impl Nodes {
     }
 
     /// The key of each, for a stream.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = [u8; ID]> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = [u8; ID_BYTES]> {
         self.records.iter().map(|record| record.id.to_bytes())
     }
 }

@@ -6,42 +6,42 @@
 use eagle_pmem::Record;
 
 use super::{
-    collection::timed::{TIME_LEN, time_key},
+    collection::timed::{EXPIRY_LEN, expiry_key},
     node,
 };
 
 /// How the entries of a collection are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum ElementOrder {
     /// Unordered.
     None,
     /// By the score that is the entry's value, then by the item.
     Score,
     /// By the item, which starts with an 8-byte position.
-    Place,
+    Position,
     /// By the expiry prefix of the value.
-    Time,
+    Expiry,
 }
 
-impl Order {
+impl ElementOrder {
     /// The record tag of a large collection's elements, from which replay knows the order.
     pub(crate) const fn tag(self) -> u8 {
         match self {
             Self::None => 0,
             Self::Score => 1,
-            Self::Place => 2,
-            Self::Time => 3,
+            Self::Position => 2,
+            Self::Expiry => 3,
         }
     }
 
     /// The order for an element's tag; `None` if the tag is invalid.
-    pub(crate) const fn of_tag(tag: u8) -> Option<Self> {
+    pub(crate) const fn from_tag(tag: u8) -> Option<Self> {
         match tag {
             0 => Some(Self::None),
             1 => Some(Self::Score),
-            2 => Some(Self::Place),
-            3 => Some(Self::Time),
-            _ if node::is_tag(tag) => Some(Self::Place),
+            2 => Some(Self::Position),
+            3 => Some(Self::Expiry),
+            _ if node::is_tag(tag) => Some(Self::Position),
             _ => None,
         }
     }
@@ -49,11 +49,11 @@ impl Order {
     /// Whether an element's record belongs in the ordered index. Fields that never expire do not:
     /// their records are those of a plain hash.
     #[inline]
-    pub(crate) fn ranks(self, element: Record<'_>) -> bool {
+    pub(crate) fn is_ranked(self, element: Record<'_>) -> bool {
         match self {
             Self::None => false,
-            Self::Place => element.tag() == self.tag() || node::has_place(element.tag()),
-            Self::Score | Self::Time => element.tag() == self.tag(),
+            Self::Position => element.tag() == self.tag() || node::has_position(element.tag()),
+            Self::Score | Self::Expiry => element.tag() == self.tag(),
         }
     }
 
@@ -61,29 +61,33 @@ impl Order {
     #[inline]
     pub(crate) fn stored(self, value: &[u8]) -> (u8, &[u8]) {
         match self {
-            Self::Time if time_key(value) == u64::MAX => (Self::None.tag(), &value[TIME_LEN..]),
+            Self::Expiry if expiry_key(value) == u64::MAX => {
+                (Self::None.tag(), &value[EXPIRY_LEN..])
+            }
             _ => (self.tag(), value),
         }
     }
 
     /// The rank key of an entry.
     #[inline]
-    pub(crate) fn key(self, item: &[u8], value: &[u8]) -> u64 {
+    pub(crate) fn rank_key(self, item: &[u8], value: &[u8]) -> u64 {
         match self {
             Self::None => 0,
             Self::Score => score_key(decode_score(value)),
-            Self::Place => item.first_chunk().map_or(0, |place| u64::from_be_bytes(*place)),
-            Self::Time => time_key(value),
+            Self::Position => {
+                item.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
+            }
+            Self::Expiry => expiry_key(value),
         }
     }
 
     /// Whether a record is a valid element for this order.
-    pub(crate) fn is_sound(self, element: Record<'_>) -> bool {
+    pub(crate) fn is_valid(self, element: Record<'_>) -> bool {
         match self {
             Self::None => true,
             Self::Score => is_score(element.value()),
-            Self::Place => node::is_sound(element),
-            Self::Time => element.value().len() >= TIME_LEN,
+            Self::Position => node::is_valid(element),
+            Self::Expiry => element.value().len() >= EXPIRY_LEN,
         }
     }
 }
@@ -106,7 +110,7 @@ pub(crate) struct ScoreBytes {
 impl ScoreBytes {
     /// Encodes a score, which must not be NaN.
     #[inline]
-    pub(crate) fn of(score: f64) -> Self {
+    pub(crate) fn encode(score: f64) -> Self {
         let integer = score as i32;
         if f64::from(integer).to_bits() != score.to_bits() {
             return Self { bytes: score.to_bits().to_le_bytes(), len: 8 };
@@ -139,7 +143,7 @@ pub(crate) fn decode_score(bytes: &[u8]) -> f64 {
 }
 
 /// A score as C prints it with `%.17g`.
-pub(crate) fn seventeen_digits(score: f64) -> String {
+pub(crate) fn format_17g(score: f64) -> String {
     const DIGITS: i32 = 17;
     if score.is_infinite() {
         return if score > 0.0 { "inf" } else { "-inf" }.to_owned();
@@ -168,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seventeen_digits_are_those_of_c() {
+    fn scores_are_formatted_like_printf() {
         // The expected texts are printf's.
         for (score, text) in [
             (0.0, "0"),
@@ -184,7 +188,7 @@ mod tests {
             (123456789.125, "123456789.125"),
             (f64::NEG_INFINITY, "-inf"),
         ] {
-            assert_eq!(seventeen_digits(score), text);
+            assert_eq!(format_17g(score), text);
         }
     }
 
@@ -219,13 +223,13 @@ mod tests {
             assert!(score_key(pair[0]) < score_key(pair[1]), "{pair:?}");
         }
         for score in scores.into_iter().chain([-0.0]) {
-            let bytes = ScoreBytes::of(score);
+            let bytes = ScoreBytes::encode(score);
             assert!(is_score(bytes.as_slice()));
             assert_eq!(decode_score(bytes.as_slice()).to_bits(), score.to_bits());
         }
         assert_eq!(score_key(-0.0), score_key(0.0));
         assert_eq!(
-            [1.0, 300.0, 70000.0, 0.5].map(|score| ScoreBytes::of(score).as_slice().len()),
+            [1.0, 300.0, 70000.0, 0.5].map(|score| ScoreBytes::encode(score).as_slice().len()),
             [1, 2, 4, 8]
         );
     }

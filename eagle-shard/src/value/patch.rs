@@ -29,9 +29,9 @@
 //! bound on their sum can do. With changes of `e` bytes to different parts of a base of `b` bytes,
 //! about √(2b/e) patches are written per base, and 2·√(be/2) bytes per change instead of `b`. For
 //! 100 fields of 4 + 16 bytes that is 340 instead of 2150, and 100 if one field changes repeatedly.
-//! A patch larger than the base divided by [`PATCHED_PART`] is merged instead of written, because a
-//! read scans both and each change rewrites the patch. Below [`BASE_BYTES_MIN`], rewriting the
-//! whole is as cheap as a patch and its lookup.
+//! A patch larger than the base divided by [`PATCH_SIZE_DIVISOR`] is merged instead of written,
+//! because a read scans both and each change rewrites the patch. Below [`BASE_BYTES_MIN`],
+//! rewriting the whole is as cheap as a patch and its lookup.
 //!
 //! The first change above that size writes the whole under an id; a collection that never changes
 //! has none. Any other rewrite of the base (a new key or expiry) merges the patch too: if
@@ -42,30 +42,30 @@
 //!
 //! Invariant: the table holds exactly the patches of bases in the index or the lazy-free queue.
 
-mod making;
+mod builder;
 mod table;
 
-use eagle_pmem::{CollectionId, Kind, PoolOffset, RecordParts};
+use eagle_pmem::{CollectionId, PoolOffset, RecordKind, RecordParts};
 
 use super::{
-    integer::Integer,
-    packed::{self, Items, Packed, half_word, is_items, write_item},
+    integer::PackedInt,
+    packed::{self, PackedItems, PackedView, items_end, read_u16, write_item},
 };
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, NewValue},
+    keyspace::{FoundKey, NewValue},
     shard::Shard,
 };
 
-pub(crate) use making::Patching;
-pub(crate) use table::Patches;
+pub(crate) use builder::PatchBuilder;
+pub(crate) use table::PatchTable;
 
 /// Packed bytes above which changes are written as patches.
 pub(crate) const BASE_BYTES_MIN: usize = 1 << 10;
 
 /// A patch may take at most the base's size divided by this.
-const PATCHED_PART: usize = 4;
+const PATCH_SIZE_DIVISOR: usize = 4;
 
 /// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
 /// without one they are written whole.
@@ -80,20 +80,20 @@ const SPLICE_BYTES: usize = 6;
 
 /// A view of a packed collection with its patch applied.
 #[derive(Clone, Copy)]
-pub(crate) struct Patched<'a> {
-    base: Packed<'a>,
+pub(crate) struct PatchedView<'a> {
+    base: PackedView<'a>,
     patch: &'a [u8],
 }
 
-impl<'a> Patched<'a> {
-    pub(crate) const fn new(base: Packed<'a>, patch: &'a [u8]) -> Self {
+impl<'a> PatchedView<'a> {
+    pub(crate) const fn new(base: PackedView<'a>, patch: &'a [u8]) -> Self {
         Self { base, patch }
     }
 
     /// The number of items.
     #[inline]
     pub(crate) fn len(self) -> usize {
-        half_word(self.patch, ITEMS_AT)
+        read_u16(self.patch, ITEMS_AT)
     }
 
     /// The items in their order.
@@ -103,12 +103,12 @@ impl<'a> Patched<'a> {
             base: self.base.items(),
             until: 0,
             passed: 0,
-            splice: Splice::default(),
-            splices: half_word(self.patch, SPLICES_AT),
-            put: Items::from(self.patch, SPLICES),
+            splice: SpliceHeader::default(),
+            splices: read_u16(self.patch, SPLICES_AT),
+            put: PackedItems::from(self.patch, SPLICES),
             left: 0,
         };
-        items.look_ahead();
+        items.read_next_splice();
         items
     }
 
@@ -117,17 +117,17 @@ impl<'a> Patched<'a> {
     /// entries whole.
     #[inline]
     pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
-        self.find_in_base(wanted, step).or_else(|| self.find_put(wanted, step))
+        self.find_in_base(wanted, step).or_else(|| self.find_inserted(wanted, step))
     }
 
     /// The same among the remaining base items: searches the base directly, then applies the
     /// splices to the index.
     fn find_in_base(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
-        let (number, spot) = self.base.find_numbered(wanted, step)?;
-        let (mut moved, mut behind) = (number, None);
+        let (number, span) = self.base.find_numbered(wanted, step)?;
+        let (mut moved, mut following) = (number, None);
         for (splice, mut put) in splices(self.patch) {
             if splice.at > number {
-                behind = (step > 1 && splice.at == number + 1 && splice.taken > 0)
+                following = (step > 1 && splice.at == number + 1 && splice.taken > 0)
                     .then(|| put.next())
                     .flatten();
                 break;
@@ -137,14 +137,15 @@ impl<'a> Patched<'a> {
             }
             moved = moved + splice.put - splice.taken;
         }
-        let behind = behind.or_else(|| (step > 1).then(|| self.base.item(self.base.behind(spot))));
-        Some((moved, behind))
+        let following =
+            following.or_else(|| (step > 1).then(|| self.base.item(self.base.next_span(span))));
+        Some((moved, following))
     }
 
     /// The same among the items that splices insert.
-    fn find_put(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
-        let integer = if self.base.has_integers() { Some(Integer::of(wanted)?) } else { None };
-        let wanted = integer.as_ref().map_or(wanted, Integer::item);
+    fn find_inserted(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
+        let integer = if self.base.has_integers() { Some(PackedInt::parse(wanted)?) } else { None };
+        let wanted = integer.as_ref().map_or(wanted, PackedInt::item);
         let (mut kept, mut passed) = (0, 0);
         for (splice, mut put) in splices(self.patch) {
             passed += splice.at - kept;
@@ -154,8 +155,8 @@ impl<'a> Patched<'a> {
             for number in first..passed {
                 let item = put.next()?;
                 if item == wanted && number.is_multiple_of(step) {
-                    let behind = if number + 1 < passed { put.next() } else { None };
-                    return Some((number, behind));
+                    let following = if number + 1 < passed { put.next() } else { None };
+                    return Some((number, following));
                 }
             }
         }
@@ -190,48 +191,48 @@ impl<'a> Patched<'a> {
 
 /// The header of one splice.
 #[derive(Clone, Copy, Default)]
-struct Splice {
+struct SpliceHeader {
     at: usize,
     taken: usize,
     put: usize,
 }
 
-impl Splice {
+impl SpliceHeader {
     #[inline]
     fn read(bytes: &[u8], at: usize) -> Self {
         Self {
-            at: half_word(bytes, at),
-            taken: half_word(bytes, at + 2),
-            put: half_word(bytes, at + 4),
+            at: read_u16(bytes, at),
+            taken: read_u16(bytes, at + 2),
+            put: read_u16(bytes, at + 4),
         }
     }
 }
 
 /// The splices of a valid patch, each with the items that it inserts.
-fn splices(patch: &[u8]) -> impl Iterator<Item = (Splice, Items<'_>)> {
+fn splices(patch: &[u8]) -> impl Iterator<Item = (SpliceHeader, PackedItems<'_>)> {
     let mut next = SPLICES;
-    (0..half_word(patch, SPLICES_AT)).map(move |_| {
-        let splice = Splice::read(patch, next);
-        let items = Items::from(patch, next + SPLICE_BYTES);
-        let mut behind = items.clone();
-        behind.by_ref().take(splice.put).for_each(drop);
-        next = behind.at();
+    (0..read_u16(patch, SPLICES_AT)).map(move |_| {
+        let splice = SpliceHeader::read(patch, next);
+        let items = PackedItems::from(patch, next + SPLICE_BYTES);
+        let mut following = items.clone();
+        following.by_ref().take(splice.put).for_each(drop);
+        next = following.at();
         (splice, items)
     })
 }
 
 /// Whether a record's value is a valid patch, for any base.
-pub(crate) fn is_sound(patch: &[u8]) -> bool {
+pub(crate) fn is_valid(patch: &[u8]) -> bool {
     if patch.len() < SPLICES {
         return false;
     }
     let (mut next, mut free) = (SPLICES, 0);
-    for _ in 0..half_word(patch, SPLICES_AT) {
+    for _ in 0..read_u16(patch, SPLICES_AT) {
         if patch.len() - next < SPLICE_BYTES {
             return false;
         }
-        let splice = Splice::read(patch, next);
-        let items = is_items(patch, next + SPLICE_BYTES, splice.put);
+        let splice = SpliceHeader::read(patch, next);
+        let items = items_end(patch, next + SPLICE_BYTES, splice.put);
         let Some(end) = items.filter(|_| splice.at >= free && splice.taken + splice.put > 0) else {
             return false;
         };
@@ -243,37 +244,37 @@ pub(crate) fn is_sound(patch: &[u8]) -> bool {
 /// Iterator over the items of a patched collection.
 #[derive(Clone)]
 pub(crate) struct PatchedItems<'a> {
-    base: Items<'a>,
+    base: PackedItems<'a>,
     /// Base items left before the next splice; unlimited after the last.
     until: usize,
     /// The base index just after the items that the next splice removes.
     passed: usize,
     /// The next splice.
-    splice: Splice,
+    splice: SpliceHeader,
     /// The number of splices after it.
     splices: usize,
     /// The inserted items, and how many of the current splice are left.
-    put: Items<'a>,
+    put: PackedItems<'a>,
     left: usize,
 }
 
 impl<'a> PatchedItems<'a> {
     /// The next item at a splice, which may insert nothing.
     #[inline(never)]
-    fn next_of_splice(&mut self) -> Option<&'a [u8]> {
+    fn next_at_splice(&mut self) -> Option<&'a [u8]> {
         while self.until == 0 {
             if self.left > 0 {
                 self.left -= 1;
                 let item = self.put.next();
                 if self.left == 0 {
-                    self.look_ahead();
+                    self.read_next_splice();
                 }
                 return item;
             }
             self.base.by_ref().take(self.splice.taken).for_each(drop);
             self.left = self.splice.put;
             if self.left == 0 {
-                self.look_ahead();
+                self.read_next_splice();
             }
         }
         self.next()
@@ -281,7 +282,7 @@ impl<'a> PatchedItems<'a> {
 
     /// Reads the next splice.
     #[inline]
-    fn look_ahead(&mut self) {
+    fn read_next_splice(&mut self) {
         if self.splices == 0 {
             self.until = usize::MAX;
             return;
@@ -293,12 +294,12 @@ impl<'a> PatchedItems<'a> {
     }
 }
 
-impl<'a> Items<'a> {
+impl<'a> PackedItems<'a> {
     /// Reads the splice header here, and advances to its items.
     #[inline]
-    fn splice(&mut self) -> Splice {
-        let splice = Splice::read(self.bytes(), self.at());
-        *self = Items::from(self.bytes(), self.at() + SPLICE_BYTES);
+    fn splice(&mut self) -> SpliceHeader {
+        let splice = SpliceHeader::read(self.bytes(), self.at());
+        *self = PackedItems::from(self.bytes(), self.at() + SPLICE_BYTES);
         splice
     }
 }
@@ -312,25 +313,29 @@ impl<'a> Iterator for PatchedItems<'a> {
             self.until -= 1;
             return self.base.next();
         }
-        self.next_of_splice()
+        self.next_at_splice()
     }
 }
 
 impl Shard {
     /// A new base id for a changed packed collection of this size; `None` if the next change should
     /// rewrite it too.
-    pub(crate) fn new_base(&mut self, bytes: usize) -> Option<CollectionId> {
+    pub(crate) fn new_base_id(&mut self, bytes: usize) -> Option<CollectionId> {
         let is_base = !self.config.in_place && bytes > BASE_BYTES_MIN && self.ids_used < ID_MAX;
         is_base.then(|| self.new_id())
     }
 
     /// Loads the current patch of a packed collection into the builder. Returns the base, or `None`
     /// if it does not use patches.
-    pub(crate) fn begin_patch(&self, found: Found, patching: &mut Patching) -> Option<Packed<'_>> {
+    pub(crate) fn load_patch(
+        &self,
+        found: FoundKey,
+        builder: &mut PatchBuilder,
+    ) -> Option<PackedView<'_>> {
         let record = self.record(found);
         record.id()?;
-        let base = Packed::new(record.value());
-        patching.begin(base, self.patches.get(&self.log, record).map(|patch| patch.value()));
+        let base = PackedView::new(record.value());
+        builder.begin(base, self.patches.get(&self.log, record).map(|patch| patch.value()));
         Some(base)
     }
 
@@ -342,27 +347,27 @@ impl Shard {
     pub(crate) fn put_patch(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
-        patching: &mut Patching,
-        make_room: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
+        key: KeyRef<'_>,
+        found: FoundKey,
+        builder: &mut PatchBuilder,
+        reserve: impl FnOnce(&mut Self, usize) -> Result<bool, Error>,
     ) -> Result<bool, Error> {
         let (base, form) = (self.record(found), found.form());
         let id = base.id().expect("a base has an id");
         let parts = RecordParts {
             id: Some(id),
             tag: form.collection_tag(),
-            ..RecordParts::new(Kind::Patch, &[], &[])
+            ..RecordParts::new(RecordKind::Patch, &[], &[])
         };
-        let value: &[&[u8]] = &[&patching.bytes];
-        let written = patching.written() + RecordParts { value, ..parts }.bytes();
-        if written > base.bytes_on_medium() || patching.is_too_large(Packed::new(base.value())) {
+        let value: &[&[u8]] = &[&builder.bytes];
+        let written = builder.written() + RecordParts { value, ..parts }.bytes();
+        if written > base.bytes_on_medium() || builder.is_too_large(PackedView::new(base.value())) {
             return Ok(false);
         }
-        patching.set_written(written);
-        let value: &[&[u8]] = &[&patching.bytes];
+        builder.set_written(written);
+        let value: &[&[u8]] = &[&builder.bytes];
         let parts = RecordParts { value, ..parts };
-        let moved = make_room(self, parts.bytes())?;
+        let moved = reserve(self, parts.bytes())?;
         let found = if moved { self.find_again(db, key) } else { found };
         let offset = self.log.append(&parts);
         if let Some(before) = self.patches.set(&self.log, id, offset) {
@@ -384,61 +389,64 @@ impl Shard {
 
     /// Whether a key holds a packed collection that is changed by patches.
     #[inline]
-    pub(crate) fn takes_patches(&self, found: Found) -> bool {
+    pub(crate) fn uses_patches(&self, found: FoundKey) -> bool {
         let record = self.record(found);
-        record.kind() == Kind::Packed && record.id().is_some()
+        record.kind() == RecordKind::Packed && record.id().is_some()
     }
 
     /// Merges a patched collection and stores it under a key, replacing `old`.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
-    pub(crate) fn put_folded(
+    pub(crate) fn put_merged(
         &mut self,
-        found: Found,
-        to: (DbId, Key<'_>),
-        old: Option<Found>,
+        found: FoundKey,
+        to: (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
-        let mut packing = std::mem::take(&mut self.packing);
-        self.begin_packing(&mut packing, Some(found));
-        let done = self.put_packed(to.0, to.1, old, found.form(), &mut packing, expiry);
-        self.packing = packing;
+        let mut editor = std::mem::take(&mut self.packed_editor);
+        self.load_packed(&mut editor, Some(found));
+        let done = self.put_packed(to.0, to.1, old, found.form(), &mut editor, expiry);
+        self.packed_editor = editor;
         done
     }
 
     /// Merges a patched collection, appends it under another key, and drops its patch. The space
     /// must be reserved.
-    pub(crate) fn append_folded(
+    pub(crate) fn append_merged(
         &mut self,
-        found: Found,
-        to: (DbId, Key<'_>),
+        found: FoundKey,
+        to: (DbId, KeyRef<'_>),
         expiry: Option<UnixMs>,
     ) -> PoolOffset {
-        let mut packing = std::mem::take(&mut self.packing);
-        self.begin_packing(&mut packing, Some(found));
+        let mut editor = std::mem::take(&mut self.packed_editor);
+        self.load_packed(&mut editor, Some(found));
         let (form, id, value) =
-            (found.form(), self.new_base(packing.value().len()), packing.value());
+            (found.form(), self.new_base_id(editor.value().len()), editor.value());
         let new = NewValue {
             form,
-            kind: Kind::Packed,
+            kind: RecordKind::Packed,
             tag: form.collection_tag(),
             expiry,
             id,
             value: &[value],
         };
-        let parts = self.parts(to.0, to.1, new);
+        let parts = self.record_parts(to.0, to.1, new);
         let offset = self.log.append(&parts);
-        self.packing = packing;
+        self.packed_editor = editor;
         self.drop_patch(found.offset());
         offset
     }
 
     /// The record size of a key's patch, or 0 if it has none.
-    pub(crate) fn patch_bytes(&self, found: Found) -> usize {
+    pub(crate) fn patch_bytes(&self, found: FoundKey) -> usize {
         let base = self.record(found);
-        let patch =
-            if base.kind() == Kind::Packed { self.patches.get(&self.log, base) } else { None };
+        let patch = if base.kind() == RecordKind::Packed {
+            self.patches.get(&self.log, base)
+        } else {
+            None
+        };
         patch.map_or(0, |patch| patch.bytes_on_medium())
     }
 }

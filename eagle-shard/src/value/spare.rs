@@ -7,7 +7,7 @@
 //! A spare chunk counts as live in the log. It is killed when space is needed, when the compactor
 //! reaches it, and when the shard is idle.
 
-use eagle_pmem::{CollectionId, Kind, PoolOffset, RecordParts};
+use eagle_pmem::{CollectionId, PoolOffset, RecordKind, RecordParts};
 
 use super::large::LargeStrings;
 use crate::shard::Shard;
@@ -19,7 +19,7 @@ const BYTES_MIN: usize = 8 << 10;
 
 /// A dead chunk whose space can be reused.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spare {
+pub(crate) struct SpareChunk {
     pub(super) offset: PoolOffset,
     /// The length of its value. A new chunk must have the same.
     len: usize,
@@ -35,10 +35,10 @@ impl LargeStrings {
 
 impl Shard {
     /// Keeps a dead chunk as a spare, or kills it.
-    pub(super) fn spare_chunk(&mut self, offset: PoolOffset) {
+    pub(super) fn recycle_chunk(&mut self, offset: PoolOffset) {
         let len = self.log.read(offset).value().len();
         if self.config.in_place && len >= BYTES_MIN && self.large.spare.len() < SPARE_MAX {
-            self.large.spare.push(Spare { offset, len });
+            self.large.spare.push(SpareChunk { offset, len });
         } else {
             self.log.kill(offset);
         }
@@ -52,11 +52,12 @@ impl Shard {
         len: usize,
     ) -> Option<PoolOffset> {
         let number = (index as u32).to_le_bytes();
-        let parts = RecordParts { id: Some(id), ..RecordParts::new(Kind::Chunk, &number, &[]) };
+        let parts =
+            RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
         // The last one is the most likely to be in a cache.
         while let Some(at) = self.large.spare.iter().rposition(|spare| spare.len == len) {
-            let Spare { offset, .. } = self.large.spare.swap_remove(at);
-            if self.log.reuse(offset, &parts, len) {
+            let SpareChunk { offset, .. } = self.large.spare.swap_remove(at);
+            if self.log.reuse_record(offset, &parts, len) {
                 return Some(offset);
             }
             // A snapshot still reads it.
@@ -78,10 +79,10 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use crate::{
-        Budget,
+        WorkBudget,
         call::{DbId, UnixMs},
         shard::{Shard, ShardConfig},
-        value::Encoding,
+        value::StringEncoding,
     };
 
     const DB: DbId = DbId(0);
@@ -101,9 +102,10 @@ mod tests {
             let name = at.to_string();
             let key = shard.key(name.as_bytes());
             let old = shard.find(DB, key, NOW);
-            shard.put_string(DB, key, old, &value(seeds[at]), None, Encoding::Natural).unwrap();
+            shard.put_string(DB, key, old, &value(seeds[at]), None, StringEncoding::Auto).unwrap();
             shard.commit();
-            shard.background(UnixMs(NOW.0 + round), Budget { records: 100, is_idle: false });
+            shard
+                .run_background(UnixMs(NOW.0 + round), WorkBudget { records: 100, is_idle: false });
         }
         shard.check().unwrap();
         assert!(shard.stats.moved_bytes < 80 << 20, "{}", shard.stats.moved_bytes);
@@ -116,7 +118,7 @@ mod tests {
         for slice in 0..2000 {
             shard.commit();
             let now = UnixMs(NOW.0 + 1000 + slice);
-            shard.background(now, Budget { records: 100, is_idle: true });
+            shard.run_background(now, WorkBudget { records: 100, is_idle: true });
         }
         assert_eq!(shard.usage().log_live_bytes, 0);
         shard.check().unwrap();

@@ -8,19 +8,19 @@
 //! A value of unchanged length is overwritten in place if the log allows it, and so are ranges
 //! within one. From: `object.c` (`tryObjectEncoding`), `t_string.c` of Redis 7.2.
 
-use eagle_pmem::{Kind, Record, layout::record_bytes_max};
+use eagle_pmem::{Record, RecordKind, layout::record_bytes_max};
 use eagle_resp::{Reply, number};
 use smallvec::SmallVec;
 
 use super::{
-    Form, LIST, collection_of,
-    large::{CHUNK_BYTES, LARGE_BYTES_MAX, Pieces, large_bytes_max},
-    packed::Packed,
+    LIST, ValueForm, collection_of,
+    large::{CHUNK_BYTES, ChunkedSlice, LARGE_BYTES_MAX, large_bytes_max},
+    packed::PackedView,
 };
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, NewValue},
+    keyspace::{FoundKey, NewValue},
     shard::Shard,
 };
 
@@ -36,22 +36,22 @@ const INTEGER_BYTES_MAX: usize = 20;
 /// The encoding that Redis would use for a string. Stored as the record's tag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Encoding {
+pub enum StringEncoding {
     /// As for `SET`: `int` for an integer, `embstr` for a short string, otherwise `raw`.
     #[default]
-    Natural = 0,
+    Auto = 0,
     /// As for `INCRBYFLOAT`: never `int`.
     Text = 1,
     /// As for `APPEND` and `SETRANGE`: `raw`, however short.
     Raw = 2,
 }
 
-impl Encoding {
+impl StringEncoding {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Natural, Self::Text, Self::Raw].into_iter().find(|encoding| *encoding as u8 == byte)
+        [Self::Auto, Self::Text, Self::Raw].into_iter().find(|encoding| *encoding as u8 == byte)
     }
 
-    fn of_tag(tag: u8) -> Self {
+    fn from_tag(tag: u8) -> Self {
         Self::from_byte(tag).expect("a string's record has the tag of an encoding")
     }
 }
@@ -62,7 +62,7 @@ pub enum StringRef<'a> {
     /// In one piece.
     Whole(&'a [u8]),
     /// In chunks.
-    Chunks(Pieces<'a>),
+    Chunks(ChunkedSlice<'a>),
 }
 
 impl<'a> StringRef<'a> {
@@ -104,7 +104,7 @@ impl<'a> StringRef<'a> {
     }
 
     /// The string as one slice: borrowed, or assembled in `buffer`, which is then overwritten.
-    pub fn in_one_piece(&self, buffer: &'a mut Vec<u8>) -> &'a [u8] {
+    pub fn as_contiguous(&self, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         match self {
             Self::Whole(bytes) => bytes,
             Self::Chunks(pieces) => {
@@ -149,13 +149,13 @@ impl Shard {
     /// # Errors
     /// The key holds another type.
     #[inline]
-    pub fn string(&self, found: Found) -> Result<StringRef<'_>, Error> {
+    pub fn string(&self, found: FoundKey) -> Result<StringRef<'_>, Error> {
         match found.form() {
-            Form::String => Ok(StringRef::Whole(self.record(found).value())),
-            Form::LargeString => {
+            ValueForm::String => Ok(StringRef::Whole(self.record(found).value())),
+            ValueForm::LargeString => {
                 Ok(StringRef::Chunks(self.large.pieces(&self.log, self.record(found))))
             }
-            Form::Collection(_) => Err(Error::WrongType),
+            ValueForm::Collection(_) => Err(Error::WrongType),
         }
     }
 
@@ -163,13 +163,13 @@ impl Shard {
     ///
     /// # Errors
     /// The key holds another type.
-    pub fn string_len(&self, found: Found) -> Result<usize, Error> {
+    pub fn string_len(&self, found: FoundKey) -> Result<usize, Error> {
         self.string(found).map(|string| string.len())
     }
 
     /// The encoding that `OBJECT ENCODING` shows for the key.
     #[must_use]
-    pub fn encoding_name(&self, found: Found) -> &'static str {
+    pub fn encoding_name(&self, found: FoundKey) -> &'static str {
         let record = self.record(found);
         if let Some(shape) = found.form().shape() {
             let is_large = collection_of(record).is_some();
@@ -177,22 +177,23 @@ impl Shard {
                 true if self.is_long_list(found, is_large) => 2,
                 true => 0,
                 false if is_large => 2,
-                false => usize::from(Packed::new(record.value()).has_integers()),
+                false => usize::from(PackedView::new(record.value()).has_integers()),
             };
             return shape.encodings[at];
         }
         match found.form() {
-            Form::LargeString => "raw",
+            ValueForm::LargeString => "raw",
             _ => string_encoding_name(record),
         }
     }
 
     /// Whether Redis would store a list as a quicklist. One that was large stays so until it has
     /// shrunk to half of the limit.
-    fn is_long_list(&self, found: Found, was_large: bool) -> bool {
+    fn is_long_list(&self, found: FoundKey, was_large: bool) -> bool {
         const ITEM_BYTES_MIN: usize = 2;
-        let (limits, part) = (&self.config.packed.list, if was_large { 2 } else { 1 });
-        let (entries_max, bytes_max) = (limits.entries_max / part, limits.item_bytes_max / part);
+        let (limits, divisor) = (&self.config.packed.list, if was_large { 2 } else { 1 });
+        let (entries_max, bytes_max) =
+            (limits.entries_max / divisor, limits.item_bytes_max / divisor);
         self.entries(&LIST, found).is_ok_and(|list| {
             list.len() > entries_max.min(bytes_max / ITEM_BYTES_MIN)
                 || list.listpack_bytes() > bytes_max
@@ -201,8 +202,8 @@ impl Shard {
 
     /// The encoding of the string under a key, for a caller that writes it elsewhere.
     #[must_use]
-    pub fn encoding(&self, found: Found) -> Encoding {
-        Encoding::of_tag(self.record(found).tag())
+    pub fn encoding(&self, found: FoundKey) -> StringEncoding {
+        StringEncoding::from_tag(self.record(found).tag())
     }
 
     /// Stores a string under a key. `old` is the result of [`Shard::find`] for that key.
@@ -213,16 +214,16 @@ impl Shard {
     pub fn put_string(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         value: &[u8],
         expiry: Option<UnixMs>,
-        encoding: Encoding,
+        encoding: StringEncoding,
     ) -> Result<(), Error> {
         if value.len() >= ONE_RECORD_BYTES_MAX {
             return self.put_long(db, key, old, value, expiry, encoding);
         }
-        let (form, kind, tag) = (Form::String, Kind::String, encoding as u8);
+        let (form, kind, tag) = (ValueForm::String, RecordKind::String, encoding as u8);
         let new = NewValue { form, kind, tag, expiry, id: None, value: &[value] };
         self.put(db, key, old, new)
     }
@@ -232,7 +233,7 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
-    pub(crate) fn begin_strings<'a>(
+    pub(crate) fn begin_string_group<'a>(
         &mut self,
         pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     ) -> Result<bool, Error> {
@@ -250,31 +251,31 @@ impl Shard {
                     len => record_bytes_max(key.len(), len),
                 };
         }
-        self.begin_group_with_room(bytes)?;
+        self.reserve_and_start_group(bytes)?;
         Ok(true)
     }
 
     /// Stores one string of the open group, replacing `old`.
-    pub(crate) fn put_string_of_group(
+    pub(crate) fn put_string_in_group(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         value: &[u8],
         expiry: Option<UnixMs>,
     ) {
         if value.len() > ONE_RECORD_BYTES_MAX {
-            return self.put_large_of_group(db, key, old, value, expiry);
+            return self.put_large_in_group(db, key, old, value, expiry);
         }
         let (form, tag, value): (_, _, &[&[u8]]) =
-            (Form::String, Encoding::Natural as u8, &[value]);
-        let new = NewValue { form, kind: Kind::String, tag, expiry, id: None, value };
-        let offset = self.log.append(&self.parts(db, key, new));
-        self.point(db, key, old, offset, form, expiry);
+            (ValueForm::String, StringEncoding::Auto as u8, &[value]);
+        let new = NewValue { form, kind: RecordKind::String, tag, expiry, id: None, value };
+        let offset = self.log.append(&self.record_parts(db, key, new));
+        self.link_record(db, key, old, offset, form, expiry);
     }
 
     /// Ends a group of string writes.
-    pub(crate) fn end_strings(&mut self) {
+    pub(crate) fn end_string_group(&mut self) {
         self.log.end_group();
     }
 
@@ -285,13 +286,13 @@ impl Shard {
     pub fn append(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         tail: &[u8],
     ) -> Result<usize, Error> {
         let Some(found) = old else {
             self.check_string_len(0, tail.len())?;
-            self.put_string(db, key, None, tail, None, Encoding::Natural)?;
+            self.put_string(db, key, None, tail, None, StringEncoding::Auto)?;
             return Ok(tail.len());
         };
         let at = self.string_len(found)?;
@@ -306,8 +307,8 @@ impl Shard {
     pub fn set_range(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         at: usize,
         bytes: &[u8],
     ) -> Result<usize, Error> {
@@ -325,8 +326,8 @@ impl Shard {
     pub fn set_ranges(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         ranges: &[(usize, &[u8])],
     ) -> Result<usize, Error> {
         let old_len = old.map_or(Ok(0), |found| self.string_len(found))?;
@@ -334,7 +335,7 @@ impl Shard {
         self.check_string_len(*at, bytes.len())?;
         let len = old_len.max(at + bytes.len());
         match old {
-            Some(found) if found.form() == Form::String && len <= ONE_RECORD_BYTES_MAX => {
+            Some(found) if found.form() == ValueForm::String && len <= ONE_RECORD_BYTES_MAX => {
                 self.splice(db, key, found, len, ranges)?;
             }
             None if len <= ONE_RECORD_BYTES_MAX => {
@@ -344,7 +345,8 @@ impl Shard {
                     value.extend([&super::large::ZEROS[..at - end], bytes]);
                     end = at + bytes.len();
                 }
-                let (form, kind, tag) = (Form::String, Kind::String, Encoding::Raw as u8);
+                let (form, kind, tag) =
+                    (ValueForm::String, RecordKind::String, StringEncoding::Raw as u8);
                 let new = NewValue { form, kind, tag, expiry: None, id: None, value: &value };
                 self.put(db, key, None, new)?;
             }
@@ -357,13 +359,13 @@ impl Shard {
     fn splice(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         len: usize,
         ranges: &[(usize, &[u8])],
     ) -> Result<(), Error> {
         let record = self.record(found);
-        let (is_raw, old_len) = (record.tag() == Encoding::Raw as u8, record.value().len());
+        let (is_raw, old_len) = (record.tag() == StringEncoding::Raw as u8, record.value().len());
         let expiry = record.expiry().map(UnixMs);
         if is_raw && len == old_len {
             let in_place = self.log.change_value(found.offset(), |value| {
@@ -376,15 +378,16 @@ impl Shard {
                 return Ok(());
             }
         }
-        let (form, kind, tag) = (Form::String, Kind::String, Encoding::Raw as u8);
+        let (form, kind, tag) = (ValueForm::String, RecordKind::String, StringEncoding::Raw as u8);
         let new = NewValue { form, kind, tag, expiry, id: None, value: &[] };
-        let moved = self.make_room(eagle_pmem::layout::record_bytes_max(key.bytes.len(), len))?;
+        let moved =
+            self.reserve_space(eagle_pmem::layout::record_bytes_max(key.bytes.len(), len))?;
         let found = if moved { self.find_again(db, key) } else { found };
-        let parts = self.parts(db, key, new);
+        let parts = self.record_parts(db, key, new);
         let offset = self.log.append_from(found.offset(), &parts, len, |old, value| {
             splice_value(old, value, ranges);
         });
-        self.point(db, key, Some(found), offset, Form::String, expiry);
+        self.link_record(db, key, Some(found), offset, ValueForm::String, expiry);
         Ok(())
     }
 
@@ -409,9 +412,9 @@ pub(crate) fn splice_value(old: Record<'_>, value: &mut [u8], ranges: &[(usize, 
 fn string_encoding_name(record: Record<'_>) -> &'static str {
     let value = record.value();
     let is_integer = || StringRef::Whole(value).integer().is_some();
-    match Encoding::of_tag(record.tag()) {
-        Encoding::Raw => "raw",
-        Encoding::Natural if is_integer() => "int",
+    match StringEncoding::from_tag(record.tag()) {
+        StringEncoding::Raw => "raw",
+        StringEncoding::Auto if is_integer() => "int",
         _ if value.len() <= EMBEDDED_BYTES_MAX => "embstr",
         _ => "raw",
     }

@@ -22,8 +22,8 @@ use eagle_pmem::PoolOffset;
 
 mod image;
 
-use image::Imaging;
-pub(crate) use image::TreeImages;
+pub(crate) use image::TreeImageLoader;
+use image::TreeImageWriter;
 
 /// Entries of a leaf, at most.
 const LEAF_MAX: usize = 64;
@@ -32,20 +32,20 @@ const BRANCH_MAX: usize = 64;
 /// Neighbours with at most this many entries or children together are merged.
 const MERGED_MAX: usize = 48;
 /// Entries per leaf, and children per branch, in a bulk-loaded tree.
-const MADE_MAX: usize = 56;
+const BULK_LOAD_FILL: usize = 56;
 /// No leaf.
 const NONE: u32 = u32::MAX;
 
 /// The tree's entry for an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ranked {
+pub(crate) struct TreeEntry {
     /// Its rank key.
     pub(crate) key: u64,
     /// The offset of its record, and its weight minus 1 in the higher bits.
     word: u64,
 }
 
-impl Ranked {
+impl TreeEntry {
     /// An entry of weight 1.
     #[inline]
     pub(crate) const fn new(key: u64, offset: PoolOffset) -> Self {
@@ -66,24 +66,24 @@ impl Ranked {
 
     /// The same element with another weight.
     #[inline]
-    pub(crate) const fn weighing(self, weight: usize) -> Self {
+    pub(crate) const fn with_weight(self, weight: usize) -> Self {
         Self { key: self.key, word: self.offset().raw() | (weight as u64 - 1) << PoolOffset::BITS }
     }
 
     /// The same entry with another log offset.
-    const fn at(self, offset: PoolOffset) -> Self {
-        Self::new(self.key, offset).weighing(self.weight())
+    const fn with_offset(self, offset: PoolOffset) -> Self {
+        Self::new(self.key, offset).with_weight(self.weight())
     }
 }
 
 /// The total weight of entries.
-fn weight_of(entries: &[Ranked]) -> usize {
+fn weight_of(entries: &[TreeEntry]) -> usize {
     entries.iter().map(|entry| entry.weight()).sum()
 }
 
 /// A search key for a position in the order.
 #[derive(Clone, Copy)]
-pub(crate) struct Spot<'f> {
+pub(crate) struct TreeProbe<'f> {
     /// The rank key.
     pub(crate) key: u64,
     /// Compares a record that has the same rank key with the position.
@@ -92,20 +92,20 @@ pub(crate) struct Spot<'f> {
 
 /// Selects the entries to remove.
 #[derive(Clone, Copy)]
-enum Sought<'f> {
+enum RemovalTarget<'f> {
     /// The entry at a position, if there is one.
-    Spot(Spot<'f>),
+    At(TreeProbe<'f>),
     /// Up to this many entries from this rank on, within one leaf. Each has weight 1.
     Ranks(usize, usize),
 }
 
-impl Sought<'_> {
+impl RemovalTarget<'_> {
     /// The index of the child that holds it.
-    fn choose(&mut self, leaves: &Leaves, children: &[Child]) -> usize {
+    fn choose(&mut self, leaves: &LeafArena, children: &[TreeChild]) -> usize {
         match self {
-            Self::Spot(spot) => leaves.choose(children, *spot),
+            Self::At(probe) => leaves.choose(children, *probe),
             Self::Ranks(rank, _) => {
-                let is_before = |child: &&Child| {
+                let is_before = |child: &&TreeChild| {
                     let is_before = *rank >= child.len;
                     *rank -= if is_before { child.len } else { 0 };
                     is_before
@@ -116,18 +116,18 @@ impl Sought<'_> {
     }
 
     /// Their index range in a leaf.
-    fn find(self, entries: &[Ranked]) -> Option<Range<usize>> {
+    fn find(self, entries: &[TreeEntry]) -> Option<Range<usize>> {
         match self {
-            Self::Spot(spot) => {
-                let at = entries.partition_point(|other| spot.order(*other) == Ordering::Less);
-                let is_there = |entry: &&Ranked| spot.order(**entry) == Ordering::Equal;
-                entries.get(at).filter(is_there).map(|_| at..at + 1)
+            Self::At(probe) => {
+                let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+                let is_match = |entry: &&TreeEntry| probe.order(**entry) == Ordering::Equal;
+                entries.get(at).filter(is_match).map(|_| at..at + 1)
             }
             Self::Ranks(mut rank, count) => {
                 let at = entries.iter().position(|entry| {
-                    let is_it = rank < entry.weight();
+                    let is_match = rank < entry.weight();
                     rank = rank.saturating_sub(entry.weight());
-                    is_it
+                    is_match
                 })?;
                 Some(at..entries.len().min(at + count))
             }
@@ -135,69 +135,69 @@ impl Sought<'_> {
     }
 }
 
-impl Spot<'_> {
+impl TreeProbe<'_> {
     #[inline]
-    fn order(self, entry: Ranked) -> Ordering {
+    fn order(self, entry: TreeEntry) -> Ordering {
         entry.key.cmp(&self.key).then_with(|| (self.compare)(entry.offset()))
     }
 }
 
 /// A run of consecutive entries.
-struct Leaf {
-    entries: Vec<Ranked>,
-    before: u32,
-    behind: u32,
+struct TreeLeaf {
+    entries: Vec<TreeEntry>,
+    prev: u32,
+    next: u32,
     /// The last checkpoint that has written it, or that started before it existed.
-    imaged: u32,
+    imaged_for: u32,
 }
 
 /// A leaf or branch, with its parent's summary of it.
-struct Child {
+struct TreeChild {
     /// The rank key of its first entry.
     first: u64,
     /// Its number of items.
     len: usize,
-    node: Node,
+    node: TreeNode,
 }
 
-enum Node {
+enum TreeNode {
     Leaf(u32),
-    Branch(Vec<Child>),
+    Branch(Vec<TreeChild>),
 }
 
 /// The leaves, and a free list of unused indices.
 #[derive(Default)]
-struct Leaves {
-    all: Vec<Leaf>,
+struct LeafArena {
+    all: Vec<TreeLeaf>,
     free: Vec<u32>,
     /// The total capacity of the leaves, in entries.
-    room: usize,
+    capacity: usize,
     /// The image in progress.
-    imaging: Option<Box<Imaging>>,
+    image_writer: Option<Box<TreeImageWriter>>,
 }
 
 /// A B+tree with rank counts.
-pub(crate) struct Tree {
-    leaves: Leaves,
-    root: Node,
+pub(crate) struct RankTree {
+    leaves: LeafArena,
+    root: TreeNode,
     len: usize,
 }
 
-impl Leaves {
-    fn get(&self, leaf: u32) -> &Leaf {
+impl LeafArena {
+    fn get(&self, leaf: u32) -> &TreeLeaf {
         &self.all[leaf as usize]
     }
 
-    fn get_mut(&mut self, leaf: u32) -> &mut Leaf {
+    fn get_mut(&mut self, leaf: u32) -> &mut TreeLeaf {
         self.before_change(leaf as usize);
         &mut self.all[leaf as usize]
     }
 
     /// Adds a leaf after another, or the first one.
-    fn add(&mut self, before: u32, entries: Vec<Ranked>) -> u32 {
-        self.room += entries.capacity();
-        let behind = if before == NONE { NONE } else { self.get(before).behind };
-        let leaf = Leaf { entries, before, behind, imaged: self.mark_of_new() };
+    fn add(&mut self, prev: u32, entries: Vec<TreeEntry>) -> u32 {
+        self.capacity += entries.capacity();
+        let right = if prev == NONE { NONE } else { self.get(prev).next };
+        let leaf = TreeLeaf { entries, prev, next: right, imaged_for: self.current_checkpoint() };
         let new = if let Some(free) = self.free.pop() {
             // The old leaf was written to the image before it was removed.
             self.all[free as usize] = leaf;
@@ -206,111 +206,119 @@ impl Leaves {
             self.all.push(leaf);
             u32::try_from(self.all.len() - 1).expect("a pool has room for fewer elements")
         };
-        if before != NONE {
-            self.get_mut(before).behind = new;
+        if prev != NONE {
+            self.get_mut(prev).next = new;
         }
-        if behind != NONE {
-            self.get_mut(behind).before = new;
+        if right != NONE {
+            self.get_mut(right).prev = new;
         }
         new
     }
 
     /// Removes a leaf, and returns its entries.
-    fn remove(&mut self, leaf: u32) -> Vec<Ranked> {
-        let Leaf { before, behind, .. } = *self.get(leaf);
-        if before != NONE {
-            self.get_mut(before).behind = behind;
+    fn remove(&mut self, leaf: u32) -> Vec<TreeEntry> {
+        let TreeLeaf { prev, next: right, .. } = *self.get(leaf);
+        if prev != NONE {
+            self.get_mut(prev).next = right;
         }
-        if behind != NONE {
-            self.get_mut(behind).before = before;
+        if right != NONE {
+            self.get_mut(right).prev = prev;
         }
         self.free.push(leaf);
         let entries = std::mem::take(&mut self.get_mut(leaf).entries);
-        self.room -= entries.capacity();
+        self.capacity -= entries.capacity();
         entries
     }
 
     /// Inserts an entry into a leaf. A full leaf is split, and the new right leaf is returned.
-    fn insert(&mut self, leaf: u32, entry: Ranked, spot: Spot<'_>) -> Option<Child> {
+    fn insert(&mut self, leaf: u32, entry: TreeEntry, probe: TreeProbe<'_>) -> Option<TreeChild> {
         self.before_change(leaf as usize);
         let this = &mut self.all[leaf as usize];
-        let at = this.entries.partition_point(|other| spot.order(*other) == Ordering::Less);
+        let at = this.entries.partition_point(|other| probe.order(*other) == Ordering::Less);
         if this.entries.len() < LEAF_MAX {
-            let room = this.entries.capacity();
-            if this.entries.len() == room {
-                this.entries.reserve_exact(room.max(4).min(LEAF_MAX - room));
+            let capacity = this.entries.capacity();
+            if this.entries.len() == capacity {
+                this.entries.reserve_exact(capacity.max(4).min(LEAF_MAX - capacity));
             }
             this.entries.insert(at, entry);
-            self.room += this.entries.capacity() - room;
+            self.capacity += this.entries.capacity() - capacity;
             return None;
         }
         // Sequential inserts at either end leave full leaves.
-        let behind = if at == LEAF_MAX && this.behind == NONE {
+        let right = if at == LEAF_MAX && this.next == NONE {
             vec![entry]
-        } else if at == 0 && this.before == NONE {
-            self.room = self.room + 1 - this.entries.capacity();
+        } else if at == 0 && this.prev == NONE {
+            self.capacity = self.capacity + 1 - this.entries.capacity();
             std::mem::replace(&mut this.entries, vec![entry])
         } else {
-            let mut behind = Vec::with_capacity(LEAF_MAX);
-            behind.extend_from_slice(&this.entries[LEAF_MAX / 2..]);
+            let mut right = Vec::with_capacity(LEAF_MAX);
+            right.extend_from_slice(&this.entries[LEAF_MAX / 2..]);
             this.entries.truncate(LEAF_MAX / 2);
             if at <= LEAF_MAX / 2 {
                 this.entries.insert(at, entry);
             } else {
-                behind.insert(at - LEAF_MAX / 2, entry);
+                right.insert(at - LEAF_MAX / 2, entry);
             }
-            behind
+            right
         };
-        let (first, len) = (behind[0].key, weight_of(&behind));
-        Some(Child { first, len, node: Node::Leaf(self.add(leaf, behind)) })
+        let (first, len) = (right[0].key, weight_of(&right));
+        Some(TreeChild { first, len, node: TreeNode::Leaf(self.add(leaf, right)) })
     }
 
     /// The first entry of a node.
-    fn first_of(&self, mut node: &Node) -> Ranked {
+    fn first_of(&self, mut node: &TreeNode) -> TreeEntry {
         loop {
             match node {
-                Node::Leaf(leaf) => return self.get(*leaf).entries[0],
-                Node::Branch(children) => node = &children[0].node,
+                TreeNode::Leaf(leaf) => return self.get(*leaf).entries[0],
+                TreeNode::Branch(children) => node = &children[0].node,
             }
         }
     }
 
     /// The child that covers a position: the last one that does not start after it.
-    fn choose(&self, children: &[Child], spot: Spot<'_>) -> usize {
-        let is_before = |child: &Child| match child.first.cmp(&spot.key) {
-            Ordering::Equal => spot.order(self.first_of(&child.node)) != Ordering::Greater,
+    fn choose(&self, children: &[TreeChild], probe: TreeProbe<'_>) -> usize {
+        let is_before = |child: &TreeChild| match child.first.cmp(&probe.key) {
+            Ordering::Equal => probe.order(self.first_of(&child.node)) != Ordering::Greater,
             order => order == Ordering::Less,
         };
         children.partition_point(is_before).saturating_sub(1)
     }
 }
 
-impl Tree {
+impl RankTree {
     /// An empty tree.
     pub(crate) fn new() -> Self {
-        let mut leaves = Leaves::default();
+        let mut leaves = LeafArena::default();
         let leaf = leaves.add(NONE, Vec::new());
-        Self { leaves, root: Node::Leaf(leaf), len: 0 }
+        Self { leaves, root: TreeNode::Leaf(leaf), len: 0 }
     }
 
     /// Bulk-loads a tree from sorted entries.
-    pub(crate) fn of_sorted(entries: &[Ranked]) -> Self {
+    pub(crate) fn from_sorted(entries: &[TreeEntry]) -> Self {
         if entries.is_empty() {
             return Self::new();
         }
-        let mut leaves = Leaves::default();
+        let mut leaves = LeafArena::default();
         let (mut last, mut level) = (NONE, Vec::new());
-        for part in entries.chunks(MADE_MAX) {
+        for part in entries.chunks(BULK_LOAD_FILL) {
             last = leaves.add(last, part.to_vec());
-            level.push(Child { first: part[0].key, len: weight_of(part), node: Node::Leaf(last) });
+            level.push(TreeChild {
+                first: part[0].key,
+                len: weight_of(part),
+                node: TreeNode::Leaf(last),
+            });
         }
         while level.len() > 1 {
             let mut children = level.into_iter().peekable();
             level = Vec::new();
             while children.peek().is_some() {
-                let branch: Vec<Child> = children.by_ref().take(MADE_MAX).collect();
+                let branch: Vec<TreeChild> = children.by_ref().take(BULK_LOAD_FILL).collect();
                 let len = branch.iter().map(|child| child.len).sum();
-                level.push(Child { first: branch[0].first, len, node: Node::Branch(branch) });
+                level.push(TreeChild {
+                    first: branch[0].first,
+                    len,
+                    node: TreeNode::Branch(branch),
+                });
             }
         }
         let root = level.pop().expect("there are entries");
@@ -330,32 +338,34 @@ impl Tree {
         self.leaves
             .all
             .drain(rest..)
-            .map(|leaf| self.leaves.room -= leaf.entries.capacity())
+            .map(|leaf| self.leaves.capacity -= leaf.entries.capacity())
             .count()
     }
 
     /// Its memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         // Branches are few, so count one child per leaf.
-        let leaf = size_of::<Leaf>() + size_of::<Child>();
-        size_of::<Self>() + self.leaves.room * size_of::<Ranked>() + self.leaves.all.len() * leaf
+        let leaf = size_of::<TreeLeaf>() + size_of::<TreeChild>();
+        size_of::<Self>()
+            + self.leaves.capacity * size_of::<TreeEntry>()
+            + self.leaves.all.len() * leaf
     }
 
     /// Inserts an entry at a position that must be free.
-    pub(crate) fn insert(&mut self, entry: Ranked, compare: &dyn Fn(PoolOffset) -> Ordering) {
-        let spot = Spot { key: entry.key, compare };
-        if let Some(right) = insert(&mut self.leaves, &mut self.root, entry, spot) {
-            let left = std::mem::replace(&mut self.root, Node::Branch(Vec::with_capacity(4)));
+    pub(crate) fn insert(&mut self, entry: TreeEntry, compare: &dyn Fn(PoolOffset) -> Ordering) {
+        let probe = TreeProbe { key: entry.key, compare };
+        if let Some(right) = insert(&mut self.leaves, &mut self.root, entry, probe) {
+            let left = std::mem::replace(&mut self.root, TreeNode::Branch(Vec::with_capacity(4)));
             let first = self.leaves.first_of(&left).key;
-            let left = Child { first, len: self.len + entry.weight() - right.len, node: left };
-            self.root = Node::Branch(vec![left, right]);
+            let left = TreeChild { first, len: self.len + entry.weight() - right.len, node: left };
+            self.root = TreeNode::Branch(vec![left, right]);
         }
         self.len += entry.weight();
     }
 
     /// Removes and returns the entry at a position, if there is one.
-    pub(crate) fn remove(&mut self, spot: Spot<'_>) -> Option<Ranked> {
-        self.take_out(Sought::Spot(spot)).map(|(entry, _)| entry)
+    pub(crate) fn remove(&mut self, probe: TreeProbe<'_>) -> Option<TreeEntry> {
+        self.remove_target(RemovalTarget::At(probe)).map(|(entry, _)| entry)
     }
 
     /// Removes the entries of these ranks, each of weight 1. Reads no record.
@@ -364,15 +374,15 @@ impl Tree {
     /// If the ranks are out of bounds.
     pub(crate) fn remove_ranks(&mut self, mut ranks: Range<usize>) {
         while !ranks.is_empty() {
-            let removed = self.take_out(Sought::Ranks(ranks.start, ranks.len()));
+            let removed = self.remove_target(RemovalTarget::Ranks(ranks.start, ranks.len()));
             ranks.end -= removed.expect("the rank is that of an item").1;
         }
     }
 
-    fn take_out(&mut self, sought: Sought<'_>) -> Option<(Ranked, usize)> {
-        let removed = remove(&mut self.leaves, &mut self.root, sought)?;
+    fn remove_target(&mut self, target: RemovalTarget<'_>) -> Option<(TreeEntry, usize)> {
+        let removed = remove(&mut self.leaves, &mut self.root, target)?;
         self.len -= removed.1;
-        while let Node::Branch(children) = &mut self.root
+        while let TreeNode::Branch(children) = &mut self.root
             && children.len() == 1
         {
             self.root = children.pop().expect("one").node;
@@ -384,68 +394,68 @@ impl Tree {
     ///
     /// # Panics
     /// If there is none.
-    pub(crate) fn moved(&mut self, spot: Spot<'_>, offset: PoolOffset) {
+    pub(crate) fn on_moved(&mut self, probe: TreeProbe<'_>, offset: PoolOffset) {
         let mut node = &self.root;
-        while let Node::Branch(children) = node {
-            node = &children[self.leaves.choose(children, spot)].node;
+        while let TreeNode::Branch(children) = node {
+            node = &children[self.leaves.choose(children, probe)].node;
         }
-        let Node::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
+        let TreeNode::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
         let entries = &mut self.leaves.get_mut(leaf).entries;
-        let at = entries.partition_point(|other| spot.order(*other) == Ordering::Less);
-        entries[at] = entries[at].at(offset);
+        let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+        entries[at] = entries[at].with_offset(offset);
     }
 
     /// Sets the weight of the entry at a position.
     ///
     /// # Panics
     /// If there is none.
-    pub(crate) fn weigh(&mut self, spot: Spot<'_>, weight: usize) {
+    pub(crate) fn set_weight(&mut self, probe: TreeProbe<'_>, weight: usize) {
         let before =
-            self.before(spot).1.map_or(0, |(leaf, at)| self.leaves.get(leaf).entries[at].weight());
-        self.change_weight(spot, |len| len + weight - before);
+            self.search(probe).1.map_or(0, |(leaf, at)| self.leaves.get(leaf).entries[at].weight());
+        self.change_weight(probe, |len| len + weight - before);
     }
 
     /// Reduces the weight of the entry at a position, but not to 0.
     ///
     /// # Panics
     /// If there is none.
-    pub(crate) fn lighten(&mut self, spot: Spot<'_>, items: usize) {
-        self.change_weight(spot, |len| len - items);
+    pub(crate) fn reduce_weight(&mut self, probe: TreeProbe<'_>, items: usize) {
+        self.change_weight(probe, |len| len - items);
     }
 
-    fn change_weight(&mut self, spot: Spot<'_>, change: impl Fn(usize) -> usize) {
+    fn change_weight(&mut self, probe: TreeProbe<'_>, change: impl Fn(usize) -> usize) {
         self.len = change(self.len);
         let mut node = &mut self.root;
-        while let Node::Branch(children) = node {
-            let child = self.leaves.choose(children, spot);
+        while let TreeNode::Branch(children) = node {
+            let child = self.leaves.choose(children, probe);
             children[child].len = change(children[child].len);
             node = &mut children[child].node;
         }
-        let Node::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
+        let TreeNode::Leaf(leaf) = *node else { unreachable!("the loop ends at a leaf") };
         let entries = &mut self.leaves.get_mut(leaf).entries;
-        let at = entries.partition_point(|other| spot.order(*other) == Ordering::Less);
-        entries[at] = entries[at].weighing(change(entries[at].weight()));
+        let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
+        entries[at] = entries[at].with_weight(change(entries[at].weight()));
     }
 
     /// The number of items before a position.
-    pub(crate) fn rank(&self, spot: Spot<'_>) -> usize {
-        self.before(spot).0
+    pub(crate) fn rank(&self, probe: TreeProbe<'_>) -> usize {
+        self.search(probe).0
     }
 
     /// The number of items before a position, and the leaf and index of the entry at or after it.
-    fn before(&self, spot: Spot<'_>) -> (usize, Option<(u32, usize)>) {
+    fn search(&self, probe: TreeProbe<'_>) -> (usize, Option<(u32, usize)>) {
         let (mut node, mut rank, mut len) = (&self.root, 0, self.len);
         loop {
             match node {
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let entries = &self.leaves.get(*leaf).entries;
-                    let at = entries.partition_point(|other| spot.order(*other) == Ordering::Less);
+                    let at = entries.partition_point(|other| probe.order(*other) == Ordering::Less);
                     let is_plain = len == entries.len();
                     let before = if is_plain { at } else { weight_of(&entries[..at]) };
                     return (rank + before, (at < entries.len()).then_some((*leaf, at)));
                 }
-                Node::Branch(children) => {
-                    let at = self.leaves.choose(children, spot);
+                TreeNode::Branch(children) => {
+                    let at = self.leaves.choose(children, probe);
                     rank += children[..at].iter().map(|child| child.len).sum::<usize>();
                     (node, len) = (&children[at].node, children[at].len);
                 }
@@ -454,11 +464,11 @@ impl Tree {
     }
 
     /// Locates a rank: its leaf, the entry's index in the leaf, and the item's index in the entry.
-    fn place_of(&self, mut rank: usize) -> (u32, usize, usize) {
+    fn locate_rank(&self, mut rank: usize) -> (u32, usize, usize) {
         let (mut node, mut len) = (&self.root, self.len);
         loop {
             match node {
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let entries = &self.leaves.get(*leaf).entries;
                     if len == entries.len() {
                         return (*leaf, rank, 0);
@@ -470,12 +480,12 @@ impl Tree {
                     }
                     return (*leaf, at, rank);
                 }
-                Node::Branch(children) => {
+                TreeNode::Branch(children) => {
                     let mut children = children.iter();
                     let child = children.find(|child| {
-                        let is_there = rank < child.len;
-                        rank -= if is_there { 0 } else { child.len };
-                        is_there
+                        let is_match = rank < child.len;
+                        rank -= if is_match { 0 } else { child.len };
+                        is_match
                     });
                     let child = child.expect("the rank is that of an item");
                     (node, len) = (&child.node, child.len);
@@ -485,14 +495,14 @@ impl Tree {
     }
 
     /// Iterates forwards from the entry that holds this rank.
-    pub(crate) fn from(&self, rank: usize) -> impl Iterator<Item = Ranked> {
-        self.up_within(rank).1
+    pub(crate) fn iter_from(&self, rank: usize) -> impl Iterator<Item = TreeEntry> {
+        self.iter_from_item(rank).1
     }
 
     /// The same, with the item's index in the first entry.
-    pub(crate) fn up_within(&self, rank: usize) -> (usize, impl Iterator<Item = Ranked>) {
+    pub(crate) fn iter_from_item(&self, rank: usize) -> (usize, impl Iterator<Item = TreeEntry>) {
         let (mut leaf, mut next, within) =
-            if rank < self.len { self.place_of(rank) } else { (NONE, 0, 0) };
+            if rank < self.len { self.locate_rank(rank) } else { (NONE, 0, 0) };
         let entries = std::iter::from_fn(move || {
             if leaf == NONE {
                 return None;
@@ -501,7 +511,7 @@ impl Tree {
             let entry = *entries.get(next)?;
             next += 1;
             if next == entries.len() {
-                (leaf, next) = (self.leaves.get(leaf).behind, 0);
+                (leaf, next) = (self.leaves.get(leaf).next, 0);
             }
             Some(entry)
         });
@@ -509,21 +519,24 @@ impl Tree {
     }
 
     /// Iterates backwards from the entry that holds this rank.
-    pub(crate) fn down_from(&self, rank: usize) -> impl Iterator<Item = Ranked> {
-        self.down_within(rank).1
+    pub(crate) fn rev_iter_from(&self, rank: usize) -> impl Iterator<Item = TreeEntry> {
+        self.rev_iter_from_item(rank).1
     }
 
     /// The same, with the item's index in the first entry.
-    pub(crate) fn down_within(&self, rank: usize) -> (usize, impl Iterator<Item = Ranked>) {
+    pub(crate) fn rev_iter_from_item(
+        &self,
+        rank: usize,
+    ) -> (usize, impl Iterator<Item = TreeEntry>) {
         let (mut leaf, mut next, within) =
-            if rank < self.len { self.place_of(rank) } else { (NONE, 0, 0) };
+            if rank < self.len { self.locate_rank(rank) } else { (NONE, 0, 0) };
         let entries = std::iter::from_fn(move || {
             if leaf == NONE {
                 return None;
             }
             let entry = *self.leaves.get(leaf).entries.get(next)?;
             if next == 0 {
-                leaf = self.leaves.get(leaf).before;
+                leaf = self.leaves.get(leaf).prev;
                 next = if leaf == NONE { 0 } else { self.leaves.get(leaf).entries.len() - 1 };
             } else {
                 next -= 1;
@@ -535,13 +548,18 @@ impl Tree {
 }
 
 /// Inserts an entry below a node. Returns the new right sibling if the node was split.
-fn insert(leaves: &mut Leaves, node: &mut Node, entry: Ranked, spot: Spot<'_>) -> Option<Child> {
+fn insert(
+    leaves: &mut LeafArena,
+    node: &mut TreeNode,
+    entry: TreeEntry,
+    probe: TreeProbe<'_>,
+) -> Option<TreeChild> {
     let children = match node {
-        Node::Leaf(leaf) => return leaves.insert(*leaf, entry, spot),
-        Node::Branch(children) => children,
+        TreeNode::Leaf(leaf) => return leaves.insert(*leaf, entry, probe),
+        TreeNode::Branch(children) => children,
     };
-    let at = leaves.choose(children, spot);
-    let new = insert(leaves, &mut children[at].node, entry, spot);
+    let at = leaves.choose(children, probe);
+    let new = insert(leaves, &mut children[at].node, entry, probe);
     let child = &mut children[at];
     child.len += entry.weight();
     child.first = child.first.min(entry.key);
@@ -553,29 +571,33 @@ fn insert(leaves: &mut Leaves, node: &mut Node, entry: Ranked, spot: Spot<'_>) -
         return None;
     }
     let half = if at + 2 == children.len() { BRANCH_MAX } else { BRANCH_MAX / 2 };
-    let behind = children.split_off(half);
-    let len = behind.iter().map(|child| child.len).sum();
-    Some(Child { first: behind[0].first, len, node: Node::Branch(behind) })
+    let right = children.split_off(half);
+    let len = right.iter().map(|child| child.len).sum();
+    Some(TreeChild { first: right[0].first, len, node: TreeNode::Branch(right) })
 }
 
 /// Removes entries below a node, which may become empty. Returns the first of them and their total
 /// weight.
-fn remove(leaves: &mut Leaves, node: &mut Node, mut sought: Sought<'_>) -> Option<(Ranked, usize)> {
+fn remove(
+    leaves: &mut LeafArena,
+    node: &mut TreeNode,
+    mut target: RemovalTarget<'_>,
+) -> Option<(TreeEntry, usize)> {
     let children = match node {
-        Node::Leaf(leaf) => {
+        TreeNode::Leaf(leaf) => {
             let entries = &mut leaves.get_mut(*leaf).entries;
-            let found = sought.find(entries)?;
+            let found = target.find(entries)?;
             let removed = (entries[found.start], weight_of(&entries[found.clone()]));
             entries.drain(found);
             return Some(removed);
         }
-        Node::Branch(children) => children,
+        TreeNode::Branch(children) => children,
     };
-    let at = sought.choose(leaves, children);
-    let removed = remove(leaves, &mut children[at].node, sought)?;
+    let at = target.choose(leaves, children);
+    let removed = remove(leaves, &mut children[at].node, target)?;
     children[at].len -= removed.1;
     if children[at].len == 0 {
-        if let Node::Leaf(leaf) = children.remove(at).node {
+        if let TreeNode::Leaf(leaf) = children.remove(at).node {
             leaves.remove(leaf);
         }
     } else {
@@ -595,10 +617,10 @@ fn remove(leaves: &mut Leaves, node: &mut Node, mut sought: Sought<'_>) -> Optio
 }
 
 /// Whether two neighbours are small enough to merge.
-fn may_merge(leaves: &Leaves, left: &Child, right: &Child) -> bool {
+fn may_merge(leaves: &LeafArena, left: &TreeChild, right: &TreeChild) -> bool {
     match (&left.node, &right.node) {
-        (Node::Branch(left), Node::Branch(right)) => left.len() + right.len() <= MERGED_MAX,
-        (Node::Leaf(left), Node::Leaf(right)) => {
+        (TreeNode::Branch(left), TreeNode::Branch(right)) => left.len() + right.len() <= MERGED_MAX,
+        (TreeNode::Leaf(left), TreeNode::Leaf(right)) => {
             leaves.get(*left).entries.len() + leaves.get(*right).entries.len() <= MERGED_MAX
         }
         _ => unreachable!("all leaves are equally deep"),
@@ -606,17 +628,17 @@ fn may_merge(leaves: &Leaves, left: &Child, right: &Child) -> bool {
 }
 
 /// Merges the right neighbour into the left one.
-fn merge(leaves: &mut Leaves, left: &mut Child, right: Child) {
+fn merge(leaves: &mut LeafArena, left: &mut TreeChild, right: TreeChild) {
     left.len += right.len;
     match (&mut left.node, right.node) {
-        (Node::Branch(left), Node::Branch(right)) => left.extend(right),
-        (Node::Leaf(left), Node::Leaf(right)) => {
+        (TreeNode::Branch(left), TreeNode::Branch(right)) => left.extend(right),
+        (TreeNode::Leaf(left), TreeNode::Leaf(right)) => {
             let entries = leaves.remove(right);
             let left = leaves.get_mut(*left);
-            let room = left.entries.capacity();
+            let capacity = left.entries.capacity();
             left.entries.extend(entries);
-            let more = left.entries.capacity() - room;
-            leaves.room += more;
+            let more = left.entries.capacity() - capacity;
+            leaves.capacity += more;
         }
         _ => unreachable!("all leaves are equally deep"),
     }
@@ -628,25 +650,25 @@ mod tests {
 
     /// A test entry, whose offset also serves as its tie-breaking record. Some have a weight
     /// above 1.
-    fn entry(key: u64, number: u64) -> Ranked {
+    fn entry(key: u64, number: u64) -> TreeEntry {
         let weight = if (20..40).contains(&key) { number as usize % 64 + 1 } else { 1 };
-        Ranked::new(key, PoolOffset::from_raw(number)).weighing(weight)
+        TreeEntry::new(key, PoolOffset::from_raw(number)).with_weight(weight)
     }
 
-    fn insert(tree: &mut Tree, entry: Ranked) {
+    fn insert(tree: &mut RankTree, entry: TreeEntry) {
         tree.insert(entry, &|offset| offset.cmp(&entry.offset()));
     }
 
-    fn remove(tree: &mut Tree, entry: Ranked) -> Option<Ranked> {
-        tree.remove(Spot { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) })
+    fn remove(tree: &mut RankTree, entry: TreeEntry) -> Option<TreeEntry> {
+        tree.remove(TreeProbe { key: entry.key, compare: &|offset| offset.cmp(&entry.offset()) })
     }
 
-    fn check(tree: &Tree, expected: &[Ranked]) {
+    fn check(tree: &RankTree, expected: &[TreeEntry]) {
         assert_eq!(tree.len(), weight_of(expected));
-        assert!(tree.from(0).eq(expected.iter().copied()));
-        assert!(tree.down_from(tree.len().wrapping_sub(1)).eq(expected.iter().rev().copied()));
+        assert!(tree.iter_from(0).eq(expected.iter().copied()));
+        assert!(tree.rev_iter_from(tree.len().wrapping_sub(1)).eq(expected.iter().rev().copied()));
         let leaves = tree.leaves.all.iter().map(|leaf| leaf.entries.capacity()).sum::<usize>();
-        assert_eq!(leaves, tree.leaves.room);
+        assert_eq!(leaves, tree.leaves.capacity);
     }
 
     #[test]
@@ -654,8 +676,8 @@ mod tests {
         // Random changes compared with a sorted list, many with equal keys; first growing, then
         // shrinking to nothing.
         let mut rng = fastrand::Rng::with_seed(7);
-        let (mut tree, mut model) = (Tree::new(), Vec::<Ranked>::new());
-        let place = |model: &[Ranked], wanted: Ranked| {
+        let (mut tree, mut model) = (RankTree::new(), Vec::<TreeEntry>::new());
+        let search_model = |model: &[TreeEntry], wanted: TreeEntry| {
             model.binary_search_by_key(&(wanted.key, wanted.offset()), |entry| {
                 (entry.key, entry.offset())
             })
@@ -663,7 +685,7 @@ mod tests {
         for round in 0..60_000 {
             let new = entry(rng.u64(..40), rng.u64(1..4000));
             let grows = round < 30_000;
-            match place(&model, new) {
+            match search_model(&model, new) {
                 Err(at) if grows || rng.u8(..8) == 0 => {
                     insert(&mut tree, new);
                     model.insert(at, new);
@@ -681,20 +703,21 @@ mod tests {
                 let (rank, weight) =
                     (weight_of(&model[..at]), model.get(at).map_or(1, |entry| entry.weight()));
                 let within = if model.len() == at { 0 } else { rng.usize(..weight) };
-                let (found, entries) = tree.up_within(rank + within);
+                let (found, entries) = tree.iter_from_item(rank + within);
                 assert!(found == within && entries.eq(model[at..].iter().copied()));
                 if at < model.len() {
-                    let (found, entries) = tree.down_within(rank + within);
+                    let (found, entries) = tree.rev_iter_from_item(rank + within);
                     assert!(found == within && entries.eq(model[..=at].iter().rev().copied()));
                 }
-                let spot = Spot { key: new.key, compare: &|offset| offset.cmp(&new.offset()) };
-                let before = place(&model, new).unwrap_or_else(|at| at);
-                assert_eq!(tree.rank(spot), weight_of(&model[..before]));
-                if let Ok(at) = place(&model, new) {
-                    model[at] = new.weighing(rng.usize(1..64));
-                    tree.weigh(spot, model[at].weight());
+                let probe =
+                    TreeProbe { key: new.key, compare: &|offset| offset.cmp(&new.offset()) };
+                let before = search_model(&model, new).unwrap_or_else(|at| at);
+                assert_eq!(tree.rank(probe), weight_of(&model[..before]));
+                if let Ok(at) = search_model(&model, new) {
+                    model[at] = new.with_weight(rng.usize(1..64));
+                    tree.set_weight(probe, model[at].weight());
                     check(&tree, &model);
-                    tree.weigh(spot, new.weight());
+                    tree.set_weight(probe, new.weight());
                     model[at] = new;
                 }
             }
@@ -708,14 +731,14 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_ranks_are_taken_out() {
+    fn ranges_of_ranks_are_removed() {
         // Within a leaf, over many leaves and branches, and all that is left.
         let mut rng = fastrand::Rng::with_seed(5);
-        let mut model: Vec<Ranked> = (100..30_000).map(|number| entry(number, number)).collect();
-        let mut tree = Tree::of_sorted(&model);
+        let mut model: Vec<TreeEntry> = (100..30_000).map(|number| entry(number, number)).collect();
+        let mut tree = RankTree::from_sorted(&model);
         while !model.is_empty() {
-            let (start, most) = (rng.usize(..model.len()), 1 << rng.u8(..14));
-            let ranks = start..model.len().min(start + rng.usize(1..=most));
+            let (start, len_max) = (rng.usize(..model.len()), 1 << rng.u8(..14));
+            let ranks = start..model.len().min(start + rng.usize(1..=len_max));
             tree.remove_ranks(ranks.clone());
             model.drain(ranks);
             check(&tree, &model);
@@ -723,10 +746,10 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_in_order_fills_its_leaves() {
+    fn sequential_inserts_fill_their_leaves() {
         // At either end: a hundred thousand entries take little more than their 16 bytes each.
         for ascending in [true, false] {
-            let mut tree = Tree::new();
+            let mut tree = RankTree::new();
             for number in 1..=100_000 {
                 insert(
                     &mut tree,
@@ -738,12 +761,12 @@ mod tests {
     }
 
     #[test]
-    fn one_made_at_once_goes_on_like_one_that_grew() {
+    fn bulk_loaded_tree_supports_inserts_and_removals() {
         // With entry counts around the size boundaries, and then modified.
         for count in [0, 1, 55, 56, 57, 3136, 3137, 10_000] {
-            let mut model: Vec<Ranked> =
+            let mut model: Vec<TreeEntry> =
                 (1..=count).map(|number| entry(2 * number, number)).collect();
-            let mut tree = Tree::of_sorted(&model);
+            let mut tree = RankTree::from_sorted(&model);
             check(&tree, &model);
             for at in (0..model.len()).rev().step_by(3) {
                 assert_eq!(remove(&mut tree, model[at]), Some(model[at]));

@@ -18,53 +18,53 @@ use std::{
     time::Duration,
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cells::{self, BATCH, CONNECTIONS},
-    wire::{Wire, encode},
+    cell_workload::{self, BATCH, CONNECTIONS},
+    raw_client::{RawClient, encode},
 };
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let words: Vec<String> = env::args().collect();
-    let [_, task, port, count] = words.as_slice() else {
+    let args: Vec<String> = env::args().collect();
+    let [_, task, port, count] = args.as_slice() else {
         return Err("vm-guest write|check PORT COUNT".into());
     };
     let (address, count) = (SocketAddr::from(([127, 0, 0, 1], port.parse()?)), count.parse()?);
-    let mut wires = Vec::new();
+    let mut conns = Vec::new();
     for _ in 0..CONNECTIONS {
-        wires.push(connect(address)?);
+        conns.push(connect(address)?);
     }
-    if task == "write" { write(&mut wires, count) } else { check(&mut wires, count) }
+    if task == "write" { write(&mut conns, count) } else { check(&mut conns, count) }
 }
 
 /// Connects, and waits until the server has finished loading.
-fn connect(address: SocketAddr) -> io::Result<Wire> {
+fn connect(address: SocketAddr) -> io::Result<RawClient> {
     while TcpStream::connect(address).is_err() {
         thread::sleep(Duration::from_millis(20));
     }
-    let mut wire = Wire::connect(address);
+    let mut conn = RawClient::connect(address);
     loop {
-        wire.write(&encode(&[b"GET", b"?"]))?;
-        match wire.reply()? {
-            Value::Error(_) => thread::sleep(Duration::from_millis(20)),
-            _ => return Ok(wire),
+        conn.write(&encode(&[b"GET", b"?"]))?;
+        match conn.reply()? {
+            RespValue::Error(_) => thread::sleep(Duration::from_millis(20)),
+            _ => return Ok(conn),
         }
     }
 }
 
-fn write(wires: &mut [Wire], mut count: u64) -> Result<(), Box<dyn Error>> {
+fn write(conns: &mut [RawClient], mut count: u64) -> Result<(), Box<dyn Error>> {
     let mut console = io::stdout();
     loop {
-        for (connection, wire) in (0..).zip(&mut *wires) {
+        for (connection, conn) in (0..).zip(&mut *conns) {
             for index in count..count + BATCH {
-                let words = cells::command(connection, index);
-                wire.write(&encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()))?;
+                let args = cell_workload::command(connection, index);
+                conn.write(&encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()))?;
             }
         }
-        for wire in &mut *wires {
+        for conn in &mut *conns {
             for _ in 0..BATCH {
-                match wire.reply()? {
-                    Value::Error(text) => {
+                match conn.reply()? {
+                    RespValue::Error(text) => {
                         return Err(format!("refused: {}", String::from_utf8_lossy(&text)).into());
                     }
                     _acknowledged => {}
@@ -78,20 +78,20 @@ fn write(wires: &mut [Wire], mut count: u64) -> Result<(), Box<dyn Error>> {
     }
 }
 
-fn check(wires: &mut [Wire], count: u64) -> Result<(), Box<dyn Error>> {
+fn check(conns: &mut [RawClient], count: u64) -> Result<(), Box<dyn Error>> {
     let mut console = io::stdout();
     let (mut cells, mut lost) = (0, 0);
-    for (connection, wire) in (0..).zip(wires) {
-        let readers: Vec<_> = (0..).zip(cells::readers(connection)).collect();
+    for (connection, conn) in (0..).zip(conns) {
+        let readers: Vec<_> = (0..).zip(cell_workload::read_commands(connection)).collect();
         // Pipelined, because a round trip takes milliseconds under emulation.
         for readers in readers.chunks(100) {
-            for (_, words) in readers {
-                wire.write(&encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()))?;
+            for (_, args) in readers {
+                conn.write(&encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()))?;
             }
             for (cell, _) in readers {
-                let found = wire.reply()?;
+                let found = conn.reply()?;
                 cells += 1;
-                if !cells::may_be(connection, *cell, &found, count, 2 * BATCH) {
+                if !cell_workload::is_valid_value(connection, *cell, &found, count, 2 * BATCH) {
                     lost += 1;
                     let found = format!("{found:?}");
                     writeln!(

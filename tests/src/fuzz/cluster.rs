@@ -5,16 +5,15 @@ use std::hint::black_box;
 
 use eagle_node::{
     cluster::{
-        Answer, Home, Plane, Question, Tuning,
-        bus::frame::{Frame, Head},
-        found,
+        ClusterRequest, ClusterResponse, ControlPlane, LocalNode, RaftTuning, bootstrap,
+        bus::frame::{BusFrame, FrameHeader},
     },
     topology::Topology,
 };
 use eagle_shard::slot::SlotId;
 
 use super::{
-    generator::{Generator, Rules, Tally, on_small_stack},
+    generator::{GrammarRules, ParseCounts, SentenceGenerator, on_small_stack},
     rules::COMMON,
 };
 
@@ -31,7 +30,7 @@ const PAYLOADS: [&str; 8] = [
 ];
 
 #[rustfmt::skip]
-const RULES: &Rules = &[
+const RULES: &GrammarRules = &[
     ("protobuf", &[
         "\x08\x03", "\x10\x07", "⟦\x7b⟧⟦\x7c⟧", "\x3a\x06\x08\x02\x22\x02\x7b\x7c",
         "\x3a⟦\u{ff}⟧\x01", "\x4a\x06\x12\x04\x0a\x02\x08\x01", "\x4a\x04\x12\x02\x7b\x7b",
@@ -86,57 +85,68 @@ const RULES: &Rules = &[
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn cluster(input: &[u8]) -> Tally {
+pub fn cluster(input: &[u8]) -> ParseCounts {
     on_small_stack(|tally| {
-        let home = Home::default();
-        let (identity, kept) = found(None, &home, &mut fastrand::Rng::with_seed(1));
-        let tuning = Tuning { election: 10..20, gone: 100, entries_max: 100 };
-        let mut plane = Plane::new(identity, kept, home, tuning, &[], 1).expect("a new node");
+        let home = LocalNode::default();
+        let (identity, persisted) = bootstrap(None, &home, &mut fastrand::Rng::with_seed(1));
+        let tuning =
+            RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 100, entries_max: 100 };
+        let mut control_plane =
+            ControlPlane::new(identity, persisted, home, tuning, &[], 1).expect("a new node");
         let mut topology = Topology::default();
-        let mut generator = Generator::new(input, &[COMMON, RULES]);
+        let mut generator = SentenceGenerator::new(input, &[COMMON, RULES]);
         while !generator.is_done() {
             let (kind, payload) = match generator.choose(2 * PAYLOADS.len()) {
                 kind if kind < PAYLOADS.len() => (kind, generator.text(PAYLOADS[kind])),
                 _ => (2, generator.text(r#"{"Join":{"request":‹u64›‹u16›,"entry":‹entry›}}"#)),
             };
-            let frame = open(&frame_of(kind as u8, &payload));
-            tally.count(frame.is_some());
+            let frame = open(&encode_frame(kind as u8, &payload));
+            tally.record(frame.is_some());
             let Some(frame) = frame else { continue };
             assert!(open(&frame.encode(1)).as_ref() == Some(&frame), "{frame:?}");
             match frame {
                 // The message is parsed and then dropped, because it is addressed to another node.
-                Frame::Raft { from, message } => {
-                    plane.hear(plane.cluster(), plane.id(), from, &message);
+                BusFrame::Raft { from, message } => {
+                    control_plane.on_raft_message(
+                        control_plane.cluster(),
+                        control_plane.id(),
+                        from,
+                        &message,
+                    );
                 }
-                Frame::Question(Question::Join(proposal)) if topology.apply(&proposal).is_ok() => {
-                    inspect(&topology);
+                BusFrame::Request(ClusterRequest::Join(proposal))
+                    if topology.apply(&proposal).is_ok() =>
+                {
+                    exercise_topology(&topology);
                 }
-                Frame::Answer(Answer::Joined { topology, .. }) => inspect(&topology),
+                BusFrame::Response(ClusterResponse::Joined { topology, .. }) => {
+                    exercise_topology(&topology)
+                }
                 _ => {}
             }
         }
     })
 }
 
-fn frame_of(kind: u8, payload: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let checked = [&1_u64.to_le_bytes()[..], &[kind], payload].concat();
     let head = [payload.len() as u32, crc32fast::hash(&checked)].map(u32::to_le_bytes);
     [head.as_flattened(), &checked].concat()
 }
 
-fn open(frame: &[u8]) -> Option<Frame> {
+fn open(frame: &[u8]) -> Option<BusFrame> {
     let (head, payload) = frame.split_first_chunk()?;
-    Head::read(head).ok()?.open(payload).ok()
+    FrameHeader::parse(head).ok()?.decode_payload(payload).ok()
 }
 
 /// Reads a topology as cluster commands do, then stores and reloads it as a restart does.
-fn inspect(topology: &Topology) {
+fn exercise_topology(topology: &Topology) {
     let slot = SlotId::new(16_383).expect("the last slot");
     for node in topology.nodes() {
         black_box((topology.slots_of(node.id).to_string(), node.addresses.port_of(slot, false)));
     }
-    for moving in topology.moves() {
-        black_box((moving.slots.to_string(), moving.slots.len()));
+    for migration in topology.migrations() {
+        black_box((migration.slots.to_string(), migration.slots.len()));
     }
     let stored = serde_json::to_vec(topology).expect("plain data");
     let loaded: Topology = serde_json::from_slice(&stored).expect("a stored topology loads");

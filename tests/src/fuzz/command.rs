@@ -1,16 +1,16 @@
 //! Fuzzes command execution. A node with one or two cores must stay responsive, send well-formed
 //! replies and keep its shards consistent.
 //!
-//! The first input byte configures the node ([`Choice`]), and the second seeds delays and packet
-//! splits. The rest is the client's byte stream. It runs on complete cores in the simulator, so
-//! everything but the sockets is production code.
+//! The first input byte configures the node ([`FuzzConfig`]), and the second seeds delays and
+//! packet splits. The rest is the client's byte stream. It runs on complete cores in the simulator,
+//! so everything but the sockets is production code.
 
 use eagle_node::config::Config;
-use eagle_resp::{Decoder, Limits, Requests, value};
+use eagle_resp::{ArgsBatch, DecodeLimits, Decoder, value};
 
 use crate::{
-    sim::{Plan, Sim},
-    wire::encode,
+    raw_client::encode,
+    sim::{SimNode, SimParams},
 };
 
 /// The maximum string length. It bounds memory use without limiting which code runs.
@@ -21,14 +21,14 @@ const TURNS_MAX: u64 = 20_000;
 const TURNS_QUIET: u64 = 200;
 
 /// The configuration encoded in the first input byte.
-struct Choice {
+struct FuzzConfig {
     cores: u16,
-    commits: bool,
+    is_durable: bool,
 }
 
-impl Choice {
-    fn of(byte: u8) -> Self {
-        Self { cores: 1 + u16::from(byte & 1), commits: byte & 2 != 0 }
+impl FuzzConfig {
+    fn from_byte(byte: u8) -> Self {
+        Self { cores: 1 + u16::from(byte & 1), is_durable: byte & 2 != 0 }
     }
 }
 
@@ -38,34 +38,38 @@ impl Choice {
 /// If an invariant is violated.
 pub fn command(data: &[u8]) {
     let [choice, seed, bytes @ ..] = data else { return };
-    let Choice { cores, commits } = Choice::of(*choice);
-    let plan = Plan { seed: u64::from(*seed), cores, credit: 4, ring: 2, commits, delay_max: 3 };
+    let FuzzConfig { cores, is_durable } = FuzzConfig::from_byte(*choice);
+    let params =
+        SimParams { seed: u64::from(*seed), cores, credit: 4, ring: 2, is_durable, delay_max: 3 };
     let config = Config { proto_max_bulk_len: STRING_LEN_MAX as u64, ..Config::default() };
-    let mut sim = Sim::with_config(plan, config);
+    let mut sim = SimNode::with_config(params, config);
     let client = sim.connect(0);
     sim.send(client, bytes);
     let (mut seen, mut quiet) = (0, 0);
     for _ in 0..TURNS_MAX {
         sim.step();
         let connection = sim.connection(client);
-        quiet =
-            if connection.received.len() == seen && connection.is_read() { quiet + 1 } else { 0 };
+        quiet = if connection.received.len() == seen && connection.is_input_drained() {
+            quiet + 1
+        } else {
+            0
+        };
         seen = connection.received.len();
         if quiet > TURNS_QUIET {
             break;
         }
     }
-    let replies = count(&sim.connection(client).received);
+    let replies = count_replies(&sim.connection(client).received);
     // Monitors and subscribers also receive pushed messages.
     let has = |name: &[u8]| bytes.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name));
     assert!(
-        has(b"monitor") || has(b"subscribe") || replies <= requests(bytes),
+        has(b"monitor") || has(b"subscribe") || replies <= count_requests(bytes),
         "at most one reply a request, and one to a protocol error"
     );
     let other = sim.connect(usize::from(cores) - 1);
     sim.send(other, &encode(&[b"PING"]));
     assert!(
-        sim.run_until(TURNS_MAX, |sim| count(&sim.connection(other).received) == 1),
+        sim.run_until(TURNS_MAX, |sim| count_replies(&sim.connection(other).received) == 1),
         "the node stays responsive"
     );
     for core in &sim.cores {
@@ -74,24 +78,24 @@ pub fn command(data: &[u8]) {
 }
 
 /// Counts the complete replies in `bytes`. Panics on malformed RESP.
-fn count(mut bytes: &[u8]) -> usize {
-    let mut count = 0;
+fn count_replies(mut bytes: &[u8]) -> usize {
+    let mut total = 0;
     while !bytes.is_empty() {
         match value::skip(bytes) {
             Ok(Some(len)) => bytes = &bytes[len..],
             // The last reply may be incomplete.
-            Ok(None) => return count,
+            Ok(None) => return total,
             Err(error) => panic!("no reply: {error:?} in {:?}", String::from_utf8_lossy(bytes)),
         }
-        count += 1;
+        total += 1;
     }
-    count
+    total
 }
 
 /// Counts the requests in `bytes`, including a malformed one.
-fn requests(bytes: &[u8]) -> usize {
-    let mut requests = Requests::new();
-    let limits = Limits { bulk_len_max: STRING_LEN_MAX, ..Limits::default() };
-    let decoded = Decoder::new().decode(&mut bytes.to_vec(), 0, &limits, usize::MAX, &mut requests);
-    requests.len() + usize::from(decoded.error.is_some())
+fn count_requests(bytes: &[u8]) -> usize {
+    let mut batch = ArgsBatch::new();
+    let limits = DecodeLimits { bulk_len_max: STRING_LEN_MAX, ..DecodeLimits::default() };
+    let decoded = Decoder::new().decode(&mut bytes.to_vec(), 0, &limits, usize::MAX, &mut batch);
+    batch.len() + usize::from(decoded.error.is_some())
 }

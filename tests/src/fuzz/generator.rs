@@ -13,7 +13,7 @@
 use std::thread;
 
 /// Named rules, each with its alternatives.
-pub(super) type Rules = [(&'static str, &'static [&'static str])];
+pub(super) type GrammarRules = [(&'static str, &'static [&'static str])];
 
 /// Half the stack size of a server thread.
 const STACK_BYTES: usize = 1 << 20;
@@ -29,45 +29,45 @@ const REPEATED_BYTES_MAX: usize = 200_000;
 /// Counts accepted and rejected sentences. A grammar that has drifted from its parser only tests
 /// the first error.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct ParseCounts {
     /// Sentences without an error.
     pub accepted: usize,
     /// Sentences with an error.
-    pub refused: usize,
+    pub rejected: usize,
 }
 
-impl Tally {
-    pub(super) fn count(&mut self, is_accepted: bool) {
+impl ParseCounts {
+    pub(super) fn record(&mut self, is_accepted: bool) {
         self.accepted += usize::from(is_accepted);
-        self.refused += usize::from(!is_accepted);
+        self.rejected += usize::from(!is_accepted);
     }
 }
 
 /// Runs a target on a small stack. The thread inherits the caller's name, which is printed on stack
 /// overflow.
-pub(super) fn on_small_stack(target: impl FnOnce(&mut Tally) + Send) -> Tally {
+pub(super) fn on_small_stack(target: impl FnOnce(&mut ParseCounts) + Send) -> ParseCounts {
     let name = thread::current().name().unwrap_or("fuzz").to_owned();
-    let mut tally = Tally::default();
+    let mut counts = ParseCounts::default();
     thread::scope(|scope| {
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        let running = builder.spawn_scoped(scope, || target(&mut tally)).expect("a thread");
+        let running = builder.spawn_scoped(scope, || target(&mut counts)).expect("a thread");
         running.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
-    tally
+    counts
 }
 
 /// Generates sentences, consuming one input byte per choice.
-pub(super) struct Generator<'a> {
+pub(super) struct SentenceGenerator<'a> {
     input: &'a [u8],
-    grammars: &'a [&'a Rules],
+    grammars: &'a [&'a GrammarRules],
     /// The sentence so far. `None` ends an argument.
     sentence: Vec<Option<u8>>,
     expansions: usize,
     repeated_bytes: usize,
 }
 
-impl<'a> Generator<'a> {
-    pub(super) fn new(input: &'a [u8], grammars: &'a [&'a Rules]) -> Self {
+impl<'a> SentenceGenerator<'a> {
+    pub(super) fn new(input: &'a [u8], grammars: &'a [&'a GrammarRules]) -> Self {
         Self { input, grammars, sentence: Vec::new(), expansions: 0, repeated_bytes: 0 }
     }
 
@@ -87,7 +87,7 @@ impl<'a> Generator<'a> {
         self.sentence.clear();
         self.expand(template, 0);
         if self.choose(4) == 3 {
-            (0..=self.choose(3)).for_each(|_| self.damage());
+            (0..=self.choose(3)).for_each(|_| self.corrupt());
         }
         let arguments = self.sentence.split(Option::is_none);
         arguments.map(|argument| argument.iter().flatten().copied().collect()).collect()
@@ -98,7 +98,7 @@ impl<'a> Generator<'a> {
         self.arguments(template).concat()
     }
 
-    fn damage(&mut self) {
+    fn corrupt(&mut self) {
         let [at, from] = [(); 2].map(|()| self.choose(256) * self.sentence.len() / 256);
         let Some(other) = self.sentence.get(from).copied() else { return };
         match self.choose(5) {
@@ -112,8 +112,8 @@ impl<'a> Generator<'a> {
 
     fn expand(&mut self, template: &str, depth: usize) {
         let (mut rest, mut count) = (template.chars(), None);
-        while let Some(letter) = rest.next() {
-            match letter {
+        while let Some(symbol) = rest.next() {
+            match symbol {
                 '‹' => {
                     let (name, after) = rest.as_str().split_once('›').expect("the name ends");
                     let alternative = self.alternative(name, depth);
@@ -126,7 +126,7 @@ impl<'a> Generator<'a> {
                     rest = after.chars();
                 }
                 '∣' => self.sentence.push(None),
-                _ => self.sentence.push(Some(u8::try_from(letter).expect("a byte"))),
+                _ => self.sentence.push(Some(u8::try_from(symbol).expect("a byte"))),
             }
         }
     }

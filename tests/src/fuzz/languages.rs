@@ -3,13 +3,13 @@
 //! consistent.
 
 use eagle_resp::{OwnedArgs, value};
-use eagle_shard::{search::Catalog, shard::ShardConfig};
+use eagle_shard::{search::IndexCatalog, shard::ShardConfig};
 
 use super::{
-    generator::{Generator, Tally, on_small_stack},
+    generator::{ParseCounts, SentenceGenerator, on_small_stack},
     rules::{COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE},
 };
-use crate::transcript::{Target as _, shard::ShardTarget};
+use crate::transcript::{TranscriptTarget as _, shard::ShardTarget};
 
 /// An index with each type of attribute, and documents for it. `∣` separates arguments.
 const SETUP: [&str; 5] = [
@@ -24,23 +24,23 @@ const SETUP: [&str; 5] = [
 
 /// Sends a request and checks that it gets exactly one reply.
 pub(super) fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    let reply = shard.ask(&arguments.iter().map(AsRef::as_ref).collect());
+    let reply = shard.request(&arguments.iter().map(AsRef::as_ref).collect());
     assert_eq!(value::skip(&reply), Ok(Some(reply.len())), "{}", reply.escape_ascii());
     reply
 }
 
 /// Sends sentences of this template to a shard that has the documents of [`SETUP`].
-fn run(input: &[u8], template: &str) -> Tally {
-    on_small_stack(|tally| {
+fn run(input: &[u8], template: &str) -> ParseCounts {
+    on_small_stack(|counts| {
         let mut shard = ShardTarget::new(ShardConfig::default());
         for line in SETUP {
             let reply = execute(&mut shard, &line.split('∣').collect::<Vec<_>>());
             assert_ne!(reply[0], b'-', "{line}");
         }
         let grammars = [COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE];
-        let mut generator = Generator::new(input, &grammars);
+        let mut generator = SentenceGenerator::new(input, &grammars);
         while !generator.is_done() {
-            tally.count(execute(&mut shard, &generator.arguments(template))[0] != b'-');
+            counts.record(execute(&mut shard, &generator.arguments(template))[0] != b'-');
         }
     })
 }
@@ -49,7 +49,7 @@ fn run(input: &[u8], template: &str) -> Tally {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn query(input: &[u8]) -> Tally {
+pub fn query(input: &[u8]) -> ParseCounts {
     run(input, "‹search›")
 }
 
@@ -57,7 +57,7 @@ pub fn query(input: &[u8]) -> Tally {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn expression(input: &[u8]) -> Tally {
+pub fn expression(input: &[u8]) -> ParseCounts {
     run(input, "FT.AGGREGATE∣i∣*∣‹stage›⟦∣‹stage›⟧")
 }
 
@@ -65,7 +65,7 @@ pub fn expression(input: &[u8]) -> Tally {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn path(input: &[u8]) -> Tally {
+pub fn path(input: &[u8]) -> ParseCounts {
     run(input, "‹json command›")
 }
 
@@ -73,7 +73,7 @@ pub fn path(input: &[u8]) -> Tally {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn shape(input: &[u8]) -> Tally {
+pub fn shape(input: &[u8]) -> ParseCounts {
     run(input, "‹shape command›")
 }
 
@@ -81,18 +81,20 @@ pub fn shape(input: &[u8]) -> Tally {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn definition(input: &[u8]) -> Tally {
-    on_small_stack(|tally| {
+pub fn definition(input: &[u8]) -> ParseCounts {
+    on_small_stack(|counts| {
         let grammars = [COMMON, DEFINITION, EXPRESSION, PATH];
-        let (mut generator, mut catalog) = (Generator::new(input, &grammars), Catalog::default());
+        let (mut generator, mut catalog) =
+            (SentenceGenerator::new(input, &grammars), IndexCatalog::default());
         while !generator.is_done() {
             let arguments = generator.arguments("‹definition›");
             let command: OwnedArgs = arguments.iter().map(Vec::as_slice).collect();
-            let result = catalog.after(command.as_args());
-            tally.count(result.is_ok());
+            let result = catalog.with_command(command.as_args());
+            counts.record(result.is_ok());
             let Ok((changed, _)) = result else { continue };
             let stored = changed.dump();
-            let loaded = Catalog::load(&stored).unwrap_or_else(|why| panic!("{why}: {command:?}"));
+            let loaded = IndexCatalog::load(&stored)
+                .unwrap_or_else(|reason| panic!("{reason}: {command:?}"));
             assert!(loaded.dump() == stored, "{command:?}");
             catalog = changed;
         }

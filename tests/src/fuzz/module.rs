@@ -4,7 +4,7 @@
 use eagle_shard::shard::ShardConfig;
 
 use super::{
-    generator::{Generator, Rules, Tally, on_small_stack},
+    generator::{GrammarRules, ParseCounts, SentenceGenerator, on_small_stack},
     languages::execute,
     rules::COMMON,
 };
@@ -16,7 +16,7 @@ const BLOOM: &[u8] = b"\x07\x81\x30\x16\xe5\xa2\x89\xbe\xf8";
 
 /// Each module field starts with an opcode: 1 and 2 for integers, 4 for a double, 5 for a string.
 #[rustfmt::skip]
-const RULES: &Rules = &[
+const RULES: &GrammarRules = &[
     ("cbor", &[
         "\x01", "\u{f6}", "\x61a", "\x7b‹u64›", "\x1b‹u64›", "\x3b‹u64›", "\u{fb}‹u64›",
         "\u{f9}\x7c\0", "⟦\u{81}⟧‹cbor›", "⟦\u{a1}\x61a⟧‹cbor›", "\u{82}‹cbor›‹cbor›",
@@ -53,7 +53,7 @@ const RULES: &Rules = &[
 ];
 
 /// Commands to run on a restored key. Those for the other type return an error.
-const USES: [&str; 8] = [
+const PROBE_COMMANDS: [&str; 8] = [
     "JSON.GET k $..*",
     "JSON.RESP k",
     "JSON.NUMINCRBY k $..* 1",
@@ -68,18 +68,18 @@ const USES: [&str; 8] = [
 ///
 /// # Panics
 /// If an invariant is violated.
-pub fn module(input: &[u8]) -> Tally {
-    on_small_stack(|tally| {
+pub fn module(input: &[u8]) -> ParseCounts {
+    on_small_stack(|counts| {
         let mut shard = ShardTarget::new(ShardConfig::default());
-        let mut generator = Generator::new(input, &[COMMON, RULES]);
+        let mut generator = SentenceGenerator::new(input, &[COMMON, RULES]);
         while !generator.is_done() {
             let is_restored = restore(&mut shard, &payload(&mut generator));
-            tally.count(is_restored);
+            counts.record(is_restored);
             if is_restored {
                 let dump = execute(&mut shard, &["DUMP", "k"]);
                 let start = dump.iter().position(|byte| *byte == b'\n').expect("a string") + 1;
                 assert!(restore(&mut shard, &dump[start..dump.len() - 2]), "a dump is restored");
-                for line in USES {
+                for line in PROBE_COMMANDS {
                     execute(&mut shard, &line.split(' ').collect::<Vec<_>>());
                 }
             }
@@ -92,7 +92,7 @@ fn restore(shard: &mut ShardTarget, payload: &[u8]) -> bool {
 }
 
 /// Generates a payload with a valid checksum.
-fn payload(generator: &mut Generator<'_>) -> Vec<u8> {
+fn payload(generator: &mut SentenceGenerator<'_>) -> Vec<u8> {
     let string =
         |bytes: &[u8]| [b"\x05\x80", &(bytes.len() as u32).to_be_bytes()[..], bytes].concat();
     let (module, version, fields) = match generator.choose(6) {

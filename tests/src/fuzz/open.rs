@@ -19,9 +19,9 @@
 use eagle_pmem::{ExtentSeed, PoolOffset, layout};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    Budget,
+    WorkBudget,
     call::{Call, DbId, UnixMs},
-    command::{self, lookup::Lookup, refusal},
+    command::{self, lookup::SpecLookup, request_check},
     shard::{Shard, ShardConfig},
 };
 use layout::{extent_header, record_header};
@@ -33,9 +33,9 @@ const EXTENTS_MAX: usize = 6;
 const DATABASES: u16 = 3;
 
 /// The unread input. Reading past its end yields zeros.
-struct Input<'d>(&'d [u8]);
+struct FuzzInput<'d>(&'d [u8]);
 
-impl<'d> Input<'d> {
+impl<'d> FuzzInput<'d> {
     fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
@@ -53,7 +53,7 @@ impl<'d> Input<'d> {
     }
 
     /// A small number, or after the byte 255 an arbitrary 64-bit number.
-    fn large(&mut self) -> u64 {
+    fn small_or_large(&mut self) -> u64 {
         match self.byte() {
             255 => self.number(8),
             small => small.into(),
@@ -62,7 +62,7 @@ impl<'d> Input<'d> {
 }
 
 /// The pool being written.
-struct Writer {
+struct PoolBuilder {
     file: Vec<u8>,
     start: usize,
     end: usize,
@@ -72,7 +72,7 @@ struct Writer {
     last: Option<usize>,
 }
 
-impl Writer {
+impl PoolBuilder {
     fn new() -> Self {
         let file = vec![0; SUPERBLOCKS + EXTENTS_MAX * EXTENT];
         let seed = ExtentSeed::new(1, 0);
@@ -87,10 +87,10 @@ impl Writer {
         }
     }
 
-    fn extent(&mut self, input: &mut Input<'_>) {
-        let place = usize::from(input.byte()) % EXTENTS_MAX;
+    fn start_extent(&mut self, input: &mut FuzzInput<'_>) {
+        let index = usize::from(input.byte()) % EXTENTS_MAX;
         let (kind, run) = (input.byte(), u32::from(input.byte()));
-        let (sequence, base) = (input.large(), input.large());
+        let (sequence, base) = (input.small_or_large(), input.small_or_large());
         let mut header = [0; extent_header::BYTES];
         let mut put = |at: usize, field: &[u8]| header[at..at + field.len()].copy_from_slice(field);
         put(extent_header::MAGIC, &layout::EXTENT_MAGIC.to_le_bytes());
@@ -99,20 +99,20 @@ impl Writer {
         put(extent_header::VERSION_BASE, &base.to_le_bytes());
         put(extent_header::KIND, &[kind]);
         put(extent_header::RUN, &run.to_le_bytes());
-        put(extent_header::WHOLE_BEFORE, &input.large().to_le_bytes());
-        put(extent_header::EXCEPT, &input.large().to_le_bytes());
-        put(extent_header::BEFORE, &input.large().to_le_bytes());
-        put(extent_header::BEFORE_EXTENT, &u32::from(input.byte()).to_le_bytes());
+        put(extent_header::DURABLE_BEFORE, &input.small_or_large().to_le_bytes());
+        put(extent_header::DURABLE_EXCEPT, &input.small_or_large().to_le_bytes());
+        put(extent_header::PREVIOUS, &input.small_or_large().to_le_bytes());
+        put(extent_header::PREVIOUS_EXTENT, &u32::from(input.byte()).to_le_bytes());
         let checksum = crc32fast::hash(&header[..extent_header::CHECKSUM]);
         header[extent_header::CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
-        self.start = SUPERBLOCKS + place * EXTENT;
+        self.start = SUPERBLOCKS + index * EXTENT;
         self.end = (self.start + EXTENT * (run as usize).max(1)).min(self.file.len());
         self.next = self.start + extent_header::BYTES;
         self.file[self.start..self.next].copy_from_slice(&header);
         (self.seed, self.records, self.last) = (ExtentSeed::new(1, sequence), 0, None);
     }
 
-    fn record(&mut self, fields: &[u8]) {
+    fn append_record(&mut self, fields: &[u8]) {
         let len = (record_header::KIND + fields.len()).next_multiple_of(layout::RECORD_ALIGN);
         if self.next + len > self.end {
             return;
@@ -121,20 +121,20 @@ impl Writer {
         record.fill(0);
         record[record_header::KIND..record_header::KIND + fields.len()].copy_from_slice(fields);
         self.last = Some(self.next);
-        self.sum(self.next, len);
+        self.write_checksum(self.next, len);
         self.next += len;
         self.records += 1;
     }
 
-    fn sum(&mut self, at: usize, len: usize) {
+    fn write_checksum(&mut self, at: usize, len: usize) {
         let offset = PoolOffset::from_raw(at as u64 / 8);
         let crc = self.seed.checksum(&self.file[at + record_header::KIND..at + len], offset);
         self.file[at..at + record_header::KIND].copy_from_slice(&crc.to_le_bytes());
     }
 
-    fn any_record(&mut self, input: &mut Input<'_>) {
+    fn append_arbitrary_record(&mut self, input: &mut FuzzInput<'_>) {
         let (kind, flags, tag) = (input.byte(), input.byte(), input.byte());
-        let (db, id, version) = (u16::from(input.byte()), input.number(5), input.large());
+        let (db, id, version) = (u16::from(input.byte()), input.number(5), input.small_or_large());
         let (expiry, key_len, value_len) = (input.byte(), input.byte(), input.number(2) as u16);
         let mut fields = vec![kind, flags, tag];
         let is_long = flags & record_header::LONG != 0;
@@ -163,48 +163,48 @@ impl Writer {
         fields.extend(input.bytes(usize::from(key_len)));
         fields.extend(input.bytes(value_len));
         fields.resize(end, 0);
-        self.record(&fields);
+        self.append_record(&fields);
     }
 
     /// Appends a log metadata record.
-    fn meta(&mut self, tag: u8, value: &[u8]) {
+    fn append_meta(&mut self, tag: u8, value: &[u8]) {
         let mut fields = vec![13, 0, tag, 0];
         fields.extend((value.len() as u16).to_le_bytes());
         fields.extend(value);
-        self.record(&fields);
+        self.append_record(&fields);
     }
 }
 
 /// Builds the pool that an input describes.
-fn pool(data: &[u8]) -> Vec<u8> {
-    let (mut input, mut writer) = (Input(data), Writer::new());
+fn build_pool(data: &[u8]) -> Vec<u8> {
+    let (mut input, mut writer) = (FuzzInput(data), PoolBuilder::new());
     while !input.0.is_empty() {
         match input.byte() {
-            b'E' => writer.extent(&mut input),
-            b'R' => writer.any_record(&mut input),
+            b'E' => writer.start_extent(&mut input),
+            b'R' => writer.append_arbitrary_record(&mut input),
             b'S' => {
                 let count = writer.records.wrapping_add(input.byte().into());
-                writer.meta(layout::meta::SEAL, &count.to_le_bytes());
+                writer.append_meta(layout::meta::SEAL, &count.to_le_bytes());
             }
             b'M' => {
-                let mut value = input.large().to_le_bytes().to_vec();
+                let mut value = input.small_or_large().to_le_bytes().to_vec();
                 for _ in 0..2 {
-                    value.extend(input.large().to_le_bytes());
+                    value.extend(input.small_or_large().to_le_bytes());
                     value.extend((input.number(2) as u32).to_le_bytes());
                 }
-                writer.meta(layout::meta::MARKER, &value);
+                writer.append_meta(layout::meta::MARKER, &value);
             }
             b'F' => {
                 let (count, len) = (input.number(4) as u32, usize::from(input.byte()));
                 let mut value = count.to_le_bytes().to_vec();
                 value.resize(4 + len, 0);
-                writer.meta(layout::meta::FILLER, &value);
+                writer.append_meta(layout::meta::FILLER, &value);
             }
             b'G' => {
                 if let Some(last) = writer.last {
                     let (next, flags) = (writer.next, last + record_header::FLAGS);
                     writer.file[flags] |= record_header::MORE;
-                    writer.sum(last, next - last);
+                    writer.write_checksum(last, next - last);
                 }
             }
             b'O' => {
@@ -225,7 +225,7 @@ fn pool(data: &[u8]) -> Vec<u8> {
 /// # Panics
 /// If an invariant is violated.
 pub fn open(data: &[u8]) {
-    let file = pool(data);
+    let file = build_pool(data);
     for accept_damage in [false, true] {
         let Some(mut shard) = load(&file, accept_damage) else { continue };
         let mut written = file.clone();
@@ -234,16 +234,16 @@ pub fn open(data: &[u8]) {
         }
         commit(&mut shard, &mut written);
         shard.check().expect("the shard is consistent after recovery");
-        use_all(&mut shard);
+        exercise_keys(&mut shard);
         let keys = keys(&shard);
         commit(&mut shard, &mut written);
         for _ in 0..4 {
-            shard.background(NOW, Budget { records: 500, is_idle: true });
+            shard.run_background(NOW, WorkBudget { records: 500, is_idle: true });
             commit(&mut shard, &mut written);
         }
         shard.check().expect("the shard is consistent after use");
-        let again = load(&written, false).expect("the pool can be reopened after writes");
-        assert_eq!(self::keys(&again), keys, "with as many keys");
+        let reopened = load(&written, false).expect("the pool can be reopened after writes");
+        assert_eq!(self::keys(&reopened), keys, "with as many keys");
     }
 }
 
@@ -276,10 +276,10 @@ fn commit(shard: &mut Shard, file: &mut Vec<u8>) {
         }
         file[start..end].copy_from_slice(shard.pool_bytes(range.clone()));
     }
-    shard.written(position);
+    shard.on_written(position);
     let is_all = position == shard.position();
-    let mark = shard.begin_sync();
-    shard.end_sync(mark);
+    let marker = shard.begin_sync();
+    shard.end_sync(marker);
     if !is_all {
         return commit(shard, file);
     }
@@ -288,20 +288,20 @@ fn commit(shard: &mut Shard, file: &mut Vec<u8>) {
             let end = (range.end as usize).min(file.len());
             file[end.min(range.start as usize)..end].fill(0);
         }
-        shard.punched(true);
+        shard.on_punched(true);
     }
     if shard.next_growth().is_some() {
         // The range to fill is already zero, because it is new or was hole-punched.
-        shard.grown().expect("an image grows");
+        shard.on_grown().expect("an image grows");
     }
 }
 
 /// Reads and changes every key.
-fn use_all(shard: &mut Shard) {
-    let lookup = Lookup::new(command::rows());
+fn exercise_keys(shard: &mut Shard) {
+    let lookup = SpecLookup::new(command::rows());
     for db in (0..DATABASES).map(DbId) {
         let listed = execute(shard, &lookup, db, &[b"KEYS", b"*"]);
-        for key in bulks(&listed) {
+        for key in parse_bulks(&listed) {
             for command in [
                 "OBJECT ENCODING",
                 "MEMORY USAGE",
@@ -313,15 +313,15 @@ fn use_all(shard: &mut Shard) {
                 "HDEL",
                 "PERSIST",
             ] {
-                let mut words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
-                words.push(key);
+                let mut argv: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+                argv.push(key);
                 match command {
-                    "HSCAN" => words.push(b"0"),
-                    "APPEND" => words.push(b"tail"),
-                    "HDEL" => words.push(b"f"),
+                    "HSCAN" => argv.push(b"0"),
+                    "APPEND" => argv.push(b"tail"),
+                    "HDEL" => argv.push(b"f"),
                     _ => {}
                 }
-                execute(shard, &lookup, db, &words);
+                execute(shard, &lookup, db, &argv);
             }
         }
     }
@@ -329,10 +329,12 @@ fn use_all(shard: &mut Shard) {
     execute(shard, &lookup, DbId(0), &[b"HSET", b"new hash", b"field", b"value"]);
 }
 
-fn execute(shard: &mut Shard, lookup: &Lookup, db: DbId, words: &[&[u8]]) -> Vec<u8> {
+fn execute(shard: &mut Shard, lookup: &SpecLookup, db: DbId, argv: &[&[u8]]) -> Vec<u8> {
     let mut args = OwnedArgs::default();
-    words.iter().for_each(|word| args.push(word));
-    let refusal::Named::Row(spec) = refusal::find(lookup, args.as_args()) else {
+    argv.iter().for_each(|word| args.push(word));
+    let request_check::ResolvedCommand::Known(spec) =
+        request_check::resolve_command(lookup, args.as_args())
+    else {
         return Vec::new();
     };
     let mut out = Vec::new();
@@ -342,7 +344,7 @@ fn execute(shard: &mut Shard, lookup: &Lookup, db: DbId, words: &[&[u8]]) -> Vec
 }
 
 /// Parses an array of bulk strings.
-fn bulks(mut reply: &[u8]) -> Vec<&[u8]> {
+fn parse_bulks(mut reply: &[u8]) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") {
         let (kind, number) = (reply[0], std::str::from_utf8(&reply[1..end]).unwrap_or_default());

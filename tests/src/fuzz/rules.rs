@@ -1,10 +1,10 @@
 //! Grammars of the languages embedded in commands, in the notation of [`super::generator`].
 
-use super::generator::Rules;
+use super::generator::GrammarRules;
 
 /// Numbers, words and JSON.
 #[rustfmt::skip]
-pub(super) const COMMON: &Rules = &[
+pub(super) const COMMON: &GrammarRules = &[
     ("number", &["1", "0", "-1", "2", "5", "2.5", "90", "‹extreme›"]),
     ("extreme", &[
         "1e308", "-1e308", "1e-320", "inf", "-inf", "nan", "4294967295", "9223372036854775807",
@@ -19,7 +19,7 @@ pub(super) const COMMON: &Rules = &[
 
 /// Search queries.
 #[rustfmt::skip]
-pub(super) const QUERY: &Rules = &[
+pub(super) const QUERY: &GrammarRules = &[
     ("search", &[
         "FT.SEARCH∣i∣‹query›∣‹parameters›⟦∣‹search option›⟧",
         "FT.SEARCH∣i∣(‹query›)=>[KNN ‹number› @v $v EF_RUNTIME ‹number›]∣‹parameters›",
@@ -51,7 +51,7 @@ pub(super) const QUERY: &Rules = &[
 
 /// Stages of `FT.AGGREGATE`, and their expressions.
 #[rustfmt::skip]
-pub(super) const EXPRESSION: &Rules = &[
+pub(super) const EXPRESSION: &GrammarRules = &[
     ("stage", &[
         "APPLY∣‹expression›∣AS∣x", "APPLY∣‹expression›∣AS∣n", "FILTER∣‹expression›",
         "APPLY∣format('%s%s', @t, @t)∣AS∣t⟦∣APPLY∣substr(format('%s%s', @t, @t), 0, 99)∣AS∣t⟧",
@@ -85,7 +85,7 @@ pub(super) const EXPRESSION: &Rules = &[
 
 /// Commands that change the catalog. Attribute names often collide with option keywords.
 #[rustfmt::skip]
-pub(super) const DEFINITION: &Rules = &[
+pub(super) const DEFINITION: &GrammarRules = &[
     ("definition", &[
         "ft.create∣‹index›⟦∣‹index option›⟧∣SCHEMA∣‹field›⟦∣‹field›⟧",
         "ft.create∣‹index›∣ON∣JSON∣SCHEMA∣‹path›∣AS∣‹field›",
@@ -107,7 +107,7 @@ pub(super) const DEFINITION: &Rules = &[
 
 /// JSONPath, with its filters and their regular expressions.
 #[rustfmt::skip]
-pub(super) const PATH: &Rules = &[
+pub(super) const PATH: &GrammarRules = &[
     ("json command", &[
         "JSON.GET∣j∣‹path›", "JSON.GET∣j∣‹path›", "JSON.TYPE∣j∣‹path›", "JSON.RESP∣j∣‹path›",
         "JSON.ARRINDEX∣j∣‹path›∣‹json›∣‹number›", "JSON.NUMMULTBY∣j∣‹path›∣‹number›",
@@ -139,7 +139,7 @@ pub(super) const PATH: &Rules = &[
 
 /// Points and polygons in WKT.
 #[rustfmt::skip]
-pub(super) const SHAPE: &Rules = &[
+pub(super) const SHAPE: &GrammarRules = &[
     ("shape command", &[
         "HSET∣d:4∣‹shape field›∣‹shape›",
         "FT.SEARCH∣i∣@‹shape field›:[‹shape relation› $s]∣NOCONTENT∣PARAMS∣2∣s∣‹small shape›",

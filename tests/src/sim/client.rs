@@ -7,39 +7,39 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use eagle_node::origin::ConnId;
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 
-use super::Sim;
-use crate::wire::encode;
+use super::SimNode;
+use crate::raw_client::encode;
 
 /// A client and its expected replies.
 #[derive(Debug)]
-pub struct Client {
+pub struct ModelClient {
     /// Its connection.
-    pub at: (usize, ConnId),
+    pub conn: (usize, ConnId),
     name: usize,
     keys: usize,
     model: BTreeMap<Vec<u8>, Vec<u8>>,
-    expected: VecDeque<(String, Value)>,
+    expected: VecDeque<(String, RespValue)>,
     checked: usize,
     /// Commands sent.
     pub sent: usize,
 }
 
-fn bulk(value: Option<&Vec<u8>>) -> Value {
-    value.map_or(Value::Null, |value| Value::Bulk(value.clone()))
+fn bulk(value: Option<&Vec<u8>>) -> RespValue {
+    value.map_or(RespValue::Null, |value| RespValue::Bulk(value.clone()))
 }
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
-impl Client {
+impl ModelClient {
     /// Creates a client on `core` with `keys` keys of its own.
-    pub fn new(sim: &mut Sim, core: usize, name: usize, keys: usize) -> Self {
-        let at = sim.connect(core);
+    pub fn new(sim: &mut SimNode, core: usize, name: usize, keys: usize) -> Self {
+        let conn = sim.connect(core);
         Self {
-            at,
+            conn,
             name,
             keys,
             model: BTreeMap::new(),
@@ -51,26 +51,23 @@ impl Client {
 
     /// Whether all replies have arrived.
     #[must_use]
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.expected.is_empty()
     }
 
     /// Sends a pipeline of `count` random commands.
-    pub fn pipeline(&mut self, sim: &mut Sim, count: usize) {
+    pub fn send_pipeline(&mut self, sim: &mut SimNode, count: usize) {
         let mut bytes = Vec::new();
         for _ in 0..count {
             let (command, reply) = self.command(&mut sim.rng);
-            let words: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
-            bytes.extend(encode(&words));
-            let text = words
-                .iter()
-                .map(|word| String::from_utf8_lossy(word))
-                .collect::<Vec<_>>()
-                .join(" ");
+            let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+            bytes.extend(encode(&args));
+            let text =
+                args.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ");
             self.expected.push_back((text, reply));
             self.sent += 1;
         }
-        sim.send(self.at, &bytes);
+        sim.send(self.conn, &bytes);
     }
 
     fn key(&self, rng: &mut fastrand::Rng) -> Vec<u8> {
@@ -78,7 +75,7 @@ impl Client {
     }
 
     /// A random command and its reply.
-    fn command(&mut self, rng: &mut fastrand::Rng) -> (Vec<Vec<u8>>, Value) {
+    fn command(&mut self, rng: &mut fastrand::Rng) -> (Vec<Vec<u8>>, RespValue) {
         let word = |text: &str| text.as_bytes().to_vec();
         let (a, b, c) = (self.key(rng), self.key(rng), self.key(rng));
         let value = format!("v{}", rng.u32(..)).into_bytes();
@@ -93,7 +90,7 @@ impl Client {
             }
             4 => {
                 let reply =
-                    Value::Array([&a, &b, &c].map(|key| bulk(self.model.get(key))).to_vec());
+                    RespValue::Array([&a, &b, &c].map(|key| bulk(self.model.get(key))).to_vec());
                 (vec![word("MGET"), a, b, c], reply)
             }
             5 => {
@@ -103,17 +100,18 @@ impl Client {
                 (vec![word("MSET"), a, value.clone(), b, value.clone(), c, value], ok())
             }
             6 => {
-                let gone = [&a, &b].iter().filter(|key| self.model.remove(**key).is_some()).count();
-                (vec![word("DEL"), a, b], Value::Integer(gone as i64))
+                let deleted =
+                    [&a, &b].iter().filter(|key| self.model.remove(**key).is_some()).count();
+                (vec![word("DEL"), a, b], RespValue::Integer(deleted as i64))
             }
             7 => {
-                let there =
+                let existing =
                     [&a, &b, &c].iter().filter(|key| self.model.contains_key(**key)).count();
-                (vec![word("EXISTS"), a, b, c], Value::Integer(there as i64))
+                (vec![word("EXISTS"), a, b, c], RespValue::Integer(existing as i64))
             }
             8 => {
                 let reply = match self.model.remove(&a) {
-                    None => Value::Error(b"ERR no such key".to_vec()),
+                    None => RespValue::Error(b"ERR no such key".to_vec()),
                     Some(moved) => {
                         self.model.insert(b.clone(), moved);
                         ok()
@@ -129,7 +127,7 @@ impl Client {
                     }
                 }
                 let command = vec![word("MSETNX"), a, value.clone(), b, value.clone(), c, value];
-                (command, Value::Integer(i64::from(free)))
+                (command, RespValue::Integer(i64::from(free)))
             }
             10 if a != b => {
                 let copied = match self.model.get(&a) {
@@ -140,13 +138,13 @@ impl Client {
                     }
                     _ => false,
                 };
-                (vec![word("COPY"), a, b], Value::Integer(i64::from(copied)))
+                (vec![word("COPY"), a, b], RespValue::Integer(i64::from(copied)))
             }
             _ => {
                 let entry = self.model.entry(a.clone()).or_default();
                 entry.extend_from_slice(&value);
                 let len = entry.len();
-                (vec![word("APPEND"), a, value], Value::Integer(len as i64))
+                (vec![word("APPEND"), a, value], RespValue::Integer(len as i64))
             }
         }
     }
@@ -155,15 +153,20 @@ impl Client {
     ///
     /// # Panics
     /// On the first mismatch, naming the command.
-    pub fn check(&mut self, sim: &Sim) {
-        let received = &sim.connection(self.at).received;
+    pub fn check_replies(&mut self, sim: &SimNode) {
+        let received = &sim.connection(self.conn).received;
         loop {
-            let parsed = Value::parse(&received[self.checked..]).expect("replies are well-formed");
+            let parsed =
+                RespValue::parse(&received[self.checked..]).expect("replies are well-formed");
             let Some((reply, len)) = parsed else { return };
             self.checked += len;
             let (command, expected) =
                 self.expected.pop_front().expect("no reply without a request");
-            assert_eq!(reply, expected, "seed {}: client {}: {command}", sim.plan.seed, self.name);
+            assert_eq!(
+                reply, expected,
+                "seed {}: client {}: {command}",
+                sim.params.seed, self.name
+            );
         }
     }
 }

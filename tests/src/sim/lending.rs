@@ -3,27 +3,27 @@
 
 use std::{collections::VecDeque, mem};
 
-use eagle_node::{core::rpc::message::Message, origin::CoreId};
+use eagle_node::{core::rpc::message::PeerMessage, origin::CoreId};
 
-use super::Sim;
+use super::SimNode;
 
 /// Decides whether a core is asleep. It has its own RNG, so lending affects no other random choice.
 #[derive(Debug)]
-pub(super) struct Chance {
+pub(super) struct SleepModel {
     rng: fastrand::Rng,
     /// The probability of being asleep, in quarters.
     quarters: u8,
 }
 
-impl Chance {
+impl SleepModel {
     /// With some seeds cores never sleep, and with others they always do.
-    pub(super) fn of(seed: u64) -> Self {
+    pub(super) fn from_seed(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x1E4D);
         Self { quarters: [0, 1, 2, 4][rng.usize(..4)], rng }
     }
 }
 
-impl Sim {
+impl SimNode {
     /// Runs the receiver of a message on the sender's thread.
     ///
     /// # Errors
@@ -32,19 +32,19 @@ impl Sim {
         &mut self,
         from: usize,
         to: usize,
-        message: Box<Message>,
-    ) -> Result<(), Box<Message>> {
+        message: Box<PeerMessage>,
+    ) -> Result<(), Box<PeerMessage>> {
         let is_first = self.links.get(&(from, to)).is_none_or(VecDeque::is_empty);
-        let may = is_first && message.is_light() && self.cores[to].may_be_lent();
-        if !may || self.lending.rng.u8(..4) >= self.lending.quarters {
+        let can_borrow = is_first && message.is_light() && self.cores[to].may_be_lent();
+        if !can_borrow || self.lending.rng.u8(..4) >= self.lending.quarters {
             return Err(message);
         }
         // A borrower posts the messages of the lender, and borrows no further core for them.
         let (quarters, now) = (mem::take(&mut self.lending.quarters), self.now());
-        let of_sender = mem::take(&mut self.actions);
+        let sender_actions = mem::take(&mut self.actions);
         self.cores[to].serve_lent(CoreId(from as u16), message, now, &mut self.actions);
-        self.carry_out(to);
-        (self.lending.quarters, self.actions) = (quarters, of_sender);
+        self.execute_actions(to);
+        (self.lending.quarters, self.actions) = (quarters, sender_actions);
         Ok(())
     }
 }

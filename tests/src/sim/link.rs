@@ -13,94 +13,94 @@ use std::{collections::VecDeque, sync::Arc};
 
 use eagle_node::{
     core::replication::StreamEvent,
-    origin::{ConnId, Peer},
-    replication::primary::{backlog::Backlog, merge::Merge},
+    origin::{ConnId, PeerAddr},
+    replication::primary::{backlog::Backlog, merge::StreamMerger},
     shared::replication::{
-        acks::Acks,
-        replicas::{Replica, Stream},
+        acks::AckCounter,
+        replicas::{ReplicaStatus, StreamStatus},
     },
 };
-use eagle_resp::Value;
-use eagle_shard::rdb::snapshot::{self, Item, Snapshot};
+use eagle_resp::RespValue;
+use eagle_shard::rdb::snapshot::{self, RdbItem, RdbParser};
 
-use super::{Sim, process::File};
-use crate::wire::encode;
+use super::{SimNode, process::SnapshotFile};
+use crate::raw_client::encode;
 
 /// The link from a primary to one replica.
 #[derive(Default)]
-pub struct Link {
-    merge: Merge,
+pub struct SimReplication {
+    merge: StreamMerger,
     stream: Backlog,
     /// The ID of the snapshot for the full sync, once a shard has been cut for it, and the stream
     /// offset at that point.
-    copy: Option<(u64, u64)>,
-    lane: Option<(usize, ConnId)>,
+    full_sync: Option<(u64, u64)>,
+    pipeline: Option<(usize, ConnId)>,
     /// The stream bytes sent to the pipeline, and the last request if it is incomplete.
     sent: u64,
-    part: Vec<u8>,
+    partial: Vec<u8>,
     /// The requests sent to the pipeline, and those with a reply.
     requests: u64,
-    answered: u64,
+    replied: u64,
     /// Request counts, each with the stream offset after that request.
-    marks: VecDeque<(u64, u64)>,
+    offsets: VecDeque<(u64, u64)>,
     /// The applied stream offset.
-    done: u64,
-    questions: Vec<(Arc<Acks>, u64)>,
+    applied: u64,
+    ack_waiters: Vec<(Arc<AckCounter>, u64)>,
 }
 
-impl std::fmt::Debug for Link {
+impl std::fmt::Debug for SimReplication {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Link")
-            .field("bytes_of_units_without_end", &self.merge.kept())
-            .field("copy", &self.copy)
+            .field("bytes_of_units_without_end", &self.merge.buffered_bytes())
+            .field("copy", &self.full_sync)
             .field("requests", &self.requests)
-            .field("answered", &self.answered)
+            .field("answered", &self.replied)
             .finish_non_exhaustive()
     }
 }
 
-impl Link {
+impl SimReplication {
     /// Starts replication by requesting a full sync from the primary.
     #[must_use]
-    pub fn new(primary: &Sim) -> Self {
-        primary.cores[0].shared().replicas.ask_for_copy();
+    pub fn new(primary: &SimNode) -> Self {
+        primary.cores[0].shared().replicas.request_full_sync();
         Self::default()
     }
 
     /// Whether the replica has loaded the full sync and applied everything that the primary
     /// propagated.
     #[must_use]
-    pub fn is_level(&self, primary: &Sim) -> bool {
-        self.lane.is_some()
-            && self.merge.kept() == 0
-            && primary.told.is_empty()
-            && self.answered == self.requests
+    pub fn is_caught_up(&self, primary: &SimNode) -> bool {
+        self.pipeline.is_some()
+            && self.merge.buffered_bytes() == 0
+            && primary.propagated.is_empty()
+            && self.replied == self.requests
             && self.sent == self.stream.end()
     }
 
     /// Whether the full sync is loaded or loading.
     #[must_use]
-    pub fn has_copy(&self) -> bool {
-        self.lane.is_some()
+    pub fn has_full_sync(&self) -> bool {
+        self.pipeline.is_some()
     }
 
     /// Forwards the primary's stream to the replica.
     ///
     /// # Errors
     /// If the replica cannot apply it.
-    pub fn tend(&mut self, primary: &mut Sim, replica: &mut Sim) -> Result<(), String> {
-        self.hear(primary);
-        let Some((number, place)) = self.copy else { return Ok(()) };
-        match self.lane {
-            Some(at) => {
-                self.send(replica, at);
-                self.read(replica, at)?;
+    pub fn forward(&mut self, primary: &mut SimNode, replica: &mut SimNode) -> Result<(), String> {
+        self.merge_stream(primary);
+        let Some((number, offset)) = self.full_sync else { return Ok(()) };
+        match self.pipeline {
+            Some(conn) => {
+                self.send(replica, conn);
+                self.read_replies(replica, conn)?;
             }
             None => {
                 let file = primary.process.files.iter().find(|file| file.number == number);
                 let Some(file) = file else { return Ok(()) };
-                self.lane = Some(self.load(replica, file)?);
-                self.sent = place;
+                self.pipeline = Some(self.load(replica, file)?);
+                self.sent = offset;
             }
         }
         self.acknowledge(primary);
@@ -108,70 +108,81 @@ impl Link {
     }
 
     /// Merges the output of the primary's cores into the stream.
-    fn hear(&mut self, primary: &mut Sim) {
+    fn merge_stream(&mut self, primary: &mut SimNode) {
         let replicas = &primary.cores[0].shared().replicas;
-        for stream in primary.told.drain(..) {
+        for stream in primary.propagated.drain(..) {
             let mut start = 0;
-            for (what, end) in &stream.list {
+            for (event, end) in &stream.events {
                 let bytes = &stream.bytes[start..*end];
                 start = *end;
-                match what {
-                    StreamEvent::Commands { db, count, transaction } if self.copy.is_some() => {
-                        self.merge.take((*db, *count), *transaction, bytes, &mut self.stream);
+                match event {
+                    StreamEvent::Commands { db, count, transaction }
+                        if self.full_sync.is_some() =>
+                    {
+                        self.merge.add_commands(
+                            (*db, *count),
+                            *transaction,
+                            bytes,
+                            &mut self.stream,
+                        );
                     }
-                    StreamEvent::End(transaction) if self.copy.is_some() => {
-                        self.merge.end(*transaction, &mut self.stream);
+                    StreamEvent::TransactionEnd(transaction) if self.full_sync.is_some() => {
+                        self.merge.end_transaction(*transaction, &mut self.stream);
                     }
-                    StreamEvent::Cut(number) if self.copy.is_none() => {
-                        self.copy = Some((*number, self.stream.end()));
+                    StreamEvent::SnapshotCut(number) if self.full_sync.is_none() => {
+                        self.full_sync = Some((*number, self.stream.end()));
                     }
                     _ => {}
                 }
             }
             replicas.unqueue(stream.bytes.len() as u64, self.stream.end(), self.stream.end());
         }
-        let place = self.stream.end();
-        self.questions.extend(primary.process.acks.drain(..).map(|acks| (acks, place)));
+        let offset = self.stream.end();
+        self.ack_waiters.extend(primary.process.acks.drain(..).map(|acks| (acks, offset)));
     }
 
     /// Replaces the replica's data with a full sync.
-    fn load(&mut self, replica: &mut Sim, file: &File) -> Result<(usize, ConnId), String> {
-        let at = replica.connect_as(0, Peer::Node { holds: false });
-        let mut ask = |words: &[&[u8]]| {
-            replica.send(at, &encode(words));
+    fn load(
+        &mut self,
+        replica: &mut SimNode,
+        file: &SnapshotFile,
+    ) -> Result<(usize, ConnId), String> {
+        let conn = replica.connect_as(0, PeerAddr::Node { holds_locks: false });
+        let mut emit = |args: &[&[u8]]| {
+            replica.send(conn, &encode(args));
             self.requests += 1;
         };
-        ask(&[b"FLUSHALL"]);
-        ask(&[b"FUNCTION", b"FLUSH"]);
-        for_each_key(&file.bytes, &mut ask)?;
+        emit(&[b"FLUSHALL"]);
+        emit(&[b"FUNCTION", b"FLUSH"]);
+        for_each_key(&file.bytes, &mut emit)?;
         // The stream selects its database itself.
-        ask(&[b"SELECT", b"0"]);
-        Ok(at)
+        emit(&[b"SELECT", b"0"]);
+        Ok(conn)
     }
 
-    fn send(&mut self, replica: &mut Sim, at: (usize, ConnId)) {
-        while let bytes @ [_, ..] = self.stream.from(self.sent) {
-            replica.send(at, bytes);
+    fn send(&mut self, replica: &mut SimNode, conn: (usize, ConnId)) {
+        while let bytes @ [_, ..] = self.stream.bytes_from(self.sent) {
+            replica.send(conn, bytes);
             self.sent += bytes.len() as u64;
-            self.part.extend_from_slice(bytes);
-            let mut whole = 0;
-            while let Ok(Some(len @ 1..)) = eagle_resp::value::skip(&self.part[whole..]) {
-                whole += len;
+            self.partial.extend_from_slice(bytes);
+            let mut complete = 0;
+            while let Ok(Some(len @ 1..)) = eagle_resp::value::skip(&self.partial[complete..]) {
+                complete += len;
                 self.requests += 1;
             }
-            self.part.drain(..whole);
-            self.marks.push_back((self.requests, self.sent - self.part.len() as u64));
+            self.partial.drain(..complete);
+            self.offsets.push_back((self.requests, self.sent - self.partial.len() as u64));
         }
     }
 
-    fn read(&mut self, replica: &mut Sim, at: (usize, ConnId)) -> Result<(), String> {
-        let mut bytes = &replica.connection(at).received[..];
+    fn read_replies(&mut self, replica: &mut SimNode, conn: (usize, ConnId)) -> Result<(), String> {
+        let mut bytes = &replica.connection(conn).received[..];
         if bytes.is_empty() {
             return Ok(());
         }
         let mut rest = Vec::new();
         while !bytes.is_empty() {
-            let Some((reply, len)) = Value::parse(bytes).expect("well-formed") else {
+            let Some((reply, len)) = RespValue::parse(bytes).expect("well-formed") else {
                 rest.extend_from_slice(bytes);
                 break;
             };
@@ -179,93 +190,97 @@ impl Link {
                 return Err(format!("a replica failed to apply the stream: {reply:?}"));
             }
             bytes = &bytes[len..];
-            self.answered += 1;
+            self.replied += 1;
         }
-        replica.set_received(at, rest);
-        while let Some((last, place)) = self.marks.front()
-            && *last <= self.answered
+        replica.set_received(conn, rest);
+        while let Some((last, offset)) = self.offsets.front()
+            && *last <= self.replied
         {
-            self.done = *place;
-            self.marks.pop_front();
+            self.applied = *offset;
+            self.offsets.pop_front();
         }
         Ok(())
     }
 
     /// Reports the replica's offset to the primary.
-    fn acknowledge(&mut self, primary: &Sim) {
+    fn acknowledge(&mut self, primary: &SimNode) {
         let (replicas, end) = (&primary.cores[0].shared().replicas, self.stream.end());
         replicas.set_good(1);
-        replicas.set_followers(1, usize::from(self.done == end));
+        replicas.set_acking_replicas(1, usize::from(self.applied == end));
         let mut have_enough = false;
-        let done = self.done;
-        self.questions.retain(|(acks, place)| {
-            acks.note(usize::from(done >= *place && !acks.in_logs()));
-            have_enough |= acks.are_enough();
-            !acks.are_enough() && Arc::strong_count(acks) > 1
+        let applied = self.applied;
+        self.ack_waiters.retain(|(acks, offset)| {
+            acks.set_count(usize::from(applied >= *offset && !acks.in_aof()));
+            have_enough |= acks.is_satisfied();
+            !acks.is_satisfied() && Arc::strong_count(acks) > 1
         });
         if have_enough {
-            let replica = Replica {
+            let replica = ReplicaStatus {
                 client: 0,
                 ip: "10.0.0.2".to_owned(),
                 port: 6379,
                 state: "online",
-                offset: done,
-                done: Some(done),
-                synced: None,
-                heard_ms: primary.now().unix.0,
+                offset: applied,
+                acked_offset: Some(applied),
+                synced_offset: None,
+                last_ack_ms: primary.now().unix.0,
             };
             replicas.publish(
-                Stream { offset: end, kept: end, is_on: true, is_own: true },
+                StreamStatus { offset: end, backlog_bytes: end, is_on: true, is_own: true },
                 vec![replica],
             );
-            replicas.note_enough();
+            replicas.signal_satisfied_waits();
         }
     }
 }
 
-/// Calls `ask` with the requests that load a snapshot.
+/// Calls `emit` with the requests that load a snapshot.
 ///
 /// # Errors
 /// If the snapshot is corrupt.
-pub fn for_each_key(bytes: &[u8], mut ask: impl FnMut(&[&[u8]])) -> Result<(), String> {
-    let damaged = |damage: snapshot::Damage| format!("a snapshot is damaged: {damage}");
-    let mut snapshot = Snapshot::new(bytes).map_err(damaged)?;
+pub fn for_each_key(bytes: &[u8], mut emit: impl FnMut(&[&[u8]])) -> Result<(), String> {
+    let to_message = |error: snapshot::RdbError| format!("a snapshot is damaged: {error}");
+    let mut snapshot = RdbParser::new(bytes).map_err(to_message)?;
     loop {
-        match snapshot.next().map_err(damaged)? {
-            Item::End { .. } => return Ok(()),
-            Item::Database(number) => ask(&[b"SELECT", number.to_string().as_bytes()]),
-            Item::Library(code) => ask(&[b"FUNCTION", b"LOAD", b"REPLACE", &code]),
-            Item::Key(key) => {
-                let expiry = key.expiry.map_or(0, |at| at.0.max(1)).to_string();
+        match snapshot.next().map_err(to_message)? {
+            RdbItem::End { .. } => return Ok(()),
+            RdbItem::Database(number) => emit(&[b"SELECT", number.to_string().as_bytes()]),
+            RdbItem::Library(code) => emit(&[b"FUNCTION", b"LOAD", b"REPLACE", &code]),
+            RdbItem::Key(key) => {
+                let expiry = key.expiry.map_or(0, |time| time.0.max(1)).to_string();
                 match &key.value {
-                    snapshot::Value::Payload(payload) => {
-                        ask(&[b"RESTORE", &key.name, expiry.as_bytes(), payload, b"ABSTTL"]);
+                    snapshot::KeyContent::Payload(payload) => {
+                        emit(&[b"RESTORE", &key.name, expiry.as_bytes(), payload, b"ABSTTL"]);
                     }
-                    snapshot::Value::Large => {
-                        let mut take = |words: &[&[u8]]| {
-                            ask(words);
-                            Ok::<_, snapshot::Damage>(())
+                    snapshot::KeyContent::Large => {
+                        let mut relay = |args: &[&[u8]]| {
+                            emit(args);
+                            Ok::<_, snapshot::RdbError>(())
                         };
-                        snapshot.requests(&mut take).map_err(damaged)?;
+                        snapshot.emit_commands(&mut relay).map_err(to_message)?;
                         if key.expiry.is_some() {
-                            ask(&[b"PEXPIREAT", &key.name, expiry.as_bytes()]);
+                            emit(&[b"PEXPIREAT", &key.name, expiry.as_bytes()]);
                         }
                     }
-                    snapshot::Value::Foreign(what) => return Err(format!("it has a {what}")),
-                    snapshot::Value::Empty => return Err("it has an empty collection".to_owned()),
+                    snapshot::KeyContent::Unsupported(event) => {
+                        return Err(format!("it has a {event}"));
+                    }
+                    snapshot::KeyContent::Empty => {
+                        return Err("it has an empty collection".to_owned());
+                    }
                 }
             }
-            Item::Fact { .. } | Item::Module(_) => {}
+            RdbItem::Aux { .. } | RdbItem::Module(_) => {}
         }
     }
 }
 
 /// Whether a reply is or contains an error.
 #[must_use]
-pub fn has_error(value: &Value) -> bool {
+pub fn has_error(value: &RespValue) -> bool {
     match value {
-        Value::Error(_) => true,
-        Value::Array(values) => values.iter().any(has_error),
+        RespValue::Error(_) => true,
+        RespValue::Array(values) => values.iter().any(has_error),
         _ => false,
     }
 }

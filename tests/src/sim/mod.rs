@@ -8,14 +8,14 @@
 //!
 //! Messages between two cores are never lost or reordered (they go through memory), commits of
 //! different shards complete in any order, and time is monotonic. At any point a test can get the
-//! contents of a core's pool after a process crash or a power loss ([`Sim::process_image`],
-//! [`Sim::crash_image`]).
+//! contents of a core's pool after a process crash or a power loss ([`SimNode::kill_image`],
+//! [`SimNode::power_loss_image`]).
 
 pub mod client;
+pub mod cluster;
 pub mod group;
 mod lending;
 pub mod link;
-pub mod nodes;
 mod pools;
 pub mod process;
 
@@ -31,23 +31,26 @@ use eagle_node::{
     core::{
         Core, CoreConfig,
         durability::commit_gate::CommitMode,
-        event::{Actions, Event, Storage, Stored},
+        event::{CoreActions, CoreEvent, StorageOp, StorageOpKind},
         metrics::timing::Stopwatch,
-        replication::StreamPart,
-        rpc::{message::Message, outbox::MESSAGE_BYTES_MAX},
+        replication::StreamBatch,
+        rpc::{message::PeerMessage, outbox::MESSAGE_BYTES_MAX},
     },
-    origin::{ConnId, CoreId, Now, Peer},
-    shared::{Shared, epochs::Epochs, loading::Loading, replication::replicas::Replicas},
+    origin::{ConnId, CoreId, PeerAddr, TurnTime},
+    shared::{
+        SharedState, epochs::EpochTracker, loading::LoadingProgress,
+        replication::replicas::ReplicaRegistry,
+    },
 };
 use eagle_pmem::{Stage, stage::replay};
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::{call::UnixMs, shard::Shard};
 
 use self::{
     pools::{new_pool, shard_config, stage_owner, superblocks},
-    process::Process,
+    process::SimProcess,
 };
-use crate::{medium::Medium, wire::encode};
+use crate::{raw_client::encode, sim_file::SimFile};
 
 /// When a simulation starts.
 const STARTED_UNIX_MS: u64 = 1_700_000_000_000;
@@ -56,7 +59,7 @@ const STAGE_HALF_BYTES: usize = 64 << 10;
 /// The maximum time between two reads of a core's stopwatch, enough to make a turn long.
 const PACE_NS_MAX: u64 = 600_000;
 /// The maximum number of turns for a node to open its pools.
-const OPENING_TURNS_MAX: u64 = 100_000;
+const RECOVERY_TURNS_MAX: u64 = 100_000;
 
 thread_local! {
     /// The time on the cores' stopwatch, and how far each read advances it.
@@ -79,7 +82,7 @@ fn read_script_clock() -> u64 {
 
 /// The parameters of a simulation.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct SimParams {
     /// The seed for all random choices.
     pub seed: u64,
     /// Cores of the node.
@@ -89,40 +92,40 @@ pub struct Plan {
     /// The capacity of a ring between two cores, in messages.
     pub ring: usize,
     /// Whether replies wait for storage. The simulator then decides when writes and syncs complete.
-    pub commits: bool,
+    pub is_durable: bool,
     /// The maximum delay of a message, write or sync, in turns.
     pub delay_max: u64,
 }
 
-impl Plan {
+impl SimParams {
     /// Random parameters for a multi-core node.
     #[must_use]
-    pub fn any(seed: u64) -> Self {
+    pub fn random(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0xA70);
         Self {
             seed,
             cores: rng.u16(2..=4),
             credit: if rng.bool() { 1 } else { rng.u32(1..=64) },
             ring: if rng.bool() { 1 } else { 16 },
-            commits: rng.bool(),
+            is_durable: rng.bool(),
             delay_max: rng.u64(0..=20),
         }
     }
 }
 
 /// Messages in flight between two cores, each with its arrival turn.
-type Link = VecDeque<(u64, Box<Message>)>;
+type MessageQueue = VecDeque<(u64, Box<PeerMessage>)>;
 
 /// A storage operation in flight.
 #[derive(Debug)]
-struct UnderWay {
-    action: Storage,
+struct PendingIo {
+    action: StorageOp,
     due: u64,
 }
 
 /// A client's connection as the simulator sees it.
 #[derive(Debug, Default)]
-pub struct Connection {
+pub struct SimConnection {
     /// Replies received so far.
     pub received: Vec<u8>,
     /// The core closed it.
@@ -133,18 +136,18 @@ pub struct Connection {
     unread: Option<usize>,
 }
 
-impl Connection {
+impl SimConnection {
     /// Whether all of the client's input has been delivered, or never will be.
     #[must_use]
-    pub fn is_read(&self) -> bool {
+    pub fn is_input_drained(&self) -> bool {
         self.pending.is_empty() || self.closed
     }
 }
 
 /// A simulated node: its cores, their links, storage and connections.
-pub struct Sim {
+pub struct SimNode {
     /// The parameters.
-    pub plan: Plan,
+    pub params: SimParams,
     /// The cores.
     pub cores: Vec<Core>,
     /// Turns so far.
@@ -152,12 +155,13 @@ pub struct Sim {
     /// The source of all randomness.
     pub rng: fastrand::Rng,
     /// Decides whether a core is borrowed when it can be ([`lending`]).
-    lending: lending::Chance,
-    links: HashMap<(usize, usize), Link>,
-    storage: Vec<Vec<UnderWay>>,
-    media: Vec<Medium>,
-    /// Whether a bit was flipped in storage ([`Sim::rot`]). Until then the scrub must find nothing.
-    is_rotten: bool,
+    lending: lending::SleepModel,
+    links: HashMap<(usize, usize), MessageQueue>,
+    storage: Vec<Vec<PendingIo>>,
+    files: Vec<SimFile>,
+    /// Whether a bit was flipped in storage ([`SimNode::flip_bit`]). Until then the scrub must find
+    /// nothing.
+    has_bit_flips: bool,
     /// Each core's pending scrub read, and the turn in which it completes.
     reads: Vec<Option<(Range<u64>, u64)>>,
     /// Per core: writes and syncs never complete.
@@ -167,25 +171,25 @@ pub struct Sim {
     /// The number of syncs started, per core.
     pub syncs: Vec<usize>,
     /// The fatal error that stopped the node.
-    pub broken: Option<String>,
+    pub fatal_error: Option<String>,
     /// The replication stream that the cores have produced, in order.
-    pub told: Vec<StreamPart>,
+    pub propagated: Vec<StreamBatch>,
     /// The process around the cores.
-    pub process: Process,
+    pub process: SimProcess,
     /// Dropped connections that their cores still need.
-    broken_off: Vec<(usize, ConnId)>,
+    dropped: Vec<(usize, ConnId)>,
     /// How long the process was suspended in the middle of the turn, in milliseconds.
     pub stopped_ms: u64,
-    connections: HashMap<(usize, ConnId), Connection>,
+    connections: HashMap<(usize, ConnId), SimConnection>,
     next_conn: u32,
-    actions: Actions,
+    actions: CoreActions,
 }
 
-impl Sim {
+impl SimNode {
     /// Creates an empty node.
     #[must_use]
-    pub fn new(plan: Plan) -> Self {
-        Self::with_config(plan, Config::default())
+    pub fn new(params: SimParams) -> Self {
+        Self::with_config(params, Config::default())
     }
 
     /// Creates an empty node with this configuration.
@@ -193,8 +197,8 @@ impl Sim {
     /// # Panics
     /// If a small shard cannot be allocated.
     #[must_use]
-    pub fn with_config(plan: Plan, config: Config) -> Self {
-        Self::fresh(plan, config, false)
+    pub fn with_config(params: SimParams, config: Config) -> Self {
+        Self::fresh(params, config, false)
     }
 
     /// Creates an empty node whose commits survive a process crash in a stage.
@@ -202,26 +206,26 @@ impl Sim {
     /// # Panics
     /// If a small shard cannot be allocated.
     #[must_use]
-    pub fn with_stages(plan: Plan, config: Config) -> Self {
-        Self::fresh(plan, config, true)
+    pub fn with_stages(params: SimParams, config: Config) -> Self {
+        Self::fresh(params, config, true)
     }
 
-    fn fresh(plan: Plan, config: Config, stages: bool) -> Self {
+    fn fresh(params: SimParams, config: Config, stages: bool) -> Self {
         let shard = |index| {
-            let config = shard_config(&plan, &config, index);
-            let mut medium = Medium::new(superblocks(&config));
-            let mut shard = if plan.commits {
-                new_pool(&config, &mut medium)
+            let config = shard_config(&params, &config, index);
+            let mut file = SimFile::new(superblocks(&config));
+            let mut shard = if params.is_durable {
+                new_pool(&config, &mut file)
             } else {
                 Shard::new(config).expect("a small shard fits")
             };
             if stages {
                 shard.set_stage(Stage::simulated(STAGE_HALF_BYTES, stage_owner(&shard)));
             }
-            (shard, medium)
+            (shard, file)
         };
-        let shards = (0..plan.cores).map(shard).collect();
-        Self::with_shards(plan, config, shards)
+        let shards = (0..params.cores).map(shard).collect();
+        Self::with_shards(params, config, shards)
     }
 
     /// Creates a node that recovers from these pool images, such as those left by a crash.
@@ -229,32 +233,32 @@ impl Sim {
     /// # Panics
     /// If a small shard cannot be allocated.
     #[must_use]
-    pub fn open(plan: Plan, config: Config, images: Vec<Vec<u8>>) -> Self {
+    pub fn open(params: SimParams, config: Config, images: Vec<Vec<u8>>) -> Self {
         let shard = |(index, image): (u16, Vec<u8>)| {
             let shard =
-                Shard::with_image(&shard_config(&plan, &config, index), &image, None, false);
-            (shard.expect("a small shard fits"), Medium::new(image))
+                Shard::with_image(&shard_config(&params, &config, index), &image, None, false);
+            (shard.expect("a small shard fits"), SimFile::new(image))
         };
         let shards = (0..).zip(images).map(shard).collect();
-        Self::with_shards(plan, config, shards)
+        Self::with_shards(params, config, shards)
     }
 
-    fn with_shards(plan: Plan, config: Config, shards: Vec<(Shard, Medium)>) -> Self {
+    fn with_shards(params: SimParams, config: Config, shards: Vec<(Shard, SimFile)>) -> Self {
         let loads: Vec<bool> = shards.iter().map(|(shard, _)| shard.loading().is_some()).collect();
-        let mut shared = Shared::new(config, plan.seed, STARTED_UNIX_MS, 0);
-        shared.loading = Loading::begin(&loads, STARTED_UNIX_MS);
-        shared.epochs = Epochs::new(plan.cores.into());
-        shared.replicas = Replicas::of(plan.cores);
+        let mut shared = SharedState::new(config, params.seed, STARTED_UNIX_MS, 0);
+        shared.loading = LoadingProgress::begin(&loads, STARTED_UNIX_MS);
+        shared.epochs = EpochTracker::new(params.cores.into());
+        shared.replicas = ReplicaRegistry::new(params.cores);
         let shared = Arc::new(shared);
-        let commit = if plan.commits { CommitMode::Reported } else { CommitMode::Immediate };
-        let (mut cores, mut media) = (Vec::new(), Vec::new());
-        for (index, (over, medium)) in (0..).zip(shards) {
-            let (id, shard) = (CoreId(index), over.config().clone());
-            let (count, credit, seed) = (plan.cores, plan.credit, plan.seed);
+        let commit = if params.is_durable { CommitMode::Reported } else { CommitMode::Immediate };
+        let (mut cores, mut files) = (Vec::new(), Vec::new());
+        for (index, (opened, file)) in (0..).zip(shards) {
+            let (id, shard) = (CoreId(index), opened.config().clone());
+            let (count, credit, seed) = (params.cores, params.credit, params.seed);
             // Even seeds use a tiny limit, so that messages are split constantly.
             let message_bytes_max =
-                if plan.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX };
-            let watch = Stopwatch(read_stopwatch);
+                if params.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX };
+            let stopwatch = Stopwatch(read_stopwatch);
             let config = CoreConfig {
                 id,
                 cores: count,
@@ -263,58 +267,62 @@ impl Sim {
                 credit,
                 message_bytes_max,
                 seed,
-                watch,
+                stopwatch,
                 call_clock: Stopwatch::STOPPED,
                 script_clock: read_script_clock,
-                runs: eagle_node::command::runs(),
+                handlers: eagle_node::command::handlers(),
             };
-            cores.push(Core::with_shard(&config, Arc::clone(&shared), over));
-            media.push(medium);
+            cores.push(Core::with_shard(&config, Arc::clone(&shared), opened));
+            files.push(file);
         }
-        let count = usize::from(plan.cores);
+        let count = usize::from(params.cores);
         Self {
             cores,
             turn: 0,
-            rng: fastrand::Rng::with_seed(plan.seed),
-            lending: lending::Chance::of(plan.seed),
+            rng: fastrand::Rng::with_seed(params.seed),
+            lending: lending::SleepModel::from_seed(params.seed),
             links: HashMap::new(),
             storage: (0..count).map(|_| Vec::new()).collect(),
-            media,
-            is_rotten: false,
+            files,
+            has_bit_flips: false,
             reads: vec![None; count],
             stalled: vec![false; count],
             syncs_stalled: vec![false; count],
             syncs: vec![0; count],
-            broken: None,
-            told: Vec::new(),
-            process: Process::default(),
-            broken_off: Vec::new(),
+            fatal_error: None,
+            propagated: Vec::new(),
+            process: SimProcess::default(),
+            dropped: Vec::new(),
             stopped_ms: 0,
             connections: HashMap::new(),
             next_conn: 0,
-            actions: Actions::default(),
-            plan,
+            actions: CoreActions::default(),
+            params,
         }
     }
 
     /// The simulated time. A turn is one millisecond.
     #[must_use]
-    pub fn now(&self) -> Now {
-        Now { unix: UnixMs(STARTED_UNIX_MS + self.turn), unix_sub_us: 0, mono_us: self.turn * 1000 }
+    pub fn now(&self) -> TurnTime {
+        TurnTime {
+            unix: UnixMs(STARTED_UNIX_MS + self.turn),
+            unix_sub_us: 0,
+            mono_us: self.turn * 1000,
+        }
     }
 
     /// Connects a client to a core.
     pub fn connect(&mut self, core: usize) -> (usize, ConnId) {
-        self.connect_as(core, Peer::Unix { path: "sim".into() })
+        self.connect_as(core, PeerAddr::Unix { path: "sim".into() })
     }
 
     /// Connects a client with this peer address.
-    pub fn connect_as(&mut self, core: usize, peer: Peer) -> (usize, ConnId) {
+    pub fn connect_as(&mut self, core: usize, peer: PeerAddr) -> (usize, ConnId) {
         let conn = ConnId { index: self.next_conn, generation: 0 };
         self.next_conn += 1;
-        self.connections.insert((core, conn), Connection::default());
+        self.connections.insert((core, conn), SimConnection::default());
         let now = self.now();
-        self.cores[core].step(Event::Accepted { conn, peer, fd: 0 }, now, &mut self.actions);
+        self.cores[core].step(CoreEvent::Accepted { conn, peer, fd: 0 }, now, &mut self.actions);
         (core, conn)
     }
 
@@ -322,10 +330,10 @@ impl Sim {
     ///
     /// # Panics
     /// If there is no such connection.
-    pub fn vanish(&mut self, at: (usize, ConnId)) {
+    pub fn disconnect(&mut self, at: (usize, ConnId)) {
         let connection = self.connections.get_mut(&at).expect("connected");
         if !std::mem::replace(&mut connection.closed, true) {
-            self.broken_off.push(at);
+            self.dropped.push(at);
         }
     }
 
@@ -338,16 +346,17 @@ impl Sim {
     ///
     /// # Panics
     /// If there is no reply within 20,000 turns.
-    pub fn ask(&mut self, at: (usize, ConnId), words: &[&str]) -> Value {
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+    pub fn request(&mut self, at: (usize, ConnId), args: &[&str]) -> RespValue {
+        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
         let before = self.connection(at).received.len();
-        self.send(at, &encode(&words));
-        let reply =
-            |sim: &Self| Value::parse(&sim.connection(at).received[before..]).expect("well-formed");
+        self.send(at, &encode(&args));
+        let reply = |sim: &Self| {
+            RespValue::parse(&sim.connection(at).received[before..]).expect("well-formed")
+        };
         assert!(
             self.run_until(20_000, |sim| reply(sim).is_some()),
-            "seed {}: {words:?} is answered",
-            self.plan.seed
+            "seed {}: {args:?} is answered",
+            self.params.seed
         );
         reply(self).expect("whole").0
     }
@@ -355,7 +364,7 @@ impl Sim {
     /// Delivers a client's bytes immediately, in one piece.
     pub fn deliver(&mut self, (core, conn): (usize, ConnId), bytes: &[u8]) {
         let now = self.now();
-        let event = Event::Received { conn, bytes: &mut bytes.to_vec() };
+        let event = CoreEvent::Received { conn, bytes: &mut bytes.to_vec() };
         self.cores[core].step(event, now, &mut self.actions);
     }
 
@@ -364,7 +373,7 @@ impl Sim {
         self.deliver(at, bytes);
         let now = self.now();
         self.cores[at.0].end_turn(now, &mut self.actions);
-        self.carry_out(at.0);
+        self.execute_actions(at.0);
     }
 
     /// Stops a client from reading, so that its replies stay in flight.
@@ -385,18 +394,18 @@ impl Sim {
         *unread -= bytes;
         let now = self.now();
         if bytes > 0 {
-            self.cores[at.0].step(Event::Sent { conn: at.1, bytes }, now, &mut self.actions);
+            self.cores[at.0].step(CoreEvent::Sent { conn: at.1, bytes }, now, &mut self.actions);
         }
     }
 
     /// A client's connection.
     #[must_use]
-    pub fn connection(&self, at: (usize, ConnId)) -> &Connection {
+    pub fn connection(&self, at: (usize, ConnId)) -> &SimConnection {
         &self.connections[&at]
     }
 
     /// Discards the replies that a client has received.
-    pub fn forget_received(&mut self, at: (usize, ConnId)) {
+    pub fn clear_received(&mut self, at: (usize, ConnId)) {
         self.set_received(at, Vec::new());
     }
 
@@ -409,46 +418,46 @@ impl Sim {
     }
 
     /// Sends an event to every core.
-    pub fn tell_all(&mut self, event: impl Fn() -> Event<'static>) {
+    pub fn broadcast(&mut self, event: impl Fn() -> CoreEvent<'static>) {
         for core in 0..self.cores.len() {
             let now = self.now();
             self.cores[core].step(event(), now, &mut self.actions);
-            self.carry_out(core);
+            self.execute_actions(core);
         }
     }
 
     /// Fails a core's pending storage operation of this kind. Returns false if there is none.
-    pub fn fail(&mut self, core: usize, what: Stored, code: i32) -> bool {
+    pub fn fail_io(&mut self, core: usize, io_kind: StorageOpKind, code: i32) -> bool {
         let Some(at) =
-            self.storage[core].iter().position(|under_way| kind(&under_way.action) == what)
+            self.storage[core].iter().position(|io| completion_kind(&io.action) == io_kind)
         else {
             return false;
         };
         self.storage[core].remove(at);
-        match what {
-            Stored::Write => self.media[core].fail_writes(&mut self.rng),
-            Stored::Sync => self.media[core].fail_sync(),
-            Stored::Grow | Stored::Punch => {}
+        match io_kind {
+            StorageOpKind::Write => self.files[core].fail_writes(&mut self.rng),
+            StorageOpKind::Sync => self.files[core].fail_sync(),
+            StorageOpKind::Grow | StorageOpKind::Punch => {}
         }
-        self.tell(core, what, Err(code));
+        self.report_io(core, io_kind, Err(code));
         true
     }
 
     /// One of the possible images of a core's pool after a power loss now.
     #[must_use]
-    pub fn crash_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
-        let mut medium = self.media[core].clone();
-        medium.lose_power(rng);
-        medium.contents()
+    pub fn power_loss_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
+        let mut file = self.files[core].clone();
+        file.lose_power(rng);
+        file.contents()
     }
 
     /// An image of a core's pool after a process crash now: all completed writes, and a random part
     /// of those in flight.
     #[must_use]
-    pub fn process_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
-        let mut medium = self.media[core].clone();
-        medium.kill(rng);
-        let (mut image, shard) = (medium.contents(), self.cores[core].shard());
+    pub fn kill_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
+        let mut file = self.files[core].clone();
+        file.kill(rng);
+        let (mut image, shard) = (file.contents(), self.cores[core].shard());
         let put = |at: u64, bytes: &[u8]| {
             let range = at as usize..at as usize + bytes.len();
             image.resize(image.len().max(range.end), 0);
@@ -477,21 +486,29 @@ impl Sim {
     ) -> Result<(), String> {
         loop {
             let image = |core| {
-                if is_killed { self.process_image(core, rng) } else { self.crash_image(core, rng) }
+                if is_killed {
+                    self.kill_image(core, rng)
+                } else {
+                    self.power_loss_image(core, rng)
+                }
             };
             let images = (0..self.cores.len()).map(image).collect();
-            let plan = Plan { seed: rng.u64(..), ..self.plan.clone() };
-            *self = Self::open(plan, config.clone(), images);
-            let turns = if rng.u8(..4) == 0 { rng.u64(..200) } else { OPENING_TURNS_MAX };
+            let params = SimParams { seed: rng.u64(..), ..self.params.clone() };
+            *self = Self::open(params, config.clone(), images);
+            let turns = if rng.u8(..4) == 0 { rng.u64(..200) } else { RECOVERY_TURNS_MAX };
             let is_open =
                 self.run_until(turns, |sim| sim.cores.iter().all(|core| !core.is_recovering()));
-            if let Some(why) = self.broken.take() {
-                return Err(why);
+            if let Some(reason) = self.fatal_error.take() {
+                return Err(reason);
             }
             if is_open {
                 return Ok(());
             }
-            assert!(turns < OPENING_TURNS_MAX, "seed {}: the node opens its pools", self.plan.seed);
+            assert!(
+                turns < RECOVERY_TURNS_MAX,
+                "seed {}: the node opens its pools",
+                self.params.seed
+            );
         }
     }
 
@@ -504,27 +521,27 @@ impl Sim {
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
         self.deliver_messages(core);
         self.deliver_bytes(core);
-        self.end_storage(core);
-        self.end_read(core);
-        self.tend_process();
-        self.end_connections();
+        self.complete_storage(core);
+        self.complete_read(core);
+        self.poll_process();
+        self.report_disconnects();
         let now = self.now();
-        if self.cores[core].loads() {
+        if self.cores[core].is_loading() {
             let records = self.rng.usize(1..200);
-            self.cores[core].step(Event::Load { records }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::Load { records }, now, &mut self.actions);
         }
         if self.rng.u8(0..20) == 0 {
-            self.cores[core].step(Event::Tick, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::Tick, now, &mut self.actions);
         }
         if self.rng.u8(0..4) == 0 {
             self.cores[core].step(
-                Event::Background { units: 64, idle: false },
+                CoreEvent::Background { units: 64, idle: false },
                 now,
                 &mut self.actions,
             );
         }
         self.cores[core].end_turn(now, &mut self.actions);
-        self.carry_out(core);
+        self.execute_actions(core);
     }
 
     /// Steps until `done` holds, for at most `turns` turns. Returns whether it holds.
@@ -538,18 +555,18 @@ impl Sim {
         done(self)
     }
 
-    fn delay(&mut self) -> u64 {
-        self.turn + self.rng.u64(0..=self.plan.delay_max)
+    fn random_due_turn(&mut self) -> u64 {
+        self.turn + self.rng.u64(0..=self.params.delay_max)
     }
 
     /// Notifies cores of dropped connections, unless a transaction still needs them.
-    fn end_connections(&mut self) {
+    fn report_disconnects(&mut self) {
         let now = self.now();
         let (cores, actions) = (&mut self.cores, &mut self.actions);
-        self.broken_off.retain(|(core, conn)| {
-            let is_needed = cores[*core].needs(*conn);
+        self.dropped.retain(|(core, conn)| {
+            let is_needed = cores[*core].needs_connection(*conn);
             if !is_needed {
-                cores[*core].step(Event::Gone { conn: *conn }, now, actions);
+                cores[*core].step(CoreEvent::Disconnected { conn: *conn }, now, actions);
             }
             is_needed
         });
@@ -563,7 +580,7 @@ impl Sim {
             };
             while link.front().is_some_and(|(due, _)| *due <= self.turn) {
                 let (_, message) = link.pop_front().expect("the queue is not empty");
-                let event = Event::Message { from: CoreId(from as u16), message };
+                let event = CoreEvent::Message { from: CoreId(from as u16), message };
                 self.cores[core].step(event, now, &mut self.actions);
             }
         }
@@ -582,15 +599,15 @@ impl Sim {
         waiting.sort_unstable();
         for conn in waiting {
             let connection = self.connections.get_mut(&(core, conn)).expect("listed");
-            let most = connection.pending.len().min(if self.rng.bool() { 7 } else { 4096 });
-            let count = self.rng.usize(0..=most);
+            let len_max = connection.pending.len().min(if self.rng.bool() { 7 } else { 4096 });
+            let count = self.rng.usize(0..=len_max);
             let mut bytes: Vec<u8> = connection.pending.drain(..count).collect();
             if self.cores[core].has_lease() {
                 self.cores[core].check_lease(now.mono_us + 1000 * self.stopped_ms);
             }
             if !bytes.is_empty() && !connection.closed {
                 self.cores[core].step(
-                    Event::Received { conn, bytes: &mut bytes },
+                    CoreEvent::Received { conn, bytes: &mut bytes },
                     now,
                     &mut self.actions,
                 );
@@ -598,98 +615,105 @@ impl Sim {
         }
     }
 
-    fn tell(&mut self, core: usize, what: Stored, result: Result<(), i32>) {
+    fn report_io(&mut self, core: usize, io_kind: StorageOpKind, result: Result<(), i32>) {
         let now = self.now();
-        self.cores[core].step(Event::Stored { what, result }, now, &mut self.actions);
+        self.cores[core].step(
+            CoreEvent::StorageDone { operation: io_kind, result },
+            now,
+            &mut self.actions,
+        );
     }
 
     /// Completes a core's storage operations that are due.
-    fn end_storage(&mut self, core: usize) {
+    fn complete_storage(&mut self, core: usize) {
         let (stalled, syncs_stalled) = (self.stalled[core], self.syncs_stalled[core]);
-        let is_due = |under_way: &mut UnderWay| {
-            let holds = stalled || syncs_stalled && under_way.action == Storage::Sync;
-            under_way.due <= self.turn && !holds
+        let is_due = |io: &mut PendingIo| {
+            let is_stalled = stalled || syncs_stalled && io.action == StorageOp::Sync;
+            io.due <= self.turn && !is_stalled
         };
-        let ended: Vec<UnderWay> = self.storage[core].extract_if(.., is_due).collect();
-        for under_way in ended {
-            let what = kind(&under_way.action);
-            match under_way.action {
-                Storage::Write { ranges, sync } => {
+        let ended: Vec<PendingIo> = self.storage[core].extract_if(.., is_due).collect();
+        for io in ended {
+            let io_kind = completion_kind(&io.action);
+            match io.action {
+                StorageOp::Write { ranges, sync } => {
                     // The kernel may have copied each page at any time since the write started.
                     for range in ranges.iter().filter(|_| self.rng.bool()) {
-                        self.media[core]
+                        self.files[core]
                             .write(range, self.cores[core].shard().pool_bytes(range.clone()));
                     }
-                    self.media[core].complete();
+                    self.files[core].complete();
                     if sync {
-                        self.begin(core, Storage::Sync);
+                        self.start_io(core, StorageOp::Sync);
                     }
                 }
-                Storage::Sync => self.media[core].end_sync(),
-                Storage::Grow(ranges) | Storage::Punch(ranges) => {
+                StorageOp::Sync => self.files[core].end_sync(),
+                StorageOp::Grow(ranges) | StorageOp::Punch(ranges) => {
                     for range in ranges {
-                        self.media[core].zero(&range);
+                        self.files[core].zero(&range);
                     }
                 }
             }
-            self.tell(core, what, Ok(()));
+            self.report_io(core, io_kind, Ok(()));
         }
     }
 
     /// Completes a core's pending read with the durable contents.
-    fn end_read(&mut self, core: usize) {
+    fn complete_read(&mut self, core: usize) {
         let turn = self.turn;
         if let Some((range, _)) = self.reads[core].take_if(|(_, due)| *due <= turn) {
             let now = self.now();
-            let bytes = Ok(self.media[core].durable(&range));
-            self.cores[core].step(Event::Read { bytes }, now, &mut self.actions);
+            let bytes = Ok(self.files[core].durable(&range));
+            self.cores[core].step(CoreEvent::ReadDone { bytes }, now, &mut self.actions);
             let found = self.cores[core].shard().scrub_stats().damaged;
             assert!(
-                found == 0 || self.is_rotten,
+                found == 0 || self.has_bit_flips,
                 "seed {}: {range:?} is as it was written",
-                self.plan.seed
+                self.params.seed
             );
         }
     }
 
     /// Flips a bit in the durable contents of a core's pool.
-    pub fn rot(&mut self, core: usize, byte: u64, bit: u8) {
-        self.is_rotten = true;
-        self.media[core].rot(byte, bit);
+    pub fn flip_bit(&mut self, core: usize, byte: u64, bit: u8) {
+        self.has_bit_flips = true;
+        self.files[core].flip_bit(byte, bit);
     }
 
     /// Starts a storage operation for a core.
-    fn begin(&mut self, core: usize, action: Storage) {
-        let what = kind(&action);
-        let of_its_kind = |under_way: &UnderWay| kind(&under_way.action) == what;
-        assert!(!self.storage[core].iter().any(of_its_kind), "one {what:?} is in flight per core");
+    fn start_io(&mut self, core: usize, action: StorageOp) {
+        let io_kind = completion_kind(&action);
+        let is_same_kind = |io: &PendingIo| completion_kind(&io.action) == io_kind;
+        assert!(
+            !self.storage[core].iter().any(is_same_kind),
+            "one {io_kind:?} is in flight per core"
+        );
         match &action {
-            Storage::Write { ranges, .. } => {
+            StorageOp::Write { ranges, .. } => {
                 for range in ranges {
-                    self.media[core]
+                    self.files[core]
                         .write(range, self.cores[core].shard().pool_bytes(range.clone()));
                 }
             }
-            Storage::Sync => {
+            StorageOp::Sync => {
                 self.syncs[core] += 1;
-                self.media[core].begin_sync();
+                self.files[core].start_sync();
             }
-            Storage::Grow(_) | Storage::Punch(_) => {}
+            StorageOp::Grow(_) | StorageOp::Punch(_) => {}
         }
-        let due = self.delay();
-        self.storage[core].push(UnderWay { action, due });
+        let due = self.random_due_turn();
+        self.storage[core].push(PendingIo { action, due });
     }
 
-    fn carry_out(&mut self, core: usize) {
+    fn execute_actions(&mut self, core: usize) {
         let mut actions = std::mem::take(&mut self.actions);
-        self.told.append(&mut actions.stream);
-        self.take_errands(core, &mut actions);
+        self.propagated.append(&mut actions.stream);
+        self.collect_jobs(core, &mut actions);
         for (to, message) in actions.post.drain(..) {
             let Err(message) = self.serve_lent(core, to.index(), message) else { continue };
-            let due = self.delay();
+            let due = self.random_due_turn();
             let link = self.links.entry((core, to.index())).or_default();
-            if link.len() >= self.plan.ring {
-                self.cores[core].refused(to, message);
+            if link.len() >= self.params.ring {
+                self.cores[core].requeue_message(to, message);
             } else {
                 // Preserve order: a message is never due before its predecessor.
                 let due = link.back().map_or(due, |(last, _)| due.max(*last));
@@ -697,13 +721,13 @@ impl Sim {
             }
         }
         for action in actions.storage.drain(..) {
-            self.begin(core, action);
+            self.start_io(core, action);
         }
         for range in actions.read.drain(..) {
             assert!(self.reads[core].is_none(), "one read is in flight per core");
-            self.reads[core] = Some((range, self.turn + self.plan.delay_max));
+            self.reads[core] = Some((range, self.turn + self.params.delay_max));
         }
-        self.broken = self.broken.take().or(actions.broken.take());
+        self.fatal_error = self.fatal_error.take().or(actions.fatal_error.take());
         for conn in actions.send.drain(..) {
             let mut bytes = Vec::new();
             if self.cores[core].take_output(conn, &mut bytes) {
@@ -715,7 +739,11 @@ impl Sim {
                     continue;
                 }
                 let now = self.now();
-                self.cores[core].step(Event::Sent { conn, bytes: count }, now, &mut self.actions);
+                self.cores[core].step(
+                    CoreEvent::Sent { conn, bytes: count },
+                    now,
+                    &mut self.actions,
+                );
             }
         }
         for conn in actions.pause.drain(..) {
@@ -724,23 +752,23 @@ impl Sim {
         for conn in actions.resume.drain(..) {
             self.connections.get_mut(&(core, conn)).expect("connected").paused = false;
         }
-        for conn in actions.close.drain(..).chain(actions.dismiss.drain(..)) {
+        for conn in actions.close.drain(..).chain(actions.lingering_close.drain(..)) {
             let connection = self.connections.get_mut(&(core, conn)).expect("connected");
             if std::mem::replace(&mut connection.closed, true) {
                 continue;
             }
             let now = self.now();
-            self.cores[core].step(Event::Gone { conn }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::Disconnected { conn }, now, &mut self.actions);
         }
     }
 }
 
 /// The kind of completion that an operation reports.
-fn kind(action: &Storage) -> Stored {
+fn completion_kind(action: &StorageOp) -> StorageOpKind {
     match action {
-        Storage::Write { .. } => Stored::Write,
-        Storage::Sync => Stored::Sync,
-        Storage::Grow(_) => Stored::Grow,
-        Storage::Punch(_) => Stored::Punch,
+        StorageOp::Write { .. } => StorageOpKind::Write,
+        StorageOp::Sync => StorageOpKind::Sync,
+        StorageOp::Grow(_) => StorageOpKind::Grow,
+        StorageOp::Punch(_) => StorageOpKind::Punch,
     }
 }

@@ -7,8 +7,8 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-use super::{Plan, STARTED_UNIX_MS};
-use crate::medium::Medium;
+use super::{STARTED_UNIX_MS, SimParams};
+use crate::sim_file::SimFile;
 
 /// Both copies of a new pool's superblock.
 pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
@@ -23,28 +23,28 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
         hash_seed: config.seed,
         boot_id: [1; 16],
         checkpoint: 0,
-        note: 0,
+        stable_epoch: 0,
         together: 0,
     };
     [superblock.to_bytes(), Superblock { generation: 1, ..superblock }.to_bytes()].concat()
 }
 
 /// Creates a shard on an empty file, ready to serve.
-pub(super) fn new_pool(config: &ShardConfig, medium: &mut Medium) -> Shard {
+pub(super) fn new_pool(config: &ShardConfig, file: &mut SimFile) -> Shard {
     let mut shard =
-        Shard::with_image(config, &medium.contents(), None, false).expect("a small shard fits");
+        Shard::with_image(config, &file.contents(), None, false).expect("a small shard fits");
     while shard.loading().is_some() {
         shard.load(UnixMs(STARTED_UNIX_MS), 1).expect("an empty pool loads");
         let commit = shard.commit();
         let (position, ranges) = (commit.position, commit.ranges.to_vec());
         for range in ranges {
-            medium.write_now(&range, shard.pool_bytes(range.clone()));
+            file.write_now(&range, shard.pool_bytes(range.clone()));
         }
-        shard.written(position);
-        let mark = shard.begin_sync();
-        medium.begin_sync();
-        medium.end_sync();
-        shard.end_sync(mark);
+        shard.on_written(position);
+        let marker = shard.begin_sync();
+        file.start_sync();
+        file.end_sync();
+        shard.end_sync(marker);
     }
     shard
 }
@@ -54,19 +54,19 @@ pub(super) fn stage_owner(shard: &Shard) -> StageOwner {
 }
 
 /// The shard configuration of a simulated core.
-pub(super) fn shard_config(plan: &Plan, config: &Config, index: u16) -> ShardConfig {
+pub(super) fn shard_config(params: &SimParams, config: &Config, index: u16) -> ShardConfig {
     let (extent_size, capacity_max) = match config.pool_size_max {
         0 => (1 << 16, 1 << 30),
         // As in a server, an extent holds a chunk of a long string.
-        bytes => (1 << 18, bytes / u64::from(plan.cores)),
+        bytes => (1 << 18, bytes / u64::from(params.cores)),
     };
     ShardConfig {
         huge_pages: true,
         index,
-        count: plan.cores,
+        count: params.cores,
         extent_size,
         capacity_max,
-        in_place: !plan.commits,
+        in_place: !params.is_durable,
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         ..ShardConfig::default()
     }

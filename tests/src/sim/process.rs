@@ -9,26 +9,26 @@ use std::sync::Arc;
 
 use eagle_node::{
     core::{
-        event::{Actions, Event},
-        jobs::{BackgroundJob, Task},
-        transaction::snapshot::{Piece, SnapshotPart},
+        event::{CoreActions, CoreEvent},
+        jobs::{BackgroundJob, JobTask},
+        transaction::snapshot::{SnapshotPart, SnapshotPiece},
     },
-    shared::{Shared, replication::acks::Acks},
+    shared::{SharedState, replication::acks::AckCounter},
 };
-use eagle_pmem::Checkpoint;
+use eagle_pmem::MappedCheckpoint;
 use eagle_shard::{
-    Frozen, SnapshotCut,
+    FrozenShard, SnapshotCut,
     rdb::{
-        Format,
-        format::{Facts, FileWriter},
+        RdbFormat,
+        format::{RdbHeader, RdbWriter},
     },
 };
 
-use super::Sim;
+use super::SimNode;
 
 /// A completed snapshot.
 #[derive(Debug)]
-pub struct File {
+pub struct SnapshotFile {
     /// Its number.
     pub number: u64,
     /// Its bytes.
@@ -37,114 +37,117 @@ pub struct File {
 
 /// A core's part of the snapshot in progress.
 #[derive(Debug)]
-struct Gathered {
+struct CollectedPart {
     cut: SnapshotCut,
     index: Vec<u8>,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// The process around the cores.
 #[derive(Debug, Default)]
-pub struct Process {
+pub struct SimProcess {
     /// Whether snapshots are written. Otherwise their parts are dropped.
     pub writes_files: bool,
     /// The completed snapshots.
-    pub files: Vec<File>,
+    pub files: Vec<SnapshotFile>,
     /// The snapshot numbers of aborted full syncs.
-    pub failed_copies: Vec<u64>,
+    pub failed_full_syncs: Vec<u64>,
     /// The primary that a client has configured, as "host port".
-    pub follows: String,
+    pub replica_of: String,
     /// Clients' requests for replica acknowledgements.
-    pub acks: Vec<Arc<Acks>>,
+    pub acks: Vec<Arc<AckCounter>>,
     /// Pending jobs, each with its completion turn and its core.
     jobs: Vec<(u64, usize, BackgroundJob)>,
     /// The number of the snapshot in progress, and the parts received.
     number: u64,
-    parts: Vec<Option<Gathered>>,
+    parts: Vec<Option<CollectedPart>>,
     /// The turn in which the file is written, once all parts have arrived.
     due: Option<u64>,
 }
 
-impl Process {
-    fn take(&mut self, core: usize, cores: usize, part: SnapshotPart) {
+impl SimProcess {
+    fn add_part(&mut self, core: usize, cores: usize, part: SnapshotPart) {
         if part.number != self.number {
             (self.number, self.due) = (part.number, None);
             self.parts = (0..cores).map(|_| None).collect();
         }
         // No parts are expected after a snapshot was aborted.
-        let Some(place) = self.parts.get_mut(core) else { return };
-        match (part.piece, place) {
-            (Piece::Cut(cut), place) => {
-                *place = Some(Gathered { cut: *cut, index: Vec::new(), is_whole: false });
+        let Some(entry) = self.parts.get_mut(core) else { return };
+        match (part.piece, entry) {
+            (SnapshotPiece::Cut(cut), entry) => {
+                *entry = Some(CollectedPart { cut: *cut, index: Vec::new(), is_complete: false });
             }
-            (Piece::Index(bytes, is_last), Some(gathered)) => {
-                gathered.index.extend(bytes);
-                gathered.is_whole = is_last;
+            (SnapshotPiece::Index(bytes, is_last), Some(collected)) => {
+                collected.index.extend(bytes);
+                collected.is_complete = is_last;
             }
-            (Piece::Index(..), None) => unreachable!("a core sends its cut first"),
+            (SnapshotPiece::Index(..), None) => unreachable!("a core sends its cut first"),
         }
     }
 
-    fn is_whole(&self) -> bool {
-        let is_whole = |part: &Option<Gathered>| part.as_ref().is_some_and(|part| part.is_whole);
-        !self.parts.is_empty() && self.parts.iter().all(is_whole)
+    fn is_complete(&self) -> bool {
+        let is_complete =
+            |part: &Option<CollectedPart>| part.as_ref().is_some_and(|part| part.is_complete);
+        !self.parts.is_empty() && self.parts.iter().all(is_complete)
     }
 }
 
-impl Sim {
+impl SimNode {
     /// Collects a core's requests to the process.
-    pub(super) fn take_errands(&mut self, core: usize, actions: &mut Actions) {
+    pub(super) fn collect_jobs(&mut self, core: usize, actions: &mut CoreActions) {
         for job in actions.jobs.drain(..) {
-            let due = self.delay();
+            let due = self.random_due_turn();
             self.process.jobs.push((due, core, job));
         }
         self.process.acks.append(&mut actions.acks);
         if self.process.writes_files {
             let cores = self.cores.len();
-            actions.snapshot.drain(..).for_each(|part| self.process.take(core, cores, part));
+            actions.snapshot.drain(..).for_each(|part| self.process.add_part(core, cores, part));
         }
     }
 
     /// Completes the jobs and snapshots that are due.
-    pub(super) fn tend_process(&mut self) {
+    pub(super) fn poll_process(&mut self) {
         let (turn, now) = (self.turn, self.now());
         for (_, core, BackgroundJob { fan_out, task }) in
             self.process.jobs.extract_if(.., |(due, ..)| *due <= turn).collect::<Vec<_>>()
         {
             let result = self.run_job(&task).map(|()| 0);
-            self.cores[core].step(Event::Done { fan_out, result }, now, &mut self.actions);
+            self.cores[core].step(CoreEvent::JobDone { fan_out, result }, now, &mut self.actions);
         }
         if self.process.writes_files {
-            self.tend_files();
+            self.poll_snapshot();
         }
     }
 
     /// Runs a job. Jobs that need files or other servers fail.
-    fn run_job(&mut self, task: &Task) -> Result<(), String> {
+    fn run_job(&mut self, task: &JobTask) -> Result<(), String> {
         let shared = Arc::clone(self.cores[0].shared());
         match task {
-            Task::Configure(configure) => shared
-                .change_config(|present| present.with(&configure.pairs(), configure.is_local))
+            JobTask::ConfigSet(configure) => shared
+                .change_config(|current| {
+                    current.with_changes(&configure.pairs(), configure.is_local)
+                })
                 .map_err(|error| format!("ERR {error}")),
-            Task::Follow { of, .. } => {
-                of.clone_into(&mut self.process.follows);
-                shared.change_config(|present| {
-                    let mut config = present.clone();
-                    of.clone_into(&mut config.replica.of);
+            JobTask::ReplicaOf { primary, .. } => {
+                primary.clone_into(&mut self.process.replica_of);
+                shared.change_config(|current| {
+                    let mut config = current.clone();
+                    primary.clone_into(&mut config.replica.primary);
                     Ok(config)
                 })
             }
-            Task::Offload(job) => {
+            JobTask::Offload(job) => {
                 job.run();
                 Ok(())
             }
-            Task::ChangeLibraries(change) => {
-                let after = shared.libraries.load().after(change);
+            JobTask::ChangeLibraries(change) => {
+                let after = shared.libraries.load().apply_change(change);
                 let after = Arc::new(after.map_err(|line| format!("ERR {line}"))?);
                 shared.libraries.update(|_| Ok(after.clone()))
             }
-            Task::ChangeDefinitions(words) => {
-                let (after, _) = shared.definitions.load().after(words.as_args())?;
+            JobTask::ChangeDefinitions(args) => {
+                let (after, _) = shared.definitions.load().with_command(args.as_args())?;
                 let after = Arc::new(after);
                 shared.definitions.update(|_| Ok(after.clone()))
             }
@@ -152,14 +155,14 @@ impl Sim {
         }
     }
 
-    fn tend_files(&mut self) {
+    fn poll_snapshot(&mut self) {
         let shared = Arc::clone(self.cores[0].shared());
-        let Some(number) = shared.snapshots.under_way() else { return };
-        if shared.snapshots.is_given_up(number) {
+        let Some(number) = shared.snapshots.in_progress() else { return };
+        if shared.snapshots.is_aborted(number) {
             self.process.parts.clear();
-            return self.end_file(&shared, number, None);
+            return self.finish_snapshot(&shared, number, None);
         }
-        if self.process.number != number || !self.process.is_whole() {
+        if self.process.number != number || !self.process.is_complete() {
             return;
         }
         let due = match self.process.due {
@@ -169,18 +172,18 @@ impl Sim {
         self.process.due = Some(due);
         if due <= self.turn {
             let parts = std::mem::take(&mut self.process.parts).into_iter().flatten().collect();
-            let bytes = write(&shared, parts);
-            self.end_file(&shared, number, bytes);
+            let bytes = serialize_snapshot(&shared, parts);
+            self.finish_snapshot(&shared, number, bytes);
         }
     }
 
     /// Finishes a snapshot. `bytes` is `None` if it failed.
-    fn end_file(&mut self, shared: &Shared, number: u64, bytes: Option<Vec<u8>>) {
+    fn finish_snapshot(&mut self, shared: &SharedState, number: u64, bytes: Option<Vec<u8>>) {
         let is_saved = bytes.is_some();
-        self.process.files.extend(bytes.map(|bytes| File { number, bytes }));
-        if shared.replicas.is_copy(number) {
-            self.process.failed_copies.extend((!is_saved).then_some(number));
-            shared.snapshots.end_copy();
+        self.process.files.extend(bytes.map(|bytes| SnapshotFile { number, bytes }));
+        if shared.replicas.is_full_sync_snapshot(number) {
+            self.process.failed_full_syncs.extend((!is_saved).then_some(number));
+            shared.snapshots.end_for_full_sync();
         } else {
             shared.snapshots.end(is_saved, self.now().unix.0);
         }
@@ -188,33 +191,34 @@ impl Sim {
 }
 
 /// Serializes a snapshot. Returns `None` if a shard has reclaimed the space that the snapshot pins.
-fn write(shared: &Shared, parts: Vec<Gathered>) -> Option<Vec<u8>> {
+fn serialize_snapshot(shared: &SharedState, parts: Vec<CollectedPart>) -> Option<Vec<u8>> {
     if parts.iter().any(|part| part.cut.recall().is_recalled()) {
         return None;
     }
     let libraries = shared.libraries.load().clone();
     let functions: Vec<&[u8]> = libraries.iter().map(|library| &library.source[..]).collect();
     let cuts: Vec<_> = parts.iter().map(|part| part.cut.cut).collect();
-    let taken = parts.iter().map(|part| part.cut.taken).max().expect("a node has a core");
-    let open = |Gathered { cut, index, .. }| {
-        let index = Checkpoint::of_bytes(&index, cut.cut.pool_id).expect("the index is complete");
-        Frozen::open(cut, &index).expect("the index matches the cut")
+    let created_at = parts.iter().map(|part| part.cut.taken_at).max().expect("a node has a core");
+    let open = |CollectedPart { cut, index, .. }| {
+        let index =
+            MappedCheckpoint::from_bytes(&index, cut.cut.pool_id).expect("the index is complete");
+        FrozenShard::open(cut, &index).expect("the index matches the cut")
     };
-    let mut shards: Vec<Frozen> = parts.into_iter().map(open).collect();
-    let has_times = shards.iter().any(Frozen::has_field_times);
-    let facts = Facts {
-        format: if has_times { Format::Redis } else { Format::Plain },
+    let mut shards: Vec<FrozenShard> = parts.into_iter().map(open).collect();
+    let has_times = shards.iter().any(FrozenShard::has_field_expiries);
+    let facts = RdbHeader {
+        format: if has_times { RdbFormat::Redis } else { RdbFormat::Plain },
         redis_version: eagle_node::REDIS_VERSION,
         eagle_version: eagle_node::VERSION,
-        taken,
+        created_at,
         memory_bytes: 0,
         functions: &functions,
         definitions: &[],
         sizes: &[],
         compresses: true,
-        sums: true,
+        has_checksum: true,
     };
-    let mut file = FileWriter::begin(Vec::new(), &facts);
+    let mut file = RdbWriter::begin(Vec::new(), &facts);
     for frozen in &mut shards {
         frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
     }

@@ -31,56 +31,56 @@
 //! A real server's clock keeps running, so its `TTL` may be up to a minute lower than in the
 //! transcript.
 //!
-//! [`Transcript::run`] runs a transcript against any [`Target`]: an in-process shard, an EagleDB
-//! server or a real Redis.
+//! [`Transcript::run`] runs a transcript against any [`TranscriptTarget`]: an in-process shard, an
+//! EagleDB server or a real Redis.
 
 use std::{fmt::Write as _, time::Duration};
 
-use eagle_resp::{Decoder, Limits, OwnedArgs, Protocol, Requests};
+use eagle_resp::{ArgsBatch, DecodeLimits, Decoder, OwnedArgs, Protocol};
 
 pub mod notation;
 pub mod server;
 pub mod shard;
 
 /// Something that executes the requests of a transcript.
-pub trait Target {
+pub trait TranscriptTarget {
     /// Flushes all data and resets the connection.
-    fn fresh(&mut self);
+    fn reset(&mut self);
     /// Switches the connection to this protocol.
-    fn protocol(&mut self, protocol: Protocol);
+    fn set_protocol(&mut self, protocol: Protocol);
     /// Selects this database.
-    fn database(&mut self, db: u16);
+    fn select_db(&mut self, db: u16);
     /// Advances the clock.
     fn advance(&mut self, by: Duration);
     /// Sends a request and returns the raw RESP reply.
-    fn ask(&mut self, request: &OwnedArgs) -> Vec<u8>;
+    fn request(&mut self, request: &OwnedArgs) -> Vec<u8>;
 }
 
 /// A parsed transcript.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transcript {
     /// Its items in order, including comments and empty lines.
-    pub items: Vec<Item>,
+    pub items: Vec<TranscriptItem>,
 }
 
 /// A part of a transcript.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Item {
+pub enum TranscriptItem {
     /// A comment or an empty line.
-    Remark(String),
+    Comment(String),
     /// A directive.
-    Directive(Directive),
+    Directive(TranscriptDirective),
     /// Requests with their replies.
-    Step(Step),
+    Step(TranscriptStep),
 }
 
 /// Consecutive requests with their replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step(pub Vec<Exchange>);
+pub struct TranscriptStep(pub Vec<RequestReply>);
 
 /// A request with its reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exchange {
+pub struct RequestReply {
     /// Its line number, counted from 1.
     pub line: usize,
     /// The request as written.
@@ -91,7 +91,7 @@ pub struct Exchange {
 
 /// An instruction to the transcript runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Directive {
+pub enum TranscriptDirective {
     /// `@fresh`
     Fresh,
     /// `@resp`
@@ -105,12 +105,12 @@ pub enum Directive {
     /// `@only`
     Only(String),
     /// `@oracle`
-    Oracle(Oracle),
+    Oracle(OracleServer),
 }
 
 /// The reference server that must produce the replies of a transcript.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Oracle {
+pub enum OracleServer {
     /// Debian's Redis 7.0, unless the transcript names another.
     Redis7,
     /// Redis 8.8.
@@ -123,11 +123,11 @@ pub enum Oracle {
 
 /// How a transcript is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Play {
+pub enum ClockMode {
     /// Runs everything, against an EagleDB whose clock the transcript controls.
-    OwnClock,
+    Simulated,
     /// Skips steps marked `@only`, and allows a `TTL` to have decreased.
-    RealClock,
+    Real,
 }
 
 impl Transcript {
@@ -137,24 +137,26 @@ impl Transcript {
         let mut lines = text.lines().enumerate().map(|(i, line)| (i + 1, line)).peekable();
         while let Some((number, line)) = lines.next() {
             if line.is_empty() || line.starts_with('#') {
-                items.push(Item::Remark(line.to_owned()));
+                items.push(TranscriptItem::Comment(line.to_owned()));
             } else if let Some(directive) = line.strip_prefix('@') {
-                let directive = Directive::parse(directive);
+                let directive = TranscriptDirective::parse(directive);
                 let unknown = || format!("line {number}: unknown directive {line}");
-                items.push(Item::Directive(directive.ok_or_else(unknown)?));
-            } else if let Some(request) = line.strip_prefix(REQUEST) {
-                let belongs = |line: &str| {
-                    !line.is_empty() && !line.starts_with(['@', '#']) && !line.starts_with(REQUEST)
+                items.push(TranscriptItem::Directive(directive.ok_or_else(unknown)?));
+            } else if let Some(request) = line.strip_prefix(REQUEST_PREFIX) {
+                let is_reply_line = |line: &str| {
+                    !line.is_empty()
+                        && !line.starts_with(['@', '#'])
+                        && !line.starts_with(REQUEST_PREFIX)
                 };
                 let mut reply = String::new();
-                while let Some((_, line)) = lines.next_if(|(_, line)| belongs(line)) {
+                while let Some((_, line)) = lines.next_if(|(_, line)| is_reply_line(line)) {
                     reply.push_str(line);
                     reply.push('\n');
                 }
-                let exchange = Exchange { line: number, request: request.to_owned(), reply };
+                let exchange = RequestReply { line: number, request: request.to_owned(), reply };
                 match items.last_mut() {
-                    Some(Item::Step(Step(step))) => step.push(exchange),
-                    _ => items.push(Item::Step(Step(vec![exchange]))),
+                    Some(TranscriptItem::Step(TranscriptStep(step))) => step.push(exchange),
+                    _ => items.push(TranscriptItem::Step(TranscriptStep(vec![exchange]))),
                 }
             } else {
                 return Err(format!("line {number}: neither request nor reply: {line}"));
@@ -165,12 +167,12 @@ impl Transcript {
 
     /// The reference server for this transcript.
     #[must_use]
-    pub fn oracle(&self) -> Oracle {
+    pub fn oracle(&self) -> OracleServer {
         let named = self.items.iter().find_map(|item| match item {
-            Item::Directive(Directive::Oracle(oracle)) => Some(*oracle),
+            TranscriptItem::Directive(TranscriptDirective::Oracle(oracle)) => Some(*oracle),
             _ => None,
         });
-        named.unwrap_or(Oracle::Redis7)
+        named.unwrap_or(OracleServer::Redis7)
     }
 
     /// All requests of all steps, as arguments.
@@ -178,33 +180,38 @@ impl Transcript {
         self.exchanges().map(|exchange| arguments(&exchange.request))
     }
 
-    fn exchanges(&self) -> impl Iterator<Item = &Exchange> {
-        let steps = self
-            .items
-            .iter()
-            .map(|item| if let Item::Step(Step(step)) = item { &step[..] } else { &[] });
+    fn exchanges(&self) -> impl Iterator<Item = &RequestReply> {
+        let steps = self.items.iter().map(|item| {
+            if let TranscriptItem::Step(TranscriptStep(step)) = item { &step[..] } else { &[] }
+        });
         steps.flatten()
     }
 
     /// Resets `target` and runs the transcript. Returns a copy with the actual replies.
-    pub fn run(&self, target: &mut impl Target, play: Play) -> Self {
-        target.fresh();
+    pub fn run(&self, target: &mut impl TranscriptTarget, clock: ClockMode) -> Self {
+        target.reset();
         let mut skip = false;
         let mut sorted = false;
         let mut items = self.items.clone();
         for item in &mut items {
             match item {
-                Item::Remark(_) => {}
-                Item::Directive(Directive::Fresh) => target.fresh(),
-                Item::Directive(Directive::Resp(protocol)) => target.protocol(*protocol),
-                Item::Directive(Directive::Database(db)) => target.database(*db),
-                Item::Directive(Directive::Advance(by)) => target.advance(*by),
-                Item::Directive(Directive::Sorted) => sorted = true,
-                Item::Directive(Directive::Only(_)) => skip = play == Play::RealClock,
-                Item::Directive(Directive::Oracle(_)) => {}
-                Item::Step(step) => {
+                TranscriptItem::Comment(_) => {}
+                TranscriptItem::Directive(TranscriptDirective::Fresh) => target.reset(),
+                TranscriptItem::Directive(TranscriptDirective::Resp(protocol)) => {
+                    target.set_protocol(*protocol)
+                }
+                TranscriptItem::Directive(TranscriptDirective::Database(db)) => {
+                    target.select_db(*db)
+                }
+                TranscriptItem::Directive(TranscriptDirective::Advance(by)) => target.advance(*by),
+                TranscriptItem::Directive(TranscriptDirective::Sorted) => sorted = true,
+                TranscriptItem::Directive(TranscriptDirective::Only(_)) => {
+                    skip = clock == ClockMode::Real
+                }
+                TranscriptItem::Directive(TranscriptDirective::Oracle(_)) => {}
+                TranscriptItem::Step(step) => {
                     if !std::mem::take(&mut skip) {
-                        step.run(target, sorted, play);
+                        step.run(target, sorted, clock);
                     }
                     sorted = false;
                 }
@@ -214,14 +221,14 @@ impl Transcript {
     }
 }
 
-impl Step {
-    fn run(&mut self, target: &mut impl Target, sorted: bool, play: Play) {
-        for Exchange { request, reply, .. } in &mut self.0 {
+impl TranscriptStep {
+    fn run(&mut self, target: &mut impl TranscriptTarget, sorted: bool, clock: ClockMode) {
+        for RequestReply { request, reply, .. } in &mut self.0 {
             let arguments = arguments(request);
             let mut found = String::new();
-            notation::write(&target.ask(&arguments), sorted, &mut found);
+            notation::write(&target.request(&arguments), sorted, &mut found);
             let is_ttl = arguments.as_args()[0].eq_ignore_ascii_case(b"TTL");
-            if play == Play::OwnClock || !is_ttl || !ran_down(reply, &found) {
+            if clock == ClockMode::Simulated || !is_ttl || !is_ttl_close(reply, &found) {
                 *reply = found;
             }
         }
@@ -229,7 +236,7 @@ impl Step {
 }
 
 /// Whether the TTL `found` is less than a minute below `expected`.
-fn ran_down(expected: &str, found: &str) -> bool {
+fn is_ttl_close(expected: &str, found: &str) -> bool {
     let seconds = |reply: &str| reply.trim_end().strip_prefix("(integer) ")?.parse::<i64>().ok();
     match (seconds(expected), seconds(found)) {
         (Some(expected), Some(found)) => found > 0 && (0..60).contains(&(expected - found)),
@@ -238,9 +245,9 @@ fn ran_down(expected: &str, found: &str) -> bool {
 }
 
 /// The prefix of a request line.
-const REQUEST: &str = "> ";
+const REQUEST_PREFIX: &str = "> ";
 
-impl Directive {
+impl TranscriptDirective {
     fn parse(text: &str) -> Option<Self> {
         let (name, value) = text.split_once(' ').unwrap_or((text, ""));
         Some(match (name, value) {
@@ -258,10 +265,10 @@ impl Directive {
             }
             ("sorted", "") => Self::Sorted,
             ("only", reason) if !reason.is_empty() => Self::Only(reason.to_owned()),
-            ("oracle", "none") => Self::Oracle(Oracle::None),
-            ("oracle", "redis7") => Self::Oracle(Oracle::Redis7),
-            ("oracle", "redis8") => Self::Oracle(Oracle::Redis8),
-            ("oracle", "valkey") => Self::Oracle(Oracle::Valkey),
+            ("oracle", "none") => Self::Oracle(OracleServer::None),
+            ("oracle", "redis7") => Self::Oracle(OracleServer::Redis7),
+            ("oracle", "redis8") => Self::Oracle(OracleServer::Redis8),
+            ("oracle", "valkey") => Self::Oracle(OracleServer::Valkey),
             _ => return None,
         })
     }
@@ -271,11 +278,11 @@ impl std::fmt::Display for Transcript {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for item in &self.items {
             match item {
-                Item::Remark(line) => writeln!(f, "{line}")?,
-                Item::Directive(directive) => writeln!(f, "@{directive}")?,
-                Item::Step(Step(step)) => {
-                    for Exchange { request, reply, .. } in step {
-                        write!(f, "{REQUEST}{request}\n{reply}")?;
+                TranscriptItem::Comment(line) => writeln!(f, "{line}")?,
+                TranscriptItem::Directive(directive) => writeln!(f, "@{directive}")?,
+                TranscriptItem::Step(TranscriptStep(step)) => {
+                    for RequestReply { request, reply, .. } in step {
+                        write!(f, "{REQUEST_PREFIX}{request}\n{reply}")?;
                     }
                 }
             }
@@ -284,7 +291,7 @@ impl std::fmt::Display for Transcript {
     }
 }
 
-impl std::fmt::Display for Directive {
+impl std::fmt::Display for TranscriptDirective {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Fresh => write!(f, "fresh"),
@@ -304,8 +311,8 @@ impl std::fmt::Display for Directive {
 #[must_use]
 pub fn arguments(line: &str) -> OwnedArgs {
     let mut bytes = format!("{line}\r\n").into_bytes();
-    let mut requests = Requests::new();
-    let decoded = Decoder::new().decode(&mut bytes, 0, &Limits::default(), 1, &mut requests);
+    let mut requests = ArgsBatch::new();
+    let decoded = Decoder::new().decode(&mut bytes, 0, &DecodeLimits::default(), 1, &mut requests);
     assert!(decoded.error.is_none() && requests.len() == 1, "not a request: {line}");
     OwnedArgs::from(requests.args(0, &bytes))
 }
@@ -316,7 +323,7 @@ pub fn differences(expected: &Transcript, found: &Transcript) -> String {
     let mut text = String::new();
     for (expected, found) in expected.exchanges().zip(found.exchanges()) {
         if expected.reply != found.reply {
-            let Exchange { line, request, reply } = expected;
+            let RequestReply { line, request, reply } = expected;
             let _ = writeln!(
                 text,
                 "line {line}: {request}\n  expected\n{reply}  found\n{}",
@@ -350,7 +357,9 @@ OK
         let transcript = Transcript::parse(TEXT).unwrap();
         assert_eq!(transcript.to_string(), TEXT);
         assert_eq!(transcript.requests().count(), 3);
-        let Item::Step(Step(step)) = &transcript.items[3] else { panic!("a step") };
+        let TranscriptItem::Step(TranscriptStep(step)) = &transcript.items[3] else {
+            panic!("a step")
+        };
         assert_eq!((step.len(), step[1].line, step[1].reply.as_str()), (2, 6, "\"a b\"\n"));
         assert!(Transcript::parse("@unknown\n").is_err());
         assert!(Transcript::parse("GET k\n").is_err());

@@ -19,19 +19,19 @@ use std::fmt::Write as _;
 /// Appends the notation of a raw reply and a newline. With `sorted`, the innermost arrays are
 /// sorted. Panics if the bytes are not exactly one reply, which is a server bug.
 pub fn write(reply: &[u8], sorted: bool, text: &mut String) {
-    let mut reader = Reader { bytes: reply, at: 0, sorted };
+    let mut reader = ReplyFormatter { bytes: reply, at: 0, sorted };
     text.push_str(&reader.value());
     text.push('\n');
     assert_eq!(reader.at, reply.len(), "more than one reply: {}", reply.escape_ascii());
 }
 
-struct Reader<'a> {
+struct ReplyFormatter<'a> {
     bytes: &'a [u8],
     at: usize,
     sorted: bool,
 }
 
-impl Reader<'_> {
+impl ReplyFormatter<'_> {
     fn value(&mut self) -> String {
         let (kind, rest) = self.line();
         match (kind, rest.as_str()) {
@@ -61,25 +61,25 @@ impl Reader<'_> {
         }
     }
 
-    /// A list of `n` values, numbered with `mark`.
-    fn list(&mut self, n: usize, name: &str, mark: char, sorted: bool) -> String {
+    /// A list of `n` values, numbered with `marker`.
+    fn list(&mut self, n: usize, name: &str, marker: char, sorted: bool) -> String {
         let mut values: Vec<_> = (0..n).map(|_| self.value()).collect();
         let innermost =
             values.iter().all(|value| !value.contains('\n') && !value.starts_with("1)"));
-        if sorted && (innermost || mark == '~') {
+        if sorted && (innermost || marker == '~') {
             values.sort();
         }
-        number_lines(&values, name, mark)
+        number_lines(&values, name, marker)
     }
 
-    fn pairs(&mut self, n: usize, mark: char) -> String {
+    fn pairs(&mut self, n: usize, marker: char) -> String {
         let pair = |key: String, value: String| match value.contains('\n') || value.starts_with('1')
         {
             true => format!("{key} =>\n{value}"),
             false => format!("{key} => {value}"),
         };
         let pairs: Vec<_> = (0..n).map(|_| pair(self.value(), self.value())).collect();
-        number_lines(&pairs, "map", mark)
+        number_lines(&pairs, "map", marker)
     }
 
     /// Reads a line as its type byte and the rest. Invalid UTF-8 is escaped.
@@ -106,7 +106,7 @@ fn number(text: &str) -> usize {
 }
 
 /// Numbers and aligns values. Continuation lines are indented past the number.
-fn number_lines(values: &[String], name: &str, mark: char) -> String {
+fn number_lines(values: &[String], name: &str, marker: char) -> String {
     if values.is_empty() {
         return format!("(empty {name})");
     }
@@ -116,7 +116,7 @@ fn number_lines(values: &[String], name: &str, mark: char) -> String {
     for (i, value) in values.iter().enumerate() {
         let between = if i == 0 { "" } else { "\n" };
         let value = value.replace('\n', &format!("\n{indent}"));
-        let _ = write!(text, "{between}{:>width$}{mark} {value}", i + 1);
+        let _ = write!(text, "{between}{:>width$}{marker} {value}", i + 1);
     }
     text
 }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "more than one reply")]
-    fn two_replies_are_not_one() {
+    fn a_second_reply_causes_a_panic() {
         text(b"+OK\r\n+OK\r\n");
     }
 }

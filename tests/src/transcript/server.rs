@@ -4,41 +4,41 @@ use std::{thread, time::Duration};
 
 use eagle_resp::{OwnedArgs, Protocol};
 
-use super::Target;
-use crate::{process::Process, wire::Wire};
+use super::TranscriptTarget;
+use crate::{process::ServerProcess, raw_client::RawClient};
 
 /// A process with one connection to it.
 #[derive(Debug)]
-pub struct Server {
-    process: Process,
-    wire: Wire,
+pub struct ServerTarget {
+    process: ServerProcess,
+    conn: RawClient,
 }
 
-impl Server {
+impl ServerTarget {
     /// Connects to a running server.
     #[must_use]
-    pub fn new(process: Process) -> Self {
-        let wire = Wire::connect(process.address());
-        Self { process, wire }
+    pub fn new(process: ServerProcess) -> Self {
+        let conn = RawClient::connect(process.address());
+        Self { process, conn }
     }
 
-    fn command(&mut self, words: &[&str]) {
-        let reply = self.ask(&words.iter().map(|word| word.as_bytes()).collect());
-        assert!(!reply.starts_with(b"-"), "{words:?}: {}", reply.escape_ascii());
+    fn command(&mut self, args: &[&str]) {
+        let reply = self.request(&args.iter().map(|word| word.as_bytes()).collect());
+        assert!(!reply.starts_with(b"-"), "{args:?}: {}", reply.escape_ascii());
     }
 }
 
-impl Target for Server {
-    fn fresh(&mut self) {
-        self.wire = Wire::connect(self.process.address());
+impl TranscriptTarget for ServerTarget {
+    fn reset(&mut self) {
+        self.conn = RawClient::connect(self.process.address());
         self.command(&["FLUSHALL"]);
     }
 
-    fn protocol(&mut self, protocol: Protocol) {
+    fn set_protocol(&mut self, protocol: Protocol) {
         self.command(&["HELLO", if protocol == Protocol::Resp2 { "2" } else { "3" }]);
     }
 
-    fn database(&mut self, db: u16) {
+    fn select_db(&mut self, db: u16) {
         self.command(&["SELECT", &db.to_string()]);
     }
 
@@ -46,8 +46,8 @@ impl Target for Server {
         thread::sleep(by);
     }
 
-    fn ask(&mut self, request: &OwnedArgs) -> Vec<u8> {
-        let words: Vec<_> = request.as_args().iter().collect();
-        self.wire.raw(&words)
+    fn request(&mut self, request: &OwnedArgs) -> Vec<u8> {
+        let args: Vec<_> = request.as_args().iter().collect();
+        self.conn.call_raw(&args)
     }
 }

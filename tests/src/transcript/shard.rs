@@ -7,20 +7,20 @@ use eagle_shard::{
     call::{Call, DbId, UnixMs},
     command::{
         self,
-        lookup::Lookup,
-        refusal::{self, Named},
+        lookup::SpecLookup,
+        request_check::{self, ResolvedCommand},
     },
     shard::{Shard, ShardConfig},
 };
 
-use super::Target;
+use super::TranscriptTarget;
 
 /// The initial clock time, a day in 2023.
-const BEGIN: UnixMs = UnixMs(1_700_000_000_000);
+const START_TIME: UnixMs = UnixMs(1_700_000_000_000);
 
 /// Index definition commands, which a node normally handles, and whether each replies with a
 /// number.
-const DEFINE: [(&str, bool); 10] = [
+const DEFINITION_COMMANDS: [(&str, bool); 10] = [
     ("ft.create", false),
     ("ft._createifnx", false),
     ("ft.alter", false),
@@ -37,7 +37,7 @@ const DEFINE: [(&str, bool); 10] = [
 pub struct ShardTarget {
     config: ShardConfig,
     shard: Shard,
-    lookup: Lookup,
+    lookup: SpecLookup,
     now: UnixMs,
     db: DbId,
     protocol: Protocol,
@@ -48,10 +48,10 @@ impl ShardTarget {
     #[must_use]
     pub fn new(config: ShardConfig) -> Self {
         Self {
-            shard: empty(&config),
+            shard: empty_shard(&config),
             config,
-            lookup: Lookup::new(command::rows()),
-            now: BEGIN,
+            lookup: SpecLookup::new(command::rows()),
+            now: START_TIME,
             db: DbId(0),
             protocol: Protocol::Resp2,
         }
@@ -61,17 +61,19 @@ impl ShardTarget {
         let args = request.as_args();
         let mut reply = Reply::new(out, self.protocol);
         let defines = |(name, _): &&(&str, bool)| args[0].eq_ignore_ascii_case(name.as_bytes());
-        if let Some((name, replies_number)) = DEFINE.iter().find(defines) {
-            return self.define(name, *replies_number, args, &mut reply);
+        if let Some((name, replies_number)) = DEFINITION_COMMANDS.iter().find(defines) {
+            return self.apply_definition(name, *replies_number, args, &mut reply);
         }
-        let spec = match refusal::find(&self.lookup, args) {
-            Named::Row(spec) => spec,
-            Named::Unknown => return reply.error_bytes(&refusal::unknown_command(args)),
-            Named::UnknownSubcommand(container) => {
-                return reply.error_bytes(&refusal::unknown_subcommand(container, args));
+        let spec = match request_check::resolve_command(&self.lookup, args) {
+            ResolvedCommand::Known(spec) => spec,
+            ResolvedCommand::Unknown => {
+                return reply.error_bytes(&request_check::unknown_command(args));
+            }
+            ResolvedCommand::UnknownSubcommand(container) => {
+                return reply.error_bytes(&request_check::unknown_subcommand(container, args));
             }
         };
-        if let Err(error) = refusal::check_arity(spec, args) {
+        if let Err(error) = request_check::check_arity(spec, args) {
             let mut line = String::new();
             error.write(&mut line);
             return reply.error_line(&line);
@@ -81,34 +83,40 @@ impl ShardTarget {
         self.shard.end_indexing();
     }
 
-    fn define(&mut self, name: &str, replies_number: bool, args: Args<'_>, reply: &mut Reply<'_>) {
-        let words: OwnedArgs =
+    fn apply_definition(
+        &mut self,
+        name: &str,
+        replies_number: bool,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) {
+        let command: OwnedArgs =
             std::iter::once(name.as_bytes()).chain(args.iter().skip(1)).collect();
-        match self.shard.catalog().after(words.as_args()) {
+        match self.shard.catalog().with_command(command.as_args()) {
             Err(line) => reply.error_line(&line),
             Ok((next, number)) => {
-                self.shard.follow_catalog(&Arc::new(next), false);
+                self.shard.set_catalog(&Arc::new(next), false);
                 if replies_number { reply.integer(number) } else { reply.simple("OK") }
             }
         }
     }
 }
 
-fn empty(config: &ShardConfig) -> Shard {
+fn empty_shard(config: &ShardConfig) -> Shard {
     Shard::new(config.clone()).expect("memory for a small shard")
 }
 
-impl Target for ShardTarget {
-    fn fresh(&mut self) {
-        self.shard = empty(&self.config);
-        (self.now, self.db, self.protocol) = (BEGIN, DbId(0), Protocol::Resp2);
+impl TranscriptTarget for ShardTarget {
+    fn reset(&mut self) {
+        self.shard = empty_shard(&self.config);
+        (self.now, self.db, self.protocol) = (START_TIME, DbId(0), Protocol::Resp2);
     }
 
-    fn protocol(&mut self, protocol: Protocol) {
+    fn set_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
     }
 
-    fn database(&mut self, db: u16) {
+    fn select_db(&mut self, db: u16) {
         self.db = DbId(db);
     }
 
@@ -116,7 +124,7 @@ impl Target for ShardTarget {
         self.now.0 += u64::try_from(by.as_millis()).expect("a transcript is short");
     }
 
-    fn ask(&mut self, request: &OwnedArgs) -> Vec<u8> {
+    fn request(&mut self, request: &OwnedArgs) -> Vec<u8> {
         let mut out = Vec::new();
         self.dispatch(request, &mut out);
         self.shard.check().expect("the shard is consistent after every command");

@@ -1,11 +1,11 @@
 //! Tests that cross-shard commands are atomic: no client sees a partial one.
 
-use eagle_node::{config::Config, core::event::Stored, origin::ConnId};
-use eagle_resp::Value;
+use eagle_node::{config::Config, core::event::StorageOpKind, origin::ConnId};
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 
 /// The number of keys. They always have the same value, or none of them exists.
@@ -16,7 +16,7 @@ fn keys() -> Vec<String> {
 }
 
 /// Requests that change all keys.
-fn change(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
+fn random_write(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
     let (keys, value) = (keys(), rng.u32(1000..9999).to_string());
     let word = |word: &str| word.to_owned();
     let pairs = keys.iter().flat_map(|key| [key.clone(), value.clone()]);
@@ -32,7 +32,7 @@ fn change(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
 }
 
 /// A request that reads all keys, or two of them.
-fn look(rng: &mut fastrand::Rng) -> Vec<String> {
+fn random_read(rng: &mut fastrand::Rng) -> Vec<String> {
     let all = |name: &str| [name.to_owned()].into_iter().chain(keys()).collect();
     let (a, b) = (rng.usize(..KEYS), rng.usize(..KEYS));
     match rng.u8(0..7) {
@@ -45,24 +45,24 @@ fn look(rng: &mut fastrand::Rng) -> Vec<String> {
 }
 
 /// Whether a reply shows all keys with one value, or none.
-fn is_whole(request: &[String], reply: &Value) -> bool {
+fn is_consistent(request: &[String], reply: &RespValue) -> bool {
     let count = match reply {
-        Value::Array(values) if request[0] == "MGET" => {
+        RespValue::Array(values) if request[0] == "MGET" => {
             return values.len() == KEYS && values.iter().all(|value| *value == values[0]);
         }
-        Value::Array(keys) => keys.len(),
-        Value::Integer(length) if request[0] == "LCS" => return [0, 4].contains(length),
-        Value::Integer(count) => *count as usize,
+        RespValue::Array(keys) => keys.len(),
+        RespValue::Integer(length) if request[0] == "LCS" => return [0, 4].contains(length),
+        RespValue::Integer(count) => *count as usize,
         other => panic!("{request:?}: {other:?}"),
     };
     [0, KEYS].contains(&count)
 }
 
 /// All replies that a client has received.
-fn replies(sim: &Sim, at: (usize, ConnId)) -> Vec<Value> {
+fn replies(sim: &SimNode, at: (usize, ConnId)) -> Vec<RespValue> {
     let mut bytes = &sim.connection(at).received[..];
     std::iter::from_fn(|| {
-        let (value, len) = Value::parse(bytes).expect("well-formed")?;
+        let (value, len) = RespValue::parse(bytes).expect("well-formed")?;
         bytes = &bytes[len..];
         Some(value)
     })
@@ -74,18 +74,18 @@ fn nobody_sees_a_part_of_a_command() {
     // Clients on all cores pipeline writes to all keys, while others send single and pipelined
     // reads. Every read must show all keys with one value, or none. Some keys are always locked, so
     // many requests have to wait.
-    let (mut looks, mut found, mut nodes) = (0, 0, 0);
+    let (mut reads, mut found, mut nodes) = (0, 0, 0);
     for seed in seeds(0..40) {
         nodes += 1;
-        let mut sim = Sim::new(Plan::any(seed));
+        let mut sim = SimNode::new(SimParams::random(seed));
         let cores = sim.cores.len();
         let writers: Vec<_> = (0..3).map(|client| sim.connect(client % cores)).collect();
         let readers: Vec<_> = (0..3).map(|client| sim.connect(client % cores)).collect();
-        let mut asked = vec![Vec::new(); readers.len()];
+        let mut requests = vec![Vec::new(); readers.len()];
         for _ in 0..20 {
             let at = writers[sim.rng.usize(..writers.len())];
             for _ in 0..sim.rng.usize(1..5) {
-                for request in change(&mut sim.rng) {
+                for request in random_write(&mut sim.rng) {
                     sim.send(
                         at,
                         &encode(&request.iter().map(String::as_bytes).collect::<Vec<_>>()),
@@ -94,12 +94,12 @@ fn nobody_sees_a_part_of_a_command() {
             }
             let reader = sim.rng.usize(..readers.len());
             for _ in 0..sim.rng.usize(1..5) {
-                let request = look(&mut sim.rng);
+                let request = random_read(&mut sim.rng);
                 sim.send(
                     readers[reader],
                     &encode(&request.iter().map(String::as_bytes).collect::<Vec<_>>()),
                 );
-                asked[reader].push(request);
+                requests[reader].push(request);
             }
             for _ in 0..sim.rng.usize(0..60) {
                 sim.step();
@@ -111,37 +111,37 @@ fn nobody_sees_a_part_of_a_command() {
                 sim.run_until(200_000, |sim| sim.connection(*at).received.ends_with(b"+PONG\r\n"));
             assert!(ended, "EAGLE_SEED={seed}: all changes are answered");
         }
-        for (at, asked) in readers.iter().zip(&asked) {
+        for (at, requests) in readers.iter().zip(&requests) {
             sim.send(*at, &encode(&[b"PING"]));
             let ended =
                 sim.run_until(200_000, |sim| sim.connection(*at).received.ends_with(b"+PONG\r\n"));
             assert!(ended, "EAGLE_SEED={seed}: all reads get a reply");
-            for (request, reply) in asked.iter().zip(replies(&sim, *at)) {
+            for (request, reply) in requests.iter().zip(replies(&sim, *at)) {
                 assert!(
-                    is_whole(request, &reply),
+                    is_consistent(request, &reply),
                     "EAGLE_SEED={seed}: {request:?} shows a part: {reply:?}"
                 );
-                looks += 1;
-                found += usize::from(!matches!(&reply, Value::Integer(0)));
+                reads += 1;
+                found += usize::from(!matches!(&reply, RespValue::Integer(0)));
             }
         }
         sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
     }
-    assert!(looks > 2 * nodes && found > nodes, "{looks} reads, of which {found} found something");
+    assert!(reads > 2 * nodes && found > nodes, "{reads} reads, of which {found} found something");
 }
 
 /// A request that gives all keys of one tag the same value, or those of all tags.
-fn change_tagged(tags: &[&str], rng: &mut fastrand::Rng) -> Vec<String> {
+fn random_tagged_write(tags: &[&str], rng: &mut fastrand::Rng) -> Vec<String> {
     const SCRIPT: &str = "for tag = 2, #ARGV do for key = 1, 3 do \
                           redis.call('set', ARGV[tag] .. key, ARGV[1]) end end";
     let (tag, value) = (tags[rng.usize(..tags.len())], rng.u32(1000..9999).to_string());
     let (first, other) = (format!("{tag}1"), format!("{}1", tags[0]));
-    let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    let args = |args: &[&str]| args.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     match rng.u8(..10) {
-        0..6 => words(&["EVAL", SCRIPT, "1", &first, &value, tag]),
-        6 => words(&["EVAL", SCRIPT, "2", &first, &other, &value, tag, tags[0]]),
-        7 => words(&[&["EVAL", SCRIPT, "0", &value], tags].concat()),
-        8 => words(&["FLUSHALL"]),
+        0..6 => args(&["EVAL", SCRIPT, "1", &first, &value, tag]),
+        6 => args(&["EVAL", SCRIPT, "2", &first, &other, &value, tag, tags[0]]),
+        7 => args(&[&["EVAL", SCRIPT, "0", &value], tags].concat()),
+        8 => args(&["FLUSHALL"]),
         _ => {
             let pairs = tagged_keys(tags).into_iter().flat_map(|key| [key, value.clone()]);
             ["MSET".to_owned()].into_iter().chain(pairs).collect()
@@ -158,43 +158,42 @@ fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
     // Scripts write undeclared keys of one tag, concurrently with commands and scripts that write
     // all tags. Each read must show one value per tag, even after the node was killed.
     let tags = ["{a}", "{b}", "{c}", "bull:mail:"];
-    let look: Vec<String> = ["MGET".to_owned()].into_iter().chain(tagged_keys(&tags)).collect();
-    let encoded =
-        |words: &[String]| encode(&words.iter().map(String::as_bytes).collect::<Vec<_>>());
+    let read: Vec<String> = ["MGET".to_owned()].into_iter().chain(tagged_keys(&tags)).collect();
+    let encoded = |args: &[String]| encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
     let mut found = 0;
     for seed in seeds(0..24) {
         let together = vec!["bull:*:".to_owned()];
         let config = Config { script_keys_share_tag: true, together, ..Config::default() };
-        let plan = Plan::any(seed);
-        let mut sim = Sim::with_config(plan.clone(), config.clone());
+        let params = SimParams::random(seed);
+        let mut sim = SimNode::with_config(params.clone(), config.clone());
         let clients: Vec<_> = (0..5).map(|client| sim.connect(client % sim.cores.len())).collect();
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..120 {
             let request =
-                if rng.u8(..3) == 0 { look.clone() } else { change_tagged(&tags, &mut rng) };
+                if rng.u8(..3) == 0 { read.clone() } else { random_tagged_write(&tags, &mut rng) };
             sim.send(clients[rng.usize(..clients.len())], &encoded(&request));
             sim.run_until(rng.u64(..12), |_| false);
         }
         let mut seen = Vec::new();
-        if !plan.commits || rng.bool() {
+        if !params.is_durable || rng.bool() {
             for at in &clients {
                 sim.send(*at, &encode(&[b"PING"]));
-                let is_over = |sim: &Sim| sim.connection(*at).received.ends_with(b"+PONG\r\n");
-                assert!(sim.run_until(200_000, is_over), "EAGLE_SEED={seed}: all are answered");
+                let is_done = |sim: &SimNode| sim.connection(*at).received.ends_with(b"+PONG\r\n");
+                assert!(sim.run_until(200_000, is_done), "EAGLE_SEED={seed}: all are answered");
                 seen.extend(replies(&sim, *at));
             }
         } else {
             sim.restart(&config, true, &mut rng).expect("the pools open");
-            let (client, look) =
-                (sim.connect(0), look.iter().map(String::as_str).collect::<Vec<_>>());
-            let mut looks = std::iter::repeat_with(|| sim.ask(client, &look));
-            seen.extend(looks.find(|reply| !matches!(reply, Value::Error(_))));
+            let (client, read) =
+                (sim.connect(0), read.iter().map(String::as_str).collect::<Vec<_>>());
+            let mut reads = std::iter::repeat_with(|| sim.request(client, &read));
+            seen.extend(reads.find(|reply| !matches!(reply, RespValue::Error(_))));
         }
         for reply in &seen {
-            assert!(!matches!(reply, Value::Error(_)), "EAGLE_SEED={seed}: {reply:?}");
-            let Value::Array(values) = reply else { continue };
-            let is_whole = |tag: &[Value]| tag.iter().all(|value| *value == tag[0]);
-            assert!(values.chunks(3).all(is_whole), "EAGLE_SEED={seed}: {values:?}");
+            assert!(!matches!(reply, RespValue::Error(_)), "EAGLE_SEED={seed}: {reply:?}");
+            let RespValue::Array(values) = reply else { continue };
+            let is_consistent = |tag: &[RespValue]| tag.iter().all(|value| *value == tag[0]);
+            assert!(values.chunks(3).all(is_consistent), "EAGLE_SEED={seed}: {values:?}");
             found += usize::from(values.iter().any(|value| *value != values[0]));
         }
     }
@@ -202,42 +201,50 @@ fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
 }
 
 #[test]
-fn no_shard_writes_what_another_cannot() {
+fn cross_shard_writes_fail_if_any_shard_cannot_write() {
     // One core's storage fails. An MSET, a DEL and a transaction on keys of both cores must change
     // nothing on the other core.
-    let mut sim =
-        Sim::new(Plan { seed: 11, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 11,
+        cores: 2,
+        credit: 8,
+        ring: 4,
+        is_durable: true,
+        delay_max: 0,
+    });
     let [client, loser] = [1, 0].map(|core| sim.connect(core));
-    let [failed, sound] = [0, 1].map(|core: usize| {
+    let [failed, healthy] = [0, 1].map(|core: usize| {
         let mut keys = (0..).map(|number: u32| format!("k{number}"));
         keys.find(|key| sim.cores[core].owns(key.as_bytes())).expect("one of them is there")
     });
-    sim.ask(client, &["SET", &sound, "old"]);
+    sim.request(client, &["SET", &healthy, "old"]);
     sim.stalled[0] = true;
     sim.send(loser, &encode(&[b"SET", failed.as_bytes(), b"lost"]));
     sim.run_until(400, |_| false);
-    assert!(sim.fail(0, Stored::Write, 5), "a write was in flight");
+    assert!(sim.fail_io(0, StorageOpKind::Write, 5), "a write was in flight");
     sim.run_until(400, |_| false);
-    for words in [&["MSET", &sound, "new", &failed, "new"][..], &["DEL", &sound, &failed]] {
-        let Value::Error(line) = sim.ask(client, words) else { panic!("{words:?} is refused") };
+    for args in [&["MSET", &healthy, "new", &failed, "new"][..], &["DEL", &healthy, &failed]] {
+        let RespValue::Error(line) = sim.request(client, args) else {
+            panic!("{args:?} is refused")
+        };
         assert!(line.starts_with(b"MISCONF"), "{}", String::from_utf8_lossy(&line));
     }
-    for words in [&["MULTI"][..], &["SET", &sound, "new"], &["SET", &failed, "new"]] {
-        sim.ask(client, words);
+    for args in [&["MULTI"][..], &["SET", &healthy, "new"], &["SET", &failed, "new"]] {
+        sim.request(client, args);
     }
-    let Value::Error(line) = sim.ask(client, &["EXEC"]) else {
+    let RespValue::Error(line) = sim.request(client, &["EXEC"]) else {
         panic!("the transaction is refused")
     };
     assert!(line.starts_with(b"EXECABORT Transaction discarded because of: MISCONF"));
-    assert_eq!(sim.ask(client, &["GET", &sound]), Value::Bulk(b"old".to_vec()));
+    assert_eq!(sim.request(client, &["GET", &healthy]), RespValue::Bulk(b"old".to_vec()));
 }
 
 #[test]
-fn transactions_and_scripts_begin_when_nothing_before_them_is_awaited() {
+fn transactions_and_scripts_wait_for_earlier_commands() {
     // Clients pipeline writes ahead of transactions and scripts, all on shared keys. A pending
     // write may be blocked by another client, which in turn waits for keys locked here.
     for seed in seeds(0..20) {
-        let mut sim = Sim::new(Plan::any(seed));
+        let mut sim = SimNode::new(SimParams::random(seed));
         let cores = sim.cores.len();
         let clients: Vec<_> = (0..4).map(|client| sim.connect(client % cores)).collect();
         for round in 0..20 {
@@ -249,21 +256,21 @@ fn transactions_and_scripts_begin_when_nothing_before_them_is_awaited() {
                 } else {
                     &[&script]
                 };
-                for words in [&["INCR", &a][..]].iter().chain(last) {
+                for args in [&["INCR", &a][..]].iter().chain(last) {
                     sim.send(
                         *at,
-                        &encode(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()),
+                        &encode(&args.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()),
                     );
                 }
             }
         }
         let at = sim.connect(0);
         for client in &clients {
-            let all = |sim: &Sim| replies(sim, *client).len() == 60;
+            let all = |sim: &SimNode| replies(sim, *client).len() == 60;
             assert!(sim.run_until(100_000, all), "EAGLE_SEED={seed}: all is answered");
         }
-        let counts = keys().into_iter().map(|key| match sim.ask(at, &["GET", &key]) {
-            Value::Bulk(count) => {
+        let counts = keys().into_iter().map(|key| match sim.request(at, &["GET", &key]) {
+            RespValue::Bulk(count) => {
                 String::from_utf8(count).expect("text").parse::<usize>().expect("a number")
             }
             _ => 0,

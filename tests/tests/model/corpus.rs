@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use eagle_node::table;
-use eagle_tests::{fuzz, grammar::Grammar, wire::encode};
+use eagle_tests::{fuzz, grammar::CommandGenerator, raw_client::encode};
 
 /// Runs `target` on each file of its corpus, at least `count_min` of them.
 #[expect(clippy::print_stdout, reason = "a failed test shows its current input")]
@@ -26,19 +26,19 @@ fn replay(name: &str, count_min: usize, target: fn(&[u8])) {
 /// The seed corpus of the `command` target: one input of random commands per command.
 /// `EAGLE_BLESS=1 cargo nextest run -p eagle-tests corpus::` writes the missing ones, and the
 /// dictionary.
-fn seeds_of_commands() -> Vec<(String, Vec<u8>)> {
+fn command_seeds() -> Vec<(String, Vec<u8>)> {
     let rows =
         || table::all_rows().map(|row| row.spec).filter(|spec| !spec.name.starts_with("shutdown"));
-    let every = Grammar::new(rows(), 4, 1_700_000_000_000);
+    let every = CommandGenerator::new(rows(), 4, 1_700_000_000_000);
     let mut rng = fastrand::Rng::with_seed(1);
     let mut inputs = Vec::new();
     for spec in rows() {
-        let own = Grammar::new(std::iter::once(spec), 4, 1_700_000_000_000);
+        let own = CommandGenerator::new(std::iter::once(spec), 4, 1_700_000_000_000);
         let mut input = vec![rng.u8(..4), rng.u8(..)];
         for grammar in [&every, &own, &every, &own, &own] {
-            let (_, words) = grammar.command(&mut rng);
-            if words.iter().map(Vec::len).sum::<usize>() < 1000 {
-                input.extend(encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+            let (_, args) = grammar.command(&mut rng);
+            if args.iter().map(Vec::len).sum::<usize>() < 1000 {
+                input.extend(encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()));
             }
         }
         inputs.push((spec.name.replace('|', "-"), input));
@@ -48,11 +48,11 @@ fn seeds_of_commands() -> Vec<(String, Vec<u8>)> {
 
 /// The fuzzer's dictionary: all keywords of the command table.
 fn dictionary() -> String {
-    let mut words = BTreeSet::new();
+    let mut args = BTreeSet::new();
     for row in table::all_rows() {
-        words.extend(row.spec.name.split('|').map(str::to_ascii_uppercase));
+        args.extend(row.spec.name.split('|').map(str::to_ascii_uppercase));
         let capitals = |word: &&str| word.len() > 1 && word.chars().all(|c| c.is_ascii_uppercase());
-        words.extend(
+        args.extend(
             row.spec
                 .syntax
                 .split(|c: char| !c.is_ascii_alphabetic())
@@ -60,14 +60,14 @@ fn dictionary() -> String {
                 .map(str::to_string),
         );
     }
-    words.iter().map(|word| format!("\"{word}\"\n")).collect()
+    args.iter().map(|word| format!("\"{word}\"\n")).collect()
 }
 
 #[test]
-fn command() {
+fn the_command_corpus_replays_cleanly() {
     // A node survives every saved input, and random invocations of each command.
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
-    let seeds = seeds_of_commands();
+    let seeds = command_seeds();
     if std::env::var_os("EAGLE_BLESS").is_some() {
         let corpus = fuzz.join("corpus/command");
         fs::create_dir_all(&corpus).expect("a directory");
@@ -82,7 +82,7 @@ fn command() {
 
 /// Seed programs for pools: extents with records of each kind, sealed or not, with some unusual
 /// values.
-fn seeds_of_pools() -> Vec<(String, Vec<u8>)> {
+fn pool_seeds() -> Vec<(String, Vec<u8>)> {
     let mut rng = fastrand::Rng::with_seed(2);
     let packed = b"\x02\0\0\0\x01f\x01v";
     let mut inputs = Vec::new();
@@ -164,9 +164,9 @@ fn seeds_of_pools() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn open() {
+fn the_pool_corpus_replays_cleanly() {
     // Saved pools and random ones with valid checksums are either rejected, or opened and used.
-    let seeds = seeds_of_pools();
+    let seeds = pool_seeds();
     if std::env::var_os("EAGLE_BLESS").is_some() {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/open");
         fs::create_dir_all(&corpus).expect("a directory");
@@ -188,13 +188,13 @@ fn open() {
 }
 
 #[test]
-fn decode() {
+fn the_decoder_corpus_replays_cleanly() {
     // The decoder passes on every saved input.
     replay("decode", 30, fuzz::decode);
 }
 
 #[test]
-fn snapshot() {
+fn the_snapshot_corpus_replays_cleanly() {
     // RDB files of Redis and Valkey, intact and mutated, are either read or rejected.
     replay("snapshot", 3, |file| {
         fuzz::snapshot(file);

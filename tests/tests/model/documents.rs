@@ -2,9 +2,9 @@
 //! over its values.
 
 use eagle_shard::value::document::{
-    path::Path,
+    path::JsonPath,
     read::read,
-    write::{Layout, write},
+    write::{JsonLayout, write},
 };
 use eagle_tests::documents;
 use fastrand::Rng;
@@ -15,7 +15,7 @@ const TEXTS: u64 = 4000;
 const PATHS: usize = 5;
 
 /// Corrupts some bytes of a text, half of the time.
-fn spoil(rng: &mut Rng, text: &mut Vec<u8>) {
+fn maybe_corrupt(rng: &mut Rng, text: &mut Vec<u8>) {
     const BYTES: &[u8] = b"{}[],:\"\\0123456789.-+eEu tfn\x01\xff";
     for _ in 0..if rng.bool() { 0 } else { rng.usize(1..4) } {
         let at = rng.usize(..=text.len());
@@ -50,55 +50,57 @@ fn is_same(one: &Value, other: &Value) -> bool {
 }
 
 #[test]
-fn random_texts_are_read_as_another_program_reads_them() {
+fn random_texts_parse_as_in_serde_json() {
     // For valid and corrupted texts, both parsers return the same values or the same error.
-    let (mut sound, mut refused) = (0, 0);
+    let (mut valid, mut rejected) = (0, 0);
     for seed in 0..TEXTS {
         let mut rng = Rng::with_seed(seed);
         let mut text = documents::value(&mut rng);
-        spoil(&mut rng, &mut text);
+        maybe_corrupt(&mut rng, &mut text);
         let shown = text[..text.len().min(300)].escape_ascii();
         match (read(&text), serde_json::from_slice::<Value>(&text)) {
             (Ok(document), Ok(expected)) => {
-                let written = write(document.root(), &Layout::default());
+                let written = write(document.root(), &JsonLayout::default());
                 let again = serde_json::from_slice(&written).expect("it was written as JSON");
                 assert!(is_same(&again, &expected), "seed {seed}: {shown}");
                 let document = read(&written).expect("it was written as JSON");
-                assert_eq!(write(document.root(), &Layout::default()), written, "seed {seed}");
-                sound += 1;
+                assert_eq!(write(document.root(), &JsonLayout::default()), written, "seed {seed}");
+                valid += 1;
             }
-            (Err(mistake), Err(expected)) => {
+            (Err(error), Err(expected)) => {
                 if std::str::from_utf8(&text).is_ok() {
-                    assert_eq!(mistake.to_string(), expected.to_string(), "seed {seed}: {shown}");
+                    assert_eq!(error.to_string(), expected.to_string(), "seed {seed}: {shown}");
                 }
-                refused += 1;
+                rejected += 1;
             }
-            (ours, theirs) => panic!("seed {seed}: {shown}: {:?}, {theirs:?}", ours.err()),
+            (actual, reference) => {
+                panic!("seed {seed}: {shown}: {:?}, {reference:?}", actual.err())
+            }
         }
     }
-    assert!(sound > TEXTS / 4 && refused > TEXTS / 4, "{sound} valid, {refused} rejected");
+    assert!(valid > TEXTS / 4 && rejected > TEXTS / 4, "{valid} valid, {rejected} rejected");
 }
 
 /// A step of a path.
 #[derive(Clone, Debug)]
-enum Step {
+enum NaivePathStep {
     Key(char),
     Index(i64),
     All,
-    Below(char),
+    Descendant(char),
 }
 
-impl Step {
-    fn any(rng: &mut Rng) -> Self {
+impl NaivePathStep {
+    fn random(rng: &mut Rng) -> Self {
         match rng.u8(0..8) {
             0 | 1 => Self::Index(rng.i64(-3..4)),
             2 => Self::All,
-            3 => Self::Below(rng.char('a'..='e')),
+            3 => Self::Descendant(rng.char('a'..='e')),
             _ => Self::Key(rng.char('a'..='e')),
         }
     }
 
-    fn follow<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
+    fn select<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
         let children = |value: &'v Value| -> Vec<&'v Value> {
             match value {
                 Value::Array(items) => items.iter().collect(),
@@ -114,16 +116,16 @@ impl Step {
                 found.extend(usize::try_from(at).ok().and_then(|at| items.get(at)));
             }
             Self::All => found.extend(children(value)),
-            Self::Below(key) => {
+            Self::Descendant(key) => {
                 found.extend(value.get(key.to_string()));
-                children(value).into_iter().for_each(|child| self.follow(child, found));
+                children(value).into_iter().for_each(|child| self.select(child, found));
             }
         }
     }
 }
 
 #[test]
-fn random_paths_lead_where_a_simple_search_leads() {
+fn random_paths_match_a_naive_search() {
     // Combines keys, indices, wildcards and recursive descent. Other paths, valid or not, must
     // finish quickly and return complete values.
     let (mut found, mut others) = (0, 0);
@@ -131,27 +133,28 @@ fn random_paths_lead_where_a_simple_search_leads() {
         let mut rng = Rng::with_seed(seed);
         let text = documents::value(&mut rng);
         let Ok(document) = read(&text) else { continue };
-        let whole: Value = serde_json::from_slice(&text).expect("it was read");
+        let root: Value = serde_json::from_slice(&text).expect("it was read");
         for _ in 0..PATHS {
-            let steps: Vec<Step> = (0..rng.usize(1..4)).map(|_| Step::any(&mut rng)).collect();
-            let (mut path, mut expected) = ("$".to_owned(), vec![&whole]);
+            let steps: Vec<NaivePathStep> =
+                (0..rng.usize(1..4)).map(|_| NaivePathStep::random(&mut rng)).collect();
+            let (mut path, mut expected) = ("$".to_owned(), vec![&root]);
             for step in &steps {
                 path += &match step {
-                    Step::Key(key) => format!(".{key}"),
-                    Step::Index(index) => format!("[{index}]"),
-                    Step::All => "[*]".to_owned(),
-                    Step::Below(key) => format!("..{key}"),
+                    NaivePathStep::Key(key) => format!(".{key}"),
+                    NaivePathStep::Index(index) => format!("[{index}]"),
+                    NaivePathStep::All => "[*]".to_owned(),
+                    NaivePathStep::Descendant(key) => format!("..{key}"),
                 };
                 let mut next = Vec::new();
-                expected.iter().copied().for_each(|value| step.follow(value, &mut next));
+                expected.iter().copied().for_each(|value| step.select(value, &mut next));
                 expected = next;
             }
-            let read_path = Path::read(path.as_bytes()).expect("the path is valid");
+            let read_path = JsonPath::parse(path.as_bytes()).expect("the path is valid");
             let parts = read_path.find(document.root()).expect("there are few values");
             let mut parts: Vec<String> = parts
                 .into_iter()
                 .map(|part| {
-                    let text = write(part, &Layout::default());
+                    let text = write(part, &JsonLayout::default());
                     serde_json::from_slice::<Value>(&text).expect("a whole value").to_string()
                 })
                 .collect();
@@ -162,8 +165,8 @@ fn random_paths_lead_where_a_simple_search_leads() {
             found += parts.len();
 
             let mut path = documents::path(&mut rng);
-            spoil(&mut rng, &mut path);
-            if let Ok(path) = Path::read(&path)
+            maybe_corrupt(&mut rng, &mut path);
+            if let Ok(path) = JsonPath::parse(&path)
                 && let Ok(parts) = path.find(document.root())
             {
                 others += parts.iter().filter(|part| part.range().end <= document.len()).count();

@@ -9,44 +9,44 @@ use std::collections::HashMap;
 
 use eagle_node::{
     config::{Config, SyncMode},
-    core::event::{Event, Stored},
+    core::event::{CoreEvent, StorageOpKind},
     origin::ConnId,
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 use memchr::memmem;
 
-type At = (usize, ConnId);
+type ClientHandle = (usize, ConnId);
 
-fn node(seed: u64, cores: u16, sync: SyncMode, delay_max: u64) -> Sim {
-    let plan = Plan { seed, cores, credit: 1000, ring: 4, commits: true, delay_max };
+fn sim_node(seed: u64, cores: u16, sync: SyncMode, delay_max: u64) -> SimNode {
+    let params = SimParams { seed, cores, credit: 1000, ring: 4, is_durable: true, delay_max };
     let config = Config { sync: Some(sync), ..Config::default() };
     // Odd seeds use stages.
     if seed.is_multiple_of(2) {
-        Sim::with_config(plan, config)
+        SimNode::with_config(params, config)
     } else {
-        Sim::with_stages(plan, config)
+        SimNode::with_stages(params, config)
     }
 }
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
 /// Whether a token is in some core's pool, in each of a few crash images.
-fn is_kept(sim: &Sim, token: &[u8], after_power_loss: bool) -> bool {
+fn is_persisted(sim: &SimNode, token: &[u8], after_power_loss: bool) -> bool {
     let find = memmem::Finder::new(token);
     (0..2).all(|nth| {
         let mut rng = fastrand::Rng::with_seed(sim.turn * 2 + nth);
         (0..sim.cores.len()).any(|core| {
             let image = if after_power_loss {
-                sim.crash_image(core, &mut rng)
+                sim.power_loss_image(core, &mut rng)
             } else {
-                sim.process_image(core, &mut rng)
+                sim.kill_image(core, &mut rng)
             };
             find.find(&image).is_some()
         })
@@ -54,27 +54,28 @@ fn is_kept(sim: &Sim, token: &[u8], after_power_loss: bool) -> bool {
 }
 
 /// A client that writes and reads tokens, with its pending requests.
-struct Asker {
-    at: At,
+struct TokenClient {
+    at: ClientHandle,
     mode: SyncMode,
-    waiting: Vec<Vec<u8>>,
-    heard: usize,
+    pending: Vec<Vec<u8>>,
+    consumed: usize,
 }
 
-impl Asker {
+impl TokenClient {
     /// Consumes the received replies, and returns the tokens whose durability they guarantee.
-    fn promised(&mut self, sim: &Sim) -> Vec<Vec<u8>> {
+    fn take_guaranteed(&mut self, sim: &SimNode) -> Vec<Vec<u8>> {
         let mut tokens = Vec::new();
         while let Some((reply, len)) =
-            Value::parse(&sim.connection(self.at).received[self.heard..]).expect("well-formed")
+            RespValue::parse(&sim.connection(self.at).received[self.consumed..])
+                .expect("well-formed")
         {
-            self.heard += len;
-            let set = self.waiting.remove(0);
+            self.consumed += len;
+            let set = self.pending.remove(0);
             match reply {
-                Value::Simple(_) => tokens.push(set),
-                Value::Bulk(shown) => tokens.push(shown),
-                Value::Null => {}
-                other => panic!("seed {}: {other:?}", sim.plan.seed),
+                RespValue::Simple(_) => tokens.push(set),
+                RespValue::Bulk(shown) => tokens.push(shown),
+                RespValue::Null => {}
+                other => panic!("seed {}: {other:?}", sim.params.seed),
             }
         }
         tokens
@@ -82,15 +83,15 @@ impl Asker {
 }
 
 #[test]
-fn replies_leave_when_what_they_promise_is_on_the_medium() {
+fn replies_are_sent_only_once_their_data_is_durable() {
     // Connections in all sync modes, on nodes in all modes and on several cores, write and read
     // each other's keys while writes and syncs are slow.
     for seed in seeds(0..16) {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0xd0);
         let modes = [SyncMode::Always, SyncMode::EverySec, SyncMode::No];
         let (configured, delay) = (modes[rng.usize(0..3)], rng.u64(0..=30));
-        let mut sim = node(seed, rng.u16(1..=3), configured, delay);
-        let mut askers: Vec<Asker> = Vec::new();
+        let mut sim = sim_node(seed, rng.u16(1..=3), configured, delay);
+        let mut clients: Vec<TokenClient> = Vec::new();
         for nth in 0..5 {
             let at = sim.connect(nth % sim.cores.len());
             let mode = rng
@@ -102,14 +103,19 @@ fn replies_leave_when_what_they_promise_is_on_the_medium() {
                 ])
                 .flatten();
             if let Some(mode) = mode {
-                assert_eq!(sim.ask(at, &["CLIENT", "DURABILITY", mode.name()]), ok());
+                assert_eq!(sim.request(at, &["CLIENT", "DURABILITY", mode.name()]), ok());
             }
-            let heard = sim.connection(at).received.len();
-            askers.push(Asker { at, mode: mode.unwrap_or(configured), waiting: Vec::new(), heard });
+            let consumed = sim.connection(at).received.len();
+            clients.push(TokenClient {
+                at,
+                mode: mode.unwrap_or(configured),
+                pending: Vec::new(),
+                consumed,
+            });
         }
         let mut checked: HashMap<Vec<u8>, bool> = HashMap::new();
         for turn in 0..1_500 {
-            for (nth, asker) in askers.iter_mut().enumerate() {
+            for (nth, client) in clients.iter_mut().enumerate() {
                 if turn < 800 && rng.u8(0..10) == 0 {
                     let key = format!("key{}", rng.u8(0..20));
                     let token = format!("token-{nth}-{turn}-{}", rng.u64(..)).into_bytes();
@@ -119,19 +125,19 @@ fn replies_leave_when_what_they_promise_is_on_the_medium() {
                     } else {
                         &[b"SET", key.as_bytes(), &token]
                     };
-                    sim.send(asker.at, &encode(command));
-                    asker.waiting.push(token);
+                    sim.send(client.at, &encode(command));
+                    client.pending.push(token);
                 }
             }
             sim.step();
-            for asker in &mut askers {
-                let synced = asker.mode == SyncMode::Always;
-                for token in asker.promised(&sim) {
+            for client in &mut clients {
+                let synced = client.mode == SyncMode::Always;
+                for token in client.take_guaranteed(&sim) {
                     let seen = checked.entry(token.clone()).or_default();
                     if synced && !*seen || checked.len().is_multiple_of(8) {
                         let text = String::from_utf8_lossy(&token);
                         assert!(
-                            is_kept(&sim, &token, synced),
+                            is_persisted(&sim, &token, synced),
                             "seed {seed}: {text} is not there at turn {turn}"
                         );
                         checked.insert(token, synced);
@@ -139,50 +145,50 @@ fn replies_leave_when_what_they_promise_is_on_the_medium() {
                 }
             }
         }
-        for asker in &askers {
+        for client in &clients {
             assert!(
-                asker.waiting.is_empty(),
+                client.pending.is_empty(),
                 "seed {seed}: {} replies are missing",
-                asker.waiting.len()
+                client.pending.len()
             );
         }
     }
 }
 
 #[test]
-fn what_is_only_written_may_be_lost_with_the_power() {
+fn unsynced_writes_may_be_lost_on_power_loss() {
     // The canary for the test above: the images distinguish the levels. Under everysec, an
     // acknowledged write survives a process crash, but not a power loss before its sync.
-    let mut sim = node(4, 1, SyncMode::EverySec, 3);
+    let mut sim = sim_node(4, 1, SyncMode::EverySec, 3);
     let at = sim.connect(0);
     sim.syncs_stalled[0] = true;
     let lost = (0..50).filter(|nth| {
         let token = format!("token-{nth}-of-the-canary");
-        assert_eq!(sim.ask(at, &["SET", "key", &token]), ok());
-        assert!(is_kept(&sim, token.as_bytes(), false), "{token}");
-        !is_kept(&sim, token.as_bytes(), true)
+        assert_eq!(sim.request(at, &["SET", "key", &token]), ok());
+        assert!(is_persisted(&sim, token.as_bytes(), false), "{token}");
+        !is_persisted(&sim, token.as_bytes(), true)
     });
     assert!(lost.count() > 0);
 }
 
 #[test]
-fn only_who_asked_for_a_sync_waits_for_one() {
+fn only_clients_that_require_a_sync_wait_for_one() {
     // Syncs never complete. For each combination of node mode and connection mode, only the
     // connections that require a sync get no reply.
     for (seed, configured) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
-        let mut sim = node(seed, 2, configured, 3);
+        let mut sim = sim_node(seed, 2, configured, 3);
         sim.syncs_stalled = vec![true; 2];
         for mode in [None, Some(SyncMode::Always), Some(SyncMode::EverySec), Some(SyncMode::No)] {
             let at = sim.connect(seed as usize % 2);
             if let Some(mode) = mode {
-                assert_eq!(sim.ask(at, &["CLIENT", "DURABILITY", mode.name()]), ok());
+                assert_eq!(sim.request(at, &["CLIENT", "DURABILITY", mode.name()]), ok());
             }
             let before = sim.connection(at).received.len();
             for key in 0..20 {
                 sim.send(at, &encode(&[b"SET", format!("{mode:?}{key}").as_bytes(), b"v"]));
             }
             let answered =
-                |sim: &Sim| sim.connection(at).received.len() - before == 20 * b"+OK\r\n".len();
+                |sim: &SimNode| sim.connection(at).received.len() - before == 20 * b"+OK\r\n".len();
             let waits = mode.unwrap_or(configured) == SyncMode::Always;
             assert_eq!(sim.run_until(3_000, answered), !waits, "{mode:?} on {configured:?}");
             assert!(!waits || sim.connection(at).received.len() == before);
@@ -191,20 +197,20 @@ fn only_who_asked_for_a_sync_waits_for_one() {
 }
 
 #[test]
-fn a_reader_who_wants_it_synced_waits_for_what_others_only_wrote() {
+fn a_syncing_reader_waits_for_unsynced_writes_of_others() {
     // Under everysec a key is acknowledged but not synced. The read starts a sync and blocks until
     // it completes, while a key that was synced earlier is returned.
-    let mut sim = node(5, 1, SyncMode::EverySec, 1);
+    let mut sim = sim_node(5, 1, SyncMode::EverySec, 1);
     let (writer, reader) = (sim.connect(0), sim.connect(0));
-    assert_eq!(sim.ask(reader, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
-    assert_eq!(sim.ask(writer, &["SET", "old", "1"]), ok());
+    assert_eq!(sim.request(reader, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
+    assert_eq!(sim.request(writer, &["SET", "old", "1"]), ok());
     assert!(sim.run_until(3_000, |sim| sim.syncs[0] > 0 && sim.cores[0].is_settled()));
     sim.syncs_stalled[0] = true;
     let before = sim.syncs[0];
-    assert_eq!(sim.ask(writer, &["SET", "new", "2"]), ok());
+    assert_eq!(sim.request(writer, &["SET", "new", "2"]), ok());
     sim.send(reader, &encode(&[b"GET", b"old"]));
     sim.send(reader, &encode(&[b"GET", b"new"]));
-    let seen = |sim: &Sim, text: &[u8]| sim.connection(reader).received.ends_with(text);
+    let seen = |sim: &SimNode, text: &[u8]| sim.connection(reader).received.ends_with(text);
     assert!(sim.run_until(50, |sim| seen(sim, b"$1\r\n1\r\n")));
     assert!(!sim.run_until(200, |sim| seen(sim, b"$1\r\n2\r\n")));
     assert_eq!(sim.syncs[0], before + 1, "a sync was begun for it");
@@ -216,7 +222,7 @@ fn a_reader_who_wants_it_synced_waits_for_what_others_only_wrote() {
 fn everysec_syncs_about_once_a_second() {
     // Ten simulated seconds of writes cause about ten syncs, and there are none once everything is
     // synced.
-    let mut sim = node(6, 1, SyncMode::EverySec, 2);
+    let mut sim = sim_node(6, 1, SyncMode::EverySec, 2);
     let at = sim.connect(0);
     for key in 0..10_000 {
         sim.send(at, &encode(&[b"SET", format!("key{key}").as_bytes(), b"v"]));
@@ -230,13 +236,14 @@ fn everysec_syncs_about_once_a_second() {
 }
 
 #[test]
-fn many_waiting_for_syncs_share_them() {
+fn concurrent_clients_share_their_syncs() {
     // Under sync always, twenty connections each send one command at a time. Commands that arrive
     // during a sync share the next one.
-    let mut sim = node(7, 1, SyncMode::Always, 10);
-    let clients: Vec<At> = (0..20).map(|_| sim.connect(0)).collect();
+    let mut sim = sim_node(7, 1, SyncMode::Always, 10);
+    let clients: Vec<ClientHandle> = (0..20).map(|_| sim.connect(0)).collect();
     let mut sent = vec![0; clients.len()];
-    let received = |sim: &Sim, at: At| sim.connection(at).received.len() / b"+OK\r\n".len();
+    let received =
+        |sim: &SimNode, at: ClientHandle| sim.connection(at).received.len() / b"+OK\r\n".len();
     while sent.iter().any(|sent| *sent < 50) {
         for (sent, at) in sent.iter_mut().zip(&clients) {
             if *sent < 50 && received(&sim, *at) == *sent {
@@ -251,19 +258,19 @@ fn many_waiting_for_syncs_share_them() {
 }
 
 /// Creates a node with some synced keys. Returns it, the client that wrote them, and two writers.
-fn busy(sync: SyncMode) -> (Sim, At, [At; 2]) {
-    let mut sim = node(8, 2, sync, 1);
+fn node_with_synced_keys(sync: SyncMode) -> (SimNode, ClientHandle, [ClientHandle; 2]) {
+    let mut sim = sim_node(8, 2, sync, 1);
     let settled = sim.connect(0);
     for key in 0..8 {
-        assert_eq!(sim.ask(settled, &["SET", &format!("old{key}"), "1"]), ok());
+        assert_eq!(sim.request(settled, &["SET", &format!("old{key}"), "1"]), ok());
     }
     // Under `no`, only this triggers a sync.
-    assert!(matches!(sim.ask(settled, &["WAITAOF", "1", "0", "0"]), Value::Array(_)));
+    assert!(matches!(sim.request(settled, &["WAITAOF", "1", "0", "0"]), RespValue::Array(_)));
     let writers = [sim.connect(0), sim.connect(1)];
     (sim, settled, writers)
 }
 
-fn write(sim: &mut Sim, writers: [At; 2], name: &str) {
+fn write(sim: &mut SimNode, writers: [ClientHandle; 2], name: &str) {
     for (index, at) in writers.into_iter().enumerate() {
         for key in 0..8 {
             sim.send(at, &encode(&[b"SET", format!("{name}{index}{key}").as_bytes(), b"v"]));
@@ -273,14 +280,17 @@ fn write(sim: &mut Sim, writers: [At; 2], name: &str) {
 
 /// Checks that after a failure on all cores, writes are rejected permanently and durable keys stay
 /// readable.
-fn check_failed(sim: &mut Sim) {
+fn check_failed(sim: &mut SimNode) {
     let later = sim.connect(1);
     for _ in 0..2 {
         for key in 0..8 {
-            assert_eq!(sim.ask(later, &["GET", &format!("old{key}")]), Value::Bulk(b"1".to_vec()));
-            let reply = sim.ask(later, &["SET", &format!("old{key}"), "2"]);
+            assert_eq!(
+                sim.request(later, &["GET", &format!("old{key}")]),
+                RespValue::Bulk(b"1".to_vec())
+            );
+            let reply = sim.request(later, &["SET", &format!("old{key}"), "2"]);
             assert!(
-                matches!(&reply, Value::Error(line) if line.starts_with(b"MISCONF")),
+                matches!(&reply, RespValue::Error(line) if line.starts_with(b"MISCONF")),
                 "{reply:?}"
             );
         }
@@ -294,12 +304,12 @@ fn a_failed_write_is_final_under_every_mode() {
     // Clients with pending replies are disconnected. The affected keys can no longer be read or
     // written.
     for mode in [SyncMode::Always, SyncMode::EverySec, SyncMode::No] {
-        let (mut sim, _, writers) = busy(mode);
+        let (mut sim, _, writers) = node_with_synced_keys(mode);
         sim.stalled = vec![true; 2];
         write(&mut sim, writers, "new");
         (0..400).for_each(|_| sim.step());
         assert!(
-            (0..2).all(|core| sim.fail(core, Stored::Write, 5)),
+            (0..2).all(|core| sim.fail_io(core, StorageOpKind::Write, 5)),
             "{mode:?}: writes were in flight"
         );
         sim.stalled = vec![false; 2];
@@ -310,9 +320,9 @@ fn a_failed_write_is_final_under_every_mode() {
         );
         check_failed(&mut sim);
         let later = sim.connect(0);
-        let reply = sim.ask(later, &["GET", "new00"]);
+        let reply = sim.request(later, &["GET", "new00"]);
         assert!(
-            matches!(&reply, Value::Error(line) if line.starts_with(b"MISCONF")),
+            matches!(&reply, RespValue::Error(line) if line.starts_with(b"MISCONF")),
             "{mode:?}: {reply:?}"
         );
     }
@@ -323,57 +333,62 @@ fn a_failed_sync_is_final_under_every_mode() {
     // Under always, writes that waited for the sync are never acknowledged. Under everysec,
     // acknowledged writes stay readable except to clients that require a sync, and nothing more is
     // acknowledged.
-    let (mut sim, _, writers) = busy(SyncMode::Always);
+    let (mut sim, _, writers) = node_with_synced_keys(SyncMode::Always);
     sim.syncs_stalled = vec![true; 2];
     write(&mut sim, writers, "new");
     (0..400).for_each(|_| sim.step());
-    assert!((0..2).all(|core| sim.fail(core, Stored::Sync, 5)));
+    assert!((0..2).all(|core| sim.fail_io(core, StorageOpKind::Sync, 5)));
     assert!(sim.run_until(400, |sim| writers.iter().all(|at| sim.connection(*at).closed)));
     assert!(writers.iter().all(|at| sim.connection(*at).received.is_empty()));
     check_failed(&mut sim);
 
-    let (mut sim, settled, writers) = busy(SyncMode::EverySec);
+    let (mut sim, settled, writers) = node_with_synced_keys(SyncMode::EverySec);
     sim.syncs_stalled = vec![true; 2];
     write(&mut sim, writers, "new");
-    let answered = |sim: &Sim, at: At| sim.connection(at).received.len() == 8 * b"+OK\r\n".len();
+    let answered =
+        |sim: &SimNode, at: ClientHandle| sim.connection(at).received.len() == 8 * b"+OK\r\n".len();
     assert!(sim.run_until(3_000, |sim| writers.iter().all(|at| answered(sim, *at))));
     (0..3_000).for_each(|_| sim.step());
     // A write is in flight when the sync fails.
     sim.stalled = vec![true; 2];
     write(&mut sim, writers, "more");
     (0..400).for_each(|_| sim.step());
-    assert!((0..2).all(|core| sim.fail(core, Stored::Sync, 5)));
+    assert!((0..2).all(|core| sim.fail_io(core, StorageOpKind::Sync, 5)));
     sim.stalled = vec![false; 2];
     assert!(sim.run_until(400, |sim| writers.iter().all(|at| sim.connection(*at).closed)));
     assert!(writers.iter().all(|at| answered(&sim, *at)), "nothing was acknowledged after it");
     check_failed(&mut sim);
-    assert_eq!(sim.ask(settled, &["GET", "new00"]), Value::Bulk(b"v".to_vec()));
-    assert_eq!(sim.ask(settled, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
-    let reply = sim.ask(settled, &["GET", "new00"]);
-    assert!(matches!(&reply, Value::Error(line) if line.starts_with(b"MISCONF")), "{reply:?}");
+    assert_eq!(sim.request(settled, &["GET", "new00"]), RespValue::Bulk(b"v".to_vec()));
+    assert_eq!(sim.request(settled, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
+    let reply = sim.request(settled, &["GET", "new00"]);
+    assert!(matches!(&reply, RespValue::Error(line) if line.starts_with(b"MISCONF")), "{reply:?}");
 }
 
 #[test]
-fn waitaof_tells_when_what_came_before_is_synced() {
+fn waitaof_waits_until_earlier_writes_are_synced() {
     // In every mode, WAITAOF replies only once the value survives a power loss. If syncs never
     // complete, it reports 0 at its timeout, or blocks if it has none.
     for (seed, mode) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
-        let mut sim = node(seed, 3, mode, 20);
+        let mut sim = sim_node(seed, 3, mode, 20);
         let at = sim.connect(0);
         for key in 0..12 {
             let token = format!("token-{key}-{mode:?}");
-            assert_eq!(sim.ask(at, &["SET", &format!("key{key}"), &token]), ok());
-            let one = Value::Array(vec![Value::Integer(1), Value::Integer(0)]);
-            assert_eq!(sim.ask(at, &["WAITAOF", "1", "0", "0"]), one);
-            assert!(is_kept(&sim, token.as_bytes(), true), "{token}");
-            assert_eq!(sim.ask(at, &["WAITAOF", "0", "0", "0"]), one, "nothing was written since");
+            assert_eq!(sim.request(at, &["SET", &format!("key{key}"), &token]), ok());
+            let one = RespValue::Array(vec![RespValue::Integer(1), RespValue::Integer(0)]);
+            assert_eq!(sim.request(at, &["WAITAOF", "1", "0", "0"]), one);
+            assert!(is_persisted(&sim, token.as_bytes(), true), "{token}");
+            assert_eq!(
+                sim.request(at, &["WAITAOF", "0", "0", "0"]),
+                one,
+                "nothing was written since"
+            );
         }
         sim.syncs_stalled = vec![true; 3];
-        assert_eq!(sim.ask(at, &["CLIENT", "DURABILITY", "no"]), ok());
-        assert_eq!(sim.ask(at, &["SET", "key", "v"]), ok());
-        let none = Value::Array(vec![Value::Integer(0), Value::Integer(0)]);
+        assert_eq!(sim.request(at, &["CLIENT", "DURABILITY", "no"]), ok());
+        assert_eq!(sim.request(at, &["SET", "key", "v"]), ok());
+        let none = RespValue::Array(vec![RespValue::Integer(0), RespValue::Integer(0)]);
         let before = sim.turn;
-        assert_eq!(sim.ask(at, &["WAITAOF", "1", "0", "500"]), none);
+        assert_eq!(sim.request(at, &["WAITAOF", "1", "0", "500"]), none);
         assert!(sim.turn >= before + 500);
         let len = sim.connection(at).received.len();
         sim.send(at, &encode(&[b"WAITAOF", b"1", b"0", b"0"]));
@@ -384,18 +399,19 @@ fn waitaof_tells_when_what_came_before_is_synced() {
 }
 
 #[test]
-fn at_the_end_everything_is_synced() {
+fn everything_is_synced_at_shutdown() {
     // In every mode, a power loss loses nothing once the cores have drained.
     for (seed, mode) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
-        let mut sim = node(seed, 2, mode, 10);
+        let mut sim = sim_node(seed, 2, mode, 10);
         let at = sim.connect(0);
         let tokens: Vec<String> = (0..20).map(|key| format!("token-{key}-{mode:?}")).collect();
         for (key, token) in tokens.iter().enumerate() {
-            assert_eq!(sim.ask(at, &["SET", &format!("key{key}"), token]), ok());
+            assert_eq!(sim.request(at, &["SET", &format!("key{key}"), token]), ok());
         }
-        sim.tell_all(|| Event::Drain);
-        let ended = |sim: &Sim| sim.cores.iter().all(|core| core.drained() && core.is_settled());
+        sim.broadcast(|| CoreEvent::Drain);
+        let ended =
+            |sim: &SimNode| sim.cores.iter().all(|core| core.is_drained() && core.is_settled());
         assert!(sim.run_until(2_000, ended), "{mode:?}");
-        assert!(tokens.iter().all(|token| is_kept(&sim, token.as_bytes(), true)), "{mode:?}");
+        assert!(tokens.iter().all(|token| is_persisted(&sim, token.as_bytes(), true)), "{mode:?}");
     }
 }

@@ -1,79 +1,89 @@
 //! Tests that replaying the effects of random commands on another shard yields the same values,
 //! expiries and consumer group state.
 
-use eagle_resp::{Decoder, Limits, OwnedArgs, Protocol, Reply, Requests, Value};
+use eagle_resp::{ArgsBatch, DecodeLimits, Decoder, OwnedArgs, Protocol, Reply, RespValue};
 use eagle_shard::{
-    Budget,
+    WorkBudget,
     call::{Call, DbId, UnixMs},
     command::{
         self,
-        effect::{Commands, Done},
-        lookup::Lookup,
-        refusal::{self, Named},
+        effect::{EffectBuffer, ExecutedCommand},
+        lookup::SpecLookup,
+        request_check::{self, ResolvedCommand},
     },
-    keyspace::change::{Changes, Class, Loss},
-    shard::{Manner, Shard, ShardConfig},
-    spec::{Flags, Run, Spec},
+    keyspace::change::{AutoRemoval, ChangeList, EventClass},
+    shard::{ExecOptions, Shard, ShardConfig},
+    spec::{CommandFlags, CommandRunner, CommandSpec},
 };
-use eagle_tests::{grammar::Grammar, seeds};
+use eagle_tests::{grammar::CommandGenerator, seeds};
 
-const BEGIN: UnixMs = UnixMs(1_700_000_000_000);
+const START_TIME: UnixMs = UnixMs(1_700_000_000_000);
 const DATABASES: u16 = 3;
 
 /// A shard that executes requests.
-struct Server {
+struct TestShard {
     shard: Shard,
-    lookup: Lookup,
-    manner: Manner,
+    lookup: SpecLookup,
+    options: ExecOptions,
     now: UnixMs,
 }
 
-impl Server {
+impl TestShard {
     fn new(seed: u64, in_place: bool) -> Self {
         let config = ShardConfig { seed, in_place, ..ShardConfig::default() };
         let shard = Shard::new(config).expect("memory for a shard");
-        Self { shard, lookup: Lookup::new(command::rows()), manner: Manner::default(), now: BEGIN }
+        Self {
+            shard,
+            lookup: SpecLookup::new(command::rows()),
+            options: ExecOptions::default(),
+            now: START_TIME,
+        }
     }
 
     /// Executes a command and returns its spec and reply. `None` if it is unknown or has the wrong
     /// arity.
-    fn execute(&mut self, db: DbId, words: &[&[u8]]) -> Option<(&'static Spec, Vec<u8>)> {
-        let args: OwnedArgs = words.iter().copied().collect();
+    fn execute(&mut self, db: DbId, argv: &[&[u8]]) -> Option<(&'static CommandSpec, Vec<u8>)> {
+        let args: OwnedArgs = argv.iter().copied().collect();
         let args = args.as_args();
-        let Named::Row(spec) = refusal::find(&self.lookup, args) else { return None };
-        refusal::check_arity(spec, args).ok()?;
+        let ResolvedCommand::Known(spec) = request_check::resolve_command(&self.lookup, args)
+        else {
+            return None;
+        };
+        request_check::check_arity(spec, args).ok()?;
         let mut out = Vec::new();
         let reply = Reply::new(&mut out, Protocol::Resp2);
         let mut call = Call { spec, args, db, now: self.now, first: None, reply };
-        self.shard.execute_as(&mut call, self.manner);
+        self.shard.execute_with(&mut call, self.options);
         Some((spec, out))
     }
 
-    fn ask(&mut self, db: DbId, line: &str, key: &[u8]) -> Value {
-        let words: Vec<&[u8]> =
+    fn query(&mut self, db: DbId, line: &str, key: &[u8]) -> RespValue {
+        let argv: Vec<&[u8]> =
             line.split(' ').map(|word| if word == "KEY" { key } else { word.as_bytes() }).collect();
-        let (_, reply) = self.execute(db, &words).expect("a command");
-        Value::parse(&reply).expect("well-formed").expect("whole").0
+        let (_, reply) = self.execute(db, &argv).expect("a command");
+        RespValue::parse(&reply).expect("well-formed").expect("whole").0
     }
 
     /// Dumps all visible state, except what depends on randomness or the clock.
-    fn shown(&mut self) -> Vec<String> {
+    fn dump_state(&mut self) -> Vec<String> {
         let mut all = Vec::new();
         for db in (0..DATABASES).map(DbId) {
-            let Value::Array(mut keys) = self.ask(db, "KEYS *", b"") else { panic!("keys") };
+            let RespValue::Array(mut keys) = self.query(db, "KEYS *", b"") else { panic!("keys") };
             keys.sort_by_key(|key| format!("{key:?}"));
             for key in keys {
-                let Value::Bulk(key) = key else { panic!("a key") };
+                let RespValue::Bulk(key) = key else { panic!("a key") };
                 let found =
                     self.shard.find(db, self.shard.key(&key), self.now).expect("it was listed");
                 let digest = self.shard.value_digest(found);
                 let mut line = format!("{} {} {digest}", db.0, key.escape_ascii());
-                line += &format!(" {:?}", self.ask(db, "PEXPIRETIME KEY", &key));
-                match self.ask(db, "TYPE KEY", &key) {
-                    Value::Simple(kind) if kind == b"stream" => {
-                        self.show_stream(db, &key, &mut line);
+                line += &format!(" {:?}", self.query(db, "PEXPIRETIME KEY", &key));
+                match self.query(db, "TYPE KEY", &key) {
+                    RespValue::Simple(kind) if kind == b"stream" => {
+                        self.dump_stream(db, &key, &mut line);
                     }
-                    Value::Simple(kind) if kind == b"hash" => self.show_fields(db, &key, &mut line),
+                    RespValue::Simple(kind) if kind == b"hash" => {
+                        self.dump_fields(db, &key, &mut line)
+                    }
                     _ => {}
                 }
                 all.push(line);
@@ -82,23 +92,26 @@ impl Server {
         all
     }
 
-    fn show_stream(&mut self, db: DbId, key: &[u8], line: &mut String) {
-        let groups = self.ask(db, "XINFO GROUPS KEY", key);
-        let Value::Array(each) = &groups else { panic!("groups") };
+    fn dump_stream(&mut self, db: DbId, key: &[u8], line: &mut String) {
+        let groups = self.query(db, "XINFO GROUPS KEY", key);
+        let RespValue::Array(each) = &groups else { panic!("groups") };
         for group in each {
-            let Value::Array(facts) = group else { panic!("facts") };
-            let Value::Bulk(name) = &facts[1] else { panic!("a name") };
+            let RespValue::Array(info) = group else { panic!("facts") };
+            let RespValue::Bulk(name) = &info[1] else { panic!("a name") };
             let name = String::from_utf8(name.clone()).expect("a letter");
-            *line += &format!(" {:?}", self.ask(db, &format!("XPENDING KEY {name} - + 1000"), key));
+            *line +=
+                &format!(" {:?}", self.query(db, &format!("XPENDING KEY {name} - + 1000"), key));
         }
         *line += &format!(" {groups:?}");
     }
 
-    fn show_fields(&mut self, db: DbId, key: &[u8], line: &mut String) {
-        let Value::Array(mut fields) = self.ask(db, "HKEYS KEY", key) else { panic!("fields") };
+    fn dump_fields(&mut self, db: DbId, key: &[u8], line: &mut String) {
+        let RespValue::Array(mut fields) = self.query(db, "HKEYS KEY", key) else {
+            panic!("fields")
+        };
         fields.sort_by_key(|field| format!("{field:?}"));
         for field in fields {
-            let Value::Bulk(field) = field else { panic!("a field") };
+            let RespValue::Bulk(field) = field else { panic!("a field") };
             let (_, time) = self
                 .execute(db, &[b"HPEXPIRETIME", key, b"FIELDS", b"1", &field])
                 .expect("a command");
@@ -108,64 +121,64 @@ impl Server {
 }
 
 /// A primary shard and a replica shard that replays its effects.
-struct Pair {
-    primary: Server,
-    replica: Server,
+struct ShardPair {
+    primary: TestShard,
+    replica: TestShard,
     /// A log of commands and effects, for failure messages.
-    told: Vec<String>,
+    log: Vec<String>,
 }
 
-impl Pair {
+impl ShardPair {
     fn new(seed: u64) -> Self {
-        let mut primary = Server::new(seed, seed.is_multiple_of(2));
-        primary.shard.select_changes(Class::CHANGE | Class::WITHIN | Class::FIELD);
-        let mut replica = Server::new(seed + 1, seed.is_multiple_of(3));
+        let mut primary = TestShard::new(seed, seed.is_multiple_of(2));
+        primary.shard.select_changes(EventClass::CHANGE | EventClass::INTERNAL | EventClass::FIELD);
+        let mut replica = TestShard::new(seed + 1, seed.is_multiple_of(3));
         // Only the primary expires keys.
-        replica.manner = Manner { replays: true, ..Manner::default() };
-        (replica.shard.sweeps, replica.shard.evicts) = (false, false);
-        Self { primary, replica, told: Vec::new() }
+        replica.options = ExecOptions { is_replicated: true, ..ExecOptions::default() };
+        (replica.shard.active_expire, replica.shard.eviction_enabled) = (false, false);
+        Self { primary, replica, log: Vec::new() }
     }
 
     /// Replays the primary's pending changes on the replica.
-    fn tell(&mut self, db: DbId, done: Option<Done<'_>>) {
-        let lose = |loss: Loss<'_>| {
-            let mut lost = Commands::default();
-            lost.lose(&loss);
+    fn propagate(&mut self, db: DbId, done: Option<ExecutedCommand<'_>>) {
+        let lose = |loss: AutoRemoval<'_>| {
+            let mut lost = EffectBuffer::default();
+            lost.add_removal(&loss);
             (loss.db, lost)
         };
-        let lost: Vec<_> = self.primary.shard.changes().losses().map(lose).collect();
+        let lost: Vec<_> = self.primary.shard.changes().auto_removals().map(lose).collect();
         lost.iter().for_each(|(db, lost)| self.replay(*db, lost));
-        let mut commands = Commands::default();
+        let mut commands = EffectBuffer::default();
         if let Some(done) = done
-            && self.primary.shard.changes().changed().next().is_some()
+            && self.primary.shard.changes().modified().next().is_some()
         {
-            self.primary.shard.effect(&done, &mut commands);
+            self.primary.shard.write_effect(&done, &mut commands);
         }
-        self.primary.shard.take_changes(&mut Changes::default());
+        self.primary.shard.take_changes(&mut ChangeList::default());
         self.replay(db, &commands);
     }
 
-    fn replay(&mut self, db: DbId, commands: &Commands) {
-        let limits = Limits { authenticated: true, ..Limits::default() };
+    fn replay(&mut self, db: DbId, commands: &EffectBuffer) {
+        let limits = DecodeLimits { authenticated: true, ..DecodeLimits::default() };
         let decode = |mut bytes: Vec<u8>| {
-            let mut requests = Requests::new();
+            let mut requests = ArgsBatch::new();
             let decoded = Decoder::new().decode(&mut bytes, 0, &limits, usize::MAX, &mut requests);
             assert!(decoded.error.is_none());
             (bytes, requests)
         };
         assert_eq!(decode(commands.bytes.clone()).1.len(), commands.count as usize);
-        let (bytes, requests) = decode([&commands.bytes[..], &commands.newer].concat());
+        let (bytes, requests) = decode([&commands.bytes[..], &commands.newer_only].concat());
         for at in 0..requests.len() {
-            let words: Vec<&[u8]> = requests.args(at, &bytes).iter().collect();
+            let argv: Vec<&[u8]> = requests.args(at, &bytes).iter().collect();
             let text = format!(
                 "{} {}",
                 db.0,
-                words.iter().map(|word| shorten(word)).collect::<Vec<_>>().join(" ")
+                argv.iter().map(|word| shorten(word)).collect::<Vec<_>>().join(" ")
             );
             let (_, reply) =
-                self.replica.execute(db, &words).unwrap_or_else(|| panic!("{text}: no command"));
+                self.replica.execute(db, &argv).unwrap_or_else(|| panic!("{text}: no command"));
             assert!(reply[0] != b'-', "{text}: {}", reply.escape_ascii());
-            self.told.push(text);
+            self.log.push(text);
         }
     }
 }
@@ -175,59 +188,64 @@ fn shorten(word: &[u8]) -> String {
 }
 
 /// The write commands that a shard executes on its own.
-fn rows() -> impl Iterator<Item = &'static Spec> {
+fn write_specs() -> impl Iterator<Item = &'static CommandSpec> {
     command::rows()
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })
-        .filter(|row| matches!(row.run, Run::Shard(_)) && !row.flags.contains(Flags::ADMIN))
+        .filter(|row| {
+            matches!(row.run, CommandRunner::Shard(_)) && !row.flags.contains(CommandFlags::ADMIN)
+        })
         .filter(|row| {
             row.writes() && !["flushall", "flushdb"].contains(&row.name) || row.name == "pfcount"
         })
 }
 
 #[test]
-fn a_shard_that_does_the_effects_has_the_same_data() {
+fn replaying_effects_reproduces_the_data() {
     // Covers all write commands and both kinds of log, while keys and fields expire.
     let (mut keys, mut pairs) = (0, 0);
     for seed in seeds(0..10) {
         pairs += 1;
         let mut rng = fastrand::Rng::with_seed(seed);
-        let mut pair = Pair::new(seed);
+        let mut pair = ShardPair::new(seed);
         for round in 0..8 {
-            let grammar = Grammar::new(rows(), 12, pair.primary.now.0);
+            let grammar = CommandGenerator::new(write_specs(), 12, pair.primary.now.0);
             for _ in 0..400 {
-                let (_, words) = grammar.command(&mut rng);
-                let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+                let (_, argv) = grammar.command(&mut rng);
+                let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
                 let db = DbId(rng.u16(0..DATABASES));
-                let text = words.iter().map(|word| shorten(word)).collect::<Vec<_>>().join(" ");
-                pair.told.push(format!("EAGLE_SEED={seed} ({}) {text}", db.0));
-                if let Some((spec, reply)) = pair.primary.execute(db, &words) {
-                    let args: OwnedArgs = words.iter().copied().collect();
-                    pair.tell(db, Some(Done { spec, args: args.as_args(), db, reply: &reply }));
+                let text = argv.iter().map(|word| shorten(word)).collect::<Vec<_>>().join(" ");
+                pair.log.push(format!("EAGLE_SEED={seed} ({}) {text}", db.0));
+                if let Some((spec, reply)) = pair.primary.execute(db, &argv) {
+                    let args: OwnedArgs = argv.iter().copied().collect();
+                    pair.propagate(
+                        db,
+                        Some(ExecutedCommand { spec, args: args.as_args(), db, reply: &reply }),
+                    );
                 }
-                let passes = if rng.u8(0..50) == 0 { rng.u64(0..3_000_000) } else { 1 };
-                pair.primary.now.0 += passes;
+                let elapsed_ms = if rng.u8(0..50) == 0 { rng.u64(0..3_000_000) } else { 1 };
+                pair.primary.now.0 += elapsed_ms;
                 pair.replica.now = pair.primary.now;
                 if rng.u8(0..8) == 0 {
-                    let budget = Budget { records: rng.usize(0..300), is_idle: rng.bool() };
-                    pair.primary.shard.background(pair.primary.now, budget);
-                    pair.tell(db, None);
-                    pair.replica.shard.background(pair.replica.now, budget);
+                    let budget = WorkBudget { records: rng.usize(0..300), is_idle: rng.bool() };
+                    pair.primary.shard.run_background(pair.primary.now, budget);
+                    pair.propagate(db, None);
+                    pair.replica.shard.run_background(pair.replica.now, budget);
                 }
             }
-            let (ours, theirs) = (pair.primary.shown(), pair.replica.shown());
+            let (on_primary, on_replica) = (pair.primary.dump_state(), pair.replica.dump_state());
             // Reading keys can expire them.
-            pair.tell(DbId(0), None);
-            let last = pair.told.len().saturating_sub(2000);
-            for (ours, theirs) in ours.iter().zip(&theirs) {
-                let key = ours.split(' ').nth(1).unwrap_or_default();
-                let told: Vec<&String> =
-                    pair.told[last..].iter().filter(|line| line.contains(key)).collect();
-                assert_eq!(ours, theirs, "round {round}, seed {seed}: {told:#?}");
+            pair.propagate(DbId(0), None);
+            let last = pair.log.len().saturating_sub(2000);
+            for (on_primary, on_replica) in on_primary.iter().zip(&on_replica) {
+                let key = on_primary.split(' ').nth(1).unwrap_or_default();
+                let log: Vec<&String> =
+                    pair.log[last..].iter().filter(|line| line.contains(key)).collect();
+                assert_eq!(on_primary, on_replica, "round {round}, seed {seed}: {log:#?}");
             }
-            assert_eq!(ours.len(), theirs.len(), "round {round}, seed {seed}");
-            keys += ours.len();
+            assert_eq!(on_primary.len(), on_replica.len(), "round {round}, seed {seed}");
+            keys += on_primary.len();
         }
     }
     assert!(keys > 100 * pairs, "{keys} keys were compared");

@@ -10,11 +10,11 @@ use eagle_node::{
     config::{Config, SyncMode},
     origin::ConnId,
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 use fastrand::Rng;
 
@@ -38,31 +38,31 @@ const NAMES: [&str; 12] = [
 ];
 
 /// The values of the keys, in the clients' database and in a second one.
-type State = [[Option<u32>; KEYS]; 2];
-type Words = Vec<String>;
+type KeyspaceState = [[Option<u32>; KEYS]; 2];
+type TextCommand = Vec<String>;
 
 /// An atomic operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Operation {
-    Single(Words),
-    Transaction(Vec<Words>),
-    Script(Vec<Words>),
+enum AtomicOp {
+    Single(TextCommand),
+    Transaction(Vec<TextCommand>),
+    Script(Vec<TextCommand>),
 }
 
 /// An operation of a history.
 #[derive(Debug)]
-struct Invocation {
-    operation: Operation,
+struct HistoryEntry {
+    operation: AtomicOp,
     sent: u64,
     /// When its reply arrived, or the node crashed.
     ended: u64,
     /// `None` if the node crashed first, in which case the operation executed completely or not at
     /// all.
-    reply: Option<Value>,
+    reply: Option<RespValue>,
 }
 
-fn words(words: &[&str]) -> Words {
-    words.iter().map(|word| (*word).to_owned()).collect()
+fn to_line(to_line: &[&str]) -> TextCommand {
+    to_line.iter().map(|word| (*word).to_owned()).collect()
 }
 
 fn keys() -> Vec<String> {
@@ -70,28 +70,28 @@ fn keys() -> Vec<String> {
 }
 
 /// A command that reads all keys.
-fn look() -> Words {
+fn read_all_command() -> TextCommand {
     ["MGET".to_owned()].into_iter().chain(keys()).collect()
 }
 
 /// A whole-keyspace command. Destructive ones are rare, because they leave little to observe.
-fn on_all_keys(rng: &mut Rng) -> Words {
+fn keyspace_command(rng: &mut Rng) -> TextCommand {
     match rng.u8(..12) {
-        0 => words(&["FLUSHALL"]),
-        1 => words(&["FLUSHDB"]),
-        2 | 3 => words(&["SWAPDB", "0", "1"]),
-        4 | 5 => words(&["KEYS", "*"]),
-        6 | 7 => words(&["SCAN", "0", "COUNT", "100"]),
-        8 | 9 => words(&["DBSIZE"]),
-        _ => words(&["RANDOMKEY"]),
+        0 => to_line(&["FLUSHALL"]),
+        1 => to_line(&["FLUSHDB"]),
+        2 | 3 => to_line(&["SWAPDB", "0", "1"]),
+        4 | 5 => to_line(&["KEYS", "*"]),
+        6 | 7 => to_line(&["SCAN", "0", "COUNT", "100"]),
+        8 | 9 => to_line(&["DBSIZE"]),
+        _ => to_line(&["RANDOMKEY"]),
     }
 }
 
-fn any_command(rng: &mut Rng) -> Words {
-    if rng.u8(..5) == 0 { on_all_keys(rng) } else { on_some_keys(rng) }
+fn random_command(rng: &mut Rng) -> TextCommand {
+    if rng.u8(..5) == 0 { keyspace_command(rng) } else { keyed_command(rng) }
 }
 
-fn on_some_keys(rng: &mut Rng) -> Words {
+fn keyed_command(rng: &mut Rng) -> TextCommand {
     let mut keys = keys();
     rng.shuffle(&mut keys);
     let name = NAMES[rng.usize(..NAMES.len())];
@@ -100,42 +100,42 @@ fn on_some_keys(rng: &mut Rng) -> Words {
         "RENAME" | "COPY" => 2,
         _ => rng.usize(1..5),
     });
-    let mut words = vec![name.to_owned()];
+    let mut line = vec![name.to_owned()];
     for key in keys {
-        words.push(key);
+        line.push(key);
         if matches!(name, "MSET" | "MSETNX" | "SET") {
-            words.push(rng.u32(..1000).to_string());
+            line.push(rng.u32(..1000).to_string());
         }
     }
     if name == "COPY" {
-        words.push("REPLACE".to_owned());
+        line.push("REPLACE".to_owned());
     }
-    words
+    line
 }
 
-impl Operation {
+impl AtomicOp {
     /// A random operation. Unless `scripts_use_all` is set, scripts access only declared keys.
-    fn any(rng: &mut Rng, scripts_use_all: bool) -> Self {
+    fn random(rng: &mut Rng, scripts_use_all: bool) -> Self {
         let form = rng.u8(..4);
         if form < 2 {
-            return Self::Single(any_command(rng));
+            return Self::Single(random_command(rng));
         }
-        let any = if form == 2 || scripts_use_all { any_command } else { on_some_keys };
+        let any = if form == 2 || scripts_use_all { random_command } else { keyed_command };
         let commands = (0..rng.usize(2..5)).map(|_| any(rng)).collect();
         if form == 2 { Self::Transaction(commands) } else { Self::Script(commands) }
     }
 
     /// The requests to send. The reply to the last one is the result.
-    fn requests(&self) -> Vec<Words> {
+    fn requests(&self) -> Vec<TextCommand> {
         match self {
             Self::Single(command) => vec![command.clone()],
             Self::Transaction(commands) => {
-                let ends = [words(&["MULTI"]), words(&["EXEC"])];
+                let ends = [to_line(&["MULTI"]), to_line(&["EXEC"])];
                 [&ends[..1], commands, &ends[1..]].concat()
             }
             Self::Script(commands) => {
                 let all_keys = KEYS.to_string();
-                let begin = words(&["EVAL", SCRIPT, &all_keys]).into_iter().chain(keys());
+                let begin = to_line(&["EVAL", SCRIPT, &all_keys]).into_iter().chain(keys());
                 let counted = commands.iter().flat_map(|command| {
                     [command.len().to_string()].into_iter().chain(command.clone())
                 });
@@ -145,7 +145,7 @@ impl Operation {
     }
 
     /// The number of replies to its requests.
-    fn replies(&self) -> usize {
+    fn reply_count(&self) -> usize {
         match self {
             Self::Single(_) | Self::Script(_) => 1,
             Self::Transaction(commands) => commands.len() + 2,
@@ -154,39 +154,43 @@ impl Operation {
 
     /// Executes the operation serially and returns its reply. For a nondeterministic command, that
     /// is the observed reply if it is valid.
-    fn happen(&self, state: &mut State, told: Option<&Value>) -> Value {
+    fn apply(&self, state: &mut KeyspaceState, observed: Option<&RespValue>) -> RespValue {
         match self {
-            Self::Single(command) => execute(state, command, told),
+            Self::Single(command) => execute(state, command, observed),
             Self::Transaction(commands) | Self::Script(commands) => {
-                let told = |at: usize| match told {
-                    Some(Value::Array(all)) => all.get(at),
+                let observed = |at: usize| match observed {
+                    Some(RespValue::Array(all)) => all.get(at),
                     _ => None,
                 };
                 let each = commands.iter().enumerate();
-                Value::Array(each.map(|(at, words)| execute(state, words, told(at))).collect())
+                RespValue::Array(
+                    each.map(|(at, line)| execute(state, line, observed(at))).collect(),
+                )
             }
         }
     }
 }
 
 /// Sorts lists of keys.
-fn sorted(reply: Value) -> Value {
-    let Value::Array(mut all) = reply else { return reply };
-    let is_key = |value: &Value| matches!(value, Value::Bulk(text) if text.starts_with(b"key:"));
+fn sorted(reply: RespValue) -> RespValue {
+    let RespValue::Array(mut all) = reply else { return reply };
+    let is_key =
+        |value: &RespValue| matches!(value, RespValue::Bulk(text) if text.starts_with(b"key:"));
     if all.iter().all(is_key) {
         all.sort_by_key(|key| format!("{key:?}"));
-        return Value::Array(all);
+        return RespValue::Array(all);
     }
-    Value::Array(all.into_iter().map(sorted).collect())
+    RespValue::Array(all.into_iter().map(sorted).collect())
 }
 
-fn execute(all: &mut State, words: &[String], told: Option<&Value>) -> Value {
-    let name = |place: usize| Value::Bulk(format!("key:{place}").into_bytes());
-    let there: Vec<Value> = (0..KEYS).filter(|key| all[0][*key].is_some()).map(name).collect();
-    let ok = || Value::Simple(b"OK".to_vec());
-    match &*words[0] {
+fn execute(all: &mut KeyspaceState, line: &[String], observed: Option<&RespValue>) -> RespValue {
+    let name = |index: usize| RespValue::Bulk(format!("key:{index}").into_bytes());
+    let existing: Vec<RespValue> =
+        (0..KEYS).filter(|key| all[0][*key].is_some()).map(name).collect();
+    let ok = || RespValue::Simple(b"OK".to_vec());
+    match &*line[0] {
         "FLUSHALL" => {
-            *all = State::default();
+            *all = KeyspaceState::default();
             ok()
         }
         "FLUSHDB" => {
@@ -197,27 +201,29 @@ fn execute(all: &mut State, words: &[String], told: Option<&Value>) -> Value {
             all.swap(0, 1);
             ok()
         }
-        "KEYS" => Value::Array(there),
-        "SCAN" => Value::Array(vec![Value::Bulk(b"0".to_vec()), Value::Array(there)]),
-        "DBSIZE" => Value::Integer(there.len() as i64),
-        "RANDOMKEY" => {
-            let is_there = told.filter(|told| there.contains(told)).cloned();
-            is_there.or_else(|| there.into_iter().next()).unwrap_or(Value::Null)
+        "KEYS" => RespValue::Array(existing),
+        "SCAN" => {
+            RespValue::Array(vec![RespValue::Bulk(b"0".to_vec()), RespValue::Array(existing)])
         }
-        _ => execute_on_keys(&mut all[0], words),
+        "DBSIZE" => RespValue::Integer(existing.len() as i64),
+        "RANDOMKEY" => {
+            let if_existing = observed.filter(|observed| existing.contains(observed)).cloned();
+            if_existing.or_else(|| existing.into_iter().next()).unwrap_or(RespValue::Null)
+        }
+        _ => execute_on_keys(&mut all[0], line),
     }
 }
 
-fn execute_on_keys(state: &mut [Option<u32>; KEYS], words: &[String]) -> Value {
-    let place = |key: &String| key["key:".len()..].parse::<usize>().expect("a number");
+fn execute_on_keys(state: &mut [Option<u32>; KEYS], line: &[String]) -> RespValue {
+    let index = |key: &String| key["key:".len()..].parse::<usize>().expect("a number");
     let show = |value: Option<u32>| {
-        value.map_or(Value::Null, |value| Value::Bulk(value.to_string().into_bytes()))
+        value.map_or(RespValue::Null, |value| RespValue::Bulk(value.to_string().into_bytes()))
     };
-    let ok = || Value::Simple(b"OK".to_vec());
-    let (name, rest) = words.split_first().expect("a name");
+    let ok = || RespValue::Simple(b"OK".to_vec());
+    let (name, rest) = line.split_first().expect("a name");
     let set = |state: &mut [Option<u32>; KEYS]| {
         let pairs = rest.chunks(2);
-        pairs.for_each(|pair| state[place(&pair[0])] = Some(pair[1].parse().expect("a number")));
+        pairs.for_each(|pair| state[index(&pair[0])] = Some(pair[1].parse().expect("a number")));
     };
     match &**name {
         "MSET" | "SET" => {
@@ -225,38 +231,38 @@ fn execute_on_keys(state: &mut [Option<u32>; KEYS], words: &[String]) -> Value {
             ok()
         }
         "MSETNX" => {
-            let is_free = rest.iter().step_by(2).all(|key| state[place(key)].is_none());
+            let is_free = rest.iter().step_by(2).all(|key| state[index(key)].is_none());
             if is_free {
                 set(state);
             }
-            Value::Integer(is_free.into())
+            RespValue::Integer(is_free.into())
         }
-        "MGET" => Value::Array(rest.iter().map(|key| show(state[place(key)])).collect()),
-        "GET" => show(state[place(&rest[0])]),
+        "MGET" => RespValue::Array(rest.iter().map(|key| show(state[index(key)])).collect()),
+        "GET" => show(state[index(&rest[0])]),
         "INCR" => {
-            let value = state[place(&rest[0])].unwrap_or_default() + 1;
-            state[place(&rest[0])] = Some(value);
-            Value::Integer(value.into())
+            let value = state[index(&rest[0])].unwrap_or_default() + 1;
+            state[index(&rest[0])] = Some(value);
+            RespValue::Integer(value.into())
         }
-        "RENAME" => match state[place(&rest[0])].take() {
-            None => Value::Error(b"ERR no such key".to_vec()),
+        "RENAME" => match state[index(&rest[0])].take() {
+            None => RespValue::Error(b"ERR no such key".to_vec()),
             value => {
-                state[place(&rest[1])] = value;
+                state[index(&rest[1])] = value;
                 ok()
             }
         },
         "COPY" => {
-            let value = state[place(&rest[0])];
+            let value = state[index(&rest[0])];
             if value.is_some() {
-                state[place(&rest[1])] = value;
+                state[index(&rest[1])] = value;
             }
-            Value::Integer(value.is_some().into())
+            RespValue::Integer(value.is_some().into())
         }
-        "DEL" => Value::Integer(
-            rest.iter().filter(|key| state[place(key)].take().is_some()).count() as i64,
+        "DEL" => RespValue::Integer(
+            rest.iter().filter(|key| state[index(key)].take().is_some()).count() as i64,
         ),
         "EXISTS" => {
-            Value::Integer(rest.iter().filter(|key| state[place(key)].is_some()).count() as i64)
+            RespValue::Integer(rest.iter().filter(|key| state[index(key)].is_some()).count() as i64)
         }
         other => panic!("{other} has no model"),
     }
@@ -264,15 +270,15 @@ fn execute_on_keys(state: &mut [Option<u32>; KEYS], words: &[String]) -> Value {
 
 /// Whether some order of the operations explains all replies, with each operation preceding all
 /// that were sent after it completed. From Wing and Gong, 1993.
-fn has_order(history: &[Invocation]) -> bool {
-    let mut seen: HashSet<(u64, State)> = HashSet::new();
-    let mut left = vec![(0_u64, State::default())];
-    while let Some((done, state)) = left.pop() {
+fn is_linearizable(history: &[HistoryEntry]) -> bool {
+    let mut seen: HashSet<(u64, KeyspaceState)> = HashSet::new();
+    let mut stack = vec![(0_u64, KeyspaceState::default())];
+    while let Some((done, state)) = stack.pop() {
         let is_done = |at: usize| done >> at & 1 == 1;
         let open = || history.iter().enumerate().filter(|(at, _)| !is_done(*at));
-        let answered = open().filter(|(_, invocation)| invocation.reply.is_some());
+        let replied = open().filter(|(_, invocation)| invocation.reply.is_some());
         // An operation without a reply need not have executed.
-        let Some(first_end) = answered.map(|(_, invocation)| invocation.ended).min() else {
+        let Some(first_end) = replied.map(|(_, invocation)| invocation.ended).min() else {
             return true;
         };
         if !seen.insert((done, state)) {
@@ -284,9 +290,9 @@ fn has_order(history: &[Invocation]) -> bool {
             .filter(|(_, invocation)| invocation.sent <= first_end && last_sent <= invocation.ended)
         {
             let mut state = state;
-            let reply = invocation.operation.happen(&mut state, invocation.reply.as_ref());
-            if invocation.reply.as_ref().is_none_or(|told| *told == reply) {
-                left.push((done | 1 << at, state));
+            let reply = invocation.operation.apply(&mut state, invocation.reply.as_ref());
+            if invocation.reply.as_ref().is_none_or(|observed| *observed == reply) {
+                stack.push((done | 1 << at, state));
             }
         }
     }
@@ -300,20 +306,20 @@ fn crashes(seed: u64) -> bool {
 }
 
 /// A node with clients that each send one operation at a time.
-struct Recorder {
-    sim: Sim,
+struct HistoryRecorder {
+    sim: SimNode,
     config: Config,
     rng: Rng,
     /// The number of completed operations after which the node crashes, if it does.
     crash: Option<usize>,
     /// The turns elapsed before the node's last start.
-    before: u64,
+    turn_offset: u64,
     clients: Vec<(usize, ConnId)>,
-    under_way: Vec<Option<(u64, Operation)>>,
-    history: Vec<Invocation>,
+    in_flight: Vec<Option<(u64, AtomicOp)>>,
+    history: Vec<HistoryEntry>,
 }
 
-impl Recorder {
+impl HistoryRecorder {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x415);
         let config = Config {
@@ -323,115 +329,119 @@ impl Recorder {
             ..Config::default()
         };
         let crash = crashes(seed).then(|| rng.usize(1..OPERATIONS - CLIENTS));
-        let any = Plan::any(seed);
+        let any = SimParams::random(seed);
         let cores = if rng.u8(..4) == 0 { 1 } else { any.cores };
-        let plan = Plan { cores, commits: crash.is_some(), ..any };
+        let params = SimParams { cores, is_durable: crash.is_some(), ..any };
         let sim = if rng.bool() {
-            Sim::with_stages(plan, config.clone())
+            SimNode::with_stages(params, config.clone())
         } else {
-            Sim::with_config(plan, config.clone())
+            SimNode::with_config(params, config.clone())
         };
-        let (clients, under_way) = (Vec::new(), Vec::new());
+        let (clients, in_flight) = (Vec::new(), Vec::new());
         let history = Vec::new();
-        let mut bed = Self { sim, config, rng, crash, before: 0, clients, under_way, history };
-        bed.connect();
-        bed
+        let mut recorder =
+            Self { sim, config, rng, crash, turn_offset: 0, clients, in_flight, history };
+        recorder.connect();
+        recorder
     }
 
     fn connect(&mut self) {
         let cores = self.sim.cores.len();
         self.clients = (0..CLIENTS).map(|client| self.sim.connect(client % cores)).collect();
-        self.under_way = vec![None; CLIENTS];
+        self.in_flight = vec![None; CLIENTS];
     }
 
     fn now(&self) -> u64 {
-        self.before + self.sim.turn
+        self.turn_offset + self.sim.turn
     }
 
     /// Consumes the received replies.
-    fn hear(&mut self) {
+    fn collect_replies(&mut self) {
         for client in 0..CLIENTS {
             let mut bytes = &self.sim.connection(self.clients[client]).received[..];
             let Some((_, operation)) =
-                self.under_way[client].as_ref().filter(|_| !bytes.is_empty())
+                self.in_flight[client].as_ref().filter(|_| !bytes.is_empty())
             else {
                 continue;
             };
             let mut replies = Vec::new();
-            while let Some((reply, len)) = Value::parse(bytes).expect("well-formed") {
+            while let Some((reply, len)) = RespValue::parse(bytes).expect("well-formed") {
                 replies.push(reply);
                 bytes = &bytes[len..];
             }
-            if replies.len() == operation.replies() {
-                self.sim.forget_received(self.clients[client]);
-                self.end(client, replies.pop().map(sorted));
+            if replies.len() == operation.reply_count() {
+                self.sim.clear_received(self.clients[client]);
+                self.finish_op(client, replies.pop().map(sorted));
             }
         }
     }
 
-    fn end(&mut self, client: usize, reply: Option<Value>) {
-        if let Some((sent, operation)) = self.under_way[client].take() {
-            self.history.push(Invocation { operation, sent, ended: self.now(), reply });
+    fn finish_op(&mut self, client: usize, reply: Option<RespValue>) {
+        if let Some((sent, operation)) = self.in_flight[client].take() {
+            self.history.push(HistoryEntry { operation, sent, ended: self.now(), reply });
         }
     }
 
-    fn send(&mut self, client: usize, operation: Operation) {
+    fn send(&mut self, client: usize, operation: AtomicOp) {
         for request in operation.requests() {
-            let words: Vec<&[u8]> = request.iter().map(String::as_bytes).collect();
-            self.sim.send(self.clients[client], &encode(&words));
+            let args: Vec<&[u8]> = request.iter().map(String::as_bytes).collect();
+            self.sim.send(self.clients[client], &encode(&args));
         }
-        self.under_way[client] = Some((self.now(), operation));
+        self.in_flight[client] = Some((self.now(), operation));
     }
 
     /// Crashes and restarts the node. Power is cut only under sync always, where no acknowledged
     /// write may be lost.
     fn crash(&mut self) {
-        (0..CLIENTS).for_each(|client| self.end(client, None));
-        self.before = self.now() + 1;
+        (0..CLIENTS).for_each(|client| self.finish_op(client, None));
+        self.turn_offset = self.now() + 1;
         let is_killed = self.config.sync != Some(SyncMode::Always) || self.rng.bool();
         self.sim.restart(&self.config, is_killed, &mut self.rng).expect("the pools open");
         self.connect();
         for client in &self.clients {
             // A core learns in its next turn that the others have finished loading.
-            while matches!(self.sim.ask(*client, &["EXISTS", "key:0"]), Value::Error(_)) {}
-            self.sim.forget_received(*client);
+            while matches!(self.sim.request(*client, &["EXISTS", "key:0"]), RespValue::Error(_)) {}
+            self.sim.clear_received(*client);
         }
-        self.look();
+        self.read_all();
     }
 
     /// Reads all keys while the other clients are idle.
-    fn look(&mut self) {
-        self.send(0, Operation::Single(look()));
-        while self.under_way[0].is_some() {
+    fn read_all(&mut self) {
+        self.send(0, AtomicOp::Single(read_all_command()));
+        while self.in_flight[0].is_some() {
             self.sim.step();
-            self.hear();
+            self.collect_replies();
         }
     }
 }
 
 /// Records a history of concurrent clients.
-fn history(seed: u64) -> Vec<Invocation> {
-    let mut bed = Recorder::new(seed);
-    let mut begun = 0;
+fn history(seed: u64) -> Vec<HistoryEntry> {
+    let mut recorder = HistoryRecorder::new(seed);
+    let mut started = 0;
     loop {
-        bed.hear();
-        if bed.crash.is_some_and(|ended| ended <= bed.history.len()) && bed.rng.u8(..30) == 0 {
-            bed.crash = None;
-            bed.crash();
+        recorder.collect_replies();
+        if recorder.crash.is_some_and(|ended| ended <= recorder.history.len())
+            && recorder.rng.u8(..30) == 0
+        {
+            recorder.crash = None;
+            recorder.crash();
         }
         for client in 0..CLIENTS {
-            if bed.under_way[client].is_none() && begun < OPERATIONS {
-                let operation = Operation::any(&mut bed.rng, bed.config.script_undeclared_keys);
-                bed.send(client, operation);
-                begun += 1;
+            if recorder.in_flight[client].is_none() && started < OPERATIONS {
+                let operation =
+                    AtomicOp::random(&mut recorder.rng, recorder.config.script_undeclared_keys);
+                recorder.send(client, operation);
+                started += 1;
             }
         }
-        if bed.under_way.iter().all(Option::is_none) {
-            bed.look();
-            return bed.history;
+        if recorder.in_flight.iter().all(Option::is_none) {
+            recorder.read_all();
+            return recorder.history;
         }
-        bed.sim.step();
-        assert!(bed.sim.turn < TURNS_MAX, "EAGLE_SEED={seed}: all operations get a reply");
+        recorder.sim.step();
+        assert!(recorder.sim.turn < TURNS_MAX, "EAGLE_SEED={seed}: all operations get a reply");
     }
 }
 
@@ -442,49 +452,56 @@ fn operations_have_an_order_that_explains_all_replies() {
     // flushes, SWAPDB, KEYS, SCAN, DBSIZE and RANDOMKEY. Messages, writes and syncs are delayed. In
     // every sixth history the node has pools and is killed or, under sync always, loses power. All
     // acknowledged operations must survive, and those in flight must be atomic.
-    let (mut cut_off, mut histories) = (0, 0);
+    let (mut interrupted, mut histories) = (0, 0);
     for seed in seeds(0..48) {
         histories += 1;
         let history = history(seed);
-        assert!(has_order(&history), "EAGLE_SEED={seed}: no order explains {history:#?}");
-        cut_off += history.iter().filter(|invocation| invocation.reply.is_none()).count();
+        assert!(is_linearizable(&history), "EAGLE_SEED={seed}: no order explains {history:#?}");
+        interrupted += history.iter().filter(|invocation| invocation.reply.is_none()).count();
     }
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
-    assert!(is_repeated || cut_off > histories / 5, "crashes interrupted {cut_off} operations");
+    assert!(
+        is_repeated || interrupted > histories / 5,
+        "crashes interrupted {interrupted} operations"
+    );
 }
 
 #[test]
-fn a_history_without_an_order_is_found() {
+fn a_non_linearizable_history_is_detected() {
     // Invalid histories of two or three operations, each next to a valid one.
-    let invocation = |sent, ended, operation, reply| Invocation { operation, sent, ended, reply };
-    let single = |text: &[&str]| Operation::Single(words(text));
-    let number = |value: &str| Value::Bulk(value.as_bytes().to_vec());
+    let invocation = |sent, ended, operation, reply| HistoryEntry { operation, sent, ended, reply };
+    let single = |text: &[&str]| AtomicOp::Single(to_line(text));
+    let number = |value: &str| RespValue::Bulk(value.as_bytes().to_vec());
     let set = || single(&["MSET", "key:0", "1", "key:1", "1"]);
-    let ok = || Some(Value::Simple(b"OK".to_vec()));
-    let seen = |values: [Value; 2], sent| {
-        let reply = Some(Value::Array(values.into()));
+    let ok = || Some(RespValue::Simple(b"OK".to_vec()));
+    let seen = |values: [RespValue; 2], sent| {
+        let reply = Some(RespValue::Array(values.into()));
         invocation(sent, sent + 10, single(&["MGET", "key:0", "key:1"]), reply)
     };
     let whole = || [number("1"), number("1")];
-    let part = || [number("1"), Value::Null];
-    let nothing = || [Value::Null, Value::Null];
+    let part = || [number("1"), RespValue::Null];
+    let nothing = || [RespValue::Null, RespValue::Null];
 
     // A read during an MSET sees all of it or nothing.
-    assert!(has_order(&[invocation(1, 11, set(), ok()), seen(whole(), 2)]));
-    assert!(has_order(&[invocation(1, 11, set(), ok()), seen(nothing(), 2)]));
-    assert!(!has_order(&[invocation(1, 11, set(), ok()), seen(part(), 2)]));
+    assert!(is_linearizable(&[invocation(1, 11, set(), ok()), seen(whole(), 2)]));
+    assert!(is_linearizable(&[invocation(1, 11, set(), ok()), seen(nothing(), 2)]));
+    assert!(!is_linearizable(&[invocation(1, 11, set(), ok()), seen(part(), 2)]));
     // Acknowledged writes survive a crash, interrupted ones may, and nothing reappears later.
-    assert!(!has_order(&[invocation(1, 11, set(), ok()), seen(nothing(), 20)]));
-    assert!(has_order(&[invocation(1, 11, set(), None), seen(nothing(), 20)]));
-    assert!(has_order(&[invocation(1, 11, set(), None), seen(whole(), 20)]));
-    assert!(!has_order(&[invocation(1, 11, set(), None), seen(part(), 20)]));
-    assert!(!has_order(&[invocation(1, 11, set(), None), seen(nothing(), 20), seen(whole(), 40)]));
+    assert!(!is_linearizable(&[invocation(1, 11, set(), ok()), seen(nothing(), 20)]));
+    assert!(is_linearizable(&[invocation(1, 11, set(), None), seen(nothing(), 20)]));
+    assert!(is_linearizable(&[invocation(1, 11, set(), None), seen(whole(), 20)]));
+    assert!(!is_linearizable(&[invocation(1, 11, set(), None), seen(part(), 20)]));
+    assert!(!is_linearizable(&[
+        invocation(1, 11, set(), None),
+        seen(nothing(), 20),
+        seen(whole(), 40)
+    ]));
     // Of two concurrent increments, one comes first.
     let count = |reply: i64| {
-        let commands = vec![words(&["INCR", "key:0"]), words(&["GET", "key:0"])];
-        let reply = Value::Array(vec![Value::Integer(reply), number(&reply.to_string())]);
-        invocation(1, 11, Operation::Transaction(commands), Some(reply))
+        let commands = vec![to_line(&["INCR", "key:0"]), to_line(&["GET", "key:0"])];
+        let reply = RespValue::Array(vec![RespValue::Integer(reply), number(&reply.to_string())]);
+        invocation(1, 11, AtomicOp::Transaction(commands), Some(reply))
     };
-    assert!(has_order(&[count(1), count(2)]));
-    assert!(!has_order(&[count(1), count(1)]));
+    assert!(is_linearizable(&[count(1), count(2)]));
+    assert!(!is_linearizable(&[count(1), count(1)]));
 }

@@ -2,11 +2,11 @@
 //!
 //! They share one binary, because linking one per file took longer than running them.
 
-mod agreement;
 mod atomic;
+mod consensus;
 mod corpus;
+mod corruption;
 mod crash;
-mod damage;
 mod documents;
 mod durability;
 mod effects;
@@ -16,8 +16,8 @@ mod pairs;
 mod parsers;
 mod planted;
 mod pool_file;
+mod replication_stream;
 mod simulation;
-mod stream;
 mod tidy;
 mod transactions;
 mod users;

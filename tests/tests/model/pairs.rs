@@ -14,41 +14,41 @@
 //! scripts may need several runs. `EAGLE_FEATURES=Types,Waits` enables only these features, and
 //! `EAGLE_FEATURES=-Busy` disables one. `EAGLE_LONG` runs for ten minutes.
 
+mod admin_clients;
 mod features;
+mod fixture;
 mod operations;
-mod strangers;
-mod world;
 
 use std::time::{Duration, Instant};
 
-use eagle_tests::watchdog::Watchdog;
+use eagle_tests::watchdog::TestWatchdog;
 use fastrand::Rng;
 
-use self::{features::Mix, world::World};
+use self::{features::FeatureSet, fixture::PairFixture};
 
 /// The minimum number of seeds to run, however long they take.
 const SEEDS_MIN: usize = 20;
 
 #[test]
-fn features_work_together() {
+fn all_pairs_of_features_work_together() {
     // Runs as many seeds as fit into 20 seconds. Consecutive seeds have different pairs of
     // features.
-    let watchdog = Watchdog::default();
+    let watchdog = TestWatchdog::default();
     let time = if std::env::var_os("EAGLE_LONG").is_some() { 600 } else { 20 };
     let only = std::env::var("EAGLE_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    let (begin, mut ordered, mut keys, mut count) = (Instant::now(), 0, 0, 0);
+    let (started, mut ordered, mut keys, mut count) = (Instant::now(), 0, 0, 0);
     for seed in only.map_or(0..=u64::MAX, |seed| seed..=seed) {
-        if count >= SEEDS_MIN && begin.elapsed() > Duration::from_secs(time) {
+        if count >= SEEDS_MIN && started.elapsed() > Duration::from_secs(time) {
             break;
         }
-        let mix = Mix::of(seed, &mut Rng::with_seed(seed));
-        watchdog.begin(format!("EAGLE_SEED={seed} {mix:?}"));
-        match World::new(seed, mix, &watchdog).run() {
+        let mix = FeatureSet::from_seed(seed, &mut Rng::with_seed(seed));
+        watchdog.restart_log(format!("EAGLE_SEED={seed} {mix:?}"));
+        match PairFixture::new(seed, mix, &watchdog).run() {
             Ok(outcome) => {
                 (ordered, keys) = (ordered + usize::from(outcome.is_ordered), keys + outcome.keys);
                 count += 1;
             }
-            Err(why) => panic!("{}\nEAGLE_SEED={seed}: {why}", watchdog.story(60)),
+            Err(reason) => panic!("{}\nEAGLE_SEED={seed}: {reason}", watchdog.log_excerpt(60)),
         }
     }
     let is_chosen = only.is_some() || std::env::var_os("EAGLE_FEATURES").is_some();

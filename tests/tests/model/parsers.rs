@@ -9,50 +9,50 @@ const INPUT_BYTES: usize = 1000;
 
 /// Runs a target on a thread that is named after each seed. A panic and a stack overflow both print
 /// that name.
-fn run(target: fn(&[u8]) -> fuzz::Tally) {
-    let (mut accepted, mut refused) = (0, 0);
+fn run(target: fn(&[u8]) -> fuzz::ParseCounts) {
+    let (mut accepted, mut rejected) = (0, 0);
     for seed in seeds(0..100) {
         let mut input = vec![0; INPUT_BYTES];
         fastrand::Rng::with_seed(seed).fill(&mut input);
         let builder = thread::Builder::new().name(format!("EAGLE_SEED={seed}"));
         let running = builder.spawn(move || target(&input)).expect("a thread");
-        let tally = running.join().unwrap_or_else(|_| panic!("EAGLE_SEED={seed}"));
-        (accepted, refused) = (accepted + tally.accepted, refused + tally.refused);
+        let counts = running.join().unwrap_or_else(|_| panic!("EAGLE_SEED={seed}"));
+        (accepted, rejected) = (accepted + counts.accepted, rejected + counts.rejected);
     }
-    assert!(refused > 0 && 5 * accepted > refused, "{accepted} accepted, {refused} refused");
+    assert!(rejected > 0 && 5 * accepted > rejected, "{accepted} accepted, {rejected} refused");
 }
 
 #[test]
-fn search_queries() {
+fn random_search_queries_are_handled() {
     run(fuzz::query);
 }
 
 #[test]
-fn aggregate_expressions() {
+fn random_aggregate_expressions_are_handled() {
     run(fuzz::expression);
 }
 
 #[test]
-fn index_definitions() {
+fn random_index_definitions_are_handled() {
     run(fuzz::definition);
 }
 
 #[test]
-fn json_paths() {
+fn random_json_paths_are_handled() {
     run(fuzz::path);
 }
 
 #[test]
-fn shapes() {
+fn random_wkt_shapes_are_handled() {
     run(fuzz::shape);
 }
 
 #[test]
-fn module_values() {
+fn random_module_values_are_handled() {
     run(fuzz::module);
 }
 
 #[test]
-fn cluster_messages() {
+fn random_cluster_messages_are_handled() {
     run(fuzz::cluster);
 }

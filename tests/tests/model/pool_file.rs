@@ -19,9 +19,9 @@ use eagle_pmem::{
 };
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
-    Budget, ReplayError,
+    ReplayError, WorkBudget,
     call::{Call, DbId, UnixMs},
-    command::{self, lookup::Lookup, refusal},
+    command::{self, lookup::SpecLookup, request_check},
     shard::{Shard, ShardConfig},
 };
 
@@ -41,16 +41,18 @@ fn superblock() -> Superblock {
         hash_seed: 7,
         boot_id: [9; 16],
         checkpoint: 0,
-        note: 0,
+        stable_epoch: 0,
         together: 0,
     }
 }
 
-fn execute(shard: &mut Shard, db: u16, words: &[&[u8]]) -> Vec<u8> {
-    let lookup = Lookup::new(command::rows());
+fn execute(shard: &mut Shard, db: u16, argv: &[&[u8]]) -> Vec<u8> {
+    let lookup = SpecLookup::new(command::rows());
     let mut args = OwnedArgs::default();
-    words.iter().for_each(|word| args.push(word));
-    let refusal::Named::Row(spec) = refusal::find(&lookup, args.as_args()) else {
+    argv.iter().for_each(|word| args.push(word));
+    let request_check::ResolvedCommand::Known(spec) =
+        request_check::resolve_command(&lookup, args.as_args())
+    else {
         panic!("a command")
     };
     let mut out = Vec::new();
@@ -66,9 +68,9 @@ fn execute(shard: &mut Shard, db: u16, words: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-fn text(shard: &mut Shard, db: u16, line: &str) -> String {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    String::from_utf8(execute(shard, db, &words)).expect("text")
+fn execute_line(shard: &mut Shard, db: u16, line: &str) -> String {
+    let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    String::from_utf8(execute(shard, db, &argv)).expect("text")
 }
 
 /// Loads a pool file completely.
@@ -92,10 +94,10 @@ fn commit(shard: &mut Shard, path: &Path) {
     for range in ranges {
         file.write_all_at(shard.pool_bytes(range.clone()), range.start).expect("a write");
     }
-    shard.written(position);
+    shard.on_written(position);
     let is_all = position == shard.position();
-    let mark = shard.begin_sync();
-    shard.end_sync(mark);
+    let marker = shard.begin_sync();
+    shard.end_sync(marker);
     if !is_all {
         commit(shard, path);
     }
@@ -113,7 +115,7 @@ fn write_transactions(shard: &mut Shard, path: &Path) {
     ];
     for (line, number, step) in pieces {
         shard.begin_group();
-        text(shard, 0, line);
+        execute_line(shard, 0, line);
         shard.end_group(Some(&TransactionMark { id: transaction(number), step }));
     }
     shard.append_commit(transaction(1));
@@ -121,7 +123,7 @@ fn write_transactions(shard: &mut Shard, path: &Path) {
 }
 
 /// Builds a pool with every kind of record of a format version.
-fn make(path: &Path, version: u32) {
+fn build_pool(path: &Path, version: u32) {
     PoolFile::create(path, &superblock()).expect("a pool");
     let mut shard = load(path, false).expect("an empty pool");
     while shard.loading().is_some() {
@@ -142,7 +144,7 @@ fn make(path: &Path, version: u32) {
         "RENAME renamed name",
         &format!("SET expired value PXAT {}", NOW.0 + 1),
     ] {
-        text(&mut shard, 0, line);
+        execute_line(&mut shard, 0, line);
         commit(&mut shard, path);
     }
     // List nodes with some items removed, and items that are not in a node yet.
@@ -150,10 +152,10 @@ fn make(path: &Path, version: u32) {
     for nth in 0..330 {
         let _ = write!(push, " {nth:0>50}");
     }
-    text(&mut shard, 0, &push);
+    execute_line(&mut shard, 0, &push);
     commit(&mut shard, path);
     (1..=12).for_each(|id| {
-        drop(text(&mut shard, 0, &format!("XADD stream {id}-1 name {id:0>400} size {id}")));
+        drop(execute_line(&mut shard, 0, &format!("XADD stream {id}-1 name {id:0>400} size {id}")));
     });
     for line in [
         "LPOP list 3",
@@ -162,7 +164,7 @@ fn make(path: &Path, version: u32) {
         "LSET list 100 set",
         "XDEL stream 5-1",
     ] {
-        text(&mut shard, 0, line);
+        execute_line(&mut shard, 0, line);
         commit(&mut shard, path);
     }
     if version >= 6 {
@@ -170,7 +172,7 @@ fn make(path: &Path, version: u32) {
         for line in
             [&format!("SETRANGE patched 66000 {}", "y".repeat(2000)), "SETBIT patched 536001 0"]
         {
-            text(&mut shard, 0, line);
+            execute_line(&mut shard, 0, line);
             commit(&mut shard, path);
         }
     }
@@ -185,16 +187,16 @@ fn make(path: &Path, version: u32) {
             "BF.ADD filter one",
             "BF.ADD filter two",
         ] {
-            text(&mut shard, 0, line);
+            execute_line(&mut shard, 0, line);
             commit(&mut shard, path);
         }
     }
     // The expired key is removed by a roll record.
-    shard.background(UnixMs(NOW.0 + 2), Budget { records: 1000, is_idle: true });
-    text(&mut shard, 2, "SET flushed value");
-    text(&mut shard, 2, "FLUSHDB");
-    text(&mut shard, 2, "SET third value");
-    text(&mut shard, 0, "SWAPDB 1 2");
+    shard.run_background(UnixMs(NOW.0 + 2), WorkBudget { records: 1000, is_idle: true });
+    execute_line(&mut shard, 2, "SET flushed value");
+    execute_line(&mut shard, 2, "FLUSHDB");
+    execute_line(&mut shard, 2, "SET third value");
+    execute_line(&mut shard, 0, "SWAPDB 1 2");
     if version >= 4 {
         write_transactions(&mut shard, path);
     }
@@ -216,7 +218,7 @@ fn check_contents(shard: &mut Shard, version: u32) {
             ("BF.MEXISTS filter one two three", "*3\r\n:1\r\n:1\r\n:0\r\n"),
             ("DEL document wide filter", ":3\r\n"),
         ] {
-            assert_eq!(text(shard, 0, line), expected, "{line}");
+            assert_eq!(execute_line(shard, 0, line), expected, "{line}");
         }
     }
     if version >= 6 {
@@ -226,7 +228,7 @@ fn check_contents(shard: &mut Shard, version: u32) {
             ("GETRANGE patched 66999 67001", "$3\r\ny9y\r\n"),
             ("DEL patched", ":1\r\n"),
         ] {
-            assert_eq!(text(shard, 0, line), expected, "{line}");
+            assert_eq!(execute_line(shard, 0, line), expected, "{line}");
         }
     }
     if version >= 5 {
@@ -248,7 +250,7 @@ fn check_contents(shard: &mut Shard, version: u32) {
             ),
             ("DEL list stream", ":2\r\n".to_owned()),
         ] {
-            assert_eq!(text(shard, 0, line), expected, "{line}");
+            assert_eq!(execute_line(shard, 0, line), expected, "{line}");
         }
     }
     for (db, line, expected) in [
@@ -269,7 +271,7 @@ fn check_contents(shard: &mut Shard, version: u32) {
         (1, "DBSIZE", ":1\r\n"),
         (2, "DBSIZE", ":0\r\n"),
     ] {
-        assert_eq!(text(shard, db, line), expected, "{line}");
+        assert_eq!(execute_line(shard, db, line), expected, "{line}");
     }
 }
 
@@ -280,7 +282,7 @@ fn fixture(version: u32) -> PathBuf {
 /// Writes a pool as a fixture, omitting all-zero pages and the trailing zeros of the others.
 fn bless(pool: &Path, to: &Path) {
     let file = fs::read(pool).expect("a pool");
-    let mut text = format!(
+    let mut jsonl = format!(
         "{{\"eagle_quarantine\":1,\"pool\":\"shard-00.pool\",\"pool_id\":42,\"extent_bytes\":{EXTENT}}}\n"
     );
     for (nth, page) in file.chunks(512).enumerate() {
@@ -288,12 +290,12 @@ fn bless(pool: &Path, to: &Path) {
         if len > 0 {
             let (byte, base64) = (nth * 512, STANDARD.encode(&page[..len]));
             let _ = writeln!(
-                text,
+                jsonl,
                 "{{\"byte\":{byte},\"len\":{len},\"extent\":0,\"what\":\"bytes\",\"base64\":\"{base64}\"}}"
             );
         }
     }
-    fs::write(to, text).expect("a fixture");
+    fs::write(to, jsonl).expect("a fixture");
 }
 
 /// Expands the fixture of a version into a pool file.
@@ -308,12 +310,12 @@ fn restore(version: u32, to: &Path) {
 }
 
 #[test]
-fn pools_of_every_version_hold_what_they_held() {
+fn pools_of_every_format_version_load_intact() {
     // Each fixture was written by the release that had that format.
-    let folder = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a directory");
     if std::env::var_os("EAGLE_BLESS").is_some() && !fixture(FORMAT_VERSION).exists() {
-        let path = folder.path().join("new.pool");
-        make(&path, FORMAT_VERSION);
+        let path = dir.path().join("new.pool");
+        build_pool(&path, FORMAT_VERSION);
         bless(&path, &fixture(FORMAT_VERSION));
     }
     // Versions that no release wrote have no fixture.
@@ -321,7 +323,7 @@ fn pools_of_every_version_hold_what_they_held() {
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
     assert!([1, 2, 3, 5, 6, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
     for version in versions {
-        let path = folder.path().join(format!("v{version}.pool"));
+        let path = dir.path().join(format!("v{version}.pool"));
         restore(version, &path);
         let mut shard =
             load(&path, false).unwrap_or_else(|error| panic!("version {version}: {error}"));
@@ -331,91 +333,92 @@ fn pools_of_every_version_hold_what_they_held() {
 }
 
 #[test]
-fn a_pool_made_now_is_as_it_was_made_then() {
+fn a_new_pool_matches_its_fixture_byte_for_byte() {
     // The comparison is byte for byte, because any format change needs a new version.
-    let folder = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a directory");
     for version in FORMAT_VERSION_BASE..=FORMAT_VERSION {
-        let [made, kept] =
-            ["made", "kept"].map(|name| folder.path().join(format!("{name}-{version}.pool")));
-        make(&made, version);
-        restore(version, &kept);
-        let (made, kept) = (fs::read(&made).expect("a pool"), fs::read(&kept).expect("a pool"));
-        let differs = made.iter().zip(&kept).position(|(made, kept)| made != kept);
+        let [made, stored] =
+            ["made", "kept"].map(|name| dir.path().join(format!("{name}-{version}.pool")));
+        build_pool(&made, version);
+        restore(version, &stored);
+        let (made, stored) = (fs::read(&made).expect("a pool"), fs::read(&stored).expect("a pool"));
+        let differs = made.iter().zip(&stored).position(|(made, stored)| made != stored);
         assert_eq!(differs, None, "version {version}: the first differing byte");
     }
 }
 
 /// Runs the `check` subcommand on a directory.
-fn check(folder: &Path, words: &[&str]) -> (String, u8) {
-    let mut all = vec!["--dir".to_owned(), folder.display().to_string()];
-    all.extend(words.iter().map(ToString::to_string));
+fn run_check(dir: &Path, argv: &[&str]) -> (String, u8) {
+    let mut all = vec!["--dir".to_owned(), dir.display().to_string()];
+    all.extend(argv.iter().map(ToString::to_string));
     check::run(&all)
 }
 
 #[test]
-fn check_tells_sound_damaged_and_unreadable_apart_and_changes_nothing() {
+fn check_classifies_pools_without_changing_them() {
     // Covers an intact pool, a flipped bit (whose offset is reported), a lost superblock, and a
     // directory that is empty or in use.
-    let folder = tempfile::tempdir().expect("a directory");
-    let path = folder.path().join("shard-00.pool");
-    let (text, code) = check(folder.path(), &[]);
-    assert!(code == 2 && text.contains("no pools"), "{text}");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("shard-00.pool");
+    let (output, code) = run_check(dir.path(), &[]);
+    assert!(code == 2 && output.contains("no pools"), "{output}");
     restore(FORMAT_VERSION_BASE, &path);
-    let sound = fs::read(&path).expect("a pool");
-    let (text, code) = check(folder.path(), &[]);
+    let intact = fs::read(&path).expect("a pool");
+    let (output, code) = run_check(dir.path(), &[]);
     assert!(
-        code == 0 && text.contains("shard-00.pool: sound") && text.contains("keys: 11"),
-        "{text}"
+        code == 0 && output.contains("shard-00.pool: sound") && output.contains("keys: 11"),
+        "{output}"
     );
-    let (text, code) = check(folder.path(), &["--json"]);
+    let (output, code) = run_check(dir.path(), &["--json"]);
     assert!(
-        code == 0 && text.contains("\"condition\": \"sound\"") && text.contains("\"damage\": []"),
-        "{text}"
+        code == 0
+            && output.contains("\"condition\": \"sound\"")
+            && output.contains("\"damage\": []"),
+        "{output}"
     );
 
-    let at = sound.windows(5).position(|bytes| bytes == b"12345").expect("the value");
-    let mut damaged = sound.clone();
+    let at = intact.windows(5).position(|bytes| bytes == b"12345").expect("the value");
+    let mut damaged = intact.clone();
     damaged[at] ^= 4;
     fs::write(&path, &damaged).expect("a file");
-    let (text, code) = check(folder.path(), &["--json"]);
+    let (output, code) = run_check(dir.path(), &["--json"]);
     assert!(
         code == 1
-            && text.contains("\"condition\": \"damaged\"")
-            && text.contains("\"what\": \"records\""),
-        "{text}"
+            && output.contains("\"condition\": \"damaged\"")
+            && output.contains("\"what\": \"records\""),
+        "{output}"
     );
-    let place =
-        text.split("\"byte\": ").nth(1).and_then(|rest| rest.split(',').next()).expect("an offset");
-    let place: usize = place.parse().expect("a number");
-    assert!(place < at && at < place + 64, "{place} for {at}");
+    let offset = output
+        .split("\"byte\": ")
+        .nth(1)
+        .and_then(|rest| rest.split(',').next())
+        .expect("an offset");
+    let offset: usize = offset.parse().expect("a number");
+    assert!(offset < at && at < offset + 64, "{offset} for {at}");
     assert_eq!(fs::read(&path).expect("a pool"), damaged, "nothing is written");
-    assert_eq!(
-        fs::read_dir(folder.path()).expect("a directory").count(),
-        1,
-        "no other file either"
-    );
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 1, "no other file either");
 
-    let mut one_copy = sound.clone();
+    let mut one_copy = intact.clone();
     one_copy[100] ^= 1;
     fs::write(&path, &one_copy).expect("a file");
-    assert_eq!(check(folder.path(), &[]).1, 1, "one copy of the superblock");
+    assert_eq!(run_check(dir.path(), &[]).1, 1, "one copy of the superblock");
     load(&path, false).expect("the other copy is as good");
     one_copy[PAGE + 100] ^= 1;
     fs::write(&path, &one_copy).expect("a file");
-    let (text, code) = check(folder.path(), &[]);
-    assert!(code == 2 && text.contains("checksum"), "{text}");
-    let lock = fs::File::create(folder.path().join("eagle.lock")).expect("a file");
+    let (output, code) = run_check(dir.path(), &[]);
+    assert!(code == 2 && output.contains("checksum"), "{output}");
+    let lock = fs::File::create(dir.path().join("eagle.lock")).expect("a file");
     lock.try_lock().expect("a lock");
-    assert_eq!(check(folder.path(), &[]).1, 2, "the directory is locked");
+    assert_eq!(run_check(dir.path(), &[]).1, 2, "the directory is locked");
     assert_eq!(check::run(&["--nonsense".to_owned()]).1, 2);
 }
 
 #[test]
-fn what_was_damaged_is_kept_before_it_is_left_out() {
+fn corrupt_bytes_are_quarantined_before_they_are_dropped() {
     // Without accept-damage the pool is rejected and unchanged. With it, the corrupt bytes are
     // counted and saved in a quarantine file next to the pool, and the rest then opens normally.
-    let folder = tempfile::tempdir().expect("a directory");
-    let path = folder.path().join("shard-00.pool");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("shard-00.pool");
     restore(FORMAT_VERSION_BASE, &path);
     let mut file = fs::read(&path).expect("a pool");
     let at = file.windows(5).position(|bytes| bytes == b"12345").expect("the value");
@@ -423,19 +426,22 @@ fn what_was_damaged_is_kept_before_it_is_left_out() {
     fs::write(&path, &file).expect("a file");
     let Err(ReplayError::Damaged(report)) = load(&path, false) else { panic!("damage is refused") };
     let [damage] = report.damage[..] else { panic!("one place") };
-    assert!(damage.what == DamageKind::Records && damage.range(u64::MAX).contains(&(at as u64)));
+    assert!(damage.kind == DamageKind::Records && damage.range(u64::MAX).contains(&(at as u64)));
     assert_eq!(fs::read(&path).expect("a pool"), file, "refused, nothing is changed");
 
     let mut shard = load(&path, true).expect("damage is accepted");
     let (quarantine, bytes) = shard.recovery().quarantine.clone().expect("a quarantine");
     assert!(quarantine.to_string_lossy().ends_with("shard-00.quarantine-1700000000"));
-    let kept = read_quarantine(&quarantine).expect("a quarantine");
+    let stored = read_quarantine(&quarantine).expect("a quarantine");
     let range = damage.range(u64::MAX);
-    assert_eq!((kept.len(), kept[0].byte, kept[0].what.as_str()), (1, range.start, "records"));
-    assert_eq!(kept[0].bytes, file[range.start as usize..range.end as usize]);
+    assert_eq!(
+        (stored.len(), stored[0].byte, stored[0].kind.as_str()),
+        (1, range.start, "records")
+    );
+    assert_eq!(stored[0].bytes, file[range.start as usize..range.end as usize]);
     assert_eq!(bytes, range.end - range.start);
     assert_eq!(fs::read(&path).expect("a pool"), file, "until it is committed, nothing is changed");
-    assert_eq!(text(&mut shard, 0, "GET number"), "$-1\r\n");
+    assert_eq!(execute_line(&mut shard, 0, "GET number"), "$-1\r\n");
     while shard.loading().is_some() {
         commit(&mut shard, &path);
     }

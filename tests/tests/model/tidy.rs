@@ -9,7 +9,7 @@ use std::{
 use syn::visit::{self, Visit};
 
 /// The allowed top-level entries.
-const TOP: [&str; 10] = [
+const TOP_LEVEL: [&str; 10] = [
     "Cargo.lock",
     "Cargo.toml",
     "README.md",
@@ -22,7 +22,7 @@ const TOP: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
-const UNSAFE: [&str; 14] = [
+const UNSAFE_ALLOWED: [&str; 14] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
     "eagle-node/src/client/tls_proxy.rs",
@@ -45,21 +45,21 @@ const FUNCTION_LINES_MAX: usize = 70;
 /// The maximum line width.
 const COLUMNS_MAX: usize = 100;
 /// Markers of unfinished work, and meaningless file names.
-const WORDS: [&str; 6] = ["todo!", "unimplemented!", "TODO", "FIXME", "XXX", "dbg!"];
-const NAMES: [&str; 4] = ["util", "utils", "helper", "helpers"];
+const UNFINISHED_MARKERS: [&str; 6] = ["todo!", "unimplemented!", "TODO", "FIXME", "XXX", "dbg!"];
+const BANNED_FILE_NAMES: [&str; 4] = ["util", "utils", "helper", "helpers"];
 /// The maximum number of types with the same name in a crate.
-const NAMESAKES_MAX: usize = 3;
+const SAME_NAME_TYPES_MAX: usize = 3;
 
 /// The top-level modules of a crate by level, lowest first. No module imports one from a higher
 /// level; those of one level may import each other.
 struct Layers {
     /// The folder of the crate's sources.
-    folder: &'static str,
+    dir: &'static str,
     levels: &'static [&'static [&'static str]],
 }
 
 const NODE_LAYERS: Layers = Layers {
-    folder: "eagle-node/src/",
+    dir: "eagle-node/src/",
     levels: &[
         &["origin"],
         &["script"],
@@ -85,7 +85,7 @@ const NODE_LAYERS: Layers = Layers {
 };
 
 const SHARD_LAYERS: Layers = Layers {
-    folder: "eagle-shard/src/",
+    dir: "eagle-shard/src/",
     levels: &[
         &["glob"],
         &["geo"],
@@ -118,19 +118,19 @@ fn root() -> &'static Path {
 /// All files except those of git and of builds, relative to the root.
 fn files() -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![root().to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the repository") {
+    let mut dirs = vec![root().to_path_buf()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a folder of the repository") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-            let at_top = folder == root();
+            let at_top = dir == root();
             if path.is_dir() {
                 if !(name == ".git"
                     || name == "target"
                     || name == "node_modules"
                     || at_top && name == "data")
                 {
-                    folders.push(path);
+                    dirs.push(path);
                 }
             } else {
                 found.push(path.strip_prefix(root()).expect("below the top").to_path_buf());
@@ -159,24 +159,27 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// Asserts that there are no violations, and lists all of them otherwise.
-fn none(what: &str, found: &[String]) {
-    assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
+fn assert_none(rule: &str, found: &[String]) {
+    assert!(found.is_empty(), "{rule}:\n{}", found.join("\n"));
 }
 
 #[test]
 fn the_top_level_is_fixed() {
     // Dotfiles that tools need are fine; builds and data are not part of the repository.
-    let odd =
+    let names =
         fs::read_dir(root()).expect("the top").map(|entry| entry.expect("an entry").file_name());
-    let odd = odd.map(|name| name.to_string_lossy().into_owned());
+    let names = names.map(|name| name.to_string_lossy().into_owned());
     let known = |name: &String| {
-        TOP.contains(&&**name) || name.starts_with('.') || name == "target" || name == "data"
+        TOP_LEVEL.contains(&&**name) || name.starts_with('.') || name == "target" || name == "data"
     };
-    none("not of the fixed top level", &odd.filter(|name| !known(name)).collect::<Vec<_>>());
+    assert_none(
+        "not of the fixed top level",
+        &names.filter(|name| !known(name)).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
-fn each_file_says_what_it_is_and_is_about_one_thing() {
+fn each_file_has_module_docs_and_a_bounded_length() {
     // Each file starts with its module documentation and is within the length limit.
     let mut found = Vec::new();
     for (path, text) in sources() {
@@ -188,14 +191,14 @@ fn each_file_says_what_it_is_and_is_about_one_thing() {
             found.push(format!("{path}: {lines} lines"));
         }
         let stem = Path::new(&path).file_stem().expect("a name").to_string_lossy().into_owned();
-        if NAMES.contains(&&*stem) {
+        if BANNED_FILE_NAMES.contains(&&*stem) {
             found.push(format!("{path}: a meaningless file name"));
         }
     }
-    none("files", &found);
+    assert_none("files", &found);
 }
 
-fn depth(line: &str) -> usize {
+fn indent(line: &str) -> usize {
     line.len() - line.trim_start().len()
 }
 
@@ -204,12 +207,12 @@ fn functions(text: &str) -> Vec<Vec<(usize, &str)>> {
     let lines: Vec<(usize, &str)> = (1..).zip(text.lines()).collect();
     let begins = |line: &str| {
         let line = line.trim_start();
-        let words = ["pub", "const", "unsafe", "async", "extern"];
+        let args = ["pub", "const", "unsafe", "async", "extern"];
         line.starts_with("fn ")
-            || line.contains(" fn ") && words.iter().any(|word| line.starts_with(word))
+            || line.contains(" fn ") && args.iter().any(|word| line.starts_with(word))
     };
     let function = |at: usize| {
-        let ends = |line: &str| depth(line) == depth(lines[at].1) && line.ends_with(['}', ';']);
+        let ends = |line: &str| indent(line) == indent(lines[at].1) && line.ends_with(['}', ';']);
         let end = (at..lines.len()).find(|end| ends(lines[*end].1)).expect("a function ends");
         lines[at..=end].to_vec()
     };
@@ -218,9 +221,9 @@ fn functions(text: &str) -> Vec<Vec<(usize, &str)>> {
 
 /// Counts the branches of a function.
 #[derive(Default)]
-struct Branches(usize);
+struct BranchCounter(usize);
 
-impl<'ast> Visit<'ast> for Branches {
+impl<'ast> Visit<'ast> for BranchCounter {
     fn visit_expr(&mut self, expression: &'ast syn::Expr) {
         use syn::Expr::{ForLoop, If, Loop, Match, While};
         let is_one = matches!(expression, ForLoop(_) | If(_) | Loop(_) | Match(_) | While(_));
@@ -234,7 +237,7 @@ impl<'ast> Visit<'ast> for Branches {
 fn is_table(function: &[(usize, &str)]) -> bool {
     let text: Vec<&str> = function.iter().map(|(_, line)| *line).collect();
     let function: syn::ImplItemFn = syn::parse_str(&text.join("\n")).expect("a function");
-    let mut branches = Branches::default();
+    let mut branches = BranchCounter::default();
     branches.visit_block(&function.block);
     function.block.stmts.len() == 1 && branches.0 <= 1
 }
@@ -255,7 +258,7 @@ fn functions_do_one_thing() {
             }
         }
     }
-    none("long functions", &found);
+    assert_none("long functions", &found);
 }
 
 #[test]
@@ -276,7 +279,7 @@ fn lines_fit_two_files_side_by_side() {
             }
         }
     }
-    none("lines of more than 100 columns", &found);
+    assert_none("lines of more than 100 columns", &found);
 }
 
 #[test]
@@ -289,12 +292,12 @@ fn nothing_is_left_undone() {
                 line.split(|c: char| !(c.is_alphanumeric() || "_!".contains(c)))
                     .any(|part| part == word)
             };
-            if WORDS.iter().any(|word| hits(word)) {
+            if UNFINISHED_MARKERS.iter().any(|word| hits(word)) {
                 found.push(format!("{path}:{number}: {}", line.trim()));
             }
         }
     }
-    none("left undone", &found);
+    assert_none("left undone", &found);
 }
 
 /// The anchor of a heading: lower case, `-` for spaces, no other punctuation.
@@ -304,7 +307,7 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn links_of_the_manual_lead_somewhere() {
+fn all_links_in_the_manual_resolve() {
     // Each link points to an existing file and heading, and every page is reachable from README.md.
     let pages = files()
         .into_iter()
@@ -322,7 +325,7 @@ fn links_of_the_manual_lead_somewhere() {
             } else {
                 page.with_file_name(path).canonicalize()
             };
-            let leads = target.as_ref().is_ok_and(|target| {
+            let resolves = target.as_ref().is_ok_and(|target| {
                 let text = fs::read_to_string(target).unwrap_or_default();
                 let mut headings = text
                     .lines()
@@ -330,7 +333,7 @@ fn links_of_the_manual_lead_somewhere() {
                     .map(|line| line.trim_start_matches('#'));
                 heading.is_empty() || headings.any(|line| anchor(line) == heading)
             });
-            if !leads {
+            if !resolves {
                 found.push(format!("{}: {link}", page.display()));
             }
             reached.extend(target);
@@ -341,11 +344,11 @@ fn links_of_the_manual_lead_somewhere() {
         .filter(|page| !reached.contains(*page))
         .map(|page| format!("{}: no page links to it", page.display()));
     found.extend(lost);
-    none("links", &found);
+    assert_none("links", &found);
 }
 
 /// Patterns that special-case a command by its name.
-const NAMED: [&str; 5] = [
+const NAME_CHECKS: [&str; 5] = [
     "spec.name == \"",
     "spec.name != \"",
     "match spec.name",
@@ -354,21 +357,22 @@ const NAMED: [&str; 5] = [
 ];
 
 #[test]
-fn no_code_asks_for_a_command_by_its_name() {
-    // The command table describes how a command differs (`Traits`). Tests may name commands.
+fn no_code_matches_on_command_names() {
+    // The command table describes how a command differs (`CommandTraits`). Tests may name commands.
     let of_product = |path: &str| path.starts_with("eagle-") && !path.ends_with("/tests.rs");
     let mut found = Vec::new();
     for (path, text) in sources().into_iter().filter(|(path, _)| of_product(path)) {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let lines =
-            (1..).zip(code.lines()).filter(|(_, line)| NAMED.iter().any(|way| line.contains(way)));
+        let lines = (1..)
+            .zip(code.lines())
+            .filter(|(_, line)| NAME_CHECKS.iter().any(|way| line.contains(way)));
         found.extend(lines.map(|(number, line)| format!("{path}:{number}: {}", line.trim())));
     }
-    none("commands matched by name", &found);
+    assert_none("commands matched by name", &found);
 }
 
 #[test]
-fn unsafe_stands_where_it_may() {
+fn unsafe_appears_only_where_allowed() {
     // It is allowed in the pool, the SIMD probe and the runtime. Runtime tests observe processes
     // from outside and need none.
     let begins = |line: &str| {
@@ -376,7 +380,9 @@ fn unsafe_stands_where_it_may() {
     };
     let mut found = Vec::new();
     for (path, text) in sources() {
-        if UNSAFE.iter().any(|place| path.starts_with(place)) || path.starts_with("bench/") {
+        if UNSAFE_ALLOWED.iter().any(|prefix| path.starts_with(prefix))
+            || path.starts_with("bench/")
+        {
             continue;
         }
         let lines = (1..)
@@ -384,11 +390,11 @@ fn unsafe_stands_where_it_may() {
             .filter(|(_, line)| begins(line) && !line.trim_start().starts_with("//"));
         found.extend(lines.map(|(number, line)| format!("{path}:{number}: {}", line.trim())));
     }
-    none("unsafe", &found);
+    assert_none("unsafe", &found);
 }
 
 #[test]
-fn tests_say_what_they_show() {
+fn tests_start_with_a_comment() {
     // A test starts with a comment, unless it is very short. An ignored test gives a reason.
     let mut found = Vec::new();
     for (path, text) in sources() {
@@ -398,21 +404,22 @@ fn tests_say_what_they_show() {
                 continue;
             };
             let ignored = lines[number..opening].iter().any(|line| line.starts_with("#[ignore"));
-            let said = ignored || lines.get(opening + 1).is_some_and(|line| line.starts_with("//"));
+            let is_documented =
+                ignored || lines.get(opening + 1).is_some_and(|line| line.starts_with("//"));
             let short = lines[opening..].iter().take(6).any(|line| *line == "}");
-            if !said && !short {
+            if !is_documented && !short {
                 found.push(format!("{path}:{}: {}", opening + 1, lines[opening]));
             }
         }
     }
-    none("tests without a leading comment", &found);
+    assert_none("tests without a leading comment", &found);
 }
 
 /// The names of the types that a file defines.
 #[derive(Default)]
-struct Types(Vec<String>);
+struct TypeCollector(Vec<String>);
 
-impl<'ast> Visit<'ast> for Types {
+impl<'ast> Visit<'ast> for TypeCollector {
     fn visit_item(&mut self, item: &'ast syn::Item) {
         let name = match item {
             syn::Item::Enum(item) => Some(&item.ident),
@@ -430,31 +437,31 @@ impl<'ast> Visit<'ast> for Types {
 #[test]
 fn few_types_of_a_crate_share_a_name() {
     // A name that fits many types, such as `Part`, describes none of them.
-    let mut places: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+    let mut definitions: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     for (path, text) in sources() {
         let crate_of = path.split('/').next().unwrap_or_default().to_owned();
-        let mut types = Types::default();
+        let mut types = TypeCollector::default();
         types.visit_file(&syn::parse_file(&text).expect("Rust"));
         for name in types.0 {
-            places.entry((crate_of.clone(), name)).or_default().push(path.clone());
+            definitions.entry((crate_of.clone(), name)).or_default().push(path.clone());
         }
     }
-    let many = places.iter().filter(|(_, paths)| paths.len() > NAMESAKES_MAX);
+    let many = definitions.iter().filter(|(_, paths)| paths.len() > SAME_NAME_TYPES_MAX);
     let many = many.map(|((of, name), paths)| format!("{of}: {name}: {}", paths.join(", ")));
-    none("types that share a name", &many.collect::<Vec<_>>());
+    assert_none("types that share a name", &many.collect::<Vec<_>>());
 }
 
 /// Collects the top-level modules that a file refers to, outside of its tests.
-struct Imports {
+struct ImportCollector {
     /// The path of the module being visited.
     within: Vec<String>,
     /// Each top-level module, with the full path that was found.
     found: BTreeSet<(String, String)>,
 }
 
-impl Imports {
+impl ImportCollector {
     /// Records a path if it starts in this crate.
-    fn note(&mut self, path: &[String]) {
+    fn record_path(&mut self, path: &[String]) {
         let above = path.iter().take_while(|name| *name == "super").count();
         let whole: Vec<String> = match path.first().map(String::as_str) {
             Some("crate") => path[1..].to_vec(),
@@ -470,21 +477,21 @@ impl Imports {
     }
 
     /// Records every path of a `use`.
-    fn note_tree(&mut self, before: &[String], tree: &syn::UseTree) {
+    fn record_use_tree(&mut self, before: &[String], tree: &syn::UseTree) {
         let with = |name: &syn::Ident| [before, &[name.to_string()]].concat();
         match tree {
-            syn::UseTree::Path(path) => self.note_tree(&with(&path.ident), &path.tree),
-            syn::UseTree::Name(name) => self.note(&with(&name.ident)),
-            syn::UseTree::Rename(name) => self.note(&with(&name.ident)),
-            syn::UseTree::Glob(_) => self.note(before),
+            syn::UseTree::Path(path) => self.record_use_tree(&with(&path.ident), &path.tree),
+            syn::UseTree::Name(name) => self.record_path(&with(&name.ident)),
+            syn::UseTree::Rename(name) => self.record_path(&with(&name.ident)),
+            syn::UseTree::Glob(_) => self.record_path(before),
             syn::UseTree::Group(group) => {
-                group.items.iter().for_each(|tree| self.note_tree(before, tree));
+                group.items.iter().for_each(|tree| self.record_use_tree(before, tree));
             }
         }
     }
 }
 
-impl<'ast> Visit<'ast> for Imports {
+impl<'ast> Visit<'ast> for ImportCollector {
     fn visit_item_mod(&mut self, module: &'ast syn::ItemMod) {
         let is_test = module.attrs.iter().any(|attribute| attribute.path().is_ident("cfg"));
         if !is_test {
@@ -495,11 +502,11 @@ impl<'ast> Visit<'ast> for Imports {
     }
 
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
-        self.note_tree(&[], &item.tree);
+        self.record_use_tree(&[], &item.tree);
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
-        self.note(
+        self.record_path(
             &path.segments.iter().map(|segment| segment.ident.to_string()).collect::<Vec<_>>(),
         );
         visit::visit_path(self, path);
@@ -511,7 +518,7 @@ impl<'ast> Visit<'ast> for Imports {
         for rest in tokens.split("crate::").skip(1) {
             let path: String =
                 rest.chars().take_while(|c| c.is_alphanumeric() || "_:".contains(*c)).collect();
-            self.note(&[
+            self.record_path(&[
                 "crate".to_owned(),
                 path.split("::").next().unwrap_or_default().to_owned(),
             ]);
@@ -521,15 +528,15 @@ impl<'ast> Visit<'ast> for Imports {
 }
 
 /// What a source file imports from layers above its own.
-fn upward(layers: &Layers, path: &str, text: &str) -> Vec<String> {
+fn upward_imports(layers: &Layers, path: &str, text: &str) -> Vec<String> {
     let inside =
-        path.strip_prefix(layers.folder).expect("a file of the crate").trim_end_matches(".rs");
+        path.strip_prefix(layers.dir).expect("a file of the crate").trim_end_matches(".rs");
     let mut within: Vec<String> = inside.split('/').map(str::to_owned).collect();
     within.pop_if(|name| name == "mod");
     let height = |layer: &str| layers.levels.iter().position(|level| level.contains(&layer));
     let own = height(&within[0])
         .unwrap_or_else(|| panic!("{path}: '{}' is in no level of `Layers`", within[0]));
-    let mut imports = Imports { within, found: BTreeSet::new() };
+    let mut imports = ImportCollector { within, found: BTreeSet::new() };
     imports.visit_file(&syn::parse_file(text).expect("Rust"));
     // Constants of the crate itself, such as its version, belong to no layer.
     let above =
@@ -541,15 +548,15 @@ fn upward(layers: &Layers, path: &str, text: &str) -> Vec<String> {
 fn check_layers(layers: &Layers) {
     // `lib.rs` and `main.rs` are above all layers, and tests may use anything.
     let is_layered = |path: &str| {
-        path.strip_prefix(layers.folder).is_some_and(|file| !["lib.rs", "main.rs"].contains(&file))
+        path.strip_prefix(layers.dir).is_some_and(|file| !["lib.rs", "main.rs"].contains(&file))
     };
     let files = sources().into_iter().filter(|(path, _)| is_layered(path));
     // Skip files that are test modules.
     let files = files
         .filter(|(path, _)| !path.ends_with("/tests.rs") && !path.ends_with("command/trial.rs"));
-    none(
+    assert_none(
         "imports from a layer above",
-        &files.flat_map(|(path, text)| upward(layers, &path, &text)).collect::<Vec<_>>(),
+        &files.flat_map(|(path, text)| upward_imports(layers, &path, &text)).collect::<Vec<_>>(),
     );
 }
 
@@ -567,7 +574,7 @@ fn no_layer_of_the_shard_imports_one_above_it() {
 fn modules_of_one_level_may_import_each_other() {
     // But none of a higher level.
     let text = "use crate::{dash::Dash, shard::Shard, command::args};";
-    let found = upward(&SHARD_LAYERS, "eagle-shard/src/memory/evict.rs", text);
+    let found = upward_imports(&SHARD_LAYERS, "eagle-shard/src/memory/evict.rs", text);
     assert_eq!(found, ["eagle-shard/src/memory/evict.rs: command::args"]);
 }
 
@@ -581,7 +588,7 @@ fn an_upward_import_is_found_however_it_is_written() {
         "fn f() { println!(\"{}\", crate::tool::check::run()); }",
     ] {
         assert_eq!(
-            upward(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text).len(),
+            upward_imports(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text).len(),
             if text.contains("command") { 2 } else { 1 },
             "{text}"
         );
@@ -590,7 +597,7 @@ fn an_upward_import_is_found_however_it_is_written() {
         ["use crate::{VERSION, shared::Shared};", "#[cfg(test)] mod tests { use crate::command; }"]
     {
         assert_eq!(
-            upward(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text),
+            upward_imports(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text),
             Vec::<String>::new(),
             "{text}"
         );

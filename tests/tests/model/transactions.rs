@@ -8,22 +8,22 @@
 
 use eagle_node::{
     config::{Config, SyncMode},
-    core::event::Event,
+    core::event::CoreEvent,
     origin::ConnId,
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 use fastrand::Rng;
 
-type At = (usize, ConnId);
+type ConnHandle = (usize, ConnId);
 
 const ACCOUNTS: usize = 7;
-const EACH: i64 = 1000;
-const MARKS: usize = 5;
+const INITIAL_BALANCE: i64 = 1000;
+const MARKERS: usize = 5;
 const NAMES: usize = 5;
 const COUNTERS: usize = 6;
 const CLIENTS: usize = 4;
@@ -33,118 +33,120 @@ const SETS: usize = 12;
 /// A client's pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "a test has few of them")]
-enum Asked {
+enum PendingWrite {
     Other,
-    Mark(usize, i64),
+    Marker(usize, i64),
     Count(usize),
     /// A sync of everything that was acknowledged when it was sent.
-    Sync(Acknowledged),
+    Sync(AckedState),
 }
 
-impl Acknowledged {
+impl AckedState {
     /// The element-wise maximum.
-    fn and(mut self, other: Self) -> Self {
+    fn merge(mut self, other: Self) -> Self {
         let (own, others) = (
-            self.marks.iter_mut().flatten().chain(&mut self.counters),
-            other.marks.iter().flatten().chain(&other.counters),
+            self.markers.iter_mut().flatten().chain(&mut self.counters),
+            other.markers.iter().flatten().chain(&other.counters),
         );
         own.zip(others).for_each(|(own, other)| *own = (*own).max(*other));
         self
     }
 }
 
-struct Client {
-    at: At,
-    asked: Option<Asked>,
+struct TransactionClient {
+    at: ConnHandle,
+    pending: Option<PendingWrite>,
     /// The number of replies still expected for it.
     replies: usize,
-    heard: usize,
+    consumed: usize,
 }
 
 /// The acknowledged state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Acknowledged {
-    marks: [[i64; SETS]; CLIENTS],
+struct AckedState {
+    markers: [[i64; SETS]; CLIENTS],
     counters: [i64; COUNTERS],
 }
 
-struct Bed {
-    sim: Sim,
+struct TransactionFixture {
+    sim: SimNode,
     config: Config,
     rng: Rng,
     sync: SyncMode,
-    mark: i64,
-    acknowledged: Acknowledged,
+    marker: i64,
+    acknowledged: AckedState,
     /// The part of it that survives a power loss.
-    synced: Acknowledged,
-    clients: Vec<Client>,
+    synced: AckedState,
+    clients: Vec<TransactionClient>,
     done: usize,
     /// Records that compaction has moved.
     moved: u64,
 }
 
-fn integer(value: &Value) -> i64 {
+fn integer(value: &RespValue) -> i64 {
     match value {
-        Value::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
-        Value::Null => 0,
+        RespValue::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
+        RespValue::Null => 0,
         other => panic!("{other:?} is no number"),
     }
 }
 
-fn array(value: Value) -> Vec<Value> {
-    let Value::Array(values) = value else { panic!("{value:?} is no array") };
+fn array(value: RespValue) -> Vec<RespValue> {
+    let RespValue::Array(values) = value else { panic!("{value:?} is no array") };
     values
 }
 
-impl Bed {
+impl TransactionFixture {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0xa70);
         let sync = [SyncMode::EverySec, SyncMode::EverySec, SyncMode::Always, SyncMode::No]
             [rng.usize(..4)];
         let config = Config { sync: Some(sync), ..Config::default() };
-        let plan = Plan {
+        let params = SimParams {
             seed,
             cores: rng.u16(1..=3),
             credit: 8,
             ring: 4,
-            commits: true,
+            is_durable: true,
             delay_max: rng.u64(0..=12),
         };
         let sim = if rng.bool() {
-            Sim::with_stages(plan, config.clone())
+            SimNode::with_stages(params, config.clone())
         } else {
-            Sim::with_config(plan, config.clone())
+            SimNode::with_config(params, config.clone())
         };
-        let acknowledged = Acknowledged::default();
-        let mut bed = Self {
+        let acknowledged = AckedState::default();
+        let mut fixture = Self {
             sim,
             config,
             rng,
             sync,
-            mark: 0,
+            marker: 0,
             acknowledged,
             synced: acknowledged,
             clients: Vec::new(),
             done: 0,
             moved: 0,
         };
-        let at = bed.sim.connect(0);
+        let at = fixture.sim.connect(0);
         for account in 0..ACCOUNTS {
-            bed.sim.ask(at, &["SET", &format!("account:{account}"), &EACH.to_string()]);
+            fixture
+                .sim
+                .request(at, &["SET", &format!("account:{account}"), &INITIAL_BALANCE.to_string()]);
         }
-        bed.sim.ask(at, &["SET", "name:0", "token"]);
-        bed.sim.ask(at, &["WAITAOF", "1", "0", "0"]);
-        bed.connect();
-        bed
+        fixture.sim.request(at, &["SET", "name:0", "token"]);
+        fixture.sim.request(at, &["WAITAOF", "1", "0", "0"]);
+        fixture.connect();
+        fixture
     }
 
     fn connect(&mut self) {
         let cores = self.sim.cores.len();
-        let client = |at| Client { at, asked: None, replies: 0, heard: 0 };
+        let client = |at| TransactionClient { at, pending: None, replies: 0, consumed: 0 };
         self.clients = (0..CLIENTS).map(|nth| client(self.sim.connect(nth % cores))).collect();
     }
 
-    fn any_request(&mut self, client: usize) -> (Asked, usize, Vec<u8>) {
+    fn random_request(&mut self, client: usize) -> (PendingWrite, usize, Vec<u8>) {
         let rng = &mut self.rng;
         let accounts =
             [rng.usize(..ACCOUNTS), rng.usize(..ACCOUNTS)].map(|nth| format!("account:{nth}"));
@@ -155,21 +157,21 @@ impl Bed {
             0..5 => {
                 let requests: [&[&[u8]]; 4] =
                     [&[b"MULTI"], &[b"DECRBY", from, amount], &[b"INCRBY", to, amount], &[b"EXEC"]];
-                (Asked::Other, 4, requests.iter().flat_map(|words| encode(words)).collect())
+                (PendingWrite::Other, 4, requests.iter().flat_map(|args| encode(args)).collect())
             }
             5..9 => {
                 let script = b"redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', \
                               KEYS[2], ARGV[1])";
-                (Asked::Other, 1, encode(&[b"EVAL", script, b"2", from, to, amount]))
+                (PendingWrite::Other, 1, encode(&[b"EVAL", script, b"2", from, to, amount]))
             }
             9..13 => {
-                self.mark += 1;
-                let (set, value) = (rng.usize(..SETS), self.mark.to_string());
+                self.marker += 1;
+                let (set, value) = (rng.usize(..SETS), self.marker.to_string());
                 let names: Vec<String> =
-                    (0..MARKS).map(|nth| format!("mark:{client}:{set}:{nth}")).collect();
+                    (0..MARKERS).map(|nth| format!("mark:{client}:{set}:{nth}")).collect();
                 let pairs = names.iter().flat_map(|name| [name.as_bytes(), value.as_bytes()]);
                 (
-                    Asked::Mark(set, self.mark),
+                    PendingWrite::Marker(set, self.marker),
                     1,
                     encode(&[&b"MSET"[..]].into_iter().chain(pairs).collect::<Vec<_>>()),
                 )
@@ -177,17 +179,23 @@ impl Bed {
             13..16 => {
                 let names =
                     [rng.usize(..NAMES), rng.usize(..NAMES)].map(|nth| format!("name:{nth}"));
-                (Asked::Other, 1, encode(&[b"RENAME", names[0].as_bytes(), names[1].as_bytes()]))
+                (
+                    PendingWrite::Other,
+                    1,
+                    encode(&[b"RENAME", names[0].as_bytes(), names[1].as_bytes()]),
+                )
             }
             16..18 => {
                 let counter = rng.usize(..COUNTERS);
                 (
-                    Asked::Count(counter),
+                    PendingWrite::Count(counter),
                     1,
                     encode(&[b"INCR", format!("counter:{counter}").as_bytes()]),
                 )
             }
-            18 => (Asked::Sync(self.acknowledged), 1, encode(&[b"WAITAOF", b"1", b"0", b"0"])),
+            18 => {
+                (PendingWrite::Sync(self.acknowledged), 1, encode(&[b"WAITAOF", b"1", b"0", b"0"]))
+            }
             _ => {
                 // Filler that causes compaction and extent reuse: a few large values among many
                 // small ones.
@@ -195,7 +203,7 @@ impl Bed {
                 let (other, short) = (format!("keep:{}", rng.u16(..400)), [b'y'; 900]);
                 let requests: [&[&[u8]]; 2] =
                     [&[b"SET", key.as_bytes(), &value], &[b"SET", other.as_bytes(), &short]];
-                (Asked::Other, 2, requests.iter().flat_map(|words| encode(words)).collect())
+                (PendingWrite::Other, 2, requests.iter().flat_map(|args| encode(args)).collect())
             }
         }
     }
@@ -209,45 +217,49 @@ impl Bed {
         }
         for _ in 0..turns {
             for nth in 0..self.clients.len() {
-                self.hear(nth);
-                if self.clients[nth].asked.is_none() {
-                    let (asked, replies, bytes) = self.any_request(nth);
-                    (self.clients[nth].asked, self.clients[nth].replies) = (Some(asked), replies);
+                self.collect_replies(nth);
+                if self.clients[nth].pending.is_none() {
+                    let (pending, replies, bytes) = self.random_request(nth);
+                    (self.clients[nth].pending, self.clients[nth].replies) =
+                        (Some(pending), replies);
                     self.sim.send(self.clients[nth].at, &bytes);
                 }
             }
             self.sim.step();
             if self.rng.u8(..16) == 0 {
                 // An idle core compacts earlier.
-                self.sim.tell_all(|| Event::Background { units: 300, idle: true });
+                self.sim.broadcast(|| CoreEvent::Background { units: 300, idle: true });
             }
         }
         for nth in 0..self.clients.len() {
-            self.hear(nth);
+            self.collect_replies(nth);
         }
         self.moved += self.sim.cores.iter().map(|core| core.shard().stats.moved).sum::<u64>();
     }
 
-    fn hear(&mut self, nth: usize) {
+    fn collect_replies(&mut self, nth: usize) {
         let client = &mut self.clients[nth];
         let received = &self.sim.connection(client.at).received;
-        while let Some((reply, len)) = Value::parse(&received[client.heard..]).expect("well-formed")
+        while let Some((reply, len)) =
+            RespValue::parse(&received[client.consumed..]).expect("well-formed")
         {
-            client.heard += len;
+            client.consumed += len;
             client.replies -= 1;
-            let is_refused = matches!(reply, Value::Error(_));
+            let is_refused = matches!(reply, RespValue::Error(_));
             if client.replies > 0 {
                 continue;
             }
-            match client.asked.take() {
-                Some(Asked::Mark(set, mark)) if !is_refused => {
-                    self.acknowledged.marks[nth][set] = mark;
+            match client.pending.take() {
+                Some(PendingWrite::Marker(set, marker)) if !is_refused => {
+                    self.acknowledged.markers[nth][set] = marker;
                 }
-                Some(Asked::Sync(acknowledged)) => self.synced = acknowledged.and(self.synced),
-                Some(Asked::Count(counter)) => {
-                    let Value::Integer(count) = reply else { panic!("{reply:?} is no count") };
-                    let told = &mut self.acknowledged.counters[counter];
-                    *told = count.max(*told);
+                Some(PendingWrite::Sync(acknowledged)) => {
+                    self.synced = acknowledged.merge(self.synced)
+                }
+                Some(PendingWrite::Count(counter)) => {
+                    let RespValue::Integer(count) = reply else { panic!("{reply:?} is no count") };
+                    let highest = &mut self.acknowledged.counters[counter];
+                    *highest = count.max(*highest);
                 }
                 _ => {}
             }
@@ -269,41 +281,41 @@ impl Bed {
                 .collect()
         };
         let mut read = |name: &str, count| {
-            let words = mget(name, count);
-            let words: Vec<&str> = words.iter().map(String::as_str).collect();
+            let args = mget(name, count);
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
             loop {
                 // A core learns in its next turn that the others have finished loading.
-                match self.sim.ask(at, &words) {
-                    Value::Error(line) if line.starts_with(b"LOADING") => {}
+                match self.sim.request(at, &args) {
+                    RespValue::Error(line) if line.starts_with(b"LOADING") => {}
                     reply => return array(reply),
                 }
             }
         };
-        let what = if is_killed { "a kill" } else { "a loss of power" };
+        let cause = if is_killed { "a kill" } else { "a loss of power" };
         let money: i64 = read("account", ACCOUNTS).iter().map(integer).sum();
-        if money != ACCOUNTS as i64 * EACH {
-            return Err(format!("after {what} there is {money}"));
+        if money != ACCOUNTS as i64 * INITIAL_BALANCE {
+            return Err(format!("after {cause} there is {money}"));
         }
-        let mut marks = [[0; SETS]; CLIENTS];
-        for (place, least) in least.marks.iter().flatten().enumerate() {
-            let (client, set) = (place / SETS, place % SETS);
+        let mut markers = [[0; SETS]; CLIENTS];
+        for (index, least) in least.markers.iter().flatten().enumerate() {
+            let (client, set) = (index / SETS, index % SETS);
             let found: Vec<i64> =
-                read(&format!("mark:{client}:{set}"), MARKS).iter().map(integer).collect();
-            if found.iter().any(|mark| *mark != found[0]) || found[0] < *least {
+                read(&format!("mark:{client}:{set}"), MARKERS).iter().map(integer).collect();
+            if found.iter().any(|marker| *marker != found[0]) || found[0] < *least {
                 return Err(format!(
-                    "after {what} the markers of a client are {found:?}, and {least} was acknowledged"
+                    "after {cause} the markers of a client are {found:?}, and {least} was acknowledged"
                 ));
             }
-            marks[client][set] = found[0];
+            markers[client][set] = found[0];
         }
-        let names = read("name", NAMES).iter().filter(|value| **value != Value::Null).count();
+        let names = read("name", NAMES).iter().filter(|value| **value != RespValue::Null).count();
         if names != 1 {
-            return Err(format!("after {what} the token has {names} names"));
+            return Err(format!("after {cause} the token has {names} names"));
         }
         let counters: Vec<i64> = read("counter", COUNTERS).iter().map(integer).collect();
         if counters.iter().zip(&least.counters).any(|(found, least)| found < least) {
             return Err(format!(
-                "after {what} the counters are {counters:?}, and {:?} were acknowledged",
+                "after {cause} the counters are {counters:?}, and {:?} were acknowledged",
                 least.counters
             ));
         }
@@ -311,7 +323,7 @@ impl Bed {
             core.shard().check().map_err(|error| error.to_string())?;
         }
         self.acknowledged.counters.copy_from_slice(&counters);
-        self.acknowledged.marks = marks;
+        self.acknowledged.markers = markers;
         // Everything was synced before the node started serving.
         self.synced = self.acknowledged;
         self.connect();
@@ -326,15 +338,15 @@ fn whole_transactions_survive_crashes() {
     let (mut done, mut moved, mut nodes) = (0, 0, 0);
     for seed in seeds(0..12) {
         nodes += 1;
-        let mut bed = Bed::new(seed);
+        let mut fixture = TransactionFixture::new(seed);
         for round in 0..6 {
-            let turns = bed.rng.u64(..2500);
-            bed.run(turns);
-            if let Err(error) = bed.crash() {
+            let turns = fixture.rng.u64(..2500);
+            fixture.run(turns);
+            if let Err(error) = fixture.crash() {
                 panic!("EAGLE_SEED={seed}, round {round}: {error}");
             }
         }
-        (done, moved) = (done + bed.done, moved + bed.moved);
+        (done, moved) = (done + fixture.done, moved + fixture.moved);
     }
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
     assert!(
@@ -349,8 +361,9 @@ fn a_reply_waits_for_each_shard_that_writes() {
     // and a script that write to both get no reply until it can.
     for (sync, stalled) in [(SyncMode::Always, 0), (SyncMode::Always, 1), (SyncMode::EverySec, 1)] {
         let config = Config { sync: Some(sync), ..Config::default() };
-        let plan = Plan { seed: 5, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 2 };
-        let mut sim = Sim::with_config(plan, config);
+        let params =
+            SimParams { seed: 5, cores: 2, credit: 8, ring: 4, is_durable: true, delay_max: 2 };
+        let mut sim = SimNode::with_config(params, config);
         let at = sim.connect(0);
         let [a, b] = [0, 1].map(|core: usize| {
             let mut keys = (0..).map(|number: u32| format!("k{number}"));
@@ -364,15 +377,15 @@ fn a_reply_waits_for_each_shard_that_writes() {
         ];
         for request in requests {
             let (last, before) = request.split_last().expect("a request has words");
-            before.iter().for_each(|words| drop(sim.ask(at, words)));
-            let stall = |sim: &mut Sim, is_stalled| match sync {
+            before.iter().for_each(|args| drop(sim.request(at, args)));
+            let stall = |sim: &mut SimNode, is_stalled| match sync {
                 SyncMode::Always => sim.syncs_stalled[stalled] = is_stalled,
                 _ => sim.stalled[stalled] = is_stalled,
             };
             stall(&mut sim, true);
-            sim.forget_received(at);
+            sim.clear_received(at);
             sim.send(at, &encode(&last.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
-            let is_answered = |sim: &Sim| !sim.connection(at).received.is_empty();
+            let is_answered = |sim: &SimNode| !sim.connection(at).received.is_empty();
             assert!(!sim.run_until(2000, is_answered), "{sync:?}, shard {stalled}: {last:?} waits");
             stall(&mut sim, false);
             assert!(sim.run_until(2000, is_answered), "{sync:?}, shard {stalled}: {last:?} ends");

@@ -10,14 +10,14 @@ use std::{
     process::{Command, Output},
 };
 
-use eagle_tests::process::Process;
+use eagle_tests::process::ServerProcess;
 
 /// A program that runs longer is waiting for something that was lost. It is killed with its child
 /// processes, and its output is shown.
 const SECONDS_MAX: &str = "120";
 
 /// The value of a variable that `deploy/test.sh` sets.
-fn installed(variable: &str) -> OsString {
+fn required_env(variable: &str) -> OsString {
     env::var_os(variable).unwrap_or_else(|| {
         panic!("{variable} is not set: deploy/test.sh installs the applications and sets it")
     })
@@ -30,22 +30,23 @@ fn run(name: &str) {
 
 /// Like `run`, with extra arguments for the node.
 fn run_with(name: &str, arguments: &[&str]) {
-    let node = Process::eagledb(arguments);
+    let node = ServerProcess::eagledb(arguments);
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", SECONDS_MAX]);
     if name.ends_with(".py") {
-        command.arg(installed("EAGLE_PYTHON")).arg("-u");
+        command.arg(required_env("EAGLE_PYTHON")).arg("-u");
     } else {
-        command.env("NODE_PATH", installed("EAGLE_NODE_MODULES")).arg("node");
+        command.env("NODE_PATH", required_env("EAGLE_NODE_MODULES")).arg("node");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs").join(name);
     command.arg(script).arg(node.port().to_string());
     let Output { status, stdout, stderr } = command.output().expect("timeout, of coreutils");
-    let said = [stdout, stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    let is_missing = ["ModuleNotFoundError", "Cannot find module"].iter().any(|e| said.contains(e));
-    assert!(!is_missing, "a package is missing, deploy/test.sh installs it:\n{said}");
-    assert!(status.success(), "{name}, {SECONDS_MAX} s at most: {status}\n{said}");
+    let output = [stdout, stderr].concat();
+    let output = String::from_utf8_lossy(&output);
+    let is_missing =
+        ["ModuleNotFoundError", "Cannot find module"].iter().any(|e| output.contains(e));
+    assert!(!is_missing, "a package is missing, deploy/test.sh installs it:\n{output}");
+    assert!(status.success(), "{name}, {SECONDS_MAX} s at most: {status}\n{output}");
 }
 
 /// `deploy/test.sh applications` selects tests by module name.
@@ -53,67 +54,67 @@ mod programs {
     use super::{run, run_with};
 
     #[test]
-    fn socket_io() {
+    fn socket_io_delivers_all_messages() {
         // Two server processes deliver all messages, in order, to each other's clients.
         run("socket_io.js");
     }
 
     #[test]
-    fn bullmq() {
+    fn bullmq_runs_each_job_once() {
         // Each job runs once: immediate, delayed, prioritized, retried, or in a flow.
         run("bullmq.js");
     }
 
     #[test]
-    fn bullmq_on_one_shard() {
+    fn bullmq_works_on_one_shard() {
         // The same when its scripts lock only the shard of its keys. Flows need a common tag.
         run_with("bullmq.js", &["--together", "bull:", "--script-keys-share-tag", "yes"]);
     }
 
     #[test]
-    fn node_redis_cache() {
+    fn node_redis_cache_is_invalidated() {
         // The client-side cache answers reads, and never keeps a value that another client changed.
         run("cache.js");
     }
 
     #[test]
-    fn redlock() {
+    fn redlock_grants_exclusive_locks() {
         // Only one client at a time holds a lock on several resources.
         run("redlock.js");
     }
 
     #[test]
-    fn ioredis_transactions() {
+    fn ioredis_transactions_lose_nothing() {
         // Clients move money between accounts under WATCH and MULTI, and none is lost.
         run("transactions.js");
     }
 
     #[test]
-    fn celery() {
+    fn celery_tasks_return_their_results() {
         // Tasks, retries, a countdown and a chord give their results. Each task is an event.
         run("celery_tasks.py");
     }
 
     #[test]
-    fn rq() {
+    fn rq_runs_each_job() {
         // Each job runs: immediate, delayed, dependent or retried.
         run("rq_jobs.py");
     }
 
     #[test]
-    fn redis_py_cache() {
+    fn redis_py_cache_is_invalidated() {
         // The client-side cache answers reads, and never keeps a value that another client changed.
         run("cache.py");
     }
 
     #[test]
-    fn redis_py_lock() {
+    fn redis_py_lock_is_exclusive() {
         // Only one client at a time holds a lock.
         run("lock.py");
     }
 
     #[test]
-    fn rate_limiter() {
+    fn a_rate_limiter_script_is_exact() {
         // A script admits exactly as many requests as its sliding window allows, across all
         // clients.
         run("rate_limiter.py");

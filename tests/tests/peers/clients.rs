@@ -13,17 +13,17 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use eagle_tests::process::Process;
+use eagle_tests::process::ServerProcess;
 use redis::{Commands, ConnectionLike};
 
 /// A node with one shard, and a node with two.
-fn nodes() -> [Process; 2] {
-    ["1", "2"].map(|shards| Process::eagledb(&["--shards", shards]))
+fn nodes() -> [ServerProcess; 2] {
+    ["1", "2"].map(|shards| ServerProcess::eagledb(&["--shards", shards]))
 }
 
 /// Reads a variable that `deploy/test.sh` sets. Prints a skip message if it is unset.
 #[expect(clippy::print_stdout, reason = "a skipped test says so")]
-fn installed(variable: &str, what: &str) -> Option<OsString> {
+fn optional_env(variable: &str, what: &str) -> Option<OsString> {
     let value = env::var_os(variable);
     if value.is_none() {
         println!(
@@ -48,18 +48,18 @@ fn run(command: &mut Command) -> String {
 }
 
 #[test]
-fn redis_py() {
+fn redis_py_works_unmodified() {
     // Strings, keys, pipelines, errors and the server's own commands, on RESP2 and RESP3.
-    let Some(python) = installed("EAGLE_PYTHON", "redis-py") else { return };
+    let Some(python) = optional_env("EAGLE_PYTHON", "redis-py") else { return };
     for node in nodes() {
         run(Command::new(&python).arg(script("basic.py")).arg(node.port().to_string()));
     }
 }
 
 #[test]
-fn ioredis() {
+fn ioredis_works_without_changes() {
     // The same, with scan streams and automatic pipelines.
-    let Some(modules) = installed("EAGLE_NODE_MODULES", "ioredis") else { return };
+    let Some(modules) = optional_env("EAGLE_NODE_MODULES", "ioredis") else { return };
     for node in nodes() {
         let mut command = Command::new("node");
         run(command
@@ -70,7 +70,7 @@ fn ioredis() {
 }
 
 #[test]
-fn the_redis_crate() -> redis::RedisResult<()> {
+fn the_redis_crate_works_unmodified() -> redis::RedisResult<()> {
     // Typed replies, pipelines, scans and errors, on both protocols.
     for node in nodes() {
         for protocol in ["resp2", "resp3"] {
@@ -112,7 +112,7 @@ fn the_redis_crate() -> redis::RedisResult<()> {
 }
 
 #[test]
-fn redis_cli() {
+fn redis_cli_works_unmodified() {
     // Covers plain mode, stdin as the last argument, scanning and key statistics.
     for node in nodes() {
         let port = node.port().to_string();
@@ -163,21 +163,21 @@ fn redis_cli() {
 }
 
 #[test]
-fn redis_cli_shows_what_goes_on() {
+fn redis_cli_continuous_modes_work() {
     // Covers the continuous modes: statistics, latency history and MONITOR.
     for node in nodes() {
-        let mut stat = Shown::by(&node, &["--stat", "-i", "0.01"]);
-        assert!(stat.line().starts_with("------- data ------ "));
-        assert!(stat.line().starts_with("keys       mem      clients"));
-        let numbers = stat.line();
+        let mut stat = RunningCli::spawn(&node, &["--stat", "-i", "0.01"]);
+        assert!(stat.next_line().starts_with("------- data ------ "));
+        assert!(stat.next_line().starts_with("keys       mem      clients"));
+        let numbers = stat.next_line();
         assert!(
             numbers.split_whitespace().next().is_some_and(|keys| keys.parse::<u64>().is_ok()),
             "{numbers}"
         );
-        let mut history = Shown::by(&node, &["--latency-history", "-i", "0.05"]);
-        while !history.line().contains("seconds range") {}
-        let mut monitor = Shown::by(&node, &["monitor"]);
-        assert_eq!(monitor.line(), "OK");
+        let mut history = RunningCli::spawn(&node, &["--latency-history", "-i", "0.05"]);
+        while !history.next_line().contains("seconds range") {}
+        let mut monitor = RunningCli::spawn(&node, &["monitor"]);
+        assert_eq!(monitor.next_line(), "OK");
         run(Command::new("redis-cli").args([
             "-p",
             &node.port().to_string(),
@@ -187,7 +187,7 @@ fn redis_cli_shows_what_goes_on() {
         ]));
         loop {
             // Skip the commands of the statistics mode.
-            let line = monitor.line();
+            let line = monitor.next_line();
             if line.contains("\"set\"") {
                 assert!(line.ends_with("] \"set\" \"a key\" \"v\\n\""), "{line}");
                 break;
@@ -197,13 +197,13 @@ fn redis_cli_shows_what_goes_on() {
 }
 
 /// The output of a continuously running redis-cli, which is killed on drop.
-struct Shown {
+struct RunningCli {
     process: std::process::Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
-impl Shown {
-    fn by(node: &Process, args: &[&str]) -> Self {
+impl RunningCli {
+    fn spawn(node: &ServerProcess, args: &[&str]) -> Self {
         let mut command = Command::new("redis-cli");
         command
             .args(["-p", &node.port().to_string()])
@@ -215,12 +215,12 @@ impl Shown {
         Self { process, lines }
     }
 
-    fn line(&mut self) -> String {
+    fn next_line(&mut self) -> String {
         self.lines.next().expect("it keeps running").expect("text")
     }
 }
 
-impl Drop for Shown {
+impl Drop for RunningCli {
     fn drop(&mut self) {
         self.process.kill().expect("it runs");
         self.process.wait().expect("a child");
@@ -230,7 +230,7 @@ impl Drop for Shown {
 #[test]
 fn redis_cli_shows_hints() {
     // In a terminal, it hints the missing arguments, using the server's command docs.
-    let Some(python) = installed("EAGLE_PYTHON", "Python") else { return };
+    let Some(python) = optional_env("EAGLE_PYTHON", "Python") else { return };
     for node in nodes() {
         let port = node.port().to_string();
         run(Command::new(&python).arg(script("hints.py")).arg(&port));
@@ -256,7 +256,7 @@ fn rates(csv: &str) -> Vec<(String, f64)> {
 }
 
 #[test]
-fn redis_benchmark() {
+fn redis_benchmark_runs_all_tests() {
     // Every listed test completes, with and without pipelining, and prints nothing to stderr. It
     // takes over 30 s, because there are 28 tests of 20,000 requests.
     for node in nodes() {

@@ -13,35 +13,35 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{Cluster, ClusterClient, Node, PATIENCE, text},
+    cluster::{CLUSTER_TIMEOUT, ClusterClient, ClusterNode, TestCluster, text},
     ports::free_ports,
 };
 
 #[test]
-fn redis_cli_makes_and_changes_a_cluster() {
+fn redis_cli_creates_and_changes_a_cluster() {
     // The keys stay available through create, reshard, add-node, fix, check and del-node. They are
     // in the lowest slots, which redis-cli migrates first.
-    let cluster = Cluster::start(4, &["--pool", "none", "--shards", "2"]);
+    let cluster = TestCluster::start(4, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let first = cluster.address(0);
     let mut client = ClusterClient::new(cluster.port(0));
     let is_low = |key: &String| SlotId::of(key.as_bytes()).get() < 30;
     let keys: Vec<String> =
         (0..).map(|number| format!("key:{number}")).filter(is_low).take(200).collect();
-    keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["SET", key, key])), "OK"));
+    keys.iter().for_each(|key| assert_eq!(text(&client.request(&["SET", key, key])), "OK"));
     let ids: Vec<String> = (0..4).map(|node| cluster.id(node)).collect();
     let reshard = |from: usize, to: usize| {
         let flags =
             ["--cluster-from", &ids[from], "--cluster-to", &ids[to], "--cluster-slots", "10"];
-        let _ = cluster.manage("reshard", &[&[first.as_str()][..], &flags].concat());
+        let _ = cluster.run_cluster_cli("reshard", &[&[first.as_str()][..], &flags].concat());
     };
     reshard(0, 1);
-    let _ = cluster.manage("add-node", &[&cluster.place(3), &first]);
+    let _ = cluster.run_cluster_cli("add-node", &[&cluster.bus_address(3), &first]);
     reshard(0, 3);
-    let sizes = cluster.sizes();
+    let sizes = cluster.key_counts();
     assert!(
         [0, 1, 3].iter().all(|node| sizes[*node] > 0) && sizes.iter().sum::<i64>() == 200,
         "{sizes:?}"
@@ -49,64 +49,66 @@ fn redis_cli_makes_and_changes_a_cluster() {
     // A client started a migration, moved one key or all of them, and disconnected.
     for (key, moves_all) in [(&keys[0], false), (&keys[1], true)] {
         let slot = SlotId::of(key.as_bytes()).get().to_string();
-        let get = |node: usize| text(&cluster.wire(node).text(&["GET", key]));
+        let get = |node: usize| text(&cluster.connect(node).call(&["GET", key]));
         let from = (0..4).find(|node| get(*node) == **key).expect("a node has the key");
         let to = (from + 1) % 3;
-        let ask = |node: usize, words: &[&str]| cluster.wire(node).text(words);
-        for (node, words) in [
+        let send_command = |node: usize, args: &[&str]| cluster.connect(node).call(args);
+        for (node, args) in [
             (to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &ids[from]][..]),
             (from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &ids[to]]),
         ] {
-            assert_eq!(text(&ask(node, words)), "OK");
+            assert_eq!(text(&send_command(node, args)), "OK");
         }
-        let Value::Array(here) = ask(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "100"]) else {
+        let RespValue::Array(here) =
+            send_command(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "100"])
+        else {
             panic!("a list of keys")
         };
         let port = cluster.port(to).to_string();
         for moved in here.iter().take(if moves_all { 100 } else { 1 }) {
             let name = text(moved);
-            let words = ["MIGRATE", "127.0.0.1", &port, &name, "0", "5000"];
-            assert_eq!(text(&ask(from, &words)), "OK");
+            let args = ["MIGRATE", "127.0.0.1", &port, &name, "0", "5000"];
+            assert_eq!(text(&send_command(from, &args)), "OK");
         }
-        let fixed = cluster.manage("fix", &[&first]);
+        let fixed = cluster.run_cluster_cli("fix", &[&first]);
         assert!(fixed.contains(&format!("Fixing open slot {slot}")), "{fixed}");
-        let checked = cluster.manage("check", &[&first]);
+        let checked = cluster.run_cluster_cli("check", &[&first]);
         assert!(!checked.contains("[WARNING]"), "{fixed} {checked}");
-        assert_eq!(text(&client.ask(&["GET", key])), **key, "{fixed}");
+        assert_eq!(text(&client.request(&["GET", key])), **key, "{fixed}");
     }
     reshard(3, 0);
-    let _ = cluster.manage("del-node", &[&first, &ids[3]]);
-    let checked = cluster.manage("check", &[&first]);
+    let _ = cluster.run_cluster_cli("del-node", &[&first, &ids[3]]);
+    let checked = cluster.run_cluster_cli("check", &[&first]);
     assert!(
         checked.contains("[OK] All 16384 slots covered.") && !checked.contains("[WARNING]"),
         "{checked}"
     );
-    assert_eq!(cluster.sizes()[3], 0);
-    keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["GET", key])), *key));
-    assert!(client.sent_on[0] > 0, "it was redirected");
+    assert_eq!(cluster.key_counts()[3], 0);
+    keys.iter().for_each(|key| assert_eq!(text(&client.request(&["GET", key])), *key));
+    assert!(client.redirects[0] > 0, "it was redirected");
 }
 
 #[test]
-fn a_node_goes_on_in_its_cluster_after_a_restart() {
+fn a_node_rejoins_its_cluster_after_a_restart() {
     // The node keeps its keys and slots, and accepts topology changes.
-    let mut node = Node::start(&["--shards", "2"]);
-    let ask = |node: &Node, words: &[&str]| {
-        let until = Instant::now() + PATIENCE;
+    let mut node = ClusterNode::start(&["--shards", "2"]);
+    let send_command = |node: &ClusterNode, args: &[&str]| {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
-            let reply = text(&node.wire().text(words));
-            if !reply.starts_with("CLUSTERDOWN") || Instant::now() > until {
+            let reply = text(&node.connect().call(args));
+            if !reply.starts_with("CLUSTERDOWN") || Instant::now() > deadline {
                 return reply;
             }
             thread::sleep(Duration::from_millis(10));
         }
     };
-    assert_eq!(ask(&node, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]), "OK");
-    assert_eq!(ask(&node, &["SET", "key", "value"]), "OK");
-    assert_eq!(ask(&node, &["CLUSTER", "DELSLOTS", "16383"]), "OK");
+    assert_eq!(send_command(&node, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]), "OK");
+    assert_eq!(send_command(&node, &["SET", "key", "value"]), "OK");
+    assert_eq!(send_command(&node, &["CLUSTER", "DELSLOTS", "16383"]), "OK");
     node.restart("TERM");
-    assert_eq!(ask(&node, &["CLUSTER", "ADDSLOTS", "16383"]), "OK");
-    assert_eq!(node.info("slots_assigned"), "16384");
-    assert_eq!(ask(&node, &["GET", "key"]), "value");
+    assert_eq!(send_command(&node, &["CLUSTER", "ADDSLOTS", "16383"]), "OK");
+    assert_eq!(node.cluster_info("slots_assigned"), "16384");
+    assert_eq!(send_command(&node, &["GET", "key"]), "value");
 }
 
 #[test]
@@ -114,11 +116,11 @@ fn clients_use_a_cluster() {
     // redis-py, ioredis and redis-benchmark discover the slots, also with one port per shard.
     for shard_ports in [false, true] {
         let ports: Vec<String> = (0..3).map(|_| free_ports(2).to_string()).collect();
-        let mut cluster = Cluster { nodes: Vec::new() };
+        let mut cluster = TestCluster { nodes: Vec::new() };
         for port in &ports {
             let port = if shard_ports { port } else { "0" };
-            let words = ["--pool", "none", "--shards", "2", "--shard-ports", port];
-            cluster.nodes.push(Node::start(&words));
+            let args = ["--pool", "none", "--shards", "2", "--shard-ports", port];
+            cluster.nodes.push(ClusterNode::start(&args));
         }
         cluster.create(3);
         let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
@@ -156,9 +158,9 @@ fn clients_use_a_cluster() {
         commands.push(benchmark);
         for mut command in commands {
             let output = command.output().expect("it runs");
-            let said = [output.stdout, output.stderr].concat();
-            let said = String::from_utf8_lossy(&said);
-            assert!(output.status.success() && !said.contains("rror"), "{command:?}: {said}");
+            let printed = [output.stdout, output.stderr].concat();
+            let printed = String::from_utf8_lossy(&printed);
+            assert!(output.status.success() && !printed.contains("rror"), "{command:?}: {printed}");
         }
     }
 }
@@ -187,55 +189,58 @@ fn appenders() -> Vec<Command> {
 }
 
 /// Waits until a condition holds.
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn client_libraries_are_sent_on_once_when_slots_move_whole() {
+fn client_libraries_are_redirected_once_by_an_atomic_migration() {
     // redis-py, ioredis and node-redis append to a list while its slot migrates, and check each
     // length. The nodes count exactly one error reply, a MOVED. There is no third node, because it
     // could learn of the migration late and report the old owner. The nodes have pools, because a
     // target without one rejects the source's WAITAOF.
-    let cluster = Cluster::start(2, &["--pool", "file", "--shards", "2"]);
-    let ask = |node: usize, words: &[&str]| text(&cluster.wire(node).text(words));
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
-    assert_eq!(ask(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]), "OK");
-    assert_eq!(ask(1, &["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]), "OK");
-    assert_eq!(ask(1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]), "OK");
-    until("both nodes serve", || cluster.nodes.iter().all(|node| node.info("state") == "ok"));
-    let len = |node: usize| match cluster.wire(node).text(&["LLEN", "{b}list"]) {
-        Value::Integer(len) => len,
+    let cluster = TestCluster::start(2, &["--pool", "file", "--shards", "2"]);
+    let send_command = |node: usize, args: &[&str]| text(&cluster.connect(node).call(args));
+    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
+    assert_eq!(send_command(0, &["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]), "OK");
+    assert_eq!(send_command(1, &["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]), "OK");
+    assert_eq!(send_command(1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]), "OK");
+    wait_until("both nodes serve", || {
+        cluster.nodes.iter().all(|node| node.cluster_info("state") == "ok")
+    });
+    let len = |node: usize| match cluster.connect(node).call(&["LLEN", "{b}list"]) {
+        RespValue::Integer(len) => len,
         other => panic!("{other:?}"),
     };
     for (round, mut command) in appenders().into_iter().enumerate() {
         let (from, to) = (round % 2, 1 - round % 2);
         command.arg(&port).stderr(Stdio::piped());
         let program = command.spawn().expect("it runs");
-        until("the program appends", || len(from) > 10);
-        (0..2).for_each(|node| assert_eq!(ask(node, &["CONFIG", "RESETSTAT"]), "OK"));
+        wait_until("the program appends", || len(from) > 10);
+        (0..2).for_each(|node| assert_eq!(send_command(node, &["CONFIG", "RESETSTAT"]), "OK"));
         let id = cluster.id(to);
-        let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "3000", "3999", "NODE", &id];
-        assert_eq!(ask(from, &words), "OK");
-        until("the slots move", || {
-            let slots = ask(to, &["CLUSTER", "NODES"]);
+        let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "3000", "3999", "NODE", &id];
+        assert_eq!(send_command(from, &args), "OK");
+        wait_until("the slots move", || {
+            let slots = send_command(to, &["CLUSTER", "NODES"]);
             let own = slots.lines().find(|line| line.contains("myself")).unwrap_or_default();
             own.contains([" 0-8191", " 3000-3999"][to])
         });
         let before = len(to);
-        until("the program continues", || len(to) > before + 10);
-        assert_eq!(ask(to, &["SET", "{b}end", "1"]), "OK");
+        wait_until("the program continues", || len(to) > before + 10);
+        assert_eq!(send_command(to, &["SET", "{b}end", "1"]), "OK");
         let output = program.wait_with_output().expect("it ends");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command:?}: {said}");
-        let errors: String = (0..2).map(|node| ask(node, &["INFO", "errorstats"])).collect();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command:?}: {printed}");
+        let errors: String =
+            (0..2).map(|node| send_command(node, &["INFO", "errorstats"])).collect();
         let errors: Vec<&str> = errors.lines().filter(|line| line.contains(":count=")).collect();
         assert_eq!(errors, ["errorstat_MOVED:count=1"], "{command:?}");
-        assert_eq!(cluster.wire(to).text(&["DEL", "{b}list", "{b}end"]), Value::Integer(2));
+        assert_eq!(cluster.connect(to).call(&["DEL", "{b}list", "{b}end"]), RespValue::Integer(2));
     }
 }
 
@@ -246,20 +251,21 @@ fn no_write_is_lost_while_slots_move() {
     const WRITERS: u64 = 4;
     const TAGS: u64 = 8;
     // A busy machine may need longer to reach this many.
-    const MOVES_MIN: usize = 12;
+    const MIGRATIONS_MIN: usize = 12;
     let long = env::var("EAGLE_LONG").is_ok_and(|value| value == "1");
     let seconds = if long { 600 } else { 10 };
-    let cluster = Cluster::start(3, &["--pool", "none", "--shards", "2"]);
+    let cluster = TestCluster::start(3, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
-    let (is_over, port) = (&AtomicBool::new(false), cluster.port(0));
+    let (stop, port) = (&AtomicBool::new(false), cluster.port(0));
     let written = thread::scope(|scope| {
-        let writers: Vec<_> =
-            (0..WRITERS).map(|writer| scope.spawn(move || write(writer, port, is_over))).collect();
-        let until = Instant::now() + Duration::from_secs(seconds);
-        let end = End(is_over);
+        let writers: Vec<_> = (0..WRITERS)
+            .map(|writer| scope.spawn(move || run_writer(writer, port, stop)))
+            .collect();
+        let deadline = Instant::now() + Duration::from_secs(seconds);
+        let end = StopOnDrop(stop);
         let (ids, mut moved, mut rng) =
             ((0..3).map(|node| cluster.id(node)).collect::<Vec<_>>(), 0, fastrand::Rng::new());
-        while Instant::now() < until || moved < MOVES_MIN {
+        while Instant::now() < deadline || moved < MIGRATIONS_MIN {
             let slot = SlotId::of(format!("{{{}}}", rng.u64(..TAGS)).as_bytes());
             moved += usize::from(cluster.move_slot(&ids, slot, rng.usize(1..3)).is_some());
         }
@@ -269,16 +275,16 @@ fn no_write_is_lost_while_slots_move() {
             .map(|writer| writer.join().expect("no write was lost"))
             .collect::<Vec<_>>()
     });
-    let (left, asked) =
-        written.iter().fold((0, 0), |sum, (left, sent_on)| (sum.0 + left, sum.1 + sent_on[1]));
-    assert_eq!(cluster.sizes().iter().sum::<i64>(), left, "each key is on one node");
-    assert!(asked > 0, "no client came across a slot that moves");
+    let (left, ask_count) =
+        written.iter().fold((0, 0), |sum, (left, redirects)| (sum.0 + left, sum.1 + redirects[1]));
+    assert_eq!(cluster.key_counts().iter().sum::<i64>(), left, "each key is on one node");
+    assert!(ask_count > 0, "no client came across a slot that moves");
 }
 
 /// Stops the writers on drop, even if a migration failed.
-struct End<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
@@ -286,27 +292,32 @@ impl Drop for End<'_> {
 
 /// Reads and then writes or deletes keys until stopped. Returns the number of remaining keys and
 /// the redirection counts.
-fn write(writer: u64, port: u16, is_over: &AtomicBool) -> (i64, [u32; 3]) {
+fn run_writer(writer: u64, port: u16, stop: &AtomicBool) -> (i64, [u32; 3]) {
     let (mut client, mut rng) = (ClusterClient::new(port), fastrand::Rng::new());
     let mut state: BTreeMap<String, String> = BTreeMap::new();
     let mut number = 0;
-    while !is_over.load(Ordering::Acquire) {
+    while !stop.load(Ordering::Acquire) {
         let key = format!("{{{}}}:{writer}:{}", rng.u32(..8), rng.u32(..20));
-        let seen = client.ask(&["GET", &key]);
-        let wanted = state.get(&key).map_or(Value::Null, |value| Value::Bulk(value.clone().into()));
+        let seen = client.request(&["GET", &key]);
+        let wanted =
+            state.get(&key).map_or(RespValue::Null, |value| RespValue::Bulk(value.clone().into()));
         assert_eq!(seen, wanted, "{key} of writer {writer}");
         if rng.u32(..4) == 0 {
             let had = i64::from(state.remove(&key).is_some());
-            assert_eq!(client.ask(&["DEL", &key]), Value::Integer(had), "{key} of writer {writer}");
+            assert_eq!(
+                client.request(&["DEL", &key]),
+                RespValue::Integer(had),
+                "{key} of writer {writer}"
+            );
         } else {
             number += 1;
             let value = format!("{number}");
-            assert_eq!(text(&client.ask(&["SET", &key, &value])), "OK");
+            assert_eq!(text(&client.request(&["SET", &key, &value])), "OK");
             state.insert(key, value);
         }
     }
     for (key, value) in &state {
-        assert_eq!(text(&client.ask(&["GET", key])), *value, "{key} of writer {writer}");
+        assert_eq!(text(&client.request(&["GET", key])), *value, "{key} of writer {writer}");
     }
-    (state.len() as i64, client.sent_on)
+    (state.len() as i64, client.redirects)
 }

@@ -11,16 +11,16 @@ use std::{
 
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{Cluster, ClusterClient, Node, PATIENCE, text},
+    cluster::{CLUSTER_TIMEOUT, ClusterClient, ClusterNode, TestCluster, text},
     documents,
-    process::Process,
-    wire::Wire,
+    process::ServerProcess,
+    raw_client::RawClient,
 };
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
@@ -29,9 +29,9 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 fn redis_cli_makes_replicas_and_clients_read_from_them() {
     // create, add-node, rebalance, check and del-node. redis-py and ioredis find the replicas by
     // themselves, and read there.
-    let mut cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);
+    let mut cluster = TestCluster::start(6, &["--pool", "none", "--shards", "1"]);
     cluster.create_with_replicas(1);
-    until("replicas are connected", || (3..6).all(|node| cluster.follows(node)));
+    wait_until("replicas are connected", || (3..6).all(|node| cluster.is_link_up(node)));
     let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
     let port = cluster.port(0).to_string();
     let mut commands = Vec::new();
@@ -49,58 +49,61 @@ fn redis_cli_makes_replicas_and_clients_read_from_them() {
     }
     for (mut command, script) in commands {
         let output = command.arg(script).arg(&port).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command:?}: {said}");
-        let reads: Vec<String> = (3..6).map(|node| cluster.field(node, "cmdstat_get")).collect();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command:?}: {printed}");
+        let reads: Vec<String> =
+            (3..6).map(|node| cluster.info_field(node, "cmdstat_get")).collect();
         assert!(reads.iter().all(|line| line.starts_with("calls=")), "{command:?}: {reads:?}");
     }
-    let (first, keys) = (cluster.address(0), cluster.sizes());
-    cluster.nodes.push(Node::start(&["--pool", "none", "--shards", "1"]));
-    let (new, primary) = (cluster.place(6), cluster.id(0));
+    let (first, keys) = (cluster.address(0), cluster.key_counts());
+    cluster.nodes.push(ClusterNode::start(&["--pool", "none", "--shards", "1"]));
+    let (new, primary) = (cluster.bus_address(6), cluster.id(0));
     let flags = ["--cluster-slave", "--cluster-master-id", &primary];
-    let _ = cluster.manage("add-node", &[&[&*new, &first][..], &flags].concat());
-    until("it has completed a full sync", || cluster.follows(6) && cluster.sizes()[6] == keys[0]);
-    let _ = cluster.manage("rebalance", &[&first]);
-    let checked = cluster.manage("check", &[&first]);
+    let _ = cluster.run_cluster_cli("add-node", &[&[&*new, &first][..], &flags].concat());
+    wait_until("it has completed a full sync", || {
+        cluster.is_link_up(6) && cluster.key_counts()[6] == keys[0]
+    });
+    let _ = cluster.run_cluster_cli("rebalance", &[&first]);
+    let checked = cluster.run_cluster_cli("check", &[&first]);
     assert!(checked.contains("2 additional replica(s)") && !checked.contains("[WARNING]"));
-    let _ = cluster.manage("del-node", &[&first, &cluster.id(6)]);
-    until("it has left without its keys", || {
-        cluster.sizes()[6] == 0 && cluster.field(6, "role") == "master"
+    let _ = cluster.run_cluster_cli("del-node", &[&first, &cluster.id(6)]);
+    wait_until("it has left without its keys", || {
+        cluster.key_counts()[6] == 0 && cluster.info_field(6, "role") == "master"
     });
 }
 
 #[test]
-fn a_replica_follows_again_after_a_restart() {
+fn a_replica_resumes_after_a_restart() {
     // After a graceful shutdown no full sync is needed, even for the old primary.
-    let mut cluster = Cluster::start(2, &["--shards", "2"]);
-    let ask = |cluster: &Cluster, node: usize, words: &[&str]| {
-        assert_eq!(text(&cluster.wire(node).text(words)), "OK", "{words:?}");
+    let mut cluster = TestCluster::start(2, &["--shards", "2"]);
+    let send_command = |cluster: &TestCluster, node: usize, args: &[&str]| {
+        assert_eq!(text(&cluster.connect(node).call(args)), "OK", "{args:?}");
     };
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
-    ask(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
-    ask(&cluster, 1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-    ask(&cluster, 1, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
-    until("it has completed a full sync", || cluster.follows(1));
+    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
+    send_command(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    send_command(&cluster, 1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+    send_command(&cluster, 1, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
+    wait_until("it has completed a full sync", || cluster.is_link_up(1));
     // The primary hands over to the other node before it exits.
     for (round, node) in [1, 0, 1].into_iter().enumerate() {
-        until("it is in sync", || {
-            (0..2).any(|node| cluster.field(node, "eagle_replicas_in_sync") == "1")
+        wait_until("it is in sync", || {
+            (0..2).any(|node| cluster.info_field(node, "eagle_replicas_in_sync") == "1")
         });
         let value = round.to_string();
-        assert_eq!(text(&ClusterClient::new(cluster.port(0)).ask(&["SET", "a", &value])), "OK");
+        assert_eq!(text(&ClusterClient::new(cluster.port(0)).request(&["SET", "a", &value])), "OK");
         cluster.nodes[node].restart("TERM");
         let mut replica = 0;
-        until("one replicates the other", || {
-            replica = usize::from(cluster.follows(1));
-            cluster.follows(replica) && {
-                let mut wire = cluster.wire(replica);
-                wire.text(&["READONLY"]);
-                text(&wire.text(&["GET", "a"])) == value
+        wait_until("one replicates the other", || {
+            replica = usize::from(cluster.is_link_up(1));
+            cluster.is_link_up(replica) && {
+                let mut conn = cluster.connect(replica);
+                conn.call(&["READONLY"]);
+                text(&conn.call(&["GET", "a"])) == value
             }
         });
         // The initial full sync was counted by the previous process.
-        let copies = cluster.field(replica, "eagle_link_copies");
-        assert_eq!(copies, "0", "{}", cluster.nodes[replica].process.log());
+        let full_syncs = cluster.info_field(replica, "eagle_link_copies");
+        assert_eq!(full_syncs, "0", "{}", cluster.nodes[replica].process.log());
     }
 }
 
@@ -109,45 +112,46 @@ fn documents_and_filters_move_while_they_change() {
     // Randomly changes JSON documents and Bloom filters while their slots migrate between three
     // primaries with a replica each. Every reply, and the final data on primaries and replicas,
     // must match a standalone node.
-    const MOVES: usize = 60;
+    const MIGRATIONS: usize = 60;
     // These commands use two keys, or all keys.
-    const APART: [&str; 5] = ["JSON.MSET", "RENAME", "COPY", "MOVE", "FLUSHDB"];
-    let (alone, mut rng) = (Process::eagledb(&["--pool", "none"]), fastrand::Rng::with_seed(38));
-    let cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);
+    const MULTI_KEY: [&str; 5] = ["JSON.MSET", "RENAME", "COPY", "MOVE", "FLUSHDB"];
+    let (standalone, mut rng) =
+        (ServerProcess::eagledb(&["--pool", "none"]), fastrand::Rng::with_seed(38));
+    let cluster = TestCluster::start(6, &["--pool", "none", "--shards", "1"]);
     cluster.create_with_replicas(1);
     let ids: Vec<String> = (0..3).map(|node| cluster.id(node)).collect();
     let mut client = ClusterClient::new(cluster.port(0));
-    let mut model = Wire::connect(alone.address());
+    let mut model = RawClient::connect(standalone.address());
     let documents = (0..5).map(|number| format!("document:{number}"));
     let names: Vec<String> =
         documents.chain((0..3).map(|number| format!("filter:{number}"))).collect();
     thread::scope(|scope| {
         let mover = scope.spawn(|| {
             let slots = names.iter().map(|name| SlotId::of(name.as_bytes())).cycle();
-            slots.filter_map(|slot| cluster.move_slot(&ids, slot, 1)).take(MOVES).count()
+            slots.filter_map(|slot| cluster.move_slot(&ids, slot, 1)).take(MIGRATIONS).count()
         });
         while !mover.is_finished() {
-            let words = documents::change(&mut rng);
-            let words: Vec<&str> =
-                words.iter().map(|word| str::from_utf8(word).expect("text")).collect();
-            if !APART.contains(&words[0]) {
-                assert_eq!(client.ask(&words), model.text(&words), "{words:?}");
+            let args = documents::change(&mut rng);
+            let args: Vec<&str> =
+                args.iter().map(|word| str::from_utf8(word).expect("text")).collect();
+            if !MULTI_KEY.contains(&args[0]) {
+                assert_eq!(client.request(&args), model.call(&args), "{args:?}");
             }
         }
     });
     for name in &names {
-        let shows: &[&[&str]] = match name.starts_with("filter") {
+        let queries: &[&[&str]] = match name.starts_with("filter") {
             true => &[&["BF.INFO", name], &["BF.SCANDUMP", name, "0"], &["BF.SCANDUMP", name, "1"]],
             false => &[&["JSON.GET", name], &["TYPE", name]],
         };
-        for words in shows {
-            let wanted = model.text(words);
-            assert_eq!(client.ask(words), wanted, "{words:?}");
-            until("a replica shows the same", || {
+        for args in queries {
+            let wanted = model.call(args);
+            assert_eq!(client.request(args), wanted, "{args:?}");
+            wait_until("a replica shows the same", || {
                 (3..6).any(|node| {
-                    let mut wire = cluster.wire(node);
-                    wire.text(&["READONLY"]);
-                    wire.text(words) == wanted
+                    let mut conn = cluster.connect(node);
+                    conn.call(&["READONLY"]);
+                    conn.call(args) == wanted
                 })
             });
         }

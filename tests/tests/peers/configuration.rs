@@ -8,10 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 
 /// Directives whose default is not Redis 7.0's, and why.
@@ -24,7 +24,7 @@ const OTHER_DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Directives that reject an invalid value differently from Redis 7.0, and why.
-const OTHER_COMPLAINTS: [(&str, &str); 6] = [
+const OTHER_ERRORS: [(&str, &str); 6] = [
     ("cluster-link-sendbuf-limit", "2^64 and more are too much, not the number that is left over"),
     ("loglevel", "Redis 7.2 knows `nothing`"),
     ("maxmemory", "2^64 and more are too much, not the number that is left over"),
@@ -44,41 +44,41 @@ const NOT_YET: [&str; 6] = [
 ];
 
 /// Pairs of `CONFIG GET`.
-fn get(wire: &mut Wire, name: &str) -> BTreeMap<String, String> {
-    let Value::Array(items) = wire.text(&["CONFIG", "GET", name]) else {
+fn config_get(conn: &mut RawClient, name: &str) -> BTreeMap<String, String> {
+    let RespValue::Array(items) = conn.call(&["CONFIG", "GET", name]) else {
         panic!("CONFIG GET {name}: no array")
     };
     items.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) | Value::Simple(bytes) | Value::Error(bytes) => {
+        RespValue::Bulk(bytes) | RespValue::Simple(bytes) | RespValue::Error(bytes) => {
             String::from_utf8_lossy(bytes).into_owned()
         }
         other => panic!("text, not {other:?}"),
     }
 }
 
-fn connected(process: &Process) -> Wire {
-    Wire::connect(process.address())
+fn connected(process: &ServerProcess) -> RawClient {
+    RawClient::connect(process.address())
 }
 
 #[test]
 fn every_directive_of_redis_and_valkey_is_known() {
     // Their files and tools must not fail on a name, and patterns must match the same directives.
-    let node = Process::eagledb(&["--shards", "1"]);
+    let node = ServerProcess::eagledb(&["--shards", "1"]);
     let mut ours = connected(&node);
-    let shown = get(&mut ours, "*");
+    let shown = config_get(&mut ours, "*");
     let mut unknown = BTreeSet::new();
-    for peer in [Some(Process::redis()), Process::valkey()].into_iter().flatten() {
-        let names = get(&mut connected(&peer), "*").into_keys();
+    for peer in [Some(ServerProcess::redis()), ServerProcess::valkey()].into_iter().flatten() {
+        let names = config_get(&mut connected(&peer), "*").into_keys();
         unknown.extend(names.filter(|name| !shown.contains_key(name)));
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/directives-valkey-9.1.2.txt");
     let recorded = fs::read_to_string(path).expect("a fixture");
     for name in recorded.lines().filter(|line| !line.is_empty() && !line.starts_with("##")) {
-        if get(&mut ours, name).is_empty() {
+        if config_get(&mut ours, name).is_empty() {
             unknown.insert(name.to_owned());
         }
     }
@@ -89,12 +89,15 @@ fn every_directive_of_redis_and_valkey_is_known() {
 fn defaults_are_those_of_redis() {
     // Covers all directives of Redis 7.0 except the listed ones, and checks that the list is not
     // stale.
-    let (node, redis) =
-        (Process::eagledb(&["--shards", "1"]), Process::start(Path::new("redis-server"), &[]));
+    let (node, redis) = (
+        ServerProcess::eagledb(&["--shards", "1"]),
+        ServerProcess::start(Path::new("redis-server"), &[]),
+    );
     let (mut ours, mut theirs) = (connected(&node), connected(&redis));
-    let theirs = get(&mut theirs, "*");
-    let mut differs =
-        |name: &str, value: &str| get(&mut ours, name).get(name).is_none_or(|our| our != value);
+    let theirs = config_get(&mut theirs, "*");
+    let mut differs = |name: &str, value: &str| {
+        config_get(&mut ours, name).get(name).is_none_or(|our| our != value)
+    };
     let differing: Vec<&str> = theirs
         .iter()
         .filter(|(name, value)| differs(name, value))
@@ -105,33 +108,33 @@ fn defaults_are_those_of_redis() {
 }
 
 #[test]
-fn wrong_values_are_refused_in_redis_words() {
+fn invalid_values_get_the_errors_of_redis() {
     // Sets each directive of Redis 7.0 to mostly invalid values. Both servers accept it, or return
     // the same error.
-    let (node, redis) = (Process::eagledb(&["--shards", "1"]), Process::redis());
+    let (node, redis) = (ServerProcess::eagledb(&["--shards", "1"]), ServerProcess::redis());
     let (mut ours, mut theirs) = (connected(&node), connected(&redis));
-    let mut complaints = String::new();
+    let mut mismatches = String::new();
     let mut differing = BTreeSet::new();
-    let listed = |name: &str| OTHER_COMPLAINTS.iter().any(|(listed, _)| *listed == name);
+    let listed = |name: &str| OTHER_ERRORS.iter().any(|(listed, _)| *listed == name);
     let values =
         ["zzz zzz", "", "-1", "7%", "101%", "1kbb", "99999999999999999999", "9223372036854775807"];
-    for name in get(&mut theirs, "*").into_keys() {
+    for name in config_get(&mut theirs, "*").into_keys() {
         for value in values {
-            let our = text(&ours.text(&["CONFIG", "SET", &name, value]));
-            let their = text(&theirs.text(&["CONFIG", "SET", &name, value]));
+            let our = text(&ours.call(&["CONFIG", "SET", &name, value]));
+            let their = text(&theirs.call(&["CONFIG", "SET", &name, value]));
             let not_yet = NOT_YET.iter().any(|reason| our.contains(reason));
             if our != their && !not_yet {
                 differing.insert(name.clone());
                 if !listed(&name) {
-                    complaints +=
+                    mismatches +=
                         &format!("CONFIG SET {name} '{value}'\n  ours   {our}\n  theirs {their}\n");
                 }
             } else if our == "OK" {
-                let shown = (get(&mut ours, &name), get(&mut theirs, &name));
+                let shown = (config_get(&mut ours, &name), config_get(&mut theirs, &name));
                 if shown.0 != shown.1 {
                     differing.insert(name.clone());
                     if !listed(&name) {
-                        complaints += &format!(
+                        mismatches += &format!(
                             "{name} '{value}' is shown as {:?}, not {:?}\n",
                             shown.0, shown.1
                         );
@@ -140,14 +143,14 @@ fn wrong_values_are_refused_in_redis_words() {
             }
         }
     }
-    assert!(complaints.is_empty(), "\n{complaints}");
-    for (name, _) in OTHER_COMPLAINTS {
+    assert!(mismatches.is_empty(), "\n{mismatches}");
+    for (name, _) in OTHER_ERRORS {
         assert!(differing.contains(name), "{name}: no difference any more");
     }
 }
 
 #[test]
-fn what_promises_durability_or_protection_does_not_start() {
+fn unsupported_durability_or_security_settings_are_rejected() {
     // Rejected in the file (with its line number), as a flag and in CONFIG SET. Values that request
     // nothing are accepted.
     let dir = tempfile::tempdir().expect("a directory");
@@ -160,37 +163,42 @@ fn what_promises_durability_or_protection_does_not_start() {
         "tls-auth-clients-user CN",
     ] {
         fs::write(&file, format!("# first\n{line}\n")).expect("written");
-        let (code, said) = run_eagledb(&[path]);
+        let (code, printed) = run_eagledb(&[path]);
         let name = line.split(' ').next().expect("a name");
-        assert_eq!(code, 1, "{line}: {said}");
-        assert!(said.contains(&format!("{path}, line 2: '{name}': ")), "{line}: {said}");
+        assert_eq!(code, 1, "{line}: {printed}");
+        assert!(printed.contains(&format!("{path}, line 2: '{name}': ")), "{line}: {printed}");
     }
     fs::write(&file, "# first\nappendonly yes\npool none\n").expect("written");
-    let (code, said) = run_eagledb(&[path]);
-    assert_eq!(code, 1, "{said}");
+    let (code, printed) = run_eagledb(&[path]);
+    assert_eq!(code, 1, "{printed}");
     assert!(
-        said.contains(&format!("{path}, line 2: 'appendonly': with 'pool none' nothing is kept")),
-        "{said}"
+        printed
+            .contains(&format!("{path}, line 2: 'appendonly': with 'pool none' nothing is kept")),
+        "{printed}"
     );
     fs::write(
         &file,
         "pool none\nsave \"\"\nappendonly no\ntls-port 0\naclfile \"\"\nactivedefrag yes\n",
     )
     .expect("written");
-    let node = Process::eagledb(&[path, "--shards", "1"]);
-    let mut wire = connected(&node);
+    let node = ServerProcess::eagledb(&[path, "--shards", "1"]);
+    let mut conn = connected(&node);
     for (name, value) in
         [("appendonly", "yes"), ("tls-ciphers", "ALL"), ("tls-auth-clients-user", "CN")]
     {
-        let error = text(&wire.text(&["CONFIG", "SET", "timeout", "9", name, value]));
-        let begin = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - ");
+        let error = text(&conn.call(&["CONFIG", "SET", "timeout", "9", name, value]));
+        let prefix = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - ");
         assert!(
-            error.starts_with(&begin) && NOT_YET.iter().any(|reason| error.contains(reason)),
+            error.starts_with(&prefix) && NOT_YET.iter().any(|reason| error.contains(reason)),
             "{error}"
         );
     }
-    assert_eq!(get(&mut wire, "timeout")["timeout"], "300", "of several pairs none was set");
-    assert!(node.says("directive 'activedefrag' is accepted but has no effect"), "{}", node.log());
+    assert_eq!(config_get(&mut conn, "timeout")["timeout"], "300", "of several pairs none was set");
+    assert!(
+        node.wait_for_log("directive 'activedefrag' is accepted but has no effect"),
+        "{}",
+        node.log()
+    );
 }
 
 #[test]
@@ -204,17 +212,17 @@ fn the_environment_is_a_source() {
             .expect("the binary runs");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    let (code, said) = run("EAGLE_CONF_PORTS", "1");
-    assert_eq!(code, Some(1), "{said}");
+    let (code, printed) = run("EAGLE_CONF_PORTS", "1");
+    assert_eq!(code, Some(1), "{printed}");
     assert_eq!(
-        said,
+        printed,
         "environment variable EAGLE_CONF_PORTS: 'ports': no such directive; --help lists all\n"
     );
-    let (code, said) = run("EAGLE_CONF_TLS_CIPHERS", "ALL");
-    assert_eq!(code, Some(1), "{said}");
+    let (code, printed) = run("EAGLE_CONF_TLS_CIPHERS", "ALL");
+    assert_eq!(code, Some(1), "{printed}");
     assert!(
-        said.starts_with("environment variable EAGLE_CONF_TLS_CIPHERS: 'tls-ciphers': "),
-        "{said}"
+        printed.starts_with("environment variable EAGLE_CONF_TLS_CIPHERS: 'tls-ciphers': "),
+        "{printed}"
     );
 }
 
@@ -230,14 +238,14 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
                    notify-keyspace-events Kg\nunixsocketperm 700\nhz 20\n# last\n";
     let included = dir.path().join("included.conf");
     fs::write(&included, "slowlog-max-len 5\n").expect("written");
-    let rewritten = |name: &str, start: fn(&[&str]) -> Process| {
+    let rewritten = |name: &str, start: fn(&[&str]) -> ServerProcess| {
         let file = dir.path().join(name);
         fs::write(&file, written.replace("INCLUDED", included.to_str().expect("text")))
             .expect("written");
         let process = start(&[file.to_str().expect("text")]);
-        let mut wire = connected(&process);
-        let mut ask = |words: &[&str]| text(&wire.text(words));
-        assert_eq!(ask(&["AUTH", "foo"]), "OK");
+        let mut conn = connected(&process);
+        let mut send_command = |args: &[&str]| text(&conn.call(args));
+        assert_eq!(send_command(&["AUTH", "foo"]), "OK");
         let changes = [
             ("timeout", "0"),
             ("requirepass", ""),
@@ -253,9 +261,9 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
             ("proc-title-template", "{title} \"quoted\""),
         ];
         for (directive, value) in changes {
-            assert_eq!(ask(&["CONFIG", "SET", directive, value]), "OK", "{directive}");
+            assert_eq!(send_command(&["CONFIG", "SET", directive, value]), "OK", "{directive}");
         }
-        assert_eq!(ask(&["CONFIG", "REWRITE"]), "OK");
+        assert_eq!(send_command(&["CONFIG", "REWRITE"]), "OK");
         let text = fs::read_to_string(&file).expect("readable");
         let (before, added) =
             text.split_once("\n# Generated by CONFIG REWRITE\n").expect("something is added");
@@ -270,18 +278,19 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
             "logfile ",
             "admin-port ",
         ];
-        let added = added.lines().filter(|line| !own.iter().any(|begin| line.starts_with(begin)));
+        let added = added.lines().filter(|line| !own.iter().any(|prefix| line.starts_with(prefix)));
         (before.to_owned(), added.map(str::to_owned).collect::<BTreeSet<_>>())
     };
-    let ours = rewritten("ours.conf", Process::eagledb);
-    let theirs =
-        rewritten("theirs.conf", |arguments| Process::start(Path::new("redis-server"), arguments));
+    let ours = rewritten("ours.conf", ServerProcess::eagledb);
+    let theirs = rewritten("theirs.conf", |arguments| {
+        ServerProcess::start(Path::new("redis-server"), arguments)
+    });
     assert_eq!(ours.0, theirs.0);
     assert_eq!(ours.1, theirs.1);
 }
 
 #[test]
-fn lines_that_repeat_or_say_nothing_mean_what_they_mean_to_redis() {
+fn repeated_and_empty_directives_behave_as_in_redis() {
     // The same file gives the same value, also after a rewrite.
     let dir = tempfile::tempdir().expect("a directory");
     let included = dir.path().join("included.conf");
@@ -309,21 +318,21 @@ fn lines_that_repeat_or_say_nothing_mean_what_they_mean_to_redis() {
         let lines = lines.replace("INCLUDE", &format!("include {}", included.display()));
         // The rewritten file names the directory, so both starts must use the same one.
         let home = Arc::new(tempfile::tempdir().expect("a directory"));
-        let value = |file: &str, start: &dyn Fn(&[&str]) -> Process| {
+        let value = |file: &str, start: &dyn Fn(&[&str]) -> ServerProcess| {
             let file = dir.path().join(file);
             fs::write(&file, format!("{lines}\n")).expect("written");
             let shown = || {
                 let process = start(&[file.to_str().expect("text")]);
-                let mut wire = connected(&process);
-                let shown = get(&mut wire, name)[name].clone();
-                assert_eq!(text(&wire.text(&["CONFIG", "REWRITE"])), "OK");
+                let mut conn = connected(&process);
+                let shown = config_get(&mut conn, name)[name].clone();
+                assert_eq!(text(&conn.call(&["CONFIG", "REWRITE"])), "OK");
                 shown
             };
             (shown(), shown())
         };
-        let (ours, again) = value("ours.conf", &Process::eagledb);
+        let (ours, again) = value("ours.conf", &ServerProcess::eagledb);
         let (theirs, _) = value("theirs.conf", &|arguments| {
-            Process::start_in(Path::new("redis-server"), &home, arguments)
+            ServerProcess::start_in(Path::new("redis-server"), &home, arguments)
         });
         assert_eq!((&ours, &again), (&theirs, &ours), "{lines}");
     }
@@ -343,25 +352,25 @@ fn a_rewritten_file_starts_with_the_users_of_an_included_one() {
     )
     .expect("written");
     let path = file.to_str().expect("text");
-    let users = |wire: &mut Wire| {
-        let Value::Array(lines) = wire.text(&["ACL", "LIST"]) else { panic!("no array") };
+    let users = |conn: &mut RawClient| {
+        let RespValue::Array(lines) = conn.call(&["ACL", "LIST"]) else { panic!("no array") };
         lines.iter().map(text).collect::<Vec<_>>()
     };
-    let node = Process::start(&eagledb_path(), &[path]);
-    let mut wire = connected(&node);
-    for words in [
+    let node = ServerProcess::start(&eagledb_path(), &[path]);
+    let mut conn = connected(&node);
+    for args in [
         &["ACL", "SETUSER", "alice", "-get"][..],
         &["ACL", "SETUSER", "dave", "on", "nopass", "+ping"],
     ] {
-        assert_eq!(text(&wire.text(words)), "OK");
+        assert_eq!(text(&conn.call(args)), "OK");
     }
-    assert_eq!(wire.text(&["ACL", "DELUSER", "bob"]), Value::Integer(1));
-    assert_eq!(text(&wire.text(&["CONFIG", "REWRITE"])), "OK");
-    let before = users(&mut wire);
+    assert_eq!(conn.call(&["ACL", "DELUSER", "bob"]), RespValue::Integer(1));
+    assert_eq!(text(&conn.call(&["CONFIG", "REWRITE"])), "OK");
+    let before = users(&mut conn);
     drop(node);
     let rewritten = fs::read_to_string(&file).expect("readable");
     assert!(!rewritten.contains("shards") && !rewritten.contains("maxclients"), "{rewritten}");
-    let node = Process::start(&eagledb_path(), &[path]);
+    let node = ServerProcess::start(&eagledb_path(), &[path]);
     let mut after = users(&mut connected(&node));
     after.retain(|line| !line.starts_with("user bob off "));
     assert_eq!(after, before, "{rewritten}");

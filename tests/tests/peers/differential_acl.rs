@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use eagle_node::table::{all_rows, find_named};
-use eagle_resp::Value;
-use eagle_tests::{process::Process, seeds, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient, seeds};
 use fastrand::Rng;
 
 const USERS: [&str; 3] = ["a", "bob", "default"];
@@ -18,28 +18,29 @@ const KEYS: [&str; 7] = ["x", "xy", "a", "b1", "a*", "zy", "c"];
 
 /// The oracle, which determines what is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Oracle {
+enum AclOracle {
     /// All replies are compared.
     Redis88,
     /// Only permissions and rule errors are compared.
     Redis70,
 }
 
-fn one_of<'a>(rng: &mut Rng, words: &[&'a str]) -> &'a str {
-    words[rng.usize(..words.len())]
+fn one_of<'a>(rng: &mut Rng, args: &[&'a str]) -> &'a str {
+    args[rng.usize(..args.len())]
 }
 
 /// The commands that both servers have, in the same categories.
-fn common(oracle: &mut Wire) -> Vec<&'static str> {
-    let categories = |name: &str, wire: &mut Wire| match wire.text(&["COMMAND", "INFO", name]) {
-        Value::Array(infos) => match &infos[0] {
-            Value::Array(facts) => Some(format!("{:?}", facts[6])),
+fn common_commands(oracle: &mut RawClient) -> Vec<&'static str> {
+    let categories = |name: &str, conn: &mut RawClient| match conn.call(&["COMMAND", "INFO", name])
+    {
+        RespValue::Array(infos) => match &infos[0] {
+            RespValue::Array(facts) => Some(format!("{:?}", facts[6])),
             _ => None,
         },
         other => panic!("{other:?} of COMMAND INFO"),
     };
-    let ours = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-    let mut ours = Wire::connect(ours.address());
+    let ours = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+    let mut ours = RawClient::connect(ours.address());
     let names = all_rows().map(|row| row.spec.name);
     names
         .filter(|name| {
@@ -48,7 +49,7 @@ fn common(oracle: &mut Wire) -> Vec<&'static str> {
         .collect()
 }
 
-fn rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
+fn random_rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
     const CATEGORIES: [&str; 12] = [
         "all",
         "read",
@@ -96,7 +97,8 @@ fn rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
             one_of(rng, &["0", "get", "x", ""])
         ),
         17 if depth == 0 => {
-            let inner: Vec<String> = (0..rng.usize(0..4)).map(|_| rule(rng, commands, 1)).collect();
+            let inner: Vec<String> =
+                (0..rng.usize(0..4)).map(|_| random_rule(rng, commands, 1)).collect();
             format!("({})", inner.join(" "))
         }
         18 => format!("{sign}{}", command.to_uppercase()),
@@ -105,7 +107,7 @@ fn rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
 }
 
 /// A request that does not affect other clients, whether or not it is allowed.
-fn request(rng: &mut Rng) -> Vec<String> {
+fn random_request(rng: &mut Rng) -> Vec<String> {
     let (key, other) = (one_of(rng, &KEYS), one_of(rng, &KEYS));
     let line = match rng.u8(0..20) {
         0..=2 => format!("GET {key}"),
@@ -130,27 +132,27 @@ fn request(rng: &mut Rng) -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
-fn is_error(value: &Value, code: &str) -> bool {
-    matches!(value, Value::Error(line) if line.starts_with(code.as_bytes()))
+fn is_error(value: &RespValue, code: &str) -> bool {
+    matches!(value, RespValue::Error(line) if line.starts_with(code.as_bytes()))
 }
 
 /// Classifies the reply to a command or to DRYRUN as allowed, denied or invalid.
-fn verdict(value: &Value) -> String {
+fn verdict(value: &RespValue) -> String {
     match value {
-        Value::Bulk(text) if text.windows(18).any(|part| part == b"has no permissions") => {
+        RespValue::Bulk(text) if text.windows(18).any(|part| part == b"has no permissions") => {
             "denied".into()
         }
         value if is_error(value, "NOPERM") => "denied".into(),
-        Value::Error(line) => String::from_utf8_lossy(line).into_owned(),
+        RespValue::Error(line) => String::from_utf8_lossy(line).into_owned(),
         _ => "allowed".into(),
     }
 }
 
 /// The entries of ACL LOG, without server-specific fields.
-fn log(value: &Value) -> Vec<String> {
-    let Value::Array(entries) = value else { panic!("{value:?} of ACL LOG") };
-    let entry = |entry: &Value| match entry {
-        Value::Array(facts) => {
+fn log_entries(value: &RespValue) -> Vec<String> {
+    let RespValue::Array(entries) = value else { panic!("{value:?} of ACL LOG") };
+    let entry = |entry: &RespValue| match entry {
+        RespValue::Array(facts) => {
             format!("{:?} {:?} {:?} {:?}", facts[1], facts[3], facts[7], facts[9])
         }
         other => panic!("{other:?} in ACL LOG"),
@@ -158,93 +160,104 @@ fn log(value: &Value) -> Vec<String> {
     entries.iter().map(entry).collect()
 }
 
-fn compare(oracle: Oracle, [ours, theirs]: [&Process; 2], commands: &[&str], seed: u64) -> usize {
+fn compare(
+    oracle: AclOracle,
+    [ours, theirs]: [&ServerProcess; 2],
+    commands: &[&str],
+    seed: u64,
+) -> usize {
     let mut rng = Rng::with_seed(seed);
     let processes = [ours, theirs];
-    let mut admins = processes.map(|process| Wire::connect(process.address()));
-    let mut clients = processes.map(|process| Wire::connect(process.address()));
+    let mut admins = processes.map(|process| RawClient::connect(process.address()));
+    let mut clients = processes.map(|process| RawClient::connect(process.address()));
     let mut count = 0;
-    for wire in &mut admins {
-        wire.text(&["ACL", "DELUSER", "a", "bob"]);
-        wire.text(&["ACL", "SETUSER", "default", "reset", "on", "nopass", "~*", "&*", "+@all"]);
-        wire.text(&["ACL", "SETUSER", "admin", "on", "nopass", "~*", "&*", "+@all"]);
-        wire.text(&["AUTH", "admin", "x"]);
-        wire.text(&["ACL", "LOG", "RESET"]);
+    for conn in &mut admins {
+        conn.call(&["ACL", "DELUSER", "a", "bob"]);
+        conn.call(&["ACL", "SETUSER", "default", "reset", "on", "nopass", "~*", "&*", "+@all"]);
+        conn.call(&["ACL", "SETUSER", "admin", "on", "nopass", "~*", "&*", "+@all"]);
+        conn.call(&["AUTH", "admin", "x"]);
+        conn.call(&["ACL", "LOG", "RESET"]);
     }
-    let mut ask = |wires: &mut [Wire; 2], words: &[String], step: usize| {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let [ours, theirs] = [0, 1].map(|at| wires[at].text(&words));
-        let is_user = words[0] == "ACL" && ["SETUSER", "DELUSER", "LOG"].contains(&words[1]);
+    let mut send_command = |conns: &mut [RawClient; 2], args: &[String], step: usize| {
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let [ours, theirs] = [0, 1].map(|at| conns[at].call(&args));
+        let is_user = args[0] == "ACL" && ["SETUSER", "DELUSER", "LOG"].contains(&args[1]);
         let same = match oracle {
-            _ if words.get(1) == Some(&"LOG") => log(&ours) == log(&theirs),
-            Oracle::Redis88 => ours == theirs,
-            Oracle::Redis70 if is_user => ours == theirs,
-            Oracle::Redis70 => verdict(&ours) == verdict(&theirs),
+            _ if args.get(1) == Some(&"LOG") => log_entries(&ours) == log_entries(&theirs),
+            AclOracle::Redis88 => ours == theirs,
+            AclOracle::Redis70 if is_user => ours == theirs,
+            AclOracle::Redis70 => verdict(&ours) == verdict(&theirs),
         };
         assert!(
             same,
-            "EAGLE_SEED={seed} step {step}: {words:?}\n  eagledb {ours:?}\n  oracle  {theirs:?}"
+            "EAGLE_SEED={seed} step {step}: {args:?}\n  eagledb {ours:?}\n  oracle  {theirs:?}"
         );
         count += 1;
         ours
     };
-    let words = |line: &str| -> Vec<String> { line.split(' ').map(str::to_owned).collect() };
+    let args = |line: &str| -> Vec<String> { line.split(' ').map(str::to_owned).collect() };
     for step in 0..60 {
         let user = one_of(&mut rng, &USERS);
-        let mut set = words(&format!("ACL SETUSER {user}"));
-        set.extend((0..rng.usize(0..5)).map(|_| rule(&mut rng, commands, 0)));
-        ask(&mut admins, &set, step);
-        if oracle == Oracle::Redis88 {
-            ask(&mut admins, &words(&format!("ACL GETUSER {user}")), step);
-            ask(&mut admins, &words("ACL LIST"), step);
+        let mut set = args(&format!("ACL SETUSER {user}"));
+        set.extend((0..rng.usize(0..5)).map(|_| random_rule(&mut rng, commands, 0)));
+        send_command(&mut admins, &set, step);
+        if oracle == AclOracle::Redis88 {
+            send_command(&mut admins, &args(&format!("ACL GETUSER {user}")), step);
+            send_command(&mut admins, &args("ACL LIST"), step);
         }
         for _ in 0..3 {
-            let mut dryrun = words(&format!("ACL DRYRUN {user}"));
-            dryrun.extend(request(&mut rng));
-            ask(&mut admins, &dryrun, step);
+            let mut dryrun = args(&format!("ACL DRYRUN {user}"));
+            dryrun.extend(random_request(&mut rng));
+            send_command(&mut admins, &dryrun, step);
         }
         // After a wrong password, the connection keeps its previous user.
         let login = format!("AUTH {user} {}", one_of(&mut rng, &["pw", "other", "wrong"]));
-        ask(&mut clients, &words(&login), step);
+        send_command(&mut clients, &args(&login), step);
         for _ in 0..4 {
-            ask(&mut clients, &request(&mut rng), step);
+            send_command(&mut clients, &random_request(&mut rng), step);
         }
         if rng.u8(0..12) == 0 {
-            ask(&mut admins, &words("ACL DELUSER a nobody"), step);
-            clients = processes.map(|process| Wire::connect(process.address()));
+            send_command(&mut admins, &args("ACL DELUSER a nobody"), step);
+            clients = processes.map(|process| RawClient::connect(process.address()));
         }
         if rng.u8(0..12) == 0 {
-            ask(&mut clients, &words("RESET"), step);
+            send_command(&mut clients, &args("RESET"), step);
         }
     }
-    ask(&mut admins, &words("ACL LOG 50"), 60);
+    send_command(&mut admins, &args("ACL LOG 50"), 60);
     count
 }
 
 #[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
-fn run(oracle: Oracle, theirs: &Process, label: &str) {
-    let commands = common(&mut Wire::connect(theirs.address()));
+fn run(oracle: AclOracle, theirs: &ServerProcess, label: &str) {
+    let commands = common_commands(&mut RawClient::connect(theirs.address()));
     let left_out: BTreeSet<&str> =
         all_rows().map(|row| row.spec.name).filter(|name| !commands.contains(name)).collect();
     assert!(commands.iter().all(|name| find_named(name.as_bytes()).is_some()));
     println!("{label}: {} commands in rules, not {left_out:?}", commands.len());
     // Each core logs its own denials, so with two cores the order would be random.
-    let ours =
-        Process::eagledb(&["--shards", "1", "--pool", "none", "--auth-failures-per-minute", "0"]);
+    let ours = ServerProcess::eagledb(&[
+        "--shards",
+        "1",
+        "--pool",
+        "none",
+        "--auth-failures-per-minute",
+        "0",
+    ]);
     let count: usize =
         seeds(0..25).map(|seed| compare(oracle, [&ours, theirs], &commands, seed)).sum();
     println!("{label}: {count} replies compared");
 }
 
 #[test]
-fn users_are_those_of_redis_8_8() {
+fn acl_replies_match_redis_8_8() {
     // Every reply, and how users are described.
-    let Some(redis) = Process::redis8() else { return };
-    run(Oracle::Redis88, &redis, "redis 8.8");
+    let Some(redis) = ServerProcess::redis8() else { return };
+    run(AclOracle::Redis88, &redis, "redis 8.8");
 }
 
 #[test]
-fn users_may_do_what_they_may_in_redis_7_0() {
+fn permissions_match_redis_7_0() {
     // Only permissions and rule errors.
-    run(Oracle::Redis70, &Process::redis(), "redis 7.0");
+    run(AclOracle::Redis70, &ServerProcess::redis(), "redis 7.0");
 }

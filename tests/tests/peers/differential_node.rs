@@ -4,56 +4,60 @@
 //!
 //! The oracle is Debian's Redis 7.0, and Valkey for what 7.2 added. IDs and addresses are
 //! server-specific, so commands and comparisons identify a client by its index. [`DIFFERENCES`] and
-//! [`OWN`] list every allowed difference with its reason.
+//! [`SERVER_SPECIFIC`] list every allowed difference with its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use eagle_node::config::{
-    form::Form,
-    table::{Field, TABLE},
+    format::ValueFormat,
+    table::{ConfigField, TABLE},
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
     seeds,
-    wire::{Wire, encode},
 };
 use fastrand::Rng;
 
 /// The commands whose replies may differ, how they are compared, and why.
-const DIFFERENCES: &[(&str, Rule, &str)] = &[
-    ("hello", Rule::Kind, "names and versions of servers, and ids"),
-    ("client|id", Rule::Kind, "ids are each server's own"),
+const DIFFERENCES: &[(&str, ReplyRule, &str)] = &[
+    ("hello", ReplyRule::SameType, "names and versions of servers, and ids"),
+    ("client|id", ReplyRule::SameType, "ids are each server's own"),
     (
         "client|info",
-        Rule::Fields,
+        ReplyRule::Fields,
         "ids, addresses, times and memory are each server's own; versions know different fields",
     ),
     (
         "client|list",
-        Rule::Fields,
+        ReplyRule::Fields,
         "as CLIENT INFO; the clients are compared one by one, in any order. Wrong ids are sent to \
          Redis alone: Valkey has another grammar and other errors for them",
     ),
     (
         "client|kill",
-        Rule::Exact,
+        ReplyRule::Exact,
         "equal, but several ids, what is no number, and words too many or too few are sent to \
          Redis alone: Valkey has another grammar",
     ),
     (
         "client|pause",
-        Rule::Exact,
+        ReplyRule::Exact,
         "equal, but words too many are sent to Redis alone: Valkey passes them over",
     ),
-    ("client|unblock", Rule::Exact, "as CLIENT PAUSE"),
-    ("client|help", Rule::Kind, "each version's own text; transcripts have ours"),
-    ("config|help", Rule::Kind, "each version's own text; transcripts have ours"),
-    ("config|get", Rule::Common, "an order of a hash table, and each version's own directives"),
+    ("client|unblock", ReplyRule::Exact, "as CLIENT PAUSE"),
+    ("client|help", ReplyRule::SameType, "each version's own text; transcripts have ours"),
+    ("config|help", ReplyRule::SameType, "each version's own text; transcripts have ours"),
+    (
+        "config|get",
+        ReplyRule::Common,
+        "an order of a hash table, and each version's own directives",
+    ),
 ];
 
 /// Directives that are not set at random, and why.
-const OWN: &[(&[&str], &str)] = &[
+const SERVER_SPECIFIC: &[(&[&str], &str)] = &[
     (&["appendonly"], "the node runs with 'pool none' and refuses what promises to keep data"),
     (&["save"], "a snapshot that it asks for may be under way when the next command comes"),
     (
@@ -99,7 +103,7 @@ const OWN: &[(&[&str], &str)] = &[
 ];
 
 /// Directives for which Valkey 9 takes other values than Redis does.
-const VALKEYS_OWN: [&str; 4] = [
+const VALKEY_SPECIFIC: [&str; 4] = [
     "io-threads",
     "shutdown-on-sigint",
     "shutdown-on-sigterm",
@@ -114,11 +118,11 @@ const FIELDS: [&str; 13] = [
 
 /// How the two replies to a command are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rule {
+enum ReplyRule {
     /// They are equal.
     Exact,
     /// Of the same type.
-    Kind,
+    SameType,
     /// Client lists: for each of our clients, the compared fields that both servers have are equal.
     Fields,
     /// Directives and values: those that both servers have, except server-specific ones.
@@ -127,7 +131,7 @@ enum Rule {
 
 /// An argument of a command.
 #[derive(Clone, Debug)]
-enum Word {
+enum ArgTemplate {
     Text(String),
     /// The ID of the client with this index.
     Id(usize),
@@ -135,66 +139,67 @@ enum Word {
     Address(usize),
 }
 
-type Command = Vec<Word>;
+type CommandTemplate = Vec<ArgTemplate>;
 
 /// A server and its clients.
-struct Side<'a> {
-    process: &'a Process,
+struct ServerSide<'a> {
+    process: &'a ServerProcess,
     clients: Vec<SideClient>,
 }
 
 struct SideClient {
-    wire: Wire,
+    conn: RawClient,
     id: i64,
 }
 
 /// The outcome of a pipeline.
 #[derive(Debug)]
-struct Got {
-    replies: Vec<Value>,
+struct PipelineResult {
+    replies: Vec<RespValue>,
     closed: bool,
 }
 
 impl SideClient {
-    fn new(process: &Process, resp3: bool) -> Self {
-        let mut wire = Wire::connect(process.address());
+    fn new(process: &ServerProcess, resp3: bool) -> Self {
+        let mut conn = RawClient::connect(process.address());
         if resp3 {
-            wire.text(&["HELLO", "3"]);
+            conn.call(&["HELLO", "3"]);
         }
-        let Value::Integer(id) = wire.text(&["CLIENT", "ID"]) else { panic!("an id") };
-        Self { wire, id }
+        let RespValue::Integer(id) = conn.call(&["CLIENT", "ID"]) else { panic!("an id") };
+        Self { conn, id }
     }
 }
 
-impl Side<'_> {
-    fn bytes(&self, command: &Command) -> Vec<u8> {
-        let word = |word: &Word| match word {
-            Word::Text(text) => text.clone(),
-            Word::Id(place) => self.clients[*place].id.to_string(),
-            Word::Address(place) => {
-                self.clients[*place].wire.stream().local_addr().expect("bound").to_string()
+impl ServerSide<'_> {
+    fn encode_command(&self, command: &CommandTemplate) -> Vec<u8> {
+        let word = |word: &ArgTemplate| match word {
+            ArgTemplate::Text(text) => text.clone(),
+            ArgTemplate::Id(index) => self.clients[*index].id.to_string(),
+            ArgTemplate::Address(index) => {
+                self.clients[*index].conn.stream().local_addr().expect("bound").to_string()
             }
         };
-        let words: Vec<String> = command.iter().map(word).collect();
-        encode(&words.iter().map(String::as_bytes).collect::<Vec<_>>())
+        let args: Vec<String> = command.iter().map(word).collect();
+        encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>())
     }
 
     /// Sends commands followed by a sentinel, and reads until its reply or the end of the
     /// connection.
-    fn say(&mut self, place: usize, commands: &[Command]) -> Got {
+    fn send_pipeline(&mut self, index: usize, commands: &[CommandTemplate]) -> PipelineResult {
         const LAST: &[u8] = b"that was all";
-        let mut bytes: Vec<u8> = commands.iter().flat_map(|command| self.bytes(command)).collect();
+        let mut bytes: Vec<u8> =
+            commands.iter().flat_map(|command| self.encode_command(command)).collect();
         bytes.extend(encode(&[b"CLIENT", b"REPLY", b"ON"]));
         bytes.extend(encode(&[b"ECHO", LAST]));
-        let wire = &mut self.clients[place].wire;
-        let mut got = Got { replies: Vec::new(), closed: wire.write(&bytes).is_err() };
+        let conn = &mut self.clients[index].conn;
+        let mut got = PipelineResult { replies: Vec::new(), closed: conn.write(&bytes).is_err() };
         while !got.closed {
-            match wire.reply() {
-                Ok(Value::Bulk(text)) if text == LAST => break,
+            match conn.reply() {
+                Ok(RespValue::Bulk(text)) if text == LAST => break,
                 Ok(reply) => got.replies.push(reply),
                 Err(error) => {
-                    let patience = [std::io::ErrorKind::WouldBlock, std::io::ErrorKind::TimedOut];
-                    assert!(!patience.contains(&error.kind()), "no reply to {commands:?}");
+                    let timeouts = [std::io::ErrorKind::WouldBlock, std::io::ErrorKind::TimedOut];
+                    assert!(!timeouts.contains(&error.kind()), "no reply to {commands:?}");
                     got.closed = true;
                 }
             }
@@ -203,10 +208,10 @@ impl Side<'_> {
     }
 
     /// Waits until the server lists only these clients.
-    fn settle(&mut self) {
+    fn wait_for_client_count(&mut self) {
         loop {
-            match self.clients[0].wire.text(&["CLIENT", "LIST"]) {
-                Value::Bulk(list) | Value::Verbatim { text: list, .. } => {
+            match self.clients[0].conn.call(&["CLIENT", "LIST"]) {
+                RespValue::Bulk(list) | RespValue::Verbatim { text: list, .. } => {
                     if list.iter().filter(|byte| **byte == b'\n').count() == self.clients.len() {
                         return;
                     }
@@ -217,7 +222,7 @@ impl Side<'_> {
     }
 
     /// The compared fields of each client in a list, by index. `None` if it is not a client list.
-    fn described(&self, list: &[u8]) -> Option<BTreeMap<usize, BTreeMap<String, String>>> {
+    fn parse_clients(&self, list: &[u8]) -> Option<BTreeMap<usize, BTreeMap<String, String>>> {
         let text = String::from_utf8(list.to_vec()).expect("text");
         let line = |line: &str| {
             let fields: BTreeMap<String, String> = line
@@ -226,41 +231,44 @@ impl Side<'_> {
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect();
             let id = fields.get("id")?;
-            let place = self.clients.iter().position(|client| client.id.to_string() == *id);
+            let index = self.clients.iter().position(|client| client.id.to_string() == *id);
             let fields =
                 fields.into_iter().filter(|(name, _)| FIELDS.contains(&name.as_str())).collect();
-            Some((place.expect("a client of this test"), fields))
+            Some((index.expect("a client of this test"), fields))
         };
         text.lines().filter(|line| !line.is_empty()).map(line).collect()
     }
 }
 
 /// Both servers.
-struct Pair<'a> {
-    ours: Side<'a>,
-    theirs: Side<'a>,
+struct ServerPair<'a> {
+    ours: ServerSide<'a>,
+    theirs: ServerSide<'a>,
     own: BTreeSet<&'static str>,
 }
 
-impl Pair<'_> {
-    fn same(&self, rule: Rule, ours: &Value, theirs: &Value) -> bool {
+impl ServerPair<'_> {
+    fn replies_match(&self, rule: ReplyRule, ours: &RespValue, theirs: &RespValue) -> bool {
         match (rule, ours, theirs) {
-            (_, Value::Error(ours), Value::Error(theirs)) => without_newer(ours) == *theirs,
-            (_, Value::Error(_), _) | (_, _, Value::Error(_)) | (Rule::Exact, ..) => ours == theirs,
-            (Rule::Common, a, b) => {
+            (_, RespValue::Error(ours), RespValue::Error(theirs)) => without_newer(ours) == *theirs,
+            (_, RespValue::Error(_), _) | (_, _, RespValue::Error(_)) | (ReplyRule::Exact, ..) => {
+                ours == theirs
+            }
+            (ReplyRule::Common, a, b) => {
                 self.differing(a, b).is_some_and(|differing| differing.is_empty())
             }
-            (Rule::Kind, a, b) => std::mem::discriminant(a) == std::mem::discriminant(b),
+            (ReplyRule::SameType, a, b) => std::mem::discriminant(a) == std::mem::discriminant(b),
             (
-                Rule::Fields,
-                Value::Bulk(a) | Value::Verbatim { text: a, .. },
-                Value::Bulk(b) | Value::Verbatim { text: b, .. },
+                ReplyRule::Fields,
+                RespValue::Bulk(a) | RespValue::Verbatim { text: a, .. },
+                RespValue::Bulk(b) | RespValue::Verbatim { text: b, .. },
             ) => {
-                let (Some(a), Some(b)) = (self.ours.described(a), self.theirs.described(b)) else {
+                let (Some(a), Some(b)) = (self.ours.parse_clients(a), self.theirs.parse_clients(b))
+                else {
                     return false;
                 };
-                let alike = |(place, fields): (&usize, &BTreeMap<String, String>)| {
-                    b.get(place).is_some_and(|other| {
+                let alike = |(index, fields): (&usize, &BTreeMap<String, String>)| {
+                    b.get(index).is_some_and(|other| {
                         fields
                             .iter()
                             .all(|(name, value)| other.get(name).is_none_or(|other| other == value))
@@ -274,60 +282,63 @@ impl Pair<'_> {
 
     /// The directives whose values differ, except server-specific ones. `None` if these are not
     /// `CONFIG GET` replies.
-    fn differing(&self, ours: &Value, theirs: &Value) -> Option<Vec<String>> {
+    fn differing(&self, ours: &RespValue, theirs: &RespValue) -> Option<Vec<String>> {
         let (ours, theirs) = (pairs(ours)?, pairs(theirs)?);
         let is_own = |name: &str| self.own.contains(name.to_ascii_lowercase().as_str());
-        let differs =
-            |(name, value): &(&String, &Value)| !is_own(name) && ours.get(*name) != Some(*value);
-        let line = |(name, value): (&String, &Value)| {
-            format!("{name}: {:?} for {}", ours.get(name).map(shown), shown(value))
+        let differs = |(name, value): &(&String, &RespValue)| {
+            !is_own(name) && ours.get(*name) != Some(*value)
+        };
+        let line = |(name, value): (&String, &RespValue)| {
+            format!("{name}: {:?} for {}", ours.get(name).map(format_reply), format_reply(value))
         };
         Some(theirs.iter().filter(differs).map(line).collect())
     }
 
-    fn reconnect(&mut self, place: usize, resp3: bool) {
+    fn reconnect(&mut self, index: usize, resp3: bool) {
         for side in [&mut self.ours, &mut self.theirs] {
-            side.clients[place] = SideClient::new(side.process, resp3);
+            side.clients[index] = SideClient::new(side.process, resp3);
         }
     }
 }
 
 /// Names and values of `CONFIG GET`, if this is a reply to it.
-fn pairs(reply: &Value) -> Option<BTreeMap<String, Value>> {
-    let pair = |(name, value): (&Value, &Value)| match name {
-        Value::Bulk(name) => Some((String::from_utf8_lossy(name).into_owned(), value.clone())),
+fn pairs(reply: &RespValue) -> Option<BTreeMap<String, RespValue>> {
+    let pair = |(name, value): (&RespValue, &RespValue)| match name {
+        RespValue::Bulk(name) => Some((String::from_utf8_lossy(name).into_owned(), value.clone())),
         _ => None,
     };
     match reply {
-        Value::Array(items) => {
+        RespValue::Array(items) => {
             items.chunks_exact(2).map(|items| pair((&items[0], &items[1]))).collect()
         }
-        Value::Map(items) => items.iter().map(|(name, value)| pair((name, value))).collect(),
+        RespValue::Map(items) => items.iter().map(|(name, value)| pair((name, value))).collect(),
         _ => None,
     }
 }
 
 /// Formats a reply for failure messages.
-fn shown(value: &Value) -> String {
+fn format_reply(value: &RespValue) -> String {
     match value {
-        Value::Bulk(text)
-        | Value::Simple(text)
-        | Value::Error(text)
-        | Value::Verbatim { text, .. } => {
+        RespValue::Bulk(text)
+        | RespValue::Simple(text)
+        | RespValue::Error(text)
+        | RespValue::Verbatim { text, .. } => {
             format!("\"{}\"", text.escape_ascii())
         }
-        Value::Array(items) => format!("{:?}", items.iter().map(shown).collect::<Vec<_>>()),
-        Value::Map(_) => pairs(value)
+        RespValue::Array(items) => {
+            format!("{:?}", items.iter().map(format_reply).collect::<Vec<_>>())
+        }
+        RespValue::Map(_) => pairs(value)
             .iter()
             .flatten()
-            .map(|(name, value)| format!("{name}={} ", shown(value)))
+            .map(|(name, value)| format!("{name}={} ", format_reply(value)))
             .collect(),
         other => format!("{other:?}"),
     }
 }
 
 /// Generates random commands for a number of clients.
-struct Talk {
+struct NodeCommandGenerator {
     clients: usize,
     /// Directives that both servers have and that may be set at random.
     directives: Vec<&'static str>,
@@ -335,38 +346,38 @@ struct Talk {
     is_new: bool,
 }
 
-fn text(word: &str) -> Word {
-    Word::Text(word.to_owned())
+fn text(word: &str) -> ArgTemplate {
+    ArgTemplate::Text(word.to_owned())
 }
 
-fn one_of<'a>(rng: &mut Rng, words: &[&'a str]) -> &'a str {
-    words[rng.usize(..words.len())]
+fn one_of<'a>(rng: &mut Rng, args: &[&'a str]) -> &'a str {
+    args[rng.usize(..args.len())]
 }
 
-impl Talk {
-    fn command(&self, rng: &mut Rng) -> Command {
-        let mut words = match rng.u8(0..10) {
+impl NodeCommandGenerator {
+    fn command(&self, rng: &mut Rng) -> CommandTemplate {
+        let mut args = match rng.u8(0..10) {
             0..=4 => self.client(rng),
             5..=7 => self.config(rng),
             _ => self.other(rng),
         };
         let is = |name: &String| ["LIST", "KILL", "PAUSE", "UNBLOCK"].contains(&name.as_str());
         let is_theirs =
-            self.is_new && matches!(&words[..], [_, Word::Text(name), _, ..] if is(name));
+            self.is_new && matches!(&args[..], [_, ArgTemplate::Text(name), _, ..] if is(name));
         match rng.u8(0..24) {
             _ if is_theirs => {}
-            0 if words.len() > 2 => {
-                words.pop();
+            0 if args.len() > 2 => {
+                args.pop();
             }
-            1 => words.push(text("extra")),
-            2 if words.len() > 1 => words[1] = text("bogus"),
+            1 => args.push(text("extra")),
+            2 if args.len() > 1 => args[1] = text("bogus"),
             _ => {}
         }
-        words
+        args
     }
 
     /// A command that changes how a client is listed.
-    fn other(&self, rng: &mut Rng) -> Command {
+    fn other(&self, rng: &mut Rng) -> CommandTemplate {
         let line = match rng.u8(0..5) {
             0 => "HELLO 2".to_owned(),
             1 => "HELLO 3".to_owned(),
@@ -377,20 +388,20 @@ impl Talk {
         line.split(' ').map(text).collect()
     }
 
-    fn id(&self, rng: &mut Rng) -> Word {
+    fn id(&self, rng: &mut Rng) -> ArgTemplate {
         match rng.u8(0..8) {
             0 if self.is_new => text(one_of(rng, &["0", "-1", "99999999"])),
             0 => text(one_of(rng, &["0", "-1", "99999999", "abc", "9223372036854775807"])),
-            _ => Word::Id(rng.usize(..self.clients)),
+            _ => ArgTemplate::Id(rng.usize(..self.clients)),
         }
     }
 
-    fn client(&self, rng: &mut Rng) -> Command {
+    fn client(&self, rng: &mut Rng) -> CommandTemplate {
         let name =
             one_of(rng, &["", "a", "worker", "with blank", "line\nbreak", "ünicode", "tilde~"]);
-        let mut words = vec![text("CLIENT")];
+        let mut args = vec![text("CLIENT")];
         let choice = rng.u8(0..if self.is_new { 16 } else { 14 });
-        let rest: Vec<Word> = match choice {
+        let rest: Vec<ArgTemplate> = match choice {
             0 => vec![text("GETNAME")],
             1 | 2 => vec![text("SETNAME"), text(name)],
             3 => vec![text("ID")],
@@ -401,32 +412,32 @@ impl Talk {
                 vec![text("LIST"), text("TYPE"), text(one_of(rng, &kinds))]
             }
             7 => {
-                let mut words = vec![text("LIST"), text("ID")];
-                words.extend((0..rng.usize(1..4)).map(|_| self.id(rng)));
+                let mut args = vec![text("LIST"), text("ID")];
+                args.extend((0..rng.usize(1..4)).map(|_| self.id(rng)));
                 if self.is_new {
-                    words.truncate(2);
-                    words.push(Word::Id(rng.usize(..self.clients)));
+                    args.truncate(2);
+                    args.push(ArgTemplate::Id(rng.usize(..self.clients)));
                 }
-                words
+                args
             }
             8 => self.kill(rng),
             9 => {
                 let time =
                     one_of(rng, &["0", "1", "10", "20", "-1", "abc", "99999999999999999999"]);
-                let mut words = vec![text("PAUSE"), text(time)];
+                let mut args = vec![text("PAUSE"), text(time)];
                 if rng.bool() {
-                    words.push(text(one_of(rng, &["ALL", "write", "bogus"])));
+                    args.push(text(one_of(rng, &["ALL", "write", "bogus"])));
                 }
-                words
+                args
             }
             10 => vec![text("UNPAUSE")],
             11 => vec![text("REPLY"), text(one_of(rng, &["ON", "OFF", "SKIP", "bogus"]))],
             12 => {
-                let mut words = vec![text("UNBLOCK"), self.id(rng)];
+                let mut args = vec![text("UNBLOCK"), self.id(rng)];
                 if rng.bool() {
-                    words.push(text(one_of(rng, &["TIMEOUT", "error", "bogus"])));
+                    args.push(text(one_of(rng, &["TIMEOUT", "error", "bogus"])));
                 }
-                words
+                args
             }
             13 => match rng.u8(0..4) {
                 0 => vec![text("NO-EVICT"), text(one_of(rng, &["ON", "off", "bogus"]))],
@@ -441,24 +452,24 @@ impl Talk {
                 text(name),
             ],
         };
-        words.extend(rest);
-        words
+        args.extend(rest);
+        args
     }
 
-    fn kill(&self, rng: &mut Rng) -> Command {
+    fn kill(&self, rng: &mut Rng) -> CommandTemplate {
         if rng.u8(0..4) == 0 {
             let address = if rng.bool() {
-                Word::Address(rng.usize(..self.clients))
+                ArgTemplate::Address(rng.usize(..self.clients))
             } else {
                 text("1.2.3.4:5")
             };
             return vec![text("KILL"), address];
         }
-        let mut words = vec![text("KILL")];
+        let mut args = vec![text("KILL")];
         for _ in 0..rng.usize(1..4) {
             let (filter, value) = match rng.u8(0..12) {
                 0..=4 => ("ID", self.id(rng)),
-                5..=6 => ("ADDR", Word::Address(rng.usize(..self.clients))),
+                5..=6 => ("ADDR", ArgTemplate::Address(rng.usize(..self.clients))),
                 7 => {
                     ("TYPE", text(one_of(rng, &["normal", "master", "replica", "pubsub", "bogus"])))
                 }
@@ -467,39 +478,39 @@ impl Talk {
                 _ => ("LADDR", text("1.2.3.4:5")),
             };
             // Valkey accepts several IDs at once, whereas Redis uses the last.
-            let is_again =
-                words.iter().any(|word| matches!(word, Word::Text(text) if text == filter));
-            if !(self.is_new && is_again) {
-                words.extend([text(filter), value]);
+            let is_repeated =
+                args.iter().any(|word| matches!(word, ArgTemplate::Text(text) if text == filter));
+            if !(self.is_new && is_repeated) {
+                args.extend([text(filter), value]);
             }
         }
-        words
+        args
     }
 
-    fn config(&self, rng: &mut Rng) -> Command {
-        let mut words = vec![text("CONFIG")];
+    fn config(&self, rng: &mut Rng) -> CommandTemplate {
+        let mut args = vec![text("CONFIG")];
         match rng.u8(0..12) {
             0..=3 => {
-                words.push(text("GET"));
+                args.push(text("GET"));
                 for _ in 0..rng.usize(1..4) {
                     let patterns = ["*", "*max*", "client-*", "nothing", "?z", "h[z]", "*-E*"];
                     let name = self.directives[rng.usize(..self.directives.len())];
-                    words.push(text(if rng.bool() { name } else { one_of(rng, &patterns) }));
+                    args.push(text(if rng.bool() { name } else { one_of(rng, &patterns) }));
                 }
             }
             4..=9 => {
-                words.push(text("SET"));
+                args.push(text("SET"));
                 for _ in 0..rng.usize(1..4) {
                     let name = self.directives[rng.usize(..self.directives.len())];
-                    let shown =
+                    let spelled =
                         if rng.u8(0..4) == 0 { name.to_ascii_uppercase() } else { name.to_owned() };
-                    words.extend([Word::Text(shown), Word::Text(value(rng, name))]);
+                    args.extend([ArgTemplate::Text(spelled), ArgTemplate::Text(value(rng, name))]);
                 }
             }
-            10 => words.push(text(one_of(rng, &["RESETSTAT", "REWRITE", "HELP"]))),
-            _ => words.extend([text("SET"), text("no-such-directive"), text("1")]),
+            10 => args.push(text(one_of(rng, &["RESETSTAT", "REWRITE", "HELP"]))),
+            _ => args.extend([text("SET"), text("no-such-directive"), text("1")]),
         }
-        words
+        args
     }
 }
 
@@ -509,34 +520,36 @@ fn value(rng: &mut Rng, name: &str) -> String {
         .iter()
         .find(|row| row.name == name || row.alias == Some(name))
         .expect("of the table")
-        .form;
+        .format;
     if rng.u8(0..6) == 0 {
         return one_of(rng, &["", "abc", "-1", "1.5", "7%", "yes no", "1kb2"]).to_owned();
     }
     match form {
-        Form::Flag => one_of(rng, &["yes", "no", "YES", "nO"]).to_owned(),
-        Form::Integer(min, max) => {
+        ValueFormat::Flag => one_of(rng, &["yes", "no", "YES", "nO"]).to_owned(),
+        ValueFormat::Integer(min, max) => {
             let within = min.max(0).saturating_add(rng.i64(100..1000)).min(max);
             let beyond = if rng.bool() { max.saturating_add(1) } else { min.saturating_sub(1) };
             [min, max, within, within, beyond][rng.usize(..5)].to_string()
         }
-        Form::Clamped(..) => rng.i64(0..1000).to_string(),
+        ValueFormat::Clamped(..) => rng.i64(0..1000).to_string(),
         // Large enough for all data, because behavior over the limit is server-specific.
-        Form::Memory(..) => {
+        ValueFormat::Memory(..) => {
             one_of(rng, &["1gb", "2000mb", "1073741824", "4G", "3000000k", "1024MB", "0"])
                 .to_owned()
         }
-        Form::MemoryOrPercent => one_of(rng, &["1gb", "50%", "101%", "0"]).to_owned(),
-        Form::Octal(_) => "700".to_owned(),
-        Form::Choice(names) => {
+        ValueFormat::MemoryOrPercent => one_of(rng, &["1gb", "50%", "101%", "0"]).to_owned(),
+        ValueFormat::Octal(_) => "700".to_owned(),
+        ValueFormat::Choice(names) => {
             let names: Vec<&str> =
                 names.iter().copied().filter(|name| !name.ends_with("-lrm")).collect();
             let name = one_of(rng, &names);
             if rng.bool() { name.to_ascii_uppercase() } else { name.to_owned() }
         }
-        Form::Text => one_of(rng, &["word", "two words", "\"quoted\""]).to_owned(),
-        Form::Words | Form::Addresses => one_of(rng, &["word", "two  words"]).to_owned(),
-        Form::OutputLimits => {
+        ValueFormat::Text => one_of(rng, &["word", "two words", "\"quoted\""]).to_owned(),
+        ValueFormat::Words | ValueFormat::Addresses => {
+            one_of(rng, &["word", "two  words"]).to_owned()
+        }
+        ValueFormat::OutputLimits => {
             let limits = [
                 "replica 1mb 2kb 3",
                 "pubsub 0 0 0",
@@ -546,7 +559,7 @@ fn value(rng: &mut Rng, name: &str) -> String {
             ];
             one_of(rng, &limits).to_owned()
         }
-        Form::Grammar(grammar) => grammar.example().to_owned(),
+        ValueFormat::Grammar(grammar) => grammar.example().to_owned(),
     }
 }
 
@@ -560,9 +573,9 @@ fn without_newer(line: &[u8]) -> Vec<u8> {
 }
 
 /// The command's name as it appears in the table of differences.
-fn name(command: &Command) -> String {
-    let word = |word: &Word| {
-        if let Word::Text(text) = word { text.to_ascii_lowercase() } else { "?".to_owned() }
+fn name(command: &CommandTemplate) -> String {
+    let word = |word: &ArgTemplate| {
+        if let ArgTemplate::Text(text) = word { text.to_ascii_lowercase() } else { "?".to_owned() }
     };
     let first = word(&command[0]);
     if ["client", "config"].contains(&first.as_str()) && command.len() > 1 {
@@ -573,28 +586,32 @@ fn name(command: &Command) -> String {
 }
 
 fn compare(
-    pair: &mut Pair<'_>,
-    talk: &Talk,
+    pair: &mut ServerPair<'_>,
+    generator: &NodeCommandGenerator,
     seed: u64,
     resp3: bool,
     counts: &mut BTreeMap<String, usize>,
 ) {
     let mut rng = Rng::with_seed(seed);
-    pair.ours.settle();
-    pair.theirs.settle();
+    pair.ours.wait_for_client_count();
+    pair.theirs.wait_for_client_count();
     for step in 0..150 {
-        let place = rng.usize(..talk.clients);
-        let commands: Vec<Command> = (0..rng.usize(1..4)).map(|_| talk.command(&mut rng)).collect();
-        let (ours, theirs) = (pair.ours.say(place, &commands), pair.theirs.say(place, &commands));
+        let index = rng.usize(..generator.clients);
+        let commands: Vec<CommandTemplate> =
+            (0..rng.usize(1..4)).map(|_| generator.command(&mut rng)).collect();
+        let (ours, theirs) = (
+            pair.ours.send_pipeline(index, &commands),
+            pair.theirs.send_pipeline(index, &commands),
+        );
         let failed =
-            || format!("EAGLE_SEED={seed} step {step} resp3 {resp3} client {place}: {commands:?}");
+            || format!("EAGLE_SEED={seed} step {step} resp3 {resp3} client {index}: {commands:?}");
         assert_eq!(
             (ours.closed, ours.replies.len()),
             (theirs.closed, theirs.replies.len()),
             "{}\n  eagledb {:?}\n  oracle  {:?}",
             failed(),
-            ours.replies.iter().map(shown).collect::<Vec<_>>(),
-            theirs.replies.iter().map(shown).collect::<Vec<_>>()
+            ours.replies.iter().map(format_reply).collect::<Vec<_>>(),
+            theirs.replies.iter().map(format_reply).collect::<Vec<_>>()
         );
         let mutes = commands.iter().any(|command| name(command) == "client|reply");
         for (nth, (ours, theirs)) in ours.replies.iter().zip(&theirs.replies).enumerate() {
@@ -602,29 +619,29 @@ fn compare(
             // rule may apply.
             let names: Vec<String> = commands.iter().map(name).collect();
             let rules = DIFFERENCES.iter().filter(|(name, ..)| names.iter().any(|of| of == name));
-            let mut rules: Vec<Rule> = if mutes || nth >= names.len() {
+            let mut rules: Vec<ReplyRule> = if mutes || nth >= names.len() {
                 rules.map(|(_, rule, _)| *rule).collect()
             } else {
                 rules.filter(|(name, ..)| *name == names[nth]).map(|(_, rule, _)| *rule).collect()
             };
-            rules.push(Rule::Exact);
+            rules.push(ReplyRule::Exact);
             assert!(
-                rules.iter().any(|rule| pair.same(*rule, ours, theirs)),
+                rules.iter().any(|rule| pair.replies_match(*rule, ours, theirs)),
                 "{}: reply {nth}\n  eagledb {}\n  oracle  {}\n  {:?}",
                 failed(),
-                shown(ours),
-                shown(theirs),
+                format_reply(ours),
+                format_reply(theirs),
                 pair.differing(ours, theirs)
             );
         }
         commands.iter().for_each(|command| *counts.entry(name(command)).or_default() += 1);
         if commands.iter().any(|command| name(command) == "client|kill") || ours.closed {
-            for place in 0..talk.clients {
-                let closed =
-                    [&mut pair.ours, &mut pair.theirs].map(|side| side.say(place, &[]).closed);
-                assert_eq!(closed[0], closed[1], "{}: client {place} is closed", failed());
+            for index in 0..generator.clients {
+                let closed = [&mut pair.ours, &mut pair.theirs]
+                    .map(|side| side.send_pipeline(index, &[]).closed);
+                assert_eq!(closed[0], closed[1], "{}: client {index} is closed", failed());
                 if closed[0] {
-                    pair.reconnect(place, resp3);
+                    pair.reconnect(index, resp3);
                 }
             }
         }
@@ -632,21 +649,22 @@ fn compare(
 }
 
 #[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
-fn run(theirs: &Process, label: &str, is_new: bool) {
+fn run(theirs: &ServerProcess, label: &str, is_new: bool) {
     const CLIENTS: usize = 3;
     let mut counts = BTreeMap::new();
     let mut own: BTreeSet<&'static str> =
-        OWN.iter().flat_map(|(names, _)| names.iter().copied()).collect();
-    own.extend(VALKEYS_OWN.iter().filter(|_| is_new));
+        SERVER_SPECIFIC.iter().flat_map(|(names, _)| names.iter().copied()).collect();
+    own.extend(VALKEY_SPECIFIC.iter().filter(|_| is_new));
     let known =
-        pairs(&Wire::connect(theirs.address()).text(&["CONFIG", "GET", "*"])).expect("pairs");
-    let acts = TABLE.iter().filter(|row| !matches!(row.place, Field::Only(_)) && !row.hidden);
-    let names = acts.flat_map(|row| std::iter::once(row.name).chain(row.alias));
+        pairs(&RawClient::connect(theirs.address()).call(&["CONFIG", "GET", "*"])).expect("pairs");
+    let effective =
+        TABLE.iter().filter(|row| !matches!(row.field, ConfigField::Unsupported(_)) && !row.hidden);
+    let names = effective.flat_map(|row| std::iter::once(row.name).chain(row.alias));
     let directives: Vec<&str> =
         names.filter(|name| known.contains_key(*name) && !own.contains(name)).collect();
-    let talk = Talk { clients: CLIENTS, directives, is_new };
+    let generator = NodeCommandGenerator { clients: CLIENTS, directives, is_new };
     for shards in ["1", "2"] {
-        let ours = Process::eagledb(&[
+        let ours = ServerProcess::eagledb(&[
             "--shards",
             shards,
             "--pool",
@@ -655,31 +673,36 @@ fn run(theirs: &Process, label: &str, is_new: bool) {
             "yes",
         ]);
         // Start both servers from the same settings.
-        for name in &talk.directives {
-            let Value::Array(items) =
-                Wire::connect(theirs.address()).text(&["CONFIG", "GET", name])
+        for name in &generator.directives {
+            let RespValue::Array(items) =
+                RawClient::connect(theirs.address()).call(&["CONFIG", "GET", name])
             else {
                 panic!("{name}")
             };
-            let Value::Bulk(value) = &items[1] else { panic!("{name}") };
-            Wire::connect(ours.address()).command(&[b"CONFIG", b"SET", name.as_bytes(), value]);
+            let RespValue::Bulk(value) = &items[1] else { panic!("{name}") };
+            RawClient::connect(ours.address()).command(&[
+                b"CONFIG",
+                b"SET",
+                name.as_bytes(),
+                value,
+            ]);
         }
         for seed in seeds(0..20) {
             let resp3 = seed % 2 == 1;
-            let side = |process| Side {
+            let side = |process| ServerSide {
                 process,
                 clients: (0..CLIENTS).map(|_| SideClient::new(process, resp3)).collect(),
             };
-            let mut pair = Pair { ours: side(&ours), theirs: side(theirs), own: own.clone() };
-            compare(&mut pair, &talk, seed, resp3, &mut counts);
+            let mut pair = ServerPair { ours: side(&ours), theirs: side(theirs), own: own.clone() };
+            compare(&mut pair, &generator, seed, resp3, &mut counts);
         }
     }
     println!("{label}: {} commands compared: {counts:?}", counts.values().sum::<usize>());
-    println!("{} directives set at random", talk.directives.len());
+    println!("{} directives set at random", generator.directives.len());
     for (name, rule, reason) in DIFFERENCES {
         println!("{name}: {rule:?}: {reason}");
     }
-    for (names, reason) in OWN {
+    for (names, reason) in SERVER_SPECIFIC {
         println!("CONFIG SET {}: not at random: {reason}", names.join(" "));
     }
 }
@@ -687,12 +710,12 @@ fn run(theirs: &Process, label: &str, is_new: bool) {
 #[test]
 fn clients_and_configuration_are_those_of_redis_7_0() {
     // What Redis 7.0 knows, against Debian's redis-server.
-    run(&Process::redis(), "redis 7.0", false);
+    run(&ServerProcess::redis(), "redis 7.0", false);
 }
 
 #[test]
 fn clients_and_configuration_are_those_of_valkey() {
     // With what Redis 7.2 added, and the filters and directives that only Valkey has.
-    let Some(valkey) = Process::valkey() else { return };
+    let Some(valkey) = ServerProcess::valkey() else { return };
     run(&valkey, "valkey 9.1", true);
 }

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use eagle_tests::process::{Process, eagledb_path};
+use eagle_tests::process::{ServerProcess, eagledb_path};
 use tempfile::TempDir;
 
 /// The number of changes before each kill, and the number of kills.
@@ -33,23 +33,23 @@ fn the_json_client_of_redis_py_works_unchanged() {
     // Each of its calls, with both protocols, on one shard and on two.
     for shards in ["1", "2"] {
         let Some(mut command) = script("documents.py") else { return };
-        let node = Process::eagledb(&["--shards", shards]);
+        let node = ServerProcess::eagledb(&["--shards", shards]);
         let output = command.arg(node.port().to_string()).output().expect("Python");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 }
 
 #[test]
-fn documents_outlive_a_killed_server() {
+fn documents_survive_a_killed_server() {
     // An application updates documents while the server is killed. Every acknowledged change
     // survives, and the last one is atomic, even across two keys.
     for shards in ["1", "2"] {
-        let folder = Arc::new(TempDir::new().expect("a directory"));
-        let account = folder.path().join("account.json");
+        let dir = Arc::new(TempDir::new().expect("a directory"));
+        let account = dir.path().join("account.json");
         for round in 0..=KILLS {
-            let node = Process::start_in(
+            let node = ServerProcess::start_in(
                 &eagledb_path(),
-                &folder,
+                &dir,
                 &["--pool", "file", "--shards", shards],
             );
             let Some(mut command) = script("documents_kept.py") else { return };

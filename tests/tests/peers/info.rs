@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use eagle_resp::Value;
-use eagle_tests::{process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 /// The fields of Redis 8.8 that EagleDB lacks.
 const ONLY_REDIS_8: [&str; 26] = [
@@ -36,9 +36,9 @@ const ONLY_REDIS_8: [&str; 26] = [
 ];
 
 /// Names of the fields by section, in their order.
-fn fields(wire: &mut Wire) -> BTreeMap<String, Vec<String>> {
-    let text = match wire.text(&["INFO", "everything"]) {
-        Value::Bulk(text) => String::from_utf8(text).expect("text"),
+fn fields(conn: &mut RawClient) -> BTreeMap<String, Vec<String>> {
+    let text = match conn.call(&["INFO", "everything"]) {
+        RespValue::Bulk(text) => String::from_utf8(text).expect("text"),
         other => panic!("INFO is text, not {other:?}"),
     };
     let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -59,34 +59,34 @@ fn fields(wire: &mut Wire) -> BTreeMap<String, Vec<String>> {
 }
 
 /// Connects and runs a fixed set of commands, so that the command sections have the same lines.
-fn used(process: &Process) -> Wire {
-    let mut wire = Wire::connect(process.address());
-    for words in [
+fn warmed_up(process: &ServerProcess) -> RawClient {
+    let mut conn = RawClient::connect(process.address());
+    for args in [
         &["SET", "k", "v", "EX", "100"][..],
         &["GET", "k"],
         &["GET"],
         &["INCR", "k"],
         &["CONFIG", "GET", "hz"],
     ] {
-        wire.text(words);
+        conn.call(args);
     }
-    wire
+    conn
 }
 
 #[test]
 fn all_fields_of_redis_are_there_in_its_order() {
     // Every field of Redis 7.0 is in the same section, in the same relative order.
-    let (node, redis) = (Process::eagledb(&["--shards", "2"]), Process::redis());
-    let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&redis)));
+    let (node, redis) = (ServerProcess::eagledb(&["--shards", "2"]), ServerProcess::redis());
+    let (ours, theirs) = (fields(&mut warmed_up(&node)), fields(&mut warmed_up(&redis)));
     for (section, names) in &theirs {
         let own = ours.get(section).unwrap_or_else(|| panic!("no section {section}"));
-        let place = |name: &String| own.iter().position(|field| field == name);
-        let missing: Vec<&String> = names.iter().filter(|name| place(name).is_none()).collect();
+        let index_of = |name: &String| own.iter().position(|field| field == name);
+        let missing: Vec<&String> = names.iter().filter(|name| index_of(name).is_none()).collect();
         assert!(missing.is_empty(), "{section}: {missing:?} are missing");
         // Commands are in the order of each server's own command table.
         if section != "Commandstats" && section != "Latencystats" {
             assert!(
-                names.iter().map(place).is_sorted(),
+                names.iter().map(index_of).is_sorted(),
                 "{section}: {own:?} is not in the order of {names:?}"
             );
         }
@@ -94,12 +94,12 @@ fn all_fields_of_redis_are_there_in_its_order() {
 }
 
 #[test]
-fn what_later_servers_show_is_there_or_listed() {
+fn fields_of_redis_8_are_present_or_listed() {
     // The missing fields concern Redis' own threads and allocator, or are newer than the version
     // that we report.
-    let Some(redis) = Process::redis8() else { return };
-    let node = Process::eagledb(&["--shards", "1"]);
-    let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&redis)));
+    let Some(redis) = ServerProcess::redis8() else { return };
+    let node = ServerProcess::eagledb(&["--shards", "1"]);
+    let (ours, theirs) = (fields(&mut warmed_up(&node)), fields(&mut warmed_up(&redis)));
     let mut missing: Vec<&str> = Vec::new();
     for (section, names) in &theirs {
         let own = ours.get(section).map(Vec::as_slice).unwrap_or_default();
@@ -113,23 +113,23 @@ fn what_later_servers_show_is_there_or_listed() {
 fn latencies_and_times_to_live_are_shown_and_true() {
     // After a thousand calls, two commands have ordered percentiles, and none without tracking. The
     // average TTL matches the keys.
-    let node = Process::eagledb(&["--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let mut conn = RawClient::connect(node.address());
     for key in 0..1000 {
         let (key, ttl) = (format!("key{key}"), if key % 2 == 0 { "1000" } else { "3000" });
-        wire.text(&["SET", &key, "v", "EX", ttl]);
-        wire.text(&["GET", &key]);
+        conn.call(&["SET", &key, "v", "EX", ttl]);
+        conn.call(&["GET", &key]);
     }
-    let info = |wire: &mut Wire, section: &str| match wire.text(&["INFO", section]) {
-        Value::Bulk(text) => String::from_utf8(text).expect("text"),
+    let info = |conn: &mut RawClient, section: &str| match conn.call(&["INFO", section]) {
+        RespValue::Bulk(text) => String::from_utf8(text).expect("text"),
         other => panic!("text, not {other:?}"),
     };
-    let stats = info(&mut wire, "latencystats");
+    let stats = info(&mut conn, "latencystats");
     for name in ["get", "set"] {
-        let begin = format!("latency_percentiles_usec_{name}:p50=");
+        let prefix = format!("latency_percentiles_usec_{name}:p50=");
         let line = stats
             .lines()
-            .find_map(|line| line.strip_prefix(&begin))
+            .find_map(|line| line.strip_prefix(&prefix))
             .unwrap_or_else(|| panic!("{name} of {stats}"));
         let numbers: Vec<f64> = line
             .split(',')
@@ -137,14 +137,14 @@ fn latencies_and_times_to_live_are_shown_and_true() {
             .collect();
         assert!(numbers.len() == 3 && numbers.is_sorted() && numbers[0] > 0.0, "{line}");
     }
-    let keyspace = info(&mut wire, "keyspace");
+    let keyspace = info(&mut conn, "keyspace");
     let ttl = keyspace
         .split("avg_ttl=")
         .nth(1)
         .and_then(|rest| rest.split(',').next()?.parse::<u64>().ok())
         .expect("a mean");
     assert!((1_500_000..2_500_000).contains(&ttl), "{keyspace}");
-    wire.text(&[
+    conn.call(&[
         "CONFIG",
         "SET",
         "latency-tracking",
@@ -152,15 +152,15 @@ fn latencies_and_times_to_live_are_shown_and_true() {
         "latency-tracking-info-percentiles",
         "50",
     ]);
-    assert!(!info(&mut wire, "latencystats").contains("usec_get"));
-    wire.text(&["CONFIG", "SET", "latency-tracking", "yes"]);
-    wire.text(&["GET", "key1"]);
-    let stats = info(&mut wire, "latencystats");
+    assert!(!info(&mut conn, "latencystats").contains("usec_get"));
+    conn.call(&["CONFIG", "SET", "latency-tracking", "yes"]);
+    conn.call(&["GET", "key1"]);
+    let stats = info(&mut conn, "latencystats");
     assert!(stats.contains("usec_get:p50=") && !stats.contains("p99"), "{stats}");
 }
 
 /// Scripts that hit command errors, raise their own, or both.
-const FAULTY: [&str; 20] = [
+const FAILING_SCRIPTS: [&str; 20] = [
     "return redis.pcall('incr', 's')",
     "return redis.call('incr', 's')",
     "redis.pcall('incr', 's') return 1",
@@ -187,13 +187,13 @@ const FAULTY: [&str; 20] = [
 fn errors_of_scripts_are_counted_as_in_redis() {
     // After each script, the error counts and the rejected and failed calls match. Also covers
     // transactions and read-only scripts.
-    let (node, redis) = (Process::eagledb(&["--shards", "2"]), Process::redis());
-    let counted = |wire: &mut Wire, requests: &[&[&str]]| {
-        wire.text(&["CONFIG", "RESETSTAT"]);
-        requests.iter().for_each(|request| drop(wire.text(request)));
-        let Value::Bulk(info) = wire.text(&["INFO", "everything"]) else { panic!("a text") };
+    let (node, redis) = (ServerProcess::eagledb(&["--shards", "2"]), ServerProcess::redis());
+    let counted = |conn: &mut RawClient, requests: &[&[&str]]| {
+        conn.call(&["CONFIG", "RESETSTAT"]);
+        requests.iter().for_each(|request| drop(conn.call(request)));
+        let RespValue::Bulk(info) = conn.call(&["INFO", "everything"]) else { panic!("a text") };
         let info = String::from_utf8(info).expect("text");
-        let is_meant = |line: &&str| {
+        let is_relevant = |line: &&str| {
             line.starts_with("errorstat_")
                 || line.starts_with("total_error_replies")
                 || line.starts_with("cmdstat_")
@@ -203,22 +203,23 @@ fn errors_of_scripts_are_counted_as_in_redis() {
             let kept = line.split(',').filter(|part| !part.starts_with("usec"));
             kept.collect::<Vec<_>>().join(",")
         };
-        let mut lines: Vec<String> = info.lines().filter(is_meant).map(without_times).collect();
+        let mut lines: Vec<String> = info.lines().filter(is_relevant).map(without_times).collect();
         lines.sort_unstable();
         lines
     };
-    let [mut ours, mut theirs] = [&node, &redis].map(|process| Wire::connect(process.address()));
-    for wire in [&mut ours, &mut theirs] {
-        wire.text(&["SET", "s", "text"]);
+    let [mut ours, mut theirs] =
+        [&node, &redis].map(|process| RawClient::connect(process.address()));
+    for conn in [&mut ours, &mut theirs] {
+        conn.call(&["SET", "s", "text"]);
     }
-    for script in FAULTY {
+    for script in FAILING_SCRIPTS {
         for requests in [
             &[&["EVAL", script, "0"][..]][..],
             &[&["EVAL", script, "1", "s"]],
             &[&["EVAL_RO", script, "0"]],
             &[&["MULTI"], &["EVAL", script, "0"], &["EXEC"]],
         ] {
-            let [ours, theirs] = [&mut ours, &mut theirs].map(|wire| counted(wire, requests));
+            let [ours, theirs] = [&mut ours, &mut theirs].map(|conn| counted(conn, requests));
             assert_eq!(ours, theirs, "{requests:?}");
         }
     }

@@ -4,8 +4,8 @@
 //! the server. Values may differ, but types, fixed lengths and field names may not. Built-in
 //! equivalents of Redis modules must be detectable the way RedisInsight detects them.
 
-use eagle_resp::Value;
-use eagle_tests::{process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 /// The requests in order. Spaces separate arguments, and `~` is a space within one.
 const REQUESTS: &[&str] = &[
@@ -101,29 +101,29 @@ const NUMBERS: [&str; 12] = [
     "cluster_enabled",
 ];
 
-fn words(request: &str) -> Vec<String> {
+fn split_request(request: &str) -> Vec<String> {
     request.split(' ').map(|word| word.replace('~', " ")).collect()
 }
 
-fn ask(wire: &mut Wire, request: &str) -> Value {
-    let words = words(request);
-    wire.text(&words.iter().map(String::as_str).collect::<Vec<_>>())
+fn send_command(conn: &mut RawClient, request: &str) -> RespValue {
+    let args = split_request(request);
+    conn.call(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// The types and lengths of a reply. Replies of server-specific length are described by type only.
-fn shape(request: &str, reply: &Value) -> String {
+fn shape(request: &str, reply: &RespValue) -> String {
     const ANY_LENGTH: [&str; 2] = ["MEMORY STATS", "CONFIG GET"];
     match reply {
-        Value::Integer(_) => "integer".to_owned(),
-        Value::Bulk(_) => "bulk".to_owned(),
-        Value::Simple(text) => format!("+{}", String::from_utf8_lossy(text)),
-        Value::Error(line) => format!("-{}", String::from_utf8_lossy(line)),
-        Value::Null => "null".to_owned(),
-        Value::Array(items) if ANY_LENGTH.iter().any(|any| request.starts_with(any)) => {
+        RespValue::Integer(_) => "integer".to_owned(),
+        RespValue::Bulk(_) => "bulk".to_owned(),
+        RespValue::Simple(text) => format!("+{}", String::from_utf8_lossy(text)),
+        RespValue::Error(line) => format!("-{}", String::from_utf8_lossy(line)),
+        RespValue::Null => "null".to_owned(),
+        RespValue::Array(items) if ANY_LENGTH.iter().any(|any| request.starts_with(any)) => {
             assert!(items.len().is_multiple_of(2), "{request}: pairs");
             "pairs".to_owned()
         }
-        Value::Array(items) => {
+        RespValue::Array(items) => {
             format!("{:?}", items.iter().map(|item| shape(request, item)).collect::<Vec<_>>())
         }
         other => panic!("{request}: {other:?} is not RESP2"),
@@ -132,7 +132,7 @@ fn shape(request: &str, reply: &Value) -> String {
 
 /// The part of a reply that a program may rely on: its shape, plus its values unless they are
 /// server-specific.
-fn relied_upon(request: &str, reply: &Value) -> String {
+fn relied_upon(request: &str, reply: &RespValue) -> String {
     let own = [
         "SLOWLOG GET",
         "INFO",
@@ -148,7 +148,7 @@ fn relied_upon(request: &str, reply: &Value) -> String {
         "PTTL",
     ];
     let shape = shape(request, reply);
-    if let (true, Value::Array(items)) = (request.starts_with("CONFIG GET"), reply) {
+    if let (true, RespValue::Array(items)) = (request.starts_with("CONFIG GET"), reply) {
         // Their order is that of a hash table.
         let mut pairs: Vec<String> = items
             .chunks_exact(2)
@@ -164,36 +164,43 @@ fn relied_upon(request: &str, reply: &Value) -> String {
     }
 }
 
-fn bulk(value: &Value) -> String {
+fn bulk(value: &RespValue) -> String {
     match value {
-        Value::Bulk(text) => String::from_utf8(text.clone()).expect("text"),
+        RespValue::Bulk(text) => String::from_utf8(text.clone()).expect("text"),
         other => panic!("a bulk, not {other:?}"),
     }
 }
 
 #[test]
-fn requests_of_its_first_day_are_answered_in_redis_shapes() {
+fn insight_requests_get_replies_shaped_like_redis() {
     // Compares one and two shards with redis-server 7.0: types, lengths, exact errors, and values
     // that come from the data.
     for shards in ["1", "2"] {
-        let (node, redis) =
-            (Process::eagledb(&["--shards", shards, "--pool", "none"]), Process::redis());
+        let (node, redis) = (
+            ServerProcess::eagledb(&["--shards", shards, "--pool", "none"]),
+            ServerProcess::redis(),
+        );
         let (mut ours, mut theirs) =
-            (Wire::connect(node.address()), Wire::connect(redis.address()));
+            (RawClient::connect(node.address()), RawClient::connect(redis.address()));
         for request in REQUESTS {
-            let (our, their) = (ask(&mut ours, request), ask(&mut theirs, request));
+            let (our, their) =
+                (send_command(&mut ours, request), send_command(&mut theirs, request));
             if request.starts_with("SCAN") {
                 // The number of calls per iteration is server-specific.
-                assert_eq!(scanned(&mut ours, request), scanned(&mut theirs, request), "{request}");
+                assert_eq!(
+                    scan_all(&mut ours, request),
+                    scan_all(&mut theirs, request),
+                    "{request}"
+                );
                 continue;
             }
             if *request == "COMMAND INFO get hset" {
                 // Flags and categories are sets, and versions add to them.
                 for reply in [&our, &their] {
-                    let Value::Array(rows) = reply else { panic!("{reply:?}") };
+                    let RespValue::Array(rows) = reply else { panic!("{reply:?}") };
                     assert!(
                         rows.iter()
-                            .all(|row| matches!(row, Value::Array(facts) if facts.len() == 10)),
+                            .all(|row| matches!(row, RespValue::Array(facts) if facts.len() == 10)),
                         "{reply:?}"
                     );
                 }
@@ -209,16 +216,17 @@ fn requests_of_its_first_day_are_answered_in_redis_shapes() {
 }
 
 /// All keys of an iteration, sorted.
-fn scanned(wire: &mut Wire, request: &str) -> Vec<String> {
+fn scan_all(conn: &mut RawClient, request: &str) -> Vec<String> {
     let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
     loop {
-        let mut words = words(request);
-        words[1] = cursor;
-        let Value::Array(reply) = wire.text(&words.iter().map(String::as_str).collect::<Vec<_>>())
+        let mut args = split_request(request);
+        args[1] = cursor;
+        let RespValue::Array(reply) =
+            conn.call(&args.iter().map(String::as_str).collect::<Vec<_>>())
         else {
             panic!("{request}")
         };
-        let Value::Array(found) = &reply[1] else { panic!("{request}") };
+        let RespValue::Array(found) = &reply[1] else { panic!("{request}") };
         keys.extend(found.iter().map(bulk));
         cursor = bulk(&reply[0]);
         if cursor == "0" {
@@ -229,32 +237,34 @@ fn scanned(wire: &mut Wire, request: &str) -> Vec<String> {
 }
 
 /// Reads lines of MONITOR, without the time and the client's address.
-fn watched(wire: &mut Wire, count: usize) -> Vec<String> {
-    let line = |wire: &mut Wire| {
-        let Value::Simple(line) = wire.reply().expect("a line") else { panic!("a line") };
+fn read_monitor(conn: &mut RawClient, count: usize) -> Vec<String> {
+    let line = |conn: &mut RawClient| {
+        let RespValue::Simple(line) = conn.reply().expect("a line") else { panic!("a line") };
         let line = String::from_utf8(line).expect("text");
         let (time, rest) = line.split_once(' ').expect("a time");
         assert!(time.len() == 17 && time.parse::<f64>().is_ok(), "{line}");
         let (db, rest) =
             rest.strip_prefix('[').and_then(|rest| rest.split_once(' ')).expect("a database");
-        let (address, words) = rest.split_once("] ").expect("an address");
+        let (address, args) = rest.split_once("] ").expect("an address");
         assert!(address.parse::<std::net::SocketAddr>().is_ok(), "{line}");
-        format!("[{db}] {words}")
+        format!("[{db}] {args}")
     };
-    (0..count).map(|_| line(wire)).collect()
+    (0..count).map(|_| line(conn)).collect()
 }
 
 #[test]
-fn its_profiler_sees_what_redis_shows() {
+fn the_insight_profiler_sees_what_redis_shows() {
     // MONITOR shows the same lines whichever shard has the key, and no admin commands, rejected
     // commands or passwords.
     for shards in ["1", "2"] {
-        let (node, redis) =
-            (Process::eagledb(&["--shards", shards, "--pool", "none"]), Process::redis());
+        let (node, redis) = (
+            ServerProcess::eagledb(&["--shards", shards, "--pool", "none"]),
+            ServerProcess::redis(),
+        );
         let seen = [&node, &redis].map(|server| {
             let (mut watcher, mut client) =
-                (Wire::connect(server.address()), Wire::connect(server.address()));
-            assert_eq!(watcher.text(&["MONITOR"]), Value::Simple(b"OK".to_vec()));
+                (RawClient::connect(server.address()), RawClient::connect(server.address()));
+            assert_eq!(watcher.call(&["MONITOR"]), RespValue::Simple(b"OK".to_vec()));
             for request in [
                 "SET a 1",
                 "get b",
@@ -275,23 +285,23 @@ fn its_profiler_sees_what_redis_shows() {
                 "KEYS *",
                 "PING",
             ] {
-                ask(&mut client, request);
+                send_command(&mut client, request);
             }
             client.send(&[b"SET", b"bytes\x00\xff\x07\x08", "\u{e9}".as_bytes()]);
             client.reply().expect("a reply");
-            watched(&mut watcher, 14)
+            read_monitor(&mut watcher, 14)
         });
         assert_eq!(seen[0], seen[1], "{shards} shards");
     }
 }
 
 #[test]
-fn what_it_reads_of_the_server_is_there() {
+fn the_server_details_that_insight_reads_are_present() {
     // Covers INFO numbers, the keyspace line, the full configuration and the command docs.
-    let node = Process::eagledb(&["--shards", "2", "--pool", "none"]);
-    let mut wire = Wire::connect(node.address());
-    wire.text(&["SET", "k", "v", "EX", "100"]);
-    let info = bulk(&ask(&mut wire, "INFO"));
+    let node = ServerProcess::eagledb(&["--shards", "2", "--pool", "none"]);
+    let mut conn = RawClient::connect(node.address());
+    conn.call(&["SET", "k", "v", "EX", "100"]);
+    let info = bulk(&send_command(&mut conn, "INFO"));
     let field =
         |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     for name in NUMBERS {
@@ -305,7 +315,9 @@ fn what_it_reads_of_the_server_is_there() {
         "{info}"
     );
 
-    let Value::Array(pairs) = ask(&mut wire, "CONFIG GET *") else { panic!("an array") };
+    let RespValue::Array(pairs) = send_command(&mut conn, "CONFIG GET *") else {
+        panic!("an array")
+    };
     let names: Vec<String> = pairs.iter().step_by(2).map(bulk).collect();
     for name in [
         "databases",
@@ -318,10 +330,12 @@ fn what_it_reads_of_the_server_is_there() {
         assert!(names.iter().any(|known| known == name), "{name}");
     }
 
-    let Value::Array(docs) = ask(&mut wire, "COMMAND DOCS") else { panic!("an array") };
+    let RespValue::Array(docs) = send_command(&mut conn, "COMMAND DOCS") else {
+        panic!("an array")
+    };
     assert!(docs.len() > 100, "a name and its documentation in turn");
     for doc in docs.iter().skip(1).step_by(2) {
-        let Value::Array(facts) = doc else { panic!("{doc:?}") };
+        let RespValue::Array(facts) = doc else { panic!("{doc:?}") };
         let names: Vec<String> = facts.iter().step_by(2).map(bulk).collect();
         for name in ["summary", "since", "group"] {
             assert!(names.iter().any(|known| known == name), "{name} of {names:?}");
@@ -330,20 +344,22 @@ fn what_it_reads_of_the_server_is_there() {
 }
 
 #[test]
-fn it_finds_searches_and_documents() {
+fn insight_detects_search_and_json() {
     // It checks module names, commands, and their replies on an empty server.
-    let node = Process::eagledb(&["--shards", "1", "--pool", "none"]);
-    let mut wire = Wire::connect(node.address());
-    let Value::Array(modules) = ask(&mut wire, "MODULE LIST") else { panic!("an array") };
-    let name = |module: &Value| match module {
-        Value::Array(facts) => bulk(&facts[1]),
+    let node = ServerProcess::eagledb(&["--shards", "1", "--pool", "none"]);
+    let mut conn = RawClient::connect(node.address());
+    let RespValue::Array(modules) = send_command(&mut conn, "MODULE LIST") else {
+        panic!("an array")
+    };
+    let name = |module: &RespValue| match module {
+        RespValue::Array(facts) => bulk(&facts[1]),
         other => panic!("an array, not {other:?}"),
     };
     assert_eq!(modules.iter().map(name).collect::<Vec<_>>(), ["ReJSON", "bf", "search"]);
-    let Value::Array(rows) = ask(&mut wire, "COMMAND INFO ft.create json.get") else {
+    let RespValue::Array(rows) = send_command(&mut conn, "COMMAND INFO ft.create json.get") else {
         panic!("an array")
     };
-    assert!(rows.iter().all(|row| matches!(row, Value::Array(facts) if facts.len() == 10)));
-    assert_eq!(ask(&mut wire, "FT._LIST"), Value::Array(Vec::new()));
-    assert_eq!(ask(&mut wire, "JSON.GET user"), Value::Null);
+    assert!(rows.iter().all(|row| matches!(row, RespValue::Array(facts) if facts.len() == 10)));
+    assert_eq!(send_command(&mut conn, "FT._LIST"), RespValue::Array(Vec::new()));
+    assert_eq!(send_command(&mut conn, "JSON.GET user"), RespValue::Null);
 }

@@ -4,20 +4,21 @@
 //! They share one binary, because linking one per file took longer than running them.
 
 mod applications;
+mod blocking;
+mod client_eviction;
 mod clients;
 mod cluster_clients;
 mod cluster_replicas;
 mod configuration;
-mod crowd;
 mod differential;
 mod differential_acl;
 mod differential_node;
 mod documents;
-mod followers;
+mod external_replicas;
+mod import;
 mod info;
 mod insight;
 mod keys;
-mod moving_in;
 mod notifications;
 mod payloads;
 mod rolling;
@@ -26,4 +27,3 @@ mod settings;
 mod snapshots;
 mod standalone;
 mod transcripts;
-mod waiting;

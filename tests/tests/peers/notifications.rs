@@ -6,33 +6,35 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_resp::{OwnedArgs, Protocol, Reply, Value};
+use eagle_resp::{OwnedArgs, Protocol, Reply, RespValue};
 use eagle_shard::{
     call::{Call, DbId, UnixMs},
-    keyspace::change::{Changes, Class, Event},
+    keyspace::change::{ChangeList, EventClass, KeyEvent},
     shard::{Shard, ShardConfig},
-    spec::{Flags, Group, Run},
+    spec::{CommandFlags, CommandGroup, CommandRunner},
 };
-use eagle_tests::{grammar::Grammar, process::Process, seeds, wire::Wire};
+use eagle_tests::{
+    grammar::CommandGenerator, process::ServerProcess, raw_client::RawClient, seeds,
+};
 use fastrand::Rng;
 
 const REQUESTS: &str = include_str!("../../fixtures/notifications.txt");
 
 /// Commands whose keys may be on several shards, so that their events may be reordered across keys.
-const OVER_SHARDS: [&str; 6] = ["MSET", "MSETNX", "DEL", "UNLINK", "LCS", "SMOVE"];
+const CROSS_SHARD: [&str; 6] = ["MSET", "MSETNX", "DEL", "UNLINK", "LCS", "SMOVE"];
 
 /// A channel and a message published on it.
-type Heard = (String, String);
+type ChannelMessage = (String, String);
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        RespValue::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         other => panic!("{other:?} is no text"),
     }
 }
 
 /// Splits a request into arguments. Those with spaces are quoted.
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     let parts = line.split('"').enumerate();
     parts
         .flat_map(
@@ -42,33 +44,33 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// A subscriber to all keyspace events, and a client that changes keys.
-struct Pair {
-    listener: Wire,
-    client: Wire,
+struct EventProbe {
+    listener: RawClient,
+    client: RawClient,
 }
 
-impl Pair {
-    fn new(server: &Process) -> Self {
-        let [mut listener, mut client] = [(); 2].map(|()| Wire::connect(server.address()));
-        client.text(&["CONFIG", "SET", "notify-keyspace-events", "KEAnm"]);
-        listener.text(&["PSUBSCRIBE", "__key*"]);
+impl EventProbe {
+    fn new(server: &ServerProcess) -> Self {
+        let [mut listener, mut client] = [(); 2].map(|()| RawClient::connect(server.address()));
+        client.call(&["CONFIG", "SET", "notify-keyspace-events", "KEAnm"]);
+        listener.call(&["PSUBSCRIBE", "__key*"]);
         Self { listener, client }
     }
 
-    fn events(&mut self, line: &str) -> Vec<Heard> {
-        self.events_of(&words(line).into_iter().map(str::as_bytes).collect::<Vec<_>>()).1
+    fn events(&mut self, line: &str) -> Vec<ChannelMessage> {
+        self.events_of(&split_args(line).into_iter().map(str::as_bytes).collect::<Vec<_>>()).1
     }
 
     /// Sends a request, then sets a fence key. Returns the reply and the events before the fence.
-    fn events_of(&mut self, words: &[&[u8]]) -> (Value, Vec<Heard>) {
-        let reply = self.client.command(words);
-        if words[0] == b"MULTI" || reply == Value::Simple(b"QUEUED".to_vec()) {
+    fn events_of(&mut self, args: &[&[u8]]) -> (RespValue, Vec<ChannelMessage>) {
+        let reply = self.client.command(args);
+        if args[0] == b"MULTI" || reply == RespValue::Simple(b"QUEUED".to_vec()) {
             return (reply, Vec::new());
         }
-        self.client.text(&["SET", "fence", "1"]);
+        self.client.call(&["SET", "fence", "1"]);
         let (mut events, mut fences) = (Vec::new(), 0);
         while fences < 2 {
-            let Value::Array(parts) = self.listener.reply().expect("an event") else {
+            let RespValue::Array(parts) = self.listener.reply().expect("an event") else {
                 panic!("no message")
             };
             let (channel, message) = (text(&parts[2]), text(&parts[3]));
@@ -86,38 +88,39 @@ impl Pair {
 fn notifications_are_those_of_redis() {
     // The same requests must give the same events in the same order. The fence only works if no
     // event overtakes an earlier one from another core.
-    let redis = Process::redis();
+    let redis = ServerProcess::redis();
     for shards in ["1", "2"] {
-        let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
-        let [mut own, mut oracle] = [&node, &redis].map(Pair::new);
-        oracle.client.text(&["FLUSHALL"]);
+        let node = ServerProcess::eagledb(&["--pool", "none", "--shards", shards]);
+        let [mut own, mut oracle] = [&node, &redis].map(EventProbe::new);
+        oracle.client.call(&["FLUSHALL"]);
         let mut count = 0;
         for line in REQUESTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let [mut heard, mut expected] = [&mut own, &mut oracle].map(|pair| pair.events(line));
+            let [mut received, mut expected] =
+                [&mut own, &mut oracle].map(|probe| probe.events(line));
             if line.starts_with("XREADGROUP") {
                 // Redis 7.2 creates the consumer even if there is nothing to read. 7.0 does not.
-                for events in [&mut heard, &mut expected] {
+                for events in [&mut received, &mut expected] {
                     events.retain(|(channel, message)| {
                         ![channel, message].iter().any(|text| text.contains("createconsumer"))
                     });
                 }
             }
-            if shards != "1" && OVER_SHARDS.contains(&words(line)[0]) {
-                heard.sort();
+            if shards != "1" && CROSS_SHARD.contains(&split_args(line)[0]) {
+                received.sort();
                 expected.sort();
             }
-            assert_eq!(heard, expected, "{line} on {shards} shards");
-            count += heard.len();
+            assert_eq!(received, expected, "{line} on {shards} shards");
+            count += received.len();
         }
         assert!(count > 600, "{count} events");
     }
 }
 
 #[test]
-fn fields_that_expire_are_told_of() {
+fn field_expiry_emits_events() {
     // Matches the events of Redis 8.2.3, for each request and for expired fields.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
-    let mut pair = Pair::new(&node);
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
+    let mut probe = EventProbe::new(&node);
     let past = "1000";
     let requests = [
         ("HSET h a 1 b 2 c 3 d 4", "hset"),
@@ -144,33 +147,33 @@ fn fields_that_expire_are_told_of() {
         ("HPEXPIRE h 1 FIELDS 1 a", "hexpire"),
     ];
     for (line, expected) in requests {
-        assert_eq!(names(pair.events(line)).join(" "), expected, "{line}");
+        assert_eq!(names(probe.events(line)).join(" "), expected, "{line}");
     }
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for _ in 0..200 {
-        heard.extend(names(pair.events("PING")));
-        if heard.len() >= 2 {
+        received.extend(names(probe.events("PING")));
+        if received.len() >= 2 {
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    assert_eq!(heard, ["hexpired", "del"]);
+    assert_eq!(received, ["hexpired", "del"]);
 }
 
 #[test]
 fn newer_commands_publish_misses() {
     // As Redis 8.8 does. The keys of COPY are on one shard or on two.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "3"]);
-    let mut pair = Pair::new(&node);
-    let copies = (0..8).map(|target| format!("COPY none to:{target}"));
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "3"]);
+    let mut probe = EventProbe::new(&node);
+    let copy_commands = (0..8).map(|target| format!("COPY none to:{target}"));
     let others = ["HTTL none FIELDS 1 f", "DELEX none IFEQ 1", "XACKDEL none group IDS 1 1-0"];
-    for line in copies.chain(others.map(str::to_owned)) {
-        assert_eq!(names(pair.events(&line)), ["keymiss"], "{line}");
+    for line in copy_commands.chain(others.map(str::to_owned)) {
+        assert_eq!(names(probe.events(&line)), ["keymiss"], "{line}");
     }
 }
 
 #[test]
-fn keys_that_get_another_value_are_told_of() {
+fn overwritten_keys_emit_events() {
     // As in the tests of Redis 8.2: every command that replaces a value emits them, within a shard
     // and across two, and no command that changes part of a value does.
     let requests = [
@@ -195,30 +198,32 @@ fn keys_that_get_another_value_are_told_of() {
         ("DEL a", "del"),
     ];
     for shards in ["1", "2"] {
-        let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
-        let mut pair = Pair::new(&node);
+        let node = ServerProcess::eagledb(&["--pool", "none", "--shards", shards]);
+        let mut probe = EventProbe::new(&node);
         assert_eq!(
-            pair.client.text(&["CONFIG", "SET", "notify-keyspace-events", "KEAoc"]),
-            Value::Simple(b"OK".to_vec())
+            probe.client.call(&["CONFIG", "SET", "notify-keyspace-events", "KEAoc"]),
+            RespValue::Simple(b"OK".to_vec())
         );
         for (line, expected) in requests {
-            let heard = names(pair.events(line)).join(" ");
-            assert_eq!(heard, expected, "{line} on {shards} shards");
+            let received = names(probe.events(line)).join(" ");
+            assert_eq!(received, expected, "{line} on {shards} shards");
         }
-        pair.events("MSET from 1 {from}to 1");
-        pair.events("LPUSH {from}list 1");
+        probe.events("MSET from 1 {from}to 1");
+        probe.events("LPUSH {from}list 1");
         assert_eq!(
-            names(pair.events("RENAME {from}list {from}to")).join(" "),
+            names(probe.events("RENAME {from}list {from}to")).join(" "),
             "rename_from rename_to overwritten type_changed"
         );
-        let (Value::Bulk(dump), _) = pair.events_of(&[b"DUMP", b"s"]) else { panic!("no payload") };
-        let (_, heard) = pair.events_of(&[b"RESTORE", b"from", b"0", &dump, b"REPLACE"]);
-        assert_eq!(names(heard).join(" "), "restore overwritten type_changed");
+        let (RespValue::Bulk(dump), _) = probe.events_of(&[b"DUMP", b"s"]) else {
+            panic!("no payload")
+        };
+        let (_, received) = probe.events_of(&[b"RESTORE", b"from", b"0", &dump, b"REPLACE"]);
+        assert_eq!(names(received).join(" "), "restore overwritten type_changed");
     }
 }
 
 /// The names of events, except `new`.
-fn names(events: Vec<Heard>) -> Vec<String> {
+fn names(events: Vec<ChannelMessage>) -> Vec<String> {
     let key_events = events.into_iter().filter(|(channel, _)| channel.starts_with("__keyevent"));
     let names =
         key_events.map(|(channel, _)| channel.rsplit(':').next().expect("a name").to_owned());
@@ -236,7 +241,7 @@ const NOT_COMPARED: [&str; 4] = [
 ];
 
 #[test]
-fn random_commands_are_told_as_redis_tells_them() {
+fn random_commands_emit_the_events_of_redis() {
     // Every command of Redis 7.0 with random arguments, on keys of all types.
     let now_ms =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
@@ -245,38 +250,38 @@ fn random_commands_are_told_as_redis_tells_them() {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })
         .filter(|row| {
-            matches!(row.run, Run::Shard(_))
-                && !row.flags.contains(Flags::ADMIN)
+            matches!(row.run, CommandRunner::Shard(_))
+                && !row.flags.contains(CommandFlags::ADMIN)
                 && row.since < "7.0"
-                && row.group != Group::Search
+                && row.group != CommandGroup::Search
         })
         .filter(|row| !NOT_COMPARED.contains(&row.name));
-    let grammar = Grammar::new(rows, 10, now_ms).before("7.0");
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-    let redis = Process::redis();
+    let grammar = CommandGenerator::new(rows, 10, now_ms).before_version("7.0");
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+    let redis = ServerProcess::redis();
     for seed in seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
-        let mut pairs = [&node, &redis].map(Pair::new);
-        pairs.iter_mut().for_each(|pair| drop(pair.client.text(&["FLUSHALL"])));
+        let mut probes = [&node, &redis].map(EventProbe::new);
+        probes.iter_mut().for_each(|probe| drop(probe.client.call(&["FLUSHALL"])));
         for number in 0..2000 {
-            let (_, words) = grammar.command(&mut rng);
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let [(reply, mut heard), (_, mut expected)] =
-                pairs.each_mut().map(|pair| pair.events_of(&words));
+            let (_, args) = grammar.command(&mut rng);
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            let [(reply, mut received), (_, mut expected)] =
+                probes.each_mut().map(|probe| probe.events_of(&args));
             // An expiry in the past deletes the key immediately here, but lazily in Redis. Also, a
             // command that fails on a wrong type has looked up more keys here.
-            let is_refused = matches!(reply, Value::Error(_));
-            for events in [&mut heard, &mut expected] {
-                let is = |name: &str, (channel, message): &Heard| {
+            let is_refused = matches!(reply, RespValue::Error(_));
+            for events in [&mut received, &mut expected] {
+                let is = |name: &str, (channel, message): &ChannelMessage| {
                     channel.ends_with(&format!(":{name}")) || message == name
                 };
                 events
                     .retain(|event| !(is("expired", event) || is_refused && is("keymiss", event)));
             }
             let shown: Vec<String> =
-                words.iter().map(|word| word.escape_ascii().to_string()).collect();
+                args.iter().map(|word| word.escape_ascii().to_string()).collect();
             assert_eq!(
-                heard,
+                received,
                 expected,
                 "EAGLE_SEED={seed} {number}: {} replied {reply:?}",
                 shown.join(" ")
@@ -286,54 +291,54 @@ fn random_commands_are_told_as_redis_tells_them() {
 }
 
 #[test]
-fn keys_that_expire_or_are_evicted_are_told() {
+fn expired_and_evicted_keys_emit_events() {
     // The events come without any access to the keys, and reach subscribers on all cores.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
     let (mut listeners, mut cores) = (Vec::new(), BTreeSet::new());
     while cores.len() < 2 {
         // The kernel chooses the core of each connection.
         assert!(listeners.len() < 1000, "all clients are on core {cores:?}");
-        let mut listener = Wire::connect(node.address());
-        let Value::Bulk(info) = listener.text(&["CLIENT", "INFO"]) else { panic!("no line") };
+        let mut listener = RawClient::connect(node.address());
+        let RespValue::Bulk(info) = listener.call(&["CLIENT", "INFO"]) else { panic!("no line") };
         let info = String::from_utf8(info).expect("text");
         cores.insert(info.split("core=").nth(1).expect("a core").trim().to_owned());
-        listener.text(&["SUBSCRIBE", "__keyevent@0__:expired", "__keyevent@0__:evicted"]);
+        listener.call(&["SUBSCRIBE", "__keyevent@0__:expired", "__keyevent@0__:evicted"]);
         listener.reply().expect("the second channel");
         listeners.push(listener);
     }
-    let mut client = Wire::connect(node.address());
-    client.text(&["CONFIG", "SET", "notify-keyspace-events", "Exe"]);
+    let mut client = RawClient::connect(node.address());
+    client.call(&["CONFIG", "SET", "notify-keyspace-events", "Exe"]);
     for key in 0..10 {
-        client.text(&["SET", &format!("key:{key}"), "v", "PX", "30"]);
+        client.call(&["SET", &format!("key:{key}"), "v", "PX", "30"]);
     }
     for listener in &mut listeners {
         let mut keys: Vec<String> = (0..10).map(|_| message(listener).1).collect();
         keys.sort();
         assert_eq!(keys, (0..10).map(|key| format!("key:{key}")).collect::<Vec<_>>());
     }
-    client.text(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "40mb"]);
+    client.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "40mb"]);
     let value = "v".repeat(100_000);
     for key in 0..600 {
-        client.text(&["SET", &format!("large:{key}"), &value]);
+        client.call(&["SET", &format!("large:{key}"), &value]);
     }
     for listener in &mut listeners {
         assert_eq!(message(listener).0, "__keyevent@0__:evicted");
     }
 }
 
-fn message(listener: &mut Wire) -> Heard {
+fn message(listener: &mut RawClient) -> ChannelMessage {
     match listener.reply().expect("a message") {
-        Value::Array(parts) => (text(&parts[1]), text(&parts[2])),
+        RespValue::Array(parts) => (text(&parts[1]), text(&parts[2])),
         other => panic!("{other:?} is no message"),
     }
 }
 
 #[test]
-fn a_subscriber_that_never_reads_is_cut_off_alone() {
+fn only_the_subscriber_that_never_reads_is_closed() {
     // It is closed at the limit of its class. Other subscribers miss nothing, and writers are not
     // delayed.
     let bound = "pubsub 1mb 0 0";
-    let node = Process::eagledb(&[
+    let node = ServerProcess::eagledb(&[
         "--pool",
         "none",
         "--shards",
@@ -341,77 +346,80 @@ fn a_subscriber_that_never_reads_is_cut_off_alone() {
         "--client-output-buffer-limit",
         bound,
     ]);
-    let [mut deaf, mut listener, mut client] = [(); 3].map(|()| Wire::connect(node.address()));
-    client.text(&["CONFIG", "SET", "notify-keyspace-events", "KEA"]);
-    for wire in [&mut deaf, &mut listener] {
-        wire.text(&["PSUBSCRIBE", "__keyevent*"]);
+    let [mut stalled, mut listener, mut client] =
+        [(); 3].map(|()| RawClient::connect(node.address()));
+    client.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"]);
+    for conn in [&mut stalled, &mut listener] {
+        conn.call(&["PSUBSCRIBE", "__keyevent*"]);
     }
     // The kernel's socket buffers do not count towards the limit.
     let (name, mut longest) = ("k".repeat(50_000), Duration::ZERO);
     for number in 0..1000 {
-        let begun = Instant::now();
-        client.text(&["SET", &format!("{name}{number}"), "v"]);
-        longest = longest.max(begun.elapsed());
-        let Value::Array(parts) = listener.reply().expect("an event") else { panic!("no message") };
+        let started = Instant::now();
+        client.call(&["SET", &format!("{name}{number}"), "v"]);
+        longest = longest.max(started.elapsed());
+        let RespValue::Array(parts) = listener.reply().expect("an event") else {
+            panic!("no message")
+        };
         assert_eq!(text(&parts[3])[50_000..], number.to_string());
     }
-    let Value::Bulk(info) = client.text(&["INFO", "stats"]) else { panic!("no text") };
+    let RespValue::Bulk(info) = client.call(&["INFO", "stats"]) else { panic!("no text") };
     let info = String::from_utf8(info).expect("text");
     assert!(info.contains("client_output_buffer_limit_disconnections:1\r\n"), "{info}");
     assert!(longest < Duration::from_secs(5), "a write took {longest:?}");
     let mut rest = Vec::new();
-    let _ = deaf.stream().read_to_end(&mut rest);
+    let _ = stalled.stream().read_to_end(&mut rest);
     assert!(rest.len() < 1000 * 50_000, "it was closed before the end");
 }
 
 /// A client with a client-side cache.
-struct Cache {
-    wire: Wire,
-    copies: HashMap<String, Value>,
+struct CachingClient {
+    conn: RawClient,
+    cached: HashMap<String, RespValue>,
     awaited: Vec<String>,
 }
 
-impl Cache {
+impl CachingClient {
     /// Processes the next reply or push.
-    fn take(&mut self) {
-        match self.wire.reply().expect("a reply") {
-            Value::Push(parts) => match &parts[1] {
-                Value::Array(keys) => {
-                    keys.iter().for_each(|key| drop(self.copies.remove(&text(key))));
+    fn process_next(&mut self) {
+        match self.conn.reply().expect("a reply") {
+            RespValue::Push(parts) => match &parts[1] {
+                RespValue::Array(keys) => {
+                    keys.iter().for_each(|key| drop(self.cached.remove(&text(key))));
                 }
-                _ => self.copies.clear(),
+                _ => self.cached.clear(),
             },
-            value => drop(self.copies.insert(self.awaited.remove(0), value)),
+            value => drop(self.cached.insert(self.awaited.remove(0), value)),
         }
     }
 
     fn read(&mut self, keys: &[String]) {
         for key in keys {
             self.awaited.push(key.clone());
-            self.wire.send(&[b"GET", key.as_bytes()]);
+            self.conn.send(&[b"GET", key.as_bytes()]);
         }
         while !self.awaited.is_empty() {
-            self.take();
+            self.process_next();
         }
     }
 }
 
 #[test]
-fn copies_of_clients_are_never_out_of_date_for_long() {
+fn client_caches_are_eventually_invalidated() {
     // Several clients on two cores read and write concurrently. In the end every cached value
     // matches the server.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
     for seed in seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
-        let mut caches: Vec<Cache> = (0..3)
+        let mut caches: Vec<CachingClient> = (0..3)
             .map(|_| {
-                let mut wire = Wire::connect(node.address());
-                wire.text(&["HELLO", "3"]);
-                wire.text(&["CLIENT", "TRACKING", "ON"]);
-                Cache { wire, copies: HashMap::new(), awaited: Vec::new() }
+                let mut conn = RawClient::connect(node.address());
+                conn.call(&["HELLO", "3"]);
+                conn.call(&["CLIENT", "TRACKING", "ON"]);
+                CachingClient { conn, cached: HashMap::new(), awaited: Vec::new() }
             })
             .collect();
-        let mut writers = [(); 2].map(|()| Wire::connect(node.address()));
+        let mut writers = [(); 2].map(|()| RawClient::connect(node.address()));
         for round in 0..500 {
             for (number, writer) in writers.iter_mut().enumerate() {
                 let key = format!("key:{}", rng.u8(0..10));
@@ -443,13 +451,13 @@ fn copies_of_clients_are_never_out_of_date_for_long() {
         for cache in &mut caches {
             cache.read(&fences);
             for fence in &fences {
-                writers[0].text(&["SET", fence, "1"]);
+                writers[0].call(&["SET", fence, "1"]);
             }
-            while fences.iter().any(|fence| cache.copies.contains_key(fence)) {
-                cache.take();
+            while fences.iter().any(|fence| cache.cached.contains_key(fence)) {
+                cache.process_next();
             }
-            for (key, copy) in &cache.copies {
-                assert_eq!(&writers[0].text(&["GET", key]), copy, "{key}, EAGLE_SEED={seed}");
+            for (key, copy) in &cache.cached {
+                assert_eq!(&writers[0].call(&["GET", key]), copy, "{key}, EAGLE_SEED={seed}");
                 left += 1;
             }
         }
@@ -458,7 +466,7 @@ fn copies_of_clients_are_never_out_of_date_for_long() {
 }
 
 #[test]
-fn what_has_changed_was_reported() {
+fn every_changed_key_is_reported() {
     // Runs random commands on one shard. Every key whose value or expiry changed must be reported,
     // and new keys must be reported as new.
     const NOW: UnixMs = UnixMs(1_700_000_000_000);
@@ -466,32 +474,32 @@ fn what_has_changed_was_reported() {
         .flat_map(|row| {
             if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
         })
-        .filter(|row| matches!(row.run, Run::Shard(_)));
-    let grammar = Grammar::new(rows, 10, NOW.0);
+        .filter(|row| matches!(row.run, CommandRunner::Shard(_)));
+    let grammar = CommandGenerator::new(rows, 10, NOW.0);
     let names: Vec<Vec<u8>> = (0..30)
         .map(|at| format!("{}:{}", ["key", "hll", "json"][at / 10], at % 10).into_bytes())
         .collect();
-    let mut changes = Changes::default();
+    let mut changes = ChangeList::default();
     for seed in seeds(0..5) {
         let mut rng = Rng::with_seed(seed);
         let mut shard = Shard::new(ShardConfig { extent_size: 1 << 18, ..ShardConfig::default() })
             .expect("memory");
-        shard.select_changes(Class::all());
-        let see = |shard: &mut Shard| -> Vec<_> {
-            let look = |name: &Vec<u8>| {
+        shard.select_changes(EventClass::all());
+        let snapshot = |shard: &mut Shard| -> Vec<_> {
+            let state_of = |name: &Vec<u8>| {
                 let found = shard.find(DbId(0), shard.key(name), NOW)?;
                 Some((shard.value_digest(found), shard.expiry(found)))
             };
-            names.iter().map(look).collect()
+            names.iter().map(state_of).collect()
         };
         let mut reported = 0;
         for number in 0..3000 {
-            let (spec, words) = grammar.command(&mut rng);
-            let args: OwnedArgs = words.iter().map(Vec::as_slice).collect();
-            if !spec.takes(args.as_args().len()) {
+            let (spec, argv) = grammar.command(&mut rng);
+            let args: OwnedArgs = argv.iter().map(Vec::as_slice).collect();
+            if !spec.accepts_argc(args.as_args().len()) {
                 continue;
             }
-            let before = see(&mut shard);
+            let before = snapshot(&mut shard);
             let (mut out, db) = (Vec::new(), DbId(0));
             let reply = Reply::new(&mut out, Protocol::Resp2);
             shard.execute(&mut Call {
@@ -503,23 +511,26 @@ fn what_has_changed_was_reported() {
                 reply,
             });
             shard.take_changes(&mut changes);
-            let told = |name: &[u8], class: Class| {
+            let is_reported = |name: &[u8], class: EventClass| {
                 changes.iter().any(|change| {
-                    let is_all = change.event == Event::FLUSHED || change.event == Event::SWAPPED;
+                    let is_all =
+                        change.event == KeyEvent::FLUSHED || change.event == KeyEvent::SWAPPED;
                     change.db == db
                         && (change.key == name && change.event.class.intersects(class) || is_all)
                 })
             };
-            for (name, (before, after)) in names.iter().zip(before.iter().zip(see(&mut shard))) {
-                let place =
+            for (name, (before, after)) in names.iter().zip(before.iter().zip(snapshot(&mut shard)))
+            {
+                let context =
                     format!("EAGLE_SEED={seed} {number}: {:?}, {}", spec.name, name.escape_ascii());
                 assert!(
-                    *before == after || told(name, Class::CHANGE | Class::WITHIN),
-                    "{place} has changed"
+                    *before == after
+                        || is_reported(name, EventClass::CHANGE | EventClass::INTERNAL),
+                    "{context} has changed"
                 );
                 assert!(
-                    before.is_some() || after.is_none() || told(name, Class::NEW),
-                    "{place} is new"
+                    before.is_some() || after.is_none() || is_reported(name, EventClass::NEW),
+                    "{context} is new"
                 );
                 reported += usize::from(*before != after);
             }

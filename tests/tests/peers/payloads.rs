@@ -1,12 +1,12 @@
 //! Transfers values between EagleDB and real servers with DUMP and RESTORE, in both directions:
 //! small ones, which Redis packs, and large ones.
 
-use eagle_resp::Value;
-use eagle_tests::{process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 /// Requests that create a key of each type and size.
 fn requests() -> Vec<Vec<String>> {
-    let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<String>>();
+    let args = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<String>>();
     let mut all: Vec<Vec<String>> = [
         "SET string text",
         "SET integer -1234567",
@@ -30,7 +30,7 @@ fn requests() -> Vec<Vec<String>> {
         "XACK stream readers 1-1",
         "XGROUP CREATE only-groups group $ MKSTREAM",
     ]
-    .map(words)
+    .map(args)
     .to_vec();
     all.push(vec!["SET".into(), "long".into(), "abcabcabc ".repeat(20_000)]);
     all.push(vec![
@@ -62,10 +62,10 @@ fn requests() -> Vec<Vec<String>> {
     all
 }
 
-fn names(wire: &mut Wire) -> Vec<String> {
-    let Value::Array(names) = wire.text(&["KEYS", "*"]) else { panic!("names") };
-    let text = |name: Value| match name {
-        Value::Bulk(bytes) => String::from_utf8(bytes).expect("text"),
+fn names(conn: &mut RawClient) -> Vec<String> {
+    let RespValue::Array(names) = conn.call(&["KEYS", "*"]) else { panic!("names") };
+    let text = |name: RespValue| match name {
+        RespValue::Bulk(bytes) => String::from_utf8(bytes).expect("text"),
         other => panic!("a name, not {other:?}"),
     };
     names.into_iter().map(text).collect()
@@ -73,48 +73,49 @@ fn names(wire: &mut Wire) -> Vec<String> {
 
 /// Describes a key: a digest of its value and, for a stream, its last ID and its groups without
 /// timestamps.
-fn shown(wire: &mut Wire, key: &str) -> String {
-    let digest = wire.text(&["DEBUG", "DIGEST-VALUE", key]);
-    let mut shown = format!("{digest:?}");
-    if wire.text(&["TYPE", key]) == Value::Simple(b"stream".to_vec()) {
+fn describe_key(conn: &mut RawClient, key: &str) -> String {
+    let digest = conn.call(&["DEBUG", "DIGEST-VALUE", key]);
+    let mut description = format!("{digest:?}");
+    if conn.call(&["TYPE", key]) == RespValue::Simple(b"stream".to_vec()) {
         for request in [
             &["XINFO", "GROUPS", key][..],
             &["XPENDING", key, "readers"],
             &["XADD", key, "5-7", "a", "b"],
         ] {
-            shown += &format!(" {:?}", wire.text(request));
+            description += &format!(" {:?}", conn.call(request));
         }
     }
-    shown
+    description
 }
 
-fn cross(from: &Process, to: &Process) {
-    let (mut a, mut b) = (Wire::connect(from.address()), Wire::connect(to.address()));
-    for wire in [&mut a, &mut b] {
-        wire.text(&["FLUSHALL"]);
+fn transfer_all(from: &ServerProcess, to: &ServerProcess) {
+    let (mut a, mut b) = (RawClient::connect(from.address()), RawClient::connect(to.address()));
+    for conn in [&mut a, &mut b] {
+        conn.call(&["FLUSHALL"]);
     }
     for request in requests() {
-        let reply = a.text(&request.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(!matches!(reply, Value::Error(_)), "{request:?}: {reply:?}");
+        let reply = a.call(&request.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(!matches!(reply, RespValue::Error(_)), "{request:?}: {reply:?}");
     }
     let names = names(&mut a);
     assert_eq!(names.len(), 18);
     for name in names {
-        let Value::Bulk(payload) = a.text(&["DUMP", &name]) else { panic!("{name} is there") };
+        let RespValue::Bulk(payload) = a.call(&["DUMP", &name]) else { panic!("{name} is there") };
         b.send(&[b"RESTORE", name.as_bytes(), b"0", &payload]);
-        assert_eq!(b.reply().expect("a reply"), Value::Simple(b"OK".to_vec()), "{name}");
-        assert_eq!(shown(&mut b, &name), shown(&mut a, &name), "{name}");
+        assert_eq!(b.reply().expect("a reply"), RespValue::Simple(b"OK".to_vec()), "{name}");
+        assert_eq!(describe_key(&mut b, &name), describe_key(&mut a, &name), "{name}");
     }
 }
 
 #[test]
-fn values_cross_both_ways() {
+fn dump_payloads_restore_in_both_directions() {
     // With Redis 7.0, and with newer servers, which pack sets too.
-    let ours = Process::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
-    for theirs in
-        [Some(Process::redis()), Process::redis8(), Process::valkey()].into_iter().flatten()
+    let ours = ServerProcess::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
+    for theirs in [Some(ServerProcess::redis()), ServerProcess::redis8(), ServerProcess::valkey()]
+        .into_iter()
+        .flatten()
     {
-        cross(&theirs, &ours);
-        cross(&ours, &theirs);
+        transfer_all(&theirs, &ours);
+        transfer_all(&ours, &theirs);
     }
 }

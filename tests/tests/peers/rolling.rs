@@ -9,22 +9,22 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_tests::cluster::{Cluster, PATIENCE};
+use eagle_tests::cluster::{CLUSTER_TIMEOUT, TestCluster};
 
 /// How long a client library may take to notice that a node is back.
-const NOTICED_S: f64 = 1.0;
+const RECONNECT_S: f64 = 1.0;
 
 fn unix_s() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64()
 }
 
 #[test]
-fn nodes_are_started_again_one_by_one_while_a_client_writes() {
+fn a_rolling_restart_loses_no_write() {
     // No acknowledged write is lost. A command fails only while the node of its key is down.
     let Some(python) = env::var_os("EAGLE_PYTHON") else {
         return println!("skipped: redis-py is not installed (EAGLE_PYTHON is not set)");
     };
-    let mut cluster = Cluster::start(3, &["--shards", "2"]);
+    let mut cluster = TestCluster::start(3, &["--shards", "2"]);
     cluster.create(3);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/rolling.py");
     let mut client = Command::new(python)
@@ -38,14 +38,14 @@ fn nodes_are_started_again_one_by_one_while_a_client_writes() {
     assert_eq!(lines.next().and_then(Result::ok).as_deref(), Some("ready"));
     let mut down: Vec<(String, f64, f64)> = Vec::new();
     for node in &mut cluster.nodes {
-        let begun = unix_s();
+        let started = unix_s();
         node.restart("TERM");
-        let until = Instant::now() + PATIENCE;
-        while node.info("state") != "ok" {
-            assert!(Instant::now() < until, "{}", node.process.log());
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        while node.cluster_info("state") != "ok" {
+            assert!(Instant::now() < deadline, "{}", node.process.log());
             thread::sleep(Duration::from_millis(10));
         }
-        down.push((node.process.port().to_string(), begun, unix_s()));
+        down.push((node.process.port().to_string(), started, unix_s()));
         thread::sleep(Duration::from_millis(500));
     }
     drop(client.stdin.take());
@@ -55,10 +55,10 @@ fn nodes_are_started_again_one_by_one_while_a_client_writes() {
     println!("{written} writes, {} errors, nodes were down: {down:?}", lines.len());
     assert!(written > 100);
     for line in lines {
-        let words: Vec<&str> = line.splitn(4, ' ').collect();
-        let [begun, ended] = [0, 1].map(|at| words[at].parse::<f64>().expect("a time"));
+        let args: Vec<&str> = line.splitn(4, ' ').collect();
+        let [started, ended] = [0, 1].map(|at| args[at].parse::<f64>().expect("a time"));
         let is_down = |(port, from, to): &(String, f64, f64)| {
-            words[2] == port && begun < to + NOTICED_S && ended > *from
+            args[2] == port && started < to + RECONNECT_S && ended > *from
         };
         assert!(down.iter().any(is_down), "{line}, and nodes were down: {down:?}");
     }

@@ -14,34 +14,34 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
     cluster::text,
-    process::{Process, eagledb_path},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path},
+    raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
 /// The timeout for conditions that normally take a few seconds.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + WAIT;
-    while !is_so() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 /// A server's reply, if it gives one. Sentinel closes the connections of a server whose role it
 /// changes.
-fn reply(server: &Process, words: &[&[u8]]) -> Option<Value> {
-    let mut wire = Wire::connect(server.address());
-    wire.write(&encode(words)).and_then(|()| wire.reply()).ok()
+fn reply(server: &ServerProcess, args: &[&[u8]]) -> Option<RespValue> {
+    let mut conn = RawClient::connect(server.address());
+    conn.write(&encode(args)).and_then(|()| conn.reply()).ok()
 }
 
 /// A field of `INFO`. Empty if the server does not reply.
-fn field(server: &Process, name: &str) -> String {
+fn field(server: &ServerProcess, name: &str) -> String {
     let info = reply(server, &[b"INFO"]).map_or_else(String::new, |info| text(&info));
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.unwrap_or_default().to_owned()
@@ -49,11 +49,11 @@ fn field(server: &Process, name: &str) -> String {
 
 /// Starts a server with a configuration file that initially holds `role`. Sentinel has it
 /// rewritten.
-fn start(role: &str) -> Process {
+fn start(role: &str) -> ServerProcess {
     let dir = Arc::new(TempDir::new().expect("a directory"));
     fs::write(dir.path().join("eagle.conf"), format!("{role}\n")).expect("a file");
     let file = dir.path().join("eagle.conf");
-    Process::start_in(
+    ServerProcess::start_in(
         &eagledb_path(),
         &dir,
         &[file.to_str().expect("text"), "--shards", "2", DEBUG[0], DEBUG[1]],
@@ -62,15 +62,15 @@ fn start(role: &str) -> Process {
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 
-fn start_again(server: &mut Process, more: &[&str]) {
-    server.wait(WAIT).expect("it ends");
-    let (dir, port) = (server.folder(), server.port());
+fn start_again(server: &mut ServerProcess, more: &[&str]) {
+    server.wait(TIMEOUT).expect("it ends");
+    let (dir, port) = (server.dir_handle(), server.port());
     let file = dir.path().join("eagle.conf");
-    let words = [&[file.to_str().expect("text"), "--shards", "2"], &DEBUG[..], more].concat();
-    *server = Process::start_at(&eagledb_path(), &dir, port, &[], &words).expect("it starts");
+    let args = [&[file.to_str().expect("text"), "--shards", "2"], &DEBUG[..], more].concat();
+    *server = ServerProcess::start_at(&eagledb_path(), &dir, port, &[], &args).expect("it starts");
 }
 
-fn sentinel(primary: u16) -> Process {
+fn sentinel(primary: u16) -> ServerProcess {
     let dir = Arc::new(TempDir::new().expect("a directory"));
     let file = dir.path().join("sentinel.conf");
     let lines = format!(
@@ -78,7 +78,7 @@ fn sentinel(primary: u16) -> Process {
          sentinel failover-timeout main 4000\nsentinel parallel-syncs main 2\n"
     );
     fs::write(&file, lines).expect("a file");
-    Process::start_in(
+    ServerProcess::start_in(
         Path::new("redis-server"),
         &dir,
         &[file.to_str().expect("text"), "--sentinel"],
@@ -106,9 +106,11 @@ impl SentinelClient {
         Self { child, written }
     }
 
-    fn goes_on(&self) {
+    fn assert_progress(&self) {
         let before = self.written.load(Ordering::Relaxed);
-        until("the client makes progress", || self.written.load(Ordering::Relaxed) > before + 20);
+        wait_until("the client makes progress", || {
+            self.written.load(Ordering::Relaxed) > before + 20
+        });
     }
 }
 
@@ -120,7 +122,7 @@ impl Drop for SentinelClient {
 }
 
 #[test]
-fn sentinels_fail_over() {
+fn sentinels_fail_over_to_a_replica() {
     // The primary is killed, suspended and restarted while redis-py and ioredis write. Its replicas
     // continue without a full sync, and all end up with the same data. It takes over 30 s, because
     // the Sentinels wait before each of the three failovers.
@@ -129,15 +131,17 @@ fn sentinels_fail_over() {
     let mut servers = [first, start(&role), start(&role)];
     let sentinels = [(); 3].map(|()| sentinel(servers[0].port()));
     let ports: Vec<String> = sentinels.iter().map(|one| one.port().to_string()).collect();
-    let ask = |words: &[&str]| Wire::connect(sentinels[0].address()).text(words);
+    let send_command = |args: &[&str]| RawClient::connect(sentinels[0].address()).call(args);
     let primary = || {
-        let Value::Array(found) = ask(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"]) else {
+        let RespValue::Array(found) =
+            send_command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"])
+        else {
             panic!("an address")
         };
         text(&found[1]).parse::<u16>().expect("a port")
     };
-    until("they know each other", || {
-        let state = text(&ask(&["INFO", "sentinel"]));
+    wait_until("they know each other", || {
+        let state = text(&send_command(&["INFO", "sentinel"]));
         state.contains("status=ok") && state.contains("slaves=2,sentinels=3")
     });
     let mut clients = Vec::new();
@@ -149,26 +153,26 @@ fn sentinels_fail_over() {
         command.env("NODE_PATH", modules);
         clients.push(SentinelClient::start(command, "sentinel.js", &ports));
     }
-    clients.iter().for_each(SentinelClient::goes_on);
-    let at = |servers: &[Process; 3], port| {
+    clients.iter().for_each(SentinelClient::assert_progress);
+    let at = |servers: &[ServerProcess; 3], port| {
         servers.iter().position(|server| server.port() == port).expect("one of them")
     };
     for signal in ["KILL", "STOP"] {
         let old = at(&servers, primary());
         servers[old].signal(signal);
-        until("there is a new primary", || primary() != servers[old].port());
+        wait_until("there is a new primary", || primary() != servers[old].port());
         let new = at(&servers, primary());
         let other = &servers[3 - old - new];
-        until("the other replicates it", || {
+        wait_until("the other replicates it", || {
             field(other, "master_port") == servers[new].port().to_string()
                 && field(other, "master_link_status") == "up"
         });
         assert_eq!(field(&servers[new], "sync_full"), "0", "{}{}", servers[new].log(), other.log());
-        clients.iter().for_each(SentinelClient::goes_on);
+        clients.iter().for_each(SentinelClient::assert_progress);
         if signal == "KILL" {
             let of = format!("127.0.0.1 {}", servers[new].port());
             start_again(&mut servers[old], &["--replicaof", &of]);
-            until("it replicates", || field(&servers[old], "master_link_status") == "up");
+            wait_until("it replicates", || field(&servers[old], "master_link_status") == "up");
         } else {
             servers[old].signal("CONT");
         }
@@ -176,13 +180,13 @@ fn sentinels_fail_over() {
     let last = at(&servers, primary());
     servers[last].signal("TERM");
     start_again(&mut servers[last], &[]);
-    clients.iter().for_each(SentinelClient::goes_on);
-    until("two replicate the third", || {
-        let up = |server: &&Process| field(server, "master_link_status") == "up";
+    clients.iter().for_each(SentinelClient::assert_progress);
+    wait_until("two replicate the third", || {
+        let up = |server: &&ServerProcess| field(server, "master_link_status") == "up";
         servers.iter().filter(up).count() == 2
     });
     drop(clients);
-    until("all have the same", || {
+    wait_until("all have the same", || {
         let all = servers.each_ref().map(|server| reply(server, &[b"DEBUG", b"DIGEST"]));
         all[0].is_some() && all[0] == all[1] && all[1] == all[2]
     });

@@ -6,46 +6,49 @@ use std::{
     net::{TcpListener, TcpStream},
 };
 
-use eagle_resp::Value;
-use eagle_tests::{ports::free_port, process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{ports::free_port, process::ServerProcess, raw_client::RawClient};
 
 /// A server, and a connection to it that survives port changes.
-struct Subject {
-    process: Process,
-    wire: Wire,
+struct ConfiguredServer {
+    process: ServerProcess,
+    conn: RawClient,
 }
 
-impl Subject {
-    fn new(process: Process) -> Self {
-        let wire = Wire::connect(process.address());
-        Self { process, wire }
+impl ConfiguredServer {
+    fn new(process: ServerProcess) -> Self {
+        let conn = RawClient::connect(process.address());
+        Self { process, conn }
     }
 
     fn all() -> Vec<Self> {
         let protected = ["--enable-protected-configs", "yes"];
-        let ours = ["1", "2"]
-            .map(|shards| Process::eagledb(&[&["--shards", shards][..], &protected].concat()));
-        let redis =
-            Process::start("redis-server".as_ref(), &[&["--save", ""][..], &protected].concat());
+        let ours = ["1", "2"].map(|shards| {
+            ServerProcess::eagledb(&[&["--shards", shards][..], &protected].concat())
+        });
+        let redis = ServerProcess::start(
+            "redis-server".as_ref(),
+            &[&["--save", ""][..], &protected].concat(),
+        );
         [redis].into_iter().chain(ours).map(Self::new).collect()
     }
 
-    fn set(&mut self, words: &[&str]) -> String {
-        let words: Vec<&str> = ["CONFIG", "SET"].iter().chain(words).copied().collect();
-        shown(&self.wire.text(&words))
+    fn set(&mut self, args: &[&str]) -> String {
+        let args: Vec<&str> = ["CONFIG", "SET"].iter().chain(args).copied().collect();
+        format_reply(&self.conn.call(&args))
     }
 
     fn get(&mut self, name: &str) -> String {
-        match self.wire.text(&["CONFIG", "GET", name]) {
-            Value::Array(items) => shown(&items[1]),
+        match self.conn.call(&["CONFIG", "GET", name]) {
+            RespValue::Array(items) => format_reply(&items[1]),
             other => panic!("{other:?} of CONFIG GET {name}"),
         }
     }
 }
 
-fn shown(value: &Value) -> String {
+fn format_reply(value: &RespValue) -> String {
     match value {
-        Value::Simple(text) | Value::Error(text) | Value::Bulk(text) => {
+        RespValue::Simple(text) | RespValue::Error(text) | RespValue::Bulk(text) => {
             String::from_utf8_lossy(text).into_owned()
         }
         other => format!("{other:?}"),
@@ -53,11 +56,11 @@ fn shown(value: &Value) -> String {
 }
 
 /// Whether a server replies on this port.
-fn answers(port: u16) -> bool {
+fn is_serving(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok_and(|stream| {
         drop(stream);
-        Wire::connect(([127, 0, 0, 1], port).into()).text(&["PING"])
-            == Value::Simple(b"PONG".to_vec())
+        RawClient::connect(([127, 0, 0, 1], port).into()).call(&["PING"])
+            == RespValue::Simple(b"PONG".to_vec())
     })
 }
 
@@ -79,32 +82,32 @@ fn ports_and_addresses_change_while_serving() {
         &["port", "65536"],
         &["port", "{new}", "timeout", "x"],
     ];
-    let stranger = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let taken = stranger.local_addr().expect("bound").port().to_string();
+    let blocker = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let taken = blocker.local_addr().expect("bound").port().to_string();
     let mut transcripts = Vec::new();
-    for mut subject in Subject::all() {
+    for mut server in ConfiguredServer::all() {
         let mut transcript = Vec::new();
-        let (old, new) = (subject.process.port(), free_port());
-        subject.set(&["timeout", "300"]);
+        let (old, new) = (server.process.port(), free_port());
+        server.set(&["timeout", "300"]);
         let number = |word: &&str| {
             let word = word.replace("{taken}", &taken);
             word.replace("{new}", &new.to_string()).replace("{old}", &old.to_string())
         };
-        for words in FAILING {
-            let words: Vec<String> = words.iter().map(number).collect();
-            let reply = subject.set(&words.iter().map(String::as_str).collect::<Vec<_>>());
-            assert!(reply.starts_with("ERR CONFIG SET failed"), "{words:?}: {reply}");
-            assert!(answers(old) && !answers(new), "{words:?}");
+        for args in FAILING {
+            let args: Vec<String> = args.iter().map(number).collect();
+            let reply = server.set(&args.iter().map(String::as_str).collect::<Vec<_>>());
+            assert!(reply.starts_with("ERR CONFIG SET failed"), "{args:?}: {reply}");
+            assert!(is_serving(old) && !is_serving(new), "{args:?}");
             assert_eq!(
-                [subject.get("port"), subject.get("bind"), subject.get("timeout")],
+                [server.get("port"), server.get("bind"), server.get("timeout")],
                 [old.to_string(), "127.0.0.1".to_owned(), "300".to_owned()]
             );
             transcript.push(reply);
         }
-        let mut step = |words: &[&str]| {
-            let reply = subject.set(words);
+        let mut step = |args: &[&str]| {
+            let reply = server.set(args);
             transcript.push(
-                format!("{words:?}: {reply}: {} {}", answers(old), answers(new))
+                format!("{args:?}: {reply}: {} {}", is_serving(old), is_serving(new))
                     .replace(&new.to_string(), "new"),
             );
         };
@@ -117,7 +120,7 @@ fn ports_and_addresses_change_while_serving() {
         step(&["port", &new.to_string(), "timeout", "8"]);
         step(&["port", &new.to_string()]);
         assert_eq!(
-            [subject.get("port"), subject.get("bind"), subject.get("timeout")],
+            [server.get("port"), server.get("bind"), server.get("timeout")],
             [new.to_string(), "127.0.0.1 -192.0.2.1".to_owned(), "8".to_owned()]
         );
         transcripts.push(transcript);
@@ -131,16 +134,16 @@ fn ports_and_addresses_change_while_serving() {
 #[test]
 fn every_core_accepts_on_a_new_port() {
     // After each port change, both cores get some of 64 new connections.
-    let mut subject = Subject::new(Process::eagledb(&["--shards", "2"]));
+    let mut server = ConfiguredServer::new(ServerProcess::eagledb(&["--shards", "2"]));
     for _ in 0..3 {
         let port = free_port();
-        assert_eq!(subject.set(&["port", &port.to_string()]), "OK");
-        let mut clients: Vec<Wire> =
-            (0..64).map(|_| Wire::connect(([127, 0, 0, 1], port).into())).collect();
+        assert_eq!(server.set(&["port", &port.to_string()]), "OK");
+        let mut clients: Vec<RawClient> =
+            (0..64).map(|_| RawClient::connect(([127, 0, 0, 1], port).into())).collect();
         for client in &mut clients {
-            assert_eq!(client.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(client.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
         }
-        let list = shown(&subject.wire.text(&["CLIENT", "LIST"]));
+        let list = format_reply(&server.conn.call(&["CLIENT", "LIST"]));
         let local = format!("laddr=127.0.0.1:{port} ");
         for core in ["core=0", "core=1"] {
             let count =
@@ -158,17 +161,17 @@ fn the_working_directory_changes_while_serving() {
     let elsewhere = elsewhere.path().canonicalize().expect("it is there");
     let elsewhere = elsewhere.to_str().expect("text");
     let mut transcripts = Vec::new();
-    for mut subject in Subject::all() {
-        let here = |subject: &mut Subject| {
-            let link = fs::read_link(format!("/proc/{}/cwd", subject.process.pid()))
+    for mut server in ConfiguredServer::all() {
+        let cwd = |server: &mut ConfiguredServer| {
+            let link = fs::read_link(format!("/proc/{}/cwd", server.process.pid()))
                 .expect("a process has a working directory");
             let link = link.to_str().expect("text").to_owned();
-            assert_eq!(subject.get("dir"), link);
+            assert_eq!(server.get("dir"), link);
             link
         };
-        let before = here(&mut subject);
+        let before = cwd(&mut server);
         let mut transcript = Vec::new();
-        for words in [
+        for args in [
             &["dir", "/nowhere"][..],
             &["DIR", "/nowhere", "timeout", "x"],
             &["timeout", "x", "dir", "/nowhere"],
@@ -179,24 +182,24 @@ fn the_working_directory_changes_while_serving() {
             &["dir", elsewhere, "bogus", "1"],
             &["dir", elsewhere, "dir", "/"],
         ] {
-            transcript.push(subject.set(words));
-            assert_eq!(here(&mut subject), before, "{words:?}");
+            transcript.push(server.set(args));
+            assert_eq!(cwd(&mut server), before, "{args:?}");
         }
-        transcript.push(subject.set(&["dir", elsewhere]));
-        assert_eq!(here(&mut subject), elsewhere);
+        transcript.push(server.set(&["dir", elsewhere]));
+        assert_eq!(cwd(&mut server), elsewhere);
         transcripts.push(transcript);
     }
     for ours in &transcripts[1..] {
         assert_eq!(*ours, transcripts[0]);
     }
-    let mut guarded = Subject::new(Process::eagledb(&[]));
+    let mut guarded = ConfiguredServer::new(ServerProcess::eagledb(&[]));
     let refused =
         "ERR CONFIG SET failed (possibly related to argument 'dir') - can't set protected config";
     assert_eq!(guarded.set(&["dir", elsewhere]), refused);
 }
 
 /// Whether the kernel's keepalive timer runs on the server's end of a connection.
-fn is_kept_alive(client: &Wire) -> bool {
+fn is_kept_alive(client: &RawClient) -> bool {
     const KEEPALIVE: &str = "02";
     let stream = client.stream();
     let hex = |address: std::net::SocketAddr| format!("0100007F:{:04X}", address.port());
@@ -209,15 +212,15 @@ fn is_kept_alive(client: &Wire) -> bool {
 }
 
 #[test]
-fn keepalive_is_for_those_who_come() {
+fn keepalive_applies_to_new_connections() {
     // Off, on, and above the Linux maximum. A change applies only to new connections.
-    for mut subject in Subject::all().into_iter().skip(1) {
-        let address = subject.process.address();
+    for mut server in ConfiguredServer::all().into_iter().skip(1) {
+        let address = server.process.address();
         let mut seen = Vec::new();
         for seconds in ["300", "0", "60", "1000000"] {
-            assert_eq!(subject.set(&["tcp-keepalive", seconds]), "OK");
-            let mut client = Wire::connect(address);
-            client.text(&["PING"]);
+            assert_eq!(server.set(&["tcp-keepalive", seconds]), "OK");
+            let mut client = RawClient::connect(address);
+            client.call(&["PING"]);
             seen.push(client);
         }
         assert_eq!(seen.iter().map(is_kept_alive).collect::<Vec<_>>(), [true, false, true, true]);
@@ -228,16 +231,16 @@ fn keepalive_is_for_those_who_come() {
 fn more_clients_than_files_are_refused() {
     // The error matches Redis and suggests a number that works. The rejected command changes
     // nothing.
-    for mut subject in Subject::all() {
-        let before = subject.get("maxclients");
-        let reply = subject.set(&["timeout", "9", "maxclients", "100000000"]);
+    for mut server in ConfiguredServer::all() {
+        let before = server.get("maxclients");
+        let reply = server.set(&["timeout", "9", "maxclients", "100000000"]);
         let text = "ERR CONFIG SET failed (possibly related to argument 'maxclients') - The \
                     operating system is not able to handle the specified number of clients, try \
                     with ";
         let possible = reply.strip_prefix(text).unwrap_or_else(|| panic!("{reply}"));
-        assert_eq!(subject.get("maxclients"), before);
-        assert_ne!(subject.get("timeout"), "9");
-        assert_eq!(subject.set(&["maxclients", possible]), "OK");
-        assert_eq!(subject.get("maxclients"), possible);
+        assert_eq!(server.get("maxclients"), before);
+        assert_ne!(server.get("timeout"), "9");
+        assert_eq!(server.set(&["maxclients", possible]), "OK");
+        assert_eq!(server.get("maxclients"), possible);
     }
 }

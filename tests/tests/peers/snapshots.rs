@@ -9,63 +9,63 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    mount::Mount,
+    mount::TmpfsMount,
     oracles,
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 use tempfile::TempDir;
 
 /// How long anything may take, even on a loaded machine.
-const WAIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) | Value::Simple(bytes) | Value::Error(bytes) => {
+        RespValue::Bulk(bytes) | RespValue::Simple(bytes) | RespValue::Error(bytes) => {
             String::from_utf8_lossy(bytes).into_owned()
         }
         other => panic!("text, not {other:?}"),
     }
 }
 
-fn info(wire: &mut Wire, field: &str) -> String {
-    let all = text(&wire.text(&["INFO", "persistence"]));
+fn info(conn: &mut RawClient, field: &str) -> String {
+    let all = text(&conn.call(&["INFO", "persistence"]));
     let line = all.lines().find_map(|line| line.strip_prefix(&format!("{field}:")));
     line.unwrap_or_else(|| panic!("{field} is in {all}")).to_owned()
 }
 
 /// Waits for the end of a snapshot, and returns whether it succeeded.
-fn ends(wire: &mut Wire) -> bool {
-    let until = Instant::now() + WAIT;
-    while info(wire, "rdb_bgsave_in_progress") == "1" {
-        assert!(Instant::now() < until, "the snapshot ends");
+fn wait_for_snapshot(conn: &mut RawClient) -> bool {
+    let deadline = Instant::now() + TIMEOUT;
+    while info(conn, "rdb_bgsave_in_progress") == "1" {
+        assert!(Instant::now() < deadline, "the snapshot ends");
         std::thread::sleep(Duration::from_millis(5));
     }
-    info(wire, "rdb_last_bgsave_status") == "ok"
+    info(conn, "rdb_last_bgsave_status") == "ok"
 }
 
-fn snapshot_of(node: &Process) -> std::path::PathBuf {
+fn snapshot_of(node: &ServerProcess) -> std::path::PathBuf {
     node.dir().join("snapshots/dump.rdb")
 }
 
 /// Starts a third-party server from a snapshot.
-fn reader(binary: &Path, snapshot: &Path) -> (Process, Wire) {
-    let folder = std::sync::Arc::new(TempDir::new().expect("a temporary directory"));
-    fs::copy(snapshot, folder.path().join("dump.rdb")).expect("the snapshot is there");
+fn start_reader(binary: &Path, snapshot: &Path) -> (ServerProcess, RawClient) {
+    let data_dir = std::sync::Arc::new(TempDir::new().expect("a temporary directory"));
+    fs::copy(snapshot, data_dir.path().join("dump.rdb")).expect("the snapshot is there");
     let arguments = ["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"];
-    let server = Process::start_in(binary, &folder, &arguments);
-    let wire = Wire::connect(server.address());
-    (server, wire)
+    let server = ServerProcess::start_in(binary, &data_dir, &arguments);
+    let conn = RawClient::connect(server.address());
+    (server, conn)
 }
 
 /// Values of all types, short and long ones, in two databases, some with an expiry.
-fn fill(wire: &mut Wire) {
+fn fill(conn: &mut RawClient) {
     let long = "abc".repeat(50_000);
     for n in 0..40 {
         let key = |kind: &str| format!("{kind}:{n}");
@@ -110,12 +110,12 @@ fn fill(wire: &mut Wire) {
             vec!["PEXPIREAT".to_owned(), key("list"), "4102444800123".to_owned()],
         ];
         for command in commands {
-            let words: Vec<&str> = command.iter().map(String::as_str).collect();
-            let reply = wire.text(&words);
-            assert!(!matches!(reply, Value::Error(_)), "{}: {reply:?}", words[0]);
+            let args: Vec<&str> = command.iter().map(String::as_str).collect();
+            let reply = conn.call(&args);
+            assert!(!matches!(reply, RespValue::Error(_)), "{}: {reply:?}", args[0]);
         }
     }
-    wire.text(&[
+    conn.call(&[
         "XREADGROUP",
         "GROUP",
         "group",
@@ -126,35 +126,41 @@ fn fill(wire: &mut Wire) {
         "stream:7",
         ">",
     ]);
-    assert_eq!(wire.text(&["SELECT", "5"]), ok());
-    assert_eq!(wire.text(&["SET", "elsewhere", "1", "PXAT", "4102444800000"]), ok());
-    assert_eq!(wire.text(&["SELECT", "0"]), ok());
+    assert_eq!(conn.call(&["SELECT", "5"]), ok());
+    assert_eq!(conn.call(&["SET", "elsewhere", "1", "PXAT", "4102444800000"]), ok());
+    assert_eq!(conn.call(&["SELECT", "0"]), ok());
 }
 
 #[test]
-fn others_read_all_keys_of_all_types() {
+fn other_servers_load_all_types() {
     // From nodes with and without a pool: the digest of all keys is the same, and so are expiries
     // and consumers.
     let readers = [Some("redis-server".into()), oracles::redis8(), oracles::valkey9()];
     let readers: Vec<_> = readers.into_iter().flatten().collect();
     for pool in ["file", "none"] {
-        let node =
-            Process::eagledb(&["--pool", pool, "--shards", "2", "--enable-debug-command", "yes"]);
-        let mut wire = Wire::connect(node.address());
-        fill(&mut wire);
+        let node = ServerProcess::eagledb(&[
+            "--pool",
+            pool,
+            "--shards",
+            "2",
+            "--enable-debug-command",
+            "yes",
+        ]);
+        let mut conn = RawClient::connect(node.address());
+        fill(&mut conn);
         let library = "#!lua name=mine\nredis.register_function('seven', function() return 7 end)";
-        assert_eq!(text(&wire.text(&["FUNCTION", "LOAD", library])), "mine");
-        assert_eq!(wire.text(&["SAVE"]), ok());
-        let digest = wire.text(&["DEBUG", "DIGEST"]);
+        assert_eq!(text(&conn.call(&["FUNCTION", "LOAD", library])), "mine");
+        assert_eq!(conn.call(&["SAVE"]), ok());
+        let digest = conn.call(&["DEBUG", "DIGEST"]);
         for binary in &readers {
-            let (_reader, mut other) = reader(binary, &snapshot_of(&node));
+            let (_start_reader, mut other) = start_reader(binary, &snapshot_of(&node));
             assert_eq!(
-                other.text(&["DEBUG", "DIGEST"]),
+                other.call(&["DEBUG", "DIGEST"]),
                 digest,
                 "{} reads pool {pool}",
                 binary.display()
             );
-            for words in [
+            for args in [
                 &["PEXPIRETIME", "list:9"][..],
                 &["XPENDING", "stream:7", "group"],
                 &["XLEN", "stream:7"],
@@ -162,51 +168,55 @@ fn others_read_all_keys_of_all_types() {
                 &["DBSIZE"],
                 &["FCALL", "seven", "0"],
             ] {
-                assert_eq!(other.text(words), wire.text(words), "{words:?}");
+                assert_eq!(other.call(args), conn.call(args), "{args:?}");
             }
         }
     }
 }
 
 #[test]
-fn a_snapshot_has_what_producers_have_sent() {
+fn a_snapshot_preserves_stream_idempotency_state() {
     // Another node loads a short and a long stream, and still deduplicates a resent entry. Redis
     // can read the file too.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
+    let mut conn = RawClient::connect(node.address());
     let long = "x".repeat(2000);
     for (stream, entries) in [("short", 1), ("long", 300)] {
         for _ in 0..entries {
-            assert!(matches!(wire.text(&["XADD", stream, "*", "field", &long]), Value::Bulk(_)));
+            assert!(matches!(
+                conn.call(&["XADD", stream, "*", "field", &long]),
+                RespValue::Bulk(_)
+            ));
         }
         let settings = ["XCFGSET", stream, "IDMP-DURATION", "5000", "IDMP-MAXSIZE", "20"];
-        assert_eq!(wire.text(&settings), ok());
-        assert_eq!(wire.text(&["EXPIRE", stream, "10000"]), Value::Integer(1));
+        assert_eq!(conn.call(&settings), ok());
+        assert_eq!(conn.call(&["EXPIRE", stream, "10000"]), RespValue::Integer(1));
     }
-    let again = |wire: &mut Wire, stream: &str| {
-        text(&wire.text(&["XADD", stream, "IDMP", "producer", "order-7", "*", "field", "value"]))
+    let resend = |conn: &mut RawClient, stream: &str| {
+        text(&conn.call(&["XADD", stream, "IDMP", "producer", "order-7", "*", "field", "value"]))
     };
-    let ids = ["short", "long"].map(|stream| again(&mut wire, stream));
-    assert_eq!(wire.text(&["SAVE"]), ok());
+    let ids = ["short", "long"].map(|stream| resend(&mut conn, stream));
+    assert_eq!(conn.call(&["SAVE"]), ok());
     let snapshot = snapshot_of(&node);
     let path = snapshot.to_str().expect("text");
-    let copy = Process::eagledb(&["--pool", "none", "--shards", "2", "--load-snapshot", path]);
-    let mut wire = Wire::connect(copy.address());
+    let copy =
+        ServerProcess::eagledb(&["--pool", "none", "--shards", "2", "--load-snapshot", path]);
+    let mut conn = RawClient::connect(copy.address());
     for (stream, id) in ["short", "long"].into_iter().zip(ids) {
-        assert_eq!(again(&mut wire, stream), id, "{stream}");
+        assert_eq!(resend(&mut conn, stream), id, "{stream}");
     }
-    let (_reader, mut other) = reader(Path::new("redis-server"), &snapshot);
+    let (_start_reader, mut other) = start_reader(Path::new("redis-server"), &snapshot);
     for (stream, entries) in [("short", 2), ("long", 301)] {
-        assert_eq!(other.text(&["XLEN", stream]), Value::Integer(entries));
-        assert!(matches!(other.text(&["TTL", stream]), Value::Integer(1..)));
+        assert_eq!(other.call(&["XLEN", stream]), RespValue::Integer(entries));
+        assert!(matches!(other.call(&["TTL", stream]), RespValue::Integer(1..)));
     }
 }
 
 #[test]
 fn deleted_entries_stay_pending_in_a_snapshot() {
     // They were deleted or trimmed, from streams that load as one value or entry by entry.
-    let node = Process::eagledb(&["--pool", "none"]);
-    let (mut wire, mut streams) = (Wire::connect(node.address()), Vec::new());
+    let node = ServerProcess::eagledb(&["--pool", "none"]);
+    let (mut conn, mut streams) = (RawClient::connect(node.address()), Vec::new());
     for entries in [5, 300] {
         for cut in ["XDEL # 2-0", "XTRIM # MINID 3", "XTRIM # MAXLEN 0"] {
             let stream = format!("stream:{}", streams.len());
@@ -214,81 +224,90 @@ fn deleted_entries_stay_pending_in_a_snapshot() {
                 // Random data stays large after compression.
                 let long: String =
                     std::iter::repeat_with(fastrand::alphanumeric).take(3000).collect();
-                wire.text(&["XADD", &stream, &format!("{id}-0"), "field", &long]);
+                conn.call(&["XADD", &stream, &format!("{id}-0"), "field", &long]);
             }
             let group = ["XGROUP CREATE # g 0", "XREADGROUP GROUP g c STREAMS # >"];
             for line in group.into_iter().chain([cut]).map(|line| line.replace('#', &stream)) {
-                let reply = wire.text(&line.split(' ').collect::<Vec<_>>());
-                assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
+                let reply = conn.call(&line.split(' ').collect::<Vec<_>>());
+                assert!(!matches!(reply, RespValue::Error(_)), "{line}: {reply:?}");
             }
             streams.push((stream, entries));
         }
     }
-    assert_eq!(wire.text(&["SAVE"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
     let snapshot = snapshot_of(&node);
-    let copy = Process::eagledb(&["--load-snapshot", snapshot.to_str().expect("text")]);
-    let mut other = Wire::connect(copy.address());
+    let copy = ServerProcess::eagledb(&["--load-snapshot", snapshot.to_str().expect("text")]);
+    let mut other = RawClient::connect(copy.address());
     for (stream, entries) in &streams {
-        let pending = other.text(&["XPENDING", stream, "g"]);
-        assert!(matches!(&pending, Value::Array(all) if all[0] == Value::Integer(*entries)));
-        assert_eq!(pending, wire.text(&["XPENDING", stream, "g"]), "{stream}");
+        let pending = other.call(&["XPENDING", stream, "g"]);
+        assert!(
+            matches!(&pending, RespValue::Array(all) if all[0] == RespValue::Integer(*entries))
+        );
+        assert_eq!(pending, conn.call(&["XPENDING", stream, "g"]), "{stream}");
     }
 }
 
 #[test]
-fn a_snapshot_under_load_is_of_one_moment() {
+fn a_snapshot_under_load_is_point_in_time() {
     // Clients increment pairs of keys on different shards, each pair in a transaction, and grow
     // large values. In the snapshot each pair is equal, at least what was acknowledged before
     // BGSAVE, and at most what was sent before its reply.
     const PAIRS: usize = 6;
     for pool in ["file", "none"] {
-        let node =
-            Process::eagledb(&["--pool", pool, "--shards", "2", "--enable-debug-command", "yes"]);
+        let node = ServerProcess::eagledb(&[
+            "--pool",
+            pool,
+            "--shards",
+            "2",
+            "--enable-debug-command",
+            "yes",
+        ]);
         let (sent, acknowledged): ([AtomicU64; PAIRS], [AtomicU64; PAIRS]) = Default::default();
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for pair in 0..PAIRS {
-                let (sent, acknowledged, is_over, address) =
-                    (&sent[pair], &acknowledged[pair], &is_over, node.address());
+                let (sent, acknowledged, stop, address) =
+                    (&sent[pair], &acknowledged[pair], &stop, node.address());
                 scope.spawn(move || {
-                    let mut wire = Wire::connect(address);
+                    let mut conn = RawClient::connect(address);
                     let [one, other, long] =
                         ["one", "other", "long"].map(|name| format!("{name}:{pair}"));
                     for number in 1_u64.. {
-                        if is_over.load(Ordering::SeqCst) {
+                        if stop.load(Ordering::SeqCst) {
                             break;
                         }
                         sent.store(number, Ordering::SeqCst);
                         let number_text = number.to_string();
-                        wire.text(&["MULTI"]);
-                        wire.text(&["SET", &one, &number_text]);
-                        wire.text(&["RPUSH", &long, &number_text]);
-                        wire.text(&["SET", &other, &number_text]);
-                        assert!(matches!(wire.text(&["EXEC"]), Value::Array(_)));
+                        conn.call(&["MULTI"]);
+                        conn.call(&["SET", &one, &number_text]);
+                        conn.call(&["RPUSH", &long, &number_text]);
+                        conn.call(&["SET", &other, &number_text]);
+                        assert!(matches!(conn.call(&["EXEC"]), RespValue::Array(_)));
                         acknowledged.store(number, Ordering::SeqCst);
                     }
                 });
             }
-            let mut wire = Wire::connect(node.address());
+            let mut conn = RawClient::connect(node.address());
             for round in 0..4 {
                 std::thread::sleep(Duration::from_millis(200));
                 let least: Vec<u64> =
                     acknowledged.iter().map(|number| number.load(Ordering::SeqCst)).collect();
-                assert_eq!(text(&wire.text(&["BGSAVE"])), "Background saving started");
+                assert_eq!(text(&conn.call(&["BGSAVE"])), "Background saving started");
                 let most: Vec<u64> =
                     sent.iter().map(|number| number.load(Ordering::SeqCst)).collect();
-                assert!(ends(&mut wire), "{}", node.log());
-                let (_reader, mut other) = reader(Path::new("redis-server"), &snapshot_of(&node));
+                assert!(wait_for_snapshot(&mut conn), "{}", node.log());
+                let (_start_reader, mut other) =
+                    start_reader(Path::new("redis-server"), &snapshot_of(&node));
                 for pair in 0..PAIRS {
-                    let number = |value: Value| {
-                        if value == Value::Null {
+                    let number = |value: RespValue| {
+                        if value == RespValue::Null {
                             0
                         } else {
                             text(&value).parse().expect("a number")
                         }
                     };
                     let [one, two] = ["one", "other"]
-                        .map(|name| number(other.text(&["GET", &format!("{name}:{pair}")])));
+                        .map(|name| number(other.call(&["GET", &format!("{name}:{pair}")])));
                     assert_eq!(one, two, "pool {pool}, round {round}, pair {pair}");
                     assert!(
                         (least[pair]..=most[pair]).contains(&one),
@@ -297,12 +316,12 @@ fn a_snapshot_under_load_is_of_one_moment() {
                         most[pair]
                     );
                     assert_eq!(
-                        other.text(&["LLEN", &format!("long:{pair}")]),
-                        Value::Integer(one as i64)
+                        other.call(&["LLEN", &format!("long:{pair}")]),
+                        RespValue::Integer(one as i64)
                     );
                 }
             }
-            is_over.store(true, Ordering::SeqCst);
+            stop.store(true, Ordering::SeqCst);
         });
     }
 }
@@ -311,28 +330,29 @@ fn a_snapshot_under_load_is_of_one_moment() {
 fn a_crash_leaves_a_whole_snapshot() {
     // The node is killed at various points of the next snapshot. The file is the old or the new
     // one, and always loads.
-    let mut node = Process::eagledb(&["--pool", "file", "--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
-    fill(&mut wire);
-    assert_eq!(wire.text(&["SET", "round", "0"]), ok());
-    assert_eq!(wire.text(&["SAVE"]), ok());
+    let mut node = ServerProcess::eagledb(&["--pool", "file", "--shards", "2"]);
+    let mut conn = RawClient::connect(node.address());
+    fill(&mut conn);
+    assert_eq!(conn.call(&["SET", "round", "0"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
     let mut least = 0;
     for round in 1..=8_u64 {
-        assert_eq!(wire.text(&["SET", "round", &round.to_string()]), ok());
-        assert_eq!(text(&wire.text(&["BGSAVE"])), "Background saving started");
+        assert_eq!(conn.call(&["SET", "round", &round.to_string()]), ok());
+        assert_eq!(text(&conn.call(&["BGSAVE"])), "Background saving started");
         std::thread::sleep(Duration::from_millis(round * round * 5));
-        let folder = node.folder();
+        let data_dir = node.dir_handle();
         node.signal("KILL");
-        node.wait(WAIT).expect("it ends");
-        let (_reader, mut other) = reader(Path::new("redis-server"), &snapshot_of(&node));
-        let saved: u64 = text(&other.text(&["GET", "round"])).parse().expect("a number");
+        node.wait(TIMEOUT).expect("it ends");
+        let (_start_reader, mut other) =
+            start_reader(Path::new("redis-server"), &snapshot_of(&node));
+        let saved: u64 = text(&other.call(&["GET", "round"])).parse().expect("a number");
         assert!((least..=round).contains(&saved), "{least} <= {saved} <= {round}");
         least = saved;
-        node = Process::start_in(&eagledb_path(), &folder, &["--pool", "file"]);
-        wire = Wire::connect(node.address());
-        assert_eq!(text(&wire.text(&["GET", "round"])), round.to_string());
+        node = ServerProcess::start_in(&eagledb_path(), &data_dir, &["--pool", "file"]);
+        conn = RawClient::connect(node.address());
+        assert_eq!(text(&conn.call(&["GET", "round"])), round.to_string());
     }
-    assert_eq!(wire.text(&["SAVE"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
     let names = fs::read_dir(node.dir().join("snapshots")).expect("a directory").count();
     assert_eq!(names, 1, "nothing is left of snapshots that were not finished");
 }
@@ -341,9 +361,9 @@ fn a_crash_leaves_a_whole_snapshot() {
 fn a_full_disk_fails_the_snapshot_and_nothing_else() {
     // The old file stays, the reason is logged, writes continue, and the next snapshot succeeds
     // once there is space.
-    let Some(mount) = Mount::new(8) else { return };
-    let folder = mount.path().to_str().expect("text");
-    let node = Process::eagledb(&[
+    let Some(mount) = TmpfsMount::new(8) else { return };
+    let data_dir = mount.path().to_str().expect("text");
+    let node = ServerProcess::eagledb(&[
         "--pool",
         "none",
         "--shards",
@@ -351,18 +371,18 @@ fn a_full_disk_fails_the_snapshot_and_nothing_else() {
         "--rdbcompression",
         "no",
         "--snapshot-dir",
-        folder,
+        data_dir,
     ]);
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(wire.text(&["SET", "key", "small"]), ok());
-    assert_eq!(wire.text(&["SAVE"]), ok());
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["SET", "key", "small"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
     let before = fs::read(mount.path().join("dump.rdb")).expect("a snapshot");
     for number in 0..100 {
-        assert_eq!(wire.text(&["SET", &format!("key:{number}"), &"v".repeat(200_000)]), ok());
+        assert_eq!(conn.call(&["SET", &format!("key:{number}"), &"v".repeat(200_000)]), ok());
     }
-    assert!(text(&wire.text(&["SAVE"])).starts_with("ERR the snapshot failed"));
-    assert!(node.says("No space left on device"), "{}", node.log());
-    assert_eq!(info(&mut wire, "rdb_last_bgsave_status"), "err");
+    assert!(text(&conn.call(&["SAVE"])).starts_with("ERR the snapshot failed"));
+    assert!(node.wait_for_log("No space left on device"), "{}", node.log());
+    assert_eq!(info(&mut conn, "rdb_last_bgsave_status"), "err");
     assert_eq!(fs::read(mount.path().join("dump.rdb")).expect("the old snapshot"), before);
     assert_eq!(
         fs::read_dir(mount.path()).expect("a directory").count(),
@@ -370,48 +390,49 @@ fn a_full_disk_fails_the_snapshot_and_nothing_else() {
         "what was written takes no space"
     );
     for number in 0..99 {
-        assert_eq!(wire.text(&["DEL", &format!("key:{number}")]), Value::Integer(1));
+        assert_eq!(conn.call(&["DEL", &format!("key:{number}")]), RespValue::Integer(1));
     }
-    assert_eq!(wire.text(&["SAVE"]), ok());
-    assert_eq!(info(&mut wire, "rdb_last_bgsave_status"), "ok");
+    assert_eq!(conn.call(&["SAVE"]), ok());
+    assert_eq!(info(&mut conn, "rdb_last_bgsave_status"), "ok");
 }
 
 #[test]
-fn snapshots_are_taken_as_asked_for() {
+fn snapshots_are_taken_as_configured() {
     // Covers save points, an interval and SHUTDOWN, and keeps the configured number of old
     // snapshots.
     let arguments =
         ["--pool", "none", "--shards", "2", "--snapshot-keep", "3", "--dbfilename", "mine.rdb"];
-    let mut node = Process::eagledb(&arguments);
-    let mut wire = Wire::connect(node.address());
-    let saves = |wire: &mut Wire| info(wire, "rdb_saves").parse::<u64>().expect("a number");
-    assert_eq!(wire.text(&["SET", "key", "1"]), ok());
-    assert_eq!(info(&mut wire, "rdb_changes_since_last_save"), "1");
+    let mut node = ServerProcess::eagledb(&arguments);
+    let mut conn = RawClient::connect(node.address());
+    let saves = |conn: &mut RawClient| info(conn, "rdb_saves").parse::<u64>().expect("a number");
+    assert_eq!(conn.call(&["SET", "key", "1"]), ok());
+    assert_eq!(info(&mut conn, "rdb_changes_since_last_save"), "1");
     std::thread::sleep(Duration::from_millis(1500));
-    assert_eq!(saves(&mut wire), 0, "none is taken by itself");
-    assert_eq!(wire.text(&["CONFIG", "SET", "save", "1 1"]), ok());
-    let waits_for = |wire: &mut Wire, count: u64| {
-        let until = Instant::now() + WAIT;
-        while saves(wire) < count {
-            assert!(Instant::now() < until, "snapshot {count} comes");
+    assert_eq!(saves(&mut conn), 0, "none is taken by itself");
+    assert_eq!(conn.call(&["CONFIG", "SET", "save", "1 1"]), ok());
+    let waits_for = |conn: &mut RawClient, count: u64| {
+        let deadline = Instant::now() + TIMEOUT;
+        while saves(conn) < count {
+            assert!(Instant::now() < deadline, "snapshot {count} comes");
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    waits_for(&mut wire, 1);
-    assert_eq!(info(&mut wire, "rdb_changes_since_last_save"), "0");
-    assert_eq!(wire.text(&["CONFIG", "SET", "save", "", "snapshot-interval", "1"]), ok());
-    waits_for(&mut wire, 6);
-    assert_eq!(wire.text(&["CONFIG", "SET", "snapshot-interval", "0"]), ok());
-    assert!(ends(&mut wire));
-    let folder = node.dir().join("snapshots");
-    assert_eq!(fs::read_dir(&folder).expect("a directory").count(), 3);
-    assert_eq!(wire.text(&["SET", "key", "last"]), ok());
-    wire.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
-    assert!(node.wait(WAIT).expect("it ends").success());
-    let (_reader, mut other) = reader(Path::new("redis-server"), &folder.join("mine.rdb"));
-    assert_eq!(text(&other.text(&["GET", "key"])), "last");
+    waits_for(&mut conn, 1);
+    assert_eq!(info(&mut conn, "rdb_changes_since_last_save"), "0");
+    assert_eq!(conn.call(&["CONFIG", "SET", "save", "", "snapshot-interval", "1"]), ok());
+    waits_for(&mut conn, 6);
+    assert_eq!(conn.call(&["CONFIG", "SET", "snapshot-interval", "0"]), ok());
+    assert!(wait_for_snapshot(&mut conn));
+    let data_dir = node.dir().join("snapshots");
+    assert_eq!(fs::read_dir(&data_dir).expect("a directory").count(), 3);
+    assert_eq!(conn.call(&["SET", "key", "last"]), ok());
+    conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
+    assert!(node.wait(TIMEOUT).expect("it ends").success());
+    let (_start_reader, mut other) =
+        start_reader(Path::new("redis-server"), &data_dir.join("mine.rdb"));
+    assert_eq!(text(&other.call(&["GET", "key"])), "last");
     let checked =
-        Command::new("redis-check-rdb").arg(folder.join("mine.rdb")).output().expect("it runs");
+        Command::new("redis-check-rdb").arg(data_dir.join("mine.rdb")).output().expect("it runs");
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
 }
 
@@ -420,28 +441,31 @@ fn a_snapshot_of_many_blocks_is_loaded_whole() {
     // Several threads read its blocks. A changed byte in any of them is detected, and the error
     // names the offset.
     let arguments = ["--shards", "2", "--pool", "none", "--enable-debug-command", "yes"];
-    let node = Process::eagledb(&arguments);
-    let mut wire = Wire::connect(node.address());
-    fill(&mut wire);
-    assert_eq!(wire.text(&["DEBUG", "POPULATE", "200000", "key", "100"]), ok());
-    assert_eq!(wire.text(&["CONFIG", "SET", "rdbcompression", "no"]), ok());
-    assert_eq!(wire.text(&["SAVE"]), ok());
-    let expected = wire.text(&["DEBUG", "DIGEST"]);
+    let node = ServerProcess::eagledb(&arguments);
+    let mut conn = RawClient::connect(node.address());
+    fill(&mut conn);
+    assert_eq!(conn.call(&["DEBUG", "POPULATE", "200000", "key", "100"]), ok());
+    assert_eq!(conn.call(&["CONFIG", "SET", "rdbcompression", "no"]), ok());
+    assert_eq!(conn.call(&["SAVE"]), ok());
+    let expected = conn.call(&["DEBUG", "DIGEST"]);
     let snapshot = snapshot_of(&node);
     let path = snapshot.to_str().expect("text");
     let arguments = ["--shards", "3", "--enable-debug-command", "yes", "--load-snapshot", path];
-    let loaded = Process::eagledb(&arguments);
-    assert_eq!(Wire::connect(loaded.address()).text(&["DEBUG", "DIGEST"]), expected);
+    let loaded = ServerProcess::eagledb(&arguments);
+    assert_eq!(RawClient::connect(loaded.address()).call(&["DEBUG", "DIGEST"]), expected);
     let bytes = fs::read(&snapshot).expect("a snapshot");
     assert!(bytes.len() > 4 * (4 << 20), "{} bytes are several blocks", bytes.len());
-    for place in [6 << 20, bytes.len() / 2, bytes.len() - 1000] {
+    for offset in [6 << 20, bytes.len() / 2, bytes.len() - 1000] {
         let mut changed = bytes.clone();
-        changed[place] ^= 1;
+        changed[offset] ^= 1;
         fs::write(&snapshot, &changed).expect("written");
-        let folder = TempDir::new().expect("a directory");
-        let dir = folder.path().to_str().expect("text");
+        let data_dir = TempDir::new().expect("a directory");
+        let dir = data_dir.path().to_str().expect("text");
         let arguments = ["--port", "0", "--shards", "2", "--dir", dir, "--load-snapshot", path];
-        let (code, said) = run_eagledb(&arguments);
-        assert!(code == 1 && said.contains("dump.rdb': ") && said.contains("(at byte "), "{said}");
+        let (code, output) = run_eagledb(&arguments);
+        assert!(
+            code == 1 && output.contains("dump.rdb': ") && output.contains("(at byte "),
+            "{output}"
+        );
     }
 }

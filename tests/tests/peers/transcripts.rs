@@ -16,11 +16,12 @@ use std::{
 use eagle_shard::{
     command::{self, syntax},
     shard::ShardConfig,
-    spec::Spec,
+    spec::CommandSpec,
 };
-use eagle_tests::process::Process;
+use eagle_tests::process::ServerProcess;
 use eagle_tests::transcript::{
-    Oracle, Play, Target, Transcript, differences, server::Server, shard::ShardTarget,
+    ClockMode, OracleServer, Transcript, TranscriptTarget, differences, server::ServerTarget,
+    shard::ShardTarget,
 };
 
 /// All transcripts with their paths.
@@ -34,15 +35,15 @@ fn transcripts() -> Vec<(PathBuf, Transcript)> {
     files.sort();
     let read = |path: PathBuf| {
         let text = fs::read_to_string(&path).expect("a readable file");
-        let transcript = Transcript::parse(&text)
-            .unwrap_or_else(|mistake| panic!("{}: {mistake}", path.display()));
+        let transcript =
+            Transcript::parse(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         (path, transcript)
     };
     files.into_iter().map(read).collect()
 }
 
 /// The transcripts of shard commands, by command name.
-fn of_shard() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
+fn shard_transcripts() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
     let mut files: BTreeMap<String, _> =
         transcripts().into_iter().map(|(path, text)| (name(&path), (path, text))).collect();
     let found = command::rows().filter_map(|row| Some((row.name, files.remove(row.name)?)));
@@ -54,14 +55,14 @@ fn name(path: &Path) -> String {
     path.file_stem().expect("a file has a name").to_string_lossy().into_owned()
 }
 
-fn play(
-    target: &mut impl Target,
-    how: Play,
+fn run_transcripts(
+    target: &mut impl TranscriptTarget,
+    clock: ClockMode,
     files: impl IntoIterator<Item = (PathBuf, Transcript)>,
 ) {
     let mut failures = String::new();
     for (path, expected) in files {
-        let differences = differences(&expected, &expected.run(target, how));
+        let differences = differences(&expected, &expected.run(target, clock));
         if !differences.is_empty() {
             failures += &format!("{}\n{differences}\n", path.display());
         }
@@ -70,22 +71,30 @@ fn play(
 }
 
 #[test]
-fn a_shard_answers_as_the_transcripts_say() {
+fn a_shard_matches_the_transcripts() {
     // With in-place updates, which a volatile pool allows.
-    play(&mut ShardTarget::new(ShardConfig::default()), Play::OwnClock, of_shard().into_values());
+    run_transcripts(
+        &mut ShardTarget::new(ShardConfig::default()),
+        ClockMode::Simulated,
+        shard_transcripts().into_values(),
+    );
 }
 
 #[test]
 fn a_shard_that_only_appends_answers_the_same() {
     // With a replayable log: records are immutable, and deletes write tombstones.
     let config = ShardConfig { in_place: false, ..ShardConfig::default() };
-    play(&mut ShardTarget::new(config), Play::OwnClock, of_shard().into_values());
+    run_transcripts(
+        &mut ShardTarget::new(config),
+        ClockMode::Simulated,
+        shard_transcripts().into_values(),
+    );
 }
 
 #[test]
-fn a_node_of_one_shard_answers_as_the_transcripts_say() {
+fn a_node_of_one_shard_matches_the_transcripts() {
     // The real binary over a socket, including node-level commands.
-    let mut node = Server::new(Process::eagledb(&[
+    let mut node = ServerTarget::new(ServerProcess::eagledb(&[
         "--pool",
         "none",
         "--shards",
@@ -93,13 +102,13 @@ fn a_node_of_one_shard_answers_as_the_transcripts_say() {
         "--enable-debug-command",
         "yes",
     ]));
-    play(&mut node, Play::RealClock, transcripts());
+    run_transcripts(&mut node, ClockMode::Real, transcripts());
 }
 
 #[test]
 fn a_node_of_two_shards_answers_the_same() {
     // Keys cross shards.
-    let mut node = Server::new(Process::eagledb(&[
+    let mut node = ServerTarget::new(ServerProcess::eagledb(&[
         "--pool",
         "none",
         "--shards",
@@ -107,13 +116,13 @@ fn a_node_of_two_shards_answers_the_same() {
         "--enable-debug-command",
         "yes",
     ]));
-    play(&mut node, Play::RealClock, transcripts());
+    run_transcripts(&mut node, ClockMode::Real, transcripts());
 }
 
 #[test]
 fn a_node_with_pools_in_files_answers_the_same() {
     // Waiting for commits changes no reply, except that of WAITAOF.
-    let mut node = Server::new(Process::eagledb(&[
+    let mut node = ServerTarget::new(ServerProcess::eagledb(&[
         "--pool",
         "file",
         "--shards",
@@ -122,36 +131,40 @@ fn a_node_with_pools_in_files_answers_the_same() {
         "yes",
     ]));
     let files = transcripts();
-    play(&mut node, Play::RealClock, files.into_iter().filter(|(path, _)| name(path) != "waitaof"));
+    run_transcripts(
+        &mut node,
+        ClockMode::Real,
+        files.into_iter().filter(|(path, _)| name(path) != "waitaof"),
+    );
 }
 
 #[test]
 fn a_real_redis_answers_the_same() {
     // Debian's redis-server is the oracle, unless a transcript names another.
-    check_or_bless(Some(Process::redis()), Oracle::Redis7);
+    check_or_bless(Some(ServerProcess::redis()), OracleServer::Redis7);
 }
 
 #[test]
 fn redis_8_answers_the_same() {
     // Features newer than Redis 7.0.
-    check_or_bless(Process::redis8(), Oracle::Redis8);
+    check_or_bless(ServerProcess::redis8(), OracleServer::Redis8);
 }
 
 #[test]
 fn valkey_answers_the_same() {
     // Features that only Valkey has.
-    check_or_bless(Process::valkey(), Oracle::Valkey);
+    check_or_bless(ServerProcess::valkey(), OracleServer::Valkey);
 }
 
-fn check_or_bless(process: Option<Process>, oracle: Oracle) {
-    let Some(server) = &mut process.map(Server::new) else { return };
+fn check_or_bless(process: Option<ServerProcess>, oracle: OracleServer) {
+    let Some(server) = &mut process.map(ServerTarget::new) else { return };
     let mut files = transcripts();
     files.retain(|(_, transcript)| transcript.oracle() == oracle);
     if std::env::var("EAGLE_BLESS").is_err() {
-        return play(server, Play::RealClock, files);
+        return run_transcripts(server, ClockMode::Real, files);
     }
     let bless = |(path, transcript): (PathBuf, Transcript)| -> io::Result<()> {
-        fs::write(path, transcript.run(server, Play::RealClock).to_string())
+        fs::write(path, transcript.run(server, ClockMode::Real).to_string())
     };
     files.into_iter().try_for_each(bless).expect("the files can be written");
 }
@@ -159,19 +172,19 @@ fn check_or_bless(process: Option<Process>, oracle: Oracle) {
 #[test]
 fn every_command_has_a_transcript() {
     // Each command has a file, which uses every subcommand and every option of its syntax.
-    let files = of_shard();
+    let files = shard_transcripts();
     for row in command::rows() {
         let (path, transcript) =
             files.get(row.name).unwrap_or_else(|| panic!("{} has no transcript", row.name));
-        let words: Vec<Vec<String>> =
+        let args: Vec<Vec<String>> =
             transcript.requests().map(|request| upper_case(&request)).collect();
         for wanted in std::iter::once(row).chain(row.subcommands) {
             let names: Vec<String> = wanted.name.split('|').map(str::to_uppercase).collect();
-            let asked: Vec<_> = words.iter().filter(|words| words.starts_with(&names)).collect();
-            assert!(!asked.is_empty(), "{} does not use {}", path.display(), wanted.name);
+            let used: Vec<_> = args.iter().filter(|args| args.starts_with(&names)).collect();
+            assert!(!used.is_empty(), "{} does not use {}", path.display(), wanted.name);
             for token in tokens(wanted) {
-                let is_asked = asked.iter().any(|words| words.iter().any(|word| word == token));
-                assert!(is_asked, "{} does not use {} with {token}", path.display(), wanted.name);
+                let is_used = used.iter().any(|args| args.iter().any(|word| word == token));
+                assert!(is_used, "{} does not use {} with {token}", path.display(), wanted.name);
             }
         }
     }
@@ -201,13 +214,14 @@ fn every_command_of_the_node_has_a_transcript() {
             text.requests().map(|request| upper_case(&request)).collect::<Vec<_>>()
         })
         .collect();
-    let is_node =
-        |row: &&eagle_node::table::Row| !matches!(row.spec.run, eagle_shard::spec::Run::Shard(_));
+    let is_node = |row: &&eagle_node::table::CommandRow| {
+        !matches!(row.spec.run, eagle_shard::spec::CommandRunner::Shard(_))
+    };
     for row in eagle_node::table::all_rows().filter(is_node) {
         let names: Vec<String> = row.spec.name.split('|').map(str::to_uppercase).collect();
-        let asked = all.iter().any(|words| words.starts_with(&names));
+        let used = all.iter().any(|args| args.starts_with(&names));
         assert!(
-            asked || OWN_TEXTS.contains(&row.spec.name),
+            used || OWN_TEXTS.contains(&row.spec.name),
             "{} is in no transcript",
             row.spec.name
         );
@@ -215,16 +229,16 @@ fn every_command_of_the_node_has_a_transcript() {
 }
 
 fn upper_case(request: &eagle_resp::OwnedArgs) -> Vec<String> {
-    let words = request.as_args().iter().map(|word| String::from_utf8_lossy(word).to_uppercase());
-    words.collect()
+    let args = request.as_args().iter().map(|word| String::from_utf8_lossy(word).to_uppercase());
+    args.collect()
 }
 
 /// All tokens of a command's syntax.
-fn tokens(row: &Spec) -> Vec<&'static str> {
-    fn collect(arguments: &[syntax::Argument], tokens: &mut Vec<&'static str>) {
+fn tokens(row: &CommandSpec) -> Vec<&'static str> {
+    fn collect(arguments: &[syntax::ArgSyntax], tokens: &mut Vec<&'static str>) {
         for argument in arguments {
             tokens.extend(argument.token);
-            collect(&argument.within, tokens);
+            collect(&argument.children, tokens);
         }
     }
     let mut all = Vec::new();

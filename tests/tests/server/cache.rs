@@ -5,11 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
     seeds,
-    wire::{Wire, encode},
 };
 use fastrand::Rng;
 
@@ -27,49 +27,49 @@ const OVERHEAD: usize = 40;
 const KEY_BYTES: usize = 12;
 
 /// A server with a limit, and a client.
-struct Trial {
-    process: Process,
-    wire: Wire,
+struct CacheServer {
+    process: ServerProcess,
+    conn: RawClient,
     fresh: u64,
 }
 
 /// Counts the outcomes of requests.
 #[derive(Debug, Default, PartialEq)]
-struct Counts {
+struct RequestCounts {
     done: u64,
-    refused: u64,
+    rejected: u64,
     /// The first rejected request and its reply.
-    refusal: Option<String>,
+    first_rejection: Option<String>,
 }
 
-impl Trial {
+impl CacheServer {
     fn new(arguments: &[&str]) -> Self {
-        let process = Process::eagledb(&[&["--pool", "file"], arguments].concat());
-        let mut wire = Wire::connect(process.address());
-        let fresh = used_memory(&mut wire);
-        Self { process, wire, fresh }
+        let process = ServerProcess::eagledb(&[&["--pool", "file"], arguments].concat());
+        let mut conn = RawClient::connect(process.address());
+        let fresh = used_memory(&mut conn);
+        Self { process, conn, fresh }
     }
 
     /// Sends requests in pipelines. Counts OOM errors, and panics on any other error.
-    fn send(&mut self, requests: impl Iterator<Item = Vec<u8>>) -> Counts {
-        let (mut counts, mut requests) = (Counts::default(), requests.peekable());
+    fn send(&mut self, requests: impl Iterator<Item = Vec<u8>>) -> RequestCounts {
+        let (mut counts, mut requests) = (RequestCounts::default(), requests.peekable());
         while requests.peek().is_some() {
             let batch: Vec<Vec<u8>> = requests.by_ref().take(PIPELINE).collect();
-            self.wire.write(&batch.concat()).expect("the server reads");
+            self.conn.write(&batch.concat()).expect("the server reads");
             for request in &batch {
-                let reply = match self.wire.reply().expect("the server replies") {
+                let reply = match self.conn.reply().expect("the server replies") {
                     // The reply of a transaction with one command.
-                    Value::Array(mut replies) if replies.len() == 1 => replies.remove(0),
+                    RespValue::Array(mut replies) if replies.len() == 1 => replies.remove(0),
                     reply => reply,
                 };
                 match reply {
-                    Value::Error(line) if line.starts_with(b"OOM") => {
-                        let begin = request[..request.len().min(40)].escape_ascii();
+                    RespValue::Error(line) if line.starts_with(b"OOM") => {
+                        let prefix = request[..request.len().min(40)].escape_ascii();
                         let reply = String::from_utf8_lossy(&line);
-                        counts.refusal.get_or_insert_with(|| format!("{begin}: {reply}"));
-                        counts.refused += 1;
+                        counts.first_rejection.get_or_insert_with(|| format!("{prefix}: {reply}"));
+                        counts.rejected += 1;
                     }
-                    Value::Error(line) => {
+                    RespValue::Error(line) => {
                         panic!("{}\n{}", String::from_utf8_lossy(&line), self.process.log())
                     }
                     _ => counts.done += 1,
@@ -80,23 +80,23 @@ impl Trial {
     }
 
     fn keys(&mut self) -> u64 {
-        match self.wire.text(&["DBSIZE"]) {
-            Value::Integer(count) => count.try_into().expect("a count"),
+        match self.conn.call(&["DBSIZE"]) {
+            RespValue::Integer(count) => count.try_into().expect("a count"),
             other => panic!("DBSIZE answers {other:?}"),
         }
     }
 
     /// Waits until the database is empty and its memory has been released.
     fn assert_empty(&mut self, case: &str) {
-        let until = Instant::now() + SETTLE_MAX;
+        let deadline = Instant::now() + SETTLE_MAX;
         loop {
             let (keys, used) =
-                (self.keys(), used_memory(&mut self.wire).saturating_sub(self.fresh));
+                (self.keys(), used_memory(&mut self.conn).saturating_sub(self.fresh));
             if keys == 0 && used <= EMPTY_MAX {
                 return;
             }
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "{case}: {keys} keys and {used} bytes are left of what is gone"
             );
             std::thread::sleep(Duration::from_millis(20));
@@ -104,8 +104,8 @@ impl Trial {
     }
 }
 
-fn used_memory(wire: &mut Wire) -> u64 {
-    let Value::Bulk(text) = wire.text(&["INFO", "memory"]) else { panic!("INFO is text") };
+fn used_memory(conn: &mut RawClient) -> u64 {
+    let RespValue::Bulk(text) = conn.call(&["INFO", "memory"]) else { panic!("INFO is text") };
     let text = String::from_utf8(text).expect("text");
     let line = text.lines().find_map(|line| line.strip_prefix("used_memory:"));
     line.and_then(|line| line.parse().ok()).expect("used_memory is a number")
@@ -123,7 +123,7 @@ fn rounds(usual: usize) -> usize {
 
 /// The parameters of a randomized test, derived from its seed.
 #[derive(Debug)]
-struct Case {
+struct CacheCase {
     limit_mib: usize,
     policy: &'static str,
     shards: usize,
@@ -131,7 +131,7 @@ struct Case {
     sizes: (usize, usize),
 }
 
-impl Case {
+impl CacheCase {
     fn new(rng: &mut Rng) -> Self {
         let policies = ["allkeys-lru", "allkeys-lfu", "allkeys-random"];
         let sizes = [(1, 30), (100, 101), (8, 2_000), (1_000, 1_001), (10, 30_000)];
@@ -143,9 +143,16 @@ impl Case {
         }
     }
 
-    fn start(&self, policy: &str) -> Trial {
+    fn start(&self, policy: &str) -> CacheServer {
         let (limit, shards) = (format!("{}mb", self.limit_mib), self.shards.to_string());
-        Trial::new(&["--maxmemory", &limit, "--maxmemory-policy", policy, "--shards", &shards])
+        CacheServer::new(&[
+            "--maxmemory",
+            &limit,
+            "--maxmemory-policy",
+            policy,
+            "--shards",
+            &shards,
+        ])
     }
 
     /// The number of keys that would take `times` times the limit.
@@ -165,16 +172,16 @@ fn a_cache_holds_as_many_keys_after_any_round_and_refuses_none() {
     // and a flush releases all memory.
     for seed in seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
-        let case = Case::new(&mut rng);
+        let case = CacheCase::new(&mut rng);
         let name = format!("seed {seed}, {case:?}");
-        let mut trial = case.start(case.policy);
+        let mut cache = case.start(case.policy);
         let (count, mut first) = (case.keys(1.5), 0);
         for round in 0..rounds(3) {
             let numbers = round * count..(round + 1) * count;
-            let counts = trial
+            let counts = cache
                 .send(numbers.map(|number| encode(&[b"SET", &key(number), &case.value(&mut rng)])));
-            assert_eq!(counts.refused, 0, "{name}, round {round}");
-            let held = trial.keys();
+            assert_eq!(counts.rejected, 0, "{name}, round {round}");
+            let held = cache.keys();
             if round == 0 {
                 first = held;
             }
@@ -193,9 +200,9 @@ fn a_cache_holds_as_many_keys_after_any_round_and_refuses_none() {
             }
         });
         let requests: Vec<Vec<u8>> = mix.collect();
-        assert_eq!(trial.send(requests.into_iter()).refused, 0, "{name}, mix");
-        trial.send(std::iter::once(encode(&[b"FLUSHALL"])));
-        trial.assert_empty(&name);
+        assert_eq!(cache.send(requests.into_iter()).rejected, 0, "{name}, mix");
+        cache.send(std::iter::once(encode(&[b"FLUSHALL"])));
+        cache.assert_empty(&name);
     }
 }
 
@@ -215,7 +222,7 @@ fn a_full_pool_is_no_reason_to_refuse() {
         ];
         for (policy, bytes) in cases {
             let arguments = ["--maxmemory-policy", policy, "--shards", shards];
-            let mut trial = Trial::new(&[&limits[..], &arguments].concat());
+            let mut cache = CacheServer::new(&[&limits[..], &arguments].concat());
             let value = vec![b'v'; bytes];
             let requests = (0..40_000_000 / bytes).flat_map(|number| {
                 let (name, set) = (key(number), encode(&[b"SET", &key(number), &value]));
@@ -230,9 +237,9 @@ fn a_full_pool_is_no_reason_to_refuse() {
                 }
             });
             let case = format!("{bytes} bytes, {policy}, {shards} shards");
-            let counts = trial.send(requests);
-            assert_eq!(counts.refused, 0, "{case}: {counts:?}");
-            assert!(trial.keys() * bytes as u64 > 2_000_000, "{case}: {} keys", trial.keys());
+            let counts = cache.send(requests);
+            assert_eq!(counts.rejected, 0, "{case}: {counts:?}");
+            assert!(cache.keys() * bytes as u64 > 2_000_000, "{case}: {} keys", cache.keys());
         }
     }
 }
@@ -242,8 +249,9 @@ fn values_of_many_extents_fit_a_full_pool() {
     // Its free extents are scattered. The commands that copy a value do not know its size when they
     // lock their keys.
     let limit = ["--pool-size-max", "24mb", "--maxmemory-policy", "allkeys-lru", "--shards", "2"];
-    let (mut trial, small, large) = (Trial::new(&limit), [b'v'; 10_000], vec![b'v'; 2_000_000]);
-    trial.send((0..2_800).map(|number| encode(&[b"SET", &key(number), &small])));
+    let (mut cache, small, large) =
+        (CacheServer::new(&limit), [b'v'; 10_000], vec![b'v'; 2_000_000]);
+    cache.send((0..2_800).map(|number| encode(&[b"SET", &key(number), &small])));
     for round in 0..6 {
         let (source, copy) = (format!("source{round}"), format!("copy{round}"));
         let sets = (0..300).map(|nth| encode(&[b"SET", &key(10_000 * round + nth), &small]));
@@ -253,8 +261,8 @@ fn values_of_many_extents_fit_a_full_pool() {
             b"COPY" => encode(&[name, source.as_bytes(), copy.as_bytes()]),
             _ => encode(&[name, b"NOT", copy.as_bytes(), source.as_bytes()]),
         };
-        let counts = trial.send(sets.chain([set, store]));
-        assert_eq!(counts.refused, 0, "round {round}: {counts:?}");
+        let counts = cache.send(sets.chain([set, store]));
+        assert_eq!(counts.rejected, 0, "round {round}: {counts:?}");
     }
 }
 
@@ -262,12 +270,12 @@ fn values_of_many_extents_fit_a_full_pool() {
 fn a_cache_fills_up_again_after_a_flush() {
     // The flush is a transaction, and nothing after it can be compacted until it is stable.
     let limit = ["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
-    let (mut trial, value) = (Trial::new(&limit), [b'v'; 1_000]);
+    let (mut cache, value) = (CacheServer::new(&limit), [b'v'; 1_000]);
     for round in 0..3 {
         let sets = (0..10_000).map(|number| encode(&[b"SET", &key(number), &value]));
-        let counts = trial.send(std::iter::once(encode(&[b"FLUSHALL"])).chain(sets));
-        assert_eq!(counts.refused, 0, "round {round}: {counts:?}");
-        assert!(trial.keys() > 2_500, "round {round}: {} keys", trial.keys());
+        let counts = cache.send(std::iter::once(encode(&[b"FLUSHALL"])).chain(sets));
+        assert_eq!(counts.rejected, 0, "round {round}: {counts:?}");
+        assert!(cache.keys() > 2_500, "round {round}: {} keys", cache.keys());
     }
 }
 
@@ -276,28 +284,28 @@ fn scripts_that_lock_all_keys_evict_before_they_begin() {
     // They run back to back, so that all keys are locked almost all the time.
     const SCRIPT: &[u8] = b"return redis.call('HSET', 'page:' .. ARGV[1], 'body', ARGV[2])";
     let limit = ["--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
-    let (mut trial, value) = (Trial::new(&limit), vec![b'v'; 100_000]);
+    let (mut cache, value) = (CacheServer::new(&limit), vec![b'v'; 100_000]);
     let scripts = (0..300).map(|number| encode(&[b"EVAL", SCRIPT, b"0", &key(number), &value]));
-    let counts = trial.send(scripts);
-    assert_eq!(counts.refused, 0, "{counts:?}");
-    assert!((50..=110).contains(&trial.keys()), "{} keys", trial.keys());
+    let counts = cache.send(scripts);
+    assert_eq!(counts.rejected, 0, "{counts:?}");
+    assert!((50..=110).contains(&cache.keys()), "{} keys", cache.keys());
 }
 
 #[test]
-fn snapshots_succeed_beside_overwrites_in_a_pool_that_is_a_third_full() {
+fn snapshots_succeed_during_overwrites_in_a_pool_that_is_a_third_full() {
     // Each key is overwritten several times while the snapshots are written.
-    let mut trial = Trial::new(&["--pool-size-max", "32mb", "--shards", "2"]);
+    let mut cache = CacheServer::new(&["--pool-size-max", "32mb", "--shards", "2"]);
     let (value, mut rng) = ([b'v'; 4_000], Rng::with_seed(1));
-    trial.send((0..2_500).map(|number| encode(&[b"SET", &key(number), &value])));
-    let mut saver = Wire::connect(trial.process.address());
+    cache.send((0..2_500).map(|number| encode(&[b"SET", &key(number), &value])));
+    let mut saver = RawClient::connect(cache.process.address());
     std::thread::scope(|scope| {
-        let saves = scope.spawn(move || [(); 4].map(|()| saver.text(&["SAVE"])));
+        let saves = scope.spawn(move || [(); 4].map(|()| saver.call(&["SAVE"])));
         while !saves.is_finished() {
             let sets = (0..2_500).map(|_| encode(&[b"SET", &key(rng.usize(..2_500)), &value]));
-            assert_eq!(trial.send(sets).refused, 0);
+            assert_eq!(cache.send(sets).rejected, 0);
         }
         for reply in saves.join().expect("SAVE is answered") {
-            assert_eq!(reply, Value::Simple(b"OK".to_vec()), "{}", trial.process.log());
+            assert_eq!(reply, RespValue::Simple(b"OK".to_vec()), "{}", cache.process.log());
         }
     });
 }
@@ -305,41 +313,41 @@ fn snapshots_succeed_beside_overwrites_in_a_pool_that_is_a_third_full() {
 #[test]
 fn a_burst_of_overwrites_waits_for_the_space_that_it_frees() {
     // No key may be evicted, and the keys take less than half of the pool.
-    let mut trial = Trial::new(&["--pool-size-max", "32mb", "--shards", "1"]);
+    let mut cache = CacheServer::new(&["--pool-size-max", "32mb", "--shards", "1"]);
     let (value, mut rng) = ([b'v'; 4000], Rng::with_seed(1));
     let counts =
-        trial.send((0..30_000).map(|_| encode(&[b"SET", &key(rng.usize(..3500)), &value])));
-    assert_eq!(counts.refused, 0, "{counts:?}");
+        cache.send((0..30_000).map(|_| encode(&[b"SET", &key(rng.usize(..3500)), &value])));
+    assert_eq!(counts.rejected, 0, "{counts:?}");
 }
 
 #[test]
-fn a_lower_limit_lets_no_more_keys_leave_than_it_must() {
+fn a_lower_limit_evicts_no_more_keys_than_necessary() {
     // The limit drops to 60 % of the usage, on several shards. About that fraction of the keys
     // stays, including the recently used ones.
     for shards in ["2", "4"] {
-        let mut trial = Trial::new(&["--shards", shards]);
-        trial.wire.text(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+        let mut cache = CacheServer::new(&["--shards", shards]);
+        cache.conn.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
         // Enough keys that the baseline memory hardly matters.
         let (count, value) = (40_000, [b'v'; 1_000]);
-        trial.send((0..count).map(|number| encode(&[b"SET", &key(number), &value])));
+        cache.send((0..count).map(|number| encode(&[b"SET", &key(number), &value])));
         std::thread::sleep(Duration::from_millis(2_100));
         let hot = count / 4;
-        trial.send((0..hot).map(|number| encode(&[b"GET", &key(number)])));
-        let limit = (used_memory(&mut trial.wire) as f64 * 0.6) as u64;
-        trial.wire.text(&["CONFIG", "SET", "maxmemory", &limit.to_string()]);
-        let until = Instant::now() + SETTLE_MAX;
-        while used_memory(&mut trial.wire) > limit && Instant::now() < until {
-            assert_eq!(trial.wire.text(&["SET", "new", "1"]), Value::Simple(b"OK".to_vec()));
+        cache.send((0..hot).map(|number| encode(&[b"GET", &key(number)])));
+        let limit = (used_memory(&mut cache.conn) as f64 * 0.6) as u64;
+        cache.conn.call(&["CONFIG", "SET", "maxmemory", &limit.to_string()]);
+        let deadline = Instant::now() + SETTLE_MAX;
+        while used_memory(&mut cache.conn) > limit && Instant::now() < deadline {
+            assert_eq!(cache.conn.call(&["SET", "new", "1"]), RespValue::Simple(b"OK".to_vec()));
             std::thread::sleep(Duration::from_millis(20));
         }
         std::thread::sleep(Duration::from_millis(500));
         let case = format!("{shards} shards");
-        let kept = trial.keys() as f64 / count as f64;
+        let kept = cache.keys() as f64 / count as f64;
         assert!((0.5..0.65).contains(&kept), "{case}: {kept} of the keys are left");
         let names: Vec<Vec<u8>> = (0..hot).map(key).collect();
-        let words: Vec<&[u8]> =
+        let args: Vec<&[u8]> =
             std::iter::once(&b"EXISTS"[..]).chain(names.iter().map(|name| &name[..])).collect();
-        let Value::Integer(hot_kept) = trial.wire.command(&words) else { panic!("a count") };
+        let RespValue::Integer(hot_kept) = cache.conn.command(&args) else { panic!("a count") };
         assert!(
             hot_kept as f64 > 0.9 * hot as f64,
             "{case}: {hot_kept} of {hot} hot keys are left"
@@ -348,44 +356,44 @@ fn a_lower_limit_lets_no_more_keys_leave_than_it_must() {
 }
 
 #[test]
-fn sessions_that_expired_leave_room_for_others() {
+fn expired_sessions_free_their_space() {
     // Half the capacity is live at a time, without eviction. No write is rejected, however many
     // came before.
     for seed in seeds(0..1) {
         let mut rng = Rng::with_seed(seed);
-        let case = Case { limit_mib: 16, ..Case::new(&mut rng) };
+        let case = CacheCase { limit_mib: 16, ..CacheCase::new(&mut rng) };
         let name = format!("seed {seed}, {case:?}");
-        let mut trial = case.start("noeviction");
+        let mut cache = case.start("noeviction");
         let live = (case.limit_mib << 19)
             / (usize::midpoint(case.sizes.0, case.sizes.1) + KEY_BYTES + OVERHEAD);
         for round in 0..rounds(8) {
             let numbers = round * live..(round + 1) * live;
             let set =
                 |number| encode(&[b"SET", &key(number), &case.value(&mut rng), b"PX", b"200"]);
-            assert_eq!(trial.send(numbers.map(set)).refused, 0, "{name}, round {round}");
-            trial.assert_empty(&format!("{name}, round {round}"));
+            assert_eq!(cache.send(numbers.map(set)).rejected, 0, "{name}, round {round}");
+            cache.assert_empty(&format!("{name}, round {round}"));
         }
     }
 }
 
 #[test]
-fn deleted_keys_leave_room_for_as_many() {
+fn deleted_keys_free_their_space() {
     // Fills until a write is rejected, then deletes every key, which must never be rejected. The
     // next round has the same capacity. Five rounds take over 30 s.
     for seed in seeds(0..1) {
         let mut rng = Rng::with_seed(seed);
-        let case = Case { limit_mib: 16, ..Case::new(&mut rng) };
+        let case = CacheCase { limit_mib: 16, ..CacheCase::new(&mut rng) };
         let name = format!("seed {seed}, {case:?}");
-        let mut trial = case.start("noeviction");
+        let mut cache = case.start("noeviction");
         let (count, mut first) = (case.keys(1.1), 0);
         for round in 0..rounds(5) {
             let numbers = round * count..(round + 1) * count;
-            let counts = trial.send(
+            let counts = cache.send(
                 numbers
                     .clone()
                     .map(|number| encode(&[b"SET", &key(number), &case.value(&mut rng)])),
             );
-            assert!(counts.refused > 0, "{name}, round {round}: the keys exceed the limit");
+            assert!(counts.rejected > 0, "{name}, round {round}: the keys exceed the limit");
             if round == 0 {
                 first = counts.done;
             }
@@ -394,9 +402,9 @@ fn deleted_keys_leave_room_for_as_many() {
                 held as f64 >= first as f64 * HELD_MIN,
                 "{name}: {held} keys in round {round}, {first} at first"
             );
-            let counts = trial.send(numbers.map(|number| encode(&[b"DEL", &key(number)])));
-            assert_eq!(counts.refused, 0, "{name}, round {round}: DEL");
-            trial.assert_empty(&format!("{name}, round {round}"));
+            let counts = cache.send(numbers.map(|number| encode(&[b"DEL", &key(number)])));
+            assert_eq!(counts.rejected, 0, "{name}, round {round}: DEL");
+            cache.assert_empty(&format!("{name}, round {round}"));
         }
     }
 }

@@ -9,10 +9,10 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::{Cluster, ClusterClient, text},
+    cluster::{ClusterClient, TestCluster, text},
     ports::free_port,
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
@@ -20,16 +20,16 @@ use tempfile::TempDir;
 
 const SECRET: &str = "a secret of this test";
 /// How long nodes may take to find each other on a busy machine.
-const FORM_MAX: Duration = Duration::from_secs(30);
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with its cluster port.
-struct Node {
-    process: Process,
+struct JoiningNode {
+    process: ServerProcess,
     bus: String,
     arguments: Vec<String>,
 }
 
-impl Node {
+impl JoiningNode {
     /// Starts a node that joins the one whose bus port is `first`.
     fn start(bus: u16, first: u16, secret: &str) -> Self {
         Self::start_with(bus, first, secret, &[])
@@ -37,101 +37,101 @@ impl Node {
 
     fn start_with(bus: u16, first: u16, secret: &str, more: &[&str]) -> Self {
         let (bus, join) = (bus.to_string(), format!("127.0.0.1:1@{first}"));
-        let words =
+        let args =
             ["--pool", "none", "--shards", "1", "--cluster-enabled", "yes", "--cluster-port", &bus];
-        let words =
-            [&words[..], &["--cluster-join", &join, "--cluster-secret", secret], more].concat();
-        let process = Process::eagledb(&words);
-        Self { process, arguments: words.into_iter().map(str::to_owned).collect(), bus }
+        let args =
+            [&args[..], &["--cluster-join", &join, "--cluster-secret", secret], more].concat();
+        let process = ServerProcess::eagledb(&args);
+        Self { process, arguments: args.into_iter().map(str::to_owned).collect(), bus }
     }
 
     /// Restarts the node in the same directory.
     fn restart(self) -> Self {
         let Self { process, bus, arguments } = self;
-        let folder = process.folder();
+        let data_dir = process.dir_handle();
         drop(process);
-        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let process = Process::start_in(&eagledb_path(), &folder, &words);
+        let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let process = ServerProcess::start_in(&eagledb_path(), &data_dir, &args);
         Self { process, bus, arguments }
     }
 
-    fn tell(&self, words: &[&str], secret: &str) -> (i32, String) {
+    fn run_cli(&self, args: &[&str], secret: &str) -> (i32, String) {
         let flags = ["--cluster-port", &self.bus, "--cluster-secret", secret];
-        run_eagledb(&[&["cluster"], words, &flags].concat())
+        run_eagledb(&[&["cluster"], args, &flags].concat())
     }
 
     fn status(&self) -> Value {
-        let (_, text) = self.tell(&["status", "--json"], SECRET);
+        let (_, text) = self.run_cli(&["status", "--json"], SECRET);
         serde_json::from_str(&text).unwrap_or(Value::Null)
     }
 }
 
-fn three() -> [Node; 3] {
+fn start_three() -> [JoiningNode; 3] {
     let ports = [free_port(), free_port(), free_port()];
-    ports.map(|port| Node::start(port, ports[0], SECRET))
+    ports.map(|port| JoiningNode::start(port, ports[0], SECRET))
 }
 
 /// Waits until these nodes agree on a leader in a cluster of `count` nodes. Returns the leader's
 /// index.
-fn agree(nodes: &[&Node], count: usize, most: Duration) -> usize {
-    let until = Instant::now() + most;
+fn await_leader(nodes: &[&JoiningNode], count: usize, timeout: Duration) -> usize {
+    let deadline = Instant::now() + timeout;
     loop {
         let all: Vec<Value> = nodes.iter().map(|node| node.status()).collect();
         let leader = &all[0]["leader"];
-        let is_whole = |status: &Value| {
+        let is_complete = |status: &Value| {
             let known = status["topology"]["nodes"].as_object().map_or(0, serde_json::Map::len);
             known == count
                 && status["leader"] == *leader
                 && status["voters"].as_array().is_some_and(|v| v.len() == 3)
         };
-        let place = all.iter().position(|status| !leader.is_null() && status["node"] == *leader);
-        match place {
-            Some(place) if all.iter().all(is_whole) => return place,
-            _ => assert!(Instant::now() < until, "{all:#?}"),
+        let index = all.iter().position(|status| !leader.is_null() && status["node"] == *leader);
+        match index {
+            Some(index) if all.iter().all(is_complete) => return index,
+            _ => assert!(Instant::now() < deadline, "{all:#?}"),
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn three_nodes_agree_and_go_on_without_their_leader() {
+fn three_nodes_agree_and_survive_their_leader() {
     // After the leader is killed, another leads within 5 s and the status shows the unreachable
     // node. That node rejoins from its directory with a new client port. After a graceful shutdown
     // of the leader, another leads within 1 s.
-    let mut nodes: Vec<Node> = three().into_iter().collect();
-    let leader = agree(&nodes.iter().collect::<Vec<_>>(), 3, FORM_MAX);
+    let mut nodes: Vec<JoiningNode> = start_three().into_iter().collect();
+    let leader = await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
     let killed = nodes.remove(leader);
     let name = killed.status()["node"].clone();
     killed.process.signal("KILL");
-    let begun = Instant::now();
-    agree(&nodes.iter().collect::<Vec<_>>(), 3, Duration::from_secs(5));
-    println!("another leads after {:?}", begun.elapsed());
-    let (_, text) = nodes[0].tell(&["status"], SECRET);
+    let started = Instant::now();
+    await_leader(&nodes.iter().collect::<Vec<_>>(), 3, Duration::from_secs(5));
+    println!("another leads after {:?}", started.elapsed());
+    let (_, text) = nodes[0].run_cli(&["status"], SECRET);
     let line = text.lines().find(|line| line.starts_with(name.as_str().expect("a name")));
     assert!(line.is_some_and(|line| line.contains(" not reached for ")), "{text}");
     let back = killed.restart();
     assert_eq!(back.status()["node"], name);
     nodes.push(back);
-    let leader = agree(&nodes.iter().collect::<Vec<_>>(), 3, FORM_MAX);
+    let leader = await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
     let mut ended = nodes.remove(leader);
     let term = ended.status()["term"].as_u64().expect("a term");
     ended.process.signal("TERM");
-    let begun = Instant::now();
+    let started = Instant::now();
     let led = |status: &Value| status["term"].as_u64() > Some(term) && !status["leader"].is_null();
     while !led(&nodes[0].status()) {
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", nodes[0].status());
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", nodes[0].status());
     }
-    println!("another leads after {:?}", begun.elapsed());
+    println!("another leads after {:?}", started.elapsed());
     assert!(ended.process.wait(Duration::from_secs(20)).is_some_and(|status| status.success()));
 }
 
 #[test]
-fn what_a_node_announces_holds_everywhere() {
+fn announced_addresses_reach_all_nodes() {
     // The leader and another node are reconfigured at run time. The client address may differ from
     // the bus address, and the nodes still reach each other.
-    let nodes = three();
-    let all: Vec<&Node> = nodes.iter().collect();
-    let leader = agree(&all, 3, FORM_MAX);
+    let nodes = start_three();
+    let all: Vec<&JoiningNode> = nodes.iter().collect();
+    let leader = await_leader(&all, 3, FORM_TIMEOUT);
     let free = free_port().to_string();
     let directives = [
         ("cluster-announce-ip", "host", "127.0.0.9", ""),
@@ -144,41 +144,41 @@ fn what_a_node_announces_holds_everywhere() {
         let name = nodes[at].status()["node"].as_str().expect("a name").to_owned();
         for (directive, field, value, default) in directives {
             let shown = |value: &str| {
-                let mut wire = Wire::connect(nodes[at].process.address());
-                assert_eq!(text(&wire.text(&["CONFIG", "SET", directive, value])), "OK");
-                let until = Instant::now() + FORM_MAX;
-                let is_known = |node: &&Node| {
+                let mut conn = RawClient::connect(nodes[at].process.address());
+                assert_eq!(text(&conn.call(&["CONFIG", "SET", directive, value])), "OK");
+                let deadline = Instant::now() + FORM_TIMEOUT;
+                let is_known = |node: &&JoiningNode| {
                     let status = node.status();
                     let known = status["topology"]["nodes"][&name]["addresses"][field].to_string();
                     known.trim_matches('"') == value
                 };
                 while !all.iter().all(is_known) {
                     assert!(
-                        Instant::now() < until,
+                        Instant::now() < deadline,
                         "{directive} {value}: {:#}",
                         nodes[at].status()
                     );
                 }
             };
             shown(value);
-            let mut wire = Wire::connect(nodes[at].process.address());
-            assert_eq!(text(&wire.text(&["CLUSTER", "SETSLOT", "1", "STABLE"])), "OK");
-            wire.text(&["CONFIG", "SET", directive, default]);
+            let mut conn = RawClient::connect(nodes[at].process.address());
+            assert_eq!(text(&conn.call(&["CLUSTER", "SETSLOT", "1", "STABLE"])), "OK");
+            conn.call(&["CONFIG", "SET", directive, default]);
         }
     }
-    agree(&all, 3, FORM_MAX);
+    await_leader(&all, 3, FORM_TIMEOUT);
 }
 
 #[test]
 fn a_node_that_comes_back_elsewhere_is_found() {
     // Only one of two nodes votes. Each restarts with another bus port.
     let ports = [free_port(), free_port()];
-    let mut nodes: Vec<Node> =
-        ports.iter().map(|port| Node::start(*port, ports[0], SECRET)).collect();
+    let mut nodes: Vec<JoiningNode> =
+        ports.iter().map(|port| JoiningNode::start(*port, ports[0], SECRET)).collect();
     // Each must learn the other's new address first, or the next move would separate them.
-    let knows_all = |status: &Value, nodes: &[Node]| {
+    let knows_all = |status: &Value, nodes: &[JoiningNode]| {
         let known = status["topology"]["nodes"].as_object();
-        let is_known = |node: &Node| {
+        let is_known = |node: &JoiningNode| {
             let (mut known, port) = (
                 known.into_iter().flat_map(serde_json::Map::values),
                 node.bus.parse::<u16>().expect("a port"),
@@ -187,65 +187,65 @@ fn a_node_that_comes_back_elsewhere_is_found() {
         };
         !status["leader"].is_null() && nodes.iter().all(is_known)
     };
-    let agree = |nodes: &[Node]| {
-        let until = Instant::now() + FORM_MAX;
+    let await_addresses = |nodes: &[JoiningNode]| {
+        let deadline = Instant::now() + FORM_TIMEOUT;
         while !nodes.iter().all(|node| knows_all(&node.status(), nodes)) {
-            let shown = |node: &Node| format!("{:#} {}", node.status(), node.process.log());
-            assert!(Instant::now() < until, "{} {}", shown(&nodes[0]), shown(&nodes[1]));
+            let shown = |node: &JoiningNode| format!("{:#} {}", node.status(), node.process.log());
+            assert!(Instant::now() < deadline, "{} {}", shown(&nodes[0]), shown(&nodes[1]));
             std::thread::sleep(Duration::from_millis(50));
         }
     };
-    agree(&nodes);
+    await_addresses(&nodes);
     for at in [0, 1] {
-        let Node { process, mut arguments, .. } = nodes.remove(at);
-        let (folder, bus) = (process.folder(), free_port().to_string());
+        let JoiningNode { process, mut arguments, .. } = nodes.remove(at);
+        let (data_dir, bus) = (process.dir_handle(), free_port().to_string());
         drop(process);
-        let place = arguments.iter().position(|word| word == "--cluster-port").expect("it is set");
-        arguments[place + 1].clone_from(&bus);
-        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let process = Process::start_in(&eagledb_path(), &folder, &words);
-        nodes.insert(at, Node { process, bus, arguments });
-        agree(&nodes);
+        let index = arguments.iter().position(|word| word == "--cluster-port").expect("it is set");
+        arguments[index + 1].clone_from(&bus);
+        let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let process = ServerProcess::start_in(&eagledb_path(), &data_dir, &args);
+        nodes.insert(at, JoiningNode { process, bus, arguments });
+        await_addresses(&nodes);
     }
 }
 
 #[test]
 fn nodes_that_all_come_back_elsewhere_find_each_other() {
     // Each has a new bus port, so every stored address is stale. `cluster-join` names the new ones.
-    let nodes = three();
-    agree(&nodes.each_ref(), 3, FORM_MAX);
-    let ended = nodes.map(|Node { process, arguments, .. }| {
-        let folder = process.folder();
+    let nodes = start_three();
+    await_leader(&nodes.each_ref(), 3, FORM_TIMEOUT);
+    let ended = nodes.map(|JoiningNode { process, arguments, .. }| {
+        let data_dir = process.dir_handle();
         drop(process);
-        (folder, arguments)
+        (data_dir, arguments)
     });
     let ports = [(); 3].map(|()| free_port());
     let join = ports.map(|port| format!("127.0.0.1:1@{port}")).join(" ");
     let mut nodes = Vec::new();
-    for ((folder, mut arguments), port) in ended.into_iter().zip(ports) {
+    for ((data_dir, mut arguments), port) in ended.into_iter().zip(ports) {
         for (flag, value) in
             [("--cluster-port", port.to_string()), ("--cluster-join", join.clone())]
         {
-            let place = arguments.iter().position(|word| word == flag).expect("it is set");
-            arguments[place + 1] = value;
+            let index = arguments.iter().position(|word| word == flag).expect("it is set");
+            arguments[index + 1] = value;
         }
-        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let process = Process::start_in(&eagledb_path(), &folder, &words);
-        nodes.push(Node { process, bus: port.to_string(), arguments });
+        let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let process = ServerProcess::start_in(&eagledb_path(), &data_dir, &args);
+        nodes.push(JoiningNode { process, bus: port.to_string(), arguments });
     }
-    agree(&nodes.iter().collect::<Vec<_>>(), 3, FORM_MAX);
+    await_leader(&nodes.iter().collect::<Vec<_>>(), 3, FORM_TIMEOUT);
 }
 
 #[test]
 fn a_node_without_the_secret_stays_outside() {
     // Neither side can decode the other's frames, and both report why.
     let port = free_port();
-    let inside = Node::start(port, port, SECRET);
-    let outside = Node::start(free_port(), port, "another secret");
-    let (code, text) = inside.tell(&["status"], "another secret");
+    let inside = JoiningNode::start(port, port, SECRET);
+    let outside = JoiningNode::start(free_port(), port, "another secret");
+    let (code, text) = inside.run_cli(&["status"], "another secret");
     assert!(code == 2 && text.contains("has another cluster-secret"), "{code} {text}");
-    assert!(inside.process.says("was closed: it has another cluster-secret"));
-    let (_, text) = outside.tell(&["status", "--json"], "another secret");
+    assert!(inside.process.wait_for_log("was closed: it has another cluster-secret"));
+    let (_, text) = outside.run_cli(&["status", "--json"], "another secret");
     let status: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(
         status["topology"]["nodes"].as_object().map(serde_json::Map::len),
@@ -257,13 +257,13 @@ fn a_node_without_the_secret_stays_outside() {
 #[test]
 fn a_node_leaves_and_another_is_made_leader() {
     // Uses `eagle-node cluster`. Each subcommand reports what it did, and the nodes agree.
-    let [first, second, third] = three();
+    let [first, second, third] = start_three();
     let all = [&first, &second, &third];
-    let leader = agree(&all, 3, FORM_MAX);
+    let leader = await_leader(&all, 3, FORM_TIMEOUT);
     let next = all[(leader + 1) % 3].status()["node"].as_str().expect("a name").to_owned();
-    let (code, text) = first.tell(&["transfer", &next], SECRET);
+    let (code, text) = first.run_cli(&["transfer", &next], SECRET);
     assert_eq!((code, text), (0, format!("Node {next} leads now.\n")));
-    let (code, text) = third.tell(&["leave"], SECRET);
+    let (code, text) = third.run_cli(&["leave"], SECRET);
     assert_eq!((code, &*text), (0, "The node is alone now.\n"));
     let status = third.status();
     assert_eq!(
@@ -272,56 +272,57 @@ fn a_node_leaves_and_another_is_made_leader() {
         "{status:#}"
     );
     assert_eq!(status["leader"], status["node"]);
-    let (code, text) = first.tell(&["status"], SECRET);
+    let (code, text) = first.run_cli(&["status"], SECRET);
     assert!(code == 0 && text.matches("127.0.0.1:").count() == 2, "{text}");
 }
 
 #[test]
-fn nodes_without_a_majority_begin_anew_with_their_keys_and_slots() {
+fn nodes_without_a_majority_recover_with_their_keys_and_slots() {
     // One of three nodes is lost. Recovery of another is rejected while the third runs. Once both
     // have recovered, they meet again and take over the lost node's slots.
-    let mut cluster = Cluster::start(3, &["--shards", "1", "--cluster-secret", SECRET]);
+    let mut cluster = TestCluster::start(3, &["--shards", "1", "--cluster-secret", SECRET]);
     cluster.create(3);
     let mut client = ClusterClient::new(cluster.port(0));
     // Keys of the first two nodes.
     let keys = ["b", "c"];
-    keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["SET", key, key])), "OK"));
+    keys.iter().for_each(|key| assert_eq!(text(&client.request(&["SET", key, key])), "OK"));
     cluster.nodes.pop();
-    let end = |node: &mut Process| {
+    let stop = |node: &mut ServerProcess| {
         node.signal("TERM");
-        assert!(node.wait(FORM_MAX).is_some());
+        assert!(node.wait(FORM_TIMEOUT).is_some());
     };
-    let recover = |cluster: &Cluster, node: usize| {
-        let (bus, dir) = (cluster.nodes[node].bus.to_string(), cluster.nodes[node].process.dir());
+    let recover = |cluster: &TestCluster, node: usize| {
+        let (bus, dir) =
+            (cluster.nodes[node].bus_port.to_string(), cluster.nodes[node].process.dir());
         let dir = dir.display().to_string();
-        let words = ["cluster", "recover", "--dir", &dir, "--cluster-port", &bus];
-        run_eagledb(&[&words[..], &["--cluster-secret", SECRET]].concat())
+        let args = ["cluster", "recover", "--dir", &dir, "--cluster-port", &bus];
+        run_eagledb(&[&args[..], &["--cluster-secret", SECRET]].concat())
     };
-    let (code, said) = recover(&cluster, 0);
-    assert!(code == 2 && said.contains("in use by another node"), "{said}");
-    end(&mut cluster.nodes[0].process);
-    let (code, said) = recover(&cluster, 0);
-    assert!(code == 1 && said.contains("has a majority"), "{code} {said}");
-    end(&mut cluster.nodes[1].process);
+    let (code, output) = recover(&cluster, 0);
+    assert!(code == 2 && output.contains("in use by another node"), "{output}");
+    stop(&mut cluster.nodes[0].process);
+    let (code, output) = recover(&cluster, 0);
+    assert!(code == 1 && output.contains("has a majority"), "{code} {output}");
+    stop(&mut cluster.nodes[1].process);
     for (node, slots) in ["0-5460", "5461-10922"].into_iter().enumerate() {
-        let said = format!("The node is a cluster of its own now, with the slots {slots}.\n");
-        assert_eq!(recover(&cluster, node), (0, said));
+        let output = format!("The node is a cluster of its own now, with the slots {slots}.\n");
+        assert_eq!(recover(&cluster, node), (0, output));
     }
-    cluster.nodes.iter_mut().for_each(eagle_tests::cluster::Node::begin_again);
-    let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus.to_string());
-    let reply = cluster.wire(0).text(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+    cluster.nodes.iter_mut().for_each(eagle_tests::cluster::ClusterNode::start_again);
+    let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus_port.to_string());
+    let reply = cluster.connect(0).call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
     assert_eq!(text(&reply), "OK");
-    let reply = cluster.wire(0).text(&["CLUSTER", "ADDSLOTSRANGE", "10923", "16383"]);
+    let reply = cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "10923", "16383"]);
     assert_eq!(
-        (text(&reply), cluster.nodes[0].info("slots_assigned")),
+        (text(&reply), cluster.nodes[0].cluster_info("slots_assigned")),
         ("OK".into(), "16384".into())
     );
     let mut client = ClusterClient::new(cluster.port(1));
-    keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["GET", key])), **key));
+    keys.iter().for_each(|key| assert_eq!(text(&client.request(&["GET", key])), **key));
 }
 
 #[test]
-fn a_node_whose_disk_fails_promises_nothing_until_it_starts_again() {
+fn a_node_whose_disk_fails_rejects_changes_until_restarted() {
     // One sync of its file fails. That all later ones succeed proves nothing.
     if std::process::Command::new("strace").arg("-V").output().is_err() {
         return println!("skipped: strace is not here");
@@ -337,11 +338,12 @@ fn a_node_whose_disk_fails_promises_nothing_until_it_starts_again() {
     std::fs::write(&program, script).expect("written");
     std::fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("it may run");
     let bus = free_port().to_string();
-    let words =
+    let args =
         ["--pool", "none", "--shards", "1", "--cluster-enabled", "yes", "--cluster-port", &bus];
-    let mut node = Process::start_in(&program, &dir, &words);
-    let add = |node: &Process, slot: u16| {
-        let reply = Wire::connect(node.address()).text(&["CLUSTER", "ADDSLOTS", &slot.to_string()]);
+    let mut node = ServerProcess::start_in(&program, &dir, &args);
+    let add = |node: &ServerProcess, slot: u16| {
+        let reply =
+            RawClient::connect(node.address()).call(&["CLUSTER", "ADDSLOTS", &slot.to_string()]);
         text(&reply)
     };
     let replies: Vec<String> = (0..9).map(|slot| add(&node, slot)).collect();
@@ -349,10 +351,10 @@ fn a_node_whose_disk_fails_promises_nothing_until_it_starts_again() {
     assert!(granted < 8, "{replies:?}");
     let refused = "ERR This node takes no part in its cluster: ";
     assert!(replies[granted + 1..].iter().all(|reply| reply.starts_with(refused)), "{replies:?}");
-    assert!(node.says("Start the node again"));
+    assert!(node.wait_for_log("Start the node again"));
     node.signal("TERM");
-    assert!(node.wait(FORM_MAX).is_some());
-    let node = Process::start_in(&path, &dir, &words);
+    assert!(node.wait(FORM_TIMEOUT).is_some());
+    let node = ServerProcess::start_in(&path, &dir, &args);
     assert_eq!(add(&node, 9), "OK");
 }
 
@@ -385,18 +387,18 @@ fn nodes_speak_tls_with_each_other() {
     let tls = certificates(&dir);
     let tls: Vec<&str> = tls.iter().map(String::as_str).collect();
     let first = free_port();
-    let nodes = [first, free_port()].map(|port| Node::start_with(port, first, SECRET, &tls));
-    let known = |node: &Node, words: &[&str]| {
-        let (_, text) = node.tell(&[&["status", "--json"], words].concat(), SECRET);
+    let nodes = [first, free_port()].map(|port| JoiningNode::start_with(port, first, SECRET, &tls));
+    let known = |node: &JoiningNode, args: &[&str]| {
+        let (_, text) = node.run_cli(&[&["status", "--json"], args].concat(), SECRET);
         let status: Value = serde_json::from_str(&text).unwrap_or(Value::Null);
         status["topology"]["nodes"].as_object().map(serde_json::Map::len)
     };
-    let until = Instant::now() + FORM_MAX;
+    let deadline = Instant::now() + FORM_TIMEOUT;
     while nodes.iter().any(|node| known(node, &tls) != Some(2)) {
-        assert!(Instant::now() < until, "{}", nodes[1].process.log());
+        assert!(Instant::now() < deadline, "{}", nodes[1].process.log());
         std::thread::sleep(Duration::from_millis(50));
     }
-    let plain = Node::start(free_port(), first, SECRET);
+    let plain = JoiningNode::start(free_port(), first, SECRET);
     assert_eq!(known(&nodes[0], &[]), None, "it answers only with TLS");
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!((known(&plain, &[]), known(&nodes[0], &tls)), (Some(1), Some(2)));

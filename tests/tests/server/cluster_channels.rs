@@ -6,27 +6,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{Cluster, PATIENCE, text},
-    wire::Wire,
+    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
+    raw_client::RawClient,
 };
 
 const SETTINGS: [&str; 4] = ["--pool", "none", "--shards", "2"];
 
 /// Connects to a node and subscribes with this command.
-fn listener(cluster: &Cluster, node: usize, words: &[&str]) -> Wire {
-    let mut wire = cluster.wire(node);
-    let reply = wire.text(words);
-    assert!(matches!(&reply, Value::Array(parts) if parts[2] == Value::Integer(1)), "{reply:?}");
-    wire
+fn subscriber(cluster: &TestCluster, node: usize, args: &[&str]) -> RawClient {
+    let mut conn = cluster.connect(node);
+    let reply = conn.call(args);
+    assert!(
+        matches!(&reply, RespValue::Array(parts) if parts[2] == RespValue::Integer(1)),
+        "{reply:?}"
+    );
+    conn
 }
 
 /// The last part of the next message.
-fn message(wire: &mut Wire) -> String {
-    match wire.reply().expect("a message") {
-        Value::Array(parts) => text(parts.last().expect("a message has parts")),
+fn message(conn: &mut RawClient) -> String {
+    match conn.reply().expect("a message") {
+        RespValue::Array(parts) => text(parts.last().expect("a message has parts")),
         other => panic!("{other:?}"),
     }
 }
@@ -36,28 +39,28 @@ fn a_message_reaches_the_clients_of_all_nodes() {
     // Clients of all nodes publish concurrently. Each subscriber gets all messages, in order per
     // publisher. The replies count the subscribers on the publisher's node.
     const MESSAGES: usize = 2000;
-    let cluster = Cluster::start(3, &SETTINGS);
+    let cluster = TestCluster::start(3, &SETTINGS);
     cluster.create(3);
-    let mut listeners: Vec<Wire> =
-        (0..3).map(|node| listener(&cluster, node, &["SUBSCRIBE", "news"])).collect();
-    listeners.push(listener(&cluster, 2, &["PSUBSCRIBE", "n?ws"]));
+    let mut listeners: Vec<RawClient> =
+        (0..3).map(|node| subscriber(&cluster, node, &["SUBSCRIBE", "news"])).collect();
+    listeners.push(subscriber(&cluster, 2, &["PSUBSCRIBE", "n?ws"]));
     thread::scope(|scope| {
         for node in 0..3 {
-            let mut wire = cluster.wire(node);
+            let mut conn = cluster.connect(node);
             scope.spawn(move || {
-                let counted = Value::Integer(if node == 2 { 2 } else { 1 });
+                let counted = RespValue::Integer(if node == 2 { 2 } else { 1 });
                 for number in 0..MESSAGES {
                     let text = format!("{node} {number}");
-                    wire.send(&[b"PUBLISH", b"news", text.as_bytes()]);
+                    conn.send(&[b"PUBLISH", b"news", text.as_bytes()]);
                 }
-                assert!((0..MESSAGES).all(|_| wire.reply().expect("a reply") == counted));
+                assert!((0..MESSAGES).all(|_| conn.reply().expect("a reply") == counted));
             });
         }
-        for listener in &mut listeners {
+        for subscriber in &mut listeners {
             scope.spawn(move || {
                 let mut next = [0; 3];
                 while next != [MESSAGES; 3] {
-                    let text = message(listener);
+                    let text = message(subscriber);
                     let (node, number) = text.split_once(' ').expect("two numbers");
                     let node: usize = node.parse().expect("a node");
                     assert_eq!(number, next[node].to_string(), "of node {node}");
@@ -66,8 +69,10 @@ fn a_message_reaches_the_clients_of_all_nodes() {
             });
         }
     });
-    assert!(cluster.nodes[0].info("stats_messages_publish_sent").parse().unwrap_or(0) > 0);
-    assert!(cluster.nodes[1].info("stats_messages_publish_received").parse().unwrap_or(0) > 0);
+    assert!(cluster.nodes[0].cluster_info("stats_messages_publish_sent").parse().unwrap_or(0) > 0);
+    assert!(
+        cluster.nodes[1].cluster_info("stats_messages_publish_received").parse().unwrap_or(0) > 0
+    );
 }
 
 #[test]
@@ -75,27 +80,28 @@ fn a_node_that_does_not_read_holds_up_nobody() {
     // One node is suspended while more is published than its link may buffer. The others receive
     // everything immediately, and the suspended node recovers when it resumes.
     const MEGABYTES: usize = 96;
-    let cluster = Cluster::start(3, &SETTINGS);
+    let cluster = TestCluster::start(3, &SETTINGS);
     cluster.create(3);
-    let mut reads = listener(&cluster, 1, &["SUBSCRIBE", "news"]);
-    let mut stopped = listener(&cluster, 2, &["SUBSCRIBE", "news"]);
-    let (mut publisher, long) = (cluster.wire(0), vec![b'x'; 1 << 20]);
+    let mut reads = subscriber(&cluster, 1, &["SUBSCRIBE", "news"]);
+    let mut stopped = subscriber(&cluster, 2, &["SUBSCRIBE", "news"]);
+    let (mut publisher, long) = (cluster.connect(0), vec![b'x'; 1 << 20]);
     // Messages are not queued for a node until it is connected.
     publisher.command(&[b"PUBLISH", b"news", b"first"]);
     assert_eq!([&mut reads, &mut stopped].map(message), ["first", "first"]);
     cluster.nodes[2].process.signal("STOP");
     for _ in 0..MEGABYTES {
-        assert_eq!(publisher.command(&[b"PUBLISH", b"news", &long]), Value::Integer(0));
+        assert_eq!(publisher.command(&[b"PUBLISH", b"news", &long]), RespValue::Integer(0));
         assert_eq!(message(&mut reads).len(), long.len());
     }
     let field = "total_cluster_links_buffer_limit_exceeded";
-    let info = text(&publisher.text(&["CLUSTER", "INFO"]));
+    let info = text(&publisher.call(&["CLUSTER", "INFO"]));
     assert!(info.contains(field) && !info.contains(&format!("{field}:0")), "{info}");
-    assert!(cluster.nodes[0].process.says("does not read: messages for it are lost"));
+    assert!(cluster.nodes[0].process.wait_for_log("does not read: messages for it are lost"));
     cluster.nodes[2].process.signal("CONT");
-    let (until, mut back) = (Instant::now() + PATIENCE, listener(&cluster, 2, &["SUBSCRIBE", "b"]));
-    while back.is_silent() {
-        assert!(Instant::now() < until, "{}", cluster.nodes[0].process.log());
+    let (deadline, mut back) =
+        (Instant::now() + CLUSTER_TIMEOUT, subscriber(&cluster, 2, &["SUBSCRIBE", "b"]));
+    while back.has_no_input() {
+        assert!(Instant::now() < deadline, "{}", cluster.nodes[0].process.log());
         publisher.command(&[b"PUBLISH", b"b", b"back"]);
         thread::sleep(Duration::from_millis(20));
     }
@@ -103,49 +109,51 @@ fn a_node_that_does_not_read_holds_up_nobody() {
 }
 
 #[test]
-fn a_node_that_was_reset_is_heard_under_its_new_name() {
+fn a_node_that_was_reset_publishes_under_its_new_id() {
     // Nodes accept messages only from members.
-    let cluster = Cluster::start(2, &SETTINGS);
-    let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus.to_string());
+    let cluster = TestCluster::start(2, &SETTINGS);
+    let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus_port.to_string());
     let meet = ["CLUSTER", "MEET", "127.0.0.1", &port, &bus];
-    for words in [&meet[..], &["CLUSTER", "RESET", "HARD"], &meet] {
-        let node = usize::from(words.len() == 3);
-        assert_eq!(text(&cluster.wire(node).text(words)), "OK");
-        cluster.wire(1).text(&["PUBLISH", "news", "early"]);
+    for args in [&meet[..], &["CLUSTER", "RESET", "HARD"], &meet] {
+        let node = usize::from(args.len() == 3);
+        assert_eq!(text(&cluster.connect(node).call(args)), "OK");
+        cluster.connect(1).call(&["PUBLISH", "news", "early"]);
     }
-    let mut listener = listener(&cluster, 0, &["SUBSCRIBE", "news"]);
-    let until = Instant::now() + PATIENCE;
-    while listener.is_silent() {
-        assert!(Instant::now() < until, "{}", cluster.nodes[0].process.log());
-        cluster.wire(1).text(&["PUBLISH", "news", "late"]);
+    let mut subscriber = subscriber(&cluster, 0, &["SUBSCRIBE", "news"]);
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while subscriber.has_no_input() {
+        assert!(Instant::now() < deadline, "{}", cluster.nodes[0].process.log());
+        cluster.connect(1).call(&["PUBLISH", "news", "late"]);
         thread::sleep(Duration::from_millis(20));
     }
     // Between the two MEETs it is not a member. What it published after the second may still be in
     // flight when the subscriber connects.
-    while message(&mut listener) != "late" {}
+    while message(&mut subscriber) != "late" {}
 }
 
 #[test]
-fn a_channel_of_a_shard_goes_with_its_slot() {
+fn a_shard_channel_moves_with_its_slot() {
     // The old owner unsubscribes its clients, which then subscribe at the new owner.
-    let cluster = Cluster::start(3, &SETTINGS);
+    let cluster = TestCluster::start(3, &SETTINGS);
     cluster.create(3);
     let ids: Vec<String> = (0..3).map(|node| cluster.id(node)).collect();
     let slot = SlotId::of(b"news");
     let owner = (0..3)
-        .find(|node| cluster.wire(*node).text(&["SPUBLISH", "news", "x"]) == Value::Integer(0))
+        .find(|node| {
+            cluster.connect(*node).call(&["SPUBLISH", "news", "x"]) == RespValue::Integer(0)
+        })
         .expect("a node has the slot");
-    let mut old = listener(&cluster, owner, &["SSUBSCRIBE", "news"]);
-    assert_eq!(cluster.wire(owner).text(&["SPUBLISH", "news", "first"]), Value::Integer(1));
+    let mut old = subscriber(&cluster, owner, &["SSUBSCRIBE", "news"]);
+    assert_eq!(cluster.connect(owner).call(&["SPUBLISH", "news", "first"]), RespValue::Integer(1));
     assert_eq!(message(&mut old), "first");
     let (from, to) = cluster.move_slot(&ids, slot, 1).expect("all know the owner");
     assert_eq!(from, owner);
-    let bulk = |word: &str| Value::Bulk(word.into());
-    let over = Value::Array(vec![bulk("sunsubscribe"), bulk("news"), Value::Integer(0)]);
+    let bulk = |word: &str| RespValue::Bulk(word.into());
+    let over = RespValue::Array(vec![bulk("sunsubscribe"), bulk("news"), RespValue::Integer(0)]);
     assert_eq!(old.reply().expect("a message"), over);
-    let moved = text(&cluster.wire(from).text(&["SPUBLISH", "news", "x"]));
+    let moved = text(&cluster.connect(from).call(&["SPUBLISH", "news", "x"]));
     assert!(moved.starts_with("MOVED"), "{moved}");
-    let mut new = listener(&cluster, to, &["SSUBSCRIBE", "news"]);
-    assert_eq!(cluster.wire(to).text(&["SPUBLISH", "news", "second"]), Value::Integer(1));
+    let mut new = subscriber(&cluster, to, &["SSUBSCRIBE", "news"]);
+    assert_eq!(cluster.connect(to).call(&["SPUBLISH", "news", "second"]), RespValue::Integer(1));
     assert_eq!(message(&mut new), "second");
 }

@@ -10,19 +10,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{Cluster, Node, PATIENCE, text},
+    cluster::{CLUSTER_TIMEOUT, ClusterNode, TestCluster, text},
     http,
     ports::free_port,
-    wire::{Wire, encode},
+    raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
-fn until(cluster: &Cluster, what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        if Instant::now() > until {
+fn wait_until(cluster: &TestCluster, what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
+        if Instant::now() > deadline {
             let logs = cluster.nodes.iter().map(|node| node.process.log());
             panic!("{what}: {}", logs.collect::<Vec<_>>().join("\n-----\n"));
         }
@@ -30,26 +30,26 @@ fn until(cluster: &Cluster, what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-fn ok(cluster: &Cluster, node: usize, words: &[&str]) {
-    assert_eq!(text(&cluster.wire(node).text(words)), "OK", "{words:?}");
+fn expect_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
+    assert_eq!(text(&cluster.connect(node).call(args)), "OK", "{args:?}");
 }
 
 /// The first node gets all slots, and the others replicate it.
-fn replicate(cluster: &Cluster) {
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
-    ok(cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+fn replicate(cluster: &TestCluster) {
+    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
+    expect_ok(cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for node in 1..cluster.nodes.len() {
-        ok(cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-        ok(cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
+        expect_ok(cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+        expect_ok(cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
     }
 }
 
 /// Waits for a node with this many in-sync replicas, and returns it.
-fn primary(cluster: &Cluster, replicas: &str) -> usize {
+fn await_primary(cluster: &TestCluster, replicas: &str) -> usize {
     let mut found = None;
-    until(cluster, "no primary has them in sync", || {
+    wait_until(cluster, "no primary has them in sync", || {
         let mut nodes = 0..cluster.nodes.len();
-        found = nodes.find(|node| cluster.field(*node, "eagle_replicas_in_sync") == replicas);
+        found = nodes.find(|node| cluster.info_field(*node, "eagle_replicas_in_sync") == replicas);
         found.is_some()
     });
     found.expect("just found")
@@ -62,57 +62,62 @@ fn probes_and_metrics_know_replicas() {
     let ports = [free_port(), free_port()];
     let nodes = ports.map(|port| {
         let port = port.to_string();
-        let words = ["--admin-port", &port, "--shards", "1", "--pool", "none"];
-        Node::start(&words)
+        let args = ["--admin-port", &port, "--shards", "1", "--pool", "none"];
+        ClusterNode::start(&args)
     });
-    let cluster = Cluster { nodes: nodes.into() };
+    let cluster = TestCluster { nodes: nodes.into() };
     let get = |node: usize, path: &str| {
         let address = SocketAddr::from(([127, 0, 0, 1], ports[node]));
-        let answer = http::get(address, path).expect("an answer");
-        (answer.status, answer.body)
+        let response = http::get(address, path).expect("an answer");
+        (response.status, response.body)
     };
     let probe = |node: usize| ["/ready", "/serving", "/started"].map(|path| get(node, path).0);
-    ok(&cluster, 0, &["ACL", "SETUSER", "copier", "on", ">secret", "+@all", "~*", "&*"]);
-    ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    ok(&cluster, 1, &["CONFIG", "SET", "masteruser", "copier", "masterauth", "wrong"]);
+    expect_ok(&cluster, 0, &["ACL", "SETUSER", "copier", "on", ">secret", "+@all", "~*", "&*"]);
+    expect_ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    expect_ok(&cluster, 1, &["CONFIG", "SET", "masteruser", "copier", "masterauth", "wrong"]);
     replicate(&cluster);
-    until(&cluster, "the probes follow", || {
+    wait_until(&cluster, "the probes follow", || {
         probe(0) == [503, 200, 200] && probe(1) == [503, 503, 200]
     });
-    until(&cluster, "it says why", || get(1, "/ready").1.contains("masterauth"));
+    wait_until(&cluster, "it says why", || get(1, "/ready").1.contains("masterauth"));
     assert!(get(0, "/ready").1.contains("min-replicas-to-write"));
-    let shows = |node: usize, lines: &[&str]| {
+    let has_metrics = |node: usize, lines: &[&str]| {
         let metrics = get(node, "/metrics").1;
         lines.iter().all(|line| metrics.contains(line))
     };
-    until(&cluster, "metrics without a link", || {
-        shows(0, &["redis_cluster_state 1\n", "eagle_cluster_replicas_in_sync 0\n"])
-            && shows(1, &["redis_master_link_up{master_host=\"127.0.0.1\"", "\"syncing\"} 1\n"])
+    wait_until(&cluster, "metrics without a link", || {
+        has_metrics(0, &["redis_cluster_state 1\n", "eagle_cluster_replicas_in_sync 0\n"])
+            && has_metrics(
+                1,
+                &["redis_master_link_up{master_host=\"127.0.0.1\"", "\"syncing\"} 1\n"],
+            )
     });
-    ok(&cluster, 1, &["CONFIG", "SET", "masterauth", "secret"]);
-    until(&cluster, "both are ready", || [probe(0), probe(1)] == [[200; 3]; 2]);
-    until(&cluster, "metrics with a link", || {
+    expect_ok(&cluster, 1, &["CONFIG", "SET", "masterauth", "secret"]);
+    wait_until(&cluster, "both are ready", || [probe(0), probe(1)] == [[200; 3]; 2]);
+    wait_until(&cluster, "metrics with a link", || {
         let lag = "redis_connected_slave_lag_seconds{slave_ip=\"127.0.0.1\"";
-        shows(0, &["eagle_cluster_replicas_in_sync 1\n", "redis_cluster_known_nodes 2\n", lag])
-            && shows(1, &["eagle_link_up 1\n", "redis_cluster_state 1\n"])
+        has_metrics(
+            0,
+            &["eagle_cluster_replicas_in_sync 1\n", "redis_cluster_known_nodes 2\n", lag],
+        ) && has_metrics(1, &["eagle_link_up 1\n", "redis_cluster_state 1\n"])
     });
 }
 
 /// Writes until stopped, following `MOVED`, with one connection per node. Returns the number of
 /// acknowledged writes and the longest wait for one.
-fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> (u64, Duration) {
-    let mut wires: Vec<Wire> = nodes.iter().map(|node| Wire::connect(*node)).collect();
+fn run_writer(nodes: &[SocketAddr], key: &str, stop: &AtomicBool) -> (u64, Duration) {
+    let mut conns: Vec<RawClient> = nodes.iter().map(|node| RawClient::connect(*node)).collect();
     let (mut at, mut count, mut last, mut longest) = (0, 0, Instant::now(), Duration::ZERO);
-    while !is_over.load(Ordering::Acquire) {
-        wires[at].write(&encode(&[b"INCR", key.as_bytes()])).expect("it is open");
-        match wires[at].reply().expect("no connection is closed while a write is in flight") {
-            Value::Integer(number) => {
+    while !stop.load(Ordering::Acquire) {
+        conns[at].write(&encode(&[b"INCR", key.as_bytes()])).expect("it is open");
+        match conns[at].reply().expect("no connection is closed while a write is in flight") {
+            RespValue::Integer(number) => {
                 count += 1;
                 assert_eq!(number, count, "each write took effect once");
                 longest = longest.max(last.elapsed());
                 last = Instant::now();
             }
-            Value::Error(line) => {
+            RespValue::Error(line) => {
                 let line = String::from_utf8_lossy(&line).into_owned();
                 let port = line.strip_prefix("MOVED ").and_then(|_| line.rsplit(':').next());
                 let port = port.and_then(|port| port.parse::<u16>().ok());
@@ -131,18 +136,18 @@ fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> (u64, Duratio
 }
 
 #[test]
-fn a_failover_by_hand_closes_no_connection() {
+fn a_manual_failover_closes_no_connection() {
     // Clients with writes in flight get OK or MOVED, and each write takes effect once.
-    let cluster = Cluster::start(3, &["--shards", "2"]);
+    let cluster = TestCluster::start(3, &["--shards", "2"]);
     replicate(&cluster);
-    let mut old = primary(&cluster, "2");
+    let mut old = await_primary(&cluster, "2");
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.process.address()).collect();
-    let (is_over, longest) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let (stop, longest) = (&AtomicBool::new(false), &AtomicU64::new(0));
     thread::scope(|scope| {
         let writers = ["a", "b", "c", "d"].map(|key| {
             let nodes = &nodes;
             scope.spawn(move || {
-                let (count, waited) = write(nodes, key, is_over);
+                let (count, waited) = run_writer(nodes, key, stop);
                 longest.fetch_max(waited.as_millis() as u64, Ordering::AcqRel);
                 count
             })
@@ -150,12 +155,12 @@ fn a_failover_by_hand_closes_no_connection() {
         let failovers = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for _ in 0..4 {
                 let new = (old + 1) % 3;
-                ok(&cluster, new, &["CLUSTER", "FAILOVER"]);
-                assert_eq!(primary(&cluster, "2"), new);
+                expect_ok(&cluster, new, &["CLUSTER", "FAILOVER"]);
+                assert_eq!(await_primary(&cluster, "2"), new);
                 old = new;
             }
         }));
-        is_over.store(true, Ordering::Release);
+        stop.store(true, Ordering::Release);
         let counts = writers.map(|writer| writer.join().expect("no connection is closed"));
         failovers.expect("each failover succeeds");
         println!(
@@ -170,48 +175,48 @@ fn a_failover_by_hand_closes_no_connection() {
 fn nodes_are_restarted_without_a_pause_in_between() {
     // As in a package upgrade, host by host. A primary waits until a restarted replica is in sync
     // and then hands over, so the timeout never expires and nothing is lost.
-    let mut cluster = Cluster::start(3, &["--shards", "1", "--cluster-node-timeout", "60000"]);
+    let mut cluster = TestCluster::start(3, &["--shards", "1", "--cluster-node-timeout", "60000"]);
     replicate(&cluster);
-    primary(&cluster, "2");
+    await_primary(&cluster, "2");
     for round in 0..2 {
         for node in 0..3 {
             let value = format!("{round}{node}");
-            let mut wire = cluster.wire(primary(&cluster, "2"));
-            assert_eq!(text(&wire.text(&["SET", "key", &value])), "OK");
+            let mut conn = cluster.connect(await_primary(&cluster, "2"));
+            assert_eq!(text(&conn.call(&["SET", "key", &value])), "OK");
             // Restart two nodes back to back.
             for node in [node, (node + 1) % 3] {
                 cluster.nodes[node].restart("TERM");
             }
-            let mut wire = cluster.wire(primary(&cluster, "2"));
-            assert_eq!(text(&wire.text(&["GET", "key"])), value);
+            let mut conn = cluster.connect(await_primary(&cluster, "2"));
+            assert_eq!(text(&conn.call(&["GET", "key"])), value);
         }
     }
 }
 
 #[test]
-fn a_primary_without_a_majority_ends_in_order() {
+fn a_primary_without_a_majority_shuts_down_cleanly() {
     // Its last write can never be acknowledged, because no replica has it. It still shuts down,
     // with all data synced.
-    let mut cluster = Cluster::start(3, &["--shards", "2", "--shutdown-timeout", "5"]);
+    let mut cluster = TestCluster::start(3, &["--shards", "2", "--shutdown-timeout", "5"]);
     replicate(&cluster);
-    let old = primary(&cluster, "2");
+    let old = await_primary(&cluster, "2");
     for node in (0..3).filter(|node| *node != old) {
         cluster.nodes[node].process.signal("KILL");
-        cluster.nodes[node].process.wait(PATIENCE).expect("it is killed");
+        cluster.nodes[node].process.wait(CLUSTER_TIMEOUT).expect("it is killed");
     }
-    let mut wire = cluster.wire(old);
-    wire.write(&encode(&[b"SET", b"key", b"1"])).expect("it is open");
+    let mut conn = cluster.connect(old);
+    conn.write(&encode(&[b"SET", b"key", b"1"])).expect("it is open");
     cluster.nodes[old].process.signal("TERM");
-    assert!(cluster.nodes[old].process.wait(PATIENCE).expect("it ends").success());
-    assert!(wire.reply().is_err(), "no replica has the write");
+    assert!(cluster.nodes[old].process.wait(CLUSTER_TIMEOUT).expect("it ends").success());
+    assert!(conn.reply().is_err(), "no replica has the write");
     let log = cluster.nodes[old].process.log();
     assert!(!log.contains("Not all requests were answered"), "{log}");
     assert!(cluster.nodes[old].process.dir().join("eagle.place").exists(), "{log}");
 }
 
 /// The data files of a directory: all but the cluster state, the lock and the log.
-fn data_of(folder: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(folder).expect("a directory").map(|file| file.expect("a file").path());
+fn data_files(dir: &Path) -> Vec<PathBuf> {
+    let files = fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file").path());
     let is_data = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         name.starts_with("shard-") || name == "eagle.group"
@@ -223,33 +228,33 @@ fn data_of(folder: &Path) -> Vec<PathBuf> {
 fn a_node_that_leaves_its_group_and_dies_at_once_has_no_key_of_it() {
     // It is killed before it has removed any keys. The test simulates that by restoring its earlier
     // files before the next start.
-    let mut cluster = Cluster::start(2, &["--shards", "1"]);
+    let mut cluster = TestCluster::start(2, &["--shards", "1"]);
     replicate(&cluster);
-    primary(&cluster, "1");
-    ok(&cluster, 0, &["SET", "key", "value"]);
+    await_primary(&cluster, "1");
+    expect_ok(&cluster, 0, &["SET", "key", "value"]);
     cluster.nodes[1].process.signal("KILL");
-    cluster.nodes[1].process.wait(PATIENCE).expect("it ends");
-    let (folder, before) =
-        (cluster.nodes[1].process.folder(), TempDir::new().expect("a directory"));
+    cluster.nodes[1].process.wait(CLUSTER_TIMEOUT).expect("it ends");
+    let (dir, before) =
+        (cluster.nodes[1].process.dir_handle(), TempDir::new().expect("a directory"));
     let copy = |from: &Path, to: &Path| {
-        let files = data_of(from);
+        let files = data_files(from);
         assert!(files.iter().any(|path| path.ends_with("eagle.group")), "{files:?}");
         for path in files {
             fs::copy(&path, to.join(path.file_name().expect("a name"))).expect("it is copied");
         }
     };
-    copy(folder.path(), before.path());
-    cluster.nodes[1].begin_again();
-    primary(&cluster, "1");
-    ok(&cluster, 1, &["CLUSTER", "RESET"]);
-    until(&cluster, "it is alone, without keys", || {
-        cluster.nodes[1].info("known_nodes") == "1" && cluster.sizes()[1] == 0
+    copy(dir.path(), before.path());
+    cluster.nodes[1].start_again();
+    await_primary(&cluster, "1");
+    expect_ok(&cluster, 1, &["CLUSTER", "RESET"]);
+    wait_until(&cluster, "it is alone, without keys", || {
+        cluster.nodes[1].cluster_info("known_nodes") == "1" && cluster.key_counts()[1] == 0
     });
     cluster.nodes[1].process.signal("KILL");
-    cluster.nodes[1].process.wait(PATIENCE).expect("it ends");
-    copy(before.path(), folder.path());
-    cluster.nodes[1].begin_again();
-    let note = folder.path().join("eagle.group");
-    until(&cluster, "it has data of its own", || !note.exists());
-    assert_eq!(cluster.sizes(), [1, 0]);
+    cluster.nodes[1].process.wait(CLUSTER_TIMEOUT).expect("it ends");
+    copy(before.path(), dir.path());
+    cluster.nodes[1].start_again();
+    let group_file = dir.path().join("eagle.group");
+    wait_until(&cluster, "it has data of its own", || !group_file.exists());
+    assert_eq!(cluster.key_counts(), [1, 0]);
 }

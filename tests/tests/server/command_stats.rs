@@ -2,23 +2,23 @@
 
 use std::time::Instant;
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{PATIENCE, text},
-    process::Process,
-    wire::{Wire, encode},
+    cluster::{CLUSTER_TIMEOUT, text},
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
 };
 
-fn run(wire: &mut Wire, line: &str) -> Value {
-    wire.text(&line.split(' ').collect::<Vec<_>>())
+fn run(conn: &mut RawClient, line: &str) -> RespValue {
+    conn.call(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn pipeline(wire: &mut Wire, lines: &[&str]) {
+fn pipeline(conn: &mut RawClient, lines: &[&str]) {
     let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-    wire.write(&lines.iter().flat_map(request).collect::<Vec<u8>>()).expect("sent");
+    conn.write(&lines.iter().flat_map(request).collect::<Vec<u8>>()).expect("sent");
     for line in lines {
-        let reply = wire.reply().expect("a reply");
-        assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
+        let reply = conn.reply().expect("a reply");
+        assert!(!matches!(reply, RespValue::Error(_)), "{line}: {reply:?}");
     }
 }
 
@@ -37,18 +37,18 @@ fn a_slow_command_in_a_pipeline_has_its_own_time() {
     const SCRIPT: &str = "return(redis.call('sort',KEYS[1],'limit',0,1))";
     const ROUNDS: usize = 9;
     for shards in ["1", "4"] {
-        let node = Process::eagledb(&["--shards", shards]);
-        let mut wire = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&["--shards", shards]);
+        let mut conn = RawClient::connect(node.address());
         let numbers: Vec<String> = (0..5000).map(|n| (n * 7919 % 5003).to_string()).collect();
         for command in ["RPUSH list", "SADD a", "SADD b", "SADD c"] {
-            run(&mut wire, &format!("{command} {}", numbers.join(" ")));
+            run(&mut conn, &format!("{command} {}", numbers.join(" ")));
         }
         let script = format!("EVAL {SCRIPT} 1 list");
         let slow = ["SORT list LIMIT 0 1", "SINTERCARD 3 a b c", &script];
         let queued = ["MULTI", "SORT list LIMIT 0 1", "EXEC"];
         let lines = [&["INCR {list}n"; 20][..], &slow, &["INCR other"; 20], &queued].concat();
-        (0..ROUNDS).for_each(|_| pipeline(&mut wire, &lines));
-        let info = text(&run(&mut wire, "INFO everything"));
+        (0..ROUNDS).for_each(|_| pipeline(&mut conn, &lines));
+        let info = text(&run(&mut conn, "INFO everything"));
         let median = |name| number(&info, &format!("latency_percentiles_usec_{name}"), "p50");
         for (name, calls) in [("sort", 3), ("sintercard", 1), ("eval", 1), ("exec", 1)] {
             let stat = |part| number(&info, &format!("cmdstat_{name}"), part);
@@ -63,24 +63,24 @@ fn a_slow_command_in_a_pipeline_has_its_own_time() {
 fn subscribers_watchers_and_expiring_fields_are_counted() {
     // A client that watches keys of several shards counts once. A hash that is deleted or made
     // persistent no longer counts.
-    let node = Process::eagledb(&["--shards", "3"]);
-    let [mut wire, mut subscriber] = [(); 2].map(|()| Wire::connect(node.address()));
+    let node = ServerProcess::eagledb(&["--shards", "3"]);
+    let [mut conn, mut subscriber] = [(); 2].map(|()| RawClient::connect(node.address()));
     run(&mut subscriber, "SUBSCRIBE channel");
-    run(&mut wire, "WATCH a b c d e");
+    run(&mut conn, "WATCH a b c d e");
     for key in ["kept", "deleted", "persisted", "expired"] {
-        run(&mut wire, &format!("HSET {key} f 1 g 2 h 3"));
+        run(&mut conn, &format!("HSET {key} f 1 g 2 h 3"));
         let ms = if key == "expired" { 1 } else { 10_000_000 };
-        run(&mut wire, &format!("HPEXPIRE {key} {ms} FIELDS 2 f g"));
+        run(&mut conn, &format!("HPEXPIRE {key} {ms} FIELDS 2 f g"));
     }
-    pipeline(&mut wire, &["DEL deleted", "HPERSIST persisted FIELDS 2 f g"]);
-    assert!(text(&run(&mut wire, "CLIENT INFO")).contains(" watch=5 "));
-    let begun = Instant::now();
+    pipeline(&mut conn, &["DEL deleted", "HPERSIST persisted FIELDS 2 f g"]);
+    assert!(text(&run(&mut conn, "CLIENT INFO")).contains(" watch=5 "));
+    let started = Instant::now();
     let info = loop {
-        let info = text(&run(&mut wire, "INFO everything"));
+        let info = text(&run(&mut conn, "INFO everything"));
         if info.contains("\nexpired_subkeys:2\r") {
             break info;
         }
-        assert!(begun.elapsed() < PATIENCE, "{info}");
+        assert!(started.elapsed() < CLUSTER_TIMEOUT, "{info}");
     };
     for line in ["pubsub_clients:1", "watching_clients:1", "total_watched_keys:5"] {
         assert!(info.lines().any(|shown| shown == line), "{line} of {info}");

@@ -15,11 +15,11 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::{Cluster, ClusterClient, PATIENCE, text as reply},
+    cluster::{CLUSTER_TIMEOUT, ClusterClient, TestCluster, text as reply},
     http,
     ports::{free_port, free_ports},
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 use serde_json::Value as Json;
 
@@ -27,47 +27,47 @@ fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above").join("deploy")
 }
 
-fn text(path: &str) -> String {
+fn read_deploy_file(path: &str) -> String {
     let path = deploy().join(path);
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 /// Whether a program is installed. Prints a skip message if not.
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn have(program: &str) -> bool {
-    let there = Command::new(program)
+fn is_installed(program: &str) -> bool {
+    let is_found = Command::new(program)
         .arg("--version")
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status()
         .is_ok();
-    if !there {
+    if !is_found {
         eprintln!("passed over: {program} is not here");
     }
-    there
+    is_found
 }
 
 /// A node with an admin port.
-struct Watched {
-    node: Process,
+struct MonitoredNode {
+    node: ServerProcess,
     port: u16,
 }
 
-impl Watched {
+impl MonitoredNode {
     fn start(arguments: &[&str]) -> Self {
         let port = free_port();
         let own = port.to_string();
-        let node = Process::eagledb(&[&["--admin-port", &own][..], arguments].concat());
+        let node = ServerProcess::eagledb(&[&["--admin-port", &own][..], arguments].concat());
         Self { node, port }
     }
 
     /// Waits for the sample `wanted`, then returns the names of all samples.
     fn samples(&self, wanted: &str) -> BTreeSet<String> {
-        let until = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let address = SocketAddr::from(([127, 0, 0, 1], self.port));
             // There may be no response while the node starts.
@@ -79,7 +79,7 @@ impl Watched {
             if names.contains(wanted) {
                 return names;
             }
-            assert!(Instant::now() < until, "no {wanted} in {body}");
+            assert!(Instant::now() < deadline, "no {wanted} in {body}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -88,27 +88,27 @@ impl Watched {
 /// The sample names of four nodes: a standalone primary and its replica, and a cluster primary and
 /// its replica.
 fn metrics() -> BTreeSet<String> {
-    let first = Watched::start(&["--shards", "2"]);
-    let mut wire = Wire::connect(first.node.address());
-    for words in [&["SET", "key", "value"][..], &["GET", "key"], &["INCR", "key"], &["GET"]] {
-        wire.text(words);
+    let first = MonitoredNode::start(&["--shards", "2"]);
+    let mut conn = RawClient::connect(first.node.address());
+    for args in [&["SET", "key", "value"][..], &["GET", "key"], &["INCR", "key"], &["GET"]] {
+        conn.call(args);
     }
     let port = first.node.address().port().to_string();
-    let second = Watched::start(&["--shards", "1", "--replicaof", "127.0.0.1", &port]);
+    let second = MonitoredNode::start(&["--shards", "1", "--replicaof", "127.0.0.1", &port]);
     let (bus, other) = (free_port(), free_port());
     let of_cluster = |port: u16| {
         let (port, join) = (port.to_string(), format!("127.0.0.1:1@{bus}"));
-        let words = ["--pool", "none", "--shards", "1", "--cluster-enabled", "yes"];
-        let places = ["--cluster-port", &port, "--cluster-join", &join];
-        Watched::start(&[&words[..], &places].concat())
+        let args = ["--pool", "none", "--shards", "1", "--cluster-enabled", "yes"];
+        let cluster_args = ["--cluster-port", &port, "--cluster-join", &join];
+        MonitoredNode::start(&[&args[..], &cluster_args].concat())
     };
     let (third, fourth) = (of_cluster(bus), of_cluster(other));
-    let id = reply(&Wire::connect(third.node.address()).text(&["CLUSTER", "MYID"]));
-    let mut wire = Wire::connect(fourth.node.address());
-    let until = Instant::now() + PATIENCE;
+    let id = reply(&RawClient::connect(third.node.address()).call(&["CLUSTER", "MYID"]));
+    let mut conn = RawClient::connect(fourth.node.address());
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
     // The ID is unknown until the nodes have met.
-    while reply(&wire.text(&["CLUSTER", "REPLICATE", &id])) != "OK" {
-        assert!(Instant::now() < until, "{}", fourth.node.log());
+    while reply(&conn.call(&["CLUSTER", "REPLICATE", &id])) != "OK" {
+        assert!(Instant::now() < deadline, "{}", fourth.node.log());
         std::thread::sleep(Duration::from_millis(50));
     }
     let mut all = first.samples("redis_connected_slave_offset_bytes");
@@ -119,20 +119,20 @@ fn metrics() -> BTreeSet<String> {
 }
 
 /// The EagleDB metric names in a query.
-fn named(query: &str) -> impl Iterator<Item = &str> {
-    let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| word.starts_with("eagle_") || word.starts_with("redis_"))
+fn metric_names(query: &str) -> impl Iterator<Item = &str> {
+    let args = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    args.filter(|word| word.starts_with("eagle_") || word.starts_with("redis_"))
 }
 
 /// Collects every string stored under this key, at any depth.
-fn under<'a>(json: &'a Json, key: &str, found: &mut Vec<&'a str>) {
+fn collect_strings<'a>(json: &'a Json, key: &str, found: &mut Vec<&'a str>) {
     match json {
-        Json::Array(items) => items.iter().for_each(|item| under(item, key, found)),
+        Json::Array(items) => items.iter().for_each(|item| collect_strings(item, key, found)),
         Json::Object(fields) => {
             for (name, value) in fields {
                 match value {
-                    Json::String(text) if name == key => found.push(text),
-                    other => under(other, key, found),
+                    Json::String(string) if name == key => found.push(string),
+                    other => collect_strings(other, key, found),
                 }
             }
         }
@@ -141,14 +141,18 @@ fn under<'a>(json: &'a Json, key: &str, found: &mut Vec<&'a str>) {
 }
 
 #[test]
-fn the_configuration_is_what_the_table_gives_and_starts_a_node() {
+fn the_shipped_configuration_is_current_and_starts_a_node() {
     // If this fails: eagle-node generate config >deploy/eagledb.conf. The node reads it as its
     // configuration file.
     let (code, generated) = run_eagledb(&["generate", "config"]);
     assert_eq!(code, 0);
-    assert!(text("eagledb.conf") == generated, "eagle-node generate config >deploy/eagledb.conf");
+    assert!(
+        read_deploy_file("eagledb.conf") == generated,
+        "eagle-node generate config >deploy/eagledb.conf"
+    );
     let path = deploy().join("eagledb.conf");
-    let node = Process::eagledb(&[path.to_str().expect("text"), "--pool", "none", "--shards", "1"]);
+    let node =
+        ServerProcess::eagledb(&[path.to_str().expect("text"), "--pool", "none", "--shards", "1"]);
     assert!(!node.log().contains("WARN"), "{}", node.log());
 }
 
@@ -161,12 +165,12 @@ fn the_man_page_is_clean_and_shells_take_the_completions() {
         fs::write(dir.path().join(what), run_eagledb(&["generate", what]).1).expect("written");
     }
     let file = |what: &str| dir.path().join(what).display().to_string();
-    if have("groff") {
+    if is_installed("groff") {
         let output = Command::new("groff")
             .args(["-man", "-Tutf8", "-ww", "-z", &file("man")])
             .output()
             .expect("groff runs");
-        assert_eq!(said(&output), "");
+        assert_eq!(output_text(&output), "");
     }
     let script = format!(
         "source {}; COMP_WORDS=(eagle-node --maxmemory-policy allkeys-l); COMP_CWORD=2; \
@@ -174,25 +178,26 @@ fn the_man_page_is_clean_and_shells_take_the_completions() {
         file("bash")
     );
     let output = Command::new("bash").args(["-c", &script]).output().expect("bash runs");
-    assert_eq!(said(&output).trim(), "allkeys-lru allkeys-lfu allkeys-lrm");
+    assert_eq!(output_text(&output).trim(), "allkeys-lru allkeys-lfu allkeys-lrm");
     for shell in ["zsh", "fish"] {
-        if have(shell) {
+        if is_installed(shell) {
             let output = Command::new(shell).args(["-n", &file(shell)]).output().expect("it runs");
-            assert!(output.status.success(), "{shell}: {}", said(&output));
+            assert!(output.status.success(), "{shell}: {}", output_text(&output));
         }
     }
 }
 
 #[test]
-fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
+fn dashboard_and_alerts_use_existing_metrics() {
     // Every metric in a query exists, each panel has a query, and each alert has an action.
     let metrics = metrics();
-    let dashboard: Json = serde_json::from_str(&text("monitoring/dashboard.json")).expect("JSON");
+    let dashboard: Json =
+        serde_json::from_str(&read_deploy_file("monitoring/dashboard.json")).expect("JSON");
     let mut queries = Vec::new();
-    under(&dashboard, "expr", &mut queries);
-    under(&dashboard, "query", &mut queries);
+    collect_strings(&dashboard, "expr", &mut queries);
+    collect_strings(&dashboard, "query", &mut queries);
     assert!(queries.len() > 30, "{}", queries.len());
-    let alerts = text("monitoring/alerts.yml");
+    let alerts = read_deploy_file("monitoring/alerts.yml");
     let count = |word: &str| alerts.matches(word).count();
     assert!(count("- alert:") > 10);
     assert_eq!(
@@ -203,7 +208,7 @@ fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
     let expressions = alerts.split("expr:").skip(1);
     queries.extend(expressions.filter_map(|rest| rest.split("labels:").next()));
     for query in queries {
-        for name in named(query) {
+        for name in metric_names(query) {
             assert!(metrics.contains(name), "{name} of {query}");
         }
     }
@@ -218,29 +223,30 @@ fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
 fn alerts_fire_when_they_should() {
     // promtool replays series for each kind of problem, before and after the alert's delay. Every
     // alert has a test case.
-    let (alerts, cases) = (text("monitoring/alerts.yml"), text("monitoring/alerts.test.yml"));
+    let (alerts, cases) =
+        (read_deploy_file("monitoring/alerts.yml"), read_deploy_file("monitoring/alerts.test.yml"));
     for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(cases.contains(&format!("alertname: {name}\n")), "{name} has no case");
     }
-    let Some(folder) = std::env::var_os("EAGLE_PROMETHEUS").map(PathBuf::from) else {
+    let Some(data_dir) = std::env::var_os("EAGLE_PROMETHEUS").map(PathBuf::from) else {
         eprintln!("passed over: no promtool (EAGLE_PROMETHEUS)");
         return;
     };
-    for words in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]]
+    for args in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]]
     {
-        let mut command = Command::new(folder.join("promtool"));
+        let mut command = Command::new(data_dir.join("promtool"));
         let output = command
-            .args(words)
+            .args(args)
             .current_dir(deploy().join("monitoring"))
             .output()
             .expect("promtool runs");
-        assert!(output.status.success(), "{words:?}: {}", said(&output));
+        assert!(output.status.success(), "{args:?}: {}", output_text(&output));
     }
 }
 
 /// The script of the Kubernetes Job that assigns the cluster roles.
-fn job() -> String {
-    let manifest = text("kubernetes/cluster.yaml");
+fn job_script() -> String {
+    let manifest = read_deploy_file("kubernetes/cluster.yaml");
     let (_, commands) = manifest.split_once("            - |\n").expect("a script");
     let lines = commands.lines().map_while(|line| line.strip_prefix("              "));
     lines.map(|line| format!("{line}\n")).collect()
@@ -251,16 +257,17 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     // The first attempt only configured the first node. The Job fails while the second is down, the
     // next attempt completes it, and another is a no-op. Only one assignment keeps each replica off
     // its primary's machine.
-    let mut cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);
+    let mut cluster = TestCluster::start(6, &["--pool", "none", "--shards", "1"]);
     for (node, machine) in ["a", "b", "c", "a", "c", "b"].into_iter().enumerate() {
-        let mut wire = cluster.wire(node);
-        wire.text(&["CONFIG", "SET", "cluster-announce-human-nodename", machine]);
-        let (port, bus) = (cluster.port(node).to_string(), cluster.nodes[node].bus.to_string());
+        let mut conn = cluster.connect(node);
+        conn.call(&["CONFIG", "SET", "cluster-announce-human-nodename", machine]);
+        let (port, bus) =
+            (cluster.port(node).to_string(), cluster.nodes[node].bus_port.to_string());
         if node > 0 {
-            cluster.wire(0).text(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+            cluster.connect(0).call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
         }
     }
-    cluster.wire(0).text(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
+    cluster.connect(0).call(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
     let dir = tempfile::tempdir().expect("a directory");
     let path = std::env::var("PATH").expect("a path");
     let ports: String = (0..6)
@@ -269,43 +276,45 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     let tool = format!(
         "#!/bin/sh\ncase $2 in {ports}esac\nshift 2\nPATH='{path}' exec redis-cli -p $port \"$@\"\n"
     );
-    let place = dir.path().join("redis-cli");
-    fs::write(&place, tool).expect("written");
-    fs::set_permissions(&place, fs::Permissions::from_mode(0o755)).expect("it may run");
+    let tool_path = dir.path().join("redis-cli");
+    fs::write(&tool_path, tool).expect("written");
+    fs::set_permissions(&tool_path, fs::Permissions::from_mode(0o755)).expect("it may run");
     let run = || {
         let mut command = Command::new("sh");
-        command.args(["-euc", &job()]).env("PATH", format!("{}:{path}", dir.path().display()));
+        command
+            .args(["-euc", &job_script()])
+            .env("PATH", format!("{}:{path}", dir.path().display()));
         command.output().expect("it runs")
     };
     let node = &mut cluster.nodes[1];
     node.process.signal("KILL");
-    assert!(node.process.wait(PATIENCE).is_some());
+    assert!(node.process.wait(CLUSTER_TIMEOUT).is_some());
     assert!(!run().status.success());
-    node.begin_again();
-    cluster.wire(1).text(&["CONFIG", "SET", "cluster-announce-human-nodename", "b"]);
+    node.start_again();
+    cluster.connect(1).call(&["CONFIG", "SET", "cluster-announce-human-nodename", "b"]);
     // An attempt takes half a minute if the nodes are busy.
-    let until = Instant::now() + 4 * PATIENCE;
+    let deadline = Instant::now() + 4 * CLUSTER_TIMEOUT;
     loop {
         let output = run();
         if output.status.success() {
             break;
         }
-        assert!(Instant::now() < until, "{}", said(&output));
+        assert!(Instant::now() < deadline, "{}", output_text(&output));
     }
-    assert_eq!(cluster.nodes[0].info("slots_assigned"), "16384");
+    assert_eq!(cluster.nodes[0].cluster_info("slots_assigned"), "16384");
     for (primary, replica) in [(0, 5), (1, 4), (2, 3)] {
-        let nodes = reply(&cluster.wire(0).text(&["CLUSTER", "NODES"]));
+        let nodes = reply(&cluster.connect(0).call(&["CLUSTER", "NODES"]));
         let line = nodes.lines().find(|line| line.starts_with(&cluster.id(replica)));
-        let follows = line.is_some_and(|line| line.contains(&cluster.id(primary)));
-        assert!(follows, "{replica} of {primary}: {nodes}");
+        let is_replica = line.is_some_and(|line| line.contains(&cluster.id(primary)));
+        assert!(is_replica, "{replica} of {primary}: {nodes}");
     }
     assert!(run().status.success());
 }
 
 /// A running script, which is stopped gracefully on drop.
-struct Script(std::process::Child);
+struct ScriptGuard(std::process::Child);
 
-impl Drop for Script {
+impl Drop for ScriptGuard {
     fn drop(&mut self) {
         let ends = Command::new("kill").arg(self.0.id().to_string()).status();
         let _ = ends.and_then(|_| self.0.wait());
@@ -326,51 +335,55 @@ fn the_script_serves_a_cluster_with_replicas() {
             .env("EAGLE_CLUSTER_PORT", port.to_string())
             .stderr(log)
             .spawn();
-        let mut script = Script(script.expect("it runs"));
-        let said = || fs::read_to_string(dir.path().join("said")).expect("text");
-        let until = Instant::now() + 2 * PATIENCE;
-        while !said().contains("the cluster serves") {
+        let mut script = ScriptGuard(script.expect("it runs"));
+        let read_log = || fs::read_to_string(dir.path().join("said")).expect("text");
+        let deadline = Instant::now() + 2 * CLUSTER_TIMEOUT;
+        while !read_log().contains("the cluster serves") {
             let has_ended = script.0.try_wait().expect("a child").is_some();
-            assert!(!has_ended && Instant::now() < until, "{}", said());
+            assert!(!has_ended && Instant::now() < deadline, "{}", read_log());
             std::thread::sleep(Duration::from_millis(100));
         }
         let mut client = ClusterClient::new(port);
         if round == 0 {
-            assert_eq!(reply(&client.ask(&["SET", "key", "value"])), "OK");
+            assert_eq!(reply(&client.request(&["SET", "key", "value"])), "OK");
         }
-        assert_eq!(reply(&client.ask(&["GET", "key"])), "value");
+        assert_eq!(reply(&client.request(&["GET", "key"])), "value");
     }
 }
 
 #[test]
 fn the_unit_is_sound_and_its_sandbox_tight() {
     // systemd-analyze finds nothing wrong with it, and an exposure of at most 2.0 of 10.
-    if !have("systemd-analyze") {
+    if !is_installed("systemd-analyze") {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
     let unit = dir.path().join("eagledb.service");
     // The binary is not installed, so adjust its path.
     let here = eagledb_path().display().to_string();
-    fs::write(&unit, text("systemd/eagledb.service").replace("/usr/bin/eagle-node", &here))
-        .expect("written");
+    fs::write(
+        &unit,
+        read_deploy_file("systemd/eagledb.service").replace("/usr/bin/eagle-node", &here),
+    )
+    .expect("written");
     let output = Command::new("systemd-analyze")
         .args(["verify", "--man=no"])
         .arg(&unit)
         .output()
         .expect("it runs");
-    assert!(output.status.success() && said(&output).is_empty(), "{}", said(&output));
+    assert!(output.status.success() && output_text(&output).is_empty(), "{}", output_text(&output));
     let security = ["security", "--offline=true", "--threshold=20", "--no-pager"];
     let output =
         Command::new("systemd-analyze").args(security).arg(&unit).output().expect("it runs");
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
 }
 
 #[test]
 fn profiles_allow_every_system_call_of_a_node() {
     // Under strace, a node loads, serves, commits, scrubs, checkpoints and shuts down. All its
     // system calls are in the container's profile.
-    let profile: Json = serde_json::from_str(&text("docker/seccomp.json")).expect("JSON");
+    let profile: Json =
+        serde_json::from_str(&read_deploy_file("docker/seccomp.json")).expect("JSON");
     assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
     let allowed: BTreeSet<&str> = profile["syscalls"]
         .as_array()
@@ -396,16 +409,16 @@ fn profiles_allow_every_system_call_of_a_node() {
     ] {
         assert!(!allowed.contains(forbidden), "{forbidden}");
     }
-    if !have("strace") {
+    if !is_installed("strace") {
         return;
     }
-    for called in called_by_a_node() {
+    for called in traced_syscalls() {
         assert!(allowed.contains(called.as_str()), "{called} is not in docker/seccomp.json");
     }
 }
 
 /// The system calls of a node from start to shutdown, over two runs so that the second loads data.
-fn called_by_a_node() -> BTreeSet<String> {
+fn traced_syscalls() -> BTreeSet<String> {
     let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("socket");
     let mut called = BTreeSet::new();
@@ -437,13 +450,13 @@ fn called_by_a_node() -> BTreeSet<String> {
         let mut client = connect(&socket);
         let value = "v".repeat(5000);
         for key in 0..200 {
-            assert_eq!(ask(&mut client, &format!("SET key{key} {value}")), "+OK");
+            assert_eq!(send_line(&mut client, &format!("SET key{key} {value}")), "+OK");
         }
         assert!(
             http::get(SocketAddr::from(([127, 0, 0, 1], admin)), "/metrics")
-                .is_ok_and(|answer| answer.status == 200)
+                .is_ok_and(|response| response.status == 200)
         );
-        assert!(ask(&mut client, "CONFIG SET maxclients 5000").starts_with("+OK"));
+        assert!(send_line(&mut client, "CONFIG SET maxclients 5000").starts_with("+OK"));
         std::io::Write::write_all(&mut client, b"SHUTDOWN\r\n").expect("written");
         assert!(child.wait().expect("it ends").success());
         let lines = fs::read_to_string(&trace).expect("a trace");
@@ -463,18 +476,18 @@ fn called_by_a_node() -> BTreeSet<String> {
 }
 
 fn connect(path: &Path) -> std::os::unix::net::UnixStream {
-    let until = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match std::os::unix::net::UnixStream::connect(path) {
             Ok(stream) => return stream,
-            Err(error) => assert!(Instant::now() < until, "{error}"),
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Sends a request and returns its one-line reply. Retries while the node is loading.
-fn ask(stream: &mut std::os::unix::net::UnixStream, request: &str) -> String {
+fn send_line(stream: &mut std::os::unix::net::UnixStream, request: &str) -> String {
     loop {
         std::io::Write::write_all(stream, format!("{request}\r\n").as_bytes()).expect("written");
         let mut line = Vec::new();

@@ -8,32 +8,34 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path},
+    raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
-fn ask(wire: &mut Wire, line: &str) -> Value {
-    wire.text(&line.split(' ').collect::<Vec<_>>())
+fn send_command(conn: &mut RawClient, line: &str) -> RespValue {
+    conn.call(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// The timeout for conditions that normally hold quickly.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + WAIT;
-    while !is_so() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// A field of `INFO`.
-fn field(server: &Process, name: &str) -> String {
-    let mut wire = Wire::connect(server.address());
-    let (Value::Bulk(text) | Value::Verbatim { text, .. }) = ask(&mut wire, "INFO") else {
+fn field(server: &ServerProcess, name: &str) -> String {
+    let mut conn = RawClient::connect(server.address());
+    let (RespValue::Bulk(text) | RespValue::Verbatim { text, .. }) =
+        send_command(&mut conn, "INFO")
+    else {
         panic!("a text")
     };
     let text = String::from_utf8(text).expect("text");
@@ -41,33 +43,37 @@ fn field(server: &Process, name: &str) -> String {
     line.unwrap_or_default().to_owned()
 }
 
-fn number(server: &Process, name: &str) -> u64 {
+fn number(server: &ServerProcess, name: &str) -> u64 {
     field(server, name).parse().expect("a number")
 }
 
-fn server() -> Process {
-    Process::eagledb(&["--pool", "none", "--enable-debug-command", "yes"])
+fn server() -> ServerProcess {
+    ServerProcess::eagledb(&["--pool", "none", "--enable-debug-command", "yes"])
 }
 
-fn follow(server: &Process, of: Option<&Process>) {
-    let of = of.map_or("NO ONE".to_owned(), |of| format!("127.0.0.1 {}", of.port()));
-    let reply = ask(&mut Wire::connect(server.address()), &format!("REPLICAOF {of}"));
-    assert_eq!(reply, Value::Simple(b"OK".to_vec()));
+fn set_primary(server: &ServerProcess, primary: Option<&ServerProcess>) {
+    let primary =
+        primary.map_or("NO ONE".to_owned(), |primary| format!("127.0.0.1 {}", primary.port()));
+    let reply =
+        send_command(&mut RawClient::connect(server.address()), &format!("REPLICAOF {primary}"));
+    assert_eq!(reply, RespValue::Simple(b"OK".to_vec()));
 }
 
-fn is_up(server: &Process) -> bool {
+fn is_up(server: &ServerProcess) -> bool {
     field(server, "master_link_status") == "up"
 }
 
-fn have_the_same(servers: &[&Process]) -> bool {
-    let digest = |server: &&Process| ask(&mut Wire::connect(server.address()), "DEBUG DIGEST");
-    let all: Vec<Value> = servers.iter().map(digest).collect();
+fn have_same_data(servers: &[&ServerProcess]) -> bool {
+    let digest = |server: &&ServerProcess| {
+        send_command(&mut RawClient::connect(server.address()), "DEBUG DIGEST")
+    };
+    let all: Vec<RespValue> = servers.iter().map(digest).collect();
     all.windows(2).all(|pair| pair[0] == pair[1])
 }
 
 /// Writes until the server is gone: commands, and transactions over both shards in two databases.
-fn write(server: SocketAddr, name: &str) {
-    let mut wire = Wire::connect(server);
+fn write_until_closed(server: SocketAddr, name: &str) {
+    let mut conn = RawClient::connect(server);
     for round in 0.. {
         for line in [
             "SET %:# #",
@@ -82,7 +88,7 @@ fn write(server: SocketAddr, name: &str) {
         ] {
             let line = line.replace('%', name).replace('#', &round.to_string());
             let request = line.split(' ').map(str::as_bytes).collect::<Vec<_>>();
-            if wire.write(&encode(&request)).is_err() || wire.reply().is_err() {
+            if conn.write(&encode(&request)).is_err() || conn.reply().is_err() {
                 return;
             }
         }
@@ -96,83 +102,86 @@ fn replicas_continue_from_the_new_primary() {
     let mut old = server();
     let replicas = [server(), server()];
     for replica in &replicas {
-        follow(replica, Some(&old));
-        until("its full sync is done", || is_up(replica));
+        set_primary(replica, Some(&old));
+        wait_until("its full sync is done", || is_up(replica));
     }
     thread::scope(|scope| {
         let old = &old;
         for name in ["one", "two"] {
-            scope.spawn(move || write(old.address(), name));
+            scope.spawn(move || write_until_closed(old.address(), name));
         }
         thread::sleep(Duration::from_millis(500));
         old.signal("KILL");
     });
-    old.wait(WAIT).expect("it is killed");
+    old.wait(TIMEOUT).expect("it is killed");
     for replica in &replicas {
-        until("it notices", || !is_up(replica));
+        wait_until("it notices", || !is_up(replica));
     }
     let [one, two] = &replicas;
     let is_first = number(one, "slave_repl_offset") >= number(two, "slave_repl_offset");
     let (new, other) = if is_first { (one, two) } else { (two, one) };
     let (id, offset) = (field(new, "master_replid"), number(new, "slave_repl_offset"));
     assert_eq!(field(other, "master_replid"), id);
-    follow(new, None);
+    set_primary(new, None);
     assert_eq!(field(new, "master_replid2"), id);
     assert!(number(new, "second_repl_offset") > offset);
-    ask(&mut Wire::connect(new.address()), "SET after 1");
-    follow(other, Some(new));
-    until("it continues", || is_up(other) && have_the_same(&[new, other]));
+    send_command(&mut RawClient::connect(new.address()), "SET after 1");
+    set_primary(other, Some(new));
+    wait_until("it continues", || is_up(other) && have_same_data(&[new, other]));
     assert_eq!((number(other, "eagle_link_copies"), number(new, "sync_full")), (1, 0));
     assert_eq!(field(other, "master_replid"), field(new, "master_replid"));
 
     let third = server();
-    follow(&third, Some(new));
-    until("its full sync is done", || is_up(&third));
+    set_primary(&third, Some(new));
+    wait_until("its full sync is done", || is_up(&third));
     new.signal("STOP");
-    follow(other, None);
-    ask(&mut Wire::connect(other.address()), "SET later 1");
-    follow(&third, Some(other));
-    until("it continues", || is_up(&third));
+    set_primary(other, None);
+    send_command(&mut RawClient::connect(other.address()), "SET later 1");
+    set_primary(&third, Some(other));
+    wait_until("it continues", || is_up(&third));
     new.signal("CONT");
-    follow(new, Some(other));
-    until("it continues", || is_up(new) && have_the_same(&[new, other, &third]));
+    set_primary(new, Some(other));
+    wait_until("it continues", || is_up(new) && have_same_data(&[new, other, &third]));
     assert_eq!(number(other, "sync_full"), 0, "{}{}", other.log(), new.log());
 }
 
 /// Stops a server with a signal, and restarts it with the same directory and port.
-fn restart(mut server: Process, signal: &str, arguments: &[&str]) -> Process {
+fn restart(mut server: ServerProcess, signal: &str, arguments: &[&str]) -> ServerProcess {
     server.signal(signal);
-    server.wait(WAIT).expect("it ends");
+    server.wait(TIMEOUT).expect("it ends");
     let arguments = [&["--enable-debug-command", "yes"], arguments].concat();
-    Process::start_at(&eagledb_path(), &server.folder(), server.port(), &[], &arguments)
+    ServerProcess::start_at(&eagledb_path(), &server.dir_handle(), server.port(), &[], &arguments)
         .expect("it starts again")
 }
 
 #[test]
-fn an_orderly_restart_needs_no_copy() {
+fn a_graceful_restart_needs_no_full_sync() {
     // This holds for a replica and for a primary under load. After a crash the replica needs a full
     // sync.
     let [mut primary, mut replica] =
-        [(); 2].map(|()| Process::eagledb(&["--enable-debug-command", "yes"]));
-    let place = replica.dir().join("eagle.place");
-    follow(&replica, Some(&primary));
-    until("its full sync is done", || is_up(&replica));
+        [(); 2].map(|()| ServerProcess::eagledb(&["--enable-debug-command", "yes"]));
+    let position_file = replica.dir().join("eagle.place");
+    set_primary(&replica, Some(&primary));
+    wait_until("its full sync is done", || is_up(&replica));
     let of = format!("127.0.0.1 {}", primary.port());
-    for (signal, copies) in [("TERM", 0), ("KILL", 1), ("TERM", 0)] {
-        ask(&mut Wire::connect(primary.address()), &format!("SET before:{copies} {signal}"));
+    for (signal, full_syncs) in [("TERM", 0), ("KILL", 1), ("TERM", 0)] {
+        send_command(
+            &mut RawClient::connect(primary.address()),
+            &format!("SET before:{full_syncs} {signal}"),
+        );
         replica = restart(replica, signal, &["--replicaof", &of]);
-        assert!(!place.exists(), "it is of no use any more");
-        until("it replicates", || is_up(&replica) && have_the_same(&[&primary, &replica]));
-        assert_eq!(number(&replica, "eagle_link_copies"), copies, "{}", replica.log());
+        assert!(!position_file.exists(), "it is of no use any more");
+        wait_until("it replicates", || is_up(&replica) && have_same_data(&[&primary, &replica]));
+        assert_eq!(number(&replica, "eagle_link_copies"), full_syncs, "{}", replica.log());
     }
     for round in ["one", "two"] {
         primary = thread::scope(|scope| {
             let address = primary.address();
-            scope.spawn(move || write(address, round));
+            scope.spawn(move || write_until_closed(address, round));
             thread::sleep(Duration::from_millis(300));
             restart(primary, "TERM", &[])
         });
-        until("it continues", || is_up(&replica) && have_the_same(&[&primary, &replica]));
+        wait_until("it continues", || is_up(&replica) && have_same_data(&[&primary, &replica]));
         assert_eq!(number(&primary, "sync_full"), 0, "{}", primary.log());
     }
     assert_eq!(number(&replica, "eagle_link_copies"), 0, "{}", replica.log());
@@ -182,37 +191,37 @@ fn an_orderly_restart_needs_no_copy() {
 fn a_transaction_changes_the_role() {
     // As Sentinel does it: the file has the new role when EXEC replies, even if the transaction has
     // locked a key that the link is waiting for.
-    let primary = Process::eagledb(&["--pool", "none"]);
-    let folder = TempDir::new().expect("a directory");
-    let file = folder.path().join("eagle.conf");
+    let primary = ServerProcess::eagledb(&["--pool", "none"]);
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("eagle.conf");
     fs::write(&file, "# mine\n").expect("a file");
     let path = file.to_str().expect("text");
-    let server = Process::start(&eagledb_path(), &[path, "--shards", "2", "--pool", "none"]);
-    let mut wire = Wire::connect(server.address());
-    let follow = format!("REPLICAOF 127.0.0.1 {}", primary.port());
+    let server = ServerProcess::start(&eagledb_path(), &[path, "--shards", "2", "--pool", "none"]);
+    let mut conn = RawClient::connect(server.address());
+    let replicaof = format!("REPLICAOF 127.0.0.1 {}", primary.port());
     for (role, more) in [
-        (&*follow, "PING"),
+        (&*replicaof, "PING"),
         ("SLAVEOF NO ONE", "PING"),
-        (&follow, "GET a"),
+        (&replicaof, "GET a"),
         ("REPLICAOF NO ONE", "GET a"),
     ] {
         for line in ["MULTI", more, role, "CONFIG REWRITE", "CLIENT KILL TYPE normal"] {
-            ask(&mut wire, line);
+            send_command(&mut conn, line);
         }
-        let Value::Array(replies) = ask(&mut wire, "EXEC") else { panic!("it runs") };
-        let ok = Value::Simple(b"OK".to_vec());
+        let RespValue::Array(replies) = send_command(&mut conn, "EXEC") else { panic!("it runs") };
+        let ok = RespValue::Simple(b"OK".to_vec());
         assert_eq!(replies[1..3], [ok.clone(), ok], "{role}: {replies:?}");
         let text = fs::read_to_string(&file).expect("a file");
         let expected = format!("replicaof 127.0.0.1 {}", primary.port());
-        assert_eq!(text.contains(&expected), role == follow, "{role}: {text}");
-        let first = if role == follow { &b"slave"[..] } else { b"master" };
-        let is_first = |found: &[Value]| found[0] == Value::Bulk(first.to_vec());
-        until(
+        assert_eq!(text.contains(&expected), role == replicaof, "{role}: {text}");
+        let first = if role == replicaof { &b"slave"[..] } else { b"master" };
+        let is_first = |found: &[RespValue]| found[0] == RespValue::Bulk(first.to_vec());
+        wait_until(
             "it has its role",
-            || matches!(ask(&mut wire, "ROLE"), Value::Array(found) if is_first(&found)),
+            || matches!(send_command(&mut conn, "ROLE"), RespValue::Array(found) if is_first(&found)),
         );
-        if role == follow {
-            until("its full sync is done", || is_up(&server));
+        if role == replicaof {
+            wait_until("its full sync is done", || is_up(&server));
         }
     }
 }

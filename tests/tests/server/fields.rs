@@ -5,23 +5,23 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
 };
 use tempfile::TempDir;
 
 /// How long a process may take to exit, even on a loaded machine.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The field counts of a packed hash and of a large one.
 const SIZES: [(&str, usize); 2] = [("packed", 40), ("large", 1500)];
 
-fn start(folder: &Arc<TempDir>, checkpoint_bytes: &str) -> (Process, Wire) {
+fn start(dir: &Arc<TempDir>, checkpoint_bytes: &str) -> (ServerProcess, RawClient) {
     let arguments = ["--pool", "file", "--shards", "2", "--checkpoint-bytes", checkpoint_bytes];
-    let node = Process::start_in(&eagledb_path(), folder, &arguments);
-    let wire = Wire::connect(node.address());
-    (node, wire)
+    let node = ServerProcess::start_in(&eagledb_path(), dir, &arguments);
+    let conn = RawClient::connect(node.address());
+    (node, conn)
 }
 
 fn now_ms() -> u64 {
@@ -30,53 +30,59 @@ fn now_ms() -> u64 {
 }
 
 /// Sends a command about fields of a hash.
-fn ask(wire: &mut Wire, command: &[&str], fields: &[String]) -> Value {
+fn field_command(conn: &mut RawClient, command: &[&str], fields: &[String]) -> RespValue {
     let count = fields.len().to_string();
-    let mut words = command.to_vec();
-    words.extend(["FIELDS", &count]);
-    words.extend(fields.iter().map(String::as_str));
-    wire.text(&words)
+    let mut args = command.to_vec();
+    args.extend(["FIELDS", &count]);
+    args.extend(fields.iter().map(String::as_str));
+    conn.call(&args)
 }
 
-/// The fields whose number modulo three is `rest`.
-fn third(size: usize, rest: usize) -> Vec<String> {
-    (0..size).filter(|number| number % 3 == rest).map(|number| format!("field:{number}")).collect()
+/// The fields whose number modulo three is `remainder`.
+fn third(size: usize, remainder: usize) -> Vec<String> {
+    (0..size)
+        .filter(|number| number % 3 == remainder)
+        .map(|number| format!("field:{number}"))
+        .collect()
 }
 
 /// Checks the number of fields of a hash.
-fn assert_len(wire: &mut Wire, key: &str, expected: usize) {
-    assert_eq!(wire.text(&["HLEN", key]), Value::Integer(expected as i64), "{key}");
+fn assert_len(conn: &mut RawClient, key: &str, expected: usize) {
+    assert_eq!(conn.call(&["HLEN", key]), RespValue::Integer(expected as i64), "{key}");
 }
 
 #[test]
-fn fields_keep_their_values_and_times_over_every_end() {
+fn fields_keep_their_values_and_expiries_across_restarts() {
     // A third of the fields expire while the server is down, a third later, and a third never.
     // Kills and shutdowns make it recover from the log, from a checkpoint, and from both.
-    let folder = Arc::new(TempDir::new().expect("a directory"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     let later = now_ms() + 1_000_000;
     for (round, signal) in ["KILL", "TERM", "KILL", "KILL", "TERM"].into_iter().enumerate() {
         // The last two rounds write checkpoints while serving.
-        let (mut node, mut wire) = start(&folder, if round < 3 { "0" } else { "65536" });
+        let (mut node, mut conn) = start(&dir, if round < 3 { "0" } else { "65536" });
         let soon = now_ms() + 2500;
         for (name, size) in SIZES {
             let key = format!("{name}:{round}");
             let pairs = (0..size)
                 .flat_map(|number| [format!("field:{number}"), format!("{round}.{number}")]);
-            let words: Vec<String> =
+            let args: Vec<String> =
                 ["HSET".to_owned(), key.clone()].into_iter().chain(pairs).collect();
-            let words: Vec<&str> = words.iter().map(String::as_str).collect();
-            assert_eq!(wire.text(&words), Value::Integer(size as i64));
-            for (rest, time) in [(0, later + round as u64), (1, soon)] {
-                let set =
-                    ask(&mut wire, &["HPEXPIREAT", &key, &time.to_string()], &third(size, rest));
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            assert_eq!(conn.call(&args), RespValue::Integer(size as i64));
+            for (remainder, time) in [(0, later + round as u64), (1, soon)] {
+                let set = field_command(
+                    &mut conn,
+                    &["HPEXPIREAT", &key, &time.to_string()],
+                    &third(size, remainder),
+                );
                 assert_eq!(
                     set,
-                    Value::Array(vec![Value::Integer(1); third(size, rest).len()]),
+                    RespValue::Array(vec![RespValue::Integer(1); third(size, remainder).len()]),
                     "{key}"
                 );
             }
             let gone = format!("gone:{name}:{round}");
-            wire.text(&[
+            conn.call(&[
                 "HSETEX",
                 &gone,
                 "PXAT",
@@ -90,37 +96,41 @@ fn fields_keep_their_values_and_times_over_every_end() {
             ]);
         }
         node.signal(signal);
-        node.wait(WAIT).expect("it ends");
+        node.wait(TIMEOUT).expect("it ends");
         std::thread::sleep(Duration::from_millis(soon.saturating_sub(now_ms()) + 1));
-        let (mut node, mut wire) = start(&folder, "0");
+        let (mut node, mut conn) = start(&dir, "0");
         for (before, (name, size)) in
             (0..=round).flat_map(|before| SIZES.map(|size| (before, size)))
         {
             let key = format!("{name}:{before}");
-            assert_len(&mut wire, &key, size - third(size, 1).len());
+            assert_len(&mut conn, &key, size - third(size, 1).len());
             let times = [
-                Value::Integer((later + before as u64) as i64),
-                Value::Integer(-2),
-                Value::Integer(-1),
+                RespValue::Integer((later + before as u64) as i64),
+                RespValue::Integer(-2),
+                RespValue::Integer(-1),
             ];
-            for (rest, time) in times.into_iter().enumerate() {
-                let fields = third(size, rest);
-                let found = ask(&mut wire, &["HPEXPIRETIME", &key], &fields);
-                assert_eq!(found, Value::Array(vec![time; fields.len()]), "{key}, round {round}");
+            for (remainder, time) in times.into_iter().enumerate() {
+                let fields = third(size, remainder);
+                let found = field_command(&mut conn, &["HPEXPIRETIME", &key], &fields);
+                assert_eq!(
+                    found,
+                    RespValue::Array(vec![time; fields.len()]),
+                    "{key}, round {round}"
+                );
             }
-            let value = Value::Bulk(format!("{before}.3").into_bytes());
-            assert_eq!(wire.text(&["HGET", &key, "field:3"]), value, "{key}");
+            let value = RespValue::Bulk(format!("{before}.3").into_bytes());
+            assert_eq!(conn.call(&["HGET", &key, "field:3"]), value, "{key}");
             let gone = format!("gone:{name}:{before}");
-            assert_eq!(wire.text(&["HGETALL", &gone]), Value::Array(Vec::new()), "{gone}");
+            assert_eq!(conn.call(&["HGETALL", &gone]), RespValue::Array(Vec::new()), "{gone}");
         }
         // Keys without remaining fields are removed without being accessed.
-        let keys = Value::Integer(2 * (round as i64 + 1));
-        let until = std::time::Instant::now() + WAIT;
-        while wire.text(&["DBSIZE"]) != keys {
-            assert!(std::time::Instant::now() < until, "DBSIZE is {:?}", wire.text(&["DBSIZE"]));
+        let keys = RespValue::Integer(2 * (round as i64 + 1));
+        let deadline = std::time::Instant::now() + TIMEOUT;
+        while conn.call(&["DBSIZE"]) != keys {
+            assert!(std::time::Instant::now() < deadline, "DBSIZE is {:?}", conn.call(&["DBSIZE"]));
             std::thread::sleep(Duration::from_millis(20));
         }
         node.signal(if round % 2 == 0 { "TERM" } else { "KILL" });
-        node.wait(WAIT).expect("it ends");
+        node.wait(TIMEOUT).expect("it ends");
     }
 }

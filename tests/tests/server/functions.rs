@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
 };
 
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('add', function(keys, args) \
@@ -17,9 +17,9 @@ fn endless(body: &str) -> String {
     format!("while true do {body} end")
 }
 
-fn error(reply: &Value) -> String {
+fn error(reply: &RespValue) -> String {
     match reply {
-        Value::Error(line) => String::from_utf8_lossy(line).into_owned(),
+        RespValue::Error(line) => String::from_utf8_lossy(line).into_owned(),
         other => panic!("an error, not {other:?}"),
     }
 }
@@ -27,48 +27,57 @@ fn error(reply: &Value) -> String {
 #[test]
 fn functions_outlive_a_crash() {
     // Each change, including a deletion, survives kill -9, on whichever core the client is.
-    let mut node = Process::eagledb(&["--shards", "2", "--pool", "file"]);
-    let folder = node.folder();
+    let mut node = ServerProcess::eagledb(&["--shards", "2", "--pool", "file"]);
+    let dir = node.dir_handle();
     for round in 0..3 {
-        let mut wire = Wire::connect(node.address());
+        let mut conn = RawClient::connect(node.address());
         let loaded = if round == 0 {
             vec!["FUNCTION", "LOAD", LIBRARY]
         } else {
             vec!["FUNCTION", "LOAD", "REPLACE", LIBRARY]
         };
-        assert_eq!(wire.text(&loaded), Value::Bulk(b"lib".to_vec()));
-        assert_eq!(wire.text(&["FCALL", "add", "1", "n", "5"]), Value::Integer(5 * (round + 1)));
+        assert_eq!(conn.call(&loaded), RespValue::Bulk(b"lib".to_vec()));
+        assert_eq!(
+            conn.call(&["FCALL", "add", "1", "n", "5"]),
+            RespValue::Integer(5 * (round + 1))
+        );
         node.signal("KILL");
         node.wait(Duration::from_secs(60)).expect("it ends");
-        node = Process::start_in(&eagledb_path(), &folder, &["--shards", "2", "--pool", "file"]);
+        node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2", "--pool", "file"]);
     }
     for _ in 0..4 {
-        let mut wire = Wire::connect(node.address());
-        assert_eq!(wire.text(&["FCALL", "add", "1", "n", "0"]), Value::Integer(15));
+        let mut conn = RawClient::connect(node.address());
+        assert_eq!(conn.call(&["FCALL", "add", "1", "n", "0"]), RespValue::Integer(15));
     }
     assert_eq!(
-        Wire::connect(node.address()).text(&["FUNCTION", "DELETE", "lib"]),
-        Value::Simple(b"OK".to_vec())
+        RawClient::connect(node.address()).call(&["FUNCTION", "DELETE", "lib"]),
+        RespValue::Simple(b"OK".to_vec())
     );
     node.signal("KILL");
     node.wait(Duration::from_secs(60)).expect("it ends");
-    node = Process::start_in(&eagledb_path(), &folder, &["--shards", "2", "--pool", "file"]);
-    assert_eq!(Wire::connect(node.address()).text(&["FUNCTION", "LIST"]), Value::Array(Vec::new()));
+    node = ServerProcess::start_in(&eagledb_path(), &dir, &["--shards", "2", "--pool", "file"]);
+    assert_eq!(
+        RawClient::connect(node.address()).call(&["FUNCTION", "LIST"]),
+        RespValue::Array(Vec::new())
+    );
 }
 
 #[test]
 fn libraries_cross_between_servers() {
     // By FUNCTION DUMP and RESTORE, both ways.
-    let (node, redis) = (Process::eagledb(&["--shards", "2"]), Process::redis());
+    let (node, redis) = (ServerProcess::eagledb(&["--shards", "2"]), ServerProcess::redis());
     for (from, to) in [(&node, &redis), (&redis, &node)] {
-        let (mut from, mut to) = (Wire::connect(from.address()), Wire::connect(to.address()));
-        from.text(&["FUNCTION", "FLUSH"]);
-        from.text(&["FUNCTION", "LOAD", LIBRARY]);
-        let Value::Bulk(payload) = from.text(&["FUNCTION", "DUMP"]) else { panic!("a payload") };
+        let (mut from, mut to) =
+            (RawClient::connect(from.address()), RawClient::connect(to.address()));
+        from.call(&["FUNCTION", "FLUSH"]);
+        from.call(&["FUNCTION", "LOAD", LIBRARY]);
+        let RespValue::Bulk(payload) = from.call(&["FUNCTION", "DUMP"]) else {
+            panic!("a payload")
+        };
         to.send(&[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"]);
-        assert_eq!(to.reply().expect("a reply"), Value::Simple(b"OK".to_vec()));
-        to.text(&["DEL", "n"]);
-        assert_eq!(to.text(&["FCALL", "add", "1", "n", "7"]), Value::Integer(7));
+        assert_eq!(to.reply().expect("a reply"), RespValue::Simple(b"OK".to_vec()));
+        to.call(&["DEL", "n"]);
+        assert_eq!(to.call(&["FCALL", "add", "1", "n", "7"]), RespValue::Integer(7));
     }
 }
 
@@ -76,63 +85,64 @@ fn libraries_cross_between_servers() {
 fn an_endless_script_holds_its_own_keys_only() {
     // Other clients on all cores continue. Those that need its key get BUSY after the threshold,
     // and the script can be killed.
-    let node = Process::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
-    let mut script = Wire::connect(node.address());
-    let mut others: Vec<Wire> = (0..4).map(|_| Wire::connect(node.address())).collect();
+    let node = ServerProcess::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
+    let mut script = RawClient::connect(node.address());
+    let mut others: Vec<RawClient> = (0..4).map(|_| RawClient::connect(node.address())).collect();
     let source = endless("redis.call('GET', KEYS[1])");
     script.send(&[b"EVAL", source.as_bytes(), b"1", b"held"]);
     std::thread::sleep(Duration::from_millis(50));
     for (number, other) in others.iter_mut().enumerate() {
         for key in 0..5 {
             let key = format!("free:{number}:{key}");
-            assert_eq!(other.text(&["SET", &key, "1"]), Value::Simple(b"OK".to_vec()));
+            assert_eq!(other.call(&["SET", &key, "1"]), RespValue::Simple(b"OK".to_vec()));
             let own = "return redis.call('INCR', KEYS[1])";
-            assert_eq!(other.text(&["EVAL", own, "1", &key]), Value::Integer(2));
+            assert_eq!(other.call(&["EVAL", own, "1", &key]), RespValue::Integer(2));
         }
     }
     // The request waits at first, and then gets BUSY.
-    assert!(error(&others[0].text(&["GET", "held"])).starts_with("BUSY "));
-    assert!(error(&others[1].text(&["GET", "held"])).starts_with("BUSY "));
-    assert!(error(&others[1].text(&["FUNCTION", "KILL"])).starts_with("BUSY "));
-    assert_eq!(others[2].text(&["SCRIPT", "KILL"]), Value::Simple(b"OK".to_vec()));
+    assert!(error(&others[0].call(&["GET", "held"])).starts_with("BUSY "));
+    assert!(error(&others[1].call(&["GET", "held"])).starts_with("BUSY "));
+    assert!(error(&others[1].call(&["FUNCTION", "KILL"])).starts_with("BUSY "));
+    assert_eq!(others[2].call(&["SCRIPT", "KILL"]), RespValue::Simple(b"OK".to_vec()));
     let line = error(&script.reply().expect("a reply"));
     assert!(line.starts_with("ERR Script killed by user with SCRIPT KILL. script: "), "{line}");
-    assert_eq!(others[0].text(&["GET", "held"]), Value::Null);
-    assert!(error(&others[0].text(&["SCRIPT", "KILL"])).starts_with("NOTBUSY "));
+    assert_eq!(others[0].call(&["GET", "held"]), RespValue::Null);
+    assert!(error(&others[0].call(&["SCRIPT", "KILL"])).starts_with("NOTBUSY "));
 }
 
 #[test]
-fn an_endless_script_that_uses_any_key_leaves_others_an_answer() {
+fn an_endless_script_that_locks_all_keys_makes_others_get_busy() {
     // As in Redis they get BUSY, while PING and INFO work. A script that catches errors can be
     // killed too.
-    let node = Process::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
-    let (mut script, mut other) = (Wire::connect(node.address()), Wire::connect(node.address()));
+    let node = ServerProcess::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
+    let (mut script, mut other) =
+        (RawClient::connect(node.address()), RawClient::connect(node.address()));
     let source = endless("pcall(redis.call, 'GET', 'any')");
     script.send(&[b"EVAL", source.as_bytes(), b"0"]);
     std::thread::sleep(Duration::from_millis(50));
-    assert!(error(&other.text(&["GET", "x"])).starts_with("BUSY "));
+    assert!(error(&other.call(&["GET", "x"])).starts_with("BUSY "));
     for request in [
         &["SET", "x", "1"][..],
         &["EVAL", "return 1", "0"],
         &["MGET", "a", "b", "c", "d"],
         &["DBSIZE"],
     ] {
-        assert!(error(&other.text(request)).starts_with("BUSY "), "{request:?}");
+        assert!(error(&other.call(request)).starts_with("BUSY "), "{request:?}");
     }
-    assert_eq!(other.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
-    assert_eq!(other.text(&["SCRIPT", "KILL"]), Value::Simple(b"OK".to_vec()));
+    assert_eq!(other.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
+    assert_eq!(other.call(&["SCRIPT", "KILL"]), RespValue::Simple(b"OK".to_vec()));
     assert!(error(&script.reply().expect("a reply")).starts_with("ERR Script killed by user"));
     // A script that has written runs until it finishes.
     let writes =
         "redis.call('SET', 'x', 1) while redis.call('TIME')[1] - ARGV[1] < 2 do end return 7";
-    let Value::Array(time) = other.text(&["TIME"]) else { panic!("a time") };
-    let Value::Bulk(seconds) = &time[0] else { panic!("seconds") };
+    let RespValue::Array(time) = other.call(&["TIME"]) else { panic!("a time") };
+    let RespValue::Bulk(seconds) = &time[0] else { panic!("seconds") };
     script.send(&[b"EVAL", writes.as_bytes(), b"0", seconds]);
     std::thread::sleep(Duration::from_millis(50));
-    assert!(error(&other.text(&["GET", "x"])).starts_with("BUSY "));
-    assert!(error(&other.text(&["SCRIPT", "KILL"])).starts_with("UNKILLABLE "));
-    assert_eq!(script.reply().expect("a reply"), Value::Integer(7));
-    assert_eq!(other.text(&["GET", "x"]), Value::Bulk(b"1".to_vec()));
+    assert!(error(&other.call(&["GET", "x"])).starts_with("BUSY "));
+    assert!(error(&other.call(&["SCRIPT", "KILL"])).starts_with("UNKILLABLE "));
+    assert_eq!(script.reply().expect("a reply"), RespValue::Integer(7));
+    assert_eq!(other.call(&["GET", "x"]), RespValue::Bulk(b"1".to_vec()));
 }
 
 #[test]
@@ -141,24 +151,24 @@ fn a_script_may_use_keys_that_it_does_not_declare() {
     // in the rare case that it has.
     const HIDDEN: &str = "local key = KEYS[1] local other = {key} key, other[1] = ARGV[1], 1 \
                           return redis.call('INCR', key)";
-    let node = Process::eagledb(&["--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
+    let mut conn = RawClient::connect(node.address());
     for (number, key) in (1..).zip(["a", "a", "a"]) {
-        assert_eq!(wire.text(&["EVAL", HIDDEN, "1", "x", key]), Value::Integer(number));
+        assert_eq!(conn.call(&["EVAL", HIDDEN, "1", "x", key]), RespValue::Integer(number));
     }
-    assert_eq!(wire.text(&["EVAL", "return redis.call('INCR', 'a')", "0"]), Value::Integer(4));
+    assert_eq!(conn.call(&["EVAL", "return redis.call('INCR', 'a')", "0"]), RespValue::Integer(4));
     assert_eq!(
-        wire.text(&["CONFIG", "SET", "script-undeclared-keys", "no"]),
-        Value::Simple(b"OK".to_vec())
+        conn.call(&["CONFIG", "SET", "script-undeclared-keys", "no"]),
+        RespValue::Simple(b"OK".to_vec())
     );
-    let line = error(&wire.text(&["EVAL", "return redis.call('INCR', 'a')", "0"]));
+    let line = error(&conn.call(&["EVAL", "return redis.call('INCR', 'a')", "0"]));
     assert!(
         line.starts_with("ERR Script attempted to access a key that it did not declare script: "),
         "{line}"
     );
     assert_eq!(
-        wire.text(&["EVAL", "return redis.call('INCR', KEYS[1])", "1", "a"]),
-        Value::Integer(5)
+        conn.call(&["EVAL", "return redis.call('INCR', KEYS[1])", "1", "a"]),
+        RespValue::Integer(5)
     );
 }
 
@@ -171,14 +181,14 @@ fn no_key_expires_while_a_script_runs() {
                           150000 repeat for i = 1, 10000 do end until us() > until_us return \
                           {before, redis.call('EXISTS', KEYS[1])}";
     for pool in ["file", "none"] {
-        let node = Process::eagledb(&["--shards", "2", "--pool", pool]);
-        let mut wire = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&["--shards", "2", "--pool", pool]);
+        let mut conn = RawClient::connect(node.address());
         for key in ["a", "b", "c", "d"] {
-            wire.text(&["SET", key, "v", "PX", "100"]);
-            let seen = wire.text(&["EVAL", SCRIPT, "1", key]);
-            let both = Value::Array(vec![Value::Integer(1), Value::Integer(1)]);
+            conn.call(&["SET", key, "v", "PX", "100"]);
+            let seen = conn.call(&["EVAL", SCRIPT, "1", key]);
+            let both = RespValue::Array(vec![RespValue::Integer(1), RespValue::Integer(1)]);
             assert_eq!(seen, both, "{key}, pool {pool}");
-            assert_eq!(wire.text(&["EXISTS", key]), Value::Integer(0));
+            assert_eq!(conn.call(&["EXISTS", key]), RespValue::Integer(0));
         }
     }
 }

@@ -6,14 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
-    wire::{Wire, encode},
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
 };
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
 /// Bytes that vary with the offset and the seed.
@@ -24,7 +24,7 @@ fn value(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// A few requests that set values and read them back, and their replies.
-fn pipeline(rng: &mut fastrand::Rng, client: u64) -> (Vec<u8>, Vec<Value>) {
+fn pipeline(rng: &mut fastrand::Rng, client: u64) -> (Vec<u8>, Vec<RespValue>) {
     let (mut requests, mut replies) = (Vec::new(), Vec::new());
     for nth in 0..rng.u8(1..8) {
         let key = format!("{client}:{nth}");
@@ -34,12 +34,12 @@ fn pipeline(rng: &mut fastrand::Rng, client: u64) -> (Vec<u8>, Vec<Value>) {
             (encode(&[b"SET", key.as_bytes(), &value]), encode(&[b"GET", key.as_bytes()]));
         if rng.bool() {
             requests.extend([set, get].concat());
-            replies.extend([ok(), Value::Bulk(value)]);
+            replies.extend([ok(), RespValue::Bulk(value)]);
         } else {
             requests.extend([encode(&[b"MULTI"]), set, get, encode(&[b"EXEC"])].concat());
-            let queued = Value::Simple(b"QUEUED".to_vec());
+            let queued = RespValue::Simple(b"QUEUED".to_vec());
             replies.extend([ok(), queued.clone(), queued]);
-            replies.push(Value::Array(vec![ok(), Value::Bulk(value)]));
+            replies.push(RespValue::Array(vec![ok(), RespValue::Bulk(value)]));
         }
     }
     (requests, replies)
@@ -52,27 +52,27 @@ fn large_requests_arrive_whole_however_they_are_sent() {
     let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed: u64 = seed.unwrap_or_else(|| fastrand::u64(..));
     println!("EAGLE_SEED={seed}");
-    let node = Process::eagledb(&["--shards", "2"]);
+    let node = ServerProcess::eagledb(&["--shards", "2"]);
     let address = node.address();
     thread::scope(|scope| {
         for client in 0..4 {
             scope.spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(seed ^ client);
-                let mut wire = Wire::connect(address);
+                let mut conn = RawClient::connect(address);
                 for round in 0..12 {
                     let (requests, replies) = pipeline(&mut rng, client);
                     let mut rest = &requests[..];
                     while !rest.is_empty() {
                         let below = [50, 20_000, 3_000_000][rng.usize(0..3)];
-                        let (piece, behind) = rest.split_at(rng.usize(1..=below).min(rest.len()));
-                        wire.write(piece).expect("the node reads");
-                        rest = behind;
+                        let (piece, tail) = rest.split_at(rng.usize(1..=below).min(rest.len()));
+                        conn.write(piece).expect("the node reads");
+                        rest = tail;
                         if rng.u8(0..8) == 0 {
                             thread::sleep(Duration::from_millis(1));
                         }
                     }
                     for (nth, reply) in replies.into_iter().enumerate() {
-                        let found = wire.reply().expect("a reply");
+                        let found = conn.reply().expect("a reply");
                         assert!(found == reply, "client {client}, round {round}, reply {nth}");
                     }
                 }
@@ -85,52 +85,52 @@ fn large_requests_arrive_whole_however_they_are_sent() {
 fn a_client_may_leave_in_the_middle_of_a_large_request() {
     // Clients send part of a value, then disconnect or are killed. Others are served, no value is
     // stored, and the node shuts down in time.
-    let mut node = Process::eagledb(&["--shards", "1"]);
-    let mut admin = Wire::connect(node.address());
+    let mut node = ServerProcess::eagledb(&["--shards", "1"]);
+    let mut admin = RawClient::connect(node.address());
     let request = encode(&[b"SET", b"part", &value(1, 1_000_000)]);
     let mut clients = Vec::new();
     for sent in [9_000, 17_000, 100_000, 500_000, 999_999] {
         for _ in 0..2 {
-            let mut wire = Wire::connect(node.address());
-            wire.write(&request[..sent]).expect("the node reads");
-            clients.push(wire);
+            let mut conn = RawClient::connect(node.address());
+            conn.write(&request[..sent]).expect("the node reads");
+            clients.push(conn);
         }
     }
     let sum = |text: &str| -> usize {
         let fields = text.split_whitespace().filter_map(|word| word.strip_prefix("qbuf="));
         fields.map(|bytes| bytes.parse::<usize>().expect("a number")).sum()
     };
-    let until = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(20);
     loop {
-        let Value::Bulk(list) = admin.text(&["CLIENT", "LIST"]) else { panic!("a list") };
+        let RespValue::Bulk(list) = admin.call(&["CLIENT", "LIST"]) else { panic!("a list") };
         if sum(&String::from_utf8_lossy(&list)) >= 2 * (9_000 + 17_000 + 100_000 + 1_499_999) {
             break;
         }
-        assert!(Instant::now() < until, "{}", String::from_utf8_lossy(&list));
+        assert!(Instant::now() < deadline, "{}", String::from_utf8_lossy(&list));
         thread::sleep(Duration::from_millis(5));
     }
     clients.truncate(5);
-    let killed = admin.text(&["CLIENT", "KILL", "TYPE", "normal"]);
-    assert!(matches!(killed, Value::Integer(5..)), "{killed:?}");
-    assert_eq!(admin.text(&["EXISTS", "part"]), Value::Integer(0));
-    let mut last = Wire::connect(node.address());
+    let killed = admin.call(&["CLIENT", "KILL", "TYPE", "normal"]);
+    assert!(matches!(killed, RespValue::Integer(5..)), "{killed:?}");
+    assert_eq!(admin.call(&["EXISTS", "part"]), RespValue::Integer(0));
+    let mut last = RawClient::connect(node.address());
     last.write(&request[..300_000]).expect("the node reads");
-    let begun = Instant::now();
+    let started = Instant::now();
     node.signal("TERM");
     let status = node.wait(Duration::from_secs(30)).expect("it ends");
     assert_eq!(status.code(), Some(0), "{}", node.log());
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 }
 
 #[test]
 fn a_slow_client_is_not_idle_while_it_sends() {
     // A value of 200 KB takes three seconds, which is longer than `timeout`.
-    let node = Process::eagledb(&["--shards", "1", "--timeout", "1"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--shards", "1", "--timeout", "1"]);
+    let mut conn = RawClient::connect(node.address());
     let request = encode(&[b"SET", b"slow", &value(2, 200_000)]);
     for piece in request.chunks(request.len() / 30 + 1) {
-        wire.write(piece).expect("the node reads");
+        conn.write(piece).expect("the node reads");
         thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(wire.reply().expect("a reply"), ok());
+    assert_eq!(conn.reply().expect("a reply"), ok());
 }

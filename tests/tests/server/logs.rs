@@ -6,44 +6,46 @@ use std::{
     process::{Command, Stdio},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
     ports::free_port,
-    process::{NO_ADMIN_PORT, Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{NO_ADMIN_PORT, ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
 #[test]
-fn large_replies_that_wait_for_a_commit_are_noted() {
+fn large_replies_that_wait_for_a_commit_are_logged() {
     // The client replaces values on two shards and gets the old ones, in replies that wait for the
     // pool.
-    let node = Process::eagledb(&["--pool", "file", "--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--pool", "file", "--shards", "2"]);
+    let mut conn = RawClient::connect(node.address());
     let set = ["CONFIG", "SET", "commandlog-reply-larger-than", "1000"];
-    assert_eq!(wire.text(&set), ok());
+    assert_eq!(conn.call(&set), ok());
     let (keys, value) = (["a", "b", "c", "d"], "x".repeat(2000));
     for key in keys {
-        assert_eq!(wire.text(&["SET", key, &value]), ok());
+        assert_eq!(conn.call(&["SET", key, &value]), ok());
     }
     for key in keys {
-        assert!(matches!(wire.text(&["GETSET", key, "y"]), Value::Bulk(old) if old.len() == 2000));
+        assert!(
+            matches!(conn.call(&["GETSET", key, "y"]), RespValue::Bulk(old) if old.len() == 2000)
+        );
     }
     let len = ["COMMANDLOG", "LEN", "large-reply"];
-    assert_eq!(wire.text(&len), Value::Integer(keys.len() as i64));
+    assert_eq!(conn.call(&len), RespValue::Integer(keys.len() as i64));
 }
 
 #[test]
-fn lines_say_whose_they_are_and_nothing_secret() {
+fn log_lines_identify_clients_and_hold_no_secrets() {
     // In a JSON log file, client events carry the client's ID and address. At debug level, set at
     // run time, so does each request with its command. No key, value, password, name or client
     // error is logged. The file may be rotated meanwhile.
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("eagle.log");
-    let mut node = Process::eagledb(&[
+    let mut node = ServerProcess::eagledb(&[
         "--pool",
         "none",
         "--shards",
@@ -55,9 +57,9 @@ fn lines_say_whose_they_are_and_nothing_secret() {
         "--log-level",
         "verbose",
     ]);
-    let mut wire = Wire::connect(node.address());
-    let Value::Integer(id) = wire.text(&["CLIENT", "ID"]) else { panic!("an id") };
-    let words: [&[&str]; 8] = [
+    let mut conn = RawClient::connect(node.address());
+    let RespValue::Integer(id) = conn.call(&["CLIENT", "ID"]) else { panic!("an id") };
+    let args: [&[&str]; 8] = [
         &["SET", "hush1", "hush2"],
         &["CONFIG", "SET", "requirepass", "hush3"],
         &["AUTH", "hush3"],
@@ -67,14 +69,14 @@ fn lines_say_whose_they_are_and_nothing_secret() {
         &["GET", "hush1", "hush9"],
         &["MGET", "hush1", "hush2"],
     ];
-    words.iter().for_each(|request| drop(wire.text(request)));
-    assert_eq!(wire.text(&["CONFIG", "SET", "loglevel", "debug"]), ok());
-    words.iter().for_each(|request| drop(wire.text(request)));
+    args.iter().for_each(|request| drop(conn.call(request)));
+    assert_eq!(conn.call(&["CONFIG", "SET", "loglevel", "debug"]), ok());
+    args.iter().for_each(|request| drop(conn.call(request)));
     let moved = dir.path().join("eagle.log.1");
     fs::rename(&path, &moved).expect("moved");
-    assert_eq!(wire.text(&["CONFIG", "SET", "loglevel", "notice"]), ok());
-    wire.text(&["SET", "hush1", "hush2"]);
-    let address = wire.stream().local_addr().expect("bound").to_string();
+    assert_eq!(conn.call(&["CONFIG", "SET", "loglevel", "notice"]), ok());
+    conn.call(&["SET", "hush1", "hush2"]);
+    let address = conn.stream().local_addr().expect("bound").to_string();
     node.signal("TERM");
     assert!(node.wait(std::time::Duration::from_secs(60)).expect("it ends").success());
     let read = |path| fs::read_to_string(path).expect("a log");
@@ -84,27 +86,29 @@ fn lines_say_whose_they_are_and_nothing_secret() {
         .chain(after.lines())
         .map(|line| serde_json::from_str(line).expect("JSON"))
         .collect();
-    let said = |message: &'static str| {
+    let with_message = |message: &'static str| {
         lines.iter().filter(move |line| line["fields"]["message"] == message)
     };
-    let requests =
-        |command: &str| said("executed").filter(|line| line["span"]["command"] == command).count();
+    let requests = |command: &str| {
+        with_message("executed").filter(|line| line["span"]["command"] == command).count()
+    };
     assert_eq!(
         [requests("set"), requests("mget"), requests("auth")],
         [1, 1, 2],
         "only while they were asked for"
     );
-    let of_us = |line: &serde_json::Value| {
+    let is_ours = |line: &serde_json::Value| {
         let spans = line["spans"].as_array().expect("spans");
         spans
             .iter()
             .any(|span| span["name"] == "connection" && span["id"] == id && span["addr"] == address)
     };
     assert!(
-        said("executed").all(of_us) && said("Accepted").filter(|line| of_us(line)).count() == 1
+        with_message("executed").all(is_ours)
+            && with_message("Accepted").filter(|line| is_ours(line)).count() == 1
     );
-    assert!(said("a client changed the configuration: loglevel").count() == 2);
-    assert!(said("a client changed the configuration: loglevel").all(of_us));
+    assert!(with_message("a client changed the configuration: loglevel").count() == 2);
+    assert!(with_message("a client changed the configuration: loglevel").all(is_ours));
     assert!(!before.contains("hush") && !after.contains("hush"), "{before}{after}");
     assert!(after.contains("bye bye"), "the last message is written: {after}");
 }
@@ -136,9 +140,9 @@ fn nobody_waits_for_a_log_that_nobody_reads() {
         assert!(node.try_wait().expect("a child").is_none(), "it runs");
         std::thread::yield_now();
     }
-    let mut wire = Wire::connect(address);
-    let lost = |wire: &mut Wire| {
-        let Value::Bulk(info) = wire.text(&["INFO", "server"]) else { panic!("text") };
+    let mut conn = RawClient::connect(address);
+    let lost = |conn: &mut RawClient| {
+        let RespValue::Bulk(info) = conn.call(&["INFO", "server"]) else { panic!("text") };
         let info = String::from_utf8(info).expect("text");
         let line = info
             .lines()
@@ -146,35 +150,35 @@ fn nobody_waits_for_a_log_that_nobody_reads() {
             .expect("a line");
         line.parse::<u64>().expect("a number")
     };
-    assert_eq!(lost(&mut wire), 0);
+    assert_eq!(lost(&mut conn), 0);
     let requests: Vec<u8> = b"PING\r\n".repeat(1000);
     let mut rounds = 0;
-    while lost(&mut wire) == 0 {
-        wire.write(&requests).expect("it reads");
+    while lost(&mut conn) == 0 {
+        conn.write(&requests).expect("it reads");
         (0..1000).for_each(|_| {
-            assert_eq!(wire.reply().expect("a reply"), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(conn.reply().expect("a reply"), RespValue::Simple(b"PONG".to_vec()));
         });
         rounds += 1;
         assert!(rounds < 1000, "a pipe and a queue hold less than that");
     }
-    assert_eq!(wire.text(&["CONFIG", "SET", "loglevel", "nothing"]), ok());
+    assert_eq!(conn.call(&["CONFIG", "SET", "loglevel", "nothing"]), ok());
     node.kill().expect("it runs");
-    let mut said = Vec::new();
-    node.stdout.take().expect("piped").read_to_end(&mut said).expect("read");
+    let mut output = Vec::new();
+    node.stdout.take().expect("piped").read_to_end(&mut output).expect("read");
     node.wait().expect("a child");
-    assert!(String::from_utf8_lossy(&said).contains("connection{id="));
+    assert!(String::from_utf8_lossy(&output).contains("connection{id="));
 }
 
 #[test]
-fn why_a_node_does_not_start_is_in_its_log_file_too() {
+fn startup_errors_are_also_in_the_log_file() {
     // A port in use gives the same message as on stderr.
-    let stranger = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = stranger.local_addr().expect("bound").port().to_string();
+    let blocker = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = blocker.local_addr().expect("bound").port().to_string();
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.log");
     let arguments = ["--port", &port, "--pool", "none", "--logfile", file.to_str().expect("text")];
-    let (code, said) = run_eagledb(&arguments);
-    assert!(code == 1 && said.contains("Somebody already listens"), "{said}");
+    let (code, output) = run_eagledb(&arguments);
+    assert!(code == 1 && output.contains("Somebody already listens"), "{output}");
     let log = fs::read_to_string(&file).expect("a log");
-    assert!(log.contains(said.trim()), "{log:?} lacks {said:?}");
+    assert!(log.contains(output.trim()), "{log:?} lacks {output:?}");
 }

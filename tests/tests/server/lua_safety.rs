@@ -2,38 +2,38 @@
 
 use std::time::{Duration, Instant};
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{PATIENCE, text},
-    process::Process,
-    wire::Wire,
+    cluster::{CLUSTER_TIMEOUT, text},
+    process::ServerProcess,
+    raw_client::RawClient,
 };
 
 /// Makes the table `many`, which refers 2,000 times to the string `piece` of 1 MiB.
 const MANY_REFERENCES: &str = "local piece = string.rep('x', 2^20) local many = {} \
                            for i = 1, 2000 do many[i] = piece end ";
 
-fn start() -> (Process, Wire) {
-    let node = Process::eagledb(&["--pool", "none", "--busy-reply-threshold", "50"]);
-    let wire = Wire::connect(node.address());
-    (node, wire)
+fn start() -> (ServerProcess, RawClient) {
+    let node = ServerProcess::eagledb(&["--pool", "none", "--busy-reply-threshold", "50"]);
+    let conn = RawClient::connect(node.address());
+    (node, conn)
 }
 
 /// Runs scripts on one connection. Each reply must contain the expected text.
 fn check(cases: &[(&str, &str)]) {
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     for (script, expected) in cases {
-        let reply = text(&wire.text(&["EVAL", script, "0"]));
+        let reply = text(&conn.call(&["EVAL", script, "0"]));
         assert!(reply.contains(expected), "{script:.200}: {reply:.200}");
     }
-    assert_eq!(text(&wire.text(&["PING"])), "PONG");
+    assert_eq!(text(&conn.call(&["PING"])), "PONG");
 }
 
 /// Sends a request until its reply contains a text.
-fn wait_for(wire: &mut Wire, request: &[&str], expected: &str) {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_for(conn: &mut RawClient, request: &[&str], expected: &str) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
     loop {
-        let reply = text(&wire.text(request));
+        let reply = text(&conn.call(request));
         if reply.contains(expected) {
             return;
         }
@@ -136,22 +136,22 @@ fn scripts_cannot_change_what_others_find() {
 #[test]
 fn scripts_cannot_steer_the_collector() {
     // Its settings are ignored, and no finalizer runs, not even when interpreters are closed.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     let script = "collectgarbage('stop') collectgarbage('setstepmul', 1) \
                   collectgarbage('setpause', 2^30) local calls = 0 for i = 1, 300000 do \
                   setmetatable({}, {__gc = function() calls = calls + 1 end, __mode = 'kv'}) end \
                   return {calls, collectgarbage('count') < 20000}";
     for _ in 0..2 {
-        let expected = Value::Array(vec![Value::Integer(0), Value::Integer(1)]);
-        assert_eq!(wire.text(&["EVAL", script, "0"]), expected);
-        assert_eq!(text(&wire.text(&["SCRIPT", "FLUSH"])), "OK");
+        let expected = RespValue::Array(vec![RespValue::Integer(0), RespValue::Integer(1)]);
+        assert_eq!(conn.call(&["EVAL", script, "0"]), expected);
+        assert_eq!(text(&conn.call(&["SCRIPT", "FLUSH"])), "OK");
     }
 }
 
 #[test]
 fn there_is_no_debugger() {
-    let (_node, mut wire) = start();
-    assert!(matches!(wire.text(&["SCRIPT", "DEBUG", "YES"]), Value::Error(_)));
+    let (_node, mut conn) = start();
+    assert!(matches!(conn.call(&["SCRIPT", "DEBUG", "YES"]), RespValue::Error(_)));
 }
 
 #[test]
@@ -216,15 +216,15 @@ fn encoders_obey_the_memory_limit() {
 #[test]
 fn endless_scripts_can_be_killed() {
     // One encodes a table with 2^60 leaves. One catches errors at the limit of nested C calls.
-    let (node, mut wire) = start();
+    let (node, mut conn) = start();
     for script in [
         "local t = {} for i = 1, 60 do t = {t, t} end return cjson.encode(t)",
         "local function dive() pcall(dive) \
          while true do pcall(function() while true do end end) end end dive()",
     ] {
-        wire.send(&[b"EVAL", script.as_bytes(), b"0"]);
-        wait_for(&mut Wire::connect(node.address()), &["SCRIPT", "KILL"], "OK");
-        assert!(text(&wire.reply().expect("a reply")).starts_with("ERR Script killed by user"));
+        conn.send(&[b"EVAL", script.as_bytes(), b"0"]);
+        wait_for(&mut RawClient::connect(node.address()), &["SCRIPT", "KILL"], "OK");
+        assert!(text(&conn.reply().expect("a reply")).starts_with("ERR Script killed by user"));
     }
 }
 
@@ -243,19 +243,19 @@ fn replies_are_bounded_in_depth_and_size() {
             TOO_LARGE,
         ),
     ]);
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     let deep = b"local t = {} for i = 1, 100000 do t = {t} end return t";
     let expected = "*1\r\n".repeat(100) + "-ERR reached lua stack limit\r\n";
-    assert_eq!(wire.raw(&[b"EVAL", deep, b"0"]), expected.as_bytes());
+    assert_eq!(conn.call_raw(&[b"EVAL", deep, b"0"]), expected.as_bytes());
     let large = format!("{MANY_REFERENCES} return {{unpack(many, 1, 20)}}");
-    let piece = Value::Bulk(vec![b'x'; 1 << 20]);
-    assert!(wire.text(&["EVAL", &large, "0"]) == Value::Array(vec![piece; 20]));
+    let piece = RespValue::Bulk(vec![b'x'; 1 << 20]);
+    assert!(conn.call(&["EVAL", &large, "0"]) == RespValue::Array(vec![piece; 20]));
 }
 
 #[test]
 fn a_reply_cannot_forge_another() {
     // Line ends and zero bytes in each kind of line.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     for script in [
         "return redis.error_reply('A b\\0\\r\\n+FORGED')",
         "return redis.status_reply('a\\0\\r\\n+FORGED')",
@@ -266,12 +266,12 @@ fn a_reply_cannot_forge_another() {
         "return '\\r\\n+FORGED",
     ] {
         for protocol in ["2", "3"] {
-            wire.text(&["HELLO", protocol]);
-            wire.raw(&[b"EVAL", script.as_bytes(), b"0"]);
-            assert_eq!(text(&wire.text(&["PING"])), "PONG", "{script}");
+            conn.call(&["HELLO", protocol]);
+            conn.call_raw(&[b"EVAL", script.as_bytes(), b"0"]);
+            assert_eq!(text(&conn.call(&["PING"])), "PONG", "{script}");
         }
     }
-    assert!(!text(&wire.text(&["INFO", "errorstats"])).contains("\n+FORGED"));
+    assert!(!text(&conn.call(&["INFO", "errorstats"])).contains("\n+FORGED"));
 }
 
 #[test]
@@ -326,22 +326,26 @@ fn string_functions_check_their_arguments() {
 fn a_full_sync_does_not_free_a_running_function() {
     // The sync replaces all libraries, and the function keeps running until it is killed.
     let ((primary, mut to_primary), (replica, mut caller)) = (start(), start());
-    to_primary.text(&["SET", "synced", "yes"]);
+    to_primary.call(&["SET", "synced", "yes"]);
     let library = "#!lua name=spin\nredis.register_function{function_name = 'spin', \
                    flags = {'no-writes'}, \
                    callback = function() while true do local t = {} end end}";
-    assert_eq!(text(&caller.text(&["FUNCTION", "LOAD", library])), "spin");
-    let mut other = Wire::connect(replica.address());
+    assert_eq!(text(&caller.call(&["FUNCTION", "LOAD", library])), "spin");
+    let mut other = RawClient::connect(replica.address());
     primary.signal("STOP");
-    other.text(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
+    other.call(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
     caller.send(&[b"FCALL_RO", b"spin", b"0"]);
-    wait_for(&mut other, &["FUNCTION", "STATS"], &format!("{:?}", Value::Bulk(b"spin".to_vec())));
+    wait_for(
+        &mut other,
+        &["FUNCTION", "STATS"],
+        &format!("{:?}", RespValue::Bulk(b"spin".to_vec())),
+    );
     primary.signal("CONT");
     wait_for(&mut to_primary, &["INFO", "stats"], "sync_full:1");
     wait_for(&mut other, &["FUNCTION", "KILL"], "OK");
     assert!(text(&caller.reply().expect("a reply")).starts_with("ERR Script killed by user"));
     wait_for(&mut other, &["GET", "synced"], "yes");
-    assert_eq!(other.text(&["FUNCTION", "LIST"]), Value::Array(Vec::new()));
+    assert_eq!(other.call(&["FUNCTION", "LIST"]), RespValue::Array(Vec::new()));
 }
 
 #[test]

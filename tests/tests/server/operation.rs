@@ -9,24 +9,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{NO_ADMIN_PORT, Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    process::{NO_ADMIN_PORT, ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(text) | Value::Simple(text) | Value::Error(text) => {
+        RespValue::Bulk(text) | RespValue::Simple(text) | RespValue::Error(text) => {
             String::from_utf8_lossy(text).into_owned()
         }
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(" "),
+        RespValue::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(" "),
         other => format!("{other:?}"),
     }
 }
@@ -38,7 +38,7 @@ fn the_log_begins_with_version_process_and_configuration() {
     let file = dir.path().join("eagledb.conf");
     fs::write(&file, "timeout 7\n").expect("written");
     let path = file.to_str().expect("text");
-    let node = Process::eagledb(&[path, "--pool", "none", "--shards", "1"]);
+    let node = ServerProcess::eagledb(&[path, "--pool", "none", "--shards", "1"]);
     let version = run_eagledb(&["--version"]).1;
     let version =
         version.split("v=").nth(1).and_then(|rest| rest.split(' ').next()).expect("a version");
@@ -51,12 +51,12 @@ fn the_log_begins_with_version_process_and_configuration() {
         lines.next().expect("a line").ends_with(&format!("Configuration loaded from {path}")),
         "{log}"
     );
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-    assert!(node.says("No configuration file was named"), "{}", node.log());
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+    assert!(node.wait_for_log("No configuration file was named"), "{}", node.log());
 }
 
 #[test]
-fn files_may_have_bare_names() {
+fn files_may_have_relative_names() {
     // The log, ACL file and certificates are relative to `dir`, and the configuration to the
     // working directory. Each can be rewritten, and no temporary file is left.
     let (start, dir) =
@@ -77,20 +77,23 @@ fn files_may_have_bare_names() {
         .spawn()
         .expect("it starts");
     let socket = dir.path().join("socket");
-    let until = Instant::now() + WAIT;
+    let deadline = Instant::now() + TIMEOUT;
     while UnixStream::connect(&socket).is_err() {
-        assert!(Instant::now() < until && node.try_wait().expect("a child").is_none(), "it serves");
+        assert!(
+            Instant::now() < deadline && node.try_wait().expect("a child").is_none(),
+            "it serves"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
-    let ask = |words: &str| {
+    let send_command = |args: &str| {
         let mut stream = UnixStream::connect(&socket).expect("it serves");
-        std::io::Write::write_all(&mut stream, format!("{words}\r\nQUIT\r\n").as_bytes())
+        std::io::Write::write_all(&mut stream, format!("{args}\r\nQUIT\r\n").as_bytes())
             .expect("written");
         std::io::read_to_string(stream).expect("a reply")
     };
-    assert_eq!(ask("ACL SETUSER eagle on nopass"), "+OK\r\n+OK\r\n");
-    assert_eq!(ask("ACL SAVE"), "+OK\r\n+OK\r\n");
-    assert_eq!(ask("CONFIG REWRITE"), "+OK\r\n+OK\r\n");
+    assert_eq!(send_command("ACL SETUSER eagle on nopass"), "+OK\r\n+OK\r\n");
+    assert_eq!(send_command("ACL SAVE"), "+OK\r\n+OK\r\n");
+    assert_eq!(send_command("CONFIG REWRITE"), "+OK\r\n+OK\r\n");
     node.kill().expect("it runs");
     node.wait().expect("a child");
     let names = |dir: &Path| {
@@ -111,18 +114,18 @@ fn files_may_have_bare_names() {
 }
 
 #[test]
-fn a_second_server_leaves_the_unix_socket_of_a_living_one() {
+fn a_second_server_does_not_take_a_live_unix_socket() {
     // It fails with a reason, and the first server keeps its socket. The socket of a killed server
     // is taken over.
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("socket");
     let socket = path.to_str().expect("text");
     let arguments = ["--pool", "none", "--shards", "1", "--unixsocket", socket];
-    let mut first = Process::eagledb(&arguments);
-    let (code, said) = run_eagledb(&[&["--port", "0"][..], &arguments].concat());
-    let sentence = format!("command line: 'unixsocket': Somebody already listens on '{socket}': ");
-    assert!(code == 1 && said.contains(&sentence), "{said}");
-    let serves = |process: &Process| {
+    let mut first = ServerProcess::eagledb(&arguments);
+    let (code, printed) = run_eagledb(&[&["--port", "0"][..], &arguments].concat());
+    let message = format!("command line: 'unixsocket': Somebody already listens on '{socket}': ");
+    assert!(code == 1 && printed.contains(&message), "{printed}");
+    let serves = |process: &ServerProcess| {
         let mut stream = UnixStream::connect(&path).expect("somebody listens");
         std::io::Write::write_all(&mut stream, b"INFO server\r\nQUIT\r\n").expect("written");
         std::io::read_to_string(stream)
@@ -131,22 +134,22 @@ fn a_second_server_leaves_the_unix_socket_of_a_living_one() {
     };
     assert!(serves(&first));
     first.signal("KILL");
-    first.wait(WAIT).expect("it ends");
-    let mut second = Process::eagledb(&arguments);
+    first.wait(TIMEOUT).expect("it ends");
+    let mut second = ServerProcess::eagledb(&arguments);
     assert!(serves(&second));
     second.signal("TERM");
-    assert!(second.wait(WAIT).expect("it ends").success());
+    assert!(second.wait(TIMEOUT).expect("it ends").success());
     assert!(!path.exists(), "its own is removed");
 }
 
 #[test]
-fn the_oom_score_is_moved_as_redis_moves_it() {
+fn the_oom_score_is_adjusted_as_in_redis() {
     // At startup and at run time, relative and absolute, and back.
     let start = ["--oom-score-adj", "yes", "--oom-score-adj-values", "50", "100", "200"];
-    let ours = Process::eagledb(&[&["--pool", "none", "--shards", "1"][..], &start].concat());
-    let theirs = Process::start(Path::new("redis-server"), &start);
-    let seen = |process: &Process| {
-        let mut wire = Wire::connect(process.address());
+    let ours = ServerProcess::eagledb(&[&["--pool", "none", "--shards", "1"][..], &start].concat());
+    let theirs = ServerProcess::start(Path::new("redis-server"), &start);
+    let seen = |process: &ServerProcess| {
+        let mut conn = RawClient::connect(process.address());
         let score = || {
             fs::read_to_string(format!("/proc/{}/oom_score_adj", process.pid())).expect("a score")
         };
@@ -158,9 +161,9 @@ fn the_oom_score_is_moved_as_redis_moves_it() {
             &["oom-score-adj", "no"],
             &["oom-score-adj-values", "1 2 3"],
         ] {
-            seen.push(text(&wire.text(&[&["CONFIG", "SET"][..], change].concat())));
+            seen.push(text(&conn.call(&[&["CONFIG", "SET"][..], change].concat())));
             seen.push(score());
-            seen.push(text(&wire.text(&["CONFIG", "GET", "oom-score-adj"])));
+            seen.push(text(&conn.call(&["CONFIG", "GET", "oom-score-adj"])));
         }
         seen
     };
@@ -171,12 +174,12 @@ fn the_oom_score_is_moved_as_redis_moves_it() {
 fn a_core_dump_has_what_was_used_and_not_what_is_reserved() {
     // Each shard reserves 256 GiB of address space. The dump's length, holes included, is what a
     // pipe to a collector would carry.
-    let mut node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
+    let mut node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
     let pid = node.pid().to_string();
     let limited =
         Command::new("prlimit").args(["--pid", &pid, "--core=unlimited:unlimited"]).status();
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(wire.text(&["SET", "key", "what a dump is to have"]), ok());
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["SET", "key", "what a dump is to have"]), ok());
     let dumped: u64 =
         dumped_kib(&fs::read_to_string(format!("/proc/{pid}/smaps")).expect("readable"));
     assert!(dumped < 1 << 20, "{dumped} KiB");
@@ -185,7 +188,7 @@ fn a_core_dump_has_what_was_used_and_not_what_is_reserved() {
         return;
     }
     node.signal("ABRT");
-    let status = node.wait(WAIT).expect("it ends");
+    let status = node.wait(TIMEOUT).expect("it ends");
     assert!(status.core_dumped(), "{status}");
     let entries =
         fs::read_dir(node.dir()).expect("a directory").map(|entry| entry.expect("an entry").path());
@@ -214,7 +217,7 @@ fn dumped_kib(smaps: &str) -> u64 {
 }
 
 /// Runs `doctor` under strace with injected system call failures. Returns `None` without strace.
-fn doctor_where(fails: &[&str], arguments: &[&str]) -> Option<String> {
+fn doctor_with_faults(fails: &[&str], arguments: &[&str]) -> Option<String> {
     let output = Command::new("strace")
         .args(["-f", "-qqq", "-o", "/dev/null"])
         .args(fails)
@@ -231,23 +234,28 @@ fn a_profile_that_hides_io_uring_is_not_called_an_old_kernel() {
     // Podman's profile returns ENOSYS. `--seccomp-bpf` simulates such a filter, and its absence a
     // kernel built without io_uring.
     let fails = "--inject=io_uring_setup:error=ENOSYS";
-    let Some(filtered) = doctor_where(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &[])
+    let Some(filtered) =
+        doctor_with_faults(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &[])
     else {
         return;
     };
     assert!(filtered.contains("FAILURE  io_uring       io_uring is forbidden here"), "{filtered}");
-    let lacking = doctor_where(&["--trace=io_uring_setup", fails], &[]).expect("strace is there");
+    let lacking =
+        doctor_with_faults(&["--trace=io_uring_setup", fails], &[]).expect("strace is there");
     assert!(lacking.contains("FAILURE  io_uring       This kernel, Linux "), "{lacking}");
 }
 
 #[test]
-fn folders_without_unnamed_files_are_as_good() {
+fn directories_without_o_tmpfile_are_accepted() {
     // NFS and FUSE reject O_TMPFILE, which pools do not need.
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("text");
     let fails = ["--trace-path", path, "--trace=openat", "--inject=openat:error=EOPNOTSUPP:when=1"];
-    let Some(said) = doctor_where(&fails, &["--dir", path]) else { return };
-    assert!(!said.contains("no file can be made there") && said.contains("  folder "), "{said}");
-    assert!(!said.contains("FAILURE"), "{said}");
+    let Some(printed) = doctor_with_faults(&fails, &["--dir", path]) else { return };
+    assert!(
+        !printed.contains("no file can be made there") && printed.contains("  folder "),
+        "{printed}"
+    );
+    assert!(!printed.contains("FAILURE"), "{printed}");
     assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
 }

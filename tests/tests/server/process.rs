@@ -8,27 +8,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path, run_eagledb},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::{RawClient, encode},
 };
 
-const WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn node(arguments: &[&str]) -> Process {
+fn node(arguments: &[&str]) -> ServerProcess {
     let all: Vec<&str> =
         ["--pool", "none", "--shards", "2"].iter().chain(arguments).copied().collect();
-    Process::eagledb(&all)
+    ServerProcess::eagledb(&all)
 }
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
 /// Reads until the server closes the connection.
 fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
-    stream.set_read_timeout(Some(WAIT)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).expect("the server closes");
     bytes
@@ -39,18 +39,18 @@ fn sigterm_serves_what_has_arrived_and_exits_with_0() {
     // Ten thousand requests are in flight when the signal arrives. Those already read get complete
     // replies, in order.
     let mut node = node(&[]);
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(wire.text(&["SET", "k", "v"]), ok());
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["SET", "k", "v"]), ok());
     let pipeline = encode(&[b"INCR", b"n"]).repeat(10_000);
-    wire.write(&pipeline).expect("written");
-    assert_eq!(wire.reply().expect("a reply"), Value::Integer(1));
+    conn.write(&pipeline).expect("written");
+    assert_eq!(conn.reply().expect("a reply"), RespValue::Integer(1));
     node.signal("TERM");
     let mut expected = 2;
-    while let Ok(reply) = wire.reply() {
-        assert_eq!(reply, Value::Integer(expected));
+    while let Ok(reply) = conn.reply() {
+        assert_eq!(reply, RespValue::Integer(expected));
         expected += 1;
     }
-    let status = node.wait(WAIT).expect("it ends");
+    let status = node.wait(TIMEOUT).expect("it ends");
     assert_eq!(status.code(), Some(0), "{}", node.log());
 }
 
@@ -59,14 +59,14 @@ fn shutdown_ends_the_node() {
     // The command closes the connection without a reply, as Redis does, and the process exits with
     // 0.
     let mut node = node(&[]);
-    let mut wire = Wire::connect(node.address());
-    wire.write(b"SHUTDOWN NOSAVE\r\n").expect("written");
-    assert!(wire.reply().is_err());
-    assert_eq!(node.wait(WAIT).expect("it ends").code(), Some(0), "{}", node.log());
+    let mut conn = RawClient::connect(node.address());
+    conn.write(b"SHUTDOWN NOSAVE\r\n").expect("written");
+    assert!(conn.reply().is_err());
+    assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
 }
 
 #[test]
-fn what_is_missing_to_start_is_one_sentence() {
+fn startup_errors_name_their_cause() {
     // A used port, an unknown directive, a bad value or a missing directory gives exit code 1 and
     // names the cause.
     let taken = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
@@ -93,7 +93,7 @@ fn what_is_missing_to_start_is_one_sentence() {
 }
 
 #[test]
-fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
+fn startup_errors_name_the_directive_its_line_and_the_remedy() {
     // A used port, a missing or read-only directory, or an invalid socket path is set in a file and
     // detected at startup. Errors for low resource limits name the limit to raise.
     let taken = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
@@ -102,7 +102,7 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
     let (dir, file) = (dir.path().to_str().expect("text"), dir.path().join("eagledb.conf"));
     let path = file.to_str().expect("text");
     let here = format!("bind 127.0.0.1\ndir {dir}\n");
-    for (text, place, remedy) in [
+    for (text, location, remedy) in [
         (format!("{here}port {port}\n"), "line 3: 'port': ", "choose another --port."),
         (
             format!("{here}\n# a comment\ndir /nowhere/at/all\n"),
@@ -137,11 +137,11 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
         ),
     ] {
         std::fs::write(&file, &text).expect("written");
-        let (code, said) = run_eagledb(&[path, "--shards", "1"]);
-        let line = said.lines().last().expect("a line");
+        let (code, printed) = run_eagledb(&[path, "--shards", "1"]);
+        let line = printed.lines().last().expect("a line");
         assert!(
-            code == 1 && line.starts_with(&format!("{path}, {place}")) && line.ends_with(remedy),
-            "{text}: {said}"
+            code == 1 && line.starts_with(&format!("{path}, {location}")) && line.ends_with(remedy),
+            "{text}: {printed}"
         );
     }
     for (limit, directive, remedy) in [
@@ -155,10 +155,12 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
         let mut shell = Command::new("bash");
         shell.args(["-c", &format!("{bare}; ulimit {limit}; exec $bare {node}")]);
         let output = shell.output().expect("bash runs");
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(1) && said.contains(directive) && said.contains(remedy),
-            "{limit}: {said}"
+            output.status.code() == Some(1)
+                && printed.contains(directive)
+                && printed.contains(remedy),
+            "{limit}: {printed}"
         );
     }
 }
@@ -171,48 +173,48 @@ fn a_configuration_file_in_redis_grammar_is_the_first_argument() {
     std::fs::write(&file, "# a comment\n\nmaxclients 17\nrequirepass \"pass word\"\ntimeout 42\n")
         .expect("written");
     let path = file.to_str().expect("text").to_owned();
-    let node = Process::eagledb(&[&path, "--pool", "none", "--timeout", "43"]);
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(wire.text(&["PING"]), Value::Error(b"NOAUTH Authentication required.".to_vec()));
-    assert_eq!(wire.text(&["AUTH", "pass word"]), ok());
-    let get = |wire: &mut Wire, name: &str| wire.text(&["CONFIG", "GET", name]);
+    let node = ServerProcess::eagledb(&[&path, "--pool", "none", "--timeout", "43"]);
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(conn.call(&["PING"]), RespValue::Error(b"NOAUTH Authentication required.".to_vec()));
+    assert_eq!(conn.call(&["AUTH", "pass word"]), ok());
+    let get = |conn: &mut RawClient, name: &str| conn.call(&["CONFIG", "GET", name]);
     let pair = |name: &str, value: &str| {
-        Value::Array(vec![
-            Value::Bulk(name.as_bytes().to_vec()),
-            Value::Bulk(value.as_bytes().to_vec()),
+        RespValue::Array(vec![
+            RespValue::Bulk(name.as_bytes().to_vec()),
+            RespValue::Bulk(value.as_bytes().to_vec()),
         ])
     };
-    assert_eq!(get(&mut wire, "maxclients"), pair("maxclients", "17"));
-    assert_eq!(get(&mut wire, "timeout"), pair("timeout", "43"));
+    assert_eq!(get(&mut conn, "maxclients"), pair("maxclients", "17"));
+    assert_eq!(get(&mut conn, "timeout"), pair("timeout", "43"));
 }
 
 #[test]
 fn a_client_over_the_limit_gets_redis_error() {
     // The eleventh client gets an error and is closed. When one leaves, the next is served.
     let node = node(&["--maxclients", "10"]);
-    let mut clients = vec![Wire::connect(node.address())];
+    let mut clients = vec![RawClient::connect(node.address())];
     // Wait until the server has noticed that the startup probe disconnected.
-    let is_alone = |client: &mut Wire| match client.text(&["CLIENT", "LIST"]) {
-        Value::Bulk(list) => list.iter().filter(|byte| **byte == b'\n').count() == 1,
+    let is_alone = |client: &mut RawClient| match client.call(&["CLIENT", "LIST"]) {
+        RespValue::Bulk(list) => list.iter().filter(|byte| **byte == b'\n').count() == 1,
         other => panic!("{other:?}"),
     };
     while !is_alone(&mut clients[0]) {}
-    clients.extend((1..10).map(|_| Wire::connect(node.address())));
+    clients.extend((1..10).map(|_| RawClient::connect(node.address())));
     for client in &mut clients {
-        assert_eq!(client.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(client.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
     }
     let mut late = TcpStream::connect(node.address()).expect("accepted");
     assert_eq!(read_to_end(&mut late), b"-ERR max number of clients reached\r\n");
     drop(clients.pop());
-    let until = Instant::now() + WAIT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let mut next = Wire::connect(node.address());
+        let mut next = RawClient::connect(node.address());
         if next.write(b"PING\r\n").is_ok()
-            && next.reply().is_ok_and(|reply| reply == Value::Simple(b"PONG".to_vec()))
+            && next.reply().is_ok_and(|reply| reply == RespValue::Simple(b"PONG".to_vec()))
         {
             break;
         }
-        assert!(Instant::now() < until, "a client slot is free again");
+        assert!(Instant::now() < deadline, "a client slot is free again");
     }
 }
 
@@ -221,17 +223,17 @@ fn an_idle_client_is_closed_and_a_busy_one_is_not() {
     // With a timeout of one second.
     let node = node(&["--timeout", "1"]);
     let mut idle = TcpStream::connect(node.address()).expect("accepted");
-    let mut busy = Wire::connect(node.address());
+    let mut busy = RawClient::connect(node.address());
     idle.set_nonblocking(true).expect("nonblocking");
-    let until = Instant::now() + WAIT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        assert_eq!(busy.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(busy.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
         match idle.read(&mut [0; 16]) {
             Ok(0) => break,
             Ok(_) => panic!("nothing was asked"),
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
         }
-        assert!(Instant::now() < until, "the idle client is closed");
+        assert!(Instant::now() < deadline, "the idle client is closed");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -240,17 +242,17 @@ fn an_idle_client_is_closed_and_a_busy_one_is_not() {
 fn a_pipeline_is_answered_although_nothing_is_read_meanwhile() {
     // As redis-py does: all requests are written before the first reply is read.
     let node = node(&[]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let value = vec![b'v'; 100];
-    assert_eq!(wire.command(&[b"SET", b"key", &value]), ok());
-    assert_eq!(wire.command(&[b"SET", b"other", &value]), ok());
+    assert_eq!(conn.command(&[b"SET", b"key", &value]), ok());
+    assert_eq!(conn.command(&[b"SET", b"other", &value]), ok());
     let mut pipeline = Vec::new();
     for index in 0..100_000 {
         pipeline.extend(encode(&[b"GET", if index % 2 == 0 { b"key" } else { b"other" }]));
     }
-    wire.write(&pipeline).expect("the server keeps reading");
+    conn.write(&pipeline).expect("the server keeps reading");
     for _ in 0..100_000 {
-        assert_eq!(wire.reply().expect("a reply"), Value::Bulk(value.clone()));
+        assert_eq!(conn.reply().expect("a reply"), RespValue::Bulk(value.clone()));
     }
 }
 
@@ -259,14 +261,14 @@ fn a_slow_reader_is_cut_off_at_its_output_limit() {
     // It never reads, and is closed once its replies exceed the hard limit. Other clients are
     // unaffected.
     let node = node(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
-    let mut other = Wire::connect(node.address());
+    let mut other = RawClient::connect(node.address());
     assert_eq!(other.command(&[b"SET", b"big", &vec![b'v'; 100_000]]), ok());
     let mut slow = TcpStream::connect(node.address()).expect("accepted");
-    slow.set_write_timeout(Some(WAIT)).expect("a timeout");
+    slow.set_write_timeout(Some(TIMEOUT)).expect("a timeout");
     let request = encode(&[b"GET", b"big"]);
     let cut = (0..100_000).any(|_| slow.write_all(&request).is_err());
     // Data in the kernel's buffers may still be read. All replies would be 10 GB.
-    slow.set_read_timeout(Some(WAIT)).expect("a timeout");
+    slow.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let mut left = 100 << 20;
     let mut buffer = vec![0; 1 << 20];
     let mut ended = cut;
@@ -279,21 +281,21 @@ fn a_slow_reader_is_cut_off_at_its_output_limit() {
         }
         assert!(left > 0, "the server closes the connection");
     }
-    assert_eq!(other.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(other.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
 }
 
 #[test]
 fn a_byte_at_a_time_is_enough() {
     // Each byte of a multibulk and an inline request is sent in its own packet.
     let node = node(&[]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let mut bytes = encode(&[b"SET", b"k", b"value"]);
     bytes.extend_from_slice(b"get \"k\"\r\n");
     for byte in bytes {
-        wire.write(&[byte]).expect("written");
+        conn.write(&[byte]).expect("written");
     }
-    assert_eq!(wire.reply().expect("a reply"), ok());
-    assert_eq!(wire.reply().expect("a reply"), Value::Bulk(b"value".to_vec()));
+    assert_eq!(conn.reply().expect("a reply"), ok());
+    assert_eq!(conn.reply().expect("a reply"), RespValue::Bulk(b"value".to_vec()));
 }
 
 #[test]
@@ -309,7 +311,7 @@ fn after_half_close_the_replies_still_come() {
 }
 
 #[test]
-fn a_protocol_error_is_told_in_redis_words_then_the_end() {
+fn a_protocol_error_gets_the_redis_reply_and_a_close() {
     // Complete requests before the error still get replies.
     let node = node(&[]);
     for (bytes, expected) in [
@@ -335,15 +337,15 @@ fn a_large_value_goes_in_and_out() {
     // 64 MB; 512 MB, the limit, with EAGLE_LONG. One byte more than the limit is refused.
     let node = node(&["--proto-max-bulk-len", "512mb"]);
     let len = if std::env::var_os("EAGLE_LONG").is_some() { 512 << 20 } else { 64 << 20 };
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let value: Vec<u8> = (0..len).map(|index: usize| (index / 7) as u8).collect();
-    assert_eq!(wire.command(&[b"SET", b"big", &value]), ok());
-    assert_eq!(wire.text(&["STRLEN", "big"]), Value::Integer(len as i64));
-    assert!(wire.text(&["GET", "big"]) == Value::Bulk(value), "the same bytes");
-    wire.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$536870913\r\n").expect("written");
+    assert_eq!(conn.command(&[b"SET", b"big", &value]), ok());
+    assert_eq!(conn.call(&["STRLEN", "big"]), RespValue::Integer(len as i64));
+    assert!(conn.call(&["GET", "big"]) == RespValue::Bulk(value), "the same bytes");
+    conn.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$536870913\r\n").expect("written");
     assert_eq!(
-        wire.reply().expect("a reply"),
-        Value::Error(b"ERR Protocol error: invalid bulk length".to_vec())
+        conn.reply().expect("a reply"),
+        RespValue::Error(b"ERR Protocol error: invalid bulk length".to_vec())
     );
 }
 
@@ -354,7 +356,7 @@ fn a_unix_socket_serves_too() {
     let path = dir.path().join("eagledb.sock");
     let node = node(&["--unixsocket", path.to_str().expect("text"), "--unixsocketperm", "700"]);
     let mut stream = UnixStream::connect(&path).expect("accepted");
-    stream.set_read_timeout(Some(WAIT)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream.write_all(b"PING\r\n").expect("written");
     let mut reply = [0; 7];
     stream.read_exact(&mut reply).expect("a reply");
@@ -370,15 +372,16 @@ fn two_thousand_connections_are_served() {
     // All are open at once, and each gets two replies. EAGLE_LONG uses ten thousand.
     let count = if std::env::var_os("EAGLE_LONG").is_some() { 9_900 } else { 2_000 };
     let node = node(&[]);
-    let mut wires: Vec<Wire> = (0..count).map(|_| Wire::connect(node.address())).collect();
+    let mut conns: Vec<RawClient> =
+        (0..count).map(|_| RawClient::connect(node.address())).collect();
     for round in 0..2 {
-        for (index, wire) in wires.iter_mut().enumerate() {
-            wire.write(&encode(&[b"ECHO", format!("{round}:{index}").as_bytes()]))
+        for (index, conn) in conns.iter_mut().enumerate() {
+            conn.write(&encode(&[b"ECHO", format!("{round}:{index}").as_bytes()]))
                 .expect("written");
         }
-        for (index, wire) in wires.iter_mut().enumerate() {
-            let expected = Value::Bulk(format!("{round}:{index}").into_bytes());
-            assert_eq!(wire.reply().expect("a reply"), expected);
+        for (index, conn) in conns.iter_mut().enumerate() {
+            let expected = RespValue::Bulk(format!("{round}:{index}").into_bytes());
+            assert_eq!(conn.reply().expect("a reply"), expected);
         }
     }
 }
@@ -388,24 +391,24 @@ fn scan_finds_every_key_on_all_shards() {
     // A full iteration over two shards returns every stable key, while other keys are added and
     // removed.
     let node = node(&[]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     for key in 0..3_000 {
-        wire.write(&encode(&[b"SET", format!("stays:{key}").as_bytes(), b"v"])).expect("written");
+        conn.write(&encode(&[b"SET", format!("stays:{key}").as_bytes(), b"v"])).expect("written");
     }
     for _ in 0..3_000 {
-        assert_eq!(wire.reply().expect("a reply"), ok());
+        assert_eq!(conn.reply().expect("a reply"), ok());
     }
     let mut found = std::collections::BTreeSet::new();
     let mut cursor = b"0".to_vec();
     for round in 0.. {
-        wire.command(&[b"SET", format!("comes:{round}").as_bytes(), b"v"]);
-        wire.command(&[b"DEL", format!("comes:{}", round / 2).as_bytes()]);
-        let Value::Array(parts) =
-            wire.command(&[b"SCAN", &cursor, b"MATCH", b"stays:*", b"COUNT", b"50"])
+        conn.command(&[b"SET", format!("comes:{round}").as_bytes(), b"v"]);
+        conn.command(&[b"DEL", format!("comes:{}", round / 2).as_bytes()]);
+        let RespValue::Array(parts) =
+            conn.command(&[b"SCAN", &cursor, b"MATCH", b"stays:*", b"COUNT", b"50"])
         else {
             panic!("cursor and keys");
         };
-        let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else {
+        let [RespValue::Bulk(next), RespValue::Array(keys)] = &parts[..] else {
             panic!("cursor and keys: {parts:?}")
         };
         found.extend(keys.iter().map(|key| format!("{key:?}")));
@@ -418,8 +421,8 @@ fn scan_finds_every_key_on_all_shards() {
 }
 
 /// A numeric field of INFO.
-fn info_number(wire: &mut Wire, name: &str) -> u64 {
-    let Value::Bulk(text) = wire.text(&["INFO", "everything"]) else { panic!("a text") };
+fn info_number(conn: &mut RawClient, name: &str) -> u64 {
+    let RespValue::Bulk(text) = conn.call(&["INFO", "everything"]) else { panic!("a text") };
     let text = String::from_utf8(text).expect("text");
     let field = text
         .lines()
@@ -429,26 +432,26 @@ fn info_number(wire: &mut Wire, name: &str) -> u64 {
 }
 
 #[test]
-fn what_is_written_after_a_flush_stays_while_its_core_sleeps() {
+fn keys_written_after_a_flush_stay_while_their_core_sleeps() {
     // Both cores were evicting until just before each flush. An earlier read would wake the core
     // that should sleep. A quarter of a second is two of its ticks.
     let node = node(&["--maxmemory", "20mb", "--maxmemory-policy", "allkeys-lru"]);
-    let (mut wire, value) = (Wire::connect(node.address()), [b'v'; 1_000]);
+    let (mut conn, value) = (RawClient::connect(node.address()), [b'v'; 1_000]);
     for round in 0..8 {
         for first in (0..24_000).step_by(500) {
             let names = (first..first + 500).map(|number| format!("key:{number}"));
             let pipeline: Vec<u8> =
                 names.flat_map(|name| encode(&[b"SET", name.as_bytes(), &value])).collect();
-            wire.write(&pipeline).expect("written");
-            (0..500).for_each(|_| assert_eq!(wire.reply().expect("a reply"), ok()));
+            conn.write(&pipeline).expect("written");
+            (0..500).for_each(|_| assert_eq!(conn.reply().expect("a reply"), ok()));
         }
-        assert_eq!(wire.text(&["FLUSHALL"]), ok());
+        assert_eq!(conn.call(&["FLUSHALL"]), ok());
         let names = (0..20).map(|nth| format!("new:{nth}"));
-        names.for_each(|name| assert_eq!(wire.command(&[b"SET", name.as_bytes(), &value]), ok()));
+        names.for_each(|name| assert_eq!(conn.command(&[b"SET", name.as_bytes(), &value]), ok()));
         std::thread::sleep(Duration::from_millis(250));
-        assert_eq!(wire.text(&["DBSIZE"]), Value::Integer(20), "round {round}");
+        assert_eq!(conn.call(&["DBSIZE"]), RespValue::Integer(20), "round {round}");
     }
-    assert!(info_number(&mut wire, "evicted_keys") > 0);
+    assert!(info_number(&mut conn, "evicted_keys") > 0);
 }
 
 #[test]
@@ -457,40 +460,40 @@ fn memory_stays_within_maxmemory_while_ten_times_as_much_is_written() {
     // cores. No write is rejected, and a lower limit is reached without further writes.
     const LIMIT: u64 = 48 << 20;
     let node = node(&["--maxmemory", "48mb", "--maxmemory-policy", "allkeys-lru"]);
-    let mut wire = Wire::connect(node.address());
-    let empty = info_number(&mut wire, "used_memory_rss");
+    let mut conn = RawClient::connect(node.address());
+    let empty = info_number(&mut conn, "used_memory_rss");
     let (value, batch) = ([b'v'; 1_000], 500);
     for first in (0..10 * LIMIT / 1_000).step_by(batch) {
         let names = (first..first + batch as u64).map(|number| format!("key:{number}"));
         let pipeline: Vec<u8> =
             names.flat_map(|name| encode(&[b"SET", name.as_bytes(), &value])).collect();
-        wire.write(&pipeline).expect("written");
+        conn.write(&pipeline).expect("written");
         for _ in 0..batch {
-            assert_eq!(wire.reply().expect("a reply"), ok());
+            assert_eq!(conn.reply().expect("a reply"), ok());
         }
     }
     // Memory is fully used now, and dead records are compacted away shortly after.
-    let full = info_number(&mut wire, "used_memory");
+    let full = info_number(&mut conn, "used_memory");
     assert!(full < LIMIT * 102 / 100 && full > LIMIT * 8 / 10, "{full} of {LIMIT}");
     std::thread::sleep(Duration::from_millis(1_500));
     let (used, resident) =
-        (info_number(&mut wire, "used_memory"), info_number(&mut wire, "used_memory_rss"));
+        (info_number(&mut conn, "used_memory"), info_number(&mut conn, "used_memory_rss"));
     assert!(used <= LIMIT, "{used} of {LIMIT}");
     assert!(
         resident - empty < LIMIT * 102 / 100 + (12 << 20),
         "{resident} resident, {empty} when it was empty"
     );
-    assert!(info_number(&mut wire, "evicted_keys") > 8 * LIMIT / 1_000);
-    assert_eq!(info_number(&mut wire, "current_eviction_exceeded_time"), 0);
-    assert_eq!(wire.text(&["CONFIG", "SET", "maxmemory", "16mb"]), ok());
-    let deadline = Instant::now() + WAIT;
-    while info_number(&mut wire, "used_memory") > 16 << 20 {
+    assert!(info_number(&mut conn, "evicted_keys") > 8 * LIMIT / 1_000);
+    assert_eq!(info_number(&mut conn, "current_eviction_exceeded_time"), 0);
+    assert_eq!(conn.call(&["CONFIG", "SET", "maxmemory", "16mb"]), ok());
+    let deadline = Instant::now() + TIMEOUT;
+    while info_number(&mut conn, "used_memory") > 16 << 20 {
         assert!(
             Instant::now() < deadline,
             "{} is used still",
-            info_number(&mut wire, "used_memory")
+            info_number(&mut conn, "used_memory")
         );
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(matches!(wire.text(&["DBSIZE"]), Value::Integer(keys) if keys > 10_000));
+    assert!(matches!(conn.call(&["DBSIZE"]), RespValue::Integer(keys) if keys > 10_000));
 }

@@ -17,12 +17,12 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
     http,
     ports::free_port,
-    process::{Process, eagledb_path},
-    wire::Wire,
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
 };
 use serde_json::Value as Json;
 use tempfile::TempDir;
@@ -62,12 +62,12 @@ fn unpack(archive: &Path) -> Arc<TempDir> {
 }
 
 /// Converts a reply to the fixture format: Base64 strings, integers and null.
-fn json_of(reply: Value) -> Json {
+fn json_of(reply: RespValue) -> Json {
     match reply {
-        Value::Bulk(text) | Value::Simple(text) => STANDARD.encode(text).into(),
-        Value::Integer(number) => number.into(),
-        Value::Array(items) => items.into_iter().map(json_of).collect(),
-        Value::Null => Json::Null,
+        RespValue::Bulk(text) | RespValue::Simple(text) => STANDARD.encode(text).into(),
+        RespValue::Integer(number) => number.into(),
+        RespValue::Array(items) => items.into_iter().map(json_of).collect(),
+        RespValue::Null => Json::Null,
         other => panic!("{other:?}"),
     }
 }
@@ -90,23 +90,23 @@ fn sorted(list: Json) -> Vec<Json> {
 /// - for a sorted set `[member, score]`;
 /// - for a stream `[entries, last ID, highest deleted ID, entries added, groups]`, with each group
 ///   as `[name, last ID, consumers, [[ID, consumer, deliveries], ...]]`.
-fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
-    let mut ask = |words: &[&[u8]]| json_of(wire.command(words));
+fn value_of(conn: &mut RawClient, kind: &str, key: &[u8]) -> Json {
+    let mut send_command = |args: &[&[u8]]| json_of(conn.command(args));
     match kind {
-        "string" => ask(&[b"GET", key]),
-        "list" => ask(&[b"LRANGE", key, b"0", b"-1"]),
-        "set" => ask(&[b"SMEMBERS", key]),
-        "zset" => {
-            pairs(&ask(&[b"ZRANGE", key, b"0", b"-1", b"WITHSCORES"])).map(Json::from).collect()
-        }
+        "string" => send_command(&[b"GET", key]),
+        "list" => send_command(&[b"LRANGE", key, b"0", b"-1"]),
+        "set" => send_command(&[b"SMEMBERS", key]),
+        "zset" => pairs(&send_command(&[b"ZRANGE", key, b"0", b"-1", b"WITHSCORES"]))
+            .map(Json::from)
+            .collect(),
         "hash" => {
-            let fields: Vec<[Json; 2]> = pairs(&ask(&[b"HGETALL", key])).collect();
+            let fields: Vec<[Json; 2]> = pairs(&send_command(&[b"HGETALL", key])).collect();
             let (count, names) =
                 (fields.len().to_string(), fields.iter().map(|[name, _]| bytes(name)));
             let names: Vec<Vec<u8>> = names.collect();
-            let mut words = vec![&b"HPEXPIRETIME"[..], key, b"FIELDS", count.as_bytes()];
-            words.extend(names.iter().map(Vec::as_slice));
-            let times = ask(&words);
+            let mut args = vec![&b"HPEXPIRETIME"[..], key, b"FIELDS", count.as_bytes()];
+            args.extend(names.iter().map(Vec::as_slice));
+            let times = send_command(&args);
             let times = times.as_array().expect("times").iter().cloned();
             let with_time = |([name, value], time): ([Json; 2], Json)| match time {
                 time if time == -1 => Json::from([name, value]),
@@ -115,16 +115,17 @@ fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
             fields.into_iter().zip(times).map(with_time).collect()
         }
         "stream" => {
-            let entries = ask(&[b"XRANGE", key, b"-", b"+"]);
-            let about = ask(&[b"XINFO", b"STREAM", key]);
+            let entries = send_command(&[b"XRANGE", key, b"-", b"+"]);
+            let about = send_command(&[b"XINFO", b"STREAM", key]);
             let [last, deleted, added] =
                 ["last-generated-id", "max-deleted-entry-id", "entries-added"]
-                    .map(|name| fact(&about, name));
-            let groups = ask(&[b"XINFO", b"GROUPS", key]);
+                    .map(|name| lookup_field(&about, name));
+            let groups = send_command(&[b"XINFO", b"GROUPS", key]);
             let groups = groups.as_array().expect("groups").iter().map(|group| {
-                let [name, last, consumers] =
-                    ["name", "last-delivered-id", "consumers"].map(|name| fact(group, name));
-                let pending = ask(&[b"XPENDING", key, &bytes(&name), b"-", b"+", b"100000"]);
+                let [name, last, consumers] = ["name", "last-delivered-id", "consumers"]
+                    .map(|name| lookup_field(group, name));
+                let pending =
+                    send_command(&[b"XPENDING", key, &bytes(&name), b"-", b"+", b"100000"]);
                 let pending = pending.as_array().expect("entries").iter();
                 // Skip the idle time, which is between the consumer and the delivery count.
                 let pending = pending
@@ -139,27 +140,31 @@ fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
 }
 
 /// Looks up a name in a flat list of names and values.
-fn fact(list: &Json, name: &str) -> Json {
+fn lookup_field(list: &Json, name: &str) -> Json {
     let found = pairs(list).find(|[other, _]| bytes(other) == name.as_bytes());
-    found.map(|[_, fact]| fact).unwrap_or_else(|| panic!("no {name}"))
+    found.map(|[_, value]| value).unwrap_or_else(|| panic!("no {name}"))
 }
 
 /// Compares all data of a server with a fixture, and returns the number of keys.
-fn assert_holds(server: &Process, expected: &Json) -> usize {
-    let mut wire = Wire::connect(server.address());
+fn assert_holds(server: &ServerProcess, expected: &Json) -> usize {
+    let mut conn = RawClient::connect(server.address());
     let mut keys = 0;
     for (db, expected) in expected.as_object().expect("databases") {
-        wire.text(&["SELECT", db]);
+        conn.call(&["SELECT", db]);
         let expected = expected.as_object().expect("keys");
-        assert_eq!(wire.text(&["DBSIZE"]), Value::Integer(expected.len() as i64), "database {db}");
+        assert_eq!(
+            conn.call(&["DBSIZE"]),
+            RespValue::Integer(expected.len() as i64),
+            "database {db}"
+        );
         for (key, entry) in expected {
             let key = STANDARD.decode(key).expect("Base64");
             let name = format!("{} of database {db}", String::from_utf8_lossy(&key));
             let kind = entry[0].as_str().expect("a type");
-            assert_eq!(wire.command(&[b"TYPE", &key]), Value::Simple(kind.into()), "{name}");
-            let expiry = Value::Integer(entry[1].as_i64().expect("a time"));
-            assert_eq!(wire.command(&[b"PEXPIRETIME", &key]), expiry, "{name}");
-            let (found, expected) = (value_of(&mut wire, kind, &key), entry[2].clone());
+            assert_eq!(conn.command(&[b"TYPE", &key]), RespValue::Simple(kind.into()), "{name}");
+            let expiry = RespValue::Integer(entry[1].as_i64().expect("a time"));
+            assert_eq!(conn.command(&[b"PEXPIRETIME", &key]), expiry, "{name}");
+            let (found, expected) = (value_of(&mut conn, kind, &key), entry[2].clone());
             let is_same = match kind {
                 "hash" | "set" => sorted(found) == sorted(expected),
                 _ => found == expected,
@@ -172,11 +177,11 @@ fn assert_holds(server: &Process, expected: &Json) -> usize {
 }
 
 #[test]
-fn what_a_release_has_stored_opens_whole() {
+fn data_of_released_versions_loads_completely() {
     // For directories left by SIGTERM and by `kill -9`, checks all databases, types, values and
     // expiries at the first start and, after a write, at the second. Comparing every value twice
     // takes over 30 s.
-    let mut folders = 0;
+    let mut dirs = 0;
     for release in releases() {
         for file in
             release.read_dir().expect("a directory").map(|entry| entry.expect("an entry").path())
@@ -191,14 +196,14 @@ fn what_a_release_has_stored_opens_whole() {
             let expected = json(&unpacked.expect("xz runs").stdout);
             let dir = unpack(&file);
             for _ in 0..2 {
-                let mut server = Process::start_in(&eagledb_path(), &dir, &[]);
+                let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &[]);
                 assert!(assert_holds(&server, &expected) > 1000, "{name}");
-                let mut wire = Wire::connect(server.address());
+                let mut conn = RawClient::connect(server.address());
                 assert_eq!(
-                    wire.text(&["SET", "of this version", "1"]),
-                    Value::Simple(b"OK".to_vec())
+                    conn.call(&["SET", "of this version", "1"]),
+                    RespValue::Simple(b"OK".to_vec())
                 );
-                assert_eq!(wire.text(&["DEL", "of this version"]), Value::Integer(1));
+                assert_eq!(conn.call(&["DEL", "of this version"]), RespValue::Integer(1));
                 server.signal("TERM");
                 assert!(
                     server
@@ -206,10 +211,10 @@ fn what_a_release_has_stored_opens_whole() {
                         .is_some_and(|status| status.success())
                 );
             }
-            folders += 1;
+            dirs += 1;
         }
     }
-    assert!(folders >= 2, "{folders}");
+    assert!(dirs >= 2, "{dirs}");
 }
 
 /// The names of one kind in a release's interface.
@@ -225,16 +230,17 @@ fn names<'a>(interface: &'a Json, kind: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn what_programs_and_operators_name_is_there() {
+fn the_interface_of_released_versions_still_exists() {
     // Uses the setup from which the lists were made: two shards, a pool, and a few executed
     // commands.
     for release in releases() {
         let interface = json(&std::fs::read(release.join("interface.json")).expect("a file"));
         let admin = free_port();
         let port = admin.to_string();
-        let server = Process::eagledb(&["--admin-port", &port, "--shards", "2", "--pool", "file"]);
-        let (admin, mut wire) =
-            (SocketAddr::from(([127, 0, 0, 1], admin)), Wire::connect(server.address()));
+        let server =
+            ServerProcess::eagledb(&["--admin-port", &port, "--shards", "2", "--pool", "file"]);
+        let (admin, mut conn) =
+            (SocketAddr::from(([127, 0, 0, 1], admin)), RawClient::connect(server.address()));
         for line in [
             "SET a 1",
             "GET a",
@@ -246,21 +252,23 @@ fn what_programs_and_operators_name_is_there() {
             "INFO",
             "NONE",
         ] {
-            wire.text(&line.split(' ').collect::<Vec<_>>());
+            conn.call(&line.split(' ').collect::<Vec<_>>());
         }
         for name in names(&interface, "directives") {
-            let Value::Array(pair) = wire.text(&["CONFIG", "GET", name]) else {
+            let RespValue::Array(pair) = conn.call(&["CONFIG", "GET", name]) else {
                 panic!("CONFIG GET answers a list")
             };
             assert_eq!(pair.len(), 2, "{name}");
         }
         for name in names(&interface, "commands") {
-            let Value::Array(rows) = wire.text(&["COMMAND", "INFO", name]) else {
+            let RespValue::Array(rows) = conn.call(&["COMMAND", "INFO", name]) else {
                 panic!("COMMAND INFO answers a list")
             };
-            assert!(matches!(&rows[..], [Value::Array(_)]), "{name}: {rows:?}");
+            assert!(matches!(&rows[..], [RespValue::Array(_)]), "{name}: {rows:?}");
         }
-        let Value::Bulk(info) = wire.text(&["INFO", "everything"]) else { panic!("INFO is text") };
+        let RespValue::Bulk(info) = conn.call(&["INFO", "everything"]) else {
+            panic!("INFO is text")
+        };
         let info = String::from_utf8(info).expect("text");
         let fields: BTreeSet<&str> =
             info.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();

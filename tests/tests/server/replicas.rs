@@ -7,46 +7,48 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{Cluster, PATIENCE, text},
-    wire::{Wire, encode},
+    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
+    raw_client::{RawClient, encode},
 };
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn ok(cluster: &Cluster, node: usize, words: &[&str]) {
-    assert_eq!(text(&cluster.wire(node).text(words)), "OK", "{words:?}");
+fn expect_ok(cluster: &TestCluster, node: usize, args: &[&str]) {
+    assert_eq!(text(&cluster.connect(node).call(args)), "OK", "{args:?}");
 }
 
 /// A cluster of one primary, which has all slots, and its replicas, all in sync.
-fn group(nodes: usize, arguments: &[&str]) -> Cluster {
-    let cluster = Cluster::start(nodes, arguments);
-    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
-    ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+fn start_group(nodes: usize, arguments: &[&str]) -> TestCluster {
+    let cluster = TestCluster::start(nodes, arguments);
+    let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus_port.to_string());
+    expect_ok(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     for node in 1..nodes {
-        ok(&cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
-        ok(&cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
+        expect_ok(&cluster, node, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+        expect_ok(&cluster, node, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
     }
-    are_in_sync(&cluster, 0, nodes - 1);
+    await_in_sync(&cluster, 0, nodes - 1);
     cluster
 }
 
-fn are_in_sync(cluster: &Cluster, primary: usize, count: usize) {
+fn await_in_sync(cluster: &TestCluster, primary: usize, count: usize) {
     let count = count.to_string();
-    until("replicas are in sync", || cluster.field(primary, "eagle_replicas_in_sync") == count);
+    wait_until("replicas are in sync", || {
+        cluster.info_field(primary, "eagle_replicas_in_sync") == count
+    });
 }
 
 /// Sends commands, transactions and scripts until the server is gone. Returns the last acknowledged
 /// value of each counter.
-fn write(server: SocketAddr, name: &str) -> BTreeMap<String, i64> {
-    let mut wire = Wire::connect(server);
+fn write_until_closed(server: SocketAddr, name: &str) -> BTreeMap<String, i64> {
+    let mut conn = RawClient::connect(server);
     let mut known = BTreeMap::new();
     for round in 1.. {
         let keys = ["a", "b", "c"].map(|part| format!("{{{name}}}{part}"));
@@ -56,17 +58,17 @@ fn write(server: SocketAddr, name: &str) -> BTreeMap<String, i64> {
             (&keys[1], vec![vec!["MULTI"], vec!["INCR", &keys[1]], vec!["EXEC"]]),
             (&keys[2], vec![vec!["EVAL", script, "1", &keys[2]]]),
         ] {
-            let mut last = Value::Null;
+            let mut last = RespValue::Null;
             for line in lines {
-                let words = line.into_iter().map(str::as_bytes).collect::<Vec<_>>();
-                match wire.write(&encode(&words)).and_then(|()| wire.reply()) {
+                let args = line.into_iter().map(str::as_bytes).collect::<Vec<_>>();
+                match conn.write(&encode(&args)).and_then(|()| conn.reply()) {
                     Ok(reply) => last = reply,
                     Err(_) => return known,
                 }
             }
-            let is_next = |value: &Value| *value == Value::Integer(round);
+            let is_next = |value: &RespValue| *value == RespValue::Integer(round);
             let is_done = match &last {
-                Value::Array(parts) => parts.iter().all(is_next),
+                RespValue::Array(parts) => parts.iter().all(is_next),
                 other => is_next(other),
             };
             assert!(is_done, "{key}: {last:?} in round {round}");
@@ -80,16 +82,18 @@ fn write(server: SocketAddr, name: &str) -> BTreeMap<String, i64> {
 fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
     // Commands, transactions and scripts of several clients, with and without pools.
     for pool in ["none", "file"] {
-        let mut cluster = group(3, &["--shards", "2", "--pool", pool]);
+        let mut cluster = start_group(3, &["--shards", "2", "--pool", pool]);
         let address = cluster.nodes[0].process.address();
         let written = thread::scope(|scope| {
             let writers: Vec<_> = (0..4)
-                .map(|writer| scope.spawn(move || write(address, &format!("writer:{writer}"))))
+                .map(|writer| {
+                    scope.spawn(move || write_until_closed(address, &format!("writer:{writer}")))
+                })
                 .collect();
-            until("they write", || {
-                let mut wire = cluster.wire(0);
+            wait_until("they write", || {
+                let mut conn = cluster.connect(0);
                 (0..4).all(|writer| {
-                    let count = text(&wire.text(&["GET", &format!("{{writer:{writer}}}c")]));
+                    let count = text(&conn.call(&["GET", &format!("{{writer:{writer}}}c")]));
                     count.parse().is_ok_and(|count: u64| count > 20)
                 })
             });
@@ -98,12 +102,12 @@ fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
         });
         let written: BTreeMap<String, i64> = written;
         assert!(written.len() == 12 && written.values().all(|count| *count > 3), "{written:?}");
-        cluster.nodes[0].process.wait(PATIENCE).expect("it is killed");
+        cluster.nodes[0].process.wait(CLUSTER_TIMEOUT).expect("it is killed");
         for node in 1..3 {
-            let mut replica = cluster.wire(node);
-            replica.text(&["READONLY"]);
+            let mut replica = cluster.connect(node);
+            replica.call(&["READONLY"]);
             for (key, count) in &written {
-                let found: i64 = text(&replica.text(&["GET", key])).parse().expect("a number");
+                let found: i64 = text(&replica.call(&["GET", key])).parse().expect("a number");
                 // The write in flight may have executed too.
                 assert!((*count..=count + 1).contains(&found), "{key}: {found}, not {count}");
             }
@@ -115,23 +119,25 @@ fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
 fn a_replica_that_hangs_holds_writes_back_for_a_moment() {
     // The primary then continues without it or, with min-replicas-to-write, rejects writes. Reads
     // of other keys do not wait. The replica rejoins by itself.
-    let cluster = group(2, &["--shards", "1", "--pool", "none"]);
-    let mut wire = cluster.wire(0);
-    assert_eq!(text(&wire.text(&["SET", "old", "1"])), "OK");
+    let cluster = start_group(2, &["--shards", "1", "--pool", "none"]);
+    let mut conn = cluster.connect(0);
+    assert_eq!(text(&conn.call(&["SET", "old", "1"])), "OK");
     cluster.nodes[1].process.signal("STOP");
-    let begun = Instant::now();
-    wire.send(&[b"SET", b"new", b"1"]);
-    assert_eq!(text(&cluster.wire(0).text(&["GET", "old"])), "1");
-    assert!(begun.elapsed() < Duration::from_millis(1500), "a read waits");
-    assert_eq!(text(&wire.reply().expect("a reply")), "OK");
-    assert!(begun.elapsed() > Duration::from_millis(500), "the write has not waited");
-    are_in_sync(&cluster, 0, 0);
-    ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    until("writes are refused", || {
-        text(&cluster.wire(0).text(&["SET", "new", "2"])).starts_with("NOREPLICAS")
+    let started = Instant::now();
+    conn.send(&[b"SET", b"new", b"1"]);
+    assert_eq!(text(&cluster.connect(0).call(&["GET", "old"])), "1");
+    assert!(started.elapsed() < Duration::from_millis(1500), "a read waits");
+    assert_eq!(text(&conn.reply().expect("a reply")), "OK");
+    assert!(started.elapsed() > Duration::from_millis(500), "the write has not waited");
+    await_in_sync(&cluster, 0, 0);
+    expect_ok(&cluster, 0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    wait_until("writes are refused", || {
+        text(&cluster.connect(0).call(&["SET", "new", "2"])).starts_with("NOREPLICAS")
     });
     cluster.nodes[1].process.signal("CONT");
-    ok(&cluster, 1, &["CONFIG", "SET", "loglevel", "notice"]);
-    are_in_sync(&cluster, 0, 1);
-    until("writes are accepted", || text(&cluster.wire(0).text(&["SET", "new", "2"])) == "OK");
+    expect_ok(&cluster, 1, &["CONFIG", "SET", "loglevel", "notice"]);
+    await_in_sync(&cluster, 0, 1);
+    wait_until("writes are accepted", || {
+        text(&cluster.connect(0).call(&["SET", "new", "2"])) == "OK"
+    });
 }

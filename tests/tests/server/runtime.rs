@@ -9,21 +9,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
-    wire::{Wire, encode},
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
 };
 
-const WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn node(arguments: &[&str]) -> Process {
+fn node(arguments: &[&str]) -> ServerProcess {
     let all: Vec<&str> = ["--shards", "2"].iter().chain(arguments).copied().collect();
-    Process::eagledb(&all)
+    ServerProcess::eagledb(&all)
 }
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
 fn random() -> fastrand::Rng {
@@ -52,15 +52,15 @@ fn no_wake_up_is_lost_whatever_the_pause() {
     let clients = (0..CLIENTS).map(|client| {
         let (address, mut random) = (node.address(), random.fork());
         thread::spawn(move || {
-            let mut wire = Wire::connect(address);
+            let mut conn = RawClient::connect(address);
             let mut slow = 0;
             for round in 0..ROUNDS {
                 let key = format!("{client}:{}", random.u32(0..1_000));
                 let value = round.to_string();
-                let begun = Instant::now();
-                assert_eq!(wire.text(&["SET", &key, &value]), ok());
-                assert_eq!(wire.text(&["GET", &key]), Value::Bulk(value.into_bytes()));
-                slow += u32::from(begun.elapsed() > Duration::from_millis(90));
+                let started = Instant::now();
+                assert_eq!(conn.call(&["SET", &key, &value]), ok());
+                assert_eq!(conn.call(&["GET", &key]), RespValue::Bulk(value.into_bytes()));
+                slow += u32::from(started.elapsed() > Duration::from_millis(90));
                 thread::sleep(Duration::from_micros(random.u64(0..2_500)));
             }
             slow
@@ -78,13 +78,13 @@ fn a_client_that_pauses_is_answered_at_once() {
     // grace period. Checks the 25th percentile, so that a busy machine does not fail the test.
     const ROUNDS: usize = 60;
     let node = node(&[]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let mut took: Vec<Duration> = (0..ROUNDS)
         .map(|_| {
             thread::sleep(Duration::from_millis(20));
-            let begun = Instant::now();
-            assert_eq!(wire.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
-            begun.elapsed()
+            let started = Instant::now();
+            assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
+            started.elapsed()
         })
         .collect();
     took.sort_unstable();
@@ -102,20 +102,20 @@ fn more_input_at_once_than_there_are_buffers_is_all_served() {
     // 600 clients each send 40 KiB before reading any reply, so some receives find no buffer and
     // must be re-armed.
     let node = node(&[]);
-    let mut wires: Vec<Wire> = (0..600).map(|_| Wire::connect(node.address())).collect();
+    let mut conns: Vec<RawClient> = (0..600).map(|_| RawClient::connect(node.address())).collect();
     for round in 0..3 {
-        for (client, wire) in wires.iter_mut().enumerate() {
+        for (client, conn) in conns.iter_mut().enumerate() {
             let value = format!("{client}/{round}/").repeat(4_000);
-            wire.write(&encode(&[b"SET", format!("k{client}").as_bytes(), value.as_bytes()]))
+            conn.write(&encode(&[b"SET", format!("k{client}").as_bytes(), value.as_bytes()]))
                 .expect("written");
         }
-        for wire in &mut wires {
-            assert_eq!(wire.reply().expect("a reply"), ok());
+        for conn in &mut conns {
+            assert_eq!(conn.reply().expect("a reply"), ok());
         }
     }
-    for (client, wire) in wires.iter_mut().enumerate() {
+    for (client, conn) in conns.iter_mut().enumerate() {
         let value = format!("{client}/2/").repeat(4_000);
-        assert_eq!(wire.text(&["GET", &format!("k{client}")]), Value::Bulk(value.into_bytes()));
+        assert_eq!(conn.call(&["GET", &format!("k{client}")]), RespValue::Bulk(value.into_bytes()));
     }
 }
 
@@ -129,11 +129,15 @@ fn an_idle_connection_costs_less_than_four_kibibytes() {
         let text = status(&path, "VmRSS");
         text.trim_end_matches(" kB").parse().expect("a number")
     };
-    assert_eq!(Wire::connect(node.address()).text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(
+        RawClient::connect(node.address()).call(&["PING"]),
+        RespValue::Simple(b"PONG".to_vec())
+    );
     let before = resident_kib();
-    let mut wires: Vec<Wire> = (0..CLIENTS).map(|_| Wire::connect(node.address())).collect();
-    for (client, wire) in wires.iter_mut().enumerate() {
-        assert_eq!(wire.text(&["SET", &format!("{}", client % 10), "v"]), ok());
+    let mut conns: Vec<RawClient> =
+        (0..CLIENTS).map(|_| RawClient::connect(node.address())).collect();
+    for (client, conn) in conns.iter_mut().enumerate() {
+        assert_eq!(conn.call(&["SET", &format!("{}", client % 10), "v"]), ok());
     }
     let each = resident_kib().saturating_sub(before) * 1024 / CLIENTS;
     println!("{each} bytes a connection");
@@ -154,15 +158,15 @@ fn each_core_is_pinned_to_one_cpu() {
             statuses.map(|path| (status(&path, "Name"), status(&path, "Cpus_allowed_list")));
         named.filter(|(name, _)| name.starts_with("core-")).collect()
     };
-    let placed = |cores: &[(String, String)]| {
+    let are_pinned = |cores: &[(String, String)]| {
         let names: BTreeSet<&str> = cores.iter().map(|(name, _)| name.as_str()).collect();
         names.into_iter().eq(["core-0", "core-1"])
             && cores.iter().all(|(_, cpus)| cpus.parse::<u32>().is_ok())
     };
-    let until = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(20);
     let mut seen = cores();
-    while !placed(&seen) {
-        assert!(Instant::now() < until, "{seen:?}");
+    while !are_pinned(&seen) {
+        assert!(Instant::now() < deadline, "{seen:?}");
         thread::yield_now();
         seen = cores();
     }
@@ -170,26 +174,26 @@ fn each_core_is_pinned_to_one_cpu() {
 
 /// A client that requests far more than the sockets buffer and reads nothing, so that the node
 /// cannot drain.
-fn never_reading(node: &Process) -> Wire {
-    let mut wire = Wire::connect(node.address());
+fn never_reading(node: &ServerProcess) -> RawClient {
+    let mut conn = RawClient::connect(node.address());
     let value = "x".repeat(8 << 20);
-    assert_eq!(wire.text(&["SET", "large", &value]), ok());
-    wire.write(&encode(&[b"GET", b"large"]).repeat(8)).expect("written");
+    assert_eq!(conn.call(&["SET", "large", &value]), ok());
+    conn.write(&encode(&[b"GET", b"large"]).repeat(8)).expect("written");
     thread::sleep(Duration::from_millis(200));
-    wire
+    conn
 }
 
 #[test]
-fn the_end_waits_for_slow_readers_no_longer_than_the_timeout() {
+fn shutdown_waits_for_slow_readers_only_until_the_timeout() {
     // With a reader that never reads, SIGTERM ends the node after shutdown-timeout, with exit code
     // 0.
     let mut node = node(&["--shutdown-timeout", "1"]);
     let _reader = never_reading(&node);
-    let begun = Instant::now();
+    let started = Instant::now();
     node.signal("TERM");
-    let status = node.wait(WAIT).expect("it ends");
+    let status = node.wait(TIMEOUT).expect("it ends");
     assert_eq!(status.code(), Some(0), "{}", node.log());
-    assert!(begun.elapsed() >= Duration::from_millis(900), "{:?}", begun.elapsed());
+    assert!(started.elapsed() >= Duration::from_millis(900), "{:?}", started.elapsed());
 }
 
 #[test]
@@ -203,6 +207,6 @@ fn a_second_signal_ends_the_node_at_once() {
     node.signal("TERM");
     assert!(node.wait(Duration::from_millis(300)).is_none(), "{}", node.log());
     node.signal("INT");
-    let status = node.wait(WAIT).expect("it ends");
+    let status = node.wait(TIMEOUT).expect("it ends");
     assert_eq!(status.code(), Some(1), "{}", node.log());
 }

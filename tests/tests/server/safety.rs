@@ -14,10 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, run_eagledb},
-    wire::{Wire, encode},
+    process::{ServerProcess, run_eagledb},
+    raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
@@ -25,36 +25,37 @@ use tempfile::TempDir;
 /// take minutes.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) | Value::Simple(bytes) | Value::Error(bytes) => {
+        RespValue::Bulk(bytes) | RespValue::Simple(bytes) | RespValue::Error(bytes) => {
             String::from_utf8_lossy(bytes).into_owned()
         }
         other => panic!("text, not {other:?}"),
     }
 }
 
-fn integer(value: &Value) -> i64 {
-    let Value::Integer(number) = value else { panic!("a number, not {value:?}") };
+fn integer(value: &RespValue) -> i64 {
+    let RespValue::Integer(number) = value else { panic!("a number, not {value:?}") };
     *number
 }
 
-fn expect_ok(wire: &mut Wire, words: &[&str]) {
-    assert_eq!(text(&wire.text(words)), "OK", "{words:?}");
+fn expect_ok(conn: &mut RawClient, args: &[&str]) {
+    assert_eq!(text(&conn.call(args)), "OK", "{args:?}");
 }
 
 /// Reads until the server closes the connection. Fails if it is reset.
-fn rest(stream: &mut impl Read) -> std::io::Result<String> {
-    let mut said = Vec::new();
-    stream.read_to_end(&mut said)?;
-    Ok(String::from_utf8_lossy(&said).into_owned())
+fn read_until_close(stream: &mut impl Read) -> std::io::Result<String> {
+    let mut output = Vec::new();
+    stream.read_to_end(&mut output)?;
+    Ok(String::from_utf8_lossy(&output).into_owned())
 }
 
 #[test]
 fn a_web_page_cannot_write() {
     // Nothing after a POST or a Host: header is executed, in any letter case, alone or pipelined,
     // over TCP or a Unix socket. The warning is logged once a minute.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2", "--unixsocket", "socket"]);
+    let node =
+        ServerProcess::eagledb(&["--pool", "none", "--shards", "2", "--unixsocket", "socket"]);
     let requests: [&[u8]; 6] = [
         b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET k v\r\n",
         b"OPTIONS / HTTP/1.1\r\nhost: localhost\r\n\r\nSET k v\r\n",
@@ -68,28 +69,28 @@ fn a_web_page_cannot_write() {
         let mut unix = UnixStream::connect(node.dir().join("socket")).expect("listening");
         tcp.write_all(request).expect("sent");
         unix.write_all(request).expect("sent");
-        for said in [rest(&mut tcp), rest(&mut unix)] {
-            assert!(!said.unwrap_or_default().contains("+OK"), "{}", request.escape_ascii());
+        for output in [read_until_close(&mut tcp), read_until_close(&mut unix)] {
+            assert!(!output.unwrap_or_default().contains("+OK"), "{}", request.escape_ascii());
         }
     }
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(integer(&wire.text(&["EXISTS", "k"])), 0);
-    assert!(node.says("Possible SECURITY ATTACK detected"));
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(integer(&conn.call(&["EXISTS", "k"])), 0);
+    assert!(node.wait_for_log("Possible SECURITY ATTACK detected"));
     assert_eq!(node.log().matches("SECURITY ATTACK").count(), 1);
 }
 
 #[test]
-fn a_client_reads_why_it_is_refused() {
+fn a_client_reads_its_protocol_error() {
     // Clients send megabytes after the invalid request before they read. Each gets the error and a
     // clean EOF.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-    let behind = vec![b'x'; 20 << 20];
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+    let trailing = vec![b'x'; 20 << 20];
     let pairs: Vec<Vec<u8>> =
         (0..600_000).flat_map(|number| [number.to_string().into_bytes(), vec![b'v']]).collect();
-    let words: Vec<&[u8]> =
+    let args: Vec<&[u8]> =
         [b"HSET".as_slice(), b"h"].into_iter().chain(pairs.iter().map(Vec::as_slice)).collect();
-    let hset = encode(&words);
-    for (begin, reply) in [
+    let hset = encode(&args);
+    for (head, reply) in [
         (hset.as_slice(), "-ERR Protocol error: invalid multibulk length\r\n"),
         (b"*1\r\nPING\r\n", "-ERR Protocol error: expected '$', got 'P'\r\n"),
         (b"*1\r\n$-5\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
@@ -97,26 +98,26 @@ fn a_client_reads_why_it_is_refused() {
         (b"", "-ERR Protocol error: too big inline request\r\n"),
     ] {
         let mut stream = TcpStream::connect(node.address()).expect("listening");
-        stream.write_all(begin).expect("the server reads on");
-        stream.write_all(&behind).expect("the server reads on");
-        assert_eq!(rest(&mut stream).expect("no reset"), reply);
+        stream.write_all(head).expect("the server reads on");
+        stream.write_all(&trailing).expect("the server reads on");
+        assert_eq!(read_until_close(&mut stream).expect("no reset"), reply);
     }
     // The argument limit is configurable.
-    let mut wire = Wire::connect(node.address());
-    expect_ok(&mut wire, &["CONFIG", "SET", "proto-max-multibulk-len", "2000000"]);
-    assert_eq!(integer(&wire.command(&words)), 600_000);
+    let mut conn = RawClient::connect(node.address());
+    expect_ok(&mut conn, &["CONFIG", "SET", "proto-max-multibulk-len", "2000000"]);
+    assert_eq!(integer(&conn.command(&args)), 600_000);
 }
 
 #[test]
-fn a_client_reads_why_it_is_not_let_in() {
+fn a_client_over_maxclients_reads_the_error() {
     // A client over maxclients that writes before it reads still gets the error. Rejected clients
     // do not count as connected.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1", "--maxclients", "2"]);
-    let mut inside = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1", "--maxclients", "2"]);
+    let mut inside = RawClient::connect(node.address());
     // Wait until the startup probe has disconnected.
-    while !text(&inside.text(&["INFO", "clients"])).contains("connected_clients:1\r\n") {}
-    let mut other = Wire::connect(node.address());
-    assert_eq!(text(&other.text(&["PING"])), "PONG");
+    while !text(&inside.call(&["INFO", "clients"])).contains("connected_clients:1\r\n") {}
+    let mut other = RawClient::connect(node.address());
+    assert_eq!(text(&other.call(&["PING"])), "PONG");
     let mut refused = Vec::new();
     for _ in 0..50 {
         let mut stream = TcpStream::connect(node.address()).expect("listening");
@@ -124,27 +125,28 @@ fn a_client_reads_why_it_is_not_let_in() {
         refused.push(stream);
     }
     std::thread::sleep(Duration::from_millis(100));
-    let said = refused.iter_mut().rev().take(20).map(|stream| rest(stream).expect("no reset"));
-    assert!(said.into_iter().all(|said| said == "-ERR max number of clients reached\r\n"));
-    assert!(text(&inside.text(&["INFO", "clients"])).contains("connected_clients:2\r\n"));
+    let output =
+        refused.iter_mut().rev().take(20).map(|stream| read_until_close(stream).expect("no reset"));
+    assert!(output.into_iter().all(|output| output == "-ERR max number of clients reached\r\n"));
+    assert!(text(&inside.call(&["INFO", "clients"])).contains("connected_clients:2\r\n"));
 }
 
 /// Sends PING repeatedly while `act` runs, and returns the longest latency.
-fn longest_ping(node: &Process, act: impl FnOnce()) -> Duration {
-    let (address, is_over) = (node.address(), Arc::new(AtomicBool::new(false)));
-    let ends = is_over.clone();
+fn longest_ping(node: &ServerProcess, act: impl FnOnce()) -> Duration {
+    let (address, stop) = (node.address(), Arc::new(AtomicBool::new(false)));
+    let should_stop = stop.clone();
     let pinger = std::thread::spawn(move || {
-        let (mut wire, mut longest) = (Wire::connect(address), Duration::ZERO);
-        while !ends.load(Ordering::Relaxed) {
+        let (mut conn, mut longest) = (RawClient::connect(address), Duration::ZERO);
+        while !should_stop.load(Ordering::Relaxed) {
             let sent = Instant::now();
-            assert_eq!(text(&wire.text(&["PING"])), "PONG");
+            assert_eq!(text(&conn.call(&["PING"])), "PONG");
             longest = longest.max(sent.elapsed());
             std::thread::sleep(Duration::from_millis(1));
         }
         longest
     });
     act();
-    is_over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     pinger.join().expect("the pinger pings")
 }
 
@@ -153,19 +155,19 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
     // With a limit of 1 MB and larger or unbounded replies, the client is disconnected, others are
     // served meanwhile, and the server needs only the memory of a few such replies.
     for shards in ["1", "2"] {
-        let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
-        let mut wire = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&["--pool", "none", "--shards", shards]);
+        let mut conn = RawClient::connect(node.address());
         let value = "x".repeat(2000);
         for number in 0..2000 {
             let name = format!("field or key {number}");
-            wire.text(&["HSET", "large", &name, &value]);
-            wire.text(&["SET", &name.repeat(40), "v"]);
+            conn.call(&["HSET", "large", &name, &value]);
+            conn.call(&["SET", &name.repeat(40), "v"]);
         }
-        expect_ok(&mut wire, &["SET", "string", &"y".repeat(3 << 20)]);
-        wire.text(&["HSET", "small", "a", &value]);
-        expect_ok(&mut wire, &["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
+        expect_ok(&mut conn, &["SET", "string", &"y".repeat(3 << 20)]);
+        conn.call(&["HSET", "small", "a", &value]);
+        expect_ok(&mut conn, &["CONFIG", "SET", "client-output-buffer-limit", "normal 1mb 0 0"]);
         let many =
-            |words: &[&'static str], word: &'static str| [words, &vec![word; 200_000]].concat();
+            |args: &[&'static str], word: &'static str| [args, &vec![word; 200_000]].concat();
         let requests = [
             vec!["HRANDFIELD", "small", "-4000000000000000000"],
             vec!["HRANDFIELD", "large", "-1000000000", "WITHVALUES"],
@@ -187,9 +189,9 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
         ];
         let longest = longest_ping(&node, || {
             for request in &requests {
-                let mut client = Wire::connect(node.address());
-                let words: Vec<&[u8]> = request.iter().map(|word| word.as_bytes()).collect();
-                client.send(&words);
+                let mut client = RawClient::connect(node.address());
+                let args: Vec<&[u8]> = request.iter().map(|word| word.as_bytes()).collect();
+                client.send(&args);
                 let reply = client.reply_bytes();
                 assert!(
                     reply.is_err(),
@@ -200,7 +202,7 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
             }
         });
         assert!(longest < WAIT_MAX, "{shards} shards: a PING took {longest:?}");
-        let info = text(&wire.text(&["INFO", "stats"]));
+        let info = text(&conn.call(&["INFO", "stats"]));
         let counted = info
             .lines()
             .find_map(|line| line.strip_prefix("client_output_buffer_limit_disconnections:"));
@@ -211,7 +213,7 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
             "{counted:?}"
         );
         assert_eq!(
-            text(&wire.text(&["GET", "string"])),
+            text(&conn.call(&["GET", "string"])),
             "z",
             "a command takes effect even if its reply is cut off"
         );
@@ -219,19 +221,19 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
 }
 
 #[test]
-fn a_reply_of_many_picked_fields_keeps_nobody_waiting() {
+fn a_huge_hrandfield_reply_blocks_no_other_client() {
     // A million random fields of a small hash, without any limit. PINGs get replies before it
     // starts, and it arrives completely.
     const COUNT: usize = 1_000_000;
     for shards in ["1", "2"] {
-        let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
-        let mut wire = Wire::connect(node.address());
-        wire.text(&["HSET", "h", "a", "1", "b", "2"]);
-        let mut client = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&["--pool", "none", "--shards", shards]);
+        let mut conn = RawClient::connect(node.address());
+        conn.call(&["HSET", "h", "a", "1", "b", "2"]);
+        let mut client = RawClient::connect(node.address());
         client.send(&[b"HRANDFIELD", b"h", format!("-{COUNT}").as_bytes()]);
         let mut pings = 0;
-        while client.is_silent() {
-            assert_eq!(text(&wire.text(&["PING"])), "PONG");
+        while client.has_no_input() {
+            assert_eq!(text(&conn.call(&["PING"])), "PONG");
             pings += 1;
         }
         assert!(pings > 10, "{shards} shards: {pings} PINGs were answered");
@@ -242,54 +244,56 @@ fn a_reply_of_many_picked_fields_keeps_nobody_waiting() {
             left -= stream.read(&mut bytes).expect("a reply");
         }
         client.send(&[b"HRANDFIELD", b"none", b"-1000000"]);
-        assert_eq!(client.reply().expect("a reply"), Value::Array(Vec::new()));
-        let refused = text(&wire.text(&["HRANDFIELD", "h", "-9223372036854775807"]));
+        assert_eq!(client.reply().expect("a reply"), RespValue::Array(Vec::new()));
+        let refused = text(&conn.call(&["HRANDFIELD", "h", "-9223372036854775807"]));
         assert_eq!(refused, "ERR value is out of range");
     }
 }
 
 #[test]
-fn clients_that_do_not_read_take_no_keys() {
+fn clients_that_do_not_read_evict_no_keys() {
     // With a full cache, twenty clients request gigabytes and read nothing. The clients are
     // evicted, not the keys.
     let limits = ["--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"];
-    let node = Process::eagledb(&[&["--pool", "none", "--shards", "1"], &limits[..]].concat());
-    let mut wire = Wire::connect(node.address());
+    let node =
+        ServerProcess::eagledb(&[&["--pool", "none", "--shards", "1"], &limits[..]].concat());
+    let mut conn = RawClient::connect(node.address());
     let value = "x".repeat(500);
     for number in 0..30_000 {
-        wire.send(&[b"SET", number.to_string().as_bytes(), value.as_bytes()]);
-        wire.reply().expect("a reply");
+        conn.send(&[b"SET", number.to_string().as_bytes(), value.as_bytes()]);
+        conn.reply().expect("a reply");
     }
-    expect_ok(&mut wire, &["SET", "large", &"y".repeat(1 << 20)]);
-    let before = integer(&wire.text(&["DBSIZE"]));
-    let asks = encode(&[b"GET", b"large"]).repeat(100);
-    let clients: Vec<Wire> = (0..20)
+    expect_ok(&mut conn, &["SET", "large", &"y".repeat(1 << 20)]);
+    let before = integer(&conn.call(&["DBSIZE"]));
+    let gets = encode(&[b"GET", b"large"]).repeat(100);
+    let clients: Vec<RawClient> = (0..20)
         .map(|_| {
-            let mut client = Wire::connect(node.address());
-            client.write(&asks).expect("sent");
+            let mut client = RawClient::connect(node.address());
+            client.write(&gets).expect("sent");
             client
         })
         .collect();
-    let until = Instant::now() + Duration::from_secs(60);
-    let evicted = |wire: &mut Wire| {
-        let info = text(&wire.text(&["INFO", "stats"]));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let evicted = |conn: &mut RawClient| {
+        let info = text(&conn.call(&["INFO", "stats"]));
         info.lines().find_map(|line| line.strip_prefix("evicted_clients:")).expect("a field") != "0"
     };
-    while !evicted(&mut wire) {
-        assert!(Instant::now() < until, "no client is evicted");
+    while !evicted(&mut conn) {
+        assert!(Instant::now() < deadline, "no client is evicted");
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert_eq!(integer(&wire.text(&["DBSIZE"])), before);
+    assert_eq!(integer(&conn.call(&["DBSIZE"])), before);
     drop(clients);
 }
 
 #[test]
 fn an_old_password_locks_nobody_out() {
     // One client tries an old password a thousand times, and another then uses the new one.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1", "--requirepass", "new"]);
-    let (mut old, mut new) = (Wire::connect(node.address()), Wire::connect(node.address()));
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1", "--requirepass", "new"]);
+    let (mut old, mut new) =
+        (RawClient::connect(node.address()), RawClient::connect(node.address()));
     for _ in 0..1000 {
-        assert!(text(&old.text(&["AUTH", "old"])).starts_with("WRONGPASS"));
+        assert!(text(&old.call(&["AUTH", "old"])).starts_with("WRONGPASS"));
     }
     expect_ok(&mut new, &["AUTH", "new"]);
 }
@@ -313,23 +317,23 @@ fn a_configuration_is_read_however_it_was_saved() {
         [("utf16", utf16(&lines)), ("bom", format!("\u{feff}{lines}").into_bytes())]
     {
         fs::write(path(name), bytes).expect("written");
-        let node = Process::eagledb(&[&path(name), "--pool", "none", "--shards", "1"]);
-        let mut wire = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&[&path(name), "--pool", "none", "--shards", "1"]);
+        let mut conn = RawClient::connect(node.address());
         for (directive, value) in [("maxclients", "77"), ("databases", "3")] {
-            let Value::Array(pair) = wire.text(&["CONFIG", "GET", directive]) else {
+            let RespValue::Array(pair) = conn.call(&["CONFIG", "GET", directive]) else {
                 panic!("a pair")
             };
             assert_eq!(text(&pair[1]), value, "{name}");
         }
         assert!(
-            text(&wire.text(&["ACL", "WHOAMI"])) == "default"
-                && text(&wire.text(&["AUTH", "eve", "x"])) == "OK"
+            text(&conn.call(&["ACL", "WHOAMI"])) == "default"
+                && text(&conn.call(&["AUTH", "eve", "x"])) == "OK"
         );
-        let (code, said) =
+        let (code, output) =
             run_eagledb(&["topology", &path(name), "--pool", "none", "--dir", &path("")]);
-        assert_eq!(code, 0, "{said}");
+        assert_eq!(code, 0, "{output}");
     }
-    for (name, bytes, complaint) in [
+    for (name, bytes, message) in [
         (
             "cut",
             b"port 0\nmaxcl\0\0\0\0\0\0\0\0".as_slice(),
@@ -341,8 +345,11 @@ fn a_configuration_is_read_however_it_was_saved() {
         fs::write(path(name), bytes).expect("written");
         for subcommand in [&[][..], &["topology"], &["doctor"]] {
             let file = path(name);
-            let (code, said) = run_eagledb(&[subcommand, &[file.as_str()]].concat());
-            assert!(code != 0 && said.contains(complaint), "{name} {subcommand:?}: {code}, {said}");
+            let (code, output) = run_eagledb(&[subcommand, &[file.as_str()]].concat());
+            assert!(
+                code != 0 && output.contains(message),
+                "{name} {subcommand:?}: {code}, {output}"
+            );
         }
     }
 }

@@ -4,50 +4,56 @@
 use std::{fs::File, os::unix::fs::FileExt, time::Duration};
 
 use eagle_node::config::Config;
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
+    process::ServerProcess,
+    raw_client::RawClient,
     seeds,
-    sim::{Plan, Sim},
-    wire::Wire,
+    sim::{SimNode, SimParams},
 };
 
 #[test]
-fn a_bit_that_turns_over_on_a_medium_is_found() {
+fn a_bit_flip_in_storage_is_detected() {
     // The simulator checks on every read that nothing is reported early. Keys are overwritten until
     // most extents have been reused, and then a bit is flipped in a sealed extent.
     for seed in seeds(0..20) {
-        let plan =
-            Plan { seed, cores: 1, credit: 1, ring: 16, commits: true, delay_max: seed % 20 };
+        let params = SimParams {
+            seed,
+            cores: 1,
+            credit: 1,
+            ring: 16,
+            is_durable: true,
+            delay_max: seed % 20,
+        };
         let mut sim =
-            Sim::with_config(plan, Config { scrub_mb_per_second: 100, ..Config::default() });
+            SimNode::with_config(params, Config { scrub_mb_per_second: 100, ..Config::default() });
         let client = sim.connect(0);
         for nth in 0..300 {
             let (key, len) = (format!("key{}", sim.rng.u8(0..40)), sim.rng.usize(1..20_000));
             assert_eq!(
-                sim.ask(client, &["SET", &key, &format!("{nth}").repeat(len / 3 + 1)]),
-                Value::Simple(b"OK".to_vec())
+                sim.request(client, &["SET", &key, &format!("{nth}").repeat(len / 3 + 1)]),
+                RespValue::Simple(b"OK".to_vec())
             );
         }
         let needle = "a needle, which is nowhere else";
-        sim.ask(client, &["SET", "needle", needle]);
+        sim.request(client, &["SET", "needle", needle]);
         for nth in 0..20 {
-            sim.ask(client, &["SET", &format!("behind{nth}"), &"v".repeat(10_000)]);
+            sim.request(client, &["SET", &format!("behind{nth}"), &"v".repeat(10_000)]);
         }
-        let passes = |sim: &Sim| sim.cores[0].shard().scrub_stats().file_passes;
+        let passes = |sim: &SimNode| sim.cores[0].shard().scrub_stats().file_passes;
         let before = passes(&sim);
         assert!(
             sim.run_until(50_000, |sim| passes(sim) > before + 1),
             "seed {seed}: it completes passes"
         );
         let mut rng = fastrand::Rng::with_seed(seed);
-        let image = sim.crash_image(0, &mut rng);
-        let place = image
+        let image = sim.power_loss_image(0, &mut rng);
+        let offset = image
             .windows(needle.len())
             .position(|bytes| bytes == needle.as_bytes())
             .expect("it is synced");
-        sim.rot(0, place as u64 + 5, 3);
-        let found = |sim: &Sim| sim.cores[0].shard().scrub_stats().damaged;
+        sim.flip_bit(0, offset as u64 + 5, 3);
+        let found = |sim: &SimNode| sim.cores[0].shard().scrub_stats().damaged;
         assert!(sim.run_until(50_000, |sim| found(sim) > 0), "seed {seed}: it is found");
         let before = passes(&sim);
         assert!(sim.run_until(50_000, |sim| passes(sim) > before + 1), "seed {seed}: it continues");
@@ -56,8 +62,8 @@ fn a_bit_that_turns_over_on_a_medium_is_found() {
 }
 
 /// A numeric field of `INFO`.
-fn info(wire: &mut Wire, name: &str) -> u64 {
-    let Value::Bulk(text) = wire.text(&["INFO", "persistence"]) else {
+fn info(conn: &mut RawClient, name: &str) -> u64 {
+    let RespValue::Bulk(text) = conn.call(&["INFO", "persistence"]) else {
         panic!("INFO answers with text")
     };
     let text = String::from_utf8(text).expect("text");
@@ -66,10 +72,10 @@ fn info(wire: &mut Wire, name: &str) -> u64 {
 }
 
 /// Waits until a field of `INFO` exceeds `least`.
-fn wait_above(wire: &mut Wire, name: &str, least: u64, node: &Process) {
+fn wait_above(conn: &mut RawClient, name: &str, least: u64, node: &ServerProcess) {
     let is_above = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        info(wire, name) > least
+        info(conn, name) > least
     });
     assert!(is_above, "{name} stays at {least}: {}", node.log());
 }
@@ -78,42 +84,48 @@ fn wait_above(wire: &mut Wire, name: &str, least: u64, node: &Process) {
 fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
     // The server rereads the file although it has the data in memory. Nothing is reported while the
     // file is intact. The changed byte is then counted and logged once.
-    let node =
-        Process::eagledb(&["--pool", "file", "--shards", "1", "--scrub-mb-per-second", "400"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&[
+        "--pool",
+        "file",
+        "--shards",
+        "1",
+        "--scrub-mb-per-second",
+        "400",
+    ]);
+    let mut conn = RawClient::connect(node.address());
     let needle = b"a needle, which is nowhere else";
-    wire.text(&["SET", "needle", &String::from_utf8_lossy(needle)]);
+    conn.call(&["SET", "needle", &String::from_utf8_lossy(needle)]);
     for key in 0..40 {
         assert_eq!(
-            wire.text(&["SET", &format!("key{key}"), &"v".repeat(1_000_000)]),
-            Value::Simple(b"OK".to_vec())
+            conn.call(&["SET", &format!("key{key}"), &"v".repeat(1_000_000)]),
+            RespValue::Simple(b"OK".to_vec())
         );
     }
     assert_eq!(
-        wire.text(&["WAITAOF", "1", "0", "0"]),
-        Value::Array(vec![Value::Integer(1), Value::Integer(0)])
+        conn.call(&["WAITAOF", "1", "0", "0"]),
+        RespValue::Array(vec![RespValue::Integer(1), RespValue::Integer(0)])
     );
     for name in ["eagle_scrub_passes", "eagle_scrub_file_passes"] {
-        let before = info(&mut wire, name);
-        wait_above(&mut wire, name, before + 1, &node);
+        let before = info(&mut conn, name);
+        wait_above(&mut conn, name, before + 1, &node);
     }
-    assert!(info(&mut wire, "eagle_scrub_file_bytes") > 20_000_000);
-    assert_eq!(info(&mut wire, "eagle_scrub_damaged"), 0, "{}", node.log());
+    assert!(info(&mut conn, "eagle_scrub_file_bytes") > 20_000_000);
+    assert_eq!(info(&mut conn, "eagle_scrub_damaged"), 0, "{}", node.log());
 
     let path = node.dir().join("shard-00.pool");
     let bytes = std::fs::read(&path).expect("a pool");
-    let place = bytes.windows(needle.len()).position(|bytes| bytes == needle).expect("the value")
+    let offset = bytes.windows(needle.len()).position(|bytes| bytes == needle).expect("the value")
         as u64
         + 2;
     let file = File::options().write(true).open(&path).expect("a pool");
-    file.write_all_at(b"N", place).expect("a write");
-    wait_above(&mut wire, "eagle_scrub_damaged", 0, &node);
-    let before = info(&mut wire, "eagle_scrub_file_passes");
-    wait_above(&mut wire, "eagle_scrub_file_passes", before + 1, &node);
-    assert_eq!(info(&mut wire, "eagle_scrub_damaged"), 1);
-    let said = format!(
-        "has found damage at byte {place:#x} of its pool: the file has not what was written there"
+    file.write_all_at(b"N", offset).expect("a write");
+    wait_above(&mut conn, "eagle_scrub_damaged", 0, &node);
+    let before = info(&mut conn, "eagle_scrub_file_passes");
+    wait_above(&mut conn, "eagle_scrub_file_passes", before + 1, &node);
+    assert_eq!(info(&mut conn, "eagle_scrub_damaged"), 1);
+    let message = format!(
+        "has found damage at byte {offset:#x} of its pool: the file has not what was written there"
     );
-    assert_eq!(node.log().matches(&said).count(), 1, "{}", node.log());
-    assert_eq!(wire.text(&["GET", "needle"]), Value::Bulk(needle.to_vec()), "memory has it");
+    assert_eq!(node.log().matches(&message).count(), 1, "{}", node.log());
+    assert_eq!(conn.call(&["GET", "needle"]), RespValue::Bulk(needle.to_vec()), "memory has it");
 }

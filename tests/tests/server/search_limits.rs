@@ -7,21 +7,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::{OwnedArgs, Value};
-use eagle_shard::search::Catalog;
+use eagle_resp::{OwnedArgs, RespValue};
+use eagle_shard::search::IndexCatalog;
 use eagle_tests::{
-    cluster::{Cluster, PATIENCE, text},
-    process::{Process, eagledb_path},
-    wire::Wire,
+    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
+    process::{ServerProcess, eagledb_path},
+    raw_client::RawClient,
 };
 
 const OPTIONS: [&str; 4] = ["--shards", "2", "--pool", "file"];
 
 /// Sends a space-separated command. Each `?` is replaced by the next of `values`.
-fn ask(wire: &mut Wire, line: &str, values: &[&str]) -> Value {
+fn send_command(conn: &mut RawClient, line: &str, values: &[&str]) -> RespValue {
     let mut values = values.iter();
     let fill = |word| if word == "?" { values.next().copied().expect("a value") } else { word };
-    wire.text(&line.split(' ').map(fill).collect::<Vec<_>>())
+    conn.call(&line.split(' ').map(fill).collect::<Vec<_>>())
 }
 
 /// The numbers below `count`, each after a prefix, with a separator between them.
@@ -30,21 +30,21 @@ fn list(prefix: &str, separator: &str, count: usize) -> String {
 }
 
 /// A node with an index, and a document in it.
-fn start() -> (Process, Wire) {
-    let node = Process::eagledb(&["--shards", "2", "--pool", "none"]);
-    let mut wire = Wire::connect(node.address());
-    ask(&mut wire, "FT.CONFIG SET TIMEOUT 0", &[]);
-    ask(&mut wire, "FT.CREATE i SCHEMA n NUMERIC t TEXT g TAG", &[]);
-    ask(&mut wire, "HSET doc n 19999 t ? g 19999", &["sea eagle"]);
-    (node, wire)
+fn start() -> (ServerProcess, RawClient) {
+    let node = ServerProcess::eagledb(&["--shards", "2", "--pool", "none"]);
+    let mut conn = RawClient::connect(node.address());
+    send_command(&mut conn, "FT.CONFIG SET TIMEOUT 0", &[]);
+    send_command(&mut conn, "FT.CREATE i SCHEMA n NUMERIC t TEXT g TAG", &[]);
+    send_command(&mut conn, "HSET doc n 19999 t ? g 19999", &["sea eagle"]);
+    (node, conn)
 }
 
 /// Waits until a query finds `count` documents.
-fn wait_for_count(wire: &mut Wire, index: &str, query: &str, count: i64) {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_for_count(conn: &mut RawClient, index: &str, query: &str, count: i64) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
     loop {
-        let reply = ask(wire, "FT.SEARCH ? ? LIMIT 0 0", &[index, query]);
-        if reply == Value::Array(vec![Value::Integer(count)]) {
+        let reply = send_command(conn, "FT.SEARCH ? ? LIMIT 0 0", &[index, query]);
+        if reply == RespValue::Array(vec![RespValue::Integer(count)]) {
             return;
         }
         assert!(Instant::now() < deadline, "{reply:?}");
@@ -53,38 +53,38 @@ fn wait_for_count(wire: &mut Wire, index: &str, query: &str, count: i64) {
 }
 
 /// The value of the last property of the only row.
-fn computed(reply: &Value) -> String {
-    let Value::Array(rows) = reply else { panic!("{}", text(reply)) };
-    let [_, Value::Array(row)] = &rows[..] else { panic!("{rows:?}") };
+fn computed(reply: &RespValue) -> String {
+    let RespValue::Array(rows) = reply else { panic!("{}", text(reply)) };
+    let [_, RespValue::Array(row)] = &rows[..] else { panic!("{rows:?}") };
     text(row.last().expect("a property"))
 }
 
 #[test]
 fn long_flat_lists_work() {
     // Only the last of 20,000 alternatives matches. Operators still apply from left to right.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     for (expression, expected) in [
         (list("@n==", " || ", 20_000), "1"),
         (list("@n!=", " && ", 20_000), "0"),
         (list("", " - ", 20_000), "-199990000"),
         (list("1 * ", " + ", 20_000), "199990000"),
     ] {
-        let reply = ask(&mut wire, "FT.AGGREGATE i * APPLY ? AS x", &[&expression]);
+        let reply = send_command(&mut conn, "FT.AGGREGATE i * APPLY ? AS x", &[&expression]);
         assert_eq!(computed(&reply), expected, "{expression:.40}");
     }
-    wait_for_count(&mut wire, "i", &list("@n==", " | ", 20_000), 1);
-    wait_for_count(&mut wire, "i", &format!("@g:{{{}}}", list("", "|", 20_000)), 1);
-    ask(&mut wire, "JSON.SET j $ [-1,19999]", &[]);
+    wait_for_count(&mut conn, "i", &list("@n==", " | ", 20_000), 1);
+    wait_for_count(&mut conn, "i", &format!("@g:{{{}}}", list("", "|", 20_000)), 1);
+    send_command(&mut conn, "JSON.SET j $ [-1,19999]", &[]);
     let path = format!("$[?({})]", list("@==", " || ", 20_000));
-    assert_eq!(text(&ask(&mut wire, "JSON.GET j ?", &[&path])), "[19999]");
+    assert_eq!(text(&send_command(&mut conn, "JSON.GET j ?", &[&path])), "[19999]");
 }
 
 #[test]
 fn requests_beyond_the_limits_are_refused() {
     // Deep ones, long ones, and short ones that multiply a value.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     let long = "x".repeat(1 << 20);
-    ask(&mut wire, "JSON.SET j $ ?", &[&format!("[\"{long}\"]")]);
+    send_command(&mut conn, "JSON.SET j $ ?", &[&format!("[\"{long}\"]")]);
     let aggregate = |stage: &str, count| format!("FT.AGGREGATE i *{}", stage.repeat(count));
     let concat = format!("$[?(concat(@{}) == 'a')]", ", @".repeat(100_000));
     for (line, value, expected) in [
@@ -100,65 +100,75 @@ fn requests_beyond_the_limits_are_refused() {
         ("JSON.GET j ?".to_owned(), format!("${}", ".*".repeat(2 << 20)), "a shorter path"),
         ("JSON.GET j ?".to_owned(), concat, "ERR "),
     ] {
-        let reply = text(&ask(&mut wire, &line, &[&value]));
+        let reply = text(&send_command(&mut conn, &line, &[&value]));
         assert!(reply.contains(expected), "{line:.60}: {reply:.200}");
     }
 }
 
 #[test]
 fn the_largest_slop_allows_any_distance() {
-    let (_node, mut wire) = start();
-    wait_for_count(&mut wire, "i", "(eagle sea)=>{$slop: 4294967295}", 1);
+    let (_node, mut conn) = start();
+    wait_for_count(&mut conn, "i", "(eagle sea)=>{$slop: 4294967295}", 1);
 }
 
 #[test]
 fn long_words_are_matched_fuzzily() {
     // The whole matrix of edit distances would have 10^11 cells.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     let word = "ab".repeat(160_000);
-    ask(&mut wire, "HSET long t ?", &[&format!("x{word}yz")]);
-    wait_for_count(&mut wire, "i", &format!("%%%{word}%%%"), 1);
-    wait_for_count(&mut wire, "i", &format!("%%{word}%%"), 0);
+    send_command(&mut conn, "HSET long t ?", &[&format!("x{word}yz")]);
+    wait_for_count(&mut conn, "i", &format!("%%%{word}%%%"), 1);
+    wait_for_count(&mut conn, "i", &format!("%%{word}%%"), 0);
 }
 
 #[test]
 fn numbers_and_texts_are_sorted_together() {
     // Strings compare with each other by bytes but with numbers by value, which is not a total
     // order.
-    let (_node, mut wire) = start();
+    let (_node, mut conn) = start();
     for number in 0..300 {
-        ask(&mut wire, "HSET ? n ?", &[&format!("d{number}"), &(number * 7 % 300).to_string()]);
+        send_command(
+            &mut conn,
+            "HSET ? n ?",
+            &[&format!("d{number}"), &(number * 7 % 300).to_string()],
+        );
     }
     let line = "FT.AGGREGATE i @n<300 APPLY case(@n%2,to_str(@n),@n) AS x SORTBY 1 @x MAX 300";
-    let Value::Array(rows) = ask(&mut wire, line, &[]) else { panic!("rows") };
+    let RespValue::Array(rows) = send_command(&mut conn, line, &[]) else { panic!("rows") };
     let mut texts: Vec<String> = (1..300).step_by(2).map(|odd| odd.to_string()).collect();
     texts.sort();
     let expected: Vec<String> = (0..300).step_by(2).map(|n| n.to_string()).chain(texts).collect();
-    let value = |row: &Value| computed(&Value::Array(vec![Value::Null, row.clone()]));
+    let value = |row: &RespValue| computed(&RespValue::Array(vec![RespValue::Null, row.clone()]));
     assert_eq!(rows[1..].iter().map(value).collect::<Vec<_>>(), expected);
 }
 
 #[test]
 fn accepted_definitions_outlive_a_crash() {
     // A long filter, and added attributes whose names are options of the attribute before them.
-    let mut node = Process::eagledb(&OPTIONS);
-    let mut wire = Wire::connect(node.address());
+    let mut node = ServerProcess::eagledb(&OPTIONS);
+    let mut conn = RawClient::connect(node.address());
     let filter = list("@n==", " || ", 20_000);
-    assert_eq!(text(&ask(&mut wire, "FT.CREATE i FILTER ? SCHEMA t TEXT", &[&filter])), "OK");
+    assert_eq!(
+        text(&send_command(&mut conn, "FT.CREATE i FILTER ? SCHEMA t TEXT", &[&filter])),
+        "OK"
+    );
     for added in ["weight NUMERIC", "sortable TAG", "separator TEXT"] {
-        assert_eq!(text(&ask(&mut wire, &format!("FT.ALTER i SCHEMA ADD {added}"), &[])), "OK");
+        assert_eq!(
+            text(&send_command(&mut conn, &format!("FT.ALTER i SCHEMA ADD {added}"), &[])),
+            "OK"
+        );
     }
-    ask(&mut wire, "FT.ALIASADD other i", &[]);
-    assert!(text(&ask(&mut wire, "FT.CREATE other SCHEMA t TEXT", &[])).contains("alias"));
-    ask(&mut wire, "HSET in n 19999 weight 5 sortable a separator b", &[]);
-    ask(&mut wire, "HSET out n 20000 weight 5 sortable a separator b", &[]);
+    send_command(&mut conn, "FT.ALIASADD other i", &[]);
+    assert!(text(&send_command(&mut conn, "FT.CREATE other SCHEMA t TEXT", &[])).contains("alias"));
+    send_command(&mut conn, "HSET in n 19999 weight 5 sortable a separator b", &[]);
+    send_command(&mut conn, "HSET out n 20000 weight 5 sortable a separator b", &[]);
     node.signal("KILL");
-    node.wait(PATIENCE).expect("it ends");
-    let node = Process::start_in(&eagledb_path(), &node.folder(), &OPTIONS);
-    let replica = Process::eagledb(&["--replicaof", "127.0.0.1", &node.port().to_string()]);
+    node.wait(CLUSTER_TIMEOUT).expect("it ends");
+    let node = ServerProcess::start_in(&eagledb_path(), &node.dir_handle(), &OPTIONS);
+    let replica = ServerProcess::eagledb(&["--replicaof", "127.0.0.1", &node.port().to_string()]);
     for server in [&node, &replica] {
         let query = "@weight:[5 5] @sortable:{a} @separator:b";
-        wait_for_count(&mut Wire::connect(server.address()), "other", query, 1);
+        wait_for_count(&mut RawClient::connect(server.address()), "other", query, 1);
     }
 }
 
@@ -175,34 +185,39 @@ fn definitions_of_earlier_releases_open() {
     ];
     let commands: [OwnedArgs; 4] =
         commands.map(|line| line.split(' ').map(str::as_bytes).collect());
-    let folder = Arc::new(tempfile::tempdir().expect("a directory"));
-    let stored = Catalog::default().adopt(&commands, 1).dump();
-    fs::write(folder.path().join("eagle.search"), stored).expect("a file");
-    let node = Process::start_in(&eagledb_path(), &folder, &OPTIONS);
-    let mut wire = Wire::connect(node.address());
-    ask(&mut wire, "HSET doc n 499999 weight 5 sortable a", &[]);
-    wait_for_count(&mut wire, "long", "*", 1);
-    wait_for_count(&mut wire, "hidden", "@weight:[5 5] @sortable:{a}", 1);
+    let dir = Arc::new(tempfile::tempdir().expect("a directory"));
+    let stored = IndexCatalog::default().adopt(&commands, 1).dump();
+    fs::write(dir.path().join("eagle.search"), stored).expect("a file");
+    let node = ServerProcess::start_in(&eagledb_path(), &dir, &OPTIONS);
+    let mut conn = RawClient::connect(node.address());
+    send_command(&mut conn, "HSET doc n 499999 weight 5 sortable a", &[]);
+    wait_for_count(&mut conn, "long", "*", 1);
+    wait_for_count(&mut conn, "hidden", "@weight:[5 5] @sortable:{a}", 1);
 }
 
 #[test]
 fn a_cluster_takes_a_long_filter_and_refuses_what_no_frame_holds() {
     // All nodes index with the filter, including one that replays it from its log.
-    let mut cluster = Cluster::start(3, &["--shards", "1", "--pool", "none"]);
+    let mut cluster = TestCluster::start(3, &["--shards", "1", "--pool", "none"]);
     cluster.create(3);
-    let mut wire = cluster.wire(0);
-    let reply = ask(&mut wire, "FT.DICTADD words ?", &[&"\x01".repeat(3 << 20)]);
+    let mut conn = cluster.connect(0);
+    let reply = send_command(&mut conn, "FT.DICTADD words ?", &[&"\x01".repeat(3 << 20)]);
     assert!(text(&reply).contains("limited to"), "{reply:?}");
     let filter = list("@n==", " || ", 20_000);
-    assert_eq!(text(&ask(&mut wire, "FT.CREATE i FILTER ? SCHEMA n NUMERIC", &[&filter])), "OK");
+    assert_eq!(
+        text(&send_command(&mut conn, "FT.CREATE i FILTER ? SCHEMA n NUMERIC", &[&filter])),
+        "OK"
+    );
     cluster.nodes[1].restart("KILL");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
     // Each key belongs to the node with the same index.
     for (node, key) in ["b", "c", "a"].into_iter().enumerate() {
-        while ask(&mut cluster.wire(node), "HSET ? n 19999", &[key]) != Value::Integer(1) {
+        while send_command(&mut cluster.connect(node), "HSET ? n 19999", &[key])
+            != RespValue::Integer(1)
+        {
             assert!(Instant::now() < deadline, "node {node} takes no write");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    wait_for_count(&mut cluster.wire(1), "i", "*", 3);
+    wait_for_count(&mut cluster.connect(1), "i", "*", 3);
 }

@@ -15,18 +15,18 @@ use std::{
     time::Duration,
 };
 
-use eagle_resp::Value;
-use eagle_tests::{process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 use tempfile::TempDir;
 
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A loop-mounted file system.
-struct Disk {
+struct LoopDisk {
     dir: TempDir,
 }
 
-impl Disk {
+impl LoopDisk {
     /// Prints the reason and returns `None` if it cannot be created.
     fn new(make: &[&str]) -> Option<Self> {
         let dir = TempDir::new().expect("a temporary directory");
@@ -60,12 +60,12 @@ impl Disk {
         while file.write_all(&[1; 4096]).is_ok() {}
     }
 
-    fn make_room(&self) {
+    fn free_space(&self) {
         fs::remove_file(self.path().join("other")).expect("it is ours");
     }
 }
 
-impl Drop for Disk {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
         let unmounted = run(Command::new("umount").arg("-l").arg(self.path()));
         assert!(unmounted.is_ok(), "umount succeeds");
@@ -81,25 +81,25 @@ fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-fn start(pools: &Path) -> (Process, Wire) {
+fn start(pools: &Path) -> (ServerProcess, RawClient) {
     let dir = pools.to_str().expect("text");
-    let node = Process::eagledb(&["--pool", "file", "--shards", "1", "--dir", dir]);
-    let wire = Wire::connect(node.address());
-    (node, wire)
+    let node = ServerProcess::eagledb(&["--pool", "file", "--shards", "1", "--dir", dir]);
+    let conn = RawClient::connect(node.address());
+    (node, conn)
 }
 
 /// A node's directory is reflink-copied and its disk then fills up. Writes are rejected, reads are
 /// served, and everything resumes once there is space. All acknowledged writes survive kill -9.
 fn outlives_a_full_disk(make: &[&str]) {
-    let Some(disk) = Disk::new(make) else { return };
+    let Some(disk) = LoopDisk::new(make) else { return };
     let pools = disk.path().join("pools");
     fs::create_dir(&pools).expect("a directory");
-    let (mut node, mut wire) = start(&pools);
+    let (mut node, mut conn) = start(&pools);
     let value = "v".repeat(1000);
     for key in 0..1000 {
         assert_eq!(
-            wire.text(&["SET", &format!("key{key}"), &value]),
-            Value::Simple(b"OK".to_vec())
+            conn.call(&["SET", &format!("key{key}"), &value]),
+            RespValue::Simple(b"OK".to_vec())
         );
     }
     let copied = run(Command::new("cp")
@@ -109,14 +109,15 @@ fn outlives_a_full_disk(make: &[&str]) {
     assert_eq!(copied, Ok(()));
     disk.fill();
     // Its last reply waits for free space.
-    let mut writer = Wire::connect(node.address());
+    let mut writer = RawClient::connect(node.address());
     let writer = thread::spawn(move || {
         let replies =
-            (0..100_000).map(|number| writer.text(&["SET", "counter", &number.to_string()]));
-        replies.take_while(|reply| *reply == Value::Simple(b"OK".to_vec())).count()
+            (0..100_000).map(|number| writer.call(&["SET", "counter", &number.to_string()]));
+        replies.take_while(|reply| *reply == RespValue::Simple(b"OK".to_vec())).count()
     });
-    let is_refused = |wire: &mut Wire| matches!(wire.text(&["SET", "probe", "v"]), Value::Error(_));
-    let mut prober = Wire::connect(node.address());
+    let is_refused =
+        |conn: &mut RawClient| matches!(conn.call(&["SET", "probe", "v"]), RespValue::Error(_));
+    let mut prober = RawClient::connect(node.address());
     let probing = thread::spawn(move || {
         (0..600).any(|_| {
             is_refused(&mut prober) || {
@@ -127,31 +128,31 @@ fn outlives_a_full_disk(make: &[&str]) {
     });
     for key in 0..1000 {
         assert_eq!(
-            wire.text(&["GET", &format!("key{key}")]),
-            Value::Bulk(value.clone().into_bytes()),
+            conn.call(&["GET", &format!("key{key}")]),
+            RespValue::Bulk(value.clone().into_bytes()),
             "{}",
             node.log()
         );
     }
     thread::sleep(Duration::from_secs(2));
-    disk.make_room();
+    disk.free_space();
     let written = writer.join().expect("the writer has its replies");
     probing.join().expect("the prober has its replies");
-    let goes_on = (0..600).any(|_| {
+    let has_resumed = (0..600).any(|_| {
         thread::sleep(Duration::from_millis(100));
-        wire.text(&["SET", "after", "v"]) == Value::Simple(b"OK".to_vec())
+        conn.call(&["SET", "after", "v"]) == RespValue::Simple(b"OK".to_vec())
     });
-    assert!(goes_on, "there is space again: {}", node.log());
+    assert!(has_resumed, "there is space again: {}", node.log());
     node.signal("KILL");
-    node.wait(WAIT).expect("it ends");
-    let (_node, mut wire) = start(&pools);
-    let Value::Bulk(counter) = wire.text(&["GET", "counter"]) else {
+    node.wait(TIMEOUT).expect("it ends");
+    let (_node, mut conn) = start(&pools);
+    let RespValue::Bulk(counter) = conn.call(&["GET", "counter"]) else {
         panic!("{written} were acknowledged")
     };
     let counter: usize = String::from_utf8_lossy(&counter).parse().expect("a number");
     assert!(counter + 1 >= written, "{written} were acknowledged, the last one kept is {counter}");
-    assert_eq!(wire.text(&["GET", "after"]), Value::Bulk(b"v".to_vec()));
-    assert_eq!(wire.text(&["GET", "key999"]), Value::Bulk(value.into_bytes()));
+    assert_eq!(conn.call(&["GET", "after"]), RespValue::Bulk(b"v".to_vec()));
+    assert_eq!(conn.call(&["GET", "key999"]), RespValue::Bulk(value.into_bytes()));
 }
 
 #[test]
@@ -160,6 +161,6 @@ fn a_full_btrfs_does_not_end_a_node() {
 }
 
 #[test]
-fn a_full_xfs_does_not_end_a_node_whose_folder_was_copied() {
+fn a_full_xfs_does_not_stop_a_node_whose_directory_was_copied() {
     outlives_a_full_disk(&["mkfs.xfs", "-q", "-m", "reflink=1"]);
 }

@@ -3,54 +3,54 @@
 
 use std::{sync::Arc, time::Duration};
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    mount::Mount,
-    process::{Process, eagledb_path, run_eagledb},
-    wire::Wire,
+    mount::TmpfsMount,
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::RawClient,
 };
 use tempfile::TempDir;
 
 /// How long a process may take to exit, even on a loaded machine.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
 }
 
-fn node(arguments: &[&str]) -> (Process, Wire) {
+fn node(arguments: &[&str]) -> (ServerProcess, RawClient) {
     let all: Vec<&str> = ["--pool", "file", "--enable-debug-command", "yes"]
         .iter()
         .chain(arguments)
         .copied()
         .collect();
-    let node = Process::eagledb(&all);
-    let wire = Wire::connect(node.address());
-    (node, wire)
+    let node = ServerProcess::eagledb(&all);
+    let conn = RawClient::connect(node.address());
+    (node, conn)
 }
 
 /// Starts a node in the directory of one that has exited.
-fn again(folder: &Arc<TempDir>, arguments: &[&str]) -> (Process, Wire) {
+fn restart_in(data_dir: &Arc<TempDir>, arguments: &[&str]) -> (ServerProcess, RawClient) {
     let all: Vec<&str> = ["--pool", "file"].iter().chain(arguments).copied().collect();
-    let node = Process::start_in(&eagledb_path(), folder, &all);
-    let wire = Wire::connect(node.address());
-    (node, wire)
+    let node = ServerProcess::start_in(&eagledb_path(), data_dir, &all);
+    let conn = RawClient::connect(node.address());
+    (node, conn)
 }
 
-fn info(wire: &mut Wire, field: &str) -> String {
-    let Value::Bulk(text) = wire.text(&["INFO", "persistence"]) else { panic!("INFO is text") };
+fn info(conn: &mut RawClient, field: &str) -> String {
+    let RespValue::Bulk(text) = conn.call(&["INFO", "persistence"]) else { panic!("INFO is text") };
     let text = String::from_utf8(text).expect("text");
-    let begin = format!("{field}:");
-    let line = text.lines().find_map(|line| line.strip_prefix(&begin));
+    let prefix = format!("{field}:");
+    let line = text.lines().find_map(|line| line.strip_prefix(&prefix));
     line.unwrap_or_else(|| panic!("{field} is in {text}")).to_owned()
 }
 
-fn is_misconf(reply: &Value) -> bool {
-    matches!(reply, Value::Error(line) if line.starts_with(b"MISCONF"))
+fn is_misconf(reply: &RespValue) -> bool {
+    matches!(reply, RespValue::Error(line) if line.starts_with(b"MISCONF"))
 }
 
 #[test]
-fn a_folder_serves_one_process() {
+fn a_directory_serves_one_process() {
     // The second process exits immediately and names the first. Once that has exited, even by kill
     // -9, the directory is free.
     let (mut first, _) = node(&["--shards", "1"]);
@@ -59,46 +59,47 @@ fn a_folder_serves_one_process() {
         run_eagledb(&["--port", "0", "--unixsocket", &format!("{dir}/s"), "--dir", &dir]);
     assert_eq!(code, 1, "{text}");
     assert!(text.contains(&format!("in use by process {}", first.pid())), "{text}");
-    let folder = first.folder();
+    let data_dir = first.dir_handle();
     first.signal("KILL");
-    first.wait(WAIT).expect("it ends");
-    again(&folder, &[]);
+    first.wait(TIMEOUT).expect("it ends");
+    restart_in(&data_dir, &[]);
 }
 
 /// The reply to DEBUG DIGEST.
-fn digest(wire: &mut Wire) -> Value {
-    wire.text(&["DEBUG", "DIGEST"])
+fn digest(conn: &mut RawClient) -> RespValue {
+    conn.call(&["DEBUG", "DIGEST"])
 }
 
 #[test]
-fn keys_are_dealt_out_to_another_number_of_shards() {
+fn keys_are_resharded_when_the_shard_count_changes() {
     // Strings, small and large hashes, expiries and two databases survive resharding from 3 shards
     // to 2, to 5 after kill -9, and back. Without a configured number, the server uses that of the
     // pools.
-    let (mut server, mut wire) = node(&["--shards", "3", "--enable-debug-command", "yes"]);
+    let (mut server, mut conn) = node(&["--shards", "3", "--enable-debug-command", "yes"]);
     for number in 0..3000 {
-        wire.text(&["SET", &format!("key:{number}"), &format!("value {number}")]);
+        conn.call(&["SET", &format!("key:{number}"), &format!("value {number}")]);
     }
-    wire.text(&["SET", "long", &"long ".repeat(100_000)]);
-    wire.text(&["PEXPIREAT", "key:7", "9999999999999"]);
+    conn.call(&["SET", "long", &"long ".repeat(100_000)]);
+    conn.call(&["PEXPIREAT", "key:7", "9999999999999"]);
     for number in 0..2000 {
-        wire.text(&["HSET", "large", &format!("field:{number}"), "v"]);
+        conn.call(&["HSET", "large", &format!("field:{number}"), "v"]);
     }
-    wire.text(&["HSET", "small", "field", "value"]);
-    wire.text(&["SELECT", "3"]);
-    wire.text(&["SET", "other", "database"]);
-    let before = digest(&mut wire);
+    conn.call(&["HSET", "small", "field", "value"]);
+    conn.call(&["SELECT", "3"]);
+    conn.call(&["SET", "other", "database"]);
+    let before = digest(&mut conn);
     for (signal, shards) in [("TERM", "2"), ("KILL", "5"), ("TERM", "3"), ("KILL", "0")] {
-        let folder = server.folder();
+        let data_dir = server.dir_handle();
         server.signal(signal);
-        server.wait(WAIT).expect("it ends");
-        (server, wire) = again(&folder, &["--shards", shards, "--enable-debug-command", "yes"]);
-        assert_eq!(digest(&mut wire), before, "with {shards} shards");
-        let Value::Bulk(text) = wire.text(&["INFO", "server"]) else { panic!("INFO is text") };
+        server.wait(TIMEOUT).expect("it ends");
+        (server, conn) =
+            restart_in(&data_dir, &["--shards", shards, "--enable-debug-command", "yes"]);
+        assert_eq!(digest(&mut conn), before, "with {shards} shards");
+        let RespValue::Bulk(text) = conn.call(&["INFO", "server"]) else { panic!("INFO is text") };
         let expected = if shards == "0" { "3" } else { shards };
         assert!(String::from_utf8_lossy(&text).contains(&format!("\r\nshards:{expected}\r\n")));
-        wire.text(&["SET", "written", shards]);
-        wire.text(&["DEL", "written"]);
+        conn.call(&["SET", "written", shards]);
+        conn.call(&["DEL", "written"]);
     }
 }
 
@@ -107,99 +108,104 @@ fn a_thousand_databases_are_kept() {
     // Keys are set, moved, swapped and flushed in high databases, and survive a graceful shutdown,
     // kill -9 and resharding. There is no database after the last.
     const MANY: [&str; 2] = ["--databases", "1000"];
-    let (mut server, mut wire) = node(&[&MANY[..], &["--shards", "2"]].concat());
-    let mut ask = |line: &str| wire.text(&line.split(' ').collect::<Vec<_>>());
+    let (mut server, mut conn) = node(&[&MANY[..], &["--shards", "2"]].concat());
+    let mut send_command = |line: &str| conn.call(&line.split(' ').collect::<Vec<_>>());
     for line in ["SELECT 999", "SET here 1", "SET there 2"] {
-        assert_eq!(ask(line), ok(), "{line}");
+        assert_eq!(send_command(line), ok(), "{line}");
     }
-    assert_eq!(ask("MOVE there 500"), Value::Integer(1));
-    assert_eq!(ask("COPY here copy DB 700"), Value::Integer(1));
-    assert_eq!(ask("SWAPDB 3 700"), ok());
-    let out_of_range = Value::Error(b"ERR DB index is out of range".to_vec());
-    assert_eq!((ask("SELECT 1000"), ask("SWAPDB 0 1000")), (out_of_range.clone(), out_of_range));
+    assert_eq!(send_command("MOVE there 500"), RespValue::Integer(1));
+    assert_eq!(send_command("COPY here copy DB 700"), RespValue::Integer(1));
+    assert_eq!(send_command("SWAPDB 3 700"), ok());
+    let out_of_range = RespValue::Error(b"ERR DB index is out of range".to_vec());
+    assert_eq!(
+        (send_command("SELECT 1000"), send_command("SWAPDB 0 1000")),
+        (out_of_range.clone(), out_of_range)
+    );
     for (signal, shards) in [("TERM", "2"), ("KILL", "2"), ("TERM", "3")] {
-        let folder = server.folder();
+        let data_dir = server.dir_handle();
         server.signal(signal);
-        server.wait(WAIT).expect("it ends");
-        (server, wire) = again(&folder, &[&MANY[..], &["--shards", shards]].concat());
-        let Value::Bulk(text) = wire.text(&["INFO", "keyspace"]) else { panic!("INFO is text") };
+        server.wait(TIMEOUT).expect("it ends");
+        (server, conn) = restart_in(&data_dir, &[&MANY[..], &["--shards", shards]].concat());
+        let RespValue::Bulk(text) = conn.call(&["INFO", "keyspace"]) else {
+            panic!("INFO is text")
+        };
         let text = String::from_utf8(text).expect("text");
         let found: Vec<&str> =
             text.lines().skip(1).filter_map(|line| line.split(',').next()).collect();
         assert_eq!(found, ["db3:keys=1", "db500:keys=1", "db999:keys=1"], "{shards} shards");
     }
-    assert_eq!((wire.text(&["SELECT", "3"]), wire.text(&["FLUSHDB"])), (ok(), ok()));
-    assert_eq!((wire.text(&["DBSIZE"]), wire.text(&["FLUSHALL"])), (Value::Integer(0), ok()));
-    assert_eq!(wire.text(&["SELECT", "999"]), ok());
-    assert_eq!(wire.text(&["GET", "here"]), Value::Null);
+    assert_eq!((conn.call(&["SELECT", "3"]), conn.call(&["FLUSHDB"])), (ok(), ok()));
+    assert_eq!((conn.call(&["DBSIZE"]), conn.call(&["FLUSHALL"])), (RespValue::Integer(0), ok()));
+    assert_eq!(conn.call(&["SELECT", "999"]), ok());
+    assert_eq!(conn.call(&["GET", "here"]), RespValue::Null);
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_kill_9() {
+fn acknowledged_writes_survive_kill_9() {
     // In each mode, several times in one directory, the last acknowledged state of sets, overwrites
     // and deletes is recovered.
     for mode in ["always", "everysec", "no"] {
-        let (mut node, mut wire) = node(&["--shards", "2", "--sync", mode]);
-        let folder = node.folder();
+        let (mut node, mut conn) = node(&["--shards", "2", "--sync", mode]);
+        let data_dir = node.dir_handle();
         for round in 0..4 {
             for key in 0..200 {
                 let (key, value) = (format!("key{key}"), format!("{mode}-{round}-{key}"));
-                wire.send(&[b"SET", key.as_bytes(), value.as_bytes()]);
-                let reply = wire.reply().unwrap_or_else(|error| panic!("{error}: {}", node.log()));
+                conn.send(&[b"SET", key.as_bytes(), value.as_bytes()]);
+                let reply = conn.reply().unwrap_or_else(|error| panic!("{error}: {}", node.log()));
                 assert_eq!(reply, ok());
             }
-            assert_eq!(wire.text(&["DEL", &format!("key{round}")]), Value::Integer(1));
+            assert_eq!(conn.call(&["DEL", &format!("key{round}")]), RespValue::Integer(1));
             node.signal("KILL");
-            node.wait(WAIT).expect("it ends");
-            (node, wire) = again(&folder, &["--sync", mode]);
+            node.wait(TIMEOUT).expect("it ends");
+            (node, conn) = restart_in(&data_dir, &["--sync", mode]);
             assert_eq!(
-                wire.text(&["DBSIZE"]),
-                Value::Integer(199),
+                conn.call(&["DBSIZE"]),
+                RespValue::Integer(199),
                 "{mode}, round {round}: {}",
                 node.log()
             );
             for key in 0..200 {
                 let expected = if key == round {
-                    Value::Null
+                    RespValue::Null
                 } else {
-                    Value::Bulk(format!("{mode}-{round}-{key}").into_bytes())
+                    RespValue::Bulk(format!("{mode}-{round}-{key}").into_bytes())
                 };
                 assert_eq!(
-                    wire.text(&["GET", &format!("key{key}")]),
+                    conn.call(&["GET", &format!("key{key}")]),
                     expected,
                     "{mode}, round {round}"
                 );
             }
-            assert_eq!(info(&mut wire, "loading"), "0");
+            assert_eq!(info(&mut conn, "loading"), "0");
         }
     }
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_an_orderly_end() {
+fn acknowledged_writes_survive_a_graceful_shutdown() {
     // Covers SIGTERM and SHUTDOWN, which always persists, with values of all sizes. The next start
     // reports how many keys it loaded.
-    let (mut node, mut wire) = node(&["--shards", "2"]);
-    let folder = node.folder();
+    let (mut node, mut conn) = node(&["--shards", "2"]);
+    let data_dir = node.dir_handle();
     let sizes = [0, 1, 100, 5_000, 100_000, 3_000_000];
     for (nth, size) in sizes.into_iter().enumerate() {
-        assert_eq!(wire.text(&["SET", &format!("key{nth}"), &"v".repeat(size)]), ok());
+        assert_eq!(conn.call(&["SET", &format!("key{nth}"), &"v".repeat(size)]), ok());
     }
     for end in ["TERM", "SHUTDOWN", "SHUTDOWN SAVE"] {
         match end {
             "TERM" => node.signal("TERM"),
-            _ => wire.send(&end.split(' ').map(str::as_bytes).collect::<Vec<_>>()),
+            _ => conn.send(&end.split(' ').map(str::as_bytes).collect::<Vec<_>>()),
         }
-        assert!(node.wait(WAIT).expect("it ends").success(), "{}", node.log());
-        (node, wire) = again(&folder, &[]);
+        assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+        (node, conn) = restart_in(&data_dir, &[]);
         for (nth, size) in sizes.into_iter().enumerate() {
-            let Value::Bulk(value) = wire.text(&["GET", &format!("key{nth}")]) else {
+            let RespValue::Bulk(value) = conn.call(&["GET", &format!("key{nth}")]) else {
                 panic!("after {end}: key{nth}")
             };
             assert_eq!(value.len(), size);
         }
         assert_eq!(
-            info(&mut wire, "rdb_last_load_keys_loaded"),
+            info(&mut conn, "rdb_last_load_keys_loaded"),
             sizes.len().to_string(),
             "after {end}"
         );
@@ -207,40 +213,40 @@ fn what_was_acknowledged_is_there_after_an_orderly_end() {
 }
 
 #[test]
-fn a_slow_sync_keeps_those_waiting_who_asked_for_it() {
+fn a_slow_sync_delays_only_clients_that_require_it() {
     // Syncs take an hour. Reads, PING and writes under everysec are served meanwhile, and WAITAOF
     // reports no sync. A connection that requires a sync gets no reply.
-    let (node, mut wire) = node(&["--shards", "2"]);
-    assert_eq!(wire.text(&["SET", "before", "1"]), ok());
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "DELAY-SYNC", "3600000"]), ok());
+    let (node, mut conn) = node(&["--shards", "2"]);
+    assert_eq!(conn.call(&["SET", "before", "1"]), ok());
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "DELAY-SYNC", "3600000"]), ok());
     for key in 0..100 {
-        assert_eq!(wire.text(&["SET", &format!("key{key}"), "v"]), ok());
-        assert_eq!(wire.text(&["GET", "before"]), Value::Bulk(b"1".to_vec()));
+        assert_eq!(conn.call(&["SET", &format!("key{key}"), "v"]), ok());
+        assert_eq!(conn.call(&["GET", "before"]), RespValue::Bulk(b"1".to_vec()));
     }
-    let mut strict = Wire::connect(node.address());
-    assert_eq!(strict.text(&["CLIENT", "DURABILITY", "always"]), ok());
+    let mut strict = RawClient::connect(node.address());
+    assert_eq!(strict.call(&["CLIENT", "DURABILITY", "always"]), ok());
     strict.send(&[b"SET", b"key0", b"w"]);
-    assert_eq!(wire.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
-    let none = Value::Array(vec![Value::Integer(0), Value::Integer(0)]);
-    assert_eq!(wire.text(&["WAITAOF", "1", "0", "100"]), none);
-    assert_ne!(info(&mut wire, "aof_pending_bio_fsync"), "0");
-    assert!(strict.is_silent(), "an unsynced write is not acknowledged under always");
+    assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
+    let none = RespValue::Array(vec![RespValue::Integer(0), RespValue::Integer(0)]);
+    assert_eq!(conn.call(&["WAITAOF", "1", "0", "100"]), none);
+    assert_ne!(info(&mut conn, "aof_pending_bio_fsync"), "0");
+    assert!(strict.has_no_input(), "an unsynced write is not acknowledged under always");
 }
 
 #[test]
 fn short_writes_are_done_in_full() {
     // Each write completes in two parts. No client sees an error, and acknowledged writes survive
     // kill -9.
-    let (mut node, mut wire) = node(&["--shards", "1", "--sync", "always"]);
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "SHORT-WRITE"]), ok());
+    let (mut node, mut conn) = node(&["--shards", "1", "--sync", "always"]);
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "SHORT-WRITE"]), ok());
     for key in 0..50 {
-        assert_eq!(wire.text(&["SET", &format!("key{key}"), &"v".repeat(10_000)]), ok());
+        assert_eq!(conn.call(&["SET", &format!("key{key}"), &"v".repeat(10_000)]), ok());
     }
-    let folder = node.folder();
+    let data_dir = node.dir_handle();
     node.signal("KILL");
-    node.wait(WAIT).expect("it ends");
-    let (_node, mut wire) = again(&folder, &[]);
-    assert_eq!(wire.text(&["DBSIZE"]), Value::Integer(50));
+    node.wait(TIMEOUT).expect("it ends");
+    let (_node, mut conn) = restart_in(&data_dir, &[]);
+    assert_eq!(conn.call(&["DBSIZE"]), RespValue::Integer(50));
 }
 
 #[test]
@@ -249,24 +255,24 @@ fn failed_writes_and_syncs_are_final() {
     // served, and INFO shows the error. The process shuts down cleanly, and the next start is
     // unaffected.
     for fault in ["FAIL-WRITE", "FAIL-SYNC"] {
-        let (mut node, mut wire) = node(&["--shards", "1", "--sync", "always"]);
-        assert_eq!(wire.text(&["SET", "before", "1"]), ok());
-        assert_eq!(info(&mut wire, "aof_last_write_status"), "ok");
-        assert_eq!(wire.text(&["DEBUG", "STORAGE", fault, "5"]), ok());
-        let mut writer = Wire::connect(node.address());
+        let (mut node, mut conn) = node(&["--shards", "1", "--sync", "always"]);
+        assert_eq!(conn.call(&["SET", "before", "1"]), ok());
+        assert_eq!(info(&mut conn, "aof_last_write_status"), "ok");
+        assert_eq!(conn.call(&["DEBUG", "STORAGE", fault, "5"]), ok());
+        let mut writer = RawClient::connect(node.address());
         writer.send(&[b"SET", b"key", b"v"]);
         assert!(writer.reply().is_err(), "{fault}: nothing is acknowledged");
-        assert_eq!(wire.text(&["DEBUG", "STORAGE", "OFF"]), ok());
-        assert!(is_misconf(&wire.text(&["SET", "key", "w"])), "{fault}");
-        assert_eq!(wire.text(&["GET", "before"]), Value::Bulk(b"1".to_vec()));
-        assert_eq!(info(&mut wire, "aof_last_write_status"), "err");
-        assert!(node.says("Input/output error"), "{}", node.log());
-        let folder = node.folder();
+        assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), ok());
+        assert!(is_misconf(&conn.call(&["SET", "key", "w"])), "{fault}");
+        assert_eq!(conn.call(&["GET", "before"]), RespValue::Bulk(b"1".to_vec()));
+        assert_eq!(info(&mut conn, "aof_last_write_status"), "err");
+        assert!(node.wait_for_log("Input/output error"), "{}", node.log());
+        let data_dir = node.dir_handle();
         node.signal("TERM");
-        assert!(node.wait(WAIT).expect("it ends").success(), "{}", node.log());
-        let (_node, mut wire) = again(&folder, &[]);
-        assert_eq!(wire.text(&["GET", "before"]), Value::Bulk(b"1".to_vec()), "{fault}");
-        assert_eq!(wire.text(&["SET", "key", "w"]), ok());
+        assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+        let (_node, mut conn) = restart_in(&data_dir, &[]);
+        assert_eq!(conn.call(&["GET", "before"]), RespValue::Bulk(b"1".to_vec()), "{fault}");
+        assert_eq!(conn.call(&["SET", "key", "w"]), ok());
     }
 }
 
@@ -275,65 +281,64 @@ fn a_write_that_finds_no_space_is_tried_again() {
     // The waiting client gets its reply once there is space. Meanwhile other writes are rejected,
     // and reads are served.
     for mode in ["always", "everysec"] {
-        let (node, mut wire) = node(&["--shards", "1", "--sync", mode]);
-        assert_eq!(wire.text(&["SET", "before", "1"]), ok());
-        assert_eq!(wire.text(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]), ok());
-        let mut writer = Wire::connect(node.address());
+        let (node, mut conn) = node(&["--shards", "1", "--sync", mode]);
+        assert_eq!(conn.call(&["SET", "before", "1"]), ok());
+        assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "28"]), ok());
+        let mut writer = RawClient::connect(node.address());
         writer.send(&[b"SET", b"key", b"v"]);
-        assert!(node.says("There is no space for a write"), "{}", node.log());
-        assert!(is_misconf(&wire.text(&["SET", "other", "w"])), "{mode}");
-        assert_eq!(wire.text(&["GET", "before"]), Value::Bulk(b"1".to_vec()));
-        assert_eq!(wire.text(&["DEBUG", "STORAGE", "OFF"]), ok());
+        assert!(node.wait_for_log("There is no space for a write"), "{}", node.log());
+        assert!(is_misconf(&conn.call(&["SET", "other", "w"])), "{mode}");
+        assert_eq!(conn.call(&["GET", "before"]), RespValue::Bulk(b"1".to_vec()));
+        assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), ok());
         assert_eq!(writer.reply().expect("there is room"), ok(), "{mode}");
-        let goes_on = (0..600).any(|_| {
+        let has_resumed = (0..600).any(|_| {
             std::thread::sleep(Duration::from_millis(100));
-            wire.text(&["SET", "other", "w"]) == ok()
+            conn.call(&["SET", "other", "w"]) == ok()
         });
-        assert!(goes_on, "{mode}: {}", node.log());
-        let folder = node.folder();
+        assert!(has_resumed, "{mode}: {}", node.log());
+        let data_dir = node.dir_handle();
         node.signal("KILL");
         drop(node);
-        let (_node, mut wire) = again(&folder, &[]);
+        let (_node, mut conn) = restart_in(&data_dir, &[]);
         assert_eq!(
-            wire.text(&["MGET", "key", "other"]),
-            Value::Array([b"v", b"w"].map(|v| Value::Bulk(v.to_vec())).into())
+            conn.call(&["MGET", "key", "other"]),
+            RespValue::Array([b"v", b"w"].map(|v| RespValue::Bulk(v.to_vec())).into())
         );
     }
 }
 
 #[test]
-fn what_was_acknowledged_before_a_write_failed_is_kept() {
+fn writes_acknowledged_before_a_failed_write_survive() {
     // Under everysec, replies are sent before the write, which then fails. Further writes are
     // rejected. Acknowledged ones stay readable and survive both a shutdown and a kill.
     for signal in ["TERM", "KILL"] {
-        let (mut node, mut wire) = node(&["--shards", "1", "--sync", "everysec"]);
-        assert_eq!(wire.text(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
+        let (mut node, mut conn) = node(&["--shards", "1", "--sync", "everysec"]);
+        assert_eq!(conn.call(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
         let refused = (0..100_000).find(|number| {
-            let reply = wire.text(&["SET", "counter", &number.to_string()]);
+            let reply = conn.call(&["SET", "counter", &number.to_string()]);
             assert!(reply == ok() || is_misconf(&reply), "{reply:?}");
             reply != ok()
         });
         let last = refused.expect("a write is tried within a second") - 1;
-        let last = Value::Bulk(last.to_string().into_bytes());
-        assert_eq!(wire.text(&["GET", "counter"]), last);
-        assert_eq!(info(&mut wire, "aof_last_write_status"), "err");
-        let folder = node.folder();
+        let last = RespValue::Bulk(last.to_string().into_bytes());
+        assert_eq!(conn.call(&["GET", "counter"]), last);
+        assert_eq!(info(&mut conn, "aof_last_write_status"), "err");
+        let data_dir = node.dir_handle();
         node.signal(signal);
-        node.wait(WAIT).expect("it ends");
-        let (_node, mut wire) = again(&folder, &[]);
-        assert_eq!(wire.text(&["GET", "counter"]), last, "after {signal}");
-        assert_eq!(wire.text(&["SET", "counter", "0"]), ok());
+        node.wait(TIMEOUT).expect("it ends");
+        let (_node, mut conn) = restart_in(&data_dir, &[]);
+        assert_eq!(conn.call(&["GET", "counter"]), last, "after {signal}");
+        assert_eq!(conn.call(&["SET", "counter", "0"]), ok());
     }
 }
 
 /// The number of records that the server read at startup, from its log.
-fn records_loaded(node: &Process) -> usize {
-    assert!(node.says("has loaded "), "it has loaded something");
+fn records_loaded(node: &ServerProcess) -> usize {
+    assert!(node.wait_for_log("has loaded "), "it has loaded something");
     let log = node.log();
-    let (_, behind) =
+    let (_, tail) =
         log.split_once("has loaded ").unwrap_or_else(|| panic!("it has loaded something: {log}"));
-    behind
-        .split_once(' ')
+    tail.split_once(' ')
         .and_then(|(number, _)| number.parse().ok())
         .unwrap_or_else(|| panic!("a number: {log}"))
 }
@@ -343,49 +348,49 @@ fn a_start_after_kill_9_reads_what_came_after_the_last_checkpoint() {
     // Keys, hashes and a long string are overwritten and deleted while checkpoints are written.
     // After each kill, the next start reads only part of the records and recovers everything.
     let often = ["--shards", "1", "--checkpoint-bytes", "100kb", "--enable-debug-command", "yes"];
-    let (mut server, mut wire) = node(&often);
-    let folder = server.folder();
+    let (mut server, mut conn) = node(&often);
+    let data_dir = server.dir_handle();
     for round in 0..3 {
         for number in 0..6000 {
-            wire.text(&["SET", &format!("key:{number}"), &format!("value {number} of {round}")]);
+            conn.call(&["SET", &format!("key:{number}"), &format!("value {number} of {round}")]);
             if number % 10 == 0 {
-                wire.text(&["HSET", "large", &format!("field:{number}"), &round.to_string()]);
-                wire.text(&["DEL", &format!("key:{}", number / 2)]);
+                conn.call(&["HSET", "large", &format!("field:{number}"), &round.to_string()]);
+                conn.call(&["DEL", &format!("key:{}", number / 2)]);
             }
             if number % 1000 == 0 {
-                wire.text(&["SETRANGE", "long", &(number * 300).to_string(), "here"]);
+                conn.call(&["SETRANGE", "long", &(number * 300).to_string(), "here"]);
             }
         }
         let path = server.dir().join("shard-00.checkpoint");
-        let has_come = (0..600).any(|_| {
+        let is_met = (0..600).any(|_| {
             std::thread::sleep(Duration::from_millis(20));
             // The first checkpoint is taken as early as possible, and may cover little.
             path.exists() && server.log().matches("wrote a checkpoint").count() > 1
         });
-        assert!(has_come, "{}", server.log());
-        let before = digest(&mut wire);
+        assert!(is_met, "{}", server.log());
+        let before = digest(&mut conn);
         server.signal("KILL");
-        server.wait(WAIT).expect("it ends");
-        (server, wire) = again(&folder, &often);
-        assert_eq!(digest(&mut wire), before, "round {round}: {}", server.log());
+        server.wait(TIMEOUT).expect("it ends");
+        (server, conn) = restart_in(&data_dir, &often);
+        assert_eq!(digest(&mut conn), before, "round {round}: {}", server.log());
         assert!(records_loaded(&server) < 6000 * (round + 1), "round {round}: {}", server.log());
     }
 }
 
 #[test]
-fn a_damaged_checkpoint_is_named_and_not_used() {
+fn a_corrupt_checkpoint_is_reported_and_not_used() {
     // After a graceful shutdown, `check` accepts it. With a flipped bit anywhere, `check` reports
     // it, startup removes it with a log message, and no data is lost.
-    let (mut server, mut wire) = node(&["--shards", "1"]);
-    let (folder, path) = (server.folder(), server.dir().join("shard-00.checkpoint"));
+    let (mut server, mut conn) = node(&["--shards", "1"]);
+    let (data_dir, path) = (server.dir_handle(), server.dir().join("shard-00.checkpoint"));
     for number in 0..500 {
-        assert_eq!(wire.text(&["SET", &format!("key:{number}"), "v"]), ok());
+        assert_eq!(conn.call(&["SET", &format!("key:{number}"), "v"]), ok());
     }
-    let before = digest(&mut wire);
+    let before = digest(&mut conn);
     for damaged_part in [0, 3, 7, 9] {
         server.signal("TERM");
-        assert!(server.wait(WAIT).expect("it ends").success(), "{}", server.log());
-        let dir = folder.path().to_str().expect("text");
+        assert!(server.wait(TIMEOUT).expect("it ends").success(), "{}", server.log());
+        let dir = data_dir.path().to_str().expect("text");
         let (code, text) = run_eagledb(&["check", "--dir", dir]);
         assert!(code == 0 && text.contains("checkpoint: sound"), "{text}");
         let mut bytes = std::fs::read(&path).expect("a checkpoint");
@@ -396,9 +401,9 @@ fn a_damaged_checkpoint_is_named_and_not_used() {
         std::fs::write(&path, bytes).expect("a file");
         let (code, text) = run_eagledb(&["check", "--dir", dir, "--json"]);
         assert!(code == 1 && text.contains("\"checkpoint\": \"damaged\""), "byte {at}: {text}");
-        (server, wire) = again(&folder, &["--enable-debug-command", "yes"]);
-        assert!(server.says("is damaged, or does not fit"), "{}", server.log());
-        assert_eq!(digest(&mut wire), before, "byte {at}");
+        (server, conn) = restart_in(&data_dir, &["--enable-debug-command", "yes"]);
+        assert!(server.wait_for_log("is damaged, or does not fit"), "{}", server.log());
+        assert_eq!(digest(&mut conn), before, "byte {at}");
     }
 }
 
@@ -407,129 +412,134 @@ fn a_checkpoint_that_cannot_be_written_harms_nobody() {
     // A directory is in the way of its file. The error is logged, clients are served, and all data
     // survives kill -9.
     let (server, _) = node(&["--shards", "1"]);
-    let folder = server.folder();
+    let data_dir = server.dir_handle();
     drop(server);
-    let path = folder.path().join("shard-00.checkpoint.new");
+    let path = data_dir.path().join("shard-00.checkpoint.new");
     std::fs::create_dir(&path).expect("a directory");
-    let (mut server, mut wire) = again(&folder, &["--checkpoint-bytes", "10kb"]);
-    let has_come = (0..600).any(|nth| {
+    let (mut server, mut conn) = restart_in(&data_dir, &["--checkpoint-bytes", "10kb"]);
+    let is_met = (0..600).any(|nth| {
         for number in 0..1000 {
-            assert_eq!(wire.text(&["SET", &format!("key:{number}"), &nth.to_string()]), ok());
+            assert_eq!(conn.call(&["SET", &format!("key:{number}"), &nth.to_string()]), ok());
         }
         server.log().contains("cannot write a checkpoint: Is a directory")
     });
-    assert!(has_come, "{}", server.log());
+    assert!(is_met, "{}", server.log());
     server.signal("KILL");
-    server.wait(WAIT).expect("it ends");
-    let (_server, mut wire) = again(&folder, &[]);
-    assert_eq!(wire.text(&["DBSIZE"]), Value::Integer(1000));
+    server.wait(TIMEOUT).expect("it ends");
+    let (_server, mut conn) = restart_in(&data_dir, &[]);
+    assert_eq!(conn.call(&["DBSIZE"]), RespValue::Integer(1000));
 }
 
 #[test]
 fn a_full_disk_refuses_writers_and_nobody_else() {
     // A full disk gives -OOM, not MISCONF. Reads and deletes continue, writes resume after deletes,
     // and all acknowledged writes survive kill -9.
-    let Some(mount) = Mount::new(24) else { return };
+    let Some(mount) = TmpfsMount::new(24) else { return };
     let pools = mount.path().join("pools");
     std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();
     let start = || {
-        let node = Process::eagledb(&["--pool", "file", "--shards", "1", "--dir", &dir]);
-        let wire = Wire::connect(node.address());
-        (node, wire)
+        let node = ServerProcess::eagledb(&["--pool", "file", "--shards", "1", "--dir", &dir]);
+        let conn = RawClient::connect(node.address());
+        (node, conn)
     };
-    let (mut node, mut wire) = start();
+    let (mut node, mut conn) = start();
     let value = "v".repeat(100_000);
     let mut count = 0;
-    let refusal = loop {
-        match wire.text(&["SET", &format!("key{count}"), &value]) {
-            Value::Simple(_) => count += 1,
+    let error = loop {
+        match conn.call(&["SET", &format!("key{count}"), &value]) {
+            RespValue::Simple(_) => count += 1,
             other => break other,
         }
         assert!(count < 1_000, "24 MB hold no 100");
     };
     assert!(
-        matches!(&refusal, Value::Error(line) if line.starts_with(b"OOM")),
-        "after {count}: {refusal:?}"
+        matches!(&error, RespValue::Error(line) if line.starts_with(b"OOM")),
+        "after {count}: {error:?}"
     );
     assert!(count > 50, "{count} values of 100 KB fit into 24 MB");
-    assert_eq!(wire.text(&["GET", "key0"]), Value::Bulk(value.clone().into_bytes()));
+    assert_eq!(conn.call(&["GET", "key0"]), RespValue::Bulk(value.clone().into_bytes()));
     for key in 0..count / 2 {
-        assert_eq!(wire.text(&["DEL", &format!("key{key}")]), Value::Integer(1));
+        assert_eq!(conn.call(&["DEL", &format!("key{key}")]), RespValue::Integer(1));
     }
     // Space is used again as soon as it is safe, which is after a sync or two.
-    let again = (0..600).any(|_| {
+    let has_resumed = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        wire.text(&["SET", "again", &value]) == ok()
+        conn.call(&["SET", "again", &value]) == ok()
     });
-    assert!(again, "there is space after deletes: {}", node.log());
+    assert!(has_resumed, "there is space after deletes: {}", node.log());
     node.signal("KILL");
-    node.wait(WAIT).expect("it ends");
-    let (_node, mut wire) = start();
-    assert_eq!(wire.text(&["DBSIZE"]), Value::Integer(count - count / 2 + 1));
+    node.wait(TIMEOUT).expect("it ends");
+    let (_node, mut conn) = start();
+    assert_eq!(conn.call(&["DBSIZE"]), RespValue::Integer(count - count / 2 + 1));
 }
 
 #[test]
-fn deletes_go_on_after_each_start_on_a_full_disk() {
+fn deletes_work_after_each_start_on_a_full_disk() {
     // Each delete spans both shards. Each start leaves half-empty extents, which could use up the
     // space reserved for deletes. After a kill it may take a sync or two until there is space.
-    let Some(mount) = Mount::new(40) else { return };
+    let Some(mount) = TmpfsMount::new(40) else { return };
     let pools = mount.path().join("pools");
     std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();
     let start = || {
-        let node = Process::eagledb(&["--pool", "file", "--shards", "2", "--dir", &dir]);
-        let wire = Wire::connect(node.address());
-        (node, wire)
+        let node = ServerProcess::eagledb(&["--pool", "file", "--shards", "2", "--dir", &dir]);
+        let conn = RawClient::connect(node.address());
+        (node, conn)
     };
-    let (mut node, mut wire) = start();
+    let (mut node, mut conn) = start();
     let (value, mut count, mut refused) = ("v".repeat(10_000), 0, 0);
     while refused < 20 {
-        let is_set = wire.text(&["SET", &format!("key{count}"), &value]) == ok();
+        let is_set = conn.call(&["SET", &format!("key{count}"), &value]) == ok();
         count += 1;
         refused += u32::from(!is_set);
     }
     for round in 0..8 {
         node.signal(if round % 2 == 0 { "TERM" } else { "KILL" });
-        node.wait(WAIT).expect("it ends");
-        (node, wire) = start();
+        node.wait(TIMEOUT).expect("it ends");
+        (node, conn) = start();
         let keys: Vec<String> = (0..10).map(|key| format!("key{}", 10 * round + key)).collect();
-        let words: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+        let args: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
         let is_gone = (0..100).any(|_| {
-            matches!(wire.text(&words), Value::Integer(_)) || {
+            matches!(conn.call(&args), RespValue::Integer(_)) || {
                 std::thread::sleep(Duration::from_millis(100));
                 false
             }
         });
         assert!(is_gone, "round {round}: {}", node.log());
-        assert_eq!(wire.text(&["EXISTS", &keys[0], &keys[9]]), Value::Integer(0), "round {round}");
+        assert_eq!(
+            conn.call(&["EXISTS", &keys[0], &keys[9]]),
+            RespValue::Integer(0),
+            "round {round}"
+        );
     }
 }
 
 #[test]
 fn a_command_over_several_shards_is_refused_whole() {
     // One of two shards is full. MSET sets nothing on the other, and DEL deletes on both.
-    let (node, mut wire) = node(&["--shards", "2", "--pool-size-max", "16mb"]);
+    let (node, mut conn) = node(&["--shards", "2", "--pool-size-max", "16mb"]);
     let value = "v".repeat(100_000);
-    let is_full = |reply: &Value| matches!(reply, Value::Error(line) if line.starts_with(b"OOM"));
+    let is_full =
+        |reply: &RespValue| matches!(reply, RespValue::Error(line) if line.starts_with(b"OOM"));
     let count = (0..10_000)
-        .find(|number| is_full(&wire.text(&["SET", &format!("{{a}}{number}"), &value])))
+        .find(|number| is_full(&conn.call(&["SET", &format!("{{a}}{number}"), &value])))
         .expect("a pool with a limit fills up");
     let other = ["{b}", "{c}", "{d}", "{e}", "{f}", "{g}"]
         .into_iter()
-        .find(|tag| wire.text(&["SET", &format!("{tag}before"), &value]) == ok())
+        .find(|tag| conn.call(&["SET", &format!("{tag}before"), &value]) == ok())
         .expect("the other shard has space");
     for number in 0..10 {
         let (here, there) = (format!("{{a}}new{number}"), format!("{other}new{number}"));
-        let reply = wire.text(&["MSET", &there, "small", &here, &value]);
-        let found = wire.text(&["EXISTS", &there, &here]);
+        let reply = conn.call(&["MSET", &there, "small", &here, &value]);
+        let found = conn.call(&["EXISTS", &there, &here]);
         let expected = if is_full(&reply) { 0 } else { 2 };
-        assert_eq!(found, Value::Integer(expected), "{reply:?}: {}", node.log());
+        assert_eq!(found, RespValue::Integer(expected), "{reply:?}: {}", node.log());
     }
     for number in 0..count.min(10) {
         assert_eq!(
-            wire.text(&["DEL", &format!("{{a}}{number}"), &format!("{other}before")]),
-            Value::Integer(if number == 0 { 2 } else { 1 })
+            conn.call(&["DEL", &format!("{{a}}{number}"), &format!("{other}before")]),
+            RespValue::Integer(if number == 0 { 2 } else { 1 })
         );
     }
 }
@@ -537,7 +547,7 @@ fn a_command_over_several_shards_is_refused_whole() {
 #[test]
 fn a_cache_with_a_full_pool_takes_long_values_by_the_dozen() {
     // MSETs of 100 to 200 KB over both shards: keys are evicted for them, and none is refused.
-    let (node, mut wire) = node(&[
+    let (node, mut conn) = node(&[
         "--shards",
         "2",
         "--pool-size-max",
@@ -551,34 +561,34 @@ fn a_cache_with_a_full_pool_takes_long_values_by_the_dozen() {
     for number in 0..150 {
         let keys: Vec<String> = (0..3).map(|nth| format!("key{number}:{nth}")).collect();
         let pairs = keys.iter().zip(&values).flat_map(|(key, value)| [&key[..], &value[..]]);
-        let words: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
-        assert_eq!(wire.text(&words), ok(), "MSET {number}: {}", node.log());
+        let args: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
+        assert_eq!(conn.call(&args), ok(), "MSET {number}: {}", node.log());
     }
 }
 
 #[test]
-fn a_page_that_cannot_be_read_ends_the_process_by_its_name() {
+fn an_unreadable_page_ends_the_process_and_is_logged() {
     // The file is truncated while it is mapped. Reading a key there terminates the process, which
     // logs the pool and the offset. The next start detects the missing data.
-    let (mut server, mut wire) = node(&["--shards", "1"]);
+    let (mut server, mut conn) = node(&["--shards", "1"]);
     for key in 0..40 {
-        assert_eq!(wire.text(&["SET", &format!("key{key}"), &"v".repeat(1_000_000)]), ok());
+        assert_eq!(conn.call(&["SET", &format!("key{key}"), &"v".repeat(1_000_000)]), ok());
     }
-    let folder = server.folder();
+    let data_dir = server.dir_handle();
     server.signal("TERM");
-    assert!(server.wait(WAIT).expect("it ends").success(), "{}", server.log());
-    let (mut server, mut wire) = again(&folder, &["--scrub-mb-per-second", "0"]);
+    assert!(server.wait(TIMEOUT).expect("it ends").success(), "{}", server.log());
+    let (mut server, mut conn) = restart_in(&data_dir, &["--scrub-mb-per-second", "0"]);
     let pool = server.dir().join("shard-00.pool");
     let file = std::fs::File::options().write(true).open(&pool).expect("a pool");
     file.set_len(1 << 20).expect("a shorter file");
     for key in 0..40 {
-        wire.send(&[b"GET", format!("key{key}").as_bytes()]);
+        conn.send(&[b"GET", format!("key{key}").as_bytes()]);
     }
-    let status = server.wait(WAIT).expect("it ends");
+    let status = server.wait(TIMEOUT).expect("it ends");
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(7), "{status}");
     let log = server.log();
-    let said = format!("of '{}' can be neither read nor written", pool.display());
-    assert!(log.contains("(SIGBUS): byte 0x") && log.contains(&said), "{log}");
+    let message = format!("of '{}' can be neither read nor written", pool.display());
+    assert!(log.contains("(SIGBUS): byte 0x") && log.contains(&message), "{log}");
     let dir = server.dir().to_str().expect("text").to_owned();
     let (code, text) = run_eagledb(&[
         "--port",
@@ -597,69 +607,69 @@ fn a_page_that_cannot_be_read_ends_the_process_by_its_name() {
 fn space_that_is_not_needed_goes_back_to_the_file_system() {
     // After FLUSHALL most of the file is hole-punched. The space is reused, the data survives kill
     // -9, and `check` accepts the holes.
-    let (mut node, mut wire) = node(&["--shards", "1"]);
+    let (mut node, mut conn) = node(&["--shards", "1"]);
     let value = "v".repeat(1_000_000);
-    let fill = |wire: &mut Wire| {
+    let fill = |conn: &mut RawClient| {
         for key in 0..100 {
-            assert_eq!(wire.text(&["SET", &format!("key{key}"), &value]), ok());
+            assert_eq!(conn.call(&["SET", &format!("key{key}"), &value]), ok());
         }
     };
-    let allocated = |wire: &mut Wire| {
-        info(wire, "eagle_pool_allocated_bytes").parse::<u64>().expect("a number")
+    let allocated = |conn: &mut RawClient| {
+        info(conn, "eagle_pool_allocated_bytes").parse::<u64>().expect("a number")
     };
-    fill(&mut wire);
-    assert!(allocated(&mut wire) > 100_000_000);
-    assert_eq!(wire.text(&["FLUSHALL"]), ok());
+    fill(&mut conn);
+    assert!(allocated(&mut conn) > 100_000_000);
+    assert_eq!(conn.call(&["FLUSHALL"]), ok());
     let is_given_back = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        allocated(&mut wire) < 60_000_000
+        allocated(&mut conn) < 60_000_000
     });
-    assert!(is_given_back, "{} bytes: {}", allocated(&mut wire), node.log());
-    assert_ne!(info(&mut wire, "eagle_punched_bytes"), "0");
-    let folder = node.folder();
+    assert!(is_given_back, "{} bytes: {}", allocated(&mut conn), node.log());
+    assert_ne!(info(&mut conn, "eagle_punched_bytes"), "0");
+    let data_dir = node.dir_handle();
     node.signal("KILL");
-    node.wait(WAIT).expect("it ends");
+    node.wait(TIMEOUT).expect("it ends");
     let dir = node.dir().to_str().expect("text").to_owned();
     let (code, text) = run_eagledb(&["check", "--dir", &dir]);
     assert_eq!(code, 0, "{text}");
-    let (mut node, mut wire) = again(&folder, &[]);
-    assert!(allocated(&mut wire) < 60_000_000, "it is found with its holes");
-    fill(&mut wire);
+    let (mut node, mut conn) = restart_in(&data_dir, &[]);
+    assert!(allocated(&mut conn) < 60_000_000, "it is found with its holes");
+    fill(&mut conn);
     node.signal("KILL");
-    node.wait(WAIT).expect("it ends");
+    node.wait(TIMEOUT).expect("it ends");
     let (code, text) = run_eagledb(&["check", "--dir", &dir]);
     assert_eq!(code, 0, "{text}");
-    let (_node, mut wire) = again(&folder, &[]);
+    let (_node, mut conn) = restart_in(&data_dir, &[]);
     for key in 0..100 {
-        assert_eq!(wire.text(&["STRLEN", &format!("key{key}")]), Value::Integer(1_000_000));
+        assert_eq!(conn.call(&["STRLEN", &format!("key{key}")]), RespValue::Integer(1_000_000));
     }
 }
 
 #[test]
-fn a_pool_that_cannot_grow_goes_on_with_what_it_has() {
+fn a_pool_that_cannot_grow_keeps_serving() {
     // With injected ENOSPC, writes succeed while they fit and then get -OOM. They resume when there
     // is space again.
-    let (node, mut wire) = node(&["--shards", "1"]);
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]), ok());
+    let (node, mut conn) = node(&["--shards", "1"]);
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]), ok());
     let value = "v".repeat(1_000_000);
     let mut count = 0;
-    let refusal = loop {
-        match wire.text(&["SET", &format!("key{count}"), &value]) {
-            Value::Simple(_) => count += 1,
+    let error = loop {
+        match conn.call(&["SET", &format!("key{count}"), &value]) {
+            RespValue::Simple(_) => count += 1,
             other => break other,
         }
         assert!(count < 10_000, "a pool that does not grow fills up");
     };
     assert!(
-        matches!(&refusal, Value::Error(line) if line.starts_with(b"OOM")),
-        "after {count}: {refusal:?}"
+        matches!(&error, RespValue::Error(line) if line.starts_with(b"OOM")),
+        "after {count}: {error:?}"
     );
-    assert!(node.says("cannot grow: No space left on device"), "{}", node.log());
-    assert_ne!(info(&mut wire, "eagle_growths_failed"), "0");
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "OFF"]), ok());
-    let again = (0..600).any(|_| {
+    assert!(node.wait_for_log("cannot grow: No space left on device"), "{}", node.log());
+    assert_ne!(info(&mut conn, "eagle_growths_failed"), "0");
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), ok());
+    let has_resumed = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        wire.text(&["SET", "again", &value]) == ok()
+        conn.call(&["SET", "again", &value]) == ok()
     });
-    assert!(again, "{}", node.log());
+    assert!(has_resumed, "{}", node.log());
 }

@@ -9,68 +9,70 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
-use eagle_tests::{http::get, ports::free_port, process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{http::get, ports::free_port, process::ServerProcess, raw_client::RawClient};
 use nix::{
     errno::Errno,
     sys::{ptrace, wait},
     unistd::Pid,
 };
 
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The watchdog interval of the fake systemd.
 const WATCHDOG: Duration = Duration::from_secs(3);
 
 /// A fake systemd and the notifications that it has received.
-struct Systemd {
+struct FakeSystemd {
     socket: UnixDatagram,
     dir: tempfile::TempDir,
-    told: Vec<String>,
+    received: Vec<String>,
 }
 
-impl Systemd {
+impl FakeSystemd {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let socket = UnixDatagram::bind(dir.path().join("notify")).expect("a socket");
-        Self { socket, dir, told: Vec::new() }
+        Self { socket, dir, received: Vec::new() }
     }
 
-    fn start(&self, arguments: &[&str]) -> Process {
+    fn start(&self, arguments: &[&str]) -> ServerProcess {
         let path = self.dir.path().join("notify");
         let usec = WATCHDOG.as_micros().to_string();
         let variables = [("NOTIFY_SOCKET", path.to_str().expect("text")), ("WATCHDOG_USEC", &usec)];
-        Process::eagledb_with(&variables, arguments)
+        ServerProcess::eagledb_with(&variables, arguments)
     }
 
     /// The next notification, if it arrives within the timeout.
-    fn next(&mut self, most: Duration) -> Option<String> {
-        self.socket.set_read_timeout(Some(most.max(Duration::from_millis(1)))).expect("a timeout");
+    fn next(&mut self, timeout: Duration) -> Option<String> {
+        self.socket
+            .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
+            .expect("a timeout");
         let mut bytes = [0; 1024];
         let len = self.socket.recv(&mut bytes).ok()?;
         let text = String::from_utf8_lossy(&bytes[..len]).into_owned();
-        self.told.push(text.clone());
+        self.received.push(text.clone());
         Some(text)
     }
 
     /// Waits for a notification with this prefix.
-    fn until(&mut self, begin: &str) -> String {
-        let end = Instant::now() + WAIT;
-        while Instant::now() < end {
-            if let Some(text) = self.next(end - Instant::now())
-                && text.starts_with(begin)
+    fn wait_for(&mut self, prefix: &str) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
+            if let Some(text) = self.next(deadline - Instant::now())
+                && text.starts_with(prefix)
             {
                 return text;
             }
         }
-        panic!("'{begin}' is not among {:?}", self.told);
+        panic!("'{prefix}' is not among {:?}", self.received);
     }
 }
 
 #[test]
-fn systemd_is_told_of_the_start_the_life_and_the_end() {
+fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
     // READY is sent when it serves, then watchdog pings, then STOPPING with a timeout extension.
     // INFO reports the supervisor.
-    let mut systemd = Systemd::new();
+    let mut systemd = FakeSystemd::new();
     let mut node = systemd.start(&[
         "--pool",
         "none",
@@ -81,35 +83,40 @@ fn systemd_is_told_of_the_start_the_life_and_the_end() {
         "--shutdown-timeout",
         "7",
     ]);
-    assert_eq!(systemd.until("READY=1"), "READY=1\nSTATUS=Ready to accept connections");
-    assert!(systemd.told.iter().all(|told| !told.starts_with("WATCHDOG")), "{:?}", systemd.told);
+    assert_eq!(systemd.wait_for("READY=1"), "READY=1\nSTATUS=Ready to accept connections");
+    assert!(
+        systemd.received.iter().all(|received| !received.starts_with("WATCHDOG")),
+        "{:?}",
+        systemd.received
+    );
     for _ in 0..3 {
-        systemd.until("WATCHDOG=1");
+        systemd.wait_for("WATCHDOG=1");
     }
-    let Value::Bulk(info) = Wire::connect(node.address()).text(&["INFO", "server"]) else {
+    let RespValue::Bulk(info) = RawClient::connect(node.address()).call(&["INFO", "server"]) else {
         panic!("no text")
     };
     assert!(String::from_utf8_lossy(&info).contains("\r\nprocess_supervised:systemd\r\n"));
     node.signal("TERM");
     assert_eq!(
-        systemd.until("STOPPING=1"),
+        systemd.wait_for("STOPPING=1"),
         "STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC=97000000"
     );
-    assert_eq!(node.wait(WAIT).expect("it ends").code(), Some(0), "{}", node.log());
+    assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
 }
 
 #[test]
-fn nobody_is_told_unless_asked_to() {
+fn systemd_is_not_notified_by_default() {
     // The default, `supervised no`, ignores the socket. If supervision is requested without a
     // socket, the node logs that and serves.
-    let mut systemd = Systemd::new();
+    let mut systemd = FakeSystemd::new();
     let mut node = systemd.start(&["--pool", "none", "--shards", "1"]);
     node.signal("TERM");
-    node.wait(WAIT).expect("it ends");
+    node.wait(TIMEOUT).expect("it ends");
     assert_eq!(systemd.next(Duration::ZERO), None);
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1", "--supervised", "systemd"]);
+    let node =
+        ServerProcess::eagledb(&["--pool", "none", "--shards", "1", "--supervised", "systemd"]);
     assert!(
-        node.says("systemd supervision requested, but NOTIFY_SOCKET not found!"),
+        node.wait_for_log("systemd supervision requested, but NOTIFY_SOCKET not found!"),
         "{}",
         node.log()
     );
@@ -120,20 +127,21 @@ fn one_hung_core_stops_the_pings() {
     // One of two core threads is stopped with ptrace while the other threads run. No ping arrives
     // within the watchdog interval, and the log and the probes report it. Everything recovers when
     // the thread resumes.
-    let mut systemd = Systemd::new();
+    let mut systemd = FakeSystemd::new();
     let port = free_port();
     let admin = SocketAddr::from(([127, 0, 0, 1], port));
     let port = port.to_string();
-    let kept_apart = ["--supervised", "systemd", "--admin-port", &port];
-    let node = systemd.start(&[&["--pool", "none", "--shards", "2"], &kept_apart[..]].concat());
-    systemd.until("WATCHDOG=1");
+    let supervision_args = ["--supervised", "systemd", "--admin-port", &port];
+    let node =
+        systemd.start(&[&["--pool", "none", "--shards", "2"], &supervision_args[..]].concat());
+    systemd.wait_for("WATCHDOG=1");
     let probe = |path: &str| get(admin, path).expect("an answer").status;
     assert_eq!(["/ready", "/serving", "/live"].map(probe), [200; 3]);
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
     match ptrace::seize(thread, ptrace::Options::empty()) {
         Ok(()) => {}
         Err(Errno::EPERM) => {
-            return passed_over("this user may not stop a thread of another process (ptrace)");
+            return print_skipped("this user may not stop a thread of another process (ptrace)");
         }
         Err(error) => panic!("ptrace: {error}"),
     }
@@ -142,36 +150,39 @@ fn one_hung_core_stops_the_pings() {
     // Allow for pings sent before the stop, and one more for a tick between the last ping and the
     // stop.
     let mut late = 0;
-    let begin = Instant::now();
-    while begin.elapsed() < 2 * WATCHDOG {
-        let told = systemd.next(2 * WATCHDOG - begin.elapsed());
-        late += usize::from(told.is_some_and(|told| told == "WATCHDOG=1"));
+    let started = Instant::now();
+    while started.elapsed() < 2 * WATCHDOG {
+        let received = systemd.next(2 * WATCHDOG - started.elapsed());
+        late += usize::from(received.is_some_and(|received| received == "WATCHDOG=1"));
     }
     assert!(late <= 2, "{late} pings from a node with a hung core");
-    assert!(node.says("Core 1 does not go on: its thread is stopped"), "{}", node.log());
+    assert!(node.wait_for_log("Core 1 does not go on: its thread is stopped"), "{}", node.log());
     assert_eq!(["/ready", "/serving", "/live"].map(probe), [503, 503, 200]);
     ptrace::detach(thread, None).expect("it resumes");
-    systemd.until("WATCHDOG=1");
-    assert!(node.says("Core 1 goes on"), "{}", node.log());
+    systemd.wait_for("WATCHDOG=1");
+    assert!(node.wait_for_log("Core 1 goes on"), "{}", node.log());
     assert_eq!(probe("/ready"), 200);
-    assert_eq!(Wire::connect(node.address()).text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(
+        RawClient::connect(node.address()).call(&["PING"]),
+        RespValue::Simple(b"PONG".to_vec())
+    );
 }
 
 #[test]
 fn a_long_script_is_not_a_hung_core() {
     // One Lua library call blocks the core's ticks for longer than it takes to detect a sleeping
     // core. The log must not report it as stuck.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-    let mut wire = Wire::connect(node.address());
-    let (mut length, begun) = (300, Instant::now());
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+    let mut conn = RawClient::connect(node.address());
+    let (mut length, started_at) = (300, Instant::now());
     loop {
         let call = Instant::now();
         let script = format!("return string.find(string.rep('a', {length}), 'a-a-a-b')");
-        assert_eq!(wire.text(&["EVAL", &script, "0"]), Value::Null);
+        assert_eq!(conn.call(&["EVAL", &script, "0"]), RespValue::Null);
         if call.elapsed() > Duration::from_secs(4) {
             break;
         }
-        assert!(begun.elapsed() < WAIT, "it never takes long");
+        assert!(started_at.elapsed() < TIMEOUT, "it never takes long");
         length += length / 4;
     }
     assert!(!node.log().contains("does not go on"), "{}", node.log());
@@ -179,22 +190,22 @@ fn a_long_script_is_not_a_hung_core() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn a_core_that_nothing_wakes_goes_on() {
+fn a_core_that_missed_a_wake_up_recovers() {
     // A core's thread sleeps where ring completions cannot wake it. Its clients wait a few seconds
     // instead of forever, and the log gives the reason.
-    let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
-    let mut wires: Vec<Wire> = (0..32).map(|_| Wire::connect(node.address())).collect();
+    let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "2"]);
+    let mut conns: Vec<RawClient> = (0..32).map(|_| RawClient::connect(node.address())).collect();
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
     if !lose_wake_up(thread) {
-        return passed_over("this user may not stop a thread of another process (ptrace)");
+        return print_skipped("this user may not stop a thread of another process (ptrace)");
     }
-    let begun = Instant::now();
-    for wire in &mut wires {
-        assert_eq!(wire.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
+    let started_at = Instant::now();
+    for conn in &mut conns {
+        assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
     }
-    assert!(begun.elapsed() > Duration::from_millis(500), "it did not sleep");
-    assert!(node.says("Core 1 does not go on: its thread sleeps"), "{}", node.log());
-    assert!(node.says("Core 1 goes on"), "{}", node.log());
+    assert!(started_at.elapsed() > Duration::from_millis(500), "it did not sleep");
+    assert!(node.wait_for_log("Core 1 does not go on: its thread sleeps"), "{}", node.log());
+    assert!(node.wait_for_log("Core 1 goes on"), "{}", node.log());
 }
 
 /// Makes a thread that waits on its ring sleep in `pause` instead, from which only a signal wakes
@@ -235,6 +246,6 @@ fn thread_of(pid: u32, name: &str) -> Option<Pid> {
 }
 
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn passed_over(why: &str) {
-    eprintln!("passed over: {why}");
+fn print_skipped(cause: &str) {
+    eprintln!("passed over: {cause}");
 }

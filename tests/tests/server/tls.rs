@@ -15,11 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
     ports::free_port,
-    process::{Process, eagledb_path, run_eagledb},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path, run_eagledb},
+    raw_client::{RawClient, encode},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -30,15 +30,15 @@ use rustls::{
 };
 use tempfile::TempDir;
 
-type Tls = StreamOwned<ClientConnection, TcpStream>;
+type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, and the directory with its certificate and those that it has signed.
-struct Authority {
+struct TestAuthority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestAuthority {
     fn new() -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let key = KeyPair::generate().expect("a key");
@@ -80,7 +80,7 @@ impl Authority {
     }
 
     /// Starts a server with the certificate `server`. Returns it and its TLS port.
-    fn server(&self, arguments: &[&str]) -> (Process, u16) {
+    fn server(&self, arguments: &[&str]) -> (ServerProcess, u16) {
         self.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
         let port = free_port();
         let files = [self.path("server.crt"), self.path("server.key"), self.path("ca.crt")];
@@ -89,7 +89,7 @@ impl Authority {
         let text = port.to_string();
         all.extend(["--tls-ca-cert-file", &files[2], "--tls-port", &text]);
         all.extend(arguments);
-        (Process::eagledb(&all), port)
+        (ServerProcess::eagledb(&all), port)
     }
 
     /// A client configuration that trusts this authority, with an optional named certificate.
@@ -111,7 +111,7 @@ impl Authority {
     }
 }
 
-fn connect(port: u16, config: &Arc<ClientConfig>) -> Tls {
+fn connect(port: u16, config: &Arc<ClientConfig>) -> TlsStream {
     let socket = TcpStream::connect(("127.0.0.1", port)).expect("listening");
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
     let name = ServerName::try_from("localhost").expect("a name");
@@ -119,19 +119,19 @@ fn connect(port: u16, config: &Arc<ClientConfig>) -> Tls {
 }
 
 /// Sends a request and checks for the exact reply.
-fn ask(tls: &mut Tls, words: &[&[u8]], reply: &[u8]) {
-    tls.write_all(&encode(words)).expect("sent");
-    expect(tls, reply);
+fn expect_reply(tls: &mut TlsStream, args: &[&[u8]], reply: &[u8]) {
+    tls.write_all(&encode(args)).expect("sent");
+    expect_bytes(tls, reply);
 }
 
-fn expect(tls: &mut Tls, reply: &[u8]) {
+fn expect_bytes(tls: &mut TlsStream, reply: &[u8]) {
     let mut bytes = vec![0; reply.len()];
     tls.read_exact(&mut bytes).expect("a reply");
     assert!(bytes == reply, "{:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(200)]));
 }
 
 /// Whether the server accepts this client.
-fn talks(port: u16, config: &Arc<ClientConfig>) -> bool {
+fn is_accepted(port: u16, config: &Arc<ClientConfig>) -> bool {
     let mut tls = connect(port, config);
     let mut reply = [0; 7];
     tls.write_all(b"PING\r\n")
@@ -143,25 +143,25 @@ fn talks(port: u16, config: &Arc<ClientConfig>) -> bool {
 fn requests_and_replies_of_every_size_pass() {
     // On one and two shards: a long pipeline, values larger than a TLS record and the socket
     // buffers, and a clean close.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     for shards in ["1", "2"] {
         let (_server, port) = authority.server(&["--tls-auth-clients", "no", "--shards", shards]);
         let config = authority.client(None);
         let mut tls = connect(port, &config);
-        ask(&mut tls, &[b"PING"], b"+PONG\r\n");
+        expect_reply(&mut tls, &[b"PING"], b"+PONG\r\n");
         for len in [0, 1, 16_383, 16_384, 16_385, 1 << 20, 5_000_000] {
             let value = vec![b'v'; len];
-            ask(&mut tls, &[b"SET", b"key", &value], b"+OK\r\n");
+            expect_reply(&mut tls, &[b"SET", b"key", &value], b"+OK\r\n");
             let reply = [format!("${len}\r\n").as_bytes(), &value, b"\r\n"].concat();
-            ask(&mut tls, &[b"GET", b"key"], &reply);
+            expect_reply(&mut tls, &[b"GET", b"key"], &reply);
         }
         let mut pipeline = Vec::new();
         for number in 0..20_000 {
             pipeline.extend(encode(&[b"SET", format!("key{number}").as_bytes(), b"x"]));
         }
         tls.write_all(&pipeline).expect("sent");
-        expect(&mut tls, &b"+OK\r\n".repeat(20_000));
-        ask(&mut tls, &[b"QUIT"], b"+OK\r\n");
+        expect_bytes(&mut tls, &b"+OK\r\n".repeat(20_000));
+        expect_reply(&mut tls, &[b"QUIT"], b"+OK\r\n");
         // The server must send close_notify. A plain TCP close would be an error.
         assert_eq!(tls.read(&mut [0; 8]).expect("an orderly end"), 0);
     }
@@ -170,20 +170,20 @@ fn requests_and_replies_of_every_size_pass() {
 #[test]
 fn clients_certificates_are_asked_for_as_configured() {
     // Certificates are required, optional or ignored. One from another authority never verifies.
-    let authority = Authority::new();
-    let stranger = Authority::new();
+    let authority = TestAuthority::new();
+    let foreign = TestAuthority::new();
     authority.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
-    stranger.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
-    std::fs::copy(authority.path("ca.crt"), stranger.path("ca.crt")).expect("copied");
+    foreign.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
+    std::fs::copy(authority.path("ca.crt"), foreign.path("ca.crt")).expect("copied");
     let clients =
-        [authority.client(None), authority.client(Some("client")), stranger.client(Some("client"))];
+        [authority.client(None), authority.client(Some("client")), foreign.client(Some("client"))];
     for (wanted, served) in [
         ("yes", [false, true, false]),
         ("optional", [true, true, false]),
         ("no", [true, true, true]),
     ] {
         let (_server, port) = authority.server(&["--tls-auth-clients", wanted]);
-        assert_eq!([0, 1, 2].map(|at| talks(port, &clients[at])), served, "{wanted}");
+        assert_eq!([0, 1, 2].map(|at| is_accepted(port, &clients[at])), served, "{wanted}");
     }
 }
 
@@ -191,42 +191,43 @@ fn clients_certificates_are_asked_for_as_configured() {
 fn certificates_are_replaced_while_serving() {
     // New connections get the new certificate, and existing ones keep the old. An unusable one
     // changes nothing.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     let (server, port) = authority.server(&["--tls-auth-clients", "no"]);
     let config = authority.client(None);
-    let shown = |tls: &Tls| tls.conn.peer_certificates().expect("after the handshake")[0].clone();
+    let peer_certificate =
+        |tls: &TlsStream| tls.conn.peer_certificates().expect("after the handshake")[0].clone();
     let mut old = connect(port, &config);
-    ask(&mut old, &[b"PING"], b"+PONG\r\n");
+    expect_reply(&mut old, &[b"PING"], b"+PONG\r\n");
     let set = |name: &str, value: &str| {
-        let mut wire = eagle_tests::wire::Wire::connect(server.address());
-        format!("{:?}", wire.text(&["CONFIG", "SET", name, value]))
+        let mut conn = eagle_tests::raw_client::RawClient::connect(server.address());
+        format!("{:?}", conn.call(&["CONFIG", "SET", name, value]))
     };
     authority.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
     assert!(set("tls-cert-file", &authority.path("server.crt")).contains("Simple"));
     let mut new = connect(port, &config);
-    ask(&mut new, &[b"PING"], b"+PONG\r\n");
-    assert_ne!(shown(&old), shown(&new));
-    assert_eq!(shown(&new), authority.certificates("server")[0]);
-    ask(&mut old, &[b"PING"], b"+PONG\r\n");
+    expect_reply(&mut new, &[b"PING"], b"+PONG\r\n");
+    assert_ne!(peer_certificate(&old), peer_certificate(&new));
+    assert_eq!(peer_certificate(&new), authority.certificates("server")[0]);
+    expect_reply(&mut old, &[b"PING"], b"+PONG\r\n");
     for (name, value) in
         [("tls-cert-file", "/nowhere"), ("tls-key-file", "/dev/null"), ("tls-protocols", "TLSv1")]
     {
         assert!(set(name, value).contains("Error"), "{name}");
     }
-    assert!(talks(port, &config));
+    assert!(is_accepted(port, &config));
     // Move the port and then disable it. Existing connections continue.
     let other = free_port();
     assert!(set("tls-port", &other.to_string()).contains("Simple"));
-    assert!(talks(other, &config) && TcpStream::connect(("127.0.0.1", port)).is_err());
+    assert!(is_accepted(other, &config) && TcpStream::connect(("127.0.0.1", port)).is_err());
     assert!(set("tls-port", "0").contains("Simple"));
     assert!(TcpStream::connect(("127.0.0.1", other)).is_err());
-    ask(&mut new, &[b"PING"], b"+PONG\r\n");
+    expect_reply(&mut new, &[b"PING"], b"+PONG\r\n");
 }
 
 #[test]
-fn who_speaks_no_tls_is_closed_and_hinders_nobody() {
+fn non_tls_clients_are_closed_and_block_nobody() {
     // Plaintext, noise and stalled handshakes do not affect a valid client. The log names the peer.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     let (server, port) = authority.server(&["--tls-auth-clients", "no"]);
     let idle: Vec<TcpStream> =
         (0..50).map(|_| TcpStream::connect(("127.0.0.1", port)).expect("listening")).collect();
@@ -236,14 +237,14 @@ fn who_speaks_no_tls_is_closed_and_hinders_nobody() {
     for noise in [b"PING\r\n".repeat(10), vec![0; 100], vec![22, 3, 1, 0xff, 0xff, 1, 2, 3]] {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("listening");
         socket.write_all(&noise).expect("sent");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         // Expect an alert and EOF, or a reset if some input was left unread.
-        let _ = socket.read_to_end(&mut heard);
-        assert!(heard.first().is_none_or(|kind| *kind == 21), "{heard:?}");
+        let _ = socket.read_to_end(&mut received);
+        assert!(received.first().is_none_or(|kind| *kind == 21), "{received:?}");
     }
-    assert!(talks(port, &authority.client(None)));
+    assert!(is_accepted(port, &authority.client(None)));
     assert!(
-        server.says("Error accepting a client connection: ")
+        server.wait_for_log("Error accepting a client connection: ")
             && server.log().contains("(addr=127.0.0.1:"),
         "{}",
         server.log()
@@ -264,9 +265,9 @@ GvkoSV9O9a0CIGTxsgfeilDoDr44ZE/cW9kAczHljglS6k2dTMfhUU/R
 ";
 
 #[test]
-fn what_cannot_be_used_is_refused_at_start() {
+fn unusable_tls_files_are_rejected_at_startup() {
     // The error says what is missing. A key with a passphrase is unusable too.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     authority.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
     std::fs::write(
         authority.path("locked.key"),
@@ -277,7 +278,7 @@ fn what_cannot_be_used_is_refused_at_start() {
     let [cert, key, locked, old] =
         ["server.crt", "server.key", "locked.key", "old.crt"].map(|name| authority.path(name));
     let anybody = "--tls-auth-clients=no";
-    for (arguments, complaint) in [
+    for (arguments, message) in [
         (vec!["--tls-key-file", &key], "'tls-port': It needs tls-cert-file as well"),
         (
             vec!["--tls-cert-file", "/nowhere", "--tls-key-file", &key],
@@ -306,9 +307,9 @@ fn what_cannot_be_used_is_refused_at_start() {
             .args(&arguments)
             .output()
             .expect("it starts");
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8_lossy(&said);
-        assert!(!output.status.success() && said.contains(complaint), "{arguments:?}: {said}");
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        assert!(!output.status.success() && printed.contains(message), "{arguments:?}: {printed}");
     }
 }
 
@@ -328,19 +329,19 @@ fn run(command: &mut Command) -> String {
 fn clients_of_applications_use_tls_and_users() {
     // redis-cli, redis-py and ioredis connect with a certificate as restricted users. It takes over
     // 30 s, because each client starts again for each user and shard count.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     authority.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
     for shards in ["1", "2"] {
         let (_server, port) = authority.server(&["--shards", shards]);
         let port = port.to_string();
         let files =
             [authority.path("ca.crt"), authority.path("client.crt"), authority.path("client.key")];
-        let cli = |words: &[&str]| {
+        let cli = |args: &[&str]| {
             let tls = [
                 "-p", &port, "--tls", "--cacert", &files[0], "--cert", &files[1], "--key",
                 &files[2],
             ];
-            run(Command::new("redis-cli").args(tls).args(words)).trim().to_owned()
+            run(Command::new("redis-cli").args(tls).args(args)).trim().to_owned()
         };
         assert_eq!(cli(&["SET", "a", "1"]), "OK");
         assert_eq!(
@@ -382,7 +383,7 @@ fn clients_of_applications_use_tls_and_users() {
 
 /// Starts a server that uses TLS with other servers. Returns it and its TLS port. The test uses its
 /// plain port.
-fn linked(authority: &Authority, binary: &Path) -> (Process, u16) {
+fn start_tls_server(authority: &TestAuthority, binary: &Path) -> (ServerProcess, u16) {
     let port = free_port();
     let files = ["server.crt", "server.key", "ca.crt"].map(|name| authority.path(name));
     let text = port.to_string();
@@ -390,12 +391,12 @@ fn linked(authority: &Authority, binary: &Path) -> (Process, u16) {
     arguments.extend(["--tls-cluster", "yes", "--tls-cert-file", &files[0]]);
     arguments.extend(["--tls-key-file", &files[1], "--tls-ca-cert-file", &files[2]]);
     let own: &[&str] = if binary == eagledb_path() { &["--shards", "2"] } else { &["--save", ""] };
-    (Process::start(binary, &[own, &arguments].concat()), port)
+    (ServerProcess::start(binary, &[own, &arguments].concat()), port)
 }
 
-fn text(wire: &mut Wire, line: &str) -> String {
-    match wire.text(&line.split(' ').collect::<Vec<_>>()) {
-        Value::Bulk(text) | Value::Simple(text) | Value::Error(text) => {
+fn text(conn: &mut RawClient, line: &str) -> String {
+    match conn.call(&line.split(' ').collect::<Vec<_>>()) {
+        RespValue::Bulk(text) | RespValue::Simple(text) | RespValue::Error(text) => {
             String::from_utf8_lossy(&text).into_owned()
         }
         other => format!("{other:?}"),
@@ -403,43 +404,43 @@ fn text(wire: &mut Wire, line: &str) -> String {
 }
 
 #[test]
-fn servers_follow_each_other_by_tls() {
+fn servers_replicate_over_tls() {
     // Redis replicates EagleDB, EagleDB replicates Redis, and EagleDB replicates EagleDB. A large
     // value passes in the full sync and in the stream. A broken link reconnects, and keys migrate.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     authority.sign_for("server", usages);
     let (redis, eagledb) = (Path::new("redis-server"), eagledb_path());
     for [first, second] in [[&*eagledb, redis], [redis, &*eagledb], [&*eagledb, &*eagledb]] {
         let ((primary, port), (replica, back)) =
-            (linked(&authority, first), linked(&authority, second));
-        let [mut wire, mut other] =
-            [&primary, &replica].map(|process| Wire::connect(process.address()));
+            (start_tls_server(&authority, first), start_tls_server(&authority, second));
+        let [mut conn, mut other] =
+            [&primary, &replica].map(|process| RawClient::connect(process.address()));
         let long = "x".repeat(3_000_000);
-        assert_eq!(text(&mut wire, &format!("SET early {long}")), "OK");
+        assert_eq!(text(&mut conn, &format!("SET early {long}")), "OK");
         assert_eq!(text(&mut other, &format!("REPLICAOF 127.0.0.1 {port}")), "OK");
-        let until = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !text(&mut other, "INFO replication").contains("master_link_status:up") {
-            assert!(Instant::now() < until, "{}{}", replica.log(), primary.log());
+            assert!(Instant::now() < deadline, "{}{}", replica.log(), primary.log());
             std::thread::sleep(Duration::from_millis(20));
         }
         for key in ["late", "later"] {
-            assert_eq!(text(&mut wire, &format!("SET {key} {long}")), "OK");
-            assert_eq!(text(&mut wire, "WAIT 1 60000"), "Integer(1)", "{}", primary.log());
+            assert_eq!(text(&mut conn, &format!("SET {key} {long}")), "OK");
+            assert_eq!(text(&mut conn, "WAIT 1 60000"), "Integer(1)", "{}", primary.log());
             assert!(text(&mut other, &format!("GET {key}")) == long);
-            assert_eq!(text(&mut wire, "CLIENT KILL TYPE replica"), "Integer(1)");
+            assert_eq!(text(&mut conn, "CLIENT KILL TYPE replica"), "Integer(1)");
         }
         assert!(text(&mut other, "GET early") == long);
         assert_eq!(text(&mut other, "REPLICAOF NO ONE"), "OK");
         assert_eq!(text(&mut other, "FLUSHALL"), "OK");
-        assert_eq!(text(&mut wire, &format!("MIGRATE 127.0.0.1 {back} late 0 60000")), "OK");
+        assert_eq!(text(&mut conn, &format!("MIGRATE 127.0.0.1 {back} late 0 60000")), "OK");
         assert!(text(&mut other, "GET late") == long);
     }
 }
 
 /// Creates a self-signed CA certificate as `name.crt` and `name.key`, as `openssl req -x509` does.
 /// Returns its PEM.
-fn sign_itself(authority: &Authority, name: &str, last_year: i32) -> String {
+fn self_sign(authority: &TestAuthority, name: &str, last_year: i32) -> String {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("no names");
     params.distinguished_name.push(DnType::CommonName, "localhost");
@@ -455,17 +456,18 @@ fn sign_itself(authority: &Authority, name: &str, last_year: i32) -> String {
 fn a_certificate_that_is_its_own_authority_is_trusted() {
     // It is trusted by replicas and primaries, and from clients, if it is in the CA file. An
     // expired or unlisted one is not.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     let known = [("server", 2100), ("late", 2001)];
-    let known = known.map(|(name, year)| sign_itself(&authority, name, year)).concat();
-    sign_itself(&authority, "stranger", 2100);
+    let known = known.map(|(name, year)| self_sign(&authority, name, year)).concat();
+    self_sign(&authority, "stranger", 2100);
     std::fs::write(authority.path("ca.crt"), known).expect("written");
-    let [(primary, port), (replica, _)] = [0, 1].map(|_| linked(&authority, &eagledb_path()));
-    let mut wire = Wire::connect(replica.address());
-    assert_eq!(text(&mut wire, &format!("REPLICAOF 127.0.0.1 {port}")), "OK");
-    let until = Instant::now() + Duration::from_secs(60);
-    while !text(&mut wire, "INFO replication").contains("master_link_status:up") {
-        assert!(Instant::now() < until, "{}{}", replica.log(), primary.log());
+    let [(primary, port), (replica, _)] =
+        [0, 1].map(|_| start_tls_server(&authority, &eagledb_path()));
+    let mut conn = RawClient::connect(replica.address());
+    assert_eq!(text(&mut conn, &format!("REPLICAOF 127.0.0.1 {port}")), "OK");
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !text(&mut conn, "INFO replication").contains("master_link_status:up") {
+        assert!(Instant::now() < deadline, "{}{}", replica.log(), primary.log());
         std::thread::sleep(Duration::from_millis(20));
     }
     let is_served = |name: &str| {
@@ -485,26 +487,29 @@ fn a_certificate_that_is_its_own_authority_is_trusted() {
 fn tls_with_others_needs_certificates() {
     // Checked at startup and in CONFIG SET, whose reply names the cause and which then changes
     // nothing.
-    let authority = Authority::new();
+    let authority = TestAuthority::new();
     authority.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
     let dir = authority.path("");
     let arguments = ["--port", "0", "--dir", &dir, "--tls-replication", "yes"];
-    let (code, said) = run_eagledb(&arguments);
-    assert!(code == 1 && said.contains("'tls-replication': It needs tls-cert-file"), "{said}");
+    let (code, printed) = run_eagledb(&arguments);
+    assert!(
+        code == 1 && printed.contains("'tls-replication': It needs tls-cert-file"),
+        "{printed}"
+    );
     let [cert, key, ca] = ["server.crt", "server.key", "ca.crt"].map(|name| authority.path(name));
     for name in ["tls-cluster", "tls-replication"] {
-        let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
-        let mut wire = Wire::connect(node.address());
+        let node = ServerProcess::eagledb(&["--pool", "none", "--shards", "1"]);
+        let mut conn = RawClient::connect(node.address());
         let wanted = format!("CONFIG SET {name} yes");
-        let reply = text(&mut wire, &wanted);
+        let reply = text(&mut conn, &wanted);
         let cause = format!("(possibly related to argument '{name}') - It needs tls-cert-file");
         assert!(reply.contains(&cause), "{reply}");
         let wanted = format!("{wanted} tls-cert-file {cert} tls-key-file {key}");
-        let reply = text(&mut wire, &wanted);
+        let reply = text(&mut conn, &wanted);
         assert!(reply.contains("set tls-ca-cert-file or tls-ca-cert-dir as well"), "{reply}");
-        let none = Value::Array([name, "no"].map(|word| Value::Bulk(word.into())).to_vec());
-        assert_eq!(wire.text(&["CONFIG", "GET", name]), none);
-        let reply = text(&mut wire, &format!("{wanted} tls-ca-cert-file {ca}"));
+        let none = RespValue::Array([name, "no"].map(|word| RespValue::Bulk(word.into())).to_vec());
+        assert_eq!(conn.call(&["CONFIG", "GET", name]), none);
+        let reply = text(&mut conn, &format!("{wanted} tls-ca-cert-file {ca}"));
         assert_eq!(reply, "OK", "{}", node.log());
     }
 }

@@ -10,29 +10,29 @@ use std::{
     time::Duration,
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::{Process, eagledb_path},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path},
+    raw_client::{RawClient, encode},
 };
 use fastrand::Rng;
 use tempfile::TempDir;
 
 const WRITERS: usize = 4;
 const ACCOUNTS: usize = 12;
-const EACH: i64 = 10_000;
+const INITIAL_BALANCE: i64 = 10_000;
 /// Marker keys per writer, which always share one value. There are enough that each of three shards
 /// has some.
-const MARKS: usize = 8;
+const MARKERS: usize = 8;
 /// How long a process may take to exit, even on a loaded machine.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const SCRIPT: &[u8] =
     b"redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
 
 /// The last value sent to a writer's markers, and the last one acknowledged.
 #[derive(Debug, Default)]
-struct Marks {
+struct MarkerValues {
     sent: AtomicU64,
     acknowledged: AtomicU64,
 }
@@ -50,40 +50,40 @@ fn transfer(rng: &mut Rng) -> (usize, Vec<u8>) {
     }
     let requests: [&[&[u8]]; 4] =
         [&[b"MULTI"], &[b"DECRBY", from, amount], &[b"INCRBY", to, amount], &[b"EXEC"]];
-    (requests.len(), requests.iter().flat_map(|words| encode(words)).collect())
+    (requests.len(), requests.iter().flat_map(|args| encode(args)).collect())
 }
 
 /// Writes until the server is gone.
-fn write(address: SocketAddr, writer: usize, marks: &Marks, seed: u64) {
-    let (mut rng, mut wire) = (Rng::with_seed(seed), Wire::connect(address));
-    let names = names(&format!("mark:{writer}"), MARKS);
+fn write_until_closed(address: SocketAddr, writer: usize, markers: &MarkerValues, seed: u64) {
+    let (mut rng, mut conn) = (Rng::with_seed(seed), RawClient::connect(address));
+    let names = names(&format!("mark:{writer}"), MARKERS);
     loop {
         let (replies, bytes) = transfer(&mut rng);
-        if wire.write(&bytes).is_err() || (0..replies).any(|_| wire.reply().is_err()) {
+        if conn.write(&bytes).is_err() || (0..replies).any(|_| conn.reply().is_err()) {
             return;
         }
-        let value = marks.sent.fetch_add(1, Relaxed) + 1;
+        let value = markers.sent.fetch_add(1, Relaxed) + 1;
         let text = value.to_string();
         let pairs = names.iter().flat_map(|name| [name.as_bytes(), text.as_bytes()]);
-        let words: Vec<&[u8]> = [&b"MSET"[..]].into_iter().chain(pairs).collect();
-        if wire.write(&encode(&words)).is_err() {
+        let args: Vec<&[u8]> = [&b"MSET"[..]].into_iter().chain(pairs).collect();
+        if conn.write(&encode(&args)).is_err() {
             return;
         }
-        match wire.reply() {
-            Ok(reply) => assert_eq!(reply, Value::Simple(b"OK".to_vec())),
+        match conn.reply() {
+            Ok(reply) => assert_eq!(reply, RespValue::Simple(b"OK".to_vec())),
             Err(_) => return,
         }
-        marks.acknowledged.store(value, Relaxed);
+        markers.acknowledged.store(value, Relaxed);
     }
 }
 
-fn read(wire: &mut Wire, names: &[String]) -> Vec<i64> {
-    let words: Vec<&[u8]> =
+fn read(conn: &mut RawClient, names: &[String]) -> Vec<i64> {
+    let args: Vec<&[u8]> =
         [&b"MGET"[..]].into_iter().chain(names.iter().map(String::as_bytes)).collect();
-    let Value::Array(values) = wire.command(&words) else { panic!("MGET gives an array") };
-    let number = |value: &Value| match value {
-        Value::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
-        Value::Null => 0,
+    let RespValue::Array(values) = conn.command(&args) else { panic!("MGET gives an array") };
+    let number = |value: &RespValue| match value {
+        RespValue::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a number"),
+        RespValue::Null => 0,
         other => panic!("{other:?} is no number"),
     };
     values.iter().map(number).collect()
@@ -94,27 +94,31 @@ fn no_money_is_lost_or_made_by_a_kill() {
     // Four clients write until the server is killed. The balances must add up, and each client's
     // markers must match what it sent.
     let rounds = if std::env::var_os("EAGLE_LONG").is_some() { 200 } else { 10 };
-    let folder = Arc::new(TempDir::new().expect("a temporary directory"));
+    let dir = Arc::new(TempDir::new().expect("a temporary directory"));
     let start = |shards: &str| {
         let arguments = ["--pool", "file", "--shards", shards, "--checkpoint-bytes", "32kb"];
-        Process::start_in(&eagledb_path(), &folder, &arguments)
+        ServerProcess::start_in(&eagledb_path(), &dir, &arguments)
     };
-    let marks: [Marks; WRITERS] = Default::default();
+    let markers: [MarkerValues; WRITERS] = Default::default();
     let mut rng = Rng::new();
     for round in 0..=rounds {
         let mut server = start("3");
-        let (address, mut wire) = (server.address(), Wire::connect(server.address()));
+        let (address, mut conn) = (server.address(), RawClient::connect(server.address()));
         if round == 0 {
             names("account", ACCOUNTS)
                 .iter()
-                .for_each(|name| drop(wire.text(&["SET", name, &EACH.to_string()])));
+                .for_each(|name| drop(conn.call(&["SET", name, &INITIAL_BALANCE.to_string()])));
         }
-        let money = read(&mut wire, &names("account", ACCOUNTS));
-        assert_eq!(money.iter().sum::<i64>(), ACCOUNTS as i64 * EACH, "round {round}: {money:?}");
-        for (writer, marks) in marks.iter().enumerate() {
-            let found = read(&mut wire, &names(&format!("mark:{writer}"), MARKS));
+        let money = read(&mut conn, &names("account", ACCOUNTS));
+        assert_eq!(
+            money.iter().sum::<i64>(),
+            ACCOUNTS as i64 * INITIAL_BALANCE,
+            "round {round}: {money:?}"
+        );
+        for (writer, markers) in markers.iter().enumerate() {
+            let found = read(&mut conn, &names(&format!("mark:{writer}"), MARKERS));
             let (least, most) =
-                (marks.acknowledged.load(Relaxed) as i64, marks.sent.load(Relaxed) as i64);
+                (markers.acknowledged.load(Relaxed) as i64, markers.sent.load(Relaxed) as i64);
             assert!(
                 found.iter().all(|value| *value == found[0]),
                 "round {round}: writer {writer} has set {found:?}"
@@ -129,15 +133,15 @@ fn no_money_is_lost_or_made_by_a_kill() {
             break;
         }
         std::thread::scope(|scope| {
-            for (writer, marks) in marks.iter().enumerate() {
+            for (writer, markers) in markers.iter().enumerate() {
                 let seed = rng.u64(..);
-                scope.spawn(move || write(address, writer, marks, seed));
+                scope.spawn(move || write_until_closed(address, writer, markers, seed));
             }
             std::thread::sleep(Duration::from_millis(rng.u64(20..250)));
             server.signal("KILL");
         });
-        server.wait(WAIT).expect("it ends");
+        server.wait(TIMEOUT).expect("it ends");
     }
-    let sent: u64 = marks.iter().map(|marks| marks.acknowledged.load(Relaxed)).sum();
+    let sent: u64 = markers.iter().map(|markers| markers.acknowledged.load(Relaxed)).sum();
     assert!(sent > 100, "{sent} values were acknowledged");
 }

@@ -48,15 +48,15 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
     let cuts = if env::var_os("EAGLE_LONG").is_some() { 20 } else { 1 };
     let seed = seeds(1..2).next().unwrap_or(1);
     let mut rng = fastrand::Rng::with_seed(seed);
-    let machine = Machine::build(&kernel);
+    let machine = VirtualMachine::build(&kernel);
     let mut count = 0;
     for cut in 0..cuts {
         let task = if cut == 0 { "make" } else { "write" };
         let mut run = machine.boot(task, count);
         let acknowledged = rng.u64(20..100);
         run.wait(|text| acks(text).count() as u64 >= acknowledged);
-        run.cut();
-        let text = run.text();
+        run.cut_power();
+        let text = run.console_text();
         check(&text, &format!("EAGLE_SEED={seed}, power cut {cut}"));
         let before = count;
         count = acks(&text).last().unwrap_or(count);
@@ -64,7 +64,7 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
     }
     let mut run = machine.boot("check", count);
     run.wait(|text| text.contains("STOPPED"));
-    let text = run.text();
+    let text = run.console_text();
     check(&text, &format!("EAGLE_SEED={seed}, after the last power cut"));
     let facts = ["TOPOLOGY", "THREAD", "MAPS", "NUMA_MAPS", "LOG"];
     text.lines()
@@ -102,7 +102,8 @@ fn acks(text: &str) -> impl Iterator<Item = u64> {
 /// The directory of the kernel to boot. Prints a skip message if a prerequisite is missing.
 fn kernel() -> Option<PathBuf> {
     let tools = ["qemu-system-x86_64", "busybox", "cpio", "mkfs.ext4"];
-    let missing: Vec<&str> = tools.into_iter().filter(|tool| find(tool).is_none()).collect();
+    let missing: Vec<&str> =
+        tools.into_iter().filter(|tool| find_program(tool).is_none()).collect();
     match env::var_os("EAGLE_VM_KERNEL") {
         Some(kernel) if missing.is_empty() && cfg!(target_arch = "x86_64") => Some(kernel.into()),
         kernel => {
@@ -117,42 +118,43 @@ fn kernel() -> Option<PathBuf> {
 }
 
 /// Finds a program on the `PATH` or in the sbin directories.
-fn find(program: &str) -> Option<PathBuf> {
+fn find_program(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     dirs.map(|dir| dir.join(program)).find(|file| file.exists())
 }
 
 /// A virtual machine that is powered off.
-struct Machine {
+struct VirtualMachine {
     dir: TempDir,
     kernel: PathBuf,
 }
 
-impl Machine {
+impl VirtualMachine {
     /// Builds its initrd and its memory files.
     fn build(kernel: &Path) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let root = dir.path().join("root");
-        let version = only_in(&kernel.join("lib/modules"));
-        for folder in
+        let version = only_entry(&kernel.join("lib/modules"));
+        for data_dir in
             ["bin", "lib", "lib64", "modules", "dev", "proc", "sys", "tmp", "pool0", "pool1"]
         {
-            fs::create_dir_all(root.join(folder)).expect("a directory");
+            fs::create_dir_all(root.join(data_dir)).expect("a directory");
         }
         let guest = PathBuf::from(env!("CARGO_BIN_EXE_vm-guest"));
-        let programs = [eagledb_path(), guest, find("mkfs.ext4").expect("looked for before")];
+        let programs =
+            [eagledb_path(), guest, find_program("mkfs.ext4").expect("looked for before")];
         for (program, name) in programs.iter().zip(["eagle-node", "vm-guest", "mkfs.ext4"]) {
             fs::copy(program, root.join("bin").join(name)).expect("a program");
         }
         for library in
             programs.iter().flat_map(|program| libraries(program)).collect::<BTreeSet<_>>()
         {
-            let folder = if library.starts_with("/lib64") { "lib64" } else { "lib" };
+            let data_dir = if library.starts_with("/lib64") { "lib64" } else { "lib" };
             let name = library.file_name().expect("a library has a name");
-            fs::copy(&library, root.join(folder).join(name)).expect("a library");
+            fs::copy(&library, root.join(data_dir).join(name)).expect("a library");
         }
-        let busybox = find("busybox").expect("looked for before");
+        let busybox = find_program("busybox").expect("looked for before");
         fs::copy(&busybox, root.join("bin/busybox")).expect("a program");
         for applet in
             run(Command::new(&busybox).arg("--list")).lines().filter(|applet| *applet != "busybox")
@@ -180,7 +182,7 @@ impl Machine {
     }
 
     /// Boots the machine.
-    fn boot(&self, task: &str, count: u64) -> Run {
+    fn boot(&self, task: &str, count: u64) -> RunningVm {
         let console = self.dir.path().join("console");
         let _none_before = fs::remove_file(&console);
         let mut qemu = Command::new("qemu-system-x86_64");
@@ -208,22 +210,22 @@ impl Machine {
         qemu.args(["-numa", "dist,src=0,dst=1,val=21", "-numa", "dist,src=1,dst=0,val=21"]);
         qemu.arg("-serial").arg(format!("file:{}", console.display()));
         qemu.arg("-kernel").arg(&self.kernel).arg("-initrd").arg(self.dir.path().join("initrd"));
-        let words =
+        let cmdline =
             format!("console=ttyS0 panic=-1 quiet nokaslr {PERSISTENT} task={task} count={count}");
-        qemu.arg("-append").arg(words).stdin(Stdio::null());
-        Run { qemu: qemu.spawn().expect("qemu starts"), console }
+        qemu.arg("-append").arg(cmdline).stdin(Stdio::null());
+        RunningVm { qemu: qemu.spawn().expect("qemu starts"), console }
     }
 }
 
 /// A running machine, which is killed on drop.
-struct Run {
+struct RunningVm {
     qemu: Child,
     console: PathBuf,
 }
 
-impl Run {
+impl RunningVm {
     /// The guest's console output so far.
-    fn text(&self) -> String {
+    fn console_text(&self) -> String {
         let bytes = fs::read(&self.console).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\r', "")
     }
@@ -233,7 +235,7 @@ impl Run {
     fn wait(&mut self, is_enough: impl Fn(&str) -> bool) {
         let (mut len, mut since) = (0, Instant::now());
         loop {
-            let text = self.text();
+            let text = self.console_text();
             if is_enough(&text) {
                 return;
             }
@@ -250,16 +252,16 @@ impl Run {
     }
 
     /// Cuts the power.
-    fn cut(&mut self) {
+    fn cut_power(&mut self) {
         self.qemu.kill().expect("a running child can be killed");
         self.qemu.wait().expect("a killed child ends");
     }
 }
 
-impl Drop for Run {
+impl Drop for RunningVm {
     fn drop(&mut self) {
         if self.qemu.try_wait().is_ok_and(|status| status.is_none()) {
-            self.cut();
+            self.cut_power();
         }
     }
 }
@@ -271,8 +273,8 @@ fn libraries(program: &Path) -> Vec<PathBuf> {
 }
 
 /// The name of the only entry of a directory.
-fn only_in(folder: &Path) -> String {
-    let mut entries = fs::read_dir(folder).expect("a directory");
+fn only_entry(data_dir: &Path) -> String {
+    let mut entries = fs::read_dir(data_dir).expect("a directory");
     let entry = entries.next().expect("it has an entry").expect("it can be read");
     entry.file_name().to_string_lossy().into_owned()
 }

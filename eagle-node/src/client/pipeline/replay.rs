@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::command::args::is;
 
-use super::Lane;
+use super::CommandPipeline;
 use crate::{
-    client::request_parser::words,
-    table::{self, Found},
+    client::request_parser::split_args,
+    table::{self, FoundCommand},
 };
 
 /// Commands that may fail on a replica, with their errors.
@@ -49,26 +49,26 @@ impl ReplayState {
     }
 }
 
-impl Lane {
+impl CommandPipeline {
     /// Sends a command that another server has executed.
     pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), String> {
-        let words = words(request);
-        let Some(name) = words.first().copied() else { return Ok(()) };
+        let argv = split_args(request);
+        let Some(name) = argv.first().copied() else { return Ok(()) };
         if !self.replay.skips_unknown {
             return self.send_tolerating(request, name, &[]);
         }
-        let args: OwnedArgs = words.iter().copied().take(2).collect();
-        if matches!(table::find(args.as_args()), Found::Unknown) {
+        let args: OwnedArgs = argv.iter().copied().take(2).collect();
+        if matches!(table::find(args.as_args()), FoundCommand::Unknown) {
             self.count_skipped(name);
             return Ok(());
         }
-        match words[..] {
+        match argv[..] {
             [_] if is(name, "MULTI") => self.replay.is_in_transaction = true,
             [_] if is(name, "EXEC") => self.replay.is_in_transaction = false,
             [_, db] if is(name, "SELECT") => self.replay.db = db.to_vec(),
             _ => {}
         }
-        let Some((key, db)) = overwritten_key(&words, &self.replay.db) else {
+        let Some((key, db)) = overwritten_key(&argv, &self.replay.db) else {
             return self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING);
         };
         // The old value is deleted even if the new one was skipped.
@@ -77,13 +77,13 @@ impl Lane {
             before.insert(0, encode(&[b"SELECT", db]));
             before.push(encode(&[b"SELECT", &self.replay.db]));
         }
-        let is_alone = !self.replay.is_in_transaction;
-        if is_alone {
+        let needs_transaction = !self.replay.is_in_transaction;
+        if needs_transaction {
             self.send(&encode(&[b"MULTI"]))?;
         }
         before.iter().try_for_each(|request| self.send(request))?;
         self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING)?;
-        if is_alone { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
+        if needs_transaction { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
     }
 
     /// Counts of skipped commands, by name.
@@ -108,7 +108,7 @@ impl Lane {
         others: &[(&str, &'static str)],
     ) -> Result<(), String> {
         if let Some((_, line)) = TOLERATED.iter().chain(others).find(|(known, _)| is(name, known)) {
-            self.answers.lock().tolerated.push_back((self.sent + 1, line));
+            self.replies.lock().tolerated.push_back((self.sent + 1, line));
         }
         self.send(request)
     }
@@ -116,9 +116,9 @@ impl Lane {
 
 /// The key that a command overwrites with a value of any type, and its database. `db` is the
 /// selected database.
-fn overwritten_key<'a>(words: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let replaces = |options: &[&[u8]]| options.iter().any(|word| is(word, "REPLACE"));
-    match *words {
+fn overwritten_key<'a>(argv: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let replaces = |options: &[&[u8]]| options.iter().any(|arg| is(arg, "REPLACE"));
+    match *argv {
         [name, from, to] if is(name, "RENAME") => (from != to).then_some((to, db)),
         [name, _, to, ref options @ ..] if is(name, "COPY") && replaces(options) => {
             let named = options.windows(2).rfind(|pair| is(pair[0], "DB"));

@@ -12,30 +12,30 @@ use std::{
 use crate::cluster::NodeAddress;
 
 /// Maximum number of entries. A node that changes its address leaves one behind.
-const PLACES_MAX: usize = 4096;
+const ENTRIES_MAX: usize = 4096;
 
 /// Actual addresses by announced address. See the [module](self).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Places(Arc<Mutex<BTreeMap<NodeAddress, NodeAddress>>>);
+pub(crate) struct AddressBook(Arc<Mutex<BTreeMap<NodeAddress, NodeAddress>>>);
 
-impl Places {
+impl AddressBook {
     /// Records that a node with this announced address has connected from `from`, and listens on
     /// `port`.
-    pub(crate) fn note(&self, announced: NodeAddress, from: IpAddr, port: u16) {
-        let own = NodeAddress { host: from.to_canonical().to_string(), port };
+    pub(crate) fn record(&self, announced: NodeAddress, from: IpAddr, port: u16) {
+        let actual = NodeAddress { host: from.to_canonical().to_string(), port };
         if port == 0 || announced.host.is_empty() {
             return;
         }
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if places.len() >= PLACES_MAX {
-            places.clear();
+        let mut addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if addresses.len() >= ENTRIES_MAX {
+            addresses.clear();
         }
-        places.insert(announced, own);
+        addresses.insert(announced, actual);
     }
 
     /// The actual address of the node that announces this one, if they differ.
-    pub(crate) fn behind(&self, announced: &NodeAddress) -> Option<NodeAddress> {
-        let places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        places.get(announced).filter(|own| *own != announced).cloned()
+    pub(crate) fn actual_address(&self, announced: &NodeAddress) -> Option<NodeAddress> {
+        let addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        addresses.get(announced).filter(|actual| *actual != announced).cloned()
     }
 }

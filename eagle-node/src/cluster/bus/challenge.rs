@@ -21,39 +21,39 @@ use crate::topology::NodeId;
 /// The first bytes of each connection between nodes. The last byte is the version.
 const MAGIC: [u8; 8] = *b"EAGLECL\x01";
 /// Size of each side's nonce.
-pub const CHANCE_BYTES: usize = 32;
+pub const NONCE_BYTES: usize = 32;
 /// Size of a greeting.
-pub const GREETING_BYTES: usize = 8 + 20 + CHANCE_BYTES;
+pub const GREETING_BYTES: usize = 8 + 20 + NONCE_BYTES;
 /// Size of a proof.
 pub const PROOF_BYTES: usize = 32;
 
 /// A side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum HandshakeSide {
     /// The connecting node.
-    Opens,
+    Initiator,
     /// The accepting node.
-    Accepts,
+    Acceptor,
 }
 
 /// The connecting node's first message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Greeting([u8; GREETING_BYTES]);
+pub struct HandshakeGreeting([u8; GREETING_BYTES]);
 
-impl Greeting {
+impl HandshakeGreeting {
     /// Creates a node's greeting. `eagle-node cluster` is not a node and sends no node ID.
     #[must_use]
-    pub fn new(node: Option<NodeId>, chance: [u8; CHANCE_BYTES]) -> Self {
+    pub fn new(node: Option<NodeId>, nonce: [u8; NONCE_BYTES]) -> Self {
         let mut bytes = [0; GREETING_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..28].copy_from_slice(&node.map_or([0; 20], NodeId::bytes));
-        bytes[28..].copy_from_slice(&chance);
+        bytes[28..].copy_from_slice(&nonce);
         Self(bytes)
     }
 
     /// Parses a greeting. Returns `None` for anything else, such as a client's command.
     #[must_use]
-    pub fn read(bytes: [u8; GREETING_BYTES]) -> Option<Self> {
+    pub fn parse(bytes: [u8; GREETING_BYTES]) -> Option<Self> {
         bytes.starts_with(&MAGIC).then_some(Self(bytes))
     }
 
@@ -77,33 +77,33 @@ impl Greeting {
     #[must_use]
     pub fn prove(
         &self,
-        side: Side,
+        side: HandshakeSide,
         secret: &[u8],
-        chance: &[u8; CHANCE_BYTES],
+        nonce: &[u8; NONCE_BYTES],
     ) -> [u8; PROOF_BYTES] {
-        self.mac(side, secret, chance).finalize().into_bytes().into()
+        self.mac(side, secret, nonce).finalize().into_bytes().into()
     }
 
     /// Verifies the proof of one side in constant time.
     #[must_use]
-    pub fn is_proof(
+    pub fn is_valid_proof(
         &self,
-        side: Side,
+        side: HandshakeSide,
         secret: &[u8],
-        chance: &[u8; CHANCE_BYTES],
+        nonce: &[u8; NONCE_BYTES],
         proof: &[u8; PROOF_BYTES],
     ) -> bool {
-        self.mac(side, secret, chance).verify_slice(proof).is_ok()
+        self.mac(side, secret, nonce).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: Side, secret: &[u8], chance: &[u8; CHANCE_BYTES]) -> Hmac<Sha256> {
+    fn mac(&self, side: HandshakeSide, secret: &[u8], nonce: &[u8; NONCE_BYTES]) -> Hmac<Sha256> {
         let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("a key of any length");
         mac.update(match side {
-            Side::Opens => b"opens",
-            Side::Accepts => b"accepts",
+            HandshakeSide::Initiator => b"opens",
+            HandshakeSide::Acceptor => b"accepts",
         });
         mac.update(&self.0);
-        mac.update(chance);
+        mac.update(nonce);
         mac
     }
 }
@@ -113,20 +113,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_is_good_for_its_side_its_secret_and_its_connection() {
+    fn a_proof_is_bound_to_its_side_secret_and_connection() {
         // A proof cannot be reflected, nor replayed on another connection.
         let node = NodeId::new([7; 20]);
-        let greeting = Greeting::new(Some(node), [1; CHANCE_BYTES]);
-        assert_eq!(Greeting::read(*greeting.bytes()), Some(greeting.clone()));
+        let greeting = HandshakeGreeting::new(Some(node), [1; NONCE_BYTES]);
+        assert_eq!(HandshakeGreeting::parse(*greeting.bytes()), Some(greeting.clone()));
         assert_eq!(greeting.node(), Some(node));
-        assert_eq!(Greeting::read([b'*'; GREETING_BYTES]), None);
-        let chance = [2; CHANCE_BYTES];
-        let proof = greeting.prove(Side::Opens, b"secret", &chance);
-        assert!(greeting.is_proof(Side::Opens, b"secret", &chance, &proof));
-        assert!(!greeting.is_proof(Side::Accepts, b"secret", &chance, &proof));
-        assert!(!greeting.is_proof(Side::Opens, b"", &chance, &proof));
-        assert!(!greeting.is_proof(Side::Opens, b"secret", &[3; CHANCE_BYTES], &proof));
-        let other = Greeting::new(Some(node), [4; CHANCE_BYTES]);
-        assert!(!other.is_proof(Side::Opens, b"secret", &chance, &proof));
+        assert_eq!(HandshakeGreeting::parse([b'*'; GREETING_BYTES]), None);
+        let nonce = [2; NONCE_BYTES];
+        let proof = greeting.prove(HandshakeSide::Initiator, b"secret", &nonce);
+        assert!(greeting.is_valid_proof(HandshakeSide::Initiator, b"secret", &nonce, &proof));
+        assert!(!greeting.is_valid_proof(HandshakeSide::Acceptor, b"secret", &nonce, &proof));
+        assert!(!greeting.is_valid_proof(HandshakeSide::Initiator, b"", &nonce, &proof));
+        assert!(!greeting.is_valid_proof(
+            HandshakeSide::Initiator,
+            b"secret",
+            &[3; NONCE_BYTES],
+            &proof
+        ));
+        let other = HandshakeGreeting::new(Some(node), [4; NONCE_BYTES]);
+        assert!(!other.is_valid_proof(HandshakeSide::Initiator, b"secret", &nonce, &proof));
     }
 }

@@ -23,25 +23,25 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{
-    address_book::Places,
-    challenge::{CHANCE_BYTES, GREETING_BYTES, Greeting, PROOF_BYTES, Side},
-    frame::{Frame, HEAD_BYTES, Head, kind_of},
+    address_book::AddressBook,
+    challenge::{GREETING_BYTES, HandshakeGreeting, HandshakeSide, NONCE_BYTES, PROOF_BYTES},
+    frame::{BusFrame, FrameHeader, HEADER_BYTES, kind_of},
 };
 use crate::{
-    cluster::{Answer, NodeAddress, Question, Silence},
-    shared::cluster::traffic::Traffic,
+    cluster::{ClusterRequest, ClusterResponse, NodeAddress, RpcError},
+    shared::cluster::traffic::BusTraffic,
     topology::NodeId,
 };
 
 /// The timeout for connecting and authenticating.
-const OPEN_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node's announced address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// The response timeout. The other node may have to wait for an election.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the kernel waits for the peer to acknowledge data. Without this, a broken link would
 /// stay silent for up to minutes after the network recovers.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(3);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why nodes on other hosts are rejected, and the remedy.
 pub(crate) const NEEDS_SECRET: &str = "cluster-secret is empty, so nodes of other hosts are \
@@ -52,24 +52,24 @@ pub(crate) const NEEDS_SECRET: &str = "cluster-secret is empty, so nodes of othe
 #[derive(Clone)]
 pub(crate) struct BusOptions {
     /// This node's ID, or `None` for `eagle-node cluster`.
-    pub(crate) name: Name,
+    pub(crate) node_id: SharedNodeId,
     /// The cluster secret.
     pub(crate) secret: Arc<[u8]>,
     /// Whether an empty secret is also accepted for other hosts.
     pub(crate) is_open: Arc<AtomicBool>,
     /// The actual addresses of other nodes.
-    pub(crate) places: Places,
+    pub(crate) addresses: AddressBook,
     /// Set if nodes use TLS.
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Option<BusTls>,
     /// Counts the frames.
-    pub(crate) traffic: Arc<Traffic>,
+    pub(crate) traffic: Arc<BusTraffic>,
 }
 
 /// The node ID sent in greetings. `CLUSTER RESET HARD` changes it.
 #[derive(Clone, Debug)]
-pub(crate) struct Name(Arc<Mutex<Option<NodeId>>>);
+pub(crate) struct SharedNodeId(Arc<Mutex<Option<NodeId>>>);
 
-impl Name {
+impl SharedNodeId {
     pub(crate) fn new(node: Option<NodeId>) -> Self {
         Self(Arc::new(Mutex::new(node)))
     }
@@ -86,164 +86,166 @@ impl Name {
 
 /// The TLS configurations for the cluster bus.
 #[derive(Clone)]
-pub(crate) struct Tls {
-    pub(crate) opens: Arc<ClientConfig>,
-    pub(crate) accepts: Arc<ServerConfig>,
+pub(crate) struct BusTls {
+    pub(crate) client: Arc<ClientConfig>,
+    pub(crate) server: Arc<ServerConfig>,
 }
 
 impl fmt::Debug for BusOptions {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "BusOptions of {:?}, TLS: {}", self.name.get(), self.tls.is_some())
+        write!(out, "BusOptions of {:?}, TLS: {}", self.node_id.get(), self.tls.is_some())
     }
 }
 
 /// A socket, with or without TLS.
-pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+pub(crate) trait BusSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> BusSocket for T {}
 
 /// An open connection.
-pub(crate) struct Wire {
-    pub(crate) socket: Box<dyn Socket>,
+pub(crate) struct BusConnection {
+    pub(crate) socket: Box<dyn BusSocket>,
     /// The local and the remote address.
-    pub(crate) ends: (SocketAddr, SocketAddr),
+    pub(crate) endpoints: (SocketAddr, SocketAddr),
     /// The remote node, if it initiated the connection.
     pub(crate) node: Option<NodeId>,
 }
 
 impl BusOptions {
     /// Connects to another node, at its announced or its actual address.
-    pub(crate) async fn connect(&self, at: &NodeAddress) -> io::Result<Wire> {
-        let announced = self.open_in_time(at);
-        let Some(own) = self.places.behind(at) else { return announced.await };
-        let own = async {
+    pub(crate) async fn connect(&self, at: &NodeAddress) -> io::Result<BusConnection> {
+        let announced = self.open_with_timeout(at);
+        let Some(actual) = self.addresses.actual_address(at) else { return announced.await };
+        let actual = async {
             sleep(HEAD_START).await;
-            self.open_in_time(&own).await
+            self.open_with_timeout(&actual).await
         };
-        tokio::pin!(announced, own);
+        tokio::pin!(announced, actual);
         tokio::select! {
             opened = &mut announced => match opened {
-                Err(error) => own.await.map_err(|_| error),
+                Err(error) => actual.await.map_err(|_| error),
                 opened => opened,
             },
-            opened = &mut own => match opened {
+            opened = &mut actual => match opened {
                 Err(_) => announced.await,
                 opened => opened,
             },
         }
     }
 
-    async fn open_in_time(&self, at: &NodeAddress) -> io::Result<Wire> {
-        timeout(OPEN_MAX, self.open(at))
+    async fn open_with_timeout(&self, at: &NodeAddress) -> io::Result<BusConnection> {
+        timeout(HANDSHAKE_TIMEOUT, self.open(at))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn open(&self, at: &NodeAddress) -> io::Result<Wire> {
+    async fn open(&self, at: &NodeAddress) -> io::Result<BusConnection> {
         let stream = TcpStream::connect((&*at.host, at.port)).await?;
-        let ends = self.prepare(&stream)?;
-        let mut socket: Box<dyn Socket> = match &self.tls {
+        let endpoints = self.prepare(&stream)?;
+        let mut socket: Box<dyn BusSocket> = match &self.tls {
             None => Box::new(stream),
             Some(tls) => {
                 let name = ServerName::try_from(at.host.clone()).map_err(io::Error::other)?;
-                Box::new(TlsConnector::from(Arc::clone(&tls.opens)).connect(name, stream).await?)
+                Box::new(TlsConnector::from(Arc::clone(&tls.client)).connect(name, stream).await?)
             }
         };
-        let greeting = Greeting::new(self.name.get(), chance()?);
+        let greeting = HandshakeGreeting::new(self.node_id.get(), random_nonce()?);
         socket.write_all(greeting.bytes()).await?;
         socket.flush().await?;
-        let theirs: [u8; CHANCE_BYTES] = read(&mut socket).await?;
-        socket.write_all(&greeting.prove(Side::Opens, &self.secret, &theirs)).await?;
+        let peer_nonce: [u8; NONCE_BYTES] = read_array(&mut socket).await?;
+        socket
+            .write_all(&greeting.prove(HandshakeSide::Initiator, &self.secret, &peer_nonce))
+            .await?;
         socket.flush().await?;
         let proof: [u8; PROOF_BYTES] =
-            read(&mut socket).await.map_err(|error| match error.kind() {
+            read_array(&mut socket).await.map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => {
                     io::Error::other("the node there has another cluster-secret")
                 }
                 _ => error,
             })?;
-        if !greeting.is_proof(Side::Accepts, &self.secret, &theirs, &proof) {
+        if !greeting.is_valid_proof(HandshakeSide::Acceptor, &self.secret, &peer_nonce, &proof) {
             return Err(io::Error::other("the node there does not know cluster-secret"));
         }
-        Ok(Wire { socket, ends, node: None })
+        Ok(BusConnection { socket, endpoints, node: None })
     }
 
     /// Accepts a connection from another node.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Wire> {
-        timeout(OPEN_MAX, self.welcome(stream))
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<BusConnection> {
+        timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(stream))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn welcome(&self, stream: TcpStream) -> io::Result<Wire> {
-        let ends = self.prepare(&stream)?;
-        let mut socket: Box<dyn Socket> = match &self.tls {
+    async fn accept_handshake(&self, stream: TcpStream) -> io::Result<BusConnection> {
+        let endpoints = self.prepare(&stream)?;
+        let mut socket: Box<dyn BusSocket> = match &self.tls {
             None => Box::new(stream),
-            Some(tls) => {
-                Box::new(TlsAcceptor::from(Arc::clone(&tls.accepts)).accept(stream).await?)
-            }
+            Some(tls) => Box::new(TlsAcceptor::from(Arc::clone(&tls.server)).accept(stream).await?),
         };
-        let greeting: [u8; GREETING_BYTES] = read(&mut socket).await?;
-        let greeting =
-            Greeting::read(greeting).ok_or_else(|| io::Error::other("it is no node of EagleDB"))?;
-        let ours = chance()?;
-        socket.write_all(&ours).await?;
+        let greeting: [u8; GREETING_BYTES] = read_array(&mut socket).await?;
+        let greeting = HandshakeGreeting::parse(greeting)
+            .ok_or_else(|| io::Error::other("it is no node of EagleDB"))?;
+        let own_nonce = random_nonce()?;
+        socket.write_all(&own_nonce).await?;
         socket.flush().await?;
-        let proof: [u8; PROOF_BYTES] = read(&mut socket).await?;
-        if !greeting.is_proof(Side::Opens, &self.secret, &ours, &proof) {
+        let proof: [u8; PROOF_BYTES] = read_array(&mut socket).await?;
+        if !greeting.is_valid_proof(HandshakeSide::Initiator, &self.secret, &own_nonce, &proof) {
             return Err(io::Error::other("it has another cluster-secret"));
         }
-        socket.write_all(&greeting.prove(Side::Accepts, &self.secret, &ours)).await?;
+        socket
+            .write_all(&greeting.prove(HandshakeSide::Acceptor, &self.secret, &own_nonce))
+            .await?;
         socket.flush().await?;
-        Ok(Wire { socket, ends, node: greeting.node() })
+        Ok(BusConnection { socket, endpoints, node: greeting.node() })
     }
 
     /// Configures the socket. Returns the local and the remote address.
     fn prepare(&self, stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
-        let (here, there) = (stream.local_addr()?, stream.peer_addr()?);
-        let is_here = there.ip().to_canonical().is_loopback();
-        if self.secret.is_empty() && !is_here && !self.is_open.load(Ordering::Relaxed) {
+        let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
+        let is_loopback = remote.ip().to_canonical().is_loopback();
+        if self.secret.is_empty() && !is_loopback && !self.is_open.load(Ordering::Relaxed) {
             return Err(io::Error::other(NEEDS_SECRET));
         }
         stream.set_nodelay(true)?;
-        socket2::SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
-        Ok((here, there))
+        socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+        Ok((local, remote))
     }
 
     /// Sends a request to another node on a new connection. Also returns the local address.
-    pub(crate) async fn ask(
+    pub(crate) async fn call(
         &self,
         at: &NodeAddress,
-        question: Question,
-    ) -> Result<(Answer, SocketAddr), Silence> {
-        let silence = |may_have_arrived, error: io::Error| {
-            let why = match error.kind() {
+        request: ClusterRequest,
+    ) -> Result<(ClusterResponse, SocketAddr), RpcError> {
+        let rpc_error = |may_have_arrived, error: io::Error| {
+            let reason = match error.kind() {
                 io::ErrorKind::TimedOut => "no answer in time".to_owned(),
                 _ => error.to_string(),
             };
-            Silence { may_have_arrived, why: format!("Node {at}: {why}") }
+            RpcError { may_have_arrived, reason: format!("Node {at}: {reason}") }
         };
-        let mut wire = self.connect(at).await.map_err(|error| silence(false, error))?;
-        let answer = timeout(ANSWER_MAX, async {
-            let frame = Frame::Question(question).encode(0);
-            write_frame(&mut wire.socket, &frame, &self.traffic).await?;
-            read_frame(&mut wire.socket, &self.traffic).await
+        let mut connection = self.connect(at).await.map_err(|error| rpc_error(false, error))?;
+        let response = timeout(RESPONSE_TIMEOUT, async {
+            let frame = BusFrame::Request(request).encode(0);
+            write_frame(&mut connection.socket, &frame, &self.traffic).await?;
+            read_frame(&mut connection.socket, &self.traffic).await
         });
-        match answer.await {
-            Ok(Ok((_, Frame::Answer(answer)))) => Ok((answer, wire.ends.0)),
-            Ok(Ok(_)) => Err(silence(true, io::Error::other("it answers with something else"))),
-            Ok(Err(error)) => Err(silence(true, error)),
-            Err(_) => Err(silence(true, io::ErrorKind::TimedOut.into())),
+        match response.await {
+            Ok(Ok((_, BusFrame::Response(response)))) => Ok((response, connection.endpoints.0)),
+            Ok(Ok(_)) => Err(rpc_error(true, io::Error::other("it answers with something else"))),
+            Ok(Err(error)) => Err(rpc_error(true, error)),
+            Err(_) => Err(rpc_error(true, io::ErrorKind::TimedOut.into())),
         }
     }
 }
 
-fn chance() -> io::Result<[u8; CHANCE_BYTES]> {
-    let mut chance = [0; CHANCE_BYTES];
-    getrandom::fill(&mut chance).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(chance)
+fn random_nonce() -> io::Result<[u8; NONCE_BYTES]> {
+    let mut nonce = [0; NONCE_BYTES];
+    getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(nonce)
 }
 
-async fn read<const N: usize>(socket: &mut dyn Socket) -> io::Result<[u8; N]> {
+async fn read_array<const N: usize>(socket: &mut dyn BusSocket) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     socket.read_exact(&mut bytes).await?;
     Ok(bytes)
@@ -253,7 +255,7 @@ async fn read<const N: usize>(socket: &mut dyn Socket) -> io::Result<[u8; N]> {
 pub(crate) async fn write_frame(
     socket: &mut (impl AsyncWrite + Unpin),
     frame: &[u8],
-    traffic: &Traffic,
+    traffic: &BusTraffic,
 ) -> io::Result<()> {
     socket.write_all(frame).await?;
     socket.flush().await?;
@@ -263,21 +265,21 @@ pub(crate) async fn write_frame(
 
 /// Reads a frame and its cluster ID.
 pub(crate) async fn read_frame(
-    socket: &mut dyn Socket,
-    traffic: &Traffic,
-) -> io::Result<(u64, Frame)> {
-    let wrong = |error: crate::cluster::bus::frame::FrameError| {
+    socket: &mut dyn BusSocket,
+    traffic: &BusTraffic,
+) -> io::Result<(u64, BusFrame)> {
+    let invalid_data = |error: crate::cluster::bus::frame::FrameError| {
         io::Error::new(io::ErrorKind::InvalidData, error.to_string())
     };
-    let head: [u8; HEAD_BYTES] = read(socket).await?;
-    let head = Head::read(&head).map_err(wrong)?;
+    let header: [u8; HEADER_BYTES] = read_array(socket).await?;
+    let header = FrameHeader::parse(&header).map_err(invalid_data)?;
     let mut payload = Vec::new();
     // Memory is allocated as bytes arrive, not for the declared length.
-    socket.take(u64::from(head.length)).read_to_end(&mut payload).await?;
-    if payload.len() < head.length as usize {
+    socket.take(u64::from(header.length)).read_to_end(&mut payload).await?;
+    if payload.len() < header.length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let frame = head.open(&payload).map_err(wrong)?;
+    let frame = header.decode_payload(&payload).map_err(invalid_data)?;
     traffic.received.add(frame.kind());
-    Ok((head.cluster, frame))
+    Ok((header.cluster, frame))
 }

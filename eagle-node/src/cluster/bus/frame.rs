@@ -18,32 +18,32 @@ use eagle_resp::value::skip;
 
 use crate::{
     cluster::{
-        failover::election::Standing,
-        messages::{Answer, NodeAddress, Question},
+        failover::election::NodeStatus,
+        messages::{ClusterRequest, ClusterResponse, NodeAddress},
     },
     shared::cluster::traffic::TrafficKind,
 };
 
 /// Size of the header.
-pub const HEAD_BYTES: usize = 17;
+pub const HEADER_BYTES: usize = 17;
 /// Maximum payload size. The largest payload is a topology snapshot, at a few kilobytes per node.
 pub const PAYLOAD_BYTES_MAX: u32 = 16 << 20;
 /// Maximum size of a publish or search payload. A client may send as much in one request.
-pub const PUBLISHED_BYTES_MAX: u32 = 1 << 30;
+pub const CLIENT_DATA_BYTES_MAX: u32 = 1 << 30;
 
 /// Maximum length of a host name, as in DNS.
 const HOST_BYTES_MAX: usize = 255;
 
-/// The prefix of each command in a [`Frame::Publish`].
-const PUBLISH: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n";
+/// The prefix of each command in a [`BusFrame::Publish`].
+const PUBLISH_PREFIX: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n";
 
-/// The encoded command names allowed in a [`Frame::Search`]. The second deletes the documents of an
-/// index.
-const SEARCHES: [&[u8]; 2] = [b"$7\r\n#search\r\n", b"$12\r\nft.dropindex\r\n"];
+/// The encoded command names allowed in a [`BusFrame::Search`]. The second deletes the documents of
+/// an index.
+const SEARCH_COMMANDS: [&[u8]; 2] = [b"$7\r\n#search\r\n", b"$12\r\nft.dropindex\r\n"];
 
 /// A decoded frame.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Frame {
+pub enum BusFrame {
     /// A Raft message.
     Raft {
         /// The sender's address. The receiver may not have the entry that contains it yet. An empty
@@ -53,18 +53,18 @@ pub enum Frame {
         message: Vec<u8>,
     },
     /// A heartbeat.
-    Alive {
+    Heartbeat {
         /// The sender's announced address, as in [`Self::Raft`].
         from: NodeAddress,
         /// The port on which it listens. 0 from an older release.
         port: u16,
         /// Its status in its group.
-        standing: Option<Standing>,
+        status: Option<NodeStatus>,
     },
     /// A request. The response comes on the same connection.
-    Question(Question),
+    Request(ClusterRequest),
     /// A response.
-    Answer(Answer),
+    Response(ClusterResponse),
     /// Published messages, as PUBLISH commands in RESP.
     Publish(Vec<u8>),
     /// A search request in RESP, possibly empty, for a node that has this topology version. The
@@ -76,7 +76,7 @@ pub enum Frame {
         request: Vec<u8>,
     },
     /// The reply to a search request.
-    Found(Vec<u8>),
+    SearchReply(Vec<u8>),
 }
 
 /// The reason why a frame is rejected. The connection is then closed.
@@ -87,7 +87,7 @@ pub enum FrameError {
     /// The frame was corrupted in transit.
     Checksum,
     /// The frame kind is from a newer release.
-    TrafficKind(u8),
+    UnknownKind(u8),
     /// The payload cannot be parsed.
     Payload(String),
 }
@@ -97,7 +97,7 @@ impl fmt::Display for FrameError {
         match self {
             Self::TooLong(bytes) => write!(out, "a frame of {bytes} bytes is too long"),
             Self::Checksum => write!(out, "the checksum of a frame is wrong"),
-            Self::TrafficKind(kind) => write!(out, "frames of kind {kind} are unknown"),
+            Self::UnknownKind(kind) => write!(out, "frames of kind {kind} are unknown"),
             Self::Payload(error) => write!(out, "a frame cannot be read: {error}"),
         }
     }
@@ -106,12 +106,12 @@ impl fmt::Display for FrameError {
 /// The kind of an encoded frame.
 #[must_use]
 pub fn kind_of(frame: &[u8]) -> Option<TrafficKind> {
-    TrafficKind::of(*frame.get(HEAD_BYTES - 1)?)
+    TrafficKind::from_u8(*frame.get(HEADER_BYTES - 1)?)
 }
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct FrameHeader {
     /// The payload length.
     pub length: u32,
     /// The sender's cluster.
@@ -120,18 +120,18 @@ pub struct Head {
     kind: u8,
 }
 
-impl Frame {
+impl BusFrame {
     /// The frame's kind.
     #[must_use]
     pub fn kind(&self) -> TrafficKind {
         match self {
             Self::Raft { .. } => TrafficKind::Raft,
-            Self::Alive { .. } => TrafficKind::Ping,
-            Self::Question(_) => TrafficKind::Question,
-            Self::Answer(_) => TrafficKind::Answer,
+            Self::Heartbeat { .. } => TrafficKind::Ping,
+            Self::Request(_) => TrafficKind::MembershipRequest,
+            Self::Response(_) => TrafficKind::MembershipResponse,
             Self::Publish(_) => TrafficKind::Publish,
             Self::Search { .. } => TrafficKind::Search,
-            Self::Found(_) => TrafficKind::Found,
+            Self::SearchReply(_) => TrafficKind::SearchResponse,
         }
     }
 
@@ -142,29 +142,29 @@ impl Frame {
     #[must_use]
     pub fn encode(&self, cluster: u64) -> Vec<u8> {
         let json = |value: Result<Vec<u8>, serde_json::Error>| value.expect("plain data");
-        let own;
+        let encoded;
         let payload = match self {
-            Self::Publish(bytes) | Self::Found(bytes) => bytes,
+            Self::Publish(bytes) | Self::SearchReply(bytes) => bytes,
             Self::Search { topology, request } => {
-                own = [&topology.to_le_bytes()[..], request].concat();
-                &own
+                encoded = [&topology.to_le_bytes()[..], request].concat();
+                &encoded
             }
             Self::Raft { from, message } => {
-                own = sent_by(from, message);
-                &own
+                encoded = encode_sender(from, message);
+                &encoded
             }
-            Self::Alive { from, port, standing } => {
-                let standing = standing.map(Standing::encode).unwrap_or_default();
-                own = sent_by(from, &[&port.to_le_bytes()[..], &standing].concat());
-                &own
+            Self::Heartbeat { from, port, status } => {
+                let status = status.map(NodeStatus::encode).unwrap_or_default();
+                encoded = encode_sender(from, &[&port.to_le_bytes()[..], &status].concat());
+                &encoded
             }
-            Self::Question(question) => {
-                own = json(serde_json::to_vec(question));
-                &own
+            Self::Request(rpc_request) => {
+                encoded = json(serde_json::to_vec(rpc_request));
+                &encoded
             }
-            Self::Answer(answer) => {
-                own = json(serde_json::to_vec(answer));
-                &own
+            Self::Response(response) => {
+                encoded = json(serde_json::to_vec(response));
+                &encoded
             }
         };
         let length = u32::try_from(payload.len()).expect("a short payload");
@@ -177,7 +177,7 @@ impl Frame {
     }
 }
 
-impl Head {
+impl FrameHeader {
     /// Parses a frame header.
     ///
     /// # Errors
@@ -185,22 +185,23 @@ impl Head {
     ///
     /// # Panics
     /// Never.
-    pub fn read(bytes: &[u8; HEAD_BYTES]) -> Result<Self, FrameError> {
-        let four = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
+    pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
+        let read_u32 =
+            |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
         let cluster = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
-        let head = Self { length: four(0), checksum: four(4), cluster, kind: bytes[16] };
-        let has_values = [TrafficKind::Publish, TrafficKind::Search, TrafficKind::Found]
+        let header = Self { length: read_u32(0), checksum: read_u32(4), cluster, kind: bytes[16] };
+        let has_values = [TrafficKind::Publish, TrafficKind::Search, TrafficKind::SearchResponse]
             .iter()
-            .any(|kind| head.kind == *kind as u8);
-        let most = if has_values { PUBLISHED_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
-        if head.length > most { Err(FrameError::TooLong(head.length)) } else { Ok(head) }
+            .any(|kind| header.kind == *kind as u8);
+        let limit = if has_values { CLIENT_DATA_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+        if header.length > limit { Err(FrameError::TooLong(header.length)) } else { Ok(header) }
     }
 
     /// Verifies and decodes the payload.
     ///
     /// # Errors
     /// The payload is corrupt or of an unknown kind.
-    pub fn open(self, payload: &[u8]) -> Result<Frame, FrameError> {
+    pub fn decode_payload(self, payload: &[u8]) -> Result<BusFrame, FrameError> {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.cluster.to_le_bytes());
         hasher.update(&[self.kind]);
@@ -208,49 +209,51 @@ impl Head {
         if hasher.finalize() != self.checksum {
             return Err(FrameError::Checksum);
         }
-        let wrong = |error: serde_json::Error| FrameError::Payload(error.to_string());
-        match TrafficKind::of(self.kind).ok_or(FrameError::TrafficKind(self.kind))? {
+        let payload_error = |error: serde_json::Error| FrameError::Payload(error.to_string());
+        match TrafficKind::from_u8(self.kind).ok_or(FrameError::UnknownKind(self.kind))? {
             TrafficKind::Raft => {
-                let (from, message) = sender_of(payload)
+                let (from, message) = decode_sender(payload)
                     .ok_or_else(|| FrameError::Payload("it is too short".to_owned()))?;
-                Ok(Frame::Raft { from, message: message.to_vec() })
+                Ok(BusFrame::Raft { from, message: message.to_vec() })
             }
             TrafficKind::Ping => {
-                let (from, port) = sender_of(payload).unwrap_or_default();
-                let standing = port.get(2..).and_then(Standing::decode);
+                let (from, port) = decode_sender(payload).unwrap_or_default();
+                let status = port.get(2..).and_then(NodeStatus::decode);
                 let port = port.first_chunk().map_or(0, |port| u16::from_le_bytes(*port));
-                Ok(Frame::Alive { from, port, standing })
+                Ok(BusFrame::Heartbeat { from, port, status })
             }
-            TrafficKind::Question => {
-                serde_json::from_slice(payload).map(Frame::Question).map_err(wrong)
+            TrafficKind::MembershipRequest => {
+                serde_json::from_slice(payload).map(BusFrame::Request).map_err(payload_error)
             }
-            TrafficKind::Answer => {
-                serde_json::from_slice(payload).map(Frame::Answer).map_err(wrong)
+            TrafficKind::MembershipResponse => {
+                serde_json::from_slice(payload).map(BusFrame::Response).map_err(payload_error)
             }
-            TrafficKind::Publish if publishes(payload) => Ok(Frame::Publish(payload.to_vec())),
+            TrafficKind::Publish if is_publish_batch(payload) => {
+                Ok(BusFrame::Publish(payload.to_vec()))
+            }
             TrafficKind::Publish => {
                 Err(FrameError::Payload("it does more than publish".to_owned()))
             }
             TrafficKind::Search => match payload.split_first_chunk() {
-                Some((topology, request)) if searches(request) => Ok(Frame::Search {
+                Some((topology, request)) if is_search_request(request) => Ok(BusFrame::Search {
                     topology: u64::from_le_bytes(*topology),
                     request: request.to_vec(),
                 }),
                 _ => Err(FrameError::Payload("it does more than search".to_owned())),
             },
-            TrafficKind::Found => Ok(Frame::Found(payload.to_vec())),
+            TrafficKind::SearchResponse => Ok(BusFrame::SearchReply(payload.to_vec())),
         }
     }
 }
 
 /// Whether these bytes contain only complete PUBLISH commands.
-fn publishes(mut commands: &[u8]) -> bool {
+fn is_publish_batch(mut commands: &[u8]) -> bool {
     let bulk = |bytes: &[u8]| {
         let is_bulk = bytes.first() == Some(&b'$') && bytes.get(1) != Some(&b'-');
         skip(bytes).ok().flatten().filter(|_| is_bulk)
     };
     while !commands.is_empty() {
-        let Some(rest) = commands.strip_prefix(PUBLISH) else { return false };
+        let Some(rest) = commands.strip_prefix(PUBLISH_PREFIX) else { return false };
         let Some(channel) = bulk(rest) else { return false };
         let Some(message) = bulk(&rest[channel..]) else { return false };
         commands = &rest[channel + message..];
@@ -259,9 +262,10 @@ fn publishes(mut commands: &[u8]) -> bool {
 }
 
 /// Whether these bytes are empty or exactly one search request.
-fn searches(request: &[u8]) -> bool {
+fn is_search_request(request: &[u8]) -> bool {
     let name = request.iter().position(|byte| *byte == b'\n').map(|end| &request[end + 1..]);
-    let is_known = name.is_some_and(|name| SEARCHES.iter().any(|known| name.starts_with(known)));
+    let is_known =
+        name.is_some_and(|name| SEARCH_COMMANDS.iter().any(|known| name.starts_with(known)));
     request.is_empty()
         || request.first() == Some(&b'*')
             && is_known
@@ -269,13 +273,13 @@ fn searches(request: &[u8]) -> bool {
 }
 
 /// Encodes the sender's port, the length of its host name and the name, followed by `rest`.
-fn sent_by(from: &NodeAddress, rest: &[u8]) -> Vec<u8> {
+fn encode_sender(from: &NodeAddress, rest: &[u8]) -> Vec<u8> {
     let host = &from.host.as_bytes()[..from.host.len().min(HOST_BYTES_MAX)];
     [&from.port.to_le_bytes()[..], &[host.len() as u8], host, rest].concat()
 }
 
-/// The inverse of [`sent_by`].
-fn sender_of(payload: &[u8]) -> Option<(NodeAddress, &[u8])> {
+/// The inverse of [`encode_sender`].
+fn decode_sender(payload: &[u8]) -> Option<(NodeAddress, &[u8])> {
     let (port, rest) = payload.split_first_chunk()?;
     let (length, rest) = rest.split_first()?;
     let (host, rest) = rest.split_at_checked(usize::from(*length))?;
@@ -287,35 +291,37 @@ fn sender_of(payload: &[u8]) -> Option<(NodeAddress, &[u8])> {
 mod tests {
     use super::*;
 
-    fn read(frame: &[u8]) -> Result<(u64, Frame), FrameError> {
-        let (head, payload) = frame.split_first_chunk().expect("a head");
-        let head = Head::read(head)?;
-        assert_eq!(head.length as usize, payload.len());
-        Ok((head.cluster, head.open(payload)?))
+    fn read(frame: &[u8]) -> Result<(u64, BusFrame), FrameError> {
+        let (header, payload) = frame.split_first_chunk().expect("a head");
+        let header = FrameHeader::parse(header)?;
+        assert_eq!(header.length as usize, payload.len());
+        Ok((header.cluster, header.decode_payload(payload)?))
     }
 
     #[test]
-    fn a_frame_comes_back_and_a_changed_one_does_not() {
+    fn frames_round_trip_and_corruption_is_detected() {
         // Every bit after the length is checked. An oversized payload is rejected before it is
         // read.
         let from = NodeAddress { host: "10.0.0.1".to_owned(), port: 16379 };
-        let (health, no_failover) = (crate::cluster::Health::Failing, true);
-        let pools = Standing { generation: 4, is_empty: true, ..Standing::default() };
-        let standing = Standing {
-            since: 1,
+        let (health, no_failover) = (crate::cluster::ServiceHealth::Failing, true);
+        let pools = NodeStatus { generation: 4, is_empty: true, ..NodeStatus::default() };
+        let status = NodeStatus {
+            primary_epoch: 1,
             incarnation: 2,
-            place: 3,
-            waits: true,
+            offset: 3,
+            awaits_election: true,
             health,
             no_failover,
             ..pools
         };
-        let alive = Frame::Alive { from: from.clone(), port: 7, standing: Some(standing) };
-        let raft = Frame::Raft { from, message: vec![1, 2, 3] };
-        let publish = Frame::Publish([PUBLISH, b"$1\r\na\r\n$2\r\n\r\n\r\n"].concat());
+        let heartbeat = BusFrame::Heartbeat { from: from.clone(), port: 7, status: Some(status) };
+        let raft = BusFrame::Raft { from, message: vec![1, 2, 3] };
+        let publish = BusFrame::Publish([PUBLISH_PREFIX, b"$1\r\na\r\n$2\r\n\r\n\r\n"].concat());
         let request = b"*2\r\n$7\r\n#search\r\n$1\r\n*\r\n".to_vec();
-        let search = Frame::Search { topology: 9, request };
-        for frame in [raft, alive.clone(), Frame::Question(Question::Status), publish, search] {
+        let search = BusFrame::Search { topology: 9, request };
+        for frame in
+            [raft, heartbeat.clone(), BusFrame::Request(ClusterRequest::Status), publish, search]
+        {
             let bytes = frame.encode(7);
             assert_eq!(read(&bytes), Ok((7, frame)));
             for bit in 32..bytes.len() * 8 {
@@ -324,39 +330,39 @@ mod tests {
                 assert_eq!(read(&changed), Err(FrameError::Checksum), "bit {bit}");
             }
         }
-        let mut long = alive.encode(7);
+        let mut long = heartbeat.encode(7);
         long[..4].copy_from_slice(&(PAYLOAD_BYTES_MAX + 1).to_le_bytes());
         assert_eq!(read(&long), Err(FrameError::TooLong(PAYLOAD_BYTES_MAX + 1)));
     }
 
     #[test]
-    fn a_sign_of_life_of_an_older_release_is_one() {
+    fn heartbeat_of_an_older_release_is_accepted() {
         // It has an empty payload.
-        let mut frame = Frame::Question(Question::Status).encode(7);
-        frame.truncate(HEAD_BYTES);
-        (frame[0], frame[HEAD_BYTES - 1]) = (0, TrafficKind::Ping as u8);
+        let mut frame = BusFrame::Request(ClusterRequest::Status).encode(7);
+        frame.truncate(HEADER_BYTES);
+        (frame[0], frame[HEADER_BYTES - 1]) = (0, TrafficKind::Ping as u8);
         let checksum = crc32fast::hash(&frame[8..]);
         frame[4..8].copy_from_slice(&checksum.to_le_bytes());
-        let alive = Frame::Alive { from: NodeAddress::default(), port: 0, standing: None };
-        assert_eq!(read(&frame), Ok((7, alive)));
+        let heartbeat = BusFrame::Heartbeat { from: NodeAddress::default(), port: 0, status: None };
+        assert_eq!(read(&frame), Ok((7, heartbeat)));
     }
 
     #[test]
-    fn another_node_publishes_and_does_nothing_else() {
+    fn publish_and_search_frames_reject_other_commands() {
         // Its commands are passed to a core unchanged.
-        let publish = [PUBLISH, b"$1\r\na\r\n$1\r\nb\r\n"].concat();
-        for (commands, is_fine) in [
+        let publish = [PUBLISH_PREFIX, b"$1\r\na\r\n$1\r\nb\r\n"].concat();
+        for (commands, is_valid) in [
             (publish.repeat(3), true),
             ([&publish[..], b"*1\r\n$8\r\nFLUSHALL\r\n"].concat(), false),
             (publish[..publish.len() - 1].to_vec(), false),
-            ([PUBLISH, b"$-1\r\n$-1\r\n"].concat(), false),
-            ([PUBLISH, b"*1\r\n:1\r\n$1\r\nb\r\n"].concat(), false),
+            ([PUBLISH_PREFIX, b"$-1\r\n$-1\r\n"].concat(), false),
+            ([PUBLISH_PREFIX, b"*1\r\n:1\r\n$1\r\nb\r\n"].concat(), false),
         ] {
-            let said = String::from_utf8_lossy(&commands).into_owned();
-            assert_eq!(read(&Frame::Publish(commands).encode(7)).is_ok(), is_fine, "{said}");
+            let text = String::from_utf8_lossy(&commands).into_owned();
+            assert_eq!(read(&BusFrame::Publish(commands).encode(7)).is_ok(), is_valid, "{text}");
         }
         for request in [&b"*1\r\n$8\r\nFLUSHALL\r\n"[..], b"*1\r\n$7\r\n#search\r\n*1", b"x"] {
-            let frame = Frame::Search { topology: 1, request: request.to_vec() };
+            let frame = BusFrame::Search { topology: 1, request: request.to_vec() };
             assert!(read(&frame.encode(7)).is_err(), "{request:?}");
         }
     }

@@ -22,22 +22,22 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::connection::{BusOptions, Wire, write_frame};
+use super::connection::{BusConnection, BusOptions, write_frame};
 use crate::{
-    cluster::{NodeAddress, driver::Event},
-    shared::cluster::traffic::{QUEUED_MAX, may_wait},
+    cluster::{NodeAddress, driver::ControlEvent},
+    shared::cluster::traffic::{QUEUED_MAX, can_enqueue},
 };
 
 /// How long an idle connection stays open.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for sending a frame.
-const SEND_MAX: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between connection attempts, which doubles from the first value to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+const RECONNECT_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// The state of a link.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct BusLinkStatus {
     pub(crate) is_up: AtomicBool,
     pub(crate) since_unix_ms: AtomicU64,
     pub(crate) unsent_bytes: AtomicU64,
@@ -47,10 +47,10 @@ pub(crate) struct Health {
 
 /// A node's outgoing links.
 #[derive(Debug)]
-pub(crate) struct Links {
-    terms: BusOptions,
-    events: Sender<Event>,
-    links: BTreeMap<NodeAddress, (UnboundedSender<Bytes>, Arc<Health>)>,
+pub(crate) struct BusLinks {
+    bus: BusOptions,
+    events: Sender<ControlEvent>,
+    links: BTreeMap<NodeAddress, (UnboundedSender<Bytes>, Arc<BusLinkStatus>)>,
 }
 
 pub(crate) fn unix_ms() -> u64 {
@@ -58,9 +58,9 @@ pub(crate) fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Links {
-    pub(crate) fn new(terms: BusOptions, events: Sender<Event>) -> Self {
-        Self { terms, events, links: BTreeMap::new() }
+impl BusLinks {
+    pub(crate) fn new(bus: BusOptions, events: Sender<ControlEvent>) -> Self {
+        Self { bus, events, links: BTreeMap::new() }
     }
 
     /// Sends a frame, if the link's queue has space.
@@ -72,71 +72,73 @@ impl Links {
             let link = self.open(to);
             self.links.insert(to.clone(), link);
         }
-        let (queue, health) = &self.links[to];
-        let (bytes, unsent) = (frame.len() as u64, health.unsent_bytes.load(Ordering::Relaxed));
-        if may_wait(bytes, unsent) {
-            health.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let (queue, status) = &self.links[to];
+        let (bytes, unsent) = (frame.len() as u64, status.unsent_bytes.load(Ordering::Relaxed));
+        if can_enqueue(bytes, unsent) {
+            status.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
             if unsent < QUEUED_MAX / 2 {
-                health.is_full.store(false, Ordering::Relaxed);
+                status.is_full.store(false, Ordering::Relaxed);
             }
             // The link ends only when its queue is dropped.
             let _ = queue.send(frame);
             return;
         }
-        self.terms.traffic.lost.fetch_add(1, Ordering::Relaxed);
-        if !health.is_full.swap(true, Ordering::Relaxed) {
+        self.bus.traffic.dropped.fetch_add(1, Ordering::Relaxed);
+        if !status.is_full.swap(true, Ordering::Relaxed) {
             tracing::warn!("Node {to} does not read: messages for it are lost");
         }
     }
 
-    fn open(&self, to: &NodeAddress) -> (UnboundedSender<Bytes>, Arc<Health>) {
+    fn open(&self, to: &NodeAddress) -> (UnboundedSender<Bytes>, Arc<BusLinkStatus>) {
         let (queue, frames) = unbounded_channel();
-        let health = Arc::new(Health::default());
+        let status = Arc::new(BusLinkStatus::default());
         let link = BusLink {
             to: to.clone(),
-            terms: self.terms.clone(),
-            health: health.clone(),
+            bus: self.bus.clone(),
+            status: status.clone(),
             events: self.events.clone(),
             frames,
         };
         tokio::spawn(link.run());
-        (queue, health)
+        (queue, status)
     }
 
     /// Closes all links except those to these addresses.
-    pub(crate) fn keep(&mut self, places: &[NodeAddress]) {
-        self.links.retain(|place, _| places.contains(place));
+    pub(crate) fn retain(&mut self, addresses: &[NodeAddress]) {
+        self.links.retain(|address, _| addresses.contains(address));
     }
 
-    pub(crate) fn health(&self, of: &NodeAddress) -> Option<&Health> {
-        self.links.get(of).map(|(_, health)| &**health)
+    pub(crate) fn status(&self, address: &NodeAddress) -> Option<&BusLinkStatus> {
+        self.links.get(address).map(|(_, status)| &**status)
     }
 }
 
 struct BusLink {
     to: NodeAddress,
-    terms: BusOptions,
-    health: Arc<Health>,
-    events: Sender<Event>,
+    bus: BusOptions,
+    status: Arc<BusLinkStatus>,
+    events: Sender<ControlEvent>,
     frames: UnboundedReceiver<Bytes>,
 }
 
 impl BusLink {
     /// Connects whenever there is something to send, until the link is dropped.
     async fn run(mut self) {
-        let mut pause = PAUSES[0];
+        let mut delay = RECONNECT_DELAYS[0];
         let mut was_reached = true;
-        while let Some(frame) = self.take().await {
-            match self.terms.connect(&self.to).await {
-                Ok(wire) => {
-                    (pause, was_reached) = (PAUSES[0], true);
-                    self.health.since_unix_ms.store(unix_ms(), Ordering::Relaxed);
-                    self.health.is_up.store(true, Ordering::Release);
+        while let Some(frame) = self.next_frame().await {
+            match self.bus.connect(&self.to).await {
+                Ok(connection) => {
+                    (delay, was_reached) = (RECONNECT_DELAYS[0], true);
+                    self.status.since_unix_ms.store(unix_ms(), Ordering::Relaxed);
+                    self.status.is_up.store(true, Ordering::Release);
                     // The control plane may be busy. It then learns the address from another
                     // connection.
-                    let _ = self.events.try_send(Event::Seen(wire.ends.0.ip()));
-                    let is_needed = self.serve(wire, frame).await;
-                    self.health.is_up.store(false, Ordering::Release);
+                    let _ = self
+                        .events
+                        .try_send(ControlEvent::LocalAddress(connection.endpoints.0.ip()));
+                    let is_needed = self.send_frames(connection, frame).await;
+                    self.status.is_up.store(false, Ordering::Release);
                     if !is_needed {
                         return;
                     }
@@ -145,37 +147,37 @@ impl BusLink {
                     if std::mem::take(&mut was_reached) {
                         tracing::warn!("Node {} cannot be reached: {error}", self.to);
                     }
-                    let until = Instant::now() + pause;
-                    while let Ok(Some(_)) = timeout_at(until, self.take()).await {}
-                    pause = (pause * 2).min(PAUSES[1]);
+                    let deadline = Instant::now() + delay;
+                    while let Ok(Some(_)) = timeout_at(deadline, self.next_frame()).await {}
+                    delay = (delay * 2).min(RECONNECT_DELAYS[1]);
                 }
             }
         }
     }
 
-    async fn take(&mut self) -> Option<Bytes> {
+    async fn next_frame(&mut self) -> Option<Bytes> {
         let frame = self.frames.recv().await?;
-        self.health.unsent_bytes.fetch_sub(frame.len() as u64, Ordering::Relaxed);
+        self.status.unsent_bytes.fetch_sub(frame.len() as u64, Ordering::Relaxed);
         Some(frame)
     }
 
     /// Sends frames until the connection ends. Returns false if the link was dropped.
-    async fn serve(&mut self, wire: Wire, mut frame: Bytes) -> bool {
-        let (mut input, mut output) = tokio::io::split(wire.socket);
+    async fn send_frames(&mut self, connection: BusConnection, mut frame: Bytes) -> bool {
+        let (mut input, mut output) = tokio::io::split(connection.socket);
         let mut byte = [0; 1];
         loop {
-            let send = write_frame(&mut output, &frame, &self.terms.traffic);
-            if !matches!(timeout(SEND_MAX, send).await, Ok(Ok(()))) {
+            let send = write_frame(&mut output, &frame, &self.bus.traffic);
+            if !matches!(timeout(SEND_TIMEOUT, send).await, Ok(Ok(()))) {
                 return true;
             }
             frame = match self.frames.try_recv() {
                 Ok(next) => {
-                    self.health.unsent_bytes.fetch_sub(next.len() as u64, Ordering::Relaxed);
+                    self.status.unsent_bytes.fetch_sub(next.len() as u64, Ordering::Relaxed);
                     next
                 }
                 Err(TryRecvError::Disconnected) => return false,
                 Err(TryRecvError::Empty) => tokio::select! {
-                    next = timeout(IDLE_MAX, self.take()) => match next {
+                    next = timeout(IDLE_TIMEOUT, self.next_frame()) => match next {
                         Ok(Some(next)) => next,
                         Ok(None) => return false,
                         Err(_) => return true,

@@ -15,24 +15,24 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{frame::Frame, links::Links};
+use super::{frame::BusFrame, links::BusLinks};
 use crate::{
-    client::Doors,
-    cluster::{NodeAddress, driver::place_of_node},
-    shared::{Shared, cluster::View},
+    client::LoopbackListeners,
+    cluster::{NodeAddress, driver::bus_address_of},
+    shared::{SharedState, cluster::ClusterView},
     topology::NodeId,
 };
 
 /// How long a request waits for this node to learn the requester's topology version.
-const KNOWN_MAX: Duration = Duration::from_secs(5);
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the topology.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sends the cores' published messages to all other nodes, forever.
-pub(crate) async fn send(
+pub(crate) async fn broadcast_published(
     mut published: UnboundedReceiver<Vec<u8>>,
-    mut links: Links,
-    shared: Arc<Shared>,
+    mut links: BusLinks,
+    shared: Arc<SharedState>,
 ) {
     let (mut version, mut me, mut others) = (u64::MAX, None, Vec::new());
     while let Some(commands) = published.recv().await {
@@ -40,80 +40,80 @@ pub(crate) async fn send(
         if version != shared.cluster.version() {
             version = shared.cluster.version();
             let view = shared.cluster.view();
-            others = view.as_deref().map(places).unwrap_or_default();
+            others = view.as_deref().map(peer_addresses).unwrap_or_default();
             // Open connections were authenticated with the node's previous ID.
             let name = view.map(|view| view.me);
-            links.keep(if std::mem::replace(&mut me, name) == name { &others } else { &[] });
+            links.retain(if std::mem::replace(&mut me, name) == name { &others } else { &[] });
         }
-        let frame = Bytes::from(Frame::Publish(commands).encode(0));
-        for place in &others {
-            links.send(place, frame.clone());
+        let frame = Bytes::from(BusFrame::Publish(commands).encode(0));
+        for address in &others {
+            links.send(address, frame.clone());
         }
         shared.cluster.traffic.unqueue(bytes);
     }
 }
 
 /// The addresses of the other nodes.
-fn places(view: &View) -> Vec<NodeAddress> {
-    view.topology.nodes().filter(|node| node.id != view.me).map(place_of_node).collect()
+fn peer_addresses(view: &ClusterView) -> Vec<NodeAddress> {
+    view.topology.nodes().filter(|node| node.id != view.me).map(bus_address_of).collect()
 }
 
 /// The entry point for messages from other nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct Inlet {
-    pub(crate) doors: Arc<Doors>,
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct InboundRelay {
+    pub(crate) loopback: Arc<LoopbackListeners>,
+    pub(crate) shared: Arc<SharedState>,
 }
 
 /// The loopback connections that carry one other node's messages to a local core.
 #[derive(Debug)]
-pub(crate) struct Way {
-    inlet: Inlet,
+pub(crate) struct CoreLink {
+    inbound: InboundRelay,
     /// A connection on which the core does not reply.
-    core: Option<UnixStream>,
+    publish_stream: Option<UnixStream>,
     /// A connection for search requests.
-    asked: Option<UnixStream>,
+    search_stream: Option<UnixStream>,
 }
 
-impl Inlet {
-    pub(crate) fn way(&self) -> Way {
-        Way { inlet: self.clone(), core: None, asked: None }
+impl InboundRelay {
+    pub(crate) fn new_core_link(&self) -> CoreLink {
+        CoreLink { inbound: self.clone(), publish_stream: None, search_stream: None }
     }
 }
 
-impl Way {
+impl CoreLink {
     /// Passes another node's published messages to a core. If the core is busy this waits, and so
     /// does the other node.
-    pub(crate) async fn pass(&mut self, from: NodeId, commands: &[u8]) {
-        let shared = &self.inlet.shared;
+    pub(crate) async fn publish(&mut self, from: NodeId, commands: &[u8]) {
+        let shared = &self.inbound.shared;
         let is_member =
             shared.cluster.view().is_some_and(|view| view.topology.node(from).is_some());
-        let (_, listening) = shared.listeners.cores();
+        let (_, listening) = shared.subscribers.cores();
         let Some(core) = listening.first().filter(|_| is_member) else { return };
-        if self.core.is_none() {
-            self.core = self.enter_muted(core.index()).await.ok();
+        if self.publish_stream.is_none() {
+            self.publish_stream = self.connect_without_replies(core.index()).await.ok();
         }
-        if let Some(stream) = &mut self.core
+        if let Some(stream) = &mut self.publish_stream
             && stream.write_all(commands).await.is_err()
         {
             // The node is shutting down.
-            self.core = None;
+            self.publish_stream = None;
         }
     }
 
     /// Lets a core answer another node's search request, once this node knows the same topology
     /// version.
     pub(crate) async fn search(&mut self, from: NodeId, topology: u64, request: &[u8]) -> Vec<u8> {
-        let until = Instant::now() + KNOWN_MAX;
+        let deadline = Instant::now() + TOPOLOGY_TIMEOUT;
         let view = loop {
-            let view = self.inlet.shared.cluster.view();
+            let view = self.inbound.shared.cluster.view();
             if let Some(view) = view.filter(|view| view.topology.version() >= topology) {
                 break view;
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return b"-ERR The node does not know what the cluster has decided\r\n".to_vec();
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(TOPOLOGY_POLL_INTERVAL).await;
         };
         if view.topology.node(from).is_none() {
             return b"-ERR The node is none of this cluster\r\n".to_vec();
@@ -121,43 +121,43 @@ impl Way {
         if request.is_empty() {
             return b"+OK\r\n".to_vec();
         }
-        match self.answer(request).await {
-            Ok(answer) => answer,
+        match self.call_core(request).await {
+            Ok(reply) => reply,
             Err(error) => {
-                self.asked = None;
+                self.search_stream = None;
                 format!("-ERR {error}\r\n").into_bytes()
             }
         }
     }
 
     /// Sends a request to a core and returns its reply.
-    async fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
-        if self.asked.is_none() {
-            self.asked = Some(self.enter(0)?);
+    async fn call_core(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
+        if self.search_stream.is_none() {
+            self.search_stream = Some(self.connect(0)?);
         }
-        let Some(stream) = &mut self.asked else { return Ok(Vec::new()) };
+        let Some(stream) = &mut self.search_stream else { return Ok(Vec::new()) };
         stream.write_all(request).await?;
-        let mut answer = Vec::new();
+        let mut reply = Vec::new();
         loop {
-            if stream.read_buf(&mut answer).await? == 0 {
+            if stream.read_buf(&mut reply).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            match skip(&answer) {
-                Ok(Some(_)) => return Ok(answer),
+            match skip(&reply) {
+                Ok(Some(_)) => return Ok(reply),
                 Ok(None) => {}
                 Err(_) => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
     }
 
-    fn enter(&self, core: usize) -> io::Result<UnixStream> {
-        let stream = self.inlet.doors.enter(core)?;
+    fn connect(&self, core: usize) -> io::Result<UnixStream> {
+        let stream = self.inbound.loopback.connect(core)?;
         stream.set_nonblocking(true)?;
         UnixStream::from_std(stream)
     }
 
-    async fn enter_muted(&self, core: usize) -> io::Result<UnixStream> {
-        let mut stream = self.enter(core)?;
+    async fn connect_without_replies(&self, core: usize) -> io::Result<UnixStream> {
+        let mut stream = self.connect(core)?;
         stream.write_all(b"CLIENT REPLY OFF\r\n").await?;
         Ok(stream)
     }

@@ -19,124 +19,129 @@ use eagle_resp::encode;
 use tokio::{sync::mpsc::UnboundedReceiver, time::timeout};
 
 use super::{
-    connection::{BusOptions, Wire, read_frame, write_frame},
-    frame::Frame,
-    relay::Inlet,
+    connection::{BusConnection, BusOptions, read_frame, write_frame},
+    frame::BusFrame,
+    relay::InboundRelay,
 };
 use crate::{
-    cluster::{NodeAddress, driver::place_of_node},
-    core::jobs::NodeQuestions,
+    cluster::{NodeAddress, driver::bus_address_of},
+    core::jobs::NodeRequests,
     topology::NodeId,
 };
 
 /// Maximum number of idle connections kept per node.
-const KEPT_MAX: usize = 16;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// Called when all nodes have responded, or with the error of one that has not.
-pub(crate) type TellFound = Box<dyn FnOnce(Result<i64, String>) + Send>;
+pub(crate) type SearchCallback = Box<dyn FnOnce(Result<i64, String>) + Send>;
 
 /// The requests of one search, and its callback.
-pub(crate) struct Asking {
-    pub(crate) questions: NodeQuestions,
-    pub(crate) tell: TellFound,
+pub(crate) struct PendingSearch {
+    pub(crate) requests: NodeRequests,
+    pub(crate) on_result: SearchCallback,
 }
 
 /// Sends search requests to other nodes.
 #[derive(Clone)]
-pub(crate) struct Asker {
-    terms: BusOptions,
+pub(crate) struct SearchClient {
+    bus: BusOptions,
     /// The path to this node's own cores.
-    inlet: Inlet,
-    idle: Arc<Mutex<BTreeMap<NodeAddress, Vec<Wire>>>>,
+    inbound: InboundRelay,
+    idle: Arc<Mutex<BTreeMap<NodeAddress, Vec<BusConnection>>>>,
 }
 
-impl Asker {
-    pub(crate) fn new(terms: BusOptions, inlet: Inlet) -> Self {
-        Self { terms, inlet, idle: Arc::default() }
+impl SearchClient {
+    pub(crate) fn new(bus: BusOptions, inbound: InboundRelay) -> Self {
+        Self { bus, inbound, idle: Arc::default() }
     }
 
     /// Serves searches forever.
-    pub(crate) async fn serve(self, mut asked: UnboundedReceiver<Asking>) {
-        while let Some(asking) = asked.recv().await {
-            tokio::spawn(self.clone().ask_all(asking));
+    pub(crate) async fn serve(self, mut searches: UnboundedReceiver<PendingSearch>) {
+        while let Some(search) = searches.recv().await {
+            tokio::spawn(self.clone().query_all_nodes(search));
         }
     }
 
-    async fn ask_all(self, Asking { questions, tell }: Asking) {
-        let NodeQuestions { questions, topology, ms_max, answers } = questions;
-        let most = Duration::from_millis(ms_max);
-        let ask = |(node, args): &(NodeId, eagle_resp::OwnedArgs)| {
-            let words: Vec<&[u8]> = args.as_args().iter().collect();
-            let request = if words.is_empty() { Vec::new() } else { encode(&words) };
-            tokio::spawn(self.clone().ask(*node, (topology, request), most))
+    async fn query_all_nodes(self, PendingSearch { requests, on_result }: PendingSearch) {
+        let NodeRequests { requests, topology_version, timeout_ms, replies: responses } = requests;
+        let time_limit = Duration::from_millis(timeout_ms);
+        let spawn_query = |(node, args): &(NodeId, eagle_resp::OwnedArgs)| {
+            let argv: Vec<&[u8]> = args.as_args().iter().collect();
+            let request = if argv.is_empty() { Vec::new() } else { encode(&argv) };
+            tokio::spawn(self.clone().query_node(*node, (topology_version, request), time_limit))
         };
-        let asked: Vec<_> = questions.iter().map(ask).collect();
-        let (mut found, mut result) = (Vec::new(), Ok(0));
-        for answer in asked {
-            match answer.await.unwrap_or_else(|error| Err(format!("ERR {error}"))) {
-                Ok(answer) => found.push(answer),
-                Err(why) => result = result.and(Err(why)),
+        let tasks: Vec<_> = requests.iter().map(spawn_query).collect();
+        let (mut collected, mut result) = (Vec::new(), Ok(0));
+        for response in tasks {
+            match response.await.unwrap_or_else(|error| Err(format!("ERR {error}"))) {
+                Ok(response) => collected.push(response),
+                Err(reason) => result = result.and(Err(reason)),
             }
         }
         // The job receives the responses through its own cell.
-        let _ = answers.set(found);
-        tell(result);
+        let _ = responses.set(collected);
+        on_result(result);
     }
 
-    async fn ask(
+    async fn query_node(
         self,
         node: NodeId,
         (topology, request): (u64, Vec<u8>),
-        most: Duration,
+        time_limit: Duration,
     ) -> Result<Vec<u8>, String> {
-        let view = self.inlet.shared.cluster.view();
+        let view = self.inbound.shared.cluster.view();
         if view.as_ref().is_some_and(|view| view.me == node) {
-            return Ok(self.inlet.way().search(node, topology, &request).await);
+            return Ok(self.inbound.new_core_link().search(node, topology, &request).await);
         }
-        let place = view.as_ref().and_then(|view| view.topology.node(node)).map(place_of_node);
-        let Some(place) = place else { return Err(format!("ERR Node {node} has left")) };
-        let silent = |why: &str| format!("ERR Node {place} did not answer the search: {why}");
-        let frame = Frame::Search { topology, request }.encode(0);
-        match timeout(most, self.exchange(&place, &frame)).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(silent(&error.to_string())),
-            Err(_) => Err(silent("no answer in time")),
+        let address = view.as_ref().and_then(|view| view.topology.node(node)).map(bus_address_of);
+        let Some(address) = address else { return Err(format!("ERR Node {node} has left")) };
+        let no_response =
+            |reason: &str| format!("ERR Node {address} did not answer the search: {reason}");
+        let frame = BusFrame::Search { topology, request }.encode(0);
+        match timeout(time_limit, self.exchange(&address, &frame)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(no_response(&error.to_string())),
+            Err(_) => Err(no_response("no answer in time")),
         }
     }
 
     /// Sends a request and waits for the response.
-    async fn exchange(&self, place: &NodeAddress, frame: &[u8]) -> io::Result<Vec<u8>> {
+    async fn exchange(&self, address: &NodeAddress, frame: &[u8]) -> io::Result<Vec<u8>> {
         // The other node may have closed a pooled connection.
-        while let Some(mut wire) = self.take(place) {
-            if let Ok(answer) = self.exchange_on(&mut wire, frame).await {
-                self.keep(place, wire);
-                return Ok(answer);
+        while let Some(mut connection) = self.take_idle(address) {
+            if let Ok(response) = self.exchange_on(&mut connection, frame).await {
+                self.return_idle(address, connection);
+                return Ok(response);
             }
         }
-        let mut wire = self.terms.connect(place).await?;
-        let answer = self.exchange_on(&mut wire, frame).await?;
-        self.keep(place, wire);
-        Ok(answer)
+        let mut connection = self.bus.connect(address).await?;
+        let response = self.exchange_on(&mut connection, frame).await?;
+        self.return_idle(address, connection);
+        Ok(response)
     }
 
-    async fn exchange_on(&self, wire: &mut Wire, frame: &[u8]) -> io::Result<Vec<u8>> {
-        write_frame(&mut wire.socket, frame, &self.terms.traffic).await?;
-        match read_frame(&mut wire.socket, &self.terms.traffic).await? {
-            (_, Frame::Found(answer)) => Ok(answer),
+    async fn exchange_on(
+        &self,
+        connection: &mut BusConnection,
+        frame: &[u8],
+    ) -> io::Result<Vec<u8>> {
+        write_frame(&mut connection.socket, frame, &self.bus.traffic).await?;
+        match read_frame(&mut connection.socket, &self.bus.traffic).await? {
+            (_, BusFrame::SearchReply(response)) => Ok(response),
             _ => Err(io::Error::other("it answers with something else")),
         }
     }
 
-    fn take(&self, place: &NodeAddress) -> Option<Wire> {
+    fn take_idle(&self, address: &NodeAddress) -> Option<BusConnection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        idle.get_mut(place)?.pop()
+        idle.get_mut(address)?.pop()
     }
 
-    fn keep(&self, place: &NodeAddress, wire: Wire) {
+    fn return_idle(&self, address: &NodeAddress, connection: BusConnection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let kept = idle.entry(place.clone()).or_default();
-        if kept.len() < KEPT_MAX {
-            kept.push(wire);
+        let pool = idle.entry(address.clone()).or_default();
+        if pool.len() < IDLE_CONNECTIONS_MAX {
+            pool.push(connection);
         }
     }
 }

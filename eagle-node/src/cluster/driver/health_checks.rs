@@ -2,16 +2,16 @@
 //! can serve, and whether one host or zone has a majority of the voters.
 
 use crate::{
-    cluster::{Health, HealthMonitor, Plane},
-    shared::{Shared, heartbeat::ServiceFault},
+    cluster::{ControlPlane, HealthMonitor, ServiceHealth},
+    shared::{SharedState, heartbeat::ServiceFault},
     topology::VoterConcentration,
 };
 
 /// Ticks within which a primary renews its lease. It asks at least once per second.
-const RENEWAL_MAX: u64 = 15;
+const RENEWAL_TICKS_MAX: u64 = 15;
 /// Ticks for which voters must stay concentrated before that is logged. They often are briefly
 /// while nodes join.
-const CONCENTRATION_MIN: u64 = 50;
+const CONCENTRATION_TICKS_MIN: u64 = 50;
 
 /// The state of the checks. See the [module](self).
 #[derive(Debug, Default)]
@@ -25,25 +25,31 @@ pub(super) struct HealthChecks {
 
 impl HealthChecks {
     /// The health that the node reports in its heartbeats.
-    pub(super) fn health(&self) -> Health {
+    pub(super) fn health(&self) -> ServiceHealth {
         self.monitor.health()
     }
 
     /// Runs the checks. `timeout` is `cluster-node-timeout` in ticks.
-    pub(super) fn tick(&mut self, shared: &Shared, plane: &Plane, timeout: u64) {
+    pub(super) fn tick(
+        &mut self,
+        shared: &SharedState,
+        control_plane: &ControlPlane,
+        timeout: u64,
+    ) {
         let Some(view) = shared.cluster.view() else { return };
         let group = view.topology.group_of(view.me).filter(|group| !group.replicas.is_empty());
         let is_primary = group.is_some_and(|group| group.primary == view.me);
         let is_renewed = !is_primary || self.lease.0 != view.raft.lease_us;
         self.lease = (view.raft.lease_us, if is_renewed { 0 } else { self.lease.1 + 1 });
-        let fault = if self.lease.1 > RENEWAL_MAX || !plane.member().hears_leader() {
+        let fault = if self.lease.1 > RENEWAL_TICKS_MAX || !control_plane.member().has_live_leader()
+        {
             Some(ServiceFault::NoLeader)
         } else {
-            shared.loading.is_on().then_some(ServiceFault::Loading)
+            shared.loading.is_loading().then_some(ServiceFault::Loading)
         };
-        let was_failing = self.health() == Health::Failing;
-        let fault = self.monitor.tick(&shared.pulse, fault, is_primary, timeout);
-        match (was_failing, self.health() == Health::Failing, fault) {
+        let was_failing = self.health() == ServiceHealth::Failing;
+        let fault = self.monitor.tick(&shared.heartbeat, fault, is_primary, timeout);
+        match (was_failing, self.health() == ServiceHealth::Failing, fault) {
             _ if group.is_none() => {}
             (false, true, Some(fault)) if is_primary => tracing::warn!(
                 "This primary cannot serve: {fault}. A healthy replica in sync takes over, if \
@@ -61,13 +67,13 @@ impl HealthChecks {
     fn log_concentration(&mut self, found: Option<VoterConcentration>) {
         let (known, ticks) = &mut self.concentration;
         if *known != found {
-            if found.is_none() && *ticks >= CONCENTRATION_MIN {
+            if found.is_none() && *ticks >= CONCENTRATION_TICKS_MIN {
                 tracing::info!("No host or zone has a majority of the voters any more");
             }
             (*known, *ticks) = (found, 0);
         }
         *ticks += 1;
-        if let Some(concentration) = known.as_ref().filter(|_| *ticks == CONCENTRATION_MIN) {
+        if let Some(concentration) = known.as_ref().filter(|_| *ticks == CONCENTRATION_TICKS_MIN) {
             tracing::warn!("{concentration}");
         }
     }

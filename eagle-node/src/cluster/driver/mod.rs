@@ -43,99 +43,101 @@ pub(crate) use self::recover_command::recover;
 pub(crate) use super::bus::connection::BusOptions;
 use super::{
     bus::{
-        address_book::Places,
-        connection::{NEEDS_SECRET, Name, Tls},
-        frame::Frame,
-        links::{Links, unix_ms},
+        address_book::AddressBook,
+        connection::{BusTls, NEEDS_SECRET, SharedNodeId},
+        frame::BusFrame,
+        links::{BusLinks, unix_ms},
         listener,
-        relay::{self, Inlet},
-        search::{Asker, Asking, TellFound},
+        relay::{self, InboundRelay},
+        search::{PendingSearch, SearchCallback, SearchClient},
     },
-    failover::{handover::Succession, position_file::PositionRecorder},
-    raft::store::{Refusal, Store},
+    failover::{handover::PrimaryHandover, position_file::PositionRecorder},
+    raft::store::{ClusterStore, StoreError},
 };
 use crate::{
-    client::Doors,
+    client::LoopbackListeners,
     cluster::{
-        Act, Answer, Health, Home, Identity, Kept, Lease, NodeAddress, Plane, Question, Silence,
-        Standing, Ticket, Tuning, Write, found,
+        ClusterRequest, ClusterResponse, ControlAction, ControlPlane, LocalNode, NodeAddress,
+        NodeIdentity, NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth,
+        StateWrite, WaiterId, bootstrap,
     },
     config::Config,
-    core::jobs::{ClusterChange, NodeQuestions},
-    os::{clock::Clock, ring_mesh::Alarm, start_error::StartError, tls::certificates},
-    replication::replica::{Follower, cluster_role::Roles, copied_group},
+    core::jobs::{ClusterChange, NodeRequests},
+    os::{clock::NodeClock, ring_mesh::CoreWaker, start_error::StartError, tls::certificates},
+    replication::replica::{ReplicaController, cluster_role::RoleTracker, read_synced_group},
     shared::{
-        Shared,
-        cluster::{NodeLink, View},
-        shutdown::Ending,
+        SharedState,
+        cluster::{ClusterView, NodeLink},
+        shutdown::ShutdownState,
     },
-    topology::{Addresses, Node, NodeId, Topology},
+    topology::{NodeEndpoints, NodeId, Topology, TopologyNode},
 };
 
 /// The tick interval, at which the leader also sends Raft heartbeats.
 const TICK: Duration = Duration::from_millis(100);
 /// A voter starts an election after 1 to 2 seconds without a leader. A voter that is silent for 30
 /// seconds is replaced.
-const TUNING: Tuning = Tuning { election: 10..20, gone: 300, entries_max: 512 };
+const TUNING: RaftTuning =
+    RaftTuning { election_ticks: 10..20, voter_timeout_ticks: 300, entries_max: 512 };
 /// Ticks between heartbeats to each node, and between refreshes of the view.
-const ALIVE: u64 = 10;
+const HEARTBEAT_TICKS: u64 = 10;
 /// The same in a group with replicas.
-const ALIVE_IN_GROUP: u64 = 3;
+const GROUP_HEARTBEAT_TICKS: u64 = 3;
 /// Milliseconds of silence after which a member is looked for at other addresses.
 const LOST_MS: u64 = 5_000;
 /// The capacity of the thread's event queue.
-const EVENTS: usize = 1024;
+const EVENT_QUEUE_LEN: usize = 1024;
 /// Maximum number of Raft messages handled in one batch.
-const TOGETHER: usize = 64;
+const MESSAGE_BATCH_MAX: usize = 64;
 /// The delay before a failed write is retried.
-const WRITE_AGAIN: Duration = Duration::from_secs(1);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the transfer of Raft leadership.
-const HAND_OVER_MAX: Duration = Duration::from_millis(800);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
 /// The offset of the cluster port from the client port.
-const PORT_ABOVE: u16 = 10_000;
+const BUS_PORT_OFFSET: u16 = 10_000;
 
 /// Queues published messages for the other nodes. It never blocks.
-pub(crate) type Outlet = UnboundedSender<Vec<u8>>;
+pub(crate) type PublishSender = UnboundedSender<Vec<u8>>;
 
 /// Reports the result of a client's change.
-pub(super) type Tell = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 /// A message to the cluster thread.
-pub(super) enum Event {
-    ClusterChange(ClusterChange, Tell),
+pub(super) enum ControlEvent {
+    ClusterChange(ClusterChange, ReplyCallback),
     Raft {
         cluster: u64,
         node: NodeId,
         from: NodeAddress,
         message: Vec<u8>,
     },
-    Alive {
+    Heartbeat {
         cluster: u64,
         node: NodeId,
         from: NodeAddress,
-        standing: Option<Standing>,
+        node_status: Option<NodeStatus>,
     },
-    Question {
-        question: Question,
+    Request {
+        request: ClusterRequest,
         from: IpAddr,
-        reply: oneshot::Sender<Answer>,
+        reply: oneshot::Sender<ClusterResponse>,
     },
-    Answered {
-        number: u64,
-        result: Result<Answer, Silence>,
+    Response {
+        request_id: u64,
+        result: Result<ClusterResponse, RpcError>,
     },
     /// This node's local address on a connection with another node.
-    Seen(IpAddr),
+    LocalAddress(IpAddr),
     /// Attaches the node's replica controller.
-    Follower(Arc<Follower>),
+    AttachReplica(Arc<ReplicaController>),
     /// This node has a proposal as the primary of its group.
-    Wish,
+    Proposal,
     /// The node is shutting down and should transfer Raft leadership. The sender is dropped once
     /// that is done.
-    End(mpsc::Sender<()>),
+    Shutdown(mpsc::Sender<()>),
 }
 
-impl std::fmt::Debug for Event {
+impl std::fmt::Debug for ControlEvent {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.write_str("Event")
     }
@@ -143,21 +145,21 @@ impl std::fmt::Debug for Event {
 
 /// The handle of a running node's cluster thread.
 #[derive(Debug)]
-pub(crate) struct Control {
-    events: Sender<Event>,
-    outlet: Outlet,
-    searches: UnboundedSender<Asking>,
-    succession: Succession,
+pub(crate) struct ClusterHandle {
+    events: Sender<ControlEvent>,
+    publish_sender: PublishSender,
+    searches: UnboundedSender<PendingSearch>,
+    handover: PrimaryHandover,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// `None` if the node has no pools.
     pub(crate) positions: Option<Arc<PositionRecorder>>,
 }
 
 /// The cluster port of a configuration.
-pub(crate) fn port_of(config: &Config) -> Result<u16, String> {
+pub(crate) fn bus_port_of(config: &Config) -> Result<u16, String> {
     let client_port = if config.port == 0 { config.tls.port } else { config.port };
     match config.cluster.port {
-        0 => client_port.checked_add(PORT_ABOVE).ok_or_else(|| {
+        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or_else(|| {
             format!(
                 "It would be {client_port} and 10000, which is no port: set it to one that is free."
             )
@@ -167,71 +169,75 @@ pub(crate) fn port_of(config: &Config) -> Result<u16, String> {
 }
 
 /// The options for connections to other nodes.
-pub(crate) fn terms_of(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
-    let tls = match config.cluster.speaks_tls {
-        true => Some(certificates::for_nodes(&config.tls).map_err(StartError::Tls)?),
+pub(crate) fn bus_options(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
+    let tls = match config.cluster.uses_tls {
+        true => Some(certificates::cluster_configs(&config.tls).map_err(StartError::Tls)?),
         false => None,
     };
-    let tls = tls.map(|(accepts, opens)| Tls { opens, accepts });
+    let tls = tls.map(|(server, client)| BusTls { client, server });
     let secret = config.cluster.secret.0.clone().into();
     // `eagle-node cluster` may connect to nodes on any host.
     let is_open = Arc::new(AtomicBool::new(node.is_none()));
-    let (name, places, traffic) = (Name::new(node), Places::default(), Arc::default());
-    Ok(BusOptions { name, secret, is_open, places, tls, traffic })
+    let (node_id, addresses, traffic) =
+        (SharedNodeId::new(node), AddressBook::default(), Arc::default());
+    Ok(BusOptions { node_id, secret, is_open, addresses, tls, traffic })
 }
 
 /// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
 /// 10000 higher.
-pub(crate) fn place_of(word: &str) -> Option<NodeAddress> {
+pub(crate) fn parse_node_address(entry: &str) -> Option<NodeAddress> {
     let (client, bus) =
-        word.split_once('@').map_or((word, None), |(client, bus)| (client, Some(bus)));
+        entry.split_once('@').map_or((entry, None), |(client, bus)| (client, Some(bus)));
     let (host, port) = client.rsplit_once(':')?;
     let port = match bus {
         Some(bus) => bus.parse().ok()?,
-        None => port.parse::<u16>().ok()?.checked_add(PORT_ABOVE)?,
+        None => port.parse::<u16>().ok()?.checked_add(BUS_PORT_OFFSET)?,
     };
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     (!host.is_empty()).then_some(NodeAddress { host, port })
 }
 
 /// This node's addresses according to the configuration.
-fn home_of(config: &Config, bus_port: u16, incarnation: u64) -> Home {
-    let told = &config.cluster.announced;
+fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode {
+    let announce_config = &config.cluster.announced;
     let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
-    let addresses = Addresses {
-        host: told.ip.clone(),
-        hostname: told.hostname.clone(),
-        nodename: told.nodename.clone(),
+    let addresses = NodeEndpoints {
+        host: announce_config.ip.clone(),
+        hostname: announce_config.hostname.clone(),
+        nodename: announce_config.nodename.clone(),
         zone: config.cluster.zone.clone(),
-        port: or(told.port, config.port),
-        tls_port: or(told.tls_port, config.tls.port),
-        bus_port: or(told.bus_port, bus_port),
+        port: or(announce_config.port, config.port),
+        tls_port: or(announce_config.tls_port, config.tls.port),
+        bus_port: or(announce_config.bus_port, bus_port),
         shard_ports: match config.cluster.shard_ports {
             0 => Vec::new(),
             first => (first..).take(usize::from(config.shards)).collect(),
         },
         node_timeout_ms: config.failover_ms(),
     };
-    Home { incarnation, addresses, learns_host: told.ip.is_empty() }
+    LocalNode { incarnation, addresses, learns_host: announce_config.ip.is_empty() }
 }
 
 /// Opens the node's cluster state file. A new file gets a single-node cluster.
-fn open_store(config: &Config, home: &Home) -> Result<(Store, (Identity, Kept)), String> {
-    let (mut store, kept) = Store::open(Path::new(&config.cluster.file))?;
-    if let Some(kept) = kept {
-        return Ok((store, kept));
+fn open_store(
+    config: &Config,
+    local: &LocalNode,
+) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), String> {
+    let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
+    if let Some(persisted) = persisted {
+        return Ok((store, persisted));
     }
-    let (identity, kept) = found(None, home, &mut fastrand::Rng::new());
-    let (identity, begins) = (Some(identity), Some(kept));
-    let write = Write { identity, begins, ..Write::default() };
-    store.write(&write).map_err(Refusal::why)?;
-    Ok((store, (write.identity.expect("set above"), write.begins.expect("set above"))))
+    let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
+    let (identity, new_log) = (Some(identity), Some(persisted));
+    let write = StateWrite { identity, new_log, ..StateWrite::default() };
+    store.write(&write).map_err(StoreError::into_reason)?;
+    Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
 }
 
 /// The seed nodes from `cluster-join`.
-fn nodes_to_join(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
+fn seed_nodes(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     let nodes: Option<Vec<NodeAddress>> =
-        config.cluster.join.iter().map(|word| place_of(word)).collect();
+        config.cluster.join.iter().map(|entry| parse_node_address(entry)).collect();
     nodes.ok_or_else(|| {
         StartError::Cluster(
             "cluster-join",
@@ -261,8 +267,8 @@ fn warn_of_no_secret(config: &Config, listeners: &[TcpListener], port: u16, is_o
 /// Runs the control plane on its own thread.
 fn spawn_thread(
     runtime: tokio::runtime::Runtime,
-    host: Host,
-    events: Receiver<Event>,
+    host: ClusterThread,
+    events: Receiver<ControlEvent>,
 ) -> std::io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name("cluster".to_owned()).spawn(move || {
         runtime.block_on(host.run(events));
@@ -271,121 +277,130 @@ fn spawn_thread(
     })
 }
 
-impl Control {
+impl ClusterHandle {
     /// Starts the control plane, if cluster mode is enabled. The first view is published when this
     /// returns.
     pub(crate) fn start(
-        shared: &Arc<Shared>,
-        doors: &Arc<Doors>,
+        shared: &Arc<SharedState>,
+        loopback: &Arc<LoopbackListeners>,
         positions: Option<Arc<PositionRecorder>>,
-        clock: Clock,
-        ends: (&Arc<Ending>, &Alarm),
+        clock: NodeClock,
+        shutdown_handles: (&Arc<ShutdownState>, &CoreWaker),
     ) -> Result<Option<Self>, StartError> {
-        let (configured, config) = shared.config();
+        let (config_version, config) = shared.config();
         if !config.cluster.is_enabled {
             return Ok(None);
         }
-        let port = port_of(&config).map_err(|why| StartError::Cluster("cluster-port", why))?;
-        let unusable = |why| StartError::Cluster("cluster-config-file", format!("{why}."));
-        let home = home_of(&config, port, pool_report::incarnation(positions.as_deref()));
-        let (store, (identity, kept)) = open_store(&config, &home).map_err(unusable)?;
-        let (mut terms, has_left) = (terms_of(&config, Some(identity.id))?, identity.has_left);
-        terms.traffic = Arc::clone(&shared.cluster.traffic);
-        let (listeners, seeks) = (listener::listen(&config, port)?, nodes_to_join(&config)?);
-        let plane = Plane::new(identity, kept, home, TUNING, &seeks, fastrand::u64(..))
-            .map_err(unusable)?;
-        let (events, told) = channel(EVENTS);
-        let mut host = Host {
-            plane,
+        let port =
+            bus_port_of(&config).map_err(|reason| StartError::Cluster("cluster-port", reason))?;
+        let unusable = |reason| StartError::Cluster("cluster-config-file", format!("{reason}."));
+        let local = local_node_of(&config, port, pool_report::incarnation(positions.as_deref()));
+        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable)?;
+        let (mut bus, has_left) = (bus_options(&config, Some(identity.id))?, identity.has_left);
+        bus.traffic = Arc::clone(&shared.cluster.traffic);
+        let (listeners, seeds) = (listener::listen(&config, port)?, seed_nodes(&config)?);
+        let control_plane =
+            ControlPlane::new(identity, persisted, local, TUNING, &seeds, fastrand::u64(..))
+                .map_err(unusable)?;
+        let (events, receiver) = channel(EVENT_QUEUE_LEN);
+        let mut host = ClusterThread {
+            control_plane,
             store,
-            links: Links::new(terms.clone(), events.clone()),
-            terms: terms.clone(),
+            links: BusLinks::new(bus.clone(), events.clone()),
+            bus: bus.clone(),
             shared: Arc::clone(shared),
             events: events.clone(),
-            configured,
+            config_version,
             port,
             positions: positions.clone(),
             ticks: 0,
-            has_halted: false,
-            tickets: 0,
-            wishes: BTreeMap::new(),
-            questions: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            ending: None,
-            roles: Roles::default(),
-            follower: None,
-            succession: Succession::new(shared, ends, &events),
+            has_stopped: false,
+            last_waiter_id: 0,
+            pending_changes: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
+            last_heard: BTreeMap::new(),
+            shutdown: None,
+            roles: RoleTracker::default(),
+            replica_controller: None,
+            handover: PrimaryHandover::new(shared, shutdown_handles, &events),
             clock,
-            lease: Lease::default(),
+            lease: PrimaryLease::default(),
             checks: HealthChecks::default(),
         };
-        let succession = host.succession.clone();
-        host.begin_pool_check();
-        host.tend_gate(&config);
-        warn_of_no_secret(&config, &listeners, port, terms.is_open.load(Ordering::Relaxed));
+        let handover = host.handover.clone();
+        host.start_pool_check();
+        host.update_open_access(&config);
+        warn_of_no_secret(&config, &listeners, port, bus.is_open.load(Ordering::Relaxed));
         let system = |error| StartError::System { what: "start the cluster's thread", error };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         runtime.block_on(host.drive());
-        host.roles = Roles::at_start(shared, copied_group(Path::new(&config.dir)), has_left);
-        let ((outlet, published), (searches, asked)) = (unbounded_channel(), unbounded_channel());
-        let links = Links::new(terms.clone(), events.clone());
-        runtime.spawn(relay::send(published, links, Arc::clone(shared)));
-        let inlet = Inlet { doors: Arc::clone(doors), shared: Arc::clone(shared) };
-        runtime.spawn(Asker::new(terms.clone(), inlet.clone()).serve(asked));
+        host.roles =
+            RoleTracker::at_start(shared, read_synced_group(Path::new(&config.dir)), has_left);
+        let ((publish_sender, published), (searches, search_receiver)) =
+            (unbounded_channel(), unbounded_channel());
+        let links = BusLinks::new(bus.clone(), events.clone());
+        runtime.spawn(relay::broadcast_published(published, links, Arc::clone(shared)));
+        let inbound = InboundRelay { loopback: Arc::clone(loopback), shared: Arc::clone(shared) };
+        runtime.spawn(SearchClient::new(bus.clone(), inbound.clone()).serve(search_receiver));
         for listener in listeners {
-            runtime.spawn(listener::accept(listener, terms.clone(), events.clone(), inlet.clone()));
+            runtime.spawn(listener::accept(listener, bus.clone(), events.clone(), inbound.clone()));
         }
-        let thread = Mutex::new(Some(spawn_thread(runtime, host, told).map_err(system)?));
-        Ok(Some(Self { events, outlet, searches, succession, thread, positions }))
+        let thread = Mutex::new(Some(spawn_thread(runtime, host, receiver).map_err(system)?));
+        Ok(Some(Self { events, publish_sender, searches, handover, thread, positions }))
     }
 
-    /// Sends search requests to other nodes. `tell` is called when all have responded.
-    pub(crate) fn ask(&self, questions: NodeQuestions, tell: TellFound) {
-        if let Err(error) = self.searches.send(Asking { questions, tell }) {
-            (error.0.tell)(Err("ERR The node ends".to_owned()));
+    /// Sends search requests to other nodes. `on_result` is called when all have responded.
+    pub(crate) fn send_searches(&self, requests: NodeRequests, on_result: SearchCallback) {
+        if let Err(error) = self.searches.send(PendingSearch { requests, on_result }) {
+            (error.0.on_result)(Err("ERR The node ends".to_owned()));
         }
     }
 
     /// The queue through which cores forward published messages.
-    pub(crate) fn outlet(&self) -> Outlet {
-        self.outlet.clone()
+    pub(crate) fn publish_sender(&self) -> PublishSender {
+        self.publish_sender.clone()
     }
 
     /// From now on the replica controller follows the topology.
-    pub(crate) fn lead_follower(&self, follower: Arc<Follower>) {
+    pub(crate) fn attach_replica_controller(&self, replica_controller: Arc<ReplicaController>) {
         // The thread only exits at shutdown.
-        let _ = self.events.blocking_send(Event::Follower(follower));
+        let _ = self.events.blocking_send(ControlEvent::AttachReplica(replica_controller));
     }
 
     /// Submits a client's change, and waits for the result.
-    pub(crate) fn grant(&self, wish: ClusterChange) -> Result<(), String> {
-        let (tell, told) = mpsc::channel();
-        let tell = Box::new(move |result| {
+    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), String> {
+        let (on_result, result_receiver) = mpsc::channel();
+        let on_result = Box::new(move |result| {
             // The job waits for the result.
-            let _ = tell.send(result);
+            let _ = on_result.send(result);
         });
-        let ended = |_| "ERR The node ends".to_owned();
-        self.events.blocking_send(Event::ClusterChange(wish, tell)).map_err(|_| ended(()))?;
-        told.recv().map_err(|_| ended(()))?
+        let shutdown_error = |_| "ERR The node ends".to_owned();
+        self.events
+            .blocking_send(ControlEvent::ClusterChange(change, on_result))
+            .map_err(|_| shutdown_error(()))?;
+        result_receiver.recv().map_err(|_| shutdown_error(()))?
     }
 
-    /// Hands over to a replica before shutdown. See [`Succession::seek_heir`].
-    pub(crate) fn seek_heir(&self, most: Duration) -> Option<mpsc::Receiver<bool>> {
-        self.succession.seek_heir(most)
+    /// Hands over to a replica before shutdown. See [`PrimaryHandover::start_shutdown_handover`].
+    pub(crate) fn start_shutdown_handover(
+        &self,
+        timeout: Duration,
+    ) -> Option<mpsc::Receiver<bool>> {
+        self.handover.start_shutdown_handover(timeout)
     }
 
     /// Transfers Raft leadership, and waits briefly for that. Then this node stops taking part in
     /// Raft.
-    pub(crate) fn end(&self) {
+    pub(crate) fn shut_down(&self) {
         let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take() else {
             return;
         };
-        let (ends, ended) = mpsc::channel();
-        if self.events.try_send(Event::End(ends)).is_err() {
+        let (done_sender, done) = mpsc::channel();
+        if self.events.try_send(ControlEvent::Shutdown(done_sender)).is_err() {
             return;
         }
-        match ended.recv_timeout(HAND_OVER_MAX) {
+        match done.recv_timeout(TRANSFER_TIMEOUT) {
             // Dropping the sender was the thread's last action.
             Err(RecvTimeoutError::Disconnected) => drop(thread.join()),
             _ => tracing::warn!("No other node leads the cluster yet"),
@@ -394,59 +409,61 @@ impl Control {
 }
 
 /// The state of the cluster thread.
-struct Host {
-    plane: Plane,
-    store: Store,
-    links: Links,
-    terms: BusOptions,
-    shared: Arc<Shared>,
-    events: Sender<Event>,
+struct ClusterThread {
+    control_plane: ControlPlane,
+    store: ClusterStore,
+    links: BusLinks,
+    bus: BusOptions,
+    shared: Arc<SharedState>,
+    events: Sender<ControlEvent>,
     /// The configuration version that the control plane knows.
-    configured: u64,
+    config_version: u64,
     /// The cluster port.
     port: u16,
     positions: Option<Arc<PositionRecorder>>,
     ticks: u64,
-    has_halted: bool,
-    tickets: Ticket,
-    wishes: BTreeMap<Ticket, Tell>,
-    questions: BTreeMap<Ticket, oneshot::Sender<Answer>>,
+    has_stopped: bool,
+    last_waiter_id: WaiterId,
+    pending_changes: BTreeMap<WaiterId, ReplyCallback>,
+    pending_requests: BTreeMap<WaiterId, oneshot::Sender<ClusterResponse>>,
     /// When each node was last heard, in Unix milliseconds.
-    heard: BTreeMap<NodeId, u64>,
+    last_heard: BTreeMap<NodeId, u64>,
     /// During shutdown: a sender that is dropped once leadership is transferred, and whether
     /// another node could lead.
-    ending: Option<(mpsc::Sender<()>, bool)>,
-    roles: Roles,
+    shutdown: Option<(mpsc::Sender<()>, bool)>,
+    roles: RoleTracker,
     /// Applies role changes. `None` until it has started.
-    follower: Option<Arc<Follower>>,
-    succession: Succession,
-    clock: Clock,
-    lease: Lease,
+    replica_controller: Option<Arc<ReplicaController>>,
+    handover: PrimaryHandover,
+    clock: NodeClock,
+    lease: PrimaryLease,
     checks: HealthChecks,
 }
 
-pub(super) fn place_of_node(node: &Node) -> NodeAddress {
+pub(super) fn bus_address_of(node: &TopologyNode) -> NodeAddress {
     NodeAddress { host: node.addresses.host.clone(), port: node.addresses.bus_port }
 }
 
-impl Host {
-    async fn run(mut self, mut told: Receiver<Event>) {
+impl ClusterThread {
+    async fn run(mut self, mut receiver: Receiver<ControlEvent>) {
         let events = self.events.clone();
         // If the queue is full, the next tick finds the proposal.
-        self.shared.cluster.tell_of_wishes(move || drop(events.try_send(Event::Wish)));
+        self.shared
+            .cluster
+            .set_proposal_waker(move || drop(events.try_send(ControlEvent::Proposal)));
         let mut ticks = interval(TICK);
         // After a stall, catching up on missed ticks would only start an election too early.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = ticks.tick() => self.tick(),
-                event = told.recv() => {
-                    self.take_letters(event.expect("this thread has a sender"), &mut told);
+                event = receiver.recv() => {
+                    self.handle_event_batch(event.expect("this thread has a sender"), &mut receiver);
                 }
             }
             self.drive().await;
-            if let Some((_, has_heir)) = self.ending
-                && !(has_heir && self.plane.member().is_leader())
+            if let Some((_, can_transfer)) = self.shutdown
+                && !(can_transfer && self.control_plane.member().is_leader())
             {
                 return;
             }
@@ -455,80 +472,84 @@ impl Host {
 
     fn tick(&mut self) {
         self.ticks += 1;
-        let is_changed = self.configured != self.shared.config_version();
+        let is_changed = self.config_version != self.shared.config_version();
         if is_changed {
             let (version, config) = self.shared.config();
-            self.configured = version;
-            self.plane.set_home(home_of(&config, self.port, 0));
-            self.tend_gate(&config);
+            self.config_version = version;
+            self.control_plane.set_local_node(local_node_of(&config, self.port, 0));
+            self.update_open_access(&config);
         }
         self.exchange_pool_state();
-        self.stand();
-        self.plane.tick();
-        self.want_wish();
-        if self.ending.is_some() {
+        self.report_status();
+        self.control_plane.tick();
+        self.submit_pending_proposal();
+        if self.shutdown.is_some() {
             // The first attempt may have got lost.
-            self.plane.hand_over(None);
+            self.control_plane.transfer_leadership(None);
         }
-        let every = if self.is_in_group() { ALIVE_IN_GROUP } else { ALIVE };
-        if !self.ticks.is_multiple_of(every) && !is_changed {
+        let period = if self.is_in_group() { GROUP_HEARTBEAT_TICKS } else { HEARTBEAT_TICKS };
+        if !self.ticks.is_multiple_of(period) && !is_changed {
             return;
         }
-        let me = self.plane.id();
-        let topology = Arc::clone(self.plane.topology());
-        let mut places: Vec<NodeAddress> =
-            topology.nodes().filter(|node| node.id != me).map(place_of_node).collect();
-        places.extend(self.places_of_lost(&topology));
-        self.links.keep(&places);
-        let standing = self.standing();
-        let alive = Frame::Alive { from: self.plane.here(), port: self.port, standing };
-        let alive = Bytes::from(alive.encode(self.plane.cluster()));
-        for place in &places {
-            self.links.send(place, alive.clone());
+        let me = self.control_plane.id();
+        let topology = Arc::clone(self.control_plane.topology());
+        let mut addresses: Vec<NodeAddress> =
+            topology.nodes().filter(|node| node.id != me).map(bus_address_of).collect();
+        addresses.extend(self.addresses_of_lost_nodes(&topology));
+        self.links.retain(&addresses);
+        let node_status = self.own_status();
+        let heartbeat = BusFrame::Heartbeat {
+            from: self.control_plane.bus_address(),
+            port: self.port,
+            status: node_status,
+        };
+        let heartbeat = Bytes::from(heartbeat.encode(self.control_plane.cluster()));
+        for address in &addresses {
+            self.links.send(address, heartbeat.clone());
         }
-        self.heard.retain(|node, _| topology.node(*node).is_some());
-        self.tend_gate(&self.shared.config().1);
-        self.publish(true);
+        self.last_heard.retain(|node, _| topology.node(*node).is_some());
+        self.update_open_access(&self.shared.config().1);
+        self.publish_view(true);
     }
 
-    fn want_wish(&mut self) {
-        if let Some(wish) = self.shared.cluster.wish() {
-            self.plane.want(&wish);
+    fn submit_pending_proposal(&mut self) {
+        if let Some(change) = self.shared.cluster.proposal() {
+            self.control_plane.propose_once(&change);
         }
     }
 
     /// Whether the node's group has replicas.
     fn is_in_group(&self) -> bool {
-        let group = self.plane.topology().group_of(self.plane.id());
+        let group = self.control_plane.topology().group_of(self.control_plane.id());
         group.is_some_and(|group| !group.replicas.is_empty())
     }
 
-    fn standing(&self) -> Option<Standing> {
-        let place = self.shared.replicas.offset();
-        let standing = self.plane.standing(place, self.roles.waits())?;
+    fn own_status(&self) -> Option<NodeStatus> {
+        let address = self.shared.replicas.offset();
+        let node_status = self.control_plane.own_status(address, self.roles.awaits_election())?;
         let no_failover = self.shared.config().1.cluster.no_failover;
-        Some(Standing { health: self.checks.health(), no_failover, ..standing })
+        Some(NodeStatus { health: self.checks.health(), no_failover, ..node_status })
     }
 
     /// Reports the node's status, and asks the leader to renew its lease.
-    fn stand(&mut self) {
+    fn report_status(&mut self) {
         let timeout = self.shared.config().1.failover_ms().div_ceil(TICK.as_millis() as u64);
-        self.checks.tick(&self.shared, &self.plane, timeout);
-        self.plane.stand(self.standing(), timeout);
+        self.checks.tick(&self.shared, &self.control_plane, timeout);
+        self.control_plane.report_own_status(self.own_status(), timeout);
         // The request is sent on the next tick, so not before now.
-        self.lease.ask(self.plane.member().now() + 1, self.clock.mono_us());
+        self.lease.record_request_time(self.control_plane.member().now() + 1, self.clock.mono_us());
     }
 
     /// Further addresses to try for members that have been silent for a while: their host names,
     /// and the addresses in `cluster-join`. This is how nodes find each other if all come back at
     /// new addresses at once.
-    fn places_of_lost(&self, topology: &Topology) -> Vec<NodeAddress> {
-        let (me, now) = (self.plane.id(), unix_ms());
-        let is_lost = |node: &&Node| {
-            let heard = self.heard.get(&node.id).copied().unwrap_or_default();
-            node.id != me && now.saturating_sub(heard) > LOST_MS
+    fn addresses_of_lost_nodes(&self, topology: &Topology) -> Vec<NodeAddress> {
+        let (me, now) = (self.control_plane.id(), unix_ms());
+        let is_lost = |node: &&TopologyNode| {
+            let last_heard = self.last_heard.get(&node.id).copied().unwrap_or_default();
+            node.id != me && now.saturating_sub(last_heard) > LOST_MS
         };
-        let lost: Vec<&Node> = topology.nodes().filter(is_lost).collect();
+        let lost: Vec<&TopologyNode> = topology.nodes().filter(is_lost).collect();
         if lost.is_empty() {
             return Vec::new();
         }
@@ -536,142 +557,158 @@ impl Host {
             lost.into_iter().map(|node| &node.addresses).filter(|at| !at.hostname.is_empty());
         let named = names.map(|at| NodeAddress { host: at.hostname.clone(), port: at.bus_port });
         let (_, config) = self.shared.config();
-        named.chain(config.cluster.join.iter().filter_map(|word| place_of(word))).collect()
+        named
+            .chain(config.cluster.join.iter().filter_map(|entry| parse_node_address(entry)))
+            .collect()
     }
 
     /// Decides whether an empty secret is accepted from other hosts: it is if protected mode is
     /// off, or if the cluster already has such nodes. Those formed it without a secret, perhaps
     /// with an older release. Adding one needs a stop of all nodes, so an upgrade must not require
     /// it.
-    fn tend_gate(&self, config: &Config) {
-        let is_far = |node: &Node| match node.addresses.host.parse::<IpAddr>() {
+    fn update_open_access(&self, config: &Config) {
+        let is_remote = |node: &TopologyNode| match node.addresses.host.parse::<IpAddr>() {
             Ok(address) => !address.to_canonical().is_loopback(),
             Err(_) => !matches!(&*node.addresses.host, "" | "localhost"),
         };
-        let (me, topology) = (self.plane.id(), self.plane.topology());
-        let has_far = topology.nodes().any(|node| node.id != me && is_far(node));
-        self.terms.is_open.store(!config.protected_mode || has_far, Ordering::Relaxed);
+        let (me, topology) = (self.control_plane.id(), self.control_plane.topology());
+        let has_remote = topology.nodes().any(|node| node.id != me && is_remote(node));
+        self.bus.is_open.store(!config.protected_mode || has_remote, Ordering::Relaxed);
     }
 
     /// Handles an event. After a Raft message it handles further queued ones, so that one write
     /// covers them all.
-    fn take_letters(&mut self, mut event: Event, told: &mut Receiver<Event>) {
-        for left in (0..TOGETHER).rev() {
-            let is_letter = matches!(event, Event::Raft { .. } | Event::Alive { .. });
-            self.take(event);
-            if !is_letter || left == 0 {
+    fn handle_event_batch(
+        &mut self,
+        mut event: ControlEvent,
+        receiver: &mut Receiver<ControlEvent>,
+    ) {
+        for left in (0..MESSAGE_BATCH_MAX).rev() {
+            let is_message =
+                matches!(event, ControlEvent::Raft { .. } | ControlEvent::Heartbeat { .. });
+            self.handle_event(event);
+            if !is_message || left == 0 {
                 return;
             }
-            let Ok(next) = told.try_recv() else { return };
+            let Ok(next) = receiver.try_recv() else { return };
             event = next;
         }
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle_event(&mut self, event: ControlEvent) {
         match event {
-            Event::ClusterChange(wish, tell) => {
-                self.tickets += 1;
-                self.wishes.insert(self.tickets, tell);
-                self.plane.wish(self.tickets, wish);
+            ControlEvent::ClusterChange(change, on_result) => {
+                self.last_waiter_id += 1;
+                self.pending_changes.insert(self.last_waiter_id, on_result);
+                self.control_plane.submit_change(self.last_waiter_id, change);
             }
-            Event::Raft { cluster, node, from, message } => {
-                self.heard.insert(node, unix_ms());
-                self.plane.hear(cluster, node, from, &message);
+            ControlEvent::Raft { cluster, node, from, message } => {
+                self.last_heard.insert(node, unix_ms());
+                self.control_plane.on_raft_message(cluster, node, from, &message);
             }
             // `cluster-join` may also name this node.
-            Event::Alive { node, .. } if node == self.plane.id() => {}
-            Event::Alive { cluster, node, from, standing } => {
-                match standing {
-                    _ if cluster != self.plane.cluster() => {}
-                    Some(standing) => self.plane.stands(node, standing),
-                    None => self.plane.withdraw_candidate(node),
+            ControlEvent::Heartbeat { node, .. } if node == self.control_plane.id() => {}
+            ControlEvent::Heartbeat { cluster, node, from, node_status } => {
+                match node_status {
+                    _ if cluster != self.control_plane.cluster() => {}
+                    Some(node_status) => self.control_plane.record_status(node, node_status),
+                    None => self.control_plane.withdraw_candidate(node),
                 }
-                self.heard.insert(node, unix_ms());
+                self.last_heard.insert(node, unix_ms());
                 // An older release does not send its address.
                 if from.port > 0 {
-                    self.plane.lives_at(cluster, node, from);
+                    self.control_plane.on_peer_alive(cluster, node, from);
                 }
             }
-            Event::Question { question, from, reply } => {
-                self.tickets += 1;
-                self.questions.insert(self.tickets, reply);
-                self.plane.asked(self.tickets, question, from);
+            ControlEvent::Request { request, from, reply } => {
+                self.last_waiter_id += 1;
+                self.pending_requests.insert(self.last_waiter_id, reply);
+                self.control_plane.on_request(self.last_waiter_id, request, from);
             }
-            Event::Answered { number, result } => self.plane.answered(number, result),
-            Event::Seen(address) => self.plane.seen_at(address),
-            Event::Follower(follower) => self.follower = Some(follower),
-            Event::Wish => self.want_wish(),
-            Event::End(ends) => self.ending = Some((ends, self.plane.hand_over(None))),
+            ControlEvent::Response { request_id, result } => {
+                self.control_plane.on_response(request_id, result)
+            }
+            ControlEvent::LocalAddress(address) => {
+                self.control_plane.observe_local_address(address)
+            }
+            ControlEvent::AttachReplica(replica_controller) => {
+                self.replica_controller = Some(replica_controller)
+            }
+            ControlEvent::Proposal => self.submit_pending_proposal(),
+            ControlEvent::Shutdown(done_sender) => {
+                self.shutdown = Some((done_sender, self.control_plane.transfer_leadership(None)))
+            }
         }
     }
 
     /// Performs the control plane's pending I/O and actions.
     async fn drive(&mut self) {
-        while let Some(turn) = self.plane.turn() {
-            if !turn.send.is_empty() {
-                self.send(turn.send);
+        while let Some(ready) = self.control_plane.next_ready() {
+            if !ready.send.is_empty() {
+                self.send_raft_messages(ready.send);
                 // Lets the links send now, so that the other nodes write in parallel with this one.
                 tokio::task::yield_now().await;
             }
-            if let Err(why) = self.write(&turn.write).await {
-                self.plane.stop(&why);
+            if let Err(reason) = self.persist(&ready.write).await {
+                self.control_plane.stop(&reason);
                 break;
             }
-            let letters = self.plane.written();
-            if self.terms.name.set(self.plane.id()) {
+            let messages = self.control_plane.on_persisted();
+            if self.bus.node_id.set(self.control_plane.id()) {
                 // Open connections were authenticated with the old node ID.
-                self.links.keep(&[]);
+                self.links.retain(&[]);
             }
-            self.send(letters);
+            self.send_raft_messages(messages);
         }
-        if let Some(why) = self.plane.member().halted()
-            && !std::mem::replace(&mut self.has_halted, true)
+        if let Some(reason) = self.control_plane.member().stop_reason()
+            && !std::mem::replace(&mut self.has_stopped, true)
         {
-            tracing::error!("This node no longer follows its cluster: {why}");
+            tracing::error!("This node no longer follows its cluster: {reason}");
         }
-        self.publish(true);
-        for act in self.plane.take_acts() {
-            match act {
-                Act::PassOn(to, letter) => self.send(vec![(to, letter)]),
-                Act::Ask { number, at, question } => {
-                    let (terms, events) = (self.terms.clone(), self.events.clone());
+        self.publish_view(true);
+        for action in self.control_plane.take_actions() {
+            match action {
+                ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
+                ControlAction::SendRequest { request_id, at, request } => {
+                    let (bus, events) = (self.bus.clone(), self.events.clone());
                     tokio::spawn(async move {
-                        let result = terms.ask(&at, question).await;
+                        let result = bus.call(&at, request).await;
                         if let Ok((_, here)) = &result {
-                            let _ = events.send(Event::Seen(here.ip())).await;
+                            let _ = events.send(ControlEvent::LocalAddress(here.ip())).await;
                         }
-                        let result = result.map(|(answer, _)| answer);
+                        let result = result.map(|(response, _)| response);
                         // The receiver is only gone at shutdown.
-                        let _ = events.send(Event::Answered { number, result }).await;
+                        let _ = events.send(ControlEvent::Response { request_id, result }).await;
                     });
                 }
-                Act::Reply(ticket, mut answer) => {
-                    if let Answer::Status(status) = &mut answer {
-                        status.unreached = self.unreached();
+                ControlAction::Respond(waiter_id, mut response) => {
+                    if let ClusterResponse::Status(status) = &mut response {
+                        status.unreached = self.unreachable_nodes();
                     }
-                    if let Some(reply) = self.questions.remove(&ticket) {
+                    if let Some(reply) = self.pending_requests.remove(&waiter_id) {
                         // The other node may have given up.
-                        let _ = reply.send(answer);
+                        let _ = reply.send(response);
                     }
                 }
-                Act::HandOver(ticket, to) => {
-                    let (succession, reply) =
-                        (self.succession.clone(), self.questions.remove(&ticket));
+                ControlAction::HandOver(waiter_id, to) => {
+                    let (handover, reply) =
+                        (self.handover.clone(), self.pending_requests.remove(&waiter_id));
                     let work = move || {
-                        let result = succession.hand_over(Some(to), false);
-                        let answer = result.map_or_else(Answer::Refused, |()| Answer::Done);
+                        let result = handover.hand_over(Some(to), false);
+                        let response = result
+                            .map_or_else(ClusterResponse::Refused, |()| ClusterResponse::Done);
                         if let Some(reply) = reply {
                             // The other node may have given up.
-                            let _ = reply.send(answer);
+                            let _ = reply.send(response);
                         }
                     };
                     // Without a thread the other node gets no response, and proposes the failover
                     // itself.
                     let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
                 }
-                Act::Tell(ticket, result) => {
-                    if let Some(tell) = self.wishes.remove(&ticket) {
-                        tell(result);
+                ControlAction::ReplyToClient(waiter_id, result) => {
+                    if let Some(on_result) = self.pending_changes.remove(&waiter_id) {
+                        on_result(result);
                     }
                 }
             }
@@ -679,79 +716,79 @@ impl Host {
     }
 
     /// Waits until a change is on disk. Fails if that can never be known.
-    async fn write(&mut self, write: &Write) -> Result<(), String> {
-        let mut was_refused = false;
+    async fn persist(&mut self, write: &StateWrite) -> Result<(), String> {
+        let mut has_failed = false;
         loop {
             match self.store.write(write) {
-                Ok(()) if was_refused => {
+                Ok(()) if has_failed => {
                     tracing::info!("The node takes part in its cluster again");
                     return Ok(());
                 }
                 Ok(()) => return Ok(()),
-                Err(Refusal::ForGood(why)) => return Err(why),
-                Err(Refusal::Once(why)) => {
-                    if !std::mem::replace(&mut was_refused, true) {
+                Err(StoreError::Permanent(reason)) => return Err(reason),
+                Err(StoreError::Transient(reason)) => {
+                    if !std::mem::replace(&mut has_failed, true) {
                         tracing::error!(
-                            "{why}. This node takes no part in its cluster until that succeeds"
+                            "{reason}. This node takes no part in its cluster until that succeeds"
                         );
-                        self.publish(false);
+                        self.publish_view(false);
                     }
-                    tokio::time::sleep(WRITE_AGAIN).await;
+                    tokio::time::sleep(WRITE_RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    fn send(&mut self, letters: Vec<(NodeAddress, Vec<u8>)>) {
-        let (cluster, from) = (self.plane.cluster(), self.plane.here());
-        for (to, message) in letters {
-            let frame = Frame::Raft { from: from.clone(), message }.encode(cluster);
+    fn send_raft_messages(&mut self, messages: Vec<(NodeAddress, Vec<u8>)>) {
+        let (cluster, from) = (self.control_plane.cluster(), self.control_plane.bus_address());
+        for (to, message) in messages {
+            let frame = BusFrame::Raft { from: from.clone(), message }.encode(cluster);
             self.links.send(&to, frame.into());
         }
     }
 
     /// Nodes whose link is down, and the seconds since each was last heard.
-    fn unreached(&self) -> BTreeMap<NodeId, Option<u64>> {
+    fn unreachable_nodes(&self) -> BTreeMap<NodeId, Option<u64>> {
         let Some(view) = self.shared.cluster.view() else { return BTreeMap::new() };
         let now_ms = unix_ms();
         let silence_s = |heard_ms: u64| now_ms.saturating_sub(heard_ms) / 1000;
         let down = view.links.iter().filter(|(_, link)| !link.is_up);
         down.map(|(node, link)| {
-            let heard_ms = link.heard_unix_ms;
+            let heard_ms = link.last_seen_unix_ms;
             (*node, (heard_ms > 0).then(|| silence_s(heard_ms)))
         })
         .collect()
     }
 
     /// Publishes the view if it has changed. A node that is not taking part reports no leader.
-    fn publish(&mut self, takes_part: bool) {
-        let mut view = self.plane.view();
-        view.raft.leader = view.raft.leader.filter(|_| takes_part);
-        view.raft.lease_us = self.lease.renew(self.plane.last_answer());
+    fn publish_view(&mut self, is_active: bool) {
+        let mut view = self.control_plane.view();
+        view.raft.leader = view.raft.leader.filter(|_| is_active);
+        view.raft.lease_us = self.lease.renew(self.control_plane.last_lease_tick());
         for node in view.topology.nodes().filter(|node| node.id != view.me) {
-            let health = self.links.health(&place_of_node(node));
-            let standing = self.plane.standing_of(node.id).unwrap_or_default();
+            let health = self.links.status(&bus_address_of(node));
+            let node_status = self.control_plane.status_of(node.id).unwrap_or_default();
             let link = NodeLink {
-                no_failover: standing.no_failover,
-                is_unhealthy: standing.health != Health::Healthy,
+                no_failover: node_status.no_failover,
+                is_unhealthy: node_status.health != ServiceHealth::Healthy,
                 is_up: health.is_some_and(|health| health.is_up.load(Ordering::Acquire)),
-                heard_unix_ms: self.heard.get(&node.id).copied().unwrap_or_default(),
+                last_seen_unix_ms: self.last_heard.get(&node.id).copied().unwrap_or_default(),
                 since_unix_ms: health
                     .map_or(0, |health| health.since_unix_ms.load(Ordering::Relaxed)),
                 unsent_bytes: health
                     .map_or(0, |health| health.unsent_bytes.load(Ordering::Relaxed)),
             };
-            let is_up = link.is_up && link.is_heard(unix_ms());
+            let is_up = link.is_up && link.is_alive(unix_ms());
             view.links.insert(node.id, NodeLink { is_up, ..link });
         }
         let flags = |link: &NodeLink| (link.no_failover, link.is_unhealthy);
-        let is_new = |known: Arc<View>| {
+        let is_new = |known: Arc<ClusterView>| {
             // Each message updates when a node was last heard. That alone can wait for the next
             // second.
             let is_minor = (known.me, &known.topology, &known.raft)
                 == (view.me, &view.topology, &view.raft)
                 && known.links.values().map(flags).eq(view.links.values().map(flags));
-            !is_minor || self.ticks.is_multiple_of(ALIVE) && known.links != view.links
+            !is_minor || self.ticks.is_multiple_of(HEARTBEAT_TICKS) && known.links != view.links
         };
         let is_published = self.shared.cluster.view().is_none_or(is_new);
         // Cores must redirect clients to the new primary before they reject writes.
@@ -760,12 +797,14 @@ impl Host {
         }
         if is_published && self.is_in_group() {
             // Clients may be waiting until this node serves, or knows where to redirect them.
-            self.succession.wake_cores();
+            self.handover.wake_cores();
         }
-        if let Some(follower) = self.follower.as_ref().filter(|_| self.ending.is_none())
-            && let Some((role, is_elsewhere)) = self.roles.tend(&view, &self.shared.config().1)
+        if let Some(replica_controller) =
+            self.replica_controller.as_ref().filter(|_| self.shutdown.is_none())
+            && let Some((role, has_foreign_data)) =
+                self.roles.poll_change(&view, &self.shared.config().1)
         {
-            follower.follow_cluster(&role, is_elsewhere);
+            replica_controller.apply_cluster_role(&role, has_foreign_data);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Connects the control plane's pool check with the recorder of the pools' positions.
 
-use super::Host;
+use super::ClusterThread;
 use crate::{
     cluster::{PoolReport, failover::position_file::PositionRecorder},
     os::entropy::entropy,
@@ -11,11 +11,11 @@ pub(super) fn incarnation(positions: Option<&PositionRecorder>) -> u64 {
     positions.map_or_else(entropy, PositionRecorder::incarnation)
 }
 
-impl Host {
+impl ClusterThread {
     /// Makes the node take no role until its pools are checked.
-    pub(super) fn begin_pool_check(&mut self) {
+    pub(super) fn start_pool_check(&mut self) {
         let watermarks = self.positions.as_deref().map(PositionRecorder::watermarks);
-        self.plane.begin_pool_check(watermarks.unwrap_or_default());
+        self.control_plane.start_pool_check(watermarks.unwrap_or_default());
     }
 
     /// Reports the pools to the control plane, and stores its verdict and its watermarks.
@@ -25,14 +25,15 @@ impl Host {
             None => Some(PoolReport { are_off: true, ..PoolReport::default() }),
         };
         let Some(report) = report else { return };
-        let (loading, link) = (&self.shared.loading, self.shared.following.link());
+        let (loading, link) = (&self.shared.loading, self.shared.primary_link.status());
         let has_stored = loading.keys() > 0 && !report.are_off;
-        let are_empty = !loading.is_on() && !has_stored && link.copies + link.resumptions == 0;
-        self.plane.report_pools(PoolReport { are_empty, ..report });
+        let are_empty =
+            !loading.is_loading() && !has_stored && link.full_syncs + link.partial_resyncs == 0;
+        self.control_plane.report_pools(PoolReport { are_empty, ..report });
         if let Some((positions, incarnation)) =
-            self.positions.as_ref().zip(self.plane.checked_incarnation())
+            self.positions.as_ref().zip(self.control_plane.checked_incarnation())
         {
-            positions.set_checked(incarnation, self.plane.watermarks());
+            positions.set_checked(incarnation, self.control_plane.watermarks());
         }
     }
 }

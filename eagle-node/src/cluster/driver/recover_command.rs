@@ -6,8 +6,8 @@ use std::path::Path;
 use super::{BusOptions, TUNING};
 use crate::{
     cluster::{
-        Answer, Question, Remains,
-        raft::store::{Refusal, Store},
+        ClusterRequest, ClusterResponse, StoredClusterState,
+        raft::store::{ClusterStore, StoreError},
     },
     topology::{NodeId, SlotSet},
 };
@@ -19,28 +19,29 @@ use crate::{
 /// The file does not exist, the node is running, or the file cannot be read or written.
 pub(crate) async fn recover(
     path: &Path,
-    terms: &BusOptions,
+    bus: &BusOptions,
 ) -> Result<Result<SlotSet, Vec<NodeId>>, String> {
     let name = path.display();
     if !path.exists() {
         return Err(format!("There is no file '{name}': no node of a cluster was here"));
     }
-    let (mut store, kept) = Store::open(path)?;
-    let (identity, kept) = kept.ok_or_else(|| format!("'{name}' is empty"))?;
-    let remains = Remains::new(identity, kept, TUNING)?;
+    let (mut store, persisted) = ClusterStore::open(path)?;
+    let (identity, persisted) = persisted.ok_or_else(|| format!("'{name}' is empty"))?;
+    let stored = StoredClusterState::new(identity, persisted, TUNING)?;
     let mut alive = Vec::new();
-    for (node, place) in remains.other_voters() {
-        let answer = terms.ask(&place, Question::Introduce).await.map(|(answer, _)| answer);
-        if let Ok(Answer::Introduction { cluster, .. }) = answer
-            && cluster == remains.cluster()
+    for (node, address) in stored.other_voters() {
+        let response =
+            bus.call(&address, ClusterRequest::Introduce).await.map(|(response, _)| response);
+        if let Ok(ClusterResponse::Introduction { cluster, .. }) = response
+            && cluster == stored.cluster()
         {
             alive.push(node);
         }
     }
-    if remains.are_majority(alive.len()) {
+    if stored.is_majority_with(alive.len()) {
         return Ok(Err(alive));
     }
-    let (slots, write) = remains.recover(&mut fastrand::Rng::new())?;
-    store.write(&write).map_err(Refusal::why)?;
+    let (slots, write) = stored.recover(&mut fastrand::Rng::new())?;
+    store.write(&write).map_err(StoreError::into_reason)?;
     Ok(Ok(slots))
 }

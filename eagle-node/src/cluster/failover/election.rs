@@ -20,41 +20,43 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use super::{
-    health::Health,
+    health::ServiceHealth,
     lease::{TICK_MS, ticks_to_outlast},
 };
 use crate::{
     cluster::{
-        control_plane::{Plane, Silence, Waiter, place_of},
-        membership::Purpose,
-        messages::{Answer, Question},
+        control_plane::{ControlPlane, ProposalWaiter, RpcError, bus_address_of},
+        membership::RequestPurpose,
+        messages::{ClusterRequest, ClusterResponse},
     },
-    topology::{Entry, Group, GroupId, NodeId, Proposal, Refusal, Topology},
+    topology::{
+        GroupId, NodeId, ReplicaGroup, Topology, TopologyEntry, TopologyError, TopologyProposal,
+    },
 };
 
 /// Ticks for which a node counts as alive after its last message.
-const ALIVE: u64 = 15;
+const ALIVE_TICKS: u64 = 15;
 /// Maximum number of ticks between a primary's lease requests.
-const ASKS: u64 = 10;
+const RENEWAL_TICKS_MAX: u64 = 10;
 /// Ticks for which a primary must keep reporting failure. After the leader stalls, all primaries
 /// briefly report that they have no lease.
-const FAILING: u64 = 10;
+const FAILING_TICKS: u64 = 10;
 /// Ticks for which a group must lack a primary before an error is logged.
-const DOWN: u64 = 100;
+const DOWN_TICKS: u64 = 100;
 
 /// The status that a node reports in each heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct NodeStatus {
     /// The epoch at which its group's primary was elected, as far as it knows.
-    pub since: u64,
+    pub primary_epoch: u64,
     /// The incarnation of its data.
     pub incarnation: u64,
     /// Its replication offset.
-    pub place: u64,
+    pub offset: u64,
     /// It has restarted since that election, and must be re-elected to serve as the primary.
-    pub waits: bool,
+    pub awaits_election: bool,
     /// Whether it can serve.
-    pub health: Health,
+    pub health: ServiceHealth,
     /// `cluster-replica-no-failover`.
     pub no_failover: bool,
     /// The generation of its data directory. 0 if it has none or has not checked it yet.
@@ -63,15 +65,16 @@ pub struct Standing {
     pub is_empty: bool,
 }
 
-impl Standing {
+impl NodeStatus {
     /// Encodes the status.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         // Older releases read only the first flag, and no generation.
-        let Self { waits, health, no_failover, is_empty, .. } = self;
-        let flags = [waits.into(), health as u8, no_failover.into(), is_empty.into(), 0, 0, 0, 0];
+        let Self { awaits_election, health, no_failover, is_empty, .. } = self;
+        let flags =
+            [awaits_election.into(), health as u8, no_failover.into(), is_empty.into(), 0, 0, 0, 0];
         let flags = u64::from_le_bytes(flags);
-        let numbers = [self.since, self.incarnation, self.place, flags, self.generation];
+        let numbers = [self.primary_epoch, self.incarnation, self.offset, flags, self.generation];
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
@@ -79,51 +82,61 @@ impl Standing {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.as_chunks::<8>();
-        let [since, incarnation, place, flags] = *numbers.first_chunk()?;
-        let [since, incarnation, place] = [since, incarnation, place].map(u64::from_le_bytes);
-        let [waits, no_failover, is_empty] = [0, 2, 3].map(|at| flags[at] == 1);
-        let health = Health::decode(flags[1]);
+        let [primary_epoch, incarnation, offset, flags] = *numbers.first_chunk()?;
+        let [primary_epoch, incarnation, offset] =
+            [primary_epoch, incarnation, offset].map(u64::from_le_bytes);
+        let [awaits_election, no_failover, is_empty] = [0, 2, 3].map(|at| flags[at] == 1);
+        let health = ServiceHealth::decode(flags[1]);
         let generation = numbers.get(4).copied().map_or(0, u64::from_le_bytes);
-        Some(Self { since, incarnation, place, waits, health, no_failover, generation, is_empty })
+        Some(Self {
+            primary_epoch,
+            incarnation,
+            offset,
+            awaits_election,
+            health,
+            no_failover,
+            generation,
+            is_empty,
+        })
     }
 }
 
 /// The leader's state for electing primaries.
 #[derive(Debug, Default)]
-pub(crate) struct Elections {
+pub(crate) struct ElectionState {
     /// Ticks of silence after which a primary is replaced.
     timeout: u64,
     /// The tick since which this node has been the leader with that timeout.
-    begun: Option<u64>,
+    leader_since: Option<u64>,
     /// When each initial primary was last seen as the only in-sync node. It grants itself its first
     /// lease.
-    alone: BTreeMap<GroupId, u64>,
+    alone_in_sync_at: BTreeMap<GroupId, u64>,
     /// When each node was last heard, and the status it reported.
-    heard: BTreeMap<NodeId, u64>,
-    standings: BTreeMap<NodeId, Standing>,
+    last_heard: BTreeMap<NodeId, u64>,
+    statuses: BTreeMap<NodeId, NodeStatus>,
     /// The tick since which each node has been reporting failure.
-    failing: BTreeMap<NodeId, u64>,
+    failing_since: BTreeMap<NodeId, u64>,
     /// Elections that did not wait for a lease: the epoch of each, and when this node learned of
     /// it.
     elected: BTreeMap<GroupId, (u64, u64)>,
     /// For how many ticks each group has needed a primary.
-    down: BTreeMap<GroupId, u64>,
+    down_ticks: BTreeMap<GroupId, u64>,
     /// Elections that are proposed but not yet decided.
-    proposed: BTreeMap<GroupId, (NodeId, Proposal)>,
+    proposed: BTreeMap<GroupId, (NodeId, TopologyProposal)>,
 }
 
-impl Elections {
-    pub(crate) fn hear(&mut self, node: NodeId, now: u64) {
-        self.heard.insert(node, now);
+impl ElectionState {
+    pub(crate) fn mark_heard(&mut self, node: NodeId, now: u64) {
+        self.last_heard.insert(node, now);
     }
 
     /// Logs once what an operator can do for a group that has no primary.
-    fn warn_if_down(&mut self, group: &Group, is_lost: bool) {
-        let ticks = self.down.remove(&group.id).unwrap_or_default() + 1;
+    fn warn_if_down(&mut self, group: &ReplicaGroup, is_lost: bool) {
+        let ticks = self.down_ticks.remove(&group.id).unwrap_or_default() + 1;
         if is_lost {
-            self.down.insert(group.id, ticks);
+            self.down_ticks.insert(group.id, ticks);
         }
-        if is_lost && ticks == DOWN {
+        if is_lost && ticks == DOWN_TICKS {
             let in_sync: Vec<String> = group.in_sync.iter().map(NodeId::to_string).collect();
             tracing::error!(
                 "The group of node {} stays down: no node in sync can take over. Start one of them \
@@ -136,36 +149,36 @@ impl Elections {
     }
 
     /// Records the elections that are new in this topology.
-    fn learn(&mut self, topology: &Topology, now: u64) {
+    fn record_elections(&mut self, topology: &Topology, now: u64) {
         let known = std::mem::take(&mut self.elected);
         for group in topology.groups().filter(|group| group.before.is_some()) {
             let same = known.get(&group.id).filter(|(since, _)| *since == group.since);
             self.elected.insert(group.id, same.copied().unwrap_or((group.since, now)));
         }
-        let known = std::mem::take(&mut self.alone);
+        let known = std::mem::take(&mut self.alone_in_sync_at);
         for group in topology.groups().filter(|group| group.since == 0) {
             let before = known.get(&group.id).filter(|_| group.in_sync.len() > 1);
-            self.alone.insert(group.id, before.copied().unwrap_or(now));
+            self.alone_in_sync_at.insert(group.id, before.copied().unwrap_or(now));
         }
     }
 
     /// Whether the leases of all previous primaries have ended.
-    fn have_ended(&self, topology: &Topology, group: &Group, now: u64) -> bool {
+    fn have_leases_ended(&self, topology: &Topology, group: &ReplicaGroup, now: u64) -> bool {
         let ticks = self.timeout.max(ticks_to_outlast(topology.longest_lease_ms(group)));
         self.elected.get(&group.id).is_none_or(|(_, learned)| now - learned >= ticks)
     }
 }
 
-impl Plane {
+impl ControlPlane {
     /// Records the status that a node has reported.
-    pub fn stands(&mut self, node: NodeId, standing: Standing) {
-        self.elections.hear(node, self.now);
-        self.raise_watermark(node, standing);
-        self.elections.standings.insert(node, standing);
-        if standing.health == Health::Failing {
-            self.elections.failing.entry(node).or_insert(self.now);
+    pub fn record_status(&mut self, node: NodeId, status: NodeStatus) {
+        self.elections.mark_heard(node, self.now);
+        self.raise_watermark(node, status);
+        self.elections.statuses.insert(node, status);
+        if status.health == ServiceHealth::Failing {
+            self.elections.failing_since.entry(node).or_insert(self.now);
         } else {
-            self.elections.failing.remove(&node);
+            self.elections.failing_since.remove(&node);
         }
     }
 
@@ -173,39 +186,40 @@ impl Plane {
     /// stopped, and no primary should hand over to it.
     pub fn withdraw_candidate(&mut self, node: NodeId) {
         if self.topology().group_of(node).is_none_or(|group| group.replicas.is_empty()) {
-            self.elections.standings.remove(&node);
-        } else if let Some(standing) = self.elections.standings.get_mut(&node) {
-            standing.no_failover = true;
+            self.elections.statuses.remove(&node);
+        } else if let Some(status) = self.elections.statuses.get_mut(&node) {
+            status.no_failover = true;
         }
     }
 
     /// The last status that a node has reported.
     #[must_use]
-    pub fn standing_of(&self, node: NodeId) -> Option<Standing> {
-        self.elections.standings.get(&node).copied()
+    pub fn status_of(&self, node: NodeId) -> Option<NodeStatus> {
+        self.elections.statuses.get(&node).copied()
     }
 
     /// Records this node's own status, on each tick. The primary of a group with replicas also
     /// renews its lease. `timeout` is `cluster-node-timeout` in ticks.
-    pub fn stand(&mut self, standing: Option<Standing>, timeout: u64) {
+    pub fn report_own_status(&mut self, status: Option<NodeStatus>, timeout: u64) {
         let me = self.identity.id;
         if std::mem::replace(&mut self.elections.timeout, timeout.max(1)) > timeout {
             // This node may have granted longer leases until now.
-            self.elections.begun = None;
+            self.elections.leader_since = None;
         }
-        self.member.grant_leases(timeout.saturating_mul(TICK_MS) / 2);
-        self.check_pools(standing.is_some_and(|standing| standing.waits));
-        if let Some(standing) = standing {
-            self.stands(me, standing);
+        self.member.set_longest_lease(timeout.saturating_mul(TICK_MS) / 2);
+        self.check_pools(status.is_some_and(|status| status.awaits_election));
+        if let Some(status) = status {
+            self.record_status(me, status);
         }
-        let leads = self.topology().group_of(me).is_some_and(|group| group.primary == me);
+        let is_primary = self.topology().group_of(me).is_some_and(|group| group.primary == me);
         // Several renewals per lease, because responses may get lost.
-        let every = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4).clamp(1, ASKS);
-        self.member.keep_asking((standing.is_some() && leads).then_some(every));
+        let interval = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4)
+            .clamp(1, RENEWAL_TICKS_MAX);
+        self.member.set_renewal_interval((status.is_some() && is_primary).then_some(interval));
     }
 
     /// The epoch at which this node was elected, if it is the primary of a group with replicas.
-    pub(crate) fn led_since(&self) -> Option<u64> {
+    pub(crate) fn elected_epoch(&self) -> Option<u64> {
         let me = self.identity.id;
         let group = self.topology().group_of(me)?;
         (group.primary == me && !group.replicas.is_empty()).then_some(group.since)
@@ -214,94 +228,102 @@ impl Plane {
     /// The duration of this node's lease: the leader's grant, capped by the bound that the node
     /// announces. `None` if neither is known.
     pub(crate) fn lease_ms(&self) -> Option<u64> {
-        let bound_ms = Some(self.home.addresses.node_timeout_ms / 2).filter(|ms| *ms > 0);
+        let bound_ms = Some(self.local_node.addresses.node_timeout_ms / 2).filter(|ms| *ms > 0);
         self.member.granted_ms().into_iter().chain(bound_ms).min()
     }
 
     /// The last status of another node, if that node is alive.
-    pub(crate) fn recent_standing(&self, node: NodeId) -> Option<Standing> {
-        let heard = self.elections.heard.get(&node)?;
-        self.elections.standings.get(&node).copied().filter(|_| self.now - heard < ALIVE)
+    pub(crate) fn recent_status(&self, node: NodeId) -> Option<NodeStatus> {
+        let last_heard = self.elections.last_heard.get(&node)?;
+        self.elections.statuses.get(&node).copied().filter(|_| self.now - last_heard < ALIVE_TICKS)
     }
 
     /// This node's status, if its group has replicas. A stopped node reports none, because it would
     /// not learn of its election.
     #[must_use]
-    pub fn standing(&self, place: u64, waits: bool) -> Option<Standing> {
+    pub fn own_status(&self, offset: u64, awaits_election: bool) -> Option<NodeStatus> {
         let group = self.topology().group_of(self.identity.id);
-        let group = group.filter(|of| !of.replicas.is_empty() && self.member.halted().is_none())?;
-        let standing = Standing { since: group.since, place, waits, ..Standing::default() };
-        Some(self.describe_pools(group, standing))
+        let group =
+            group.filter(|of| !of.replicas.is_empty() && self.member.stop_reason().is_none())?;
+        let status = NodeStatus {
+            primary_epoch: group.since,
+            offset,
+            awaits_election,
+            ..NodeStatus::default()
+        };
+        Some(self.describe_pools(group, status))
     }
 
-    /// See [`crate::cluster::Member::last_answer`].
-    pub fn last_answer(&mut self) -> Option<u64> {
-        self.member.last_answer()
+    /// See [`crate::cluster::Member::last_lease_tick`].
+    pub fn last_lease_tick(&mut self) -> Option<u64> {
+        self.member.last_lease_tick()
     }
 
     /// Starts a manual failover: asks the current primary to hand over to this replica.
-    pub(in crate::cluster) fn succeed(&mut self, waiter: Waiter) {
+    pub(in crate::cluster) fn request_handover(&mut self, waiter: ProposalWaiter) {
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary != me);
-        let primary = group
-            .and_then(|group| Some((place_of(self.topology().node(group.primary)?), group.since)));
+        let primary = group.and_then(|group| {
+            Some((bus_address_of(self.topology().node(group.primary)?), group.since))
+        });
         match primary {
             Some((at, since)) => {
-                let question = Question::Succeed { node: me, since };
-                self.ask(at, question, Purpose::Succeed(waiter, since));
+                let request = ClusterRequest::Succeed { node: me, since };
+                self.send_request(at, request, RequestPurpose::Handover(waiter, since));
             }
-            None => self.tell(waiter, Err(Refusal::Outdated.to_string())),
+            None => self.notify_waiter(waiter, Err(TopologyError::Outdated.to_string())),
         }
     }
 
     /// If the primary does not respond, or its release does not know the request, proposes the
     /// election of this node directly.
-    pub(in crate::cluster) fn heard_of_heir(
+    pub(in crate::cluster) fn on_handover_response(
         &mut self,
-        waiter: Waiter,
+        waiter: ProposalWaiter,
         since: u64,
-        result: Result<Answer, Silence>,
+        result: Result<ClusterResponse, RpcError>,
     ) {
         match result {
-            Ok(Answer::Done) => self.tell(waiter, Ok(())),
-            Ok(Answer::Refused(why)) => self.tell(waiter, Err(why)),
+            Ok(ClusterResponse::Done) => self.notify_waiter(waiter, Ok(())),
+            Ok(ClusterResponse::Refused(reason)) => self.notify_waiter(waiter, Err(reason)),
             _ => {
                 let node = self.identity.id;
-                let entry = Entry::Lead { node, since, is_forced: false, has_ended: false };
-                let proposal = self.proposal(entry);
-                self.request(waiter, proposal);
+                let entry = TopologyEntry::Lead { node, since, is_forced: false, has_ended: false };
+                let proposal = self.new_proposal(entry);
+                self.submit_proposal(waiter, proposal);
             }
         }
     }
 
     /// Elects new primaries where needed.
-    pub(crate) fn tend_groups(&mut self) {
+    pub(crate) fn run_elections(&mut self) {
         let topology = Arc::clone(self.topology());
-        self.elections.learn(&topology, self.now);
+        self.elections.record_elections(&topology, self.now);
         if !self.member.is_leader() || !self.member.is_current() {
             // The next leader decides. This one's proposals must not reach it later.
             let dropped = std::mem::take(&mut self.elections.proposed);
-            self.forget_requests(|known| {
+            self.cancel_proposals(|known| {
                 dropped.values().any(|(_, proposal)| proposal.request == known)
             });
-            self.elections.begun = None;
-            return self.member.refuse_questions(Vec::new());
+            self.elections.leader_since = None;
+            return self.member.deny_leases(Vec::new());
         }
         let now = self.now;
-        let begun = *self.elections.begun.get_or_insert(now);
+        let leader_since = *self.elections.leader_since.get_or_insert(now);
         self.elections.proposed.retain(|_, (_, proposal)| !topology.has_decided(proposal.request));
         for group in topology.groups().filter(|group| !group.replicas.is_empty()) {
-            let is_lost = self.needs_primary(group, begun);
+            let is_lost = self.needs_primary(group, leader_since);
             self.elections.warn_if_down(group, is_lost);
             if !self.elections.proposed.contains_key(&group.id)
-                && (is_lost || self.is_failing(group.primary, begun))
-                && let Some(node) = self.best_of(group)
+                && (is_lost || self.is_failing(group.primary, leader_since))
+                && let Some(node) = self.best_candidate(group)
                 && (is_lost
-                    || self.standing_of(node).is_some_and(|of| of.health == Health::Healthy))
+                    || self.status_of(node).is_some_and(|of| of.health == ServiceHealth::Healthy))
             {
-                let has_ended = is_lost && self.elections.have_ended(&topology, group, now);
-                let entry = Entry::Lead { node, since: group.since, is_forced: false, has_ended };
-                let proposal = self.proposal(entry);
+                let has_ended = is_lost && self.elections.have_leases_ended(&topology, group, now);
+                let entry =
+                    TopologyEntry::Lead { node, since: group.since, is_forced: false, has_ended };
+                let proposal = self.new_proposal(entry);
                 tracing::warn!(
                     "Primary {} is unavailable: {node} becomes the primary",
                     group.primary
@@ -309,50 +331,56 @@ impl Plane {
                 self.elections.proposed.insert(group.id, (group.primary, proposal));
             }
         }
-        let proposed: Vec<(NodeId, Proposal)> = self.elections.proposed.values().cloned().collect();
-        self.member.refuse_questions(proposed.iter().map(|(old, _)| old.raft()).collect());
-        proposed.iter().for_each(|(_, proposal)| self.want(proposal));
+        let proposed: Vec<(NodeId, TopologyProposal)> =
+            self.elections.proposed.values().cloned().collect();
+        self.member.deny_leases(proposed.iter().map(|(old, _)| old.raft_id()).collect());
+        proposed.iter().for_each(|(_, proposal)| self.propose_once(proposal));
     }
 
-    fn needs_primary(&self, group: &Group, begun: u64) -> bool {
+    fn needs_primary(&self, group: &ReplicaGroup, leader_since: u64) -> bool {
         let (primary, elections) = (group.primary, &self.elections);
-        let heard = elections.heard.get(&primary).copied().unwrap_or_default().max(begun);
+        let last_heard =
+            elections.last_heard.get(&primary).copied().unwrap_or_default().max(leader_since);
         // A lease that this leader did not grant may be as long as the primary's announced bound.
         let bound_ms =
             self.topology().node(primary).map_or(0, |of| of.addresses.node_timeout_ms / 2);
-        let foreign = elections.alone.get(&group.id).map_or(begun, |alone| begun.max(*alone));
-        let ends = (heard + elections.timeout).max(foreign + ticks_to_outlast(bound_ms));
+        let foreign_lease_start = elections
+            .alone_in_sync_at
+            .get(&group.id)
+            .map_or(leader_since, |alone_in_sync_at| leader_since.max(*alone_in_sync_at));
+        let ends =
+            (last_heard + elections.timeout).max(foreign_lease_start + ticks_to_outlast(bound_ms));
         let is_silent = primary != self.identity.id && self.now >= ends;
-        let standing = elections.standings.get(&primary);
-        let waits =
-            standing.is_some_and(|standing| standing.waits && standing.since == group.since);
-        is_silent || waits || !group.in_sync.contains(&primary)
+        let status = elections.statuses.get(&primary);
+        let awaits_election = status
+            .is_some_and(|status| status.awaits_election && status.primary_epoch == group.since);
+        is_silent || awaits_election || !group.in_sync.contains(&primary)
     }
 
     /// Whether a primary cannot serve, after a full timeout to get a lease from this leader.
-    fn is_failing(&self, primary: NodeId, begun: u64) -> bool {
-        let since = self.elections.failing.get(&primary);
-        since.is_some_and(|since| self.now - since.max(&begun) >= FAILING)
-            && self.now - begun >= self.elections.timeout
+    fn is_failing(&self, primary: NodeId, leader_since: u64) -> bool {
+        let since = self.elections.failing_since.get(&primary);
+        since.is_some_and(|since| self.now - since.max(&leader_since) >= FAILING_TICKS)
+            && self.now - leader_since >= self.elections.timeout
     }
 
     /// The healthiest live in-sync node with the highest offset. The current primary wins a tie.
-    fn best_of(&self, group: &Group) -> Option<NodeId> {
-        let able = group.in_sync.iter().filter_map(|node| {
-            let standing = self.elections.standings.get(node)?;
-            let heard = *self.elections.heard.get(node)?;
-            let is_alive = *node == self.identity.id || self.now - heard < ALIVE;
+    fn best_candidate(&self, group: &ReplicaGroup) -> Option<NodeId> {
+        let candidates = group.in_sync.iter().filter_map(|node| {
+            let status = self.elections.statuses.get(node)?;
+            let last_heard = *self.elections.last_heard.get(node)?;
+            let is_alive = *node == self.identity.id || self.now - last_heard < ALIVE_TICKS;
             let known = self.topology().node(*node)?.incarnation;
-            let is_able =
-                is_alive && standing.since == group.since && standing.incarnation == known;
-            let is_willing = !standing.no_failover || *node == group.primary;
-            (is_able && is_willing).then_some((
-                Reverse(standing.health),
-                standing.place,
+            let is_eligible =
+                is_alive && status.primary_epoch == group.since && status.incarnation == known;
+            let is_willing = !status.no_failover || *node == group.primary;
+            (is_eligible && is_willing).then_some((
+                Reverse(status.health),
+                status.offset,
                 *node == group.primary,
                 *node,
             ))
         });
-        able.max().map(|(.., node)| node)
+        candidates.max().map(|(.., node)| node)
     }
 }

@@ -20,151 +20,151 @@ use std::{
 use tokio::sync::mpsc::Sender;
 
 use crate::{
-    cluster::driver::Event,
+    cluster::driver::ControlEvent,
     core::jobs::ClusterChange,
-    os::ring_mesh::Alarm,
-    shared::{Shared, cluster::View, shutdown::Ending},
-    topology::{Entry, Group, NodeId},
+    os::ring_mesh::CoreWaker,
+    shared::{SharedState, cluster::ClusterView, shutdown::ShutdownState},
+    topology::{NodeId, ReplicaGroup, TopologyEntry},
 };
 
 /// How long paused writes wait for writes in progress.
-const STILL_MAX: Duration = Duration::from_secs(2);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the replica has to get elected and start serving.
-const LEAD_MAX: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long shutdown waits for some replica to be in sync.
-const SYNC_MAX: Duration = Duration::from_secs(10);
+const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long writes wait for the new primary's first command, once the link to it is up.
-const WORD_MAX: Duration = Duration::from_millis(200);
+const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_millis(200);
 /// The polling interval.
-const NAP: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Performs graceful failovers. See the [module](self).
 #[derive(Clone, Debug)]
-pub(crate) struct Succession {
-    shared: Arc<Shared>,
-    ending: Arc<Ending>,
-    alarm: Alarm,
-    events: Sender<Event>,
+pub(crate) struct PrimaryHandover {
+    shared: Arc<SharedState>,
+    shutdown: Arc<ShutdownState>,
+    waker: CoreWaker,
+    events: Sender<ControlEvent>,
     /// Locked during a failover.
-    is_under_way: Arc<Mutex<()>>,
+    in_progress: Arc<Mutex<()>>,
 }
 
 /// Pauses writes until it is dropped.
-struct Held<'s>(&'s Succession);
+struct WritePauseGuard<'s>(&'s PrimaryHandover);
 
-impl<'s> Held<'s> {
-    fn begin(succession: &'s Succession) -> Self {
-        succession.ending.for_heir.turn(true);
-        succession.alarm.ring();
-        Self(succession)
+impl<'s> WritePauseGuard<'s> {
+    fn new(handover: &'s PrimaryHandover) -> Self {
+        handover.shutdown.for_handover.set(true);
+        handover.waker.wake_all();
+        Self(handover)
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for WritePauseGuard<'_> {
     fn drop(&mut self) {
-        self.0.ending.for_heir.turn(false);
-        self.0.alarm.ring();
+        self.0.shutdown.for_handover.set(false);
+        self.0.waker.wake_all();
     }
 }
 
 /// The group of which this node is the primary, if the cluster can elect another.
-fn led(view: &View) -> Option<&Group> {
+fn led_group(view: &ClusterView) -> Option<&ReplicaGroup> {
     let group = view.topology.group_of(view.me)?;
     (group.primary == view.me && view.raft.leader.is_some()).then_some(group)
 }
 
 /// Whether another node is alive and may become the primary without an operator's command.
-fn is_candidate(view: &View, node: NodeId) -> bool {
+fn is_candidate(view: &ClusterView, node: NodeId) -> bool {
     view.links.get(&node).is_some_and(|link| link.is_up && !link.no_failover)
 }
 
 /// The in-sync replica that takes over at shutdown, preferably a healthy one.
-fn choose_candidate(view: &View) -> Option<NodeId> {
-    let in_sync = led(view)?.in_sync.iter().copied();
+fn choose_candidate(view: &ClusterView) -> Option<NodeId> {
+    let in_sync = led_group(view)?.in_sync.iter().copied();
     in_sync
         .filter(|node| is_candidate(view, *node))
         .min_by_key(|node| view.links[node].is_unhealthy)
 }
 
-impl Succession {
+impl PrimaryHandover {
     pub(crate) fn new(
-        shared: &Arc<Shared>,
-        (ending, alarm): (&Arc<Ending>, &Alarm),
-        events: &Sender<Event>,
+        shared: &Arc<SharedState>,
+        (shutdown, waker): (&Arc<ShutdownState>, &CoreWaker),
+        events: &Sender<ControlEvent>,
     ) -> Self {
         Self {
             shared: Arc::clone(shared),
-            ending: Arc::clone(ending),
-            alarm: alarm.clone(),
+            shutdown: Arc::clone(shutdown),
+            waker: waker.clone(),
             events: events.clone(),
-            is_under_way: Arc::default(),
+            in_progress: Arc::default(),
         }
     }
 
     pub(crate) fn wake_cores(&self) {
-        self.alarm.ring();
+        self.waker.wake_all();
     }
 
     /// Hands over to an in-sync replica: the given one, or any. If a write does not finish in time,
-    /// the node continues with `insists`, and otherwise aborts.
-    pub(crate) fn hand_over(&self, to: Option<NodeId>, insists: bool) -> Result<(), String> {
-        let Ok(_turn) = self.is_under_way.try_lock() else {
+    /// the node continues with `is_forced`, and otherwise aborts.
+    pub(crate) fn hand_over(&self, to: Option<NodeId>, is_forced: bool) -> Result<(), String> {
+        let Ok(_guard) = self.in_progress.try_lock() else {
             return Err("ERR Another failover is under way".to_owned());
         };
-        let _held = Held::begin(self);
-        let begun = Instant::now();
-        while !self.ending.for_heir.are_still(self.shared.replicas.cores()) {
-            if begun.elapsed() >= STILL_MAX && insists {
+        let _pause = WritePauseGuard::new(self);
+        let started = Instant::now();
+        while !self.shutdown.for_handover.are_all_quiescent(self.shared.replicas.cores()) {
+            if started.elapsed() >= QUIESCE_TIMEOUT && is_forced {
                 break;
             }
-            if begun.elapsed() >= STILL_MAX {
+            if started.elapsed() >= QUIESCE_TIMEOUT {
                 return Err("ERR Some writes take too long. Try again, or add FORCE".to_owned());
             }
-            thread::sleep(NAP);
+            thread::sleep(POLL_INTERVAL);
         }
         if !self.shared.config().1.cluster.waits_for_replicas {
             // No reply has waited for the replicas, so they may still lack acknowledged writes.
-            while !self.shared.replicas.are_in_step() && begun.elapsed() < STILL_MAX {
-                thread::sleep(NAP);
+            while !self.shared.replicas.are_all_caught_up() && started.elapsed() < QUIESCE_TIMEOUT {
+                thread::sleep(POLL_INTERVAL);
             }
         }
         let view = self.shared.cluster.view();
-        let heir = view
-            .as_deref()
-            .and_then(|view| Some((to.or_else(|| choose_candidate(view))?, led(view)?.since)));
-        let Some((node, since)) = heir else {
+        let candidate = view.as_deref().and_then(|view| {
+            Some((to.or_else(|| choose_candidate(view))?, led_group(view)?.since))
+        });
+        let Some((node, since)) = candidate else {
             return Err("ERR No replica is in sync".to_owned());
         };
-        self.elect(Entry::Lead { node, since, is_forced: false, has_ended: false })
+        self.elect(TopologyEntry::Lead { node, since, is_forced: false, has_ended: false })
     }
 
     /// Waits until the entry is applied, and until this node replicates the new primary.
-    fn elect(&self, entry: Entry) -> Result<(), String> {
-        let (until, end) = (Instant::now() + LEAD_MAX, self.shared.replicas.offset());
-        let (tell, told) = mpsc::channel();
+    fn elect(&self, entry: TopologyEntry) -> Result<(), String> {
+        let (deadline, end) = (Instant::now() + ELECTION_TIMEOUT, self.shared.replicas.offset());
+        let (sender, receiver) = mpsc::channel();
         // The receiver is gone if the result comes too late.
-        let tell = Box::new(move |result| drop(tell.send(result)));
-        let change = Event::ClusterChange(ClusterChange::Change(entry), tell);
+        let sender = Box::new(move |result| drop(sender.send(result)));
+        let change = ControlEvent::ClusterChange(ClusterChange::Change(entry), sender);
         self.events.blocking_send(change).map_err(|_| "ERR The node ends".to_owned())?;
-        told.recv_timeout(LEAD_MAX).unwrap_or_else(|_| {
+        receiver.recv_timeout(ELECTION_TIMEOUT).unwrap_or_else(|_| {
             Err("ERR The cluster has not decided in time. The change may still come".to_owned())
         })?;
-        while !self.shared.following.is_up() && Instant::now() < until {
-            thread::sleep(NAP);
+        while !self.shared.primary_link.is_up() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
         }
         // The new primary is serving once it continues the stream.
-        let until = until.min(Instant::now() + WORD_MAX);
-        while self.shared.following.link().received <= end && Instant::now() < until {
-            thread::sleep(NAP);
+        let deadline = deadline.min(Instant::now() + FIRST_COMMAND_TIMEOUT);
+        while self.shared.primary_link.status().received <= end && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Whether the node is the primary of a group with a live replica that may take over.
-    fn may_have_heir(&self) -> bool {
+    fn has_candidate(&self) -> bool {
         let view = self.shared.cluster.view();
         view.as_deref().is_some_and(|view| {
-            led(view)
+            led_group(view)
                 .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
         })
     }
@@ -172,29 +172,29 @@ impl Succession {
     /// Hands over to a replica before shutdown. If none is in sync it waits, because one may have
     /// just started. The receiver gets whether one has taken over. Returns `None` if there is no
     /// candidate.
-    pub(crate) fn seek_heir(&self, most: Duration) -> Option<Receiver<bool>> {
-        if !self.may_have_heir() {
+    pub(crate) fn start_shutdown_handover(&self, timeout: Duration) -> Option<Receiver<bool>> {
+        if !self.has_candidate() {
             return None;
         }
-        let (tell, told) = mpsc::channel();
-        let succession = self.clone();
+        let (sender, receiver) = mpsc::channel();
+        let handover = self.clone();
         let work = move || {
-            let until = Instant::now() + most.min(SYNC_MAX);
-            let shared = &succession.shared;
+            let deadline = Instant::now() + timeout.min(IN_SYNC_TIMEOUT);
+            let shared = &handover.shared;
             let is_ready = || {
                 let candidate = shared.cluster.view().and_then(|view| choose_candidate(&view));
                 shared.replicas.in_sync() > 0 && candidate.is_some()
             };
-            while !is_ready() && succession.may_have_heir() && Instant::now() < until {
-                thread::sleep(NAP);
+            while !is_ready() && handover.has_candidate() && Instant::now() < deadline {
+                thread::sleep(POLL_INTERVAL);
             }
-            if let Err(why) = succession.hand_over(None, true) {
-                tracing::warn!("No replica takes over: {why}");
+            if let Err(reason) = handover.hand_over(None, true) {
+                tracing::warn!("No replica takes over: {reason}");
             }
             // The node may have exited meanwhile.
-            let _ = tell.send(succession.shared.following.is_up());
+            let _ = sender.send(handover.shared.primary_link.is_up());
         };
         thread::Builder::new().name("heir".to_owned()).spawn(work).ok()?;
-        Some(told)
+        Some(receiver)
     }
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// Minimum duration of a tick.
 pub(crate) const TICK_MS: u64 = 100;
 /// Number of ticks whose timestamps are remembered.
-const ASKED_MAX: usize = 600;
+const REQUEST_TIMES_MAX: usize = 600;
 
 /// Ticks after which a lease has certainly ended, with a margin for clock drift.
 pub(crate) fn ticks_to_outlast(lease_ms: u64) -> u64 {
@@ -82,30 +82,30 @@ impl LeaseGrants {
 
 /// The lease of a primary.
 #[derive(Debug, Default)]
-pub struct Lease {
+pub struct PrimaryLease {
     /// Each tick with a timestamp from before its request was sent, in monotonic microseconds.
-    asked: VecDeque<(u64, u64)>,
+    request_times: VecDeque<(u64, u64)>,
     last_us: u64,
 }
 
-impl Lease {
+impl PrimaryLease {
     /// Records that this tick's request, if any, is sent no earlier than `now_us`.
-    pub fn ask(&mut self, tick: u64, now_us: u64) {
+    pub fn record_request_time(&mut self, tick: u64, now_us: u64) {
         // A node that joins another cluster restarts its tick count.
-        if self.asked.back().is_some_and(|(last, _)| *last > tick) {
-            self.asked.clear();
+        if self.request_times.back().is_some_and(|(last, _)| *last > tick) {
+            self.request_times.clear();
         }
-        self.asked.push_back((tick, now_us));
-        if self.asked.len() > ASKED_MAX {
-            self.asked.pop_front();
+        self.request_times.push_back((tick, now_us));
+        if self.request_times.len() > REQUEST_TIMES_MAX {
+            self.request_times.pop_front();
         }
     }
 
     /// Renews the lease, given the tick of the last answered request. Returns the start of the
     /// lease, or 0 if no request was answered.
-    pub fn renew(&mut self, answered: Option<u64>) -> u64 {
-        let asked = self.asked.iter().find(|(tick, _)| Some(*tick) == answered);
-        self.last_us = asked.map_or(self.last_us, |(_, us)| *us);
+    pub fn renew(&mut self, answered_tick: Option<u64>) -> u64 {
+        let request_time = self.request_times.iter().find(|(tick, _)| Some(*tick) == answered_tick);
+        self.last_us = request_time.map_or(self.last_us, |(_, us)| *us);
         self.last_us
     }
 }
@@ -129,12 +129,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_counts_from_the_question_and_not_from_one_before_the_node_joined() {
+    fn a_lease_starts_at_its_request_and_ignores_requests_before_a_join() {
         // Both clusters have used the same tick for a request.
-        let mut lease = Lease::default();
-        (1..=30).for_each(|tick| lease.ask(tick, tick * 1_000));
+        let mut lease = PrimaryLease::default();
+        (1..=30).for_each(|tick| lease.record_request_time(tick, tick * 1_000));
         assert_eq!(lease.renew(Some(20)), 20_000);
-        (1..=3).for_each(|tick| lease.ask(tick, 50_000 + tick * 1_000));
+        (1..=3).for_each(|tick| lease.record_request_time(tick, 50_000 + tick * 1_000));
         assert_eq!(lease.renew(Some(2)), 52_000);
         assert_eq!(lease.renew(None), 52_000, "no later answer");
     }

@@ -19,15 +19,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{election::Standing, incarnation};
+use super::{election::NodeStatus, incarnation};
 use crate::{
     cluster::{
-        control_plane::{Plane, place_of},
-        membership::Purpose,
-        messages::Question,
+        control_plane::{ControlPlane, bus_address_of},
+        membership::RequestPurpose,
+        messages::ClusterRequest,
     },
     shared::cluster::PoolState,
-    topology::{Entry, Group, Node, NodeId},
+    topology::{NodeId, ReplicaGroup, TopologyEntry, TopologyNode},
 };
 
 /// Ticks for which a node waits for the watermarks of all other nodes. Some may hang.
@@ -40,7 +40,7 @@ const STALE: &str = "this node was the last in sync of its group, and its pools 
 
 /// The highest generation of a node's data directory that another node has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watermark {
+pub struct GenerationWatermark {
     /// The incarnation that the node had then.
     pub incarnation: u64,
     /// The generation.
@@ -68,21 +68,21 @@ pub(crate) struct PoolCheck {
     /// `None` while the pools are still loading.
     report: Option<PoolReport>,
     /// When the other nodes were asked, and their responses.
-    asked_at: Option<u64>,
-    answers: BTreeMap<NodeId, Option<Watermark>>,
+    requested_at: Option<u64>,
+    responses: BTreeMap<NodeId, Option<GenerationWatermark>>,
     /// This node's watermarks of the other nodes.
-    watermarks: BTreeMap<NodeId, Watermark>,
+    watermarks: BTreeMap<NodeId, GenerationWatermark>,
     /// The node has been a primary with slots since its start.
-    has_led: bool,
+    has_been_primary: bool,
     /// An operator has accepted the stale pools.
     is_accepted: bool,
     has_warned: bool,
 }
 
-impl Plane {
+impl ControlPlane {
     /// Makes the node check its pools before it takes a role. `watermarks` are those that it had
     /// stored for other nodes when it stopped.
-    pub fn begin_pool_check(&mut self, watermarks: BTreeMap<NodeId, Watermark>) {
+    pub fn start_pool_check(&mut self, watermarks: BTreeMap<NodeId, GenerationWatermark>) {
         self.pools = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
     }
 
@@ -94,30 +94,34 @@ impl Plane {
     /// The incarnation of the node's data. `None` while the check, which may change it, is pending.
     #[must_use]
     pub fn checked_incarnation(&self) -> Option<u64> {
-        (!self.pools.is_pending).then_some(self.home.incarnation)
+        (!self.pools.is_pending).then_some(self.local_node.incarnation)
     }
 
     /// The watermarks of other nodes, which the host stores.
     #[must_use]
-    pub fn watermarks(&self) -> &BTreeMap<NodeId, Watermark> {
+    pub fn watermarks(&self) -> &BTreeMap<NodeId, GenerationWatermark> {
         &self.pools.watermarks
     }
 
     /// Raises a node's watermark from its heartbeat.
-    pub(crate) fn raise_watermark(&mut self, node: NodeId, standing: Standing) {
-        if standing.generation == 0 || node == self.identity.id {
+    pub(crate) fn raise_watermark(&mut self, node: NodeId, status: NodeStatus) {
+        if status.generation == 0 || node == self.identity.id {
             return;
         }
-        let Standing { incarnation, generation, .. } = standing;
+        let NodeStatus { incarnation, generation, .. } = status;
         let known = self.pools.watermarks.get(&node);
         if known.is_none_or(|old| old.incarnation != incarnation || old.generation < generation) {
-            self.pools.watermarks.insert(node, Watermark { incarnation, generation });
+            self.pools.watermarks.insert(node, GenerationWatermark { incarnation, generation });
         }
     }
 
     /// Records another node's watermark of this node.
-    pub(crate) fn receive_watermark(&mut self, from: NodeId, watermark: Option<Watermark>) {
-        self.pools.answers.insert(from, watermark);
+    pub(crate) fn receive_watermark(
+        &mut self,
+        from: NodeId,
+        watermark: Option<GenerationWatermark>,
+    ) {
+        self.pools.responses.insert(from, watermark);
     }
 
     /// An operator has sent `CLUSTER FAILOVER TAKEOVER` to this node.
@@ -126,7 +130,7 @@ impl Plane {
     }
 
     /// The node's group, if it has replicas.
-    fn replicated_group(&self) -> Option<&Group> {
+    fn replicated_group(&self) -> Option<&ReplicaGroup> {
         self.topology().group_of(self.identity.id).filter(|group| !group.replicas.is_empty())
     }
 
@@ -136,12 +140,12 @@ impl Plane {
 
     fn has_unannounced_pools(&self) -> bool {
         self.pools.is_pending
-            || self.known_incarnation().is_some_and(|known| known != self.home.incarnation)
+            || self.known_incarnation().is_some_and(|known| known != self.local_node.incarnation)
     }
 
     /// Whether the node has no keys that could be lost.
     pub(crate) fn is_empty(&self) -> bool {
-        self.pools.report.is_some_and(|report| report.are_empty) && !self.pools.has_led
+        self.pools.report.is_some_and(|report| report.are_empty) && !self.pools.has_been_primary
     }
 
     /// Whether the node may take its role.
@@ -166,64 +170,65 @@ impl Plane {
         };
         let is_empty = |node: NodeId| match node == me {
             true => self.is_empty() && self.pools.report.is_some_and(|report| report.are_off),
-            false => self.recent_standing(node).is_some_and(|standing| standing.is_empty),
+            false => self.recent_status(node).is_some_and(|status| status.is_empty),
         };
-        incarnation::is_stale(self.home.incarnation, known)
+        incarnation::is_stale(self.local_node.incarnation, known)
             && group.in_sync.iter().all(|node| *node == me)
             && !self.pools.is_accepted
             && !group.members().all(is_empty)
     }
 
     /// The reason why the group stays down and how to fix it, if this node's pools are the cause.
-    pub(crate) fn why_stale(&self) -> Option<String> {
+    pub(crate) fn stale_reason(&self) -> Option<String> {
         (self.member.is_current() && self.must_stay_down()).then(|| STALE.to_owned())
     }
 
     /// Adds the state of the pools to a heartbeat.
-    pub(crate) fn describe_pools(&self, group: &Group, standing: Standing) -> Standing {
+    pub(crate) fn describe_pools(&self, group: &ReplicaGroup, status: NodeStatus) -> NodeStatus {
         let generation = self.pools.report.and_then(|report| report.generation);
-        let is_down = self.pool_state() != PoolState::Current && !self.pools.has_led;
-        Standing {
+        let is_down = self.pool_state() != PoolState::Current && !self.pools.has_been_primary;
+        NodeStatus {
             // No leader elects a node whose incarnation is not the announced one.
             incarnation: match self.known_incarnation() {
                 Some(known) if self.pools.is_pending => !known,
-                _ => self.home.incarnation,
+                _ => self.local_node.incarnation,
             },
             generation: generation.filter(|_| !self.has_unannounced_pools()).unwrap_or_default(),
             is_empty: self.is_empty(),
-            waits: standing.waits || is_down && group.primary == self.identity.id,
-            ..standing
+            awaits_election: status.awaits_election || is_down && group.primary == self.identity.id,
+            ..status
         }
     }
 
     /// The entry that announces the node's addresses and incarnation, if one is needed.
-    pub(crate) fn announcement(&self, known: &Node) -> Option<Entry> {
-        let mut node = self.me();
+    pub(crate) fn announcement(&self, known: &TopologyNode) -> Option<TopologyEntry> {
+        let mut node = self.own_node();
         let is_unchecked = self.pools.is_pending && self.replicated_group().is_some();
         if !self.member.is_current() || is_unchecked || self.must_stay_down() {
             node.incarnation = known.incarnation;
         }
         if node.incarnation == known.incarnation {
-            return (node != *known).then_some(Entry::NodeAddress { node });
+            return (node != *known).then_some(TopologyEntry::NodeAddress { node });
         }
         // The other in-sync nodes may be gone by the time this is applied.
-        let entry = Box::new(Entry::NodeAddress { node });
-        Some(Entry::IfSame { version: self.topology().version(), entry })
+        let entry = Box::new(TopologyEntry::NodeAddress { node });
+        Some(TopologyEntry::IfSame { version: self.topology().version(), entry })
     }
 
-    /// Advances the check by one tick. `waits` means that the node is a primary waiting to be
-    /// re-elected.
-    pub(crate) fn check_pools(&mut self, waits: bool) {
+    /// Advances the check by one tick. `awaits_election` means that the node is a primary waiting
+    /// to be re-elected.
+    pub(crate) fn check_pools(&mut self, awaits_election: bool) {
         if !self.member.is_current() {
             return;
         }
-        if self.pools.is_pending && self.has_watermarks() {
+        if self.pools.is_pending && self.poll_watermarks() {
             self.end_pool_check();
         }
         let (me, topology) = (self.identity.id, self.member.topology());
         self.pools.watermarks.retain(|node, _| topology.node(*node).is_some());
-        let leads = topology.group_of(me).is_some_and(|of| of.primary == me && !of.is_new);
-        self.pools.has_led |= leads && !waits && self.pool_state() == PoolState::Current;
+        let is_primary = topology.group_of(me).is_some_and(|of| of.primary == me && !of.is_new);
+        self.pools.has_been_primary |=
+            is_primary && !awaits_election && self.pool_state() == PoolState::Current;
         self.pools.is_accepted &= self.has_unannounced_pools();
         let is_down = self.must_stay_down();
         if is_down && !self.pools.has_warned {
@@ -234,46 +239,56 @@ impl Plane {
 
     /// Requests the other nodes' watermarks. Returns true once a majority of the voters has
     /// responded and the other nodes have responded or timed out.
-    fn has_watermarks(&mut self) -> bool {
+    fn poll_watermarks(&mut self) -> bool {
         if self.replicated_group().is_none() {
             return true;
         }
         let (cluster, me) = (self.identity.cluster, self.identity.id);
-        let Some(asked_at) = self.pools.asked_at else {
-            let is_open =
-                |node: &&Node| node.id != me && !self.pools.answers.contains_key(&node.id);
-            let others = self.topology().nodes().filter(is_open);
-            for (node, at) in others.map(|node| (node.id, place_of(node))).collect::<Vec<_>>() {
-                self.ask(at, Question::IsMember { cluster, node: me }, Purpose::Watermark(node));
+        let Some(requested_at) = self.pools.requested_at else {
+            let is_unanswered = |node: &&TopologyNode| {
+                node.id != me && !self.pools.responses.contains_key(&node.id)
+            };
+            let others = self.topology().nodes().filter(is_unanswered);
+            for (node, at) in others.map(|node| (node.id, bus_address_of(node))).collect::<Vec<_>>()
+            {
+                self.send_request(
+                    at,
+                    ClusterRequest::IsMember { cluster, node: me },
+                    RequestPurpose::Watermark(node),
+                );
             }
-            self.pools.asked_at = Some(self.now);
+            self.pools.requested_at = Some(self.now);
             return false;
         };
         let voters = &self.member.conf().voters;
-        let answered = self.pools.answers.keys().chain([&me]);
+        let answered = self.pools.responses.keys().chain([&me]);
         let is_majority =
-            answered.filter(|node| voters.contains(&node.raft())).count() > voters.len() / 2;
-        let is_late = self.now - asked_at >= WATERMARK_TICKS;
+            answered.filter(|node| voters.contains(&node.raft_id())).count() > voters.len() / 2;
+        let is_late = self.now - requested_at >= WATERMARK_TICKS;
         if is_late && !is_majority {
-            self.pools.asked_at = None;
+            self.pools.requested_at = None;
         }
-        let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Watermark(_)));
-        is_majority && (is_late || !is_asked)
+        let is_outstanding = self
+            .outstanding
+            .values()
+            .any(|purpose| matches!(purpose, RequestPurpose::Watermark(_)));
+        is_majority && (is_late || !is_outstanding)
     }
 
     fn end_pool_check(&mut self) {
         let Some(report) = self.pools.report else { return };
         let known = self.known_incarnation();
-        let is_above = |watermark: &Watermark| {
+        let is_above = |watermark: &GenerationWatermark| {
             Some(watermark.incarnation) == known
                 && report.generation.is_some_and(|generation| generation < watermark.generation)
         };
-        let is_old_folder = self.pools.answers.values().flatten().any(is_above);
-        if is_old_folder {
+        let is_old_directory = self.pools.responses.values().flatten().any(is_above);
+        if is_old_directory {
             tracing::warn!("This folder is an older copy: other nodes know of later writes to it");
         }
-        if is_old_folder || report.are_rolled_back {
-            self.home.incarnation = incarnation::unrelated(self.home.incarnation, self.rng.u64(..));
+        if is_old_directory || report.are_rolled_back {
+            self.local_node.incarnation =
+                incarnation::unrelated(self.local_node.incarnation, self.rng.u64(..));
         }
         self.pools.is_pending = false;
     }

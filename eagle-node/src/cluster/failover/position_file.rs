@@ -30,19 +30,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{boot_file::BootRecord, incarnation};
 use crate::{
-    cluster::{PoolReport, Watermark},
-    config::{SyncMode, rewrite::replace},
+    cluster::{GenerationWatermark, PoolReport},
+    config::{SyncMode, rewrite::replace_file},
     os::entropy::entropy,
-    shared::{Shared, cluster::pool_positions::PoolPosition},
+    shared::{SharedState, cluster::pool_positions::PoolPosition},
     topology::NodeId,
 };
 
-const NAME: &str = "eagle.position";
-const WRITE_EVERY: Duration = Duration::from_millis(100);
+const FILE_NAME: &str = "eagle.position";
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the thread between two syncs.
-const SYNC_EVERY: u64 = 10;
+const ROUNDS_PER_SYNC: u64 = 10;
 /// The bits of a generation that change without a sync. A power loss can only undo these.
-const UNSYNCED: u64 = 0xff;
+const UNSYNCED_MASK: u64 = 0xff;
 
 /// A file timestamp, in seconds and nanoseconds.
 type FileTime = (i64, i64);
@@ -76,7 +76,7 @@ pub(crate) struct FoundPools {
 impl FoundPools {
     /// Returns `None` if there are none, or they cannot be opened.
     pub(crate) fn inspect(pools: &[(u16, PathBuf)]) -> Option<Self> {
-        let pool_id = PoolFile::open_to_read(&pools.first()?.1).ok()?.superblock().pool_id;
+        let pool_id = PoolFile::open_read_only(&pools.first()?.1).ok()?.superblock().pool_id;
         let files = pools.iter().map(|(_, path)| fs::metadata(path).ok()).collect::<Option<_>>()?;
         Some(Self { pool_id, files })
     }
@@ -98,7 +98,7 @@ struct PositionRecord {
     /// The ctime of `eagle.boot`, which no copy can preserve.
     boot_changed: FileTime,
     pools: Vec<PoolRecord>,
-    watermarks: BTreeMap<NodeId, Watermark>,
+    watermarks: BTreeMap<NodeId, GenerationWatermark>,
 }
 
 impl PositionRecord {
@@ -111,8 +111,8 @@ impl PositionRecord {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let line = bytes.split(|byte| *byte == b'\n').next()?;
         let (checksum, json) = std::str::from_utf8(line).ok()?.split_once(' ')?;
-        let is_whole = u32::from_str_radix(checksum, 16) == Ok(crc32fast::hash(json.as_bytes()));
-        serde_json::from_str(json).ok().filter(|_| is_whole)
+        let is_intact = u32::from_str_radix(checksum, 16) == Ok(crc32fast::hash(json.as_bytes()));
+        serde_json::from_str(json).ok().filter(|_| is_intact)
     }
 
     /// Whether some pool is not the file that this record describes.
@@ -148,11 +148,11 @@ fn find_incarnation(
     let is_copy = is_recorded && record.has_other_files(found);
     let is_touched = is_recorded && record.has_touched_files(dir, found);
     if boot.has_lost_power() {
-        record.generation |= UNSYNCED;
+        record.generation |= UNSYNCED_MASK;
         record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
     }
     let has_lost_unsynced = boot.has_lost_power() && sync != SyncMode::Always;
-    if is_copy && !boot.is_orderly {
+    if is_copy && !boot.is_clean {
         tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
         incarnation::unrelated(before, entropy())
     } else if is_copy || is_touched || is_resharded || has_lost_unsynced {
@@ -180,12 +180,12 @@ struct PositionFile {
 
 impl PositionFile {
     /// Stores an incarnation durably, and then the record.
-    fn store(&mut self, incarnation: u64, is_orderly: bool) -> io::Result<()> {
-        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_orderly)?;
+    fn store(&mut self, incarnation: u64, is_clean: bool) -> io::Result<()> {
+        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_clean)?;
         self.incarnation = incarnation;
         self.record.boot_changed = BootRecord::changed_at(&self.dir);
-        let path = self.dir.join(NAME);
-        replace(&path, &self.record.encode())?;
+        let path = self.dir.join(FILE_NAME);
+        replace_file(&path, &self.record.encode())?;
         self.file = Some(OpenOptions::new().write(true).open(path)?);
         Ok(())
     }
@@ -203,9 +203,9 @@ impl PositionFile {
             pool.synced = position.synced.map_or(pool.synced, pair);
         }
         let has_grown = record.pools != self.record.pools || !self.is_checked;
-        let is_synced = !self.is_checked || self.unsynced_rounds >= SYNC_EVERY;
-        if is_synced && (has_grown || record.generation & UNSYNCED > 0) {
-            record.generation = (record.generation | UNSYNCED) + 1;
+        let is_synced = !self.is_checked || self.unsynced_rounds >= ROUNDS_PER_SYNC;
+        if is_synced && (has_grown || record.generation & UNSYNCED_MASK > 0) {
+            record.generation = (record.generation | UNSYNCED_MASK) + 1;
         } else if has_grown {
             record.generation += 1;
         }
@@ -234,12 +234,12 @@ impl PositionFile {
 #[derive(Clone, Debug)]
 struct CheckedPools {
     incarnation: u64,
-    watermarks: BTreeMap<NodeId, Watermark>,
+    watermarks: BTreeMap<NodeId, GenerationWatermark>,
 }
 
 /// State shared between the control plane and the thread. It is never locked during disk I/O.
 #[derive(Debug, Default)]
-struct Exchange {
+struct RecorderState {
     checked: Option<CheckedPools>,
     /// The generation in the file. `None` if a power loss has torn the file.
     generation: Option<u64>,
@@ -254,11 +254,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Keeps the file up to date.
 #[derive(Debug)]
 pub(crate) struct PositionRecorder {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// The incarnation and the record at startup.
     incarnation: u64,
     found: PositionRecord,
-    exchange: Mutex<Exchange>,
+    state: Mutex<RecorderState>,
     file: Mutex<PositionFile>,
 }
 
@@ -268,13 +268,13 @@ impl PositionRecorder {
     /// # Errors
     /// A pool's metadata cannot be read, or the thread cannot be spawned.
     pub(crate) fn start(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedState>,
         dir: &Path,
         found: Option<&FoundPools>,
         pools: &[&PoolFile],
     ) -> io::Result<Arc<Self>> {
         let pool_id = pools[0].superblock().pool_id;
-        let stored = fs::read(dir.join(NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
+        let stored = fs::read(dir.join(FILE_NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
         let is_torn = stored.as_ref().is_some_and(Option::is_none);
         let mut record = stored.flatten().unwrap_or_default();
         let mut incarnation = found.map_or_else(entropy, |found| {
@@ -310,7 +310,7 @@ impl PositionRecorder {
             shared: Arc::clone(shared),
             incarnation,
             found: record,
-            exchange: Mutex::new(Exchange { generation, ..Exchange::default() }),
+            state: Mutex::new(RecorderState { generation, ..RecorderState::default() }),
             file: Mutex::new(file),
         });
         let weak = Arc::downgrade(&recorder);
@@ -318,10 +318,10 @@ impl PositionRecorder {
             let mut has_failed = false;
             while let Some(result) = weak.upgrade().map(|recorder| recorder.record()) {
                 if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
-                    tracing::warn!("'{NAME}' cannot be written: {error}");
+                    tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
                 }
                 has_failed = result.is_err();
-                thread::sleep(WRITE_EVERY);
+                thread::sleep(WRITE_INTERVAL);
             }
         })?;
         Ok(recorder)
@@ -333,14 +333,14 @@ impl PositionRecorder {
     }
 
     /// The watermarks stored by the last process.
-    pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, Watermark> {
+    pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, GenerationWatermark> {
         self.found.watermarks.clone()
     }
 
     /// Compares the pools with their recorded positions. `None` while some are still loading.
     pub(crate) fn report(&self) -> Option<PoolReport> {
-        let mut exchange = lock(&self.exchange);
-        if exchange.are_rolled_back.is_none() {
+        let mut state = lock(&self.state);
+        if state.are_rolled_back.is_none() {
             let positions = self.shared.pool_positions.read()?;
             let lacks_records = |(pool, position): (&PoolRecord, &PoolPosition)| {
                 let (sequence, version) = pool.written;
@@ -350,25 +350,29 @@ impl PositionRecorder {
             if let Some(shard) = shard {
                 tracing::warn!("The pool of shard {shard} lacks writes that it once had");
             }
-            exchange.are_rolled_back = Some(shard.is_some());
+            state.are_rolled_back = Some(shard.is_some());
         }
-        let (generation, are_rolled_back) = (exchange.generation, exchange.are_rolled_back?);
+        let (generation, are_rolled_back) = (state.generation, state.are_rolled_back?);
         Some(PoolReport { generation, are_rolled_back, ..PoolReport::default() })
     }
 
     /// Called when the control plane has checked the pools. From now on their positions are
     /// recorded.
-    pub(crate) fn set_checked(&self, incarnation: u64, watermarks: &BTreeMap<NodeId, Watermark>) {
+    pub(crate) fn set_checked(
+        &self,
+        incarnation: u64,
+        watermarks: &BTreeMap<NodeId, GenerationWatermark>,
+    ) {
         let watermarks = watermarks.clone();
-        lock(&self.exchange).checked = Some(CheckedPools { incarnation, watermarks });
+        lock(&self.state).checked = Some(CheckedPools { incarnation, watermarks });
     }
 
     fn record(&self) -> io::Result<()> {
         let mut file = lock(&self.file);
-        let checked = lock(&self.exchange).checked.clone().filter(|_| !file.is_closed);
+        let checked = lock(&self.state).checked.clone().filter(|_| !file.is_closed);
         if let Some((checked, positions)) = checked.zip(self.shared.pool_positions.read()) {
             file.update(checked, &positions)?;
-            lock(&self.exchange).generation = Some(file.record.generation);
+            lock(&self.state).generation = Some(file.record.generation);
         }
         Ok(())
     }
@@ -380,7 +384,7 @@ impl PositionRecorder {
         file.is_closed = true;
         let incarnation = if file.is_checked { file.incarnation } else { self.incarnation };
         if let Err(error) = recorded.and_then(|()| file.store(incarnation, true)) {
-            tracing::warn!("'{NAME}' cannot be written: {error}");
+            tracing::warn!("'{FILE_NAME}' cannot be written: {error}");
         }
     }
 }

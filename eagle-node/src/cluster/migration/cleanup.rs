@@ -8,88 +8,98 @@ use std::{
     time::Instant,
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 
-use super::{AGAIN, GIVE_UP, LOOK, Mover, migrate_command::MigrateConnection, rebalance::Settled};
+use super::{
+    ABORT_TIMEOUT, POLL_INTERVAL, RETRY_DELAY, SlotMigrator, migrate_command::MigrateConnection,
+    rebalance::TopologyStability,
+};
 use crate::{
-    client::sharded_loader::Feed,
+    client::sharded_loader::ShardedLoader,
     import::files::unix_ms,
-    shared::cluster::{View, migration::Take},
-    topology::{Entry, MoveId, SlotMove, SlotSet},
+    shared::cluster::{ClusterView, migration::IncomingMigration},
+    topology::{MigrationId, SlotMigration, SlotSet, TopologyEntry},
 };
 
 /// The number of keys deleted per command.
-const REMOVED: &[u8] = b"256";
+const DELETE_BATCH_KEYS: &[u8] = b"256";
 
 /// The migration with this ID, if `number` is its current attempt.
-fn attempt_of(view: &View, id: MoveId, number: u64) -> Option<&SlotMove> {
-    let is_it =
-        |of: &&SlotMove| of.id == id && of.attempt.is_some_and(|attempt| attempt.number == number);
-    view.topology.moves().find(is_it)
+fn find_attempt(view: &ClusterView, id: MigrationId, number: u64) -> Option<&SlotMigration> {
+    let matches_attempt = |migration: &&SlotMigration| {
+        migration.id == id && migration.attempt.is_some_and(|attempt| attempt.number == number)
+    };
+    view.topology.migrations().find(matches_attempt)
 }
 
-impl Mover {
+impl SlotMigrator {
     /// Deletes leftover keys and updates the migration log. Also lets a new node take its share of
     /// the cluster and propose its index definitions.
-    pub(super) fn clean_up(&self) {
-        let (mut said, mut settled) = (String::new(), Settled::new());
-        while !self.doors.are_shut() {
-            thread::sleep(LOOK);
+    pub(super) fn run_cleanup(&self) {
+        let (mut last_logged, mut stability) = (String::new(), TopologyStability::new());
+        while !self.listeners.is_closed() {
+            thread::sleep(POLL_INTERVAL);
             let Some(view) = self.shared.cluster.view() else { continue };
-            self.shared.cluster.moves.follow(&view, unix_ms());
+            self.shared.cluster.migrations.sync_with_topology(&view, unix_ms());
             self.propose_definitions(&view);
-            self.take_part(&mut settled);
-            if view.topology.left_of(view.me).is_none() {
+            self.auto_rebalance(&mut stability);
+            if view.topology.leftovers_of(view.me).is_none() {
                 continue;
             }
-            if let Err(why) = self.clean_left()
-                && !self.doors.are_shut()
+            if let Err(reason) = self.delete_leftovers()
+                && !self.listeners.is_closed()
             {
-                if said != why {
-                    tracing::warn!("Keys of slots that have moved are still here: {why}");
-                    said = why;
+                if last_logged != reason {
+                    tracing::warn!("Keys of slots that have moved are still here: {reason}");
+                    last_logged = reason;
                 }
-                thread::sleep(AGAIN);
+                thread::sleep(RETRY_DELAY);
             }
         }
     }
 
-    fn clean_left(&self) -> Result<(), String> {
-        let _one_at_a_time = self.cleaning.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(view) = self.leading_view() else { return Ok(()) };
+    fn delete_leftovers(&self) -> Result<(), String> {
+        let _one_at_a_time = self.cleanup_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(view) = self.view_if_primary() else { return Ok(()) };
         let topology = &view.topology;
         let Some(group) = topology.group_of(view.me).map(|group| group.id) else { return Ok(()) };
-        let Some((left, mark)) = topology.left_of(view.me) else { return Ok(()) };
-        let comes = topology.moves().filter(|of| of.into == group && of.attempt.is_some());
-        let comes: SlotSet = comes.flat_map(|of| of.slots.iter()).collect();
-        let slots = left.without(&comes);
+        let Some((leftover, marker)) = topology.leftovers_of(view.me) else { return Ok(()) };
+        let incoming_slots = topology
+            .migrations()
+            .filter(|migration| migration.into == group && migration.attempt.is_some());
+        let incoming_slots: SlotSet =
+            incoming_slots.flat_map(|migration| migration.slots.iter()).collect();
+        let slots = leftover.without(&incoming_slots);
         if slots.is_empty() {
             return Ok(());
         }
-        self.end_takes(&view)?;
+        self.close_stale_incoming(&view)?;
         self.remove_keys(&slots)?;
-        (self.change)(Entry::MoveClean { group, mark, slots })
+        (self.propose)(TopologyEntry::MoveClean { group, mark: marker, slots })
     }
 
     /// Prepares an incoming migration. Its keys may arrive as soon as this returns.
     ///
     /// # Errors
     /// This node is not the target, or could not delete its old keys of these slots.
-    pub fn take(&self, id: MoveId, number: u64) -> Result<(), String> {
+    pub fn prepare_incoming(&self, id: MigrationId, number: u64) -> Result<(), String> {
         const UNKNOWN: &str = "ERR This node does not know this move of slots";
-        let is_known = |view: &View| attempt_of(view, id, number).is_some();
-        self.wait_for(is_known).ok_or(UNKNOWN)?;
-        let _one_at_a_time = self.cleaning.lock().unwrap_or_else(PoisonError::into_inner);
-        let view = self.leading_view().ok_or("ERR This node is the primary of no group")?;
-        let of = attempt_of(&view, id, number).ok_or(UNKNOWN)?;
-        if view.topology.primary_of(of.into) != Some(view.me) {
+        let is_known = |view: &ClusterView| find_attempt(view, id, number).is_some();
+        self.wait_for_view(is_known).ok_or(UNKNOWN)?;
+        let _one_at_a_time = self.cleanup_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view_if_primary().ok_or("ERR This node is the primary of no group")?;
+        let migration = find_attempt(&view, id, number).ok_or(UNKNOWN)?;
+        if view.topology.primary_of(migration.into) != Some(view.me) {
             return Err("ERR These slots move to another node".to_owned());
         }
-        self.end_takes(&view)?;
-        self.remove_keys(&of.slots)?;
-        let take = Arc::new(Take::new(id, number, of.slots.iter().collect()));
-        let with_it = |takes: &[Arc<Take>]| takes.iter().chain([&take]).cloned().collect();
-        self.shared.cluster.change_takes(with_it);
+        self.close_stale_incoming(&view)?;
+        self.remove_keys(&migration.slots)?;
+        let incoming =
+            Arc::new(IncomingMigration::new(id, number, migration.slots.iter().collect()));
+        let with_new = |migrations: &[Arc<IncomingMigration>]| {
+            migrations.iter().chain([&incoming]).cloned().collect()
+        };
+        self.shared.cluster.update_incoming_migrations(with_new);
         Ok(())
     }
 
@@ -97,59 +107,68 @@ impl Mover {
     ///
     /// # Errors
     /// This node does not learn the result in time.
-    pub fn await_end(&self, id: MoveId) -> Result<(), String> {
-        let is_over = |view: &View| !view.topology.moves().any(|of| of.id == id);
-        self.wait_for(is_over).ok_or_else(|| "ERR This move of slots has not ended".to_owned())
+    pub fn wait_for_migration_end(&self, id: MigrationId) -> Result<(), String> {
+        let is_over =
+            |view: &ClusterView| !view.topology.migrations().any(|migration| migration.id == id);
+        self.wait_for_view(is_over).ok_or_else(|| "ERR This move of slots has not ended".to_owned())
     }
 
-    fn wait_for(&self, is_so: impl Fn(&View) -> bool) -> Option<()> {
-        let until = Instant::now() + GIVE_UP / 4;
-        while !self.shared.cluster.view().is_some_and(|view| is_so(&view)) {
-            if Instant::now() > until || self.doors.are_shut() {
+    fn wait_for_view(&self, predicate: impl Fn(&ClusterView) -> bool) -> Option<()> {
+        let deadline = Instant::now() + ABORT_TIMEOUT / 4;
+        while !self.shared.cluster.view().is_some_and(|view| predicate(&view)) {
+            if Instant::now() > deadline || self.listeners.is_closed() {
                 return None;
             }
-            thread::sleep(LOOK / 50);
+            thread::sleep(POLL_INTERVAL / 50);
         }
         Some(())
     }
 
     /// Rejects further commands from attempts that have ended.
-    fn end_takes(&self, view: &View) -> Result<(), String> {
-        let is_present = |take: &&Arc<Take>| attempt_of(view, take.id, take.attempt).is_some();
-        let takes = self.shared.cluster.moves.takes();
-        if takes.iter().all(|take| is_present(&take)) {
+    fn close_stale_incoming(&self, view: &ClusterView) -> Result<(), String> {
+        let is_current = |incoming: &&Arc<IncomingMigration>| {
+            find_attempt(view, incoming.id, incoming.attempt).is_some()
+        };
+        let migrations = self.shared.cluster.migrations.incoming();
+        if migrations.iter().all(|incoming| is_current(&incoming)) {
             return Ok(());
         }
-        takes.iter().filter(|take| !is_present(take)).for_each(|take| take.end());
-        let rest = |takes: &[Arc<Take>]| takes.iter().filter(is_present).cloned().collect();
-        self.shared.cluster.change_takes(rest);
+        migrations
+            .iter()
+            .filter(|incoming| !is_current(incoming))
+            .for_each(|incoming| incoming.close());
+        let rest = |migrations: &[Arc<IncomingMigration>]| {
+            migrations.iter().filter(is_current).cloned().collect()
+        };
+        self.shared.cluster.update_incoming_migrations(rest);
         // Commands already received from them are applied first.
-        Feed::open(&self.doors, false)?.pass_all()
+        ShardedLoader::open(&self.listeners, false)?.write_barrier()
     }
 
     /// Deletes all keys of these slots.
     fn remove_keys(&self, slots: &SlotSet) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("this node does not answer itself: {error}");
-        let mut own = MigrateConnection::new(self.doors.enter(0).map_err(failed)?);
+        let mut local = MigrateConnection::new(self.listeners.connect(0).map_err(failed)?);
         let slots = slots.to_string();
         loop {
-            let words = [b"CLUSTER", &b"SYNCSLOTS"[..], b"LIST", REMOVED, slots.as_bytes()];
-            let reply = own.ask(&words).map_err(failed)?;
-            let Value::Array(parts) = &reply else { return Err(format!("{reply:?}")) };
-            let [Value::Integer(may_go_on), Value::Array(keys)] = &parts[..] else {
+            let argv =
+                [b"CLUSTER", &b"SYNCSLOTS"[..], b"LIST", DELETE_BATCH_KEYS, slots.as_bytes()];
+            let reply = local.call(&argv).map_err(failed)?;
+            let RespValue::Array(parts) = &reply else { return Err(format!("{reply:?}")) };
+            let [RespValue::Integer(has_more), RespValue::Array(keys)] = &parts[..] else {
                 return Err(format!("{reply:?}"));
             };
             let names = keys.iter().filter_map(|key| match key {
-                Value::Bulk(name) => Some(&name[..]),
+                RespValue::Bulk(name) => Some(&name[..]),
                 _ => None,
             });
-            let words: Vec<&[u8]> = [&b"DEL"[..]].into_iter().chain(names).collect();
-            if words.len() > 1
-                && let Value::Error(line) = own.ask(&words).map_err(failed)?
+            let argv: Vec<&[u8]> = [&b"DEL"[..]].into_iter().chain(names).collect();
+            if argv.len() > 1
+                && let RespValue::Error(line) = local.call(&argv).map_err(failed)?
             {
                 return Err(String::from_utf8_lossy(&line).into_owned());
             }
-            if *may_go_on == 0 {
+            if *has_more == 0 {
                 return Ok(());
             }
         }

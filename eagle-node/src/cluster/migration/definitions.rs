@@ -6,22 +6,22 @@
 
 use std::{io, sync::Arc};
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use socket2::Socket;
 
-use super::{Mover, migrate_command::MigrateConnection};
+use super::{SlotMigrator, migrate_command::MigrateConnection};
 use crate::{
-    script::library::Libraries,
-    shared::cluster::View,
-    topology::{Definitions, Entry, NodeId},
+    script::library::LibrarySet,
+    shared::cluster::ClusterView,
+    topology::{IndexDefinitions, NodeId, TopologyEntry},
 };
 
-impl Mover {
+impl SlotMigrator {
     /// Sends this node's libraries to a migration target, unless they equal those `sent` before.
     ///
     /// # Errors
     /// The target does not respond.
-    pub fn send_libraries(&self, to: NodeId, sent: &mut Arc<Libraries>) -> Result<(), String> {
+    pub fn send_libraries(&self, to: NodeId, sent: &mut Arc<LibrarySet>) -> Result<(), String> {
         let libraries = self.shared.libraries.load().clone();
         if libraries.iter().eq(sent.iter()) {
             return Ok(());
@@ -37,13 +37,16 @@ impl Mover {
 
     /// Proposes this node's index definitions to a cluster that never had any. They come from its
     /// time as a standalone server, or from its previous cluster.
-    pub(super) fn propose_definitions(&self, view: &View) {
+    pub(super) fn propose_definitions(&self, view: &ClusterView) {
         if view.topology.definitions().version() > 0 || view.raft.leader.is_none() {
             return;
         }
-        let commands = Definitions::spell(&self.shared.definitions.load().commands());
+        let commands =
+            IndexDefinitions::encode_commands(&self.shared.definitions.load().commands());
         // After a failure, the caller retries.
-        if !commands.is_empty() && (self.change)(Entry::Define { known: 0, commands }).is_ok() {
+        if !commands.is_empty()
+            && (self.propose)(TopologyEntry::Define { known: 0, commands }).is_ok()
+        {
             tracing::info!("The search indexes of this node are now those of its cluster");
         }
     }
@@ -52,10 +55,10 @@ impl Mover {
 /// Loads the libraries that the target lacks. With `replaces`, also those that differ there.
 fn load_libraries(
     target: &mut MigrateConnection<Socket>,
-    libraries: &Libraries,
+    libraries: &LibrarySet,
     replaces: bool,
 ) -> io::Result<()> {
-    let listed = target.ask(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
+    let listed = target.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
     for library in libraries.iter() {
         let name = &library.name;
         match source_of(&listed, name) {
@@ -66,8 +69,8 @@ fn load_libraries(
             }
             _ => {}
         }
-        let reply = target.ask(&[b"FUNCTION", b"LOAD", b"REPLACE", &library.source])?;
-        let Value::Error(line) = reply else { continue };
+        let reply = target.call(&[b"FUNCTION", b"LOAD", b"REPLACE", &library.source])?;
+        let RespValue::Error(line) = reply else { continue };
         let line = String::from_utf8_lossy(&line);
         if !["ERR", "NOPERM", "NOAUTH"].iter().any(|code| line.starts_with(code)) {
             return Err(io::Error::other(format!("the target says '{line}' to a library")));
@@ -79,11 +82,13 @@ fn load_libraries(
 }
 
 /// The code of a library in a reply of `FUNCTION LIST WITHCODE`.
-fn source_of<'r>(listed: &'r Value, name: &str) -> Option<&'r [u8]> {
-    let Value::Array(libraries) = listed else { return None };
+fn source_of<'r>(listed: &'r RespValue, name: &str) -> Option<&'r [u8]> {
+    let RespValue::Array(libraries) = listed else { return None };
     libraries.iter().find_map(|library| {
-        let Value::Array(fields) = library else { return None };
-        let [_, Value::Bulk(known), .., Value::Bulk(source)] = &fields[..] else { return None };
+        let RespValue::Array(fields) = library else { return None };
+        let [_, RespValue::Bulk(known), .., RespValue::Bulk(source)] = &fields[..] else {
+            return None;
+        };
         (known == name.as_bytes()).then_some(&source[..])
     })
 }

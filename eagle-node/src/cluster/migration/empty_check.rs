@@ -8,75 +8,77 @@
 //! Clients can still write between the count and the change, so the slot is first marked as
 //! migrating. From then on, a key that is not here belongs to the other node.
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 
 use super::migrate_command::MigrateConnection;
 use crate::{
-    client::Doors,
+    client::LoopbackListeners,
     core::jobs::ClusterChange,
-    shared::Shared,
-    topology::{Entry, NodeId, SlotNumber},
+    shared::SharedState,
+    topology::{NodeId, SlotNumber, TopologyEntry},
 };
 
-/// Applies `wish` through `change` if the given slot has no keys here or, without a slot, if the
-/// node has none.
+/// Applies `proposal` through `propose` if the given slot has no keys here or, without a slot, if
+/// the node has none.
 ///
 /// # Errors
-/// Returns `why` if there are keys, or the error from `change`.
+/// Returns `not_empty_error` if there are keys, or the error from `propose`.
 pub(crate) fn change_if_empty(
-    doors: &Doors,
-    shared: &Shared,
-    (slot, why): (Option<(SlotId, NodeId)>, &str),
-    wish: &ClusterChange,
-    change: impl Fn(&ClusterChange) -> Result<i64, String>,
+    listeners: &LoopbackListeners,
+    shared: &SharedState,
+    (slot, not_empty_error): (Option<(SlotId, NodeId)>, &str),
+    proposal: &ClusterChange,
+    propose: impl Fn(&ClusterChange) -> Result<i64, String>,
 ) -> Result<(), String> {
     // Another node may have just requested the same change.
-    let has_gone = || match (slot, shared.cluster.view()) {
+    let is_reassigned = || match (slot, shared.cluster.view()) {
         (Some((slot, to)), Some(view)) => view.topology.owner(slot) == Some(to),
         _ => false,
     };
-    if has_gone() {
+    if is_reassigned() {
         return Ok(());
     }
-    let begun = match (slot, shared.cluster.view()) {
+    let undo_entry = match (slot, shared.cluster.view()) {
         (Some((slot, to)), Some(view))
-            if view.topology.moving(slot).is_none_or(|moving| moving.to.is_none()) =>
+            if view.topology.migrating(slot).is_none_or(|migration| migration.to.is_none()) =>
         {
             let number = SlotNumber(slot);
-            let begins = change(&ClusterChange::Change(Entry::SlotMigrating {
+            let marked = propose(&ClusterChange::Change(TopologyEntry::SlotMigrating {
                 slot: number,
                 from: view.me,
                 to,
             }));
-            if begins.is_err() && has_gone() {
+            if marked.is_err() && is_reassigned() {
                 return Ok(());
             }
-            begins?;
-            Some(Entry::SlotStable { slot: number, node: view.me })
+            marked?;
+            Some(TopologyEntry::SlotStable { slot: number, node: view.me })
         }
         _ => None,
     };
-    let counted = count(doors, slot.map(|(slot, _)| slot));
+    let counted = count_keys(listeners, slot.map(|(slot, _)| slot));
     if counted == Ok(0) {
-        return change(wish).map(drop);
+        return propose(proposal).map(drop);
     }
-    if let Some(entry) = begun {
-        change(&ClusterChange::Change(entry))?;
+    if let Some(entry) = undo_entry {
+        propose(&ClusterChange::Change(entry))?;
     }
-    Err(counted.map_or_else(|error| error, |_| why.to_owned()))
+    Err(counted.map_or_else(|error| error, |_| not_empty_error.to_owned()))
 }
 
 /// Counts the keys of a slot, or all keys.
-fn count(doors: &Doors, slot: Option<SlotId>) -> Result<i64, String> {
+fn count_keys(listeners: &LoopbackListeners, slot: Option<SlotId>) -> Result<i64, String> {
     let failed = |error: std::io::Error| format!("ERR this node does not answer itself: {error}");
-    let mut own = MigrateConnection::new(doors.enter(0).map_err(failed)?);
+    let mut local = MigrateConnection::new(listeners.connect(0).map_err(failed)?);
     let reply = match slot {
-        Some(slot) => own.ask(&[b"CLUSTER", b"COUNTKEYSINSLOT", slot.get().to_string().as_bytes()]),
-        None => own.ask(&[b"DBSIZE"]),
+        Some(slot) => {
+            local.call(&[b"CLUSTER", b"COUNTKEYSINSLOT", slot.get().to_string().as_bytes()])
+        }
+        None => local.call(&[b"DBSIZE"]),
     };
     match reply.map_err(failed)? {
-        Value::Integer(count) => Ok(count),
+        RespValue::Integer(keys) => Ok(keys),
         other => Err(format!("ERR this node does not count its keys: {other:?}")),
     }
 }

@@ -9,18 +9,18 @@
 
 use std::{io, thread};
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use socket2::Socket;
 
 use super::{
-    AGAIN, LOOK, Mover,
+    POLL_INTERVAL, RETRY_DELAY, SlotMigrator,
     migrate_command::{MigrateConnection, fence},
 };
-use crate::{shared::cluster::View, topology::NodeId};
+use crate::{shared::cluster::ClusterView, topology::NodeId};
 
 /// The number of keys that are looked up or migrated together.
-const BATCH: usize = 100;
+const BATCH_KEYS: usize = 100;
 /// The timeout of `MIGRATE`, in milliseconds.
 const TIMEOUT_MS: &[u8] = b"10000";
 
@@ -39,8 +39,8 @@ impl From<io::Error> for RecoveryError {
 }
 
 /// The reply, unless it is an error.
-fn check_reply(reply: Value) -> Result<Value, RecoveryError> {
-    let Value::Error(line) = reply else { return Ok(reply) };
+fn check_reply(reply: RespValue) -> Result<RespValue, RecoveryError> {
+    let RespValue::Error(line) = reply else { return Ok(reply) };
     let line = String::from_utf8_lossy(&line).into_owned();
     match line.contains("NOAUTH") || line.contains("NOPERM") {
         true => Err(RecoveryError::Denied(line)),
@@ -48,70 +48,72 @@ fn check_reply(reply: Value) -> Result<Value, RecoveryError> {
     }
 }
 
-impl Mover {
+impl SlotMigrator {
     /// Recovers interrupted slots until the node shuts down.
     pub(super) fn recover_slots(&self) {
-        let (migrations, mut logged) = (&self.shared.cluster.moves.keys, String::new());
-        while !self.doors.are_shut() {
-            thread::sleep(LOOK);
+        let (migrations, mut logged) = (&self.shared.cluster.migrations.keys, String::new());
+        while !self.listeners.is_closed() {
+            thread::sleep(POLL_INTERVAL);
             let mut has_failed = false;
             for slot in migrations.interrupted() {
                 let generation = migrations.generation();
-                let Some(view) = self.leading_view() else { break };
+                let Some(view) = self.view_if_primary() else { break };
                 let number = slot.get();
                 match self.recover_slot(&view, slot) {
                     Ok(()) => logged.clear(),
-                    Err(RecoveryError::Denied(why)) => tracing::warn!(
-                        "Keys of slot {number} may be on two nodes, and the target replied '{why}'. \
+                    Err(RecoveryError::Denied(reason)) => tracing::warn!(
+                        "Keys of slot {number} may be on two nodes, and the target replied '{reason}'. \
                          Set masterauth, and run 'redis-cli --cluster fix'"
                     ),
-                    Err(RecoveryError::Temporary(why)) => {
-                        if logged != why {
+                    Err(RecoveryError::Temporary(reason)) => {
+                        if logged != reason {
                             tracing::warn!(
                                 "Writes to slot {number} are refused until the target of its \
-                                 migration answers: {why}"
+                                 migration answers: {reason}"
                             );
                         }
-                        (logged, has_failed) = (why, true);
+                        (logged, has_failed) = (reason, true);
                         continue;
                     }
                 }
                 migrations.resume(slot, generation);
             }
             if has_failed {
-                thread::sleep(AGAIN / 4);
+                thread::sleep(RETRY_DELAY / 4);
             }
         }
     }
 
-    fn recover_slot(&self, view: &View, slot: SlotId) -> Result<(), RecoveryError> {
-        let importer = view.topology.moving(slot).and_then(|moving| moving.into);
+    fn recover_slot(&self, view: &ClusterView, slot: SlotId) -> Result<(), RecoveryError> {
+        let importer = view.topology.migrating(slot).and_then(|migration| migration.into);
         // A `SETSLOT` that raced with a failover names the former primary.
         let primary_of = |node: NodeId| view.topology.group_of(node).map(|group| group.primary);
         let importer = importer.and_then(|(into, _)| primary_of(into));
         let target = view.migrates_to(slot).and_then(primary_of);
         let Some(node) = target.filter(|_| target == importer) else { return Ok(()) };
-        let (mut target, login) = self.connect_to(view, node).map_err(RecoveryError::Temporary)?;
-        fence(&mut target, &self.shared, AGAIN).map_err(RecoveryError::Temporary)?;
-        let mut own = MigrateConnection::new(self.doors.enter(0)?);
+        let (mut target, credentials) =
+            self.connect_to(view, node).map_err(RecoveryError::Temporary)?;
+        fence(&mut target, &self.shared, RETRY_DELAY).map_err(RecoveryError::Temporary)?;
+        let mut local = MigrateConnection::new(self.listeners.connect(0)?);
         let (number, all) = (slot.get().to_string(), u32::MAX.to_string());
-        let listed = own.ask(&[b"CLUSTER", b"GETKEYSINSLOT", number.as_bytes(), all.as_bytes()])?;
-        let Value::Array(keys) = check_reply(listed)? else {
+        let listed =
+            local.call(&[b"CLUSTER", b"GETKEYSINSLOT", number.as_bytes(), all.as_bytes()])?;
+        let RespValue::Array(keys) = check_reply(listed)? else {
             return Err(io::Error::from(io::ErrorKind::InvalidData).into());
         };
-        let speaks_tls = self.shared.config().1.cluster.speaks_tls;
+        let uses_tls = self.shared.config().1.cluster.uses_tls;
         let addresses = &view.topology.node(node).expect("this node has connected to it").addresses;
-        let port = addresses.port_of(slot, speaks_tls).to_string();
+        let port = addresses.port_of(slot, uses_tls).to_string();
         let mut migrate: Vec<&[u8]> = vec![b"MIGRATE", addresses.host.as_bytes(), port.as_bytes()];
         migrate.extend([&b""[..], b"0", TIMEOUT_MS, b"REPLACE"]);
-        if let Some([user, password]) = &login {
+        if let Some([user, password]) = &credentials {
             migrate.extend([&b"AUTH2"[..], user, password]);
         }
         migrate.push(b"KEYS");
-        for keys in keys.chunks(BATCH) {
+        for keys in keys.chunks(BATCH_KEYS) {
             let duplicates = find_duplicates(&mut target, keys)?;
             if !duplicates.is_empty() {
-                check_reply(own.ask(&[&migrate[..], &duplicates].concat())?)?;
+                check_reply(local.call(&[&migrate[..], &duplicates].concat())?)?;
                 let count = duplicates.len();
                 tracing::info!("{count} keys of slot {number} were on both nodes, and have moved");
             }
@@ -123,10 +125,10 @@ impl Mover {
 /// The source's keys that the target also has.
 fn find_duplicates<'k>(
     target: &mut MigrateConnection<Socket>,
-    keys: &'k [Value],
+    keys: &'k [RespValue],
 ) -> Result<Vec<&'k [u8]>, RecoveryError> {
     let names = keys.iter().filter_map(|key| match key {
-        Value::Bulk(name) => Some(&name[..]),
+        RespValue::Bulk(name) => Some(&name[..]),
         _ => None,
     });
     for name in names.clone() {
@@ -136,7 +138,7 @@ fn find_duplicates<'k>(
     let mut duplicates = Vec::new();
     for name in names {
         check_reply(target.reply()?)?;
-        if check_reply(target.reply()?)? != Value::Integer(0) {
+        if check_reply(target.reply()?)? != RespValue::Integer(0) {
             duplicates.push(name);
         }
     }

@@ -19,16 +19,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::{Args, Value, encode, number};
-use eagle_shard::{rdb::for_valkey, slot::SlotId};
+use eagle_resp::{Args, RespValue, encode, number};
+use eagle_shard::{rdb::convert_for_valkey, slot::SlotId};
 use socket2::Socket;
 
 use crate::{
-    client::{Doors, Purpose, Secure},
+    client::{ConnectionPurpose, LoopbackListeners, TlsConnectFn},
     config::Config,
-    core::cluster::key_migration::MovedKeys,
+    core::cluster::key_migration::MigratedKeys,
     import::files::unix_ms,
-    shared::Shared,
+    shared::SharedState,
 };
 
 /// The error for hashes that the target cannot store.
@@ -36,7 +36,7 @@ const NO_FIELD_EXPIRY: &str = "ERR Target instance does not know hash fields tha
                                7.4, Valkey 9 and later versions do";
 
 /// Delay before retrying a target that has not yet learned of an election.
-const RETRY: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A key, its time to live in milliseconds, and its payload.
 type DumpedKey<'k> = (&'k [u8], String, Vec<u8>);
@@ -49,9 +49,9 @@ pub(crate) struct MigrateOptions<'a> {
     keys: Vec<&'a [u8]>,
     database: i64,
     timeout: Duration,
-    copies: bool,
+    keeps_source: bool,
     replaces: bool,
-    login: Vec<&'a [u8]>,
+    credentials: Vec<&'a [u8]>,
 }
 
 impl<'a> MigrateOptions<'a> {
@@ -64,24 +64,24 @@ impl<'a> MigrateOptions<'a> {
         const INTEGER: &str = "ERR value is not an integer or out of range";
         const NOT_EMPTY: &str =
             "ERR When using MIGRATE KEYS option, the key argument must be set to the empty string";
-        let word = |at: usize| args.get(at).unwrap_or_default();
-        let (mut copies, mut replaces, mut login, mut keys) =
-            (false, false, Vec::new(), vec![word(3)]);
+        let arg = |at: usize| args.get(at).unwrap_or_default();
+        let (mut keeps_source, mut replaces, mut credentials, mut keys) =
+            (false, false, Vec::new(), vec![arg(3)]);
         let mut at = 6;
         while let Some(option) = args.get(at) {
             let left = args.len() - at - 1;
             match option.to_ascii_uppercase().as_slice() {
-                b"COPY" => copies = true,
+                b"COPY" => keeps_source = true,
                 b"REPLACE" => replaces = true,
                 b"AUTH" if left >= 1 => {
-                    login = vec![word(at + 1)];
+                    credentials = vec![arg(at + 1)];
                     at += 1;
                 }
                 b"AUTH2" if left >= 2 => {
-                    login = vec![word(at + 1), word(at + 2)];
+                    credentials = vec![arg(at + 1), arg(at + 2)];
                     at += 2;
                 }
-                b"KEYS" if !word(3).is_empty() => return Err(NOT_EMPTY),
+                b"KEYS" if !arg(3).is_empty() => return Err(NOT_EMPTY),
                 b"KEYS" if left >= 1 => {
                     keys = args.from(at + 1).iter().collect();
                     break;
@@ -90,13 +90,13 @@ impl<'a> MigrateOptions<'a> {
             }
             at += 1;
         }
-        let host = std::str::from_utf8(word(1)).map_err(|_| SYNTAX)?;
+        let host = std::str::from_utf8(arg(1)).map_err(|_| SYNTAX)?;
         let port =
-            number::parse_i64(word(2)).and_then(|port| u16::try_from(port).ok()).ok_or(INTEGER)?;
-        let database = number::parse_i64(word(4)).ok_or(INTEGER)?;
-        let ms = number::parse_i64(word(5)).ok_or(INTEGER)?;
+            number::parse_i64(arg(2)).and_then(|port| u16::try_from(port).ok()).ok_or(INTEGER)?;
+        let database = number::parse_i64(arg(4)).ok_or(INTEGER)?;
+        let ms = number::parse_i64(arg(5)).ok_or(INTEGER)?;
         let timeout = Duration::from_millis(if ms <= 0 { 1000 } else { ms.unsigned_abs() });
-        Ok(Self { host, port, keys, database, timeout, copies, replaces, login })
+        Ok(Self { host, port, keys, database, timeout, keeps_source, replaces, credentials })
     }
 }
 
@@ -111,14 +111,16 @@ impl<S: Read + Write> MigrateConnection<S> {
         Self { stream, received: Vec::new() }
     }
 
-    pub(crate) fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {
-        self.stream.write_all(&encode(words))
+    pub(crate) fn send(&mut self, argv: &[&[u8]]) -> io::Result<()> {
+        self.stream.write_all(&encode(argv))
     }
 
-    pub(crate) fn reply(&mut self) -> io::Result<Value> {
+    pub(crate) fn reply(&mut self) -> io::Result<RespValue> {
         let mut chunk = vec![0; 64 << 10];
         loop {
-            if let Some((value, len)) = Value::parse(&self.received).map_err(io::Error::other)? {
+            if let Some((value, len)) =
+                RespValue::parse(&self.received).map_err(io::Error::other)?
+            {
                 self.received.drain(..len);
                 return Ok(value);
             }
@@ -129,8 +131,8 @@ impl<S: Read + Write> MigrateConnection<S> {
         }
     }
 
-    pub(crate) fn ask(&mut self, words: &[&[u8]]) -> io::Result<Value> {
-        self.send(words)?;
+    pub(crate) fn call(&mut self, argv: &[&[u8]]) -> io::Result<RespValue> {
+        self.send(argv)?;
         self.reply()
     }
 }
@@ -141,63 +143,63 @@ impl<S: Read + Write> MigrateConnection<S> {
 /// # Errors
 /// The error reply for the client.
 pub(crate) fn migrate(
-    doors: &Doors,
-    shared: &Shared,
-    secure: Secure,
+    listeners: &LoopbackListeners,
+    shared: &SharedState,
+    tls_connect: TlsConnectFn,
     database: u16,
     args: Args<'_>,
-    moved: &MovedKeys,
+    moved: &MigratedKeys,
 ) -> Result<bool, String> {
-    let (wanted, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
-    let found = dump_keys(doors, database, &wanted.keys)
+    let (options, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
+    let dumped = dump_keys(listeners, database, &options.keys)
         .map_err(|error| format!("ERR this node does not answer itself: {error}"))?;
-    let Some((first, ..)) = found.first() else { return Ok(false) };
-    let mut target = connect(&wanted, &config, secure)?;
-    if may_be_member(shared, wanted.port) {
-        fence(&mut target, shared, wanted.timeout)?;
+    let Some((first, ..)) = dumped.first() else { return Ok(false) };
+    let mut target = connect(&options, &config, tls_connect)?;
+    if may_be_member(shared, options.port) {
+        fence(&mut target, shared, options.timeout)?;
     }
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
     let mut restored = Vec::new();
-    let refusal = restore_keys(&mut target, (restore, wanted.replaces), &found, &mut restored);
-    if !wanted.copies {
+    let rejection = restore_keys(&mut target, (restore, options.replaces), &dumped, &mut restored);
+    if !options.keeps_source {
         moved.get_or_init(|| restored.into_iter().collect());
-        if let (Err(_), Some(view)) = (&refusal, shared.cluster.view()) {
-            shared.cluster.moves.keys.interrupt(&view, SlotId::of(first));
+        if let (Err(_), Some(view)) = (&rejection, shared.cluster.view()) {
+            shared.cluster.migrations.keys.interrupt(&view, SlotId::of(first));
         }
     }
-    refusal.map_err(|error| there(&error))?.map_or(Ok(true), Err)
+    rejection.map_err(|error| io_error_reply(&error))?.map_or(Ok(true), Err)
 }
 
 /// Dumps the keys that exist.
 fn dump_keys<'k>(
-    doors: &Doors,
+    listeners: &LoopbackListeners,
     database: u16,
     keys: &[&'k [u8]],
 ) -> io::Result<Vec<DumpedKey<'k>>> {
-    let mut own = MigrateConnection::new(doors.enter_holding(0)?);
-    own.ask(&[b"SELECT", database.to_string().as_bytes()])?;
+    let mut local = MigrateConnection::new(listeners.connect_holding_locks(0)?);
+    local.call(&[b"SELECT", database.to_string().as_bytes()])?;
     for key in keys {
-        own.send(&[b"PEXPIRETIME", key])?;
-        own.send(&[b"DUMP", key])?;
+        local.send(&[b"PEXPIRETIME", key])?;
+        local.send(&[b"DUMP", key])?;
     }
-    let mut found = Vec::new();
+    let mut dumped = Vec::new();
     for key in keys {
-        let (expiry, value) = (own.reply()?, own.reply()?);
-        let left = match expiry {
-            Value::Integer(at @ 0..) => {
-                at.unsigned_abs().checked_sub(unix_ms()).filter(|left| *left > 0)
+        let (expiry, value) = (local.reply()?, local.reply()?);
+        let ttl = match expiry {
+            RespValue::Integer(at @ 0..) => {
+                at.unsigned_abs().checked_sub(unix_ms()).filter(|ttl| *ttl > 0)
             }
             _ => Some(0),
         };
-        match (value, left) {
-            (Value::Bulk(payload), Some(left)) => found.push((*key, left.to_string(), payload)),
-            (Value::Error(line), _) => {
+        match (value, ttl) {
+            (RespValue::Bulk(payload), Some(ttl)) => dumped.push((*key, ttl.to_string(), payload)),
+            (RespValue::Error(line), _) => {
                 return Err(io::Error::other(String::from_utf8_lossy(&line).into_owned()));
             }
             _ => {}
         }
     }
-    Ok(found)
+    Ok(dumped)
 }
 
 /// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error for the
@@ -208,36 +210,36 @@ fn restore_keys<'k>(
     keys: &[DumpedKey<'k>],
     restored: &mut Vec<&'k [u8]>,
 ) -> io::Result<Option<String>> {
-    let words = if replaces { 5 } else { 4 };
-    for (key, left, payload) in keys {
-        target.send(&[command, *key, left.as_bytes(), payload, b"REPLACE"][..words])?;
+    let argc = if replaces { 5 } else { 4 };
+    for (key, ttl, payload) in keys {
+        target.send(&[command, *key, ttl.as_bytes(), payload, b"REPLACE"][..argc])?;
     }
-    let (mut refusal, mut hashes) = (None, Vec::new());
-    for (key, left, payload) in keys {
-        let Value::Error(line) = target.reply()? else {
+    let (mut rejection, mut hashes) = (None, Vec::new());
+    for (key, ttl, payload) in keys {
+        let RespValue::Error(line) = target.reply()? else {
             restored.push(*key);
             continue;
         };
-        match is_unread(&line).then(|| for_valkey(payload)).flatten() {
-            Some(payload) => hashes.push((*key, left, payload)),
-            None => refusal = refusal.or_else(|| Some(refused(&line))),
+        match is_unknown_version(&line).then(|| convert_for_valkey(payload)).flatten() {
+            Some(payload) => hashes.push((*key, ttl, payload)),
+            None => rejection = rejection.or_else(|| Some(target_error(&line))),
         }
     }
-    for (key, left, payload) in hashes {
-        match target.ask(&[command, key, left.as_bytes(), &payload, b"REPLACE"][..words])? {
-            Value::Error(line) if is_unread(&line) => {
-                refusal = refusal.or_else(|| Some(NO_FIELD_EXPIRY.to_owned()));
+    for (key, ttl, payload) in hashes {
+        match target.call(&[command, key, ttl.as_bytes(), &payload, b"REPLACE"][..argc])? {
+            RespValue::Error(line) if is_unknown_version(&line) => {
+                rejection = rejection.or_else(|| Some(NO_FIELD_EXPIRY.to_owned()));
             }
-            Value::Error(line) => refusal = refusal.or_else(|| Some(refused(&line))),
+            RespValue::Error(line) => rejection = rejection.or_else(|| Some(target_error(&line))),
             _ => restored.push(key),
         }
     }
-    Ok(refusal)
+    Ok(rejection)
 }
 
 /// Whether a node of this cluster has this port. Hosts are not compared, because one may have many
 /// names.
-fn may_be_member(shared: &Shared, port: u16) -> bool {
+fn may_be_member(shared: &SharedState, port: u16) -> bool {
     shared.cluster.view().is_some_and(|view| {
         view.topology.nodes().map(|node| &node.addresses).any(|addresses| {
             [addresses.port, addresses.tls_port].contains(&port)
@@ -254,25 +256,25 @@ fn may_be_member(shared: &Shared, port: u16) -> bool {
 /// The error reply, if the target does not respond or does not know this node as a primary.
 pub(crate) fn fence(
     target: &mut MigrateConnection<Socket>,
-    shared: &Shared,
+    shared: &SharedState,
     timeout: Duration,
 ) -> Result<(), String> {
     let Some(view) = shared.cluster.view() else { return Ok(()) };
     let since = view.topology.group_of(view.me).map_or(0, |group| group.since);
     let (node, since) = (view.me.to_string(), since.to_string());
-    let generation = format!("{}-{}", shared.run_id, shared.cluster.moves.keys.generation());
-    let words = ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &since, &generation].map(str::as_bytes);
-    let begun = Instant::now();
+    let generation = format!("{}-{}", shared.run_id, shared.cluster.migrations.keys.generation());
+    let argv = ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &since, &generation].map(str::as_bytes);
+    let started = Instant::now();
     loop {
-        match target.ask(&words).map_err(|error| there(&error))? {
-            Value::Error(line) if line.starts_with(b"TRYAGAIN") => {
+        match target.call(&argv).map_err(|error| io_error_reply(&error))? {
+            RespValue::Error(line) if line.starts_with(b"TRYAGAIN") => {
                 let is_replaced = shared.cluster.view().is_some_and(|now| {
                     now.topology.group_of(now.me).is_none_or(|group| group.primary != now.me)
                 });
-                if is_replaced || begun.elapsed() >= timeout {
-                    return Err(refused(&line));
+                if is_replaced || started.elapsed() >= timeout {
+                    return Err(target_error(&line));
                 }
-                thread::sleep(RETRY);
+                thread::sleep(RETRY_DELAY);
             }
             // Older releases and other servers do not know the command.
             _ => return Ok(()),
@@ -281,12 +283,12 @@ pub(crate) fn fence(
 }
 
 /// The client's error reply for an error from the target.
-fn refused(line: &[u8]) -> String {
+fn target_error(line: &[u8]) -> String {
     format!("ERR Target instance replied with error: {}", String::from_utf8_lossy(line))
 }
 
 /// The client's error reply for a broken connection to the target.
-fn there(error: &io::Error) -> String {
+fn io_error_reply(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::UnexpectedEof => {
             "IOERR error or timeout reading from target instance".to_owned()
@@ -296,49 +298,49 @@ fn there(error: &io::Error) -> String {
 }
 
 /// Whether a server rejected a payload because it does not know its version.
-fn is_unread(line: &[u8]) -> bool {
+fn is_unknown_version(line: &[u8]) -> bool {
     line.starts_with(b"ERR DUMP payload version or checksum are wrong")
 }
 
 /// Connects as Redis does: with TLS if the cluster uses it.
 fn connect(
-    wanted: &MigrateOptions<'_>,
+    options: &MigrateOptions<'_>,
     config: &Config,
-    secure: Secure,
+    tls_connect: TlsConnectFn,
 ) -> Result<MigrateConnection<Socket>, String> {
-    let none = |error: io::Error| match error.kind() {
+    let connect_error = |error: io::Error| match error.kind() {
         io::ErrorKind::TimedOut => "IOERR error or timeout connecting to the client".to_owned(),
         _ => "IOERR error or timeout writing to target instance".to_owned(),
     };
-    let address = (wanted.host, wanted.port).to_socket_addrs().map_err(none)?.next();
-    let address = address.ok_or_else(|| none(io::ErrorKind::NotFound.into()))?;
-    let stream = TcpStream::connect_timeout(&address, wanted.timeout).map_err(none)?;
-    stream.set_nodelay(true).map_err(none)?;
-    let stream = if config.cluster.speaks_tls {
-        let secured = secure(config, Purpose::Migrate, stream, wanted.host);
+    let address = (options.host, options.port).to_socket_addrs().map_err(connect_error)?.next();
+    let address = address.ok_or_else(|| connect_error(io::ErrorKind::NotFound.into()))?;
+    let stream = TcpStream::connect_timeout(&address, options.timeout).map_err(connect_error)?;
+    stream.set_nodelay(true).map_err(connect_error)?;
+    let stream = if config.cluster.uses_tls {
+        let secured = tls_connect(config, ConnectionPurpose::Migrate, stream, options.host);
         Socket::from(OwnedFd::from(secured.map_err(|error| {
-            tracing::warn!("No TLS with {}:{}: {error}", wanted.host, wanted.port);
+            tracing::warn!("No TLS with {}:{}: {error}", options.host, options.port);
             "IOERR error or timeout connecting to the client".to_owned()
         })?))
     } else {
         Socket::from(stream)
     };
     let limits = stream
-        .set_read_timeout(Some(wanted.timeout))
-        .and(stream.set_write_timeout(Some(wanted.timeout)));
-    limits.map_err(none)?;
+        .set_read_timeout(Some(options.timeout))
+        .and(stream.set_write_timeout(Some(options.timeout)));
+    limits.map_err(connect_error)?;
     let mut client = MigrateConnection::new(stream);
-    let mut ask = |words: &[&[u8]]| match client.ask(words) {
-        Ok(Value::Error(line)) => Err(refused(&line)),
+    let mut send_checked = |argv: &[&[u8]]| match client.call(argv) {
+        Ok(RespValue::Error(line)) => Err(target_error(&line)),
         Ok(_) => Ok(()),
         Err(_) => Err("IOERR error or timeout reading from target instance".to_owned()),
     };
-    if !wanted.login.is_empty() {
-        let words: Vec<&[u8]> =
-            [&b"AUTH"[..]].into_iter().chain(wanted.login.iter().copied()).collect();
-        ask(&words)?;
+    if !options.credentials.is_empty() {
+        let argv: Vec<&[u8]> =
+            [&b"AUTH"[..]].into_iter().chain(options.credentials.iter().copied()).collect();
+        send_checked(&argv)?;
     }
-    ask(&[b"SELECT", wanted.database.to_string().as_bytes()])?;
+    send_checked(&[b"SELECT", options.database.to_string().as_bytes()])?;
     Ok(client)
 }
 
@@ -349,27 +351,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_read_as_redis_reads_them() {
+    fn options_are_parsed_as_in_redis() {
         // One key or several, credentials of one or two arguments, and invalid input.
         let parse = |line: &str| {
-            let words: OwnedArgs = line
+            let argv: OwnedArgs = line
                 .split(' ')
-                .map(|word| if word == "-" { &b""[..] } else { word.as_bytes() })
+                .map(|arg| if arg == "-" { &b""[..] } else { arg.as_bytes() })
                 .collect();
-            let args = words.as_args();
-            MigrateOptions::parse(args).map(|wanted| {
-                let text = |words: &[&[u8]]| {
-                    words
-                        .iter()
-                        .map(|word| word.escape_ascii().to_string())
+            let args = argv.as_args();
+            MigrateOptions::parse(args).map(|options| {
+                let text = |argv: &[&[u8]]| {
+                    argv.iter()
+                        .map(|arg| arg.escape_ascii().to_string())
                         .collect::<Vec<_>>()
                         .join(" ")
                 };
-                (text(&wanted.keys), text(&wanted.login), wanted.copies, wanted.replaces)
+                (
+                    text(&options.keys),
+                    text(&options.credentials),
+                    options.keeps_source,
+                    options.replaces,
+                )
             })
         };
-        let read = |keys: &str, login: &str, copies, replaces| {
-            Ok((keys.to_owned(), login.to_owned(), copies, replaces))
+        let read = |keys: &str, credentials: &str, keeps_source, replaces| {
+            Ok((keys.to_owned(), credentials.to_owned(), keeps_source, replaces))
         };
         assert_eq!(parse("MIGRATE h 1 k 0 5"), read("k", "", false, false));
         assert_eq!(

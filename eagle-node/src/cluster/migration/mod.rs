@@ -7,8 +7,8 @@
 //!           old keys
 //! ```
 //!
-//! Migrations are recorded in the topology ([`crate::topology::SlotMove`]), so any node can request
-//! one, and it resumes after a failure of either side.
+//! Migrations are recorded in the topology ([`crate::topology::SlotMigration`]), so any node can
+//! request one, and it resumes after a failure of either side.
 //!
 //! - The target acknowledges a command as it does for clients: once it is as durable as configured
 //!   and its in-sync replicas have it.
@@ -34,140 +34,153 @@ use std::{
 };
 
 use crate::{
-    client::{Doors, Secure, connection::Broken},
+    client::{LoopbackListeners, TlsConnectFn, connection::LinkError},
     import::files::unix_ms,
-    replication::replica::relay::Relay,
+    replication::replica::relay::RelayFn,
     shared::{
-        Shared,
+        SharedState,
         cluster::{
-            View,
-            migration::{MoveState, MoveStatus},
+            ClusterView,
+            migration::{MigrationState, MigrationStatus},
         },
     },
-    topology::{Entry, MoveId, SlotMove},
+    topology::{MigrationId, SlotMigration, TopologyEntry},
 };
 
 /// How often the threads check for work.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before a failed attempt is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A migration is aborted if its attempts fail for this long, plus the time that a failover takes.
-const GIVE_UP: Duration = Duration::from_secs(60);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Proposes a topology change, and waits until it is applied here.
-pub type Propose = Box<dyn Fn(Entry) -> Result<(), String> + Send + Sync>;
+pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), String> + Send + Sync>;
 
 /// Migrates slots from this node to others, and from others to this node.
-pub struct Mover {
-    doors: Arc<Doors>,
-    shared: Arc<Shared>,
-    secure: Secure,
-    relay: Relay,
-    change: Propose,
+pub struct SlotMigrator {
+    listeners: Arc<LoopbackListeners>,
+    shared: Arc<SharedState>,
+    tls_connect: TlsConnectFn,
+    relay: RelayFn,
+    propose: ProposeFn,
     /// Lowers the priority of the calling thread.
-    make_way: fn(),
+    lower_priority: fn(),
     /// Held while keys are deleted, until new keys may arrive in their place.
-    cleaning: Mutex<()>,
+    cleanup_lock: Mutex<()>,
 }
 
 /// A migration's run of consecutive failed attempts.
-struct Failures {
+struct FailedAttempts {
     since: Instant,
-    again: Instant,
+    retry_at: Instant,
 }
 
-impl Mover {
+impl SlotMigrator {
     /// Starts the migration threads.
     ///
     /// # Errors
     /// A thread cannot be spawned.
     pub fn start(
-        doors: Arc<Doors>,
-        shared: Arc<Shared>,
-        secure: Secure,
-        relay: Relay,
-        change: Propose,
-        make_way: fn(),
+        listeners: Arc<LoopbackListeners>,
+        shared: Arc<SharedState>,
+        tls_connect: TlsConnectFn,
+        relay: RelayFn,
+        propose: ProposeFn,
+        lower_priority: fn(),
     ) -> io::Result<Arc<Self>> {
-        let cleaning = Mutex::new(());
-        let mover = Arc::new(Self { doors, shared, secure, relay, change, make_way, cleaning });
-        let give_slots: fn(&Self) = Self::give_slots;
+        let cleanup_lock = Mutex::new(());
+        let migrator = Arc::new(Self {
+            listeners,
+            shared,
+            tls_connect,
+            relay,
+            propose,
+            lower_priority,
+            cleanup_lock,
+        });
+        let run_outgoing_migrations: fn(&Self) = Self::run_outgoing_migrations;
         for (name, work) in [
-            ("moves", give_slots),
-            ("leftovers", Self::clean_up),
+            ("moves", run_outgoing_migrations),
+            ("leftovers", Self::run_cleanup),
             ("interrupted", Self::recover_slots),
         ] {
-            let mover = Arc::clone(&mover);
-            thread::Builder::new().name(name.to_owned()).spawn(move || work(&mover))?;
+            let migrator = Arc::clone(&migrator);
+            thread::Builder::new().name(name.to_owned()).spawn(move || work(&migrator))?;
         }
-        Ok(mover)
+        Ok(migrator)
     }
 
     /// The current view, if this node is the primary of its group.
-    fn leading_view(&self) -> Option<Arc<View>> {
+    fn view_if_primary(&self) -> Option<Arc<ClusterView>> {
         let view = self.shared.cluster.view().filter(|view| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me)?;
-        let leads = group.primary == view.me && self.shared.config().1.replica.of.is_empty();
-        (leads && !self.shared.loading.is_on()).then_some(view)
+        let is_primary =
+            group.primary == view.me && self.shared.config().1.replica.primary.is_empty();
+        (is_primary && !self.shared.loading.is_loading()).then_some(view)
     }
 
     /// Runs outgoing migrations, one at a time.
-    fn give_slots(&self) {
-        let mut failures: BTreeMap<MoveId, Failures> = BTreeMap::new();
-        while !self.doors.are_shut() {
-            thread::sleep(LOOK);
-            let Some(view) = self.leading_view() else { continue };
+    fn run_outgoing_migrations(&self) {
+        let mut failures: BTreeMap<MigrationId, FailedAttempts> = BTreeMap::new();
+        while !self.listeners.is_closed() {
+            thread::sleep(POLL_INTERVAL);
+            let Some(view) = self.view_if_primary() else { continue };
             let now = Instant::now();
-            failures.retain(|id, _| view.topology.moves().any(|of| of.id == *id));
-            let is_due = |of: &&SlotMove| {
-                view.topology.primary_of(of.from) == Some(view.me)
-                    && failures.get(&of.id).is_none_or(|failures| failures.again <= now)
+            failures
+                .retain(|id, _| view.topology.migrations().any(|migration| migration.id == *id));
+            let is_due = |migration: &&SlotMigration| {
+                view.topology.primary_of(migration.from) == Some(view.me)
+                    && failures.get(&migration.id).is_none_or(|failures| failures.retry_at <= now)
             };
-            let Some(next) = view.topology.moves().find(is_due).cloned() else { continue };
-            self.shared.cluster.moves.follow(&view, unix_ms());
-            let Err(why) = self.give(&next) else { continue };
-            let is_over = |view: Arc<View>| !view.topology.moves().any(|of| of.id == next.id);
-            if self.doors.are_shut() || self.shared.cluster.view().is_some_and(is_over) {
+            let Some(next) = view.topology.migrations().find(is_due).cloned() else { continue };
+            self.shared.cluster.migrations.sync_with_topology(&view, unix_ms());
+            let Err(reason) = self.migrate_slots(&next) else { continue };
+            let is_over = |view: Arc<ClusterView>| {
+                !view.topology.migrations().any(|migration| migration.id == next.id)
+            };
+            if self.listeners.is_closed() || self.shared.cluster.view().is_some_and(is_over) {
                 continue;
             }
-            tracing::warn!("The slots {} do not move yet: {why}", next.slots);
-            let failures =
-                failures.entry(next.id).or_insert(Failures { since: now, again: Instant::now() });
-            failures.again = Instant::now() + AGAIN;
-            self.note(next.id, |status| {
-                (status.state, status.retries) = (MoveState::Waiting, status.retries + 1);
-                status.message.clone_from(&why);
+            tracing::warn!("The slots {} do not move yet: {reason}", next.slots);
+            let failures = failures
+                .entry(next.id)
+                .or_insert(FailedAttempts { since: now, retry_at: Instant::now() });
+            failures.retry_at = Instant::now() + RETRY_DELAY;
+            self.update_status(next.id, |status| {
+                (status.state, status.retries) = (MigrationState::Waiting, status.retries + 1);
+                status.message.clone_from(&reason);
             });
             let timeout_ms = self.shared.config().1.cluster.node_timeout_ms;
-            if failures.since.elapsed() > GIVE_UP + 2 * Duration::from_millis(timeout_ms)
-                && (self.change)(Entry::MoveStop { id: next.id }).is_ok()
+            if failures.since.elapsed() > ABORT_TIMEOUT + 2 * Duration::from_millis(timeout_ms)
+                && (self.propose)(TopologyEntry::MoveStop { id: next.id }).is_ok()
             {
-                tracing::error!("The migration of slots {} is aborted: {why}", next.slots);
-                self.note(next.id, |status| {
-                    (status.state, status.ended_ms) = (MoveState::Failed, unix_ms());
+                tracing::error!("The migration of slots {} is aborted: {reason}", next.slots);
+                self.update_status(next.id, |status| {
+                    (status.state, status.ended_ms) = (MigrationState::Failed, unix_ms());
                 });
             }
         }
     }
 
-    fn note(&self, id: MoveId, change: impl Fn(&mut MoveStatus)) {
-        self.shared.cluster.moves.note(id, |status| {
+    fn update_status(&self, id: MigrationId, change: impl Fn(&mut MigrationStatus)) {
+        self.shared.cluster.migrations.update_status(id, |status| {
             status.updated_ms = unix_ms();
             change(status);
         });
     }
 }
 
-impl std::fmt::Debug for Mover {
+impl std::fmt::Debug for SlotMigrator {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Mover").finish_non_exhaustive()
     }
 }
 
 /// Describes why a connection has ended.
-fn said(broken: Broken) -> String {
-    match broken {
-        Broken::Again(why) | Broken::ForGood(why) => why,
-        Broken::Stopped => "the node ends".to_owned(),
+fn describe_link_error(error: LinkError) -> String {
+    match error {
+        LinkError::Transient(reason) | LinkError::Permanent(reason) => reason,
+        LinkError::Stopped => "the node ends".to_owned(),
     }
 }

@@ -6,32 +6,32 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Mover, empty_check::change_if_empty};
+use super::{SlotMigrator, empty_check::change_if_empty};
 use crate::{
     core::jobs::ClusterChange,
-    shared::cluster::View,
-    topology::{Entry, NodeId},
+    shared::cluster::ClusterView,
+    topology::{NodeId, TopologyEntry},
 };
 
 /// How long the topology must have been unchanged.
-const SETTLED: Duration = Duration::from_secs(5);
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a node waits if another new node is the better replica, so that the other goes first.
-const SETTLED_FOR_SECOND_CHOICE: Duration = Duration::from_secs(12);
+const SECOND_CHOICE_PERIOD: Duration = Duration::from_secs(12);
 
 /// The last topology version that this node saw, and since when.
 #[derive(Debug)]
-pub(super) struct Settled {
+pub(super) struct TopologyStability {
     version: u64,
     since: Instant,
 }
 
-impl Settled {
+impl TopologyStability {
     pub(super) fn new() -> Self {
         Self { version: 0, since: Instant::now() }
     }
 
     /// Whether the topology has been unchanged for a while, and this node reaches all primaries.
-    fn is_so(&mut self, view: &View) -> bool {
+    fn is_stable(&mut self, view: &ClusterView) -> bool {
         let is_reached =
             |node: NodeId| node == view.me || view.links.get(&node).is_some_and(|link| link.is_up);
         let version = view.topology.version();
@@ -39,46 +39,47 @@ impl Settled {
         {
             *self = Self { version, since: Instant::now() };
         }
-        self.since.elapsed() >= SETTLED
+        self.since.elapsed() >= STABLE_PERIOD
     }
 }
 
-impl Mover {
+impl SlotMigrator {
     /// Takes slots or becomes a replica, if the node is new and has no keys.
-    pub(super) fn take_part(&self, settled: &mut Settled) {
+    pub(super) fn auto_rebalance(&self, stability: &mut TopologyStability) {
         const HAS_KEYS: &str = "this node has keys";
-        let takes_share = self.shared.config().1.cluster.takes_share > 0;
-        let Some(view) = self.leading_view().filter(|_| takes_share) else { return };
-        if !settled.is_so(&view) {
+        let is_enabled = self.shared.config().1.cluster.auto_rebalance > 0;
+        let Some(view) = self.view_if_primary().filter(|_| is_enabled) else { return };
+        if !stability.is_stable(&view) {
             return;
         }
-        let Some(part) = view.topology.part_of_new(view.me) else { return };
-        if let Entry::Replicate { of, .. } = part
+        let Some(planned) = view.topology.plan_for_new_node(view.me) else { return };
+        if let TopologyEntry::Replicate { of, .. } = planned
             && view.topology.has_better_replica(view.me, of)
-            && settled.since.elapsed() < SETTLED_FOR_SECOND_CHOICE
+            && stability.since.elapsed() < SECOND_CHOICE_PERIOD
         {
             return;
         }
-        *settled = Settled::new();
-        let what = match &part {
-            Entry::Replicate { of, .. } => format!("replicates the node {of}"),
-            Entry::MoveBegin { moves } => {
+        *stability = TopologyStability::new();
+        let description = match &planned {
+            TopologyEntry::Replicate { of, .. } => format!("replicates the node {of}"),
+            TopologyEntry::MoveBegin { moves } => {
                 let slots: usize = moves.iter().map(|of| of.slots.len()).sum();
                 format!("takes {slots} slots from others")
             }
             _ => return,
         };
-        let part = Entry::IfSame { version: view.topology.version(), entry: Box::new(part) };
+        let planned =
+            TopologyEntry::IfSame { version: view.topology.version(), entry: Box::new(planned) };
         let change = |change: &ClusterChange| match change {
-            ClusterChange::Change(entry) => (self.change)(entry.clone()).map(|()| 0),
+            ClusterChange::Change(entry) => (self.propose)(entry.clone()).map(|()| 0),
             _ => Ok(0),
         };
-        let wish = ClusterChange::Change(part);
-        match change_if_empty(&self.doors, &self.shared, (None, HAS_KEYS), &wish, change) {
-            Ok(()) => tracing::info!("This node is new in its cluster, and {what}"),
-            Err(why) => tracing::info!(
+        let proposal = ClusterChange::Change(planned);
+        match change_if_empty(&self.listeners, &self.shared, (None, HAS_KEYS), &proposal, change) {
+            Ok(()) => tracing::info!("This node is new in its cluster, and {description}"),
+            Err(reason) => tracing::info!(
                 "This node is new in its cluster, and does not take part yet: {}",
-                why.trim_start_matches("ERR ")
+                reason.trim_start_matches("ERR ")
             ),
         }
     }

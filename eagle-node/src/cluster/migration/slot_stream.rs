@@ -1,4 +1,4 @@
-//! [`Tap`] captures a snapshot of some slots on this node, and all later writes to them. The
+//! [`SlotStream`] captures a snapshot of some slots on this node, and all later writes to them. The
 //! replication thread sees it as a replica.
 //!
 //! ```text
@@ -25,224 +25,238 @@ use eagle_shard::{
 };
 use socket2::Socket;
 
-use super::said;
+use super::describe_link_error;
 use crate::{
     client::{
-        Doors,
-        connection::{Broken, Wire, is_silence},
-        pipeline::Lane,
-        request_parser::{Requests, words},
-        sharded_loader::Feed,
+        LoopbackListeners,
+        connection::{LinkError, ServerConnection, is_timeout},
+        pipeline::CommandPipeline,
+        request_parser::{RequestParser, split_args},
+        sharded_loader::ShardedLoader,
     },
     core::cluster::slot_migration::is_flush,
-    replication::replica::relay::{Relay, Relayed, ask},
-    table::{self, Found},
+    replication::replica::relay::{RelayFn, RelayMessage, query_relay},
+    table::{self, FoundCommand},
     topology::SlotSet,
 };
 
 /// How long the snapshot may take to start.
-const COPY_MAX: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often a keepalive is sent to the replication thread.
-const BEAT: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that are read or sent at once.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// How far the stream has been read.
 #[derive(Debug)]
-struct Progress {
+struct StreamProgress {
     /// The stream offset after the last complete command.
-    place: u64,
+    offset: u64,
     /// Bytes of commands for these slots so far.
     bytes: u64,
     /// The reason why the stream has ended.
-    over: Option<String>,
+    end_reason: Option<String>,
 }
 
-type Told = Arc<(Mutex<Progress>, Condvar)>;
+type SharedProgress = Arc<(Mutex<StreamProgress>, Condvar)>;
 
 /// A stream of the writes to some slots. See the [module](self).
-pub(super) struct Tap {
-    told: Told,
-    ends: Arc<AtomicBool>,
+pub(super) struct SlotStream {
+    shared_progress: SharedProgress,
+    stop_flag: Arc<AtomicBool>,
     /// The commands for these slots.
     file: File,
     sent: u64,
-    requests: Requests,
+    requests: RequestParser,
     buffer: Vec<u8>,
 }
 
-impl Drop for Tap {
+impl Drop for SlotStream {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Release);
+        self.stop_flag.store(true, Ordering::Release);
     }
 }
 
-impl Tap {
+impl SlotStream {
     /// Writes a snapshot of these slots to a file, and starts recording writes to them in an
     /// unnamed file in `dir`.
     pub(super) fn open(
-        doors: &Doors,
-        relay: &Relay,
+        listeners: &LoopbackListeners,
+        relay: &RelayFn,
         dir: &str,
         slots: &SlotSet,
     ) -> Result<(File, Self), String> {
-        let own = |error: io::Error| format!("this node does not answer itself: {error}");
-        let ends = Arc::new(AtomicBool::new(false));
-        let stream = Socket::from(OwnedFd::from(doors.enter(0).map_err(own)?));
-        let mut wire = Wire::own(stream, ends.clone()).map_err(own)?;
-        wire.silence_max = COPY_MAX;
-        let (copy, place) = copy(&mut wire, relay, slots).map_err(said)?;
-        let file = tempfile::tempfile_in(dir).map_err(own)?;
-        let told: Told =
-            Arc::new((Mutex::new(Progress { place, bytes: 0, over: None }), Condvar::new()));
-        let tap = Self {
-            told: told.clone(),
-            ends,
-            file: file.try_clone().map_err(own)?,
+        let local_error = |error: io::Error| format!("this node does not answer itself: {error}");
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let stream = Socket::from(OwnedFd::from(listeners.connect(0).map_err(local_error)?));
+        let mut connection =
+            ServerConnection::loopback(stream, stop_flag.clone()).map_err(local_error)?;
+        connection.timeout = SNAPSHOT_TIMEOUT;
+        let (snapshot_file, offset) =
+            request_snapshot(&mut connection, relay, slots).map_err(describe_link_error)?;
+        let file = tempfile::tempfile_in(dir).map_err(local_error)?;
+        let shared_progress: SharedProgress = Arc::new((
+            Mutex::new(StreamProgress { offset, bytes: 0, end_reason: None }),
+            Condvar::new(),
+        ));
+        let slot_stream = Self {
+            shared_progress: shared_progress.clone(),
+            stop_flag,
+            file: file.try_clone().map_err(local_error)?,
             sent: 0,
-            requests: Requests::default(),
-            buffer: vec![0; PIECE],
+            requests: RequestParser::default(),
+            buffer: vec![0; CHUNK_BYTES],
         };
-        let (ends, slots) = (tap.ends.clone(), slots.iter().collect());
+        let (stop_flag, slots) = (slot_stream.stop_flag.clone(), slots.iter().collect());
         let work = move || {
-            let why = read(&wire, file, &slots, &told, &ends).err().unwrap_or_default();
-            told.0.lock().unwrap_or_else(PoisonError::into_inner).over = Some(why);
-            told.1.notify_all();
+            let reason = record_writes(&connection, file, &slots, &shared_progress, &stop_flag)
+                .err()
+                .unwrap_or_default();
+            shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).end_reason =
+                Some(reason);
+            shared_progress.1.notify_all();
         };
-        thread::Builder::new().name("tap".to_owned()).spawn(work).map_err(own)?;
-        Ok((copy, tap))
+        thread::Builder::new().name("tap".to_owned()).spawn(work).map_err(local_error)?;
+        Ok((snapshot_file, slot_stream))
     }
 
     /// Forwards some of the recorded commands. Returns the number of bytes left.
-    pub(super) fn pass_on(&mut self, feed: &mut Feed) -> Result<u64, String> {
+    pub(super) fn forward_to(&mut self, loader: &mut ShardedLoader) -> Result<u64, String> {
         let bytes = {
-            let progress = self.told.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(why) = &progress.over {
-                return Err(why.clone());
+            let progress = self.shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(reason) = &progress.end_reason {
+                return Err(reason.clone());
             }
             progress.bytes
         };
-        let most = usize::try_from(bytes - self.sent).unwrap_or(PIECE).min(PIECE);
-        if most > 0 {
-            let piece = &mut self.buffer[..most];
-            self.file.read_exact_at(piece, self.sent).map_err(|error| error.to_string())?;
-            self.sent += most as u64;
-            self.requests.extend(piece);
+        let len = usize::try_from(bytes - self.sent).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        if len > 0 {
+            let chunk = &mut self.buffer[..len];
+            self.file.read_exact_at(chunk, self.sent).map_err(|error| error.to_string())?;
+            self.sent += len as u64;
+            self.requests.extend(chunk);
             while let Some(request) = self.requests.next()? {
-                send(feed.first(), request)?;
+                send_chunked(loader.ordered_pipeline(), request)?;
             }
         }
         Ok(bytes - self.sent)
     }
 
     /// Waits until the stream has been read up to an offset. Returns false if that takes too long.
-    pub(super) fn reaches(&self, place: u64, until: Instant) -> bool {
-        let mut progress = self.told.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while progress.place < place && progress.over.is_none() {
-            let left = until.saturating_duration_since(Instant::now());
+    pub(super) fn wait_for_offset(&self, offset: u64, deadline: Instant) -> bool {
+        let mut progress = self.shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while progress.offset < offset && progress.end_reason.is_none() {
+            let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return false;
             }
-            let woken = self.told.1.wait_timeout(progress, left);
+            let woken = self.shared_progress.1.wait_timeout(progress, left);
             (progress, _) = woken.unwrap_or_else(PoisonError::into_inner);
         }
-        progress.over.is_none()
+        progress.end_reason.is_none()
     }
 }
 
 /// Sends a command. A long string is sent in chunks, so that it does not occupy the target for
 /// long.
-fn send(lane: &mut Lane, request: &[u8]) -> Result<(), String> {
-    let words = if request.len() > PIECE_BYTES { words(request) } else { Vec::new() };
-    let (key, value, expiry) = match words.as_slice() {
+fn send_chunked(pipeline: &mut CommandPipeline, request: &[u8]) -> Result<(), String> {
+    let argv = if request.len() > PIECE_BYTES { split_args(request) } else { Vec::new() };
+    let (key, value, expiry) = match argv.as_slice() {
         // An empty value has no chunks.
         [b"SET", key, value] if !value.is_empty() => (key, value, None),
         [b"SET", key, value, b"PXAT", time] if !value.is_empty() => (key, value, Some(time)),
-        _ => return lane.send(request),
+        _ => return pipeline.send(request),
     };
     let mut name = &b"SET"[..];
-    for piece in value.chunks(PIECE_BYTES) {
-        lane.send(&encode(&[std::mem::replace(&mut name, b"APPEND"), key, piece]))?;
+    for chunk in value.chunks(PIECE_BYTES) {
+        pipeline.send(&encode(&[std::mem::replace(&mut name, b"APPEND"), key, chunk]))?;
     }
-    expiry.map_or(Ok(()), |time| lane.send(&encode(&[b"PEXPIREAT", key, time])))
+    expiry.map_or(Ok(()), |time| pipeline.send(&encode(&[b"PEXPIREAT", key, time])))
 }
 
 /// Requests a snapshot of these slots. Returns its file and the stream offset that follows it.
-fn copy(wire: &mut Wire, relay: &Relay, slots: &SlotSet) -> Result<(File, u64), Broken> {
-    let other = |reply: &str| Broken::Again(format!("this node says '{reply}' to itself"));
-    let reply = wire.ask(&[b"CLIENT", b"ID"])?;
+fn request_snapshot(
+    connection: &mut ServerConnection,
+    relay: &RelayFn,
+    slots: &SlotSet,
+) -> Result<(File, u64), LinkError> {
+    let unexpected =
+        |reply: &str| LinkError::Transient(format!("this node says '{reply}' to itself"));
+    let reply = connection.call(&[b"CLIENT", b"ID"])?;
     let client = reply.strip_prefix(':').and_then(|client| client.parse().ok());
-    let client = client.ok_or_else(|| other(&reply))?;
+    let client = client.ok_or_else(|| unexpected(&reply))?;
     for pair in [["capa", "psync2"], ["version", "9.0.0"], ["eagle-slots", &slots.to_string()]] {
-        let reply = wire.ask(&[b"REPLCONF", pair[0].as_bytes(), pair[1].as_bytes()])?;
+        let reply = connection.call(&[b"REPLCONF", pair[0].as_bytes(), pair[1].as_bytes()])?;
         if reply != "+OK" {
-            return Err(other(&reply));
+            return Err(unexpected(&reply));
         }
     }
-    let reply = wire.ask(&[b"PSYNC", b"?", b"-1"])?;
-    let place = reply.strip_prefix("+FULLRESYNC ").and_then(|told| told.split(' ').nth(1));
-    let place = place.and_then(|place| place.parse().ok()).ok_or_else(|| other(&reply))?;
-    let file = ask(relay, |answer| Relayed::Copy(client, answer)).flatten();
-    Ok((file.ok_or_else(|| Broken::Again("the copy is gone".to_owned()))?, place))
+    let reply = connection.call(&[b"PSYNC", b"?", b"-1"])?;
+    let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1));
+    let offset = offset.and_then(|offset| offset.parse().ok()).ok_or_else(|| unexpected(&reply))?;
+    let file =
+        query_relay(relay, |reply_to| RelayMessage::SnapshotFile(client, reply_to)).flatten();
+    Ok((file.ok_or_else(|| LinkError::Transient("the copy is gone".to_owned()))?, offset))
 }
 
 /// Records the commands for these slots until the stream is dropped.
-fn read(
-    wire: &Wire,
+fn record_writes(
+    connection: &ServerConnection,
     mut file: File,
     slots: &SlotBits,
-    told: &Told,
-    ends: &AtomicBool,
+    shared_progress: &SharedProgress,
+    stop_flag: &AtomicBool,
 ) -> Result<(), String> {
-    let (mut piece, mut requests, mut kept) = (vec![0; PIECE], Requests::default(), Vec::new());
-    let mut place = told.0.lock().unwrap_or_else(PoisonError::into_inner).place;
-    let mut beat = Instant::now();
-    while !ends.load(Ordering::Acquire) {
-        if beat.elapsed() >= BEAT {
-            beat = Instant::now();
-            (&wire.stream).write_all(b"\n").map_err(|error| error.to_string())?;
+    let (mut chunk, mut requests, mut matching) =
+        (vec![0; CHUNK_BYTES], RequestParser::default(), Vec::new());
+    let mut offset = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).offset;
+    let mut last_keepalive = Instant::now();
+    while !stop_flag.load(Ordering::Acquire) {
+        if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {
+            last_keepalive = Instant::now();
+            (&connection.stream).write_all(b"\n").map_err(|error| error.to_string())?;
         }
-        let read = match (&wire.stream).read(&mut piece) {
+        let len = match (&connection.stream).read(&mut chunk) {
             Ok(0) => return Err("this node tells its changes no more".to_owned()),
-            Ok(read) => read,
-            Err(error) if is_silence(&error) => continue,
+            Ok(len) => len,
+            Err(error) if is_timeout(&error) => continue,
             Err(error) => return Err(error.to_string()),
         };
-        requests.extend(&piece[..read]);
+        requests.extend(&chunk[..len]);
         while let Some(request) = requests.next()? {
-            if concerns(request, slots)? {
-                kept.extend_from_slice(request);
+            if touches_slots(request, slots)? {
+                matching.extend_from_slice(request);
             }
         }
-        file.write_all(&kept).map_err(|error| error.to_string())?;
-        place += read as u64;
-        let mut progress = told.0.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.place = place - requests.rest() as u64;
-        progress.bytes += kept.len() as u64;
+        file.write_all(&matching).map_err(|error| error.to_string())?;
+        offset += len as u64;
+        let mut progress = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.offset = offset - requests.pending_bytes() as u64;
+        progress.bytes += matching.len() as u64;
         drop(progress);
-        told.1.notify_all();
-        kept.clear();
+        shared_progress.1.notify_all();
+        matching.clear();
     }
     Ok(())
 }
 
 /// Whether a command in the stream touches keys of these slots. No client sees them on the target
 /// before it has everything, so transactions need not stay atomic.
-fn concerns(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
-    let words = words(request);
-    if words.is_empty() {
+fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
+    let argv = split_args(request);
+    if argv.is_empty() {
         return Ok(false);
     }
-    let args: OwnedArgs = words.iter().copied().collect();
-    let name = || String::from_utf8_lossy(words[0]).into_owned();
-    let Found::Row(row) = table::find(args.as_args()) else {
+    let args: OwnedArgs = argv.iter().copied().collect();
+    let name = || String::from_utf8_lossy(argv[0]).into_owned();
+    let FoundCommand::Command(row) = table::find(args.as_args()) else {
         return Err(format!("'{}' is no command", name()));
     };
     if is_flush(row.spec) {
         return Err("all keys were removed".to_owned());
     }
-    let is_of = |at: usize| slots.has(SlotId::of(words[at]));
-    let mut keys = row.spec.key_indices(args.as_args()).map(is_of);
+    let is_in_slots = |at: usize| slots.has(SlotId::of(argv[at]));
+    let mut keys = row.spec.key_indices(args.as_args()).map(is_in_slots);
     let Some(first) = keys.next() else { return Ok(false) };
     if keys.all(|other| other == first) {
         return Ok(first);
@@ -259,10 +273,10 @@ mod tests {
         // They are found by their keys, in any position. A flush aborts the migration.
         let slots: SlotBits = [SlotId::of(b"a")].into_iter().collect();
         let is_of_slots = |line: &str| {
-            let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            concerns(&encode(&words), &slots)
+            let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            touches_slots(&encode(&argv), &slots)
         };
-        for (line, is_of) in [
+        for (line, is_in_slots) in [
             ("SET a 1", true),
             ("SET b a", false),
             ("XGROUP CREATE a g 0", true),
@@ -275,11 +289,11 @@ mod tests {
             ("PUBLISH a 1", false),
             ("REPLCONF GETACK *", false),
         ] {
-            assert_eq!(is_of_slots(line), Ok(is_of), "{line}");
+            assert_eq!(is_of_slots(line), Ok(is_in_slots), "{line}");
         }
         for line in ["FLUSHALL", "FLUSHDB ASYNC", "DEL a b", "NONSENSE a"] {
             assert!(is_of_slots(line).is_err(), "{line}");
         }
-        assert_eq!(concerns(b"\n", &slots), Ok(false));
+        assert_eq!(touches_slots(b"\n", &slots), Ok(false));
     }
 }

@@ -8,159 +8,198 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use socket2::Socket;
 
-use super::{LOOK, Mover, migrate_command::MigrateConnection, said, slot_stream::Tap};
+use super::{
+    POLL_INTERVAL, SlotMigrator, describe_link_error, migrate_command::MigrateConnection,
+    slot_stream::SlotStream,
+};
 use crate::{
     client::{
-        connection::{Broken, Wire},
-        pipeline::Lane,
-        sharded_loader::Feed,
+        connection::{LinkError, ServerConnection},
+        pipeline::CommandPipeline,
+        sharded_loader::ShardedLoader,
     },
     import::rdb::{self, LoadOptions},
-    replication::replica::relay::{Relayed, ask},
-    script::library::Libraries,
+    replication::replica::relay::{RelayMessage, query_relay},
+    script::library::LibrarySet,
     shared::{
-        cluster::{View, migration::MoveState},
-        loading::Loading,
+        cluster::{ClusterView, migration::MigrationState},
+        loading::LoadingProgress,
     },
-    topology::{Entry, NodeId, SlotMove},
+    topology::{NodeId, SlotMigration, TopologyEntry},
 };
 
 /// The number of connections that carry the snapshot.
-const LANES: usize = 4;
+const PIPELINES: usize = 4;
 /// How long the target may be silent.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 /// The target's maximum lag, in bytes and commands, at which the slots are paused. The limits
 /// double every second, because the target may never get closer.
-const NEAR: (u64, u64) = (64 << 10, 1000);
+const LAG_MAX: (u64, u64) = (64 << 10, 1000);
 /// How fast the target must respond just before the pause. This limit grows in the same way.
-const PROMPT: Duration = Duration::from_millis(20);
-const TIMES_MAX: u64 = 8;
+const PING_LATENCY_MAX: Duration = Duration::from_millis(20);
+const DOUBLINGS_MAX: u64 = 8;
 /// How long the slots are paused for the target to catch up. The time doubles after each failure.
-const HOLD: Duration = Duration::from_millis(250);
-const HOLD_MAX: Duration = Duration::from_secs(4);
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// How long the target may take to confirm that it is ready, or to learn that it owns the slots.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may take to reply to an ordinary command.
-const REPLY_MAX: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take to persist the snapshot, in milliseconds.
-const KEEP_MAX_MS: &[u8] = b"10000";
+const PERSIST_TIMEOUT_MS: &[u8] = b"10000";
 /// The sleep between polls in a short wait.
-const NAP: Duration = Duration::from_micros(200);
+const SHORT_SLEEP: Duration = Duration::from_micros(200);
 
 /// One migration attempt and its connections.
-struct Giving<'m> {
-    mover: &'m Mover,
-    of: &'m SlotMove,
-    number: u64,
-    target: Wire,
-    feed: Feed,
-    own: Feed,
-    tap: Tap,
+struct OutgoingMigration<'m> {
+    migrator: &'m SlotMigrator,
+    migration: &'m SlotMigration,
+    attempt_id: u64,
+    target: ServerConnection,
+    loader: ShardedLoader,
+    local_loader: ShardedLoader,
+    slot_stream: SlotStream,
     /// The target's primary.
     node: NodeId,
     /// The function libraries that it has been sent.
-    libraries: Arc<Libraries>,
+    libraries: Arc<LibrarySet>,
 }
 
 /// A user and its password.
-pub(super) type Login = [Vec<u8>; 2];
+pub(super) type NodeCredentials = [Vec<u8>; 2];
 
-impl Mover {
+impl SlotMigrator {
     /// Makes one attempt at a migration. On success the slots have moved, or the migration was
     /// cancelled.
     ///
     /// # Errors
     /// The slots are still on this node.
-    pub(super) fn give(&self, of: &SlotMove) -> Result<(), String> {
-        let number = fastrand::u64(1..);
-        let by = self.leading_view().ok_or("this node leads no more")?.me;
-        self.note(of.id, |status| status.state = MoveState::Connecting);
-        (self.change)(Entry::MoveAttempt { id: of.id, number, by })?;
-        let view = self.leading_view().ok_or("this node leads no more")?;
-        let node = view.topology.primary_of(of.into).ok_or("the target is none of the cluster")?;
-        let place = self.place_of(&view, node)?;
-        let mut target = self.connect(&place)?;
-        order(&mut target, b"TAKE", (of, number))?;
-        let lanes = (0..LANES).map(|_| self.lane(&place, (of, number)));
-        let mut feed = Feed::over(lanes.collect::<Result<_, String>>()?);
-        self.note(of.id, |status| status.state = MoveState::Copying);
-        let (copy, tap) =
-            Tap::open(&self.doors, &self.relay, &self.shared.config().1.dir, &of.slots)?;
-        self.send_copy(&copy, &mut feed)?;
-        drop(copy);
-        keep(&mut target).map_err(said)?;
+    pub(super) fn migrate_slots(&self, migration: &SlotMigration) -> Result<(), String> {
+        let attempt_id = fastrand::u64(1..);
+        let source = self.view_if_primary().ok_or("this node leads no more")?.me;
+        self.update_status(migration.id, |status| status.state = MigrationState::Connecting);
+        (self.propose)(TopologyEntry::MoveAttempt {
+            id: migration.id,
+            number: attempt_id,
+            by: source,
+        })?;
+        let view = self.view_if_primary().ok_or("this node leads no more")?;
+        let node =
+            view.topology.primary_of(migration.into).ok_or("the target is none of the cluster")?;
+        let address = self.client_address_of(&view, node)?;
+        let mut target = self.connect(&address)?;
+        send_syncslots(&mut target, b"TAKE", (migration, attempt_id))?;
+        let pipelines =
+            (0..PIPELINES).map(|_| self.open_pipeline(&address, (migration, attempt_id)));
+        let mut loader = ShardedLoader::from_pipelines(pipelines.collect::<Result<_, String>>()?);
+        self.update_status(migration.id, |status| status.state = MigrationState::Snapshotting);
+        let (snapshot_file, slot_stream) = SlotStream::open(
+            &self.listeners,
+            &self.relay,
+            &self.shared.config().1.dir,
+            &migration.slots,
+        )?;
+        self.send_snapshot(&snapshot_file, &mut loader)?;
+        drop(snapshot_file);
+        wait_until_durable(&mut target).map_err(describe_link_error)?;
         // From here on, clients wait while the target responds.
-        target.silence_max = ANSWER_MAX;
-        let own = Feed::open(&self.doors, false)?;
+        target.timeout = HANDOVER_TIMEOUT;
+        let local_loader = ShardedLoader::open(&self.listeners, false)?;
         let libraries = Arc::default();
-        Giving { mover: self, of, number, target, feed, own, tap, node, libraries }.stream()
+        OutgoingMigration {
+            migrator: self,
+            migration,
+            attempt_id,
+            target,
+            loader,
+            local_loader,
+            slot_stream,
+            node,
+            libraries,
+        }
+        .stream_writes()
     }
 
     /// The host and port of the target's primary.
-    fn place_of(&self, view: &View, node: NodeId) -> Result<String, String> {
+    fn client_address_of(&self, view: &ClusterView, node: NodeId) -> Result<String, String> {
         let target = view.topology.node(node);
         let addresses = &target.ok_or("the target is none of the cluster")?.addresses;
-        let speaks_tls = self.shared.config().1.replica.speaks_tls || addresses.port == 0;
-        let port = if speaks_tls { addresses.tls_port } else { addresses.port };
+        let uses_tls = self.shared.config().1.replica.uses_tls || addresses.port == 0;
+        let port = if uses_tls { addresses.tls_port } else { addresses.port };
         Ok(format!("{} {port}", addresses.host))
     }
 
-    fn connect(&self, place: &str) -> Result<Wire, String> {
+    fn connect(&self, address: &str) -> Result<ServerConnection, String> {
         let (_, config) = self.shared.config();
-        let mut wire = Wire::connect(place, &config, self.secure, Arc::default()).map_err(said)?;
-        wire.log_in(&config).map_err(said)?;
-        Ok(wire)
+        let mut connection =
+            ServerConnection::connect(address, &config, self.tls_connect, Arc::default())
+                .map_err(describe_link_error)?;
+        connection.authenticate(&config).map_err(describe_link_error)?;
+        Ok(connection)
     }
 
     /// Connects to a node for ordinary commands. Also returns the credentials if the node accepted
     /// them. If it needs others, the commands will fail.
     pub(super) fn connect_to(
         &self,
-        view: &View,
+        view: &ClusterView,
         node: NodeId,
-    ) -> Result<(MigrateConnection<Socket>, Option<Login>), String> {
-        let (place, (_, config)) = (self.place_of(view, node)?, self.shared.config());
-        let wire = Wire::connect(&place, &config, self.secure, Arc::default()).map_err(said)?;
-        wire.stream.set_read_timeout(Some(REPLY_MAX)).map_err(|error| error.to_string())?;
-        let mut target = MigrateConnection::new(wire.stream);
+    ) -> Result<(MigrateConnection<Socket>, Option<NodeCredentials>), String> {
+        let (address, (_, config)) = (self.client_address_of(view, node)?, self.shared.config());
+        let connection =
+            ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())
+                .map_err(describe_link_error)?;
+        connection
+            .stream
+            .set_read_timeout(Some(REPLY_TIMEOUT))
+            .map_err(|error| error.to_string())?;
+        let mut target = MigrateConnection::new(connection.stream);
         let [user, password] = config.node_login();
         if password.is_empty() {
             return Ok((target, None));
         }
         let user = if user.is_empty() { &b"default"[..] } else { user };
-        let reply = target.ask(&[b"AUTH", user, password]).map_err(|error| error.to_string())?;
-        let is_accepted = !matches!(reply, Value::Error(_));
+        let reply = target.call(&[b"AUTH", user, password]).map_err(|error| error.to_string())?;
+        let is_accepted = !matches!(reply, RespValue::Error(_));
         Ok((target, is_accepted.then(|| [user.to_vec(), password.to_vec()])))
     }
 
     /// Opens a pipeline that carries keys to the target.
-    fn lane(&self, place: &str, attempt: (&SlotMove, u64)) -> Result<Lane, String> {
-        let mut wire = self.connect(place)?;
-        order(&mut wire, b"FEED", attempt)?;
-        let over = wire
+    fn open_pipeline(
+        &self,
+        address: &str,
+        attempt: (&SlotMigration, u64),
+    ) -> Result<CommandPipeline, String> {
+        let mut connection = self.connect(address)?;
+        send_syncslots(&mut connection, b"FEED", attempt)?;
+        let pipeline = connection
             .stream
             .set_read_timeout(None)
-            .and_then(|()| wire.stream.set_write_timeout(Some(PATIENCE)))
-            .and_then(|()| Lane::over(wire.stream, false, PATIENCE));
-        over.map_err(|error| error.to_string())
+            .and_then(|()| connection.stream.set_write_timeout(Some(TARGET_TIMEOUT)))
+            .and_then(|()| CommandPipeline::from_socket(connection.stream, false, TARGET_TIMEOUT));
+        pipeline.map_err(|error| error.to_string())
     }
 
     /// Sends the snapshot. The threads that read it have a lower priority than the cores.
-    fn send_copy(&self, copy: &File, feed: &mut Feed) -> Result<(), String> {
-        let make_way = self.make_way;
+    fn send_snapshot(
+        &self,
+        snapshot_file: &File,
+        loader: &mut ShardedLoader,
+    ) -> Result<(), String> {
+        let lower_priority = self.lower_priority;
         let send = move || {
-            make_way();
-            let terms = LoadOptions {
+            lower_priority();
+            let options = LoadOptions {
                 skips_unknown: false,
                 is_trusted: false,
                 expires_before: 0,
-                loading: &Loading::default(),
-                before: 0,
+                loading: &LoadingProgress::default(),
+                base_offset: 0,
             };
-            rdb::load(copy, Path::new("the copy"), feed, terms).map(drop)
+            rdb::load(snapshot_file, Path::new("the copy"), loader, options).map(drop)
         };
         // This thread keeps its priority, because clients wait for it while the slots change owner.
         thread::scope(|scope| {
@@ -172,94 +211,106 @@ impl Mover {
 
 /// Waits until the target has persisted the snapshot. Otherwise its busy disk would delay it in
 /// learning that it owns the slots, while clients wait.
-fn keep(target: &mut Wire) -> Result<(), Broken> {
+fn wait_until_durable(target: &mut ServerConnection) -> Result<(), LinkError> {
     // Without a pool the reply is an error, and there is nothing to wait for.
-    if target.ask(&[b"WAITAOF", b"1", b"0", KEEP_MAX_MS])?.starts_with('*') {
-        target.line()?;
-        target.line()?;
+    if target.call(&[b"WAITAOF", b"1", b"0", PERSIST_TIMEOUT_MS])?.starts_with('*') {
+        target.read_line()?;
+        target.read_line()?;
     }
     Ok(())
 }
 
 /// Sends a `CLUSTER SYNCSLOTS` subcommand for an attempt to the target.
-fn order(target: &mut Wire, word: &[u8], (of, number): (&SlotMove, u64)) -> Result<(), String> {
-    let (id, number) = (of.id.to_string(), number.to_string());
-    let words = [&b"CLUSTER"[..], b"SYNCSLOTS", word, id.as_bytes(), number.as_bytes()];
-    let reply = target.ask(&words).map_err(said)?;
-    let refused = || format!("the target says '{}'", reply.trim_start_matches("-ERR "));
-    if reply == "+OK" { Ok(()) } else { Err(refused()) }
+fn send_syncslots(
+    target: &mut ServerConnection,
+    subcommand: &[u8],
+    (migration, number): (&SlotMigration, u64),
+) -> Result<(), String> {
+    let (id, number) = (migration.id.to_string(), number.to_string());
+    let argv = [&b"CLUSTER"[..], b"SYNCSLOTS", subcommand, id.as_bytes(), number.as_bytes()];
+    let reply = target.call(&argv).map_err(describe_link_error)?;
+    let rejection = || format!("the target says '{}'", reply.trim_start_matches("-ERR "));
+    if reply == "+OK" { Ok(()) } else { Err(rejection()) }
 }
 
-impl Giving<'_> {
+impl OutgoingMigration<'_> {
     /// Streams client writes until the target owns the slots.
-    fn stream(mut self) -> Result<(), String> {
-        self.mover.note(self.of.id, |status| status.state = MoveState::Streaming);
-        let (begun, mut beat, mut hold) = (Instant::now(), Instant::now(), HOLD);
+    fn stream_writes(mut self) -> Result<(), String> {
+        self.migrator
+            .update_status(self.migration.id, |status| status.state = MigrationState::Streaming);
+        let (started, mut last_check, mut pause) = (Instant::now(), Instant::now(), PAUSE_MIN);
         loop {
-            let unsent = self.tap.pass_on(&mut self.feed)?;
-            let awaited = self.feed.awaited()?;
-            if beat.elapsed() >= LOOK {
-                beat = Instant::now();
-                self.mover.note(self.of.id, |status| status.unsent_bytes = unsent);
-                if !self.is_wanted() {
+            let unsent = self.slot_stream.forward_to(&mut self.loader)?;
+            let in_flight = self.loader.in_flight()?;
+            if last_check.elapsed() >= POLL_INTERVAL {
+                last_check = Instant::now();
+                self.migrator
+                    .update_status(self.migration.id, |status| status.unsent_bytes = unsent);
+                if !self.is_current_attempt() {
                     return Ok(());
                 }
             }
-            let times = 1 << begun.elapsed().as_secs().min(TIMES_MAX);
-            if unsent > NEAR.0 * times || awaited > NEAR.1 * times {
+            let factor = 1 << started.elapsed().as_secs().min(DOUBLINGS_MAX);
+            if unsent > LAG_MAX.0 * factor || in_flight > LAG_MAX.1 * factor {
                 if unsent == 0 {
-                    thread::sleep(NAP);
+                    thread::sleep(SHORT_SLEEP);
                 }
                 continue;
             }
-            self.mover.send_libraries(self.node, &mut self.libraries)?;
+            self.migrator.send_libraries(self.node, &mut self.libraries)?;
             // With few writes, a stalled target is only a few commands behind. Clients would then
             // wait for as long as it stalls.
-            let asked = Instant::now();
-            self.feed.meet()?;
-            if asked.elapsed() > PROMPT * times as u32 {
+            let pinged_at = Instant::now();
+            self.loader.ping_all_cores()?;
+            if pinged_at.elapsed() > PING_LATENCY_MAX * factor as u32 {
                 continue;
             }
-            if self.hand_over(hold)? || !self.is_wanted() {
+            if self.hand_over(pause)? || !self.is_current_attempt() {
                 return Ok(());
             }
-            hold = (2 * hold).min(HOLD_MAX);
-            self.mover.note(self.of.id, |status| status.state = MoveState::Streaming);
+            pause = (2 * pause).min(PAUSE_MAX);
+            self.migrator.update_status(self.migration.id, |status| {
+                status.state = MigrationState::Streaming
+            });
         }
     }
 
     /// Whether this is still the current attempt.
-    fn is_wanted(&self) -> bool {
-        let is_it = |of: &SlotMove| {
-            of.id == self.of.id && of.attempt.is_some_and(|of| of.number == self.number)
+    fn is_current_attempt(&self) -> bool {
+        let matches_attempt = |other: &SlotMigration| {
+            other.id == self.migration.id
+                && other.attempt.is_some_and(|other| other.number == self.attempt_id)
         };
-        self.mover.leading_view().is_some_and(|view| view.topology.moves().any(is_it))
+        self.migrator
+            .view_if_primary()
+            .is_some_and(|view| view.topology.migrations().any(matches_attempt))
     }
 
     /// Pauses the slots, and hands them over if the target catches up in time. Returns false if it
     /// does not.
-    fn hand_over(&mut self, most: Duration) -> Result<bool, String> {
-        let (begun, held) = (Instant::now(), Arc::new(self.of.slots.iter().collect()));
-        self.mover.note(self.of.id, |status| status.state = MoveState::Holding);
-        self.mover.shared.cluster.hold(Some(&held));
-        let is_ready = self.bring_rest(begun + most);
-        let ready_ms = begun.elapsed().as_millis();
-        let has_moved = if is_ready == Ok(true) { self.decide()? } else { false };
-        let decided_ms = begun.elapsed().as_millis();
+    fn hand_over(&mut self, pause_max: Duration) -> Result<bool, String> {
+        let (started, paused) = (Instant::now(), Arc::new(self.migration.slots.iter().collect()));
+        self.migrator
+            .update_status(self.migration.id, |status| status.state = MigrationState::Frozen);
+        self.migrator.shared.cluster.freeze_slots(Some(&paused));
+        let is_ready = self.drain_writes(started + pause_max);
+        let ready_ms = started.elapsed().as_millis();
+        let has_moved = if is_ready == Ok(true) { self.commit_attempt()? } else { false };
+        let decided_ms = started.elapsed().as_millis();
         if has_moved {
             // This lets the target serve redirected clients at once. They are redirected even if it
             // does not respond.
-            let _ = order(&mut self.target, b"HAVE", (self.of, self.number));
+            let _ = send_syncslots(&mut self.target, b"HAVE", (self.migration, self.attempt_id));
         }
-        self.mover.shared.cluster.hold(None);
-        let woken = self.own.meet();
-        let held_ms = begun.elapsed().as_millis() as u64;
-        self.mover.note(self.of.id, |status| status.held_ms += held_ms);
+        self.migrator.shared.cluster.freeze_slots(None);
+        let woken = self.local_loader.ping_all_cores();
+        let held_ms = started.elapsed().as_millis() as u64;
+        self.migrator.update_status(self.migration.id, |status| status.frozen_ms += held_ms);
         if has_moved {
             tracing::info!(
                 "The slots {} have moved. Clients waited {held_ms} ms: the target had all after \
                  {ready_ms} ms, and the cluster decided after {decided_ms} ms",
-                self.of.slots
+                self.migration.slots
             );
             return Ok(true);
         }
@@ -267,54 +318,64 @@ impl Giving<'_> {
     }
 
     /// Sends the target all writes from before the pause. Returns false if the deadline passes.
-    fn bring_rest(&mut self, until: Instant) -> Result<bool, String> {
-        self.own.begin_to_pass()?;
-        while self.own.awaited()? > 0 {
-            if Instant::now() > until {
+    fn drain_writes(&mut self, deadline: Instant) -> Result<bool, String> {
+        self.local_loader.start_write_barrier()?;
+        while self.local_loader.in_flight()? > 0 {
+            if Instant::now() > deadline {
                 return Ok(false);
             }
-            thread::sleep(NAP);
+            thread::sleep(SHORT_SLEEP);
         }
         // No client changes the libraries while the slots are paused.
-        self.mover.send_libraries(self.node, &mut self.libraries)?;
-        let end = ask(&self.mover.relay, Relayed::End).ok_or("the node ends")?;
-        if !self.tap.reaches(end, until) {
+        self.migrator.send_libraries(self.node, &mut self.libraries)?;
+        let end =
+            query_relay(&self.migrator.relay, RelayMessage::EndOffset).ok_or("the node ends")?;
+        if !self.slot_stream.wait_for_offset(end, deadline) {
             return Ok(false);
         }
-        while self.tap.pass_on(&mut self.feed)? > 0 {
-            if Instant::now() > until {
+        while self.slot_stream.forward_to(&mut self.loader)? > 0 {
+            if Instant::now() > deadline {
                 return Ok(false);
             }
         }
-        while self.feed.awaited()? > 0 {
-            if Instant::now() > until {
+        while self.loader.in_flight()? > 0 {
+            if Instant::now() > deadline {
                 return Ok(false);
             }
-            thread::sleep(NAP);
+            thread::sleep(SHORT_SLEEP);
         }
-        order(&mut self.target, b"READY", (self.of, self.number)).map(|()| true)
+        send_syncslots(&mut self.target, b"READY", (self.migration, self.attempt_id)).map(|()| true)
     }
 
     /// Proposes to commit the attempt, and waits for the decision. Returns whether the slots have
     /// moved.
-    fn decide(&self) -> Result<bool, String> {
-        let (mover, id) = (self.mover, self.of.id);
-        let _ = (mover.change)(Entry::MoveEnd { id, number: self.number });
+    fn commit_attempt(&self) -> Result<bool, String> {
+        let (migrator, id) = (self.migrator, self.migration.id);
+        let _ = (migrator.propose)(TopologyEntry::MoveEnd { id, number: self.attempt_id });
         loop {
-            if mover.doors.are_shut() {
+            if migrator.listeners.is_closed() {
                 // The slots stay paused until the node has shut down.
                 return Err("the node ends".to_owned());
             }
-            let Some(view) = mover.shared.cluster.view() else { continue };
-            let present = view.topology.moves().find(|of| of.id == id).and_then(|of| of.attempt);
-            if present.is_none_or(|present| present.number != self.number) {
-                let owner = self.of.slots.iter().next().and_then(|slot| view.topology.owner(slot));
-                return Ok(owner != view.topology.primary_of(self.of.from));
+            let Some(view) = migrator.shared.cluster.view() else { continue };
+            let current = view
+                .topology
+                .migrations()
+                .find(|other| other.id == id)
+                .and_then(|other| other.attempt);
+            if current.is_none_or(|current| current.number != self.attempt_id) {
+                let owner =
+                    self.migration.slots.iter().next().and_then(|slot| view.topology.owner(slot));
+                return Ok(owner != view.topology.primary_of(self.migration.from));
             }
             // The commit may still be applied, unless a new attempt starts first.
-            let by: NodeId = view.me;
-            let _ = (mover.change)(Entry::MoveAttempt { id, number: fastrand::u64(1..), by });
-            thread::sleep(LOOK);
+            let source: NodeId = view.me;
+            let _ = (migrator.propose)(TopologyEntry::MoveAttempt {
+                id,
+                number: fastrand::u64(1..),
+                by: source,
+            });
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

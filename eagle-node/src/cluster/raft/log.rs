@@ -20,9 +20,9 @@ use crate::topology::Topology;
 
 /// A member's persistent state. The [`Default`] is empty: the member waits for a leader.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Kept {
+pub struct PersistedLog {
     /// The term, the vote and the index of the last committed entry.
-    pub hard: HardState,
+    pub hard_state: HardState,
     /// The topology and the members at the start of the log.
     pub snapshot: Snapshot,
     /// The entries after the snapshot.
@@ -33,7 +33,7 @@ pub struct Kept {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LogWrite {
     /// Replaces the stored hard state.
-    pub hard: Option<HardState>,
+    pub hard_state: Option<HardState>,
     /// Replaces the stored snapshot, and the entries up to its index.
     pub snapshot: Option<Snapshot>,
     /// The snapshot comes from the leader and replaces all entries.
@@ -42,25 +42,25 @@ pub struct LogWrite {
     pub entries: Vec<Entry>,
 }
 
-impl Kept {
+impl PersistedLog {
     /// The log of a new cluster with one member.
     #[must_use]
-    pub fn founded(member: u64, topology: &Topology) -> Self {
-        let mut kept = Self::default();
-        (kept.hard.term, kept.hard.commit) = (1, 1);
+    pub fn bootstrapped(member: u64, topology: &Topology) -> Self {
+        let mut persisted = Self::default();
+        (persisted.hard_state.term, persisted.hard_state.commit) = (1, 1);
         let conf = ConfState { voters: vec![member], ..ConfState::default() };
-        kept.snapshot = snapshot_of(topology, conf, 1, 1);
-        kept
+        persisted.snapshot = snapshot_of(topology, conf, 1, 1);
+        persisted
     }
 
     /// The log of a node that has just joined: it knows the topology and waits for the entries.
     #[must_use]
-    pub fn told(topology: &Topology) -> Self {
+    pub fn joined(topology: &Topology) -> Self {
         Self { snapshot: snapshot_of(topology, ConfState::default(), 0, 0), ..Self::default() }
     }
 
     /// Applies a change.
-    pub fn write(&mut self, write: &LogWrite) {
+    pub fn apply_write(&mut self, write: &LogWrite) {
         if let Some(snapshot) = &write.snapshot {
             let index = snapshot.get_metadata().index;
             self.entries.retain(|entry| !write.is_received && entry.index > index);
@@ -70,12 +70,12 @@ impl Kept {
             self.entries.retain(|entry| entry.index < first.index);
             self.entries.extend_from_slice(&write.entries);
         }
-        if let Some(hard) = &write.hard {
-            self.hard = hard.clone();
+        if let Some(hard_state) = &write.hard_state {
+            self.hard_state = hard_state.clone();
         }
     }
 
-    pub(crate) fn base(&self) -> u64 {
+    pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshot.get_metadata().index
     }
 }
@@ -92,7 +92,7 @@ fn snapshot_of(topology: &Topology, conf: ConfState, index: u64, term: u64) -> S
 /// The log as Raft reads it, with the state up to the last applied entry.
 #[derive(Debug)]
 pub(crate) struct RaftLog {
-    pub(crate) kept: Kept,
+    pub(crate) persisted: PersistedLog,
     pub(crate) applied: u64,
     /// The members at that entry.
     pub(crate) conf: ConfState,
@@ -103,16 +103,16 @@ pub(crate) struct RaftLog {
 impl RaftLog {
     /// # Errors
     /// The topology of the snapshot cannot be read.
-    pub(crate) fn new(kept: Kept) -> Result<Self, serde_json::Error> {
+    pub(crate) fn new(persisted: PersistedLog) -> Result<Self, serde_json::Error> {
         let mut log =
-            Self { kept, applied: 0, conf: ConfState::default(), topology: Arc::default() };
-        log.begin_at_snapshot()?;
+            Self { persisted, applied: 0, conf: ConfState::default(), topology: Arc::default() };
+        log.restore_from_snapshot()?;
         Ok(log)
     }
 
     /// Restores the state from the snapshot.
-    pub(crate) fn begin_at_snapshot(&mut self) -> Result<(), serde_json::Error> {
-        let snapshot = &self.kept.snapshot;
+    pub(crate) fn restore_from_snapshot(&mut self) -> Result<(), serde_json::Error> {
+        let snapshot = &self.persisted.snapshot;
         if !snapshot.get_data().is_empty() {
             self.topology = Arc::new(serde_json::from_slice(snapshot.get_data())?);
         }
@@ -122,18 +122,18 @@ impl RaftLog {
     }
 
     /// A snapshot of the applied state.
-    pub(crate) fn snapshot_now(&self) -> raft::Result<Snapshot> {
+    pub(crate) fn current_snapshot(&self) -> raft::Result<Snapshot> {
         Ok(snapshot_of(&self.topology, self.conf.clone(), self.applied, self.term(self.applied)?))
     }
 
-    fn place(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.kept.base() + 1)?).ok()
+    fn position_of(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.persisted.snapshot_index() + 1)?).ok()
     }
 }
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.kept.hard.clone(), self.conf.clone()))
+        Ok(RaftState::new(self.persisted.hard_state.clone(), self.conf.clone()))
     }
 
     fn entries(
@@ -143,11 +143,11 @@ impl Storage for RaftLog {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let (Some(from), Some(to)) = (self.place(low), self.place(high)) else {
+        let (Some(from), Some(to)) = (self.position_of(low), self.position_of(high)) else {
             return Err(Error::Store(StorageError::Compacted));
         };
         let entries =
-            self.kept.entries.get(from..to).ok_or(Error::Store(StorageError::Unavailable))?;
+            self.persisted.entries.get(from..to).ok_or(Error::Store(StorageError::Unavailable))?;
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
         let fit = entries.iter().enumerate().take_while(|(at, entry)| {
@@ -158,23 +158,23 @@ impl Storage for RaftLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.kept.base() {
-            return Ok(self.kept.snapshot.get_metadata().term);
+        if index == self.persisted.snapshot_index() {
+            return Ok(self.persisted.snapshot.get_metadata().term);
         }
-        let place = self.place(index).ok_or(Error::Store(StorageError::Compacted))?;
-        self.kept
+        let position = self.position_of(index).ok_or(Error::Store(StorageError::Compacted))?;
+        self.persisted
             .entries
-            .get(place)
+            .get(position)
             .map(|entry| entry.term)
             .ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.kept.base() + 1)
+        Ok(self.persisted.snapshot_index() + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.kept.base() + self.kept.entries.len() as u64)
+        Ok(self.persisted.snapshot_index() + self.persisted.entries.len() as u64)
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
@@ -186,6 +186,6 @@ impl Storage for RaftLog {
         if !is_known || self.applied < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        self.snapshot_now()
+        self.current_snapshot()
     }
 }

@@ -13,7 +13,7 @@
 //!   restart with the old members and be elected by too few. The same holds for the roles and
 //!   addresses of nodes.
 //! - Other commits need not be on disk, because the leader resends them. Until then a restarted
-//!   member serves nothing ([`Member::is_current`]).
+//!   member serves nothing ([`RaftMember::is_current`]).
 //! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
 //! - A member that cannot decode an entry stops. It resumes after an upgrade to a release that can.
 
@@ -26,55 +26,55 @@ use raft::{
 };
 
 use super::{
-    log::{Kept, LogWrite, RaftLog},
-    message::Letter,
-    voters::{self, Health},
+    log::{LogWrite, PersistedLog, RaftLog},
+    message::RaftMessage,
+    voters::{self, MemberProgress},
 };
 use crate::{
     cluster::failover::lease::{LeaseGrants, LeaseRequest},
-    topology::{Proposal, Refusal, Topology},
+    topology::{Topology, TopologyError, TopologyProposal},
 };
 
 /// Maximum bytes of entries per message, unless a single entry is larger.
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// Maximum number of in-flight append messages per member.
-const MESSAGES_UNDER_WAY: usize = 64;
+const INFLIGHT_MESSAGES_MAX: usize = 64;
 /// Maximum lag, in entries, at which a learner may become a voter.
-const BEHIND_MAX: u64 = 64;
+const LAG_ENTRIES_MAX: u64 = 64;
 
 /// Raft timeouts, in ticks, and the log size limit.
 #[derive(Clone, Debug)]
-pub struct Tuning {
+pub struct RaftTuning {
     /// The range of the randomized election timeout.
-    pub election: Range<usize>,
+    pub election_ticks: Range<usize>,
     /// Ticks of silence until a voter is replaced by a learner.
-    pub gone: u64,
+    pub voter_timeout_ticks: u64,
     /// Number of entries after the snapshot at which the log is compacted.
     pub entries_max: usize,
 }
 
 /// The I/O that must be performed before the member continues.
 #[derive(Debug, Default, PartialEq)]
-pub struct Turn {
+pub struct RaftReady {
     /// May be sent at once.
-    pub send: Vec<Letter>,
-    /// Must be on disk before [`Member::written`] is called.
+    pub send: Vec<RaftMessage>,
+    /// Must be on disk before [`RaftMember::on_persisted`] is called.
     pub write: LogWrite,
 }
 
 /// The result of a completed write.
 #[derive(Debug, Default, PartialEq)]
-pub struct Outcome {
+pub struct PersistOutcome {
     /// Messages to send.
-    pub send: Vec<Letter>,
+    pub send: Vec<RaftMessage>,
     /// The request IDs and results of the applied proposals.
-    pub applied: Vec<(u128, Result<(), Refusal>)>,
+    pub applied: Vec<(u128, Result<(), TopologyError>)>,
 }
 
 /// Whether any entry changes the Raft membership, a node's role or a node's address. A restarted
 /// node must know its role. If it did not know the other nodes' addresses and its own had changed,
 /// they would never find each other again.
-fn change_members(entries: &[Entry]) -> bool {
+fn changes_membership(entries: &[Entry]) -> bool {
     let has = |data: &[u8], name: &[u8]| data.windows(name.len()).any(|part| part == name);
     let names = [&b"{\"Replicate\":"[..], b"{\"Lead\":", b"{\"NodeAddress\":"];
     let changes_node = |data: &[u8]| names.iter().any(|name| has(data, name));
@@ -84,35 +84,35 @@ fn change_members(entries: &[Entry]) -> bool {
 }
 
 /// A member of the Raft group, as a state machine.
-pub struct Member {
+pub struct RaftMember {
     raft: RawNode<RaftLog>,
-    tuning: Tuning,
-    start: u64,
+    tuning: RaftTuning,
+    start_id: u64,
     ready: Option<(Ready, LogWrite)>,
     /// Committed entries that change the membership, and whose commit is not on disk yet.
     committed: Vec<Entry>,
     now: u64,
     /// When each member was last heard.
-    heard: BTreeMap<u64, u64>,
+    last_heard: BTreeMap<u64, u64>,
     was_leader: bool,
     /// The commit index at the time when this member found its leader.
-    begins_at: Option<u64>,
+    catch_up_index: Option<u64>,
     /// The interval between lease requests, in ticks.
-    asks: Option<u64>,
+    renewal_interval: Option<u64>,
     /// Answered lease requests: the request's tick, the commit index then, and the granted lease.
-    answers: Vec<(u64, u64, Option<u64>)>,
+    lease_responses: Vec<(u64, u64, Option<u64>)>,
     /// Number of lease requests sent.
-    requests: u64,
+    lease_requests: u64,
     grants: LeaseGrants,
     /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
     /// some.
     acknowledged: u64,
     /// Members whose lease requests are ignored.
-    refused: Vec<u64>,
-    halted: Option<String>,
+    denied_members: Vec<u64>,
+    stop_reason: Option<String>,
 }
 
-impl std::fmt::Debug for Member {
+impl std::fmt::Debug for RaftMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let raft = &self.raft.raft;
         write!(
@@ -123,54 +123,59 @@ impl std::fmt::Debug for Member {
     }
 }
 
-impl Member {
+impl RaftMember {
     /// Resumes a member from its persistent state. `start` is random, and distinguishes this start
     /// from others.
     ///
     /// # Errors
     /// The persistent state is unusable.
-    pub fn new(id: u64, kept: Kept, tuning: Tuning, start: u64) -> Result<Self, String> {
+    pub fn new(
+        id: u64,
+        persisted: PersistedLog,
+        tuning: RaftTuning,
+        start_id: u64,
+    ) -> Result<Self, String> {
         let config = raft::Config {
             id,
-            election_tick: tuning.election.start,
-            min_election_tick: tuning.election.start,
-            max_election_tick: tuning.election.end,
+            election_tick: tuning.election_ticks.start,
+            min_election_tick: tuning.election_ticks.start,
+            max_election_tick: tuning.election_ticks.end,
             heartbeat_tick: 1,
             pre_vote: true,
             check_quorum: true,
-            applied: kept.base(),
+            applied: persisted.snapshot_index(),
             max_size_per_msg: MESSAGE_BYTES,
-            max_inflight_msgs: MESSAGES_UNDER_WAY,
+            max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
             ..raft::Config::default()
         };
-        let log = RaftLog::new(kept)
+        let log = RaftLog::new(persisted)
             .map_err(|error| format!("the topology on disk cannot be read: {error}"))?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
-        let (committed, heard) = (Vec::new(), BTreeMap::new());
+        let (committed, last_heard) = (Vec::new(), BTreeMap::new());
         let mut member = Self {
             raft,
             tuning,
-            start,
+            start_id,
             ready: None,
             committed,
             now: 0,
-            heard,
+            last_heard,
             was_leader: false,
-            begins_at: None,
-            asks: None,
-            answers: Vec::new(),
-            requests: 0,
+            catch_up_index: None,
+            renewal_interval: None,
+            lease_responses: Vec::new(),
+            lease_requests: 0,
             grants: LeaseGrants::default(),
             acknowledged: 0,
-            refused: Vec::new(),
-            halted: None,
+            denied_members: Vec::new(),
+            stop_reason: None,
         };
         if member.conf().voters == [id] && member.conf().voters_outgoing.is_empty() {
             // The only voter can elect itself. This has no effect if the log has a newer
             // configuration.
             let _ = member.raft.campaign();
-            member.begins_at =
+            member.catch_up_index =
                 Some(member.raft.raft.raft_log.last_index()).filter(|_| member.is_leader());
         }
         Ok(member)
@@ -178,7 +183,7 @@ impl Member {
 
     /// Advances time by one tick. Missed ticks are not made up.
     pub fn tick(&mut self) {
-        if self.halted.is_some() {
+        if self.stop_reason.is_some() {
             return;
         }
         self.now += 1;
@@ -189,26 +194,27 @@ impl Member {
         if self.is_leader() {
             if !self.was_leader {
                 // A new leader has not heard from anyone yet, which does not count as silence.
-                self.heard.clear();
+                self.last_heard.clear();
             }
-            self.tend_members();
+            self.reconcile_members();
         }
         self.was_leader = self.is_leader();
         if self.leader().is_none() {
-            self.begins_at = None;
-        } else if self.begins_at.is_none()
-            || self.asks.is_some_and(|every| self.now.is_multiple_of(every))
+            self.catch_up_index = None;
+        } else if self.catch_up_index.is_none()
+            || self.renewal_interval.is_some_and(|interval| self.now.is_multiple_of(interval))
         {
-            self.ask();
+            self.request_lease();
         }
     }
 
     /// Sends a ReadIndex request. The leader responds with its commit index once a majority has
     /// confirmed its leadership.
-    pub(crate) fn ask(&mut self) {
+    pub(crate) fn request_lease(&mut self) {
         // A response meant for an earlier start would be stale.
-        self.requests += 1;
-        let request = LeaseRequest { start: self.start, tick: self.now, serial: self.requests };
+        self.lease_requests += 1;
+        let request =
+            LeaseRequest { start: self.start_id, tick: self.now, serial: self.lease_requests };
         if let Some(context) = self.grant_lease(self.id(), &request.encode()) {
             self.raft.read_index(context);
         }
@@ -219,20 +225,20 @@ impl Member {
         if !self.is_leader() {
             return Some(context.to_vec());
         }
-        let node = self.topology().nodes().find(|node| node.id.raft() == member);
+        let node = self.topology().nodes().find(|node| node.id.raft_id() == member);
         let bound_ms = node.map_or(0, |node| node.addresses.node_timeout_ms / 2);
         self.grants.grant(member, context, bound_ms)
     }
 
     /// Sets the longest lease that this member grants as the leader.
-    pub(crate) fn grant_leases(&mut self, longest_ms: u64) {
+    pub(crate) fn set_longest_lease(&mut self, longest_ms: u64) {
         self.grants.longest_ms = longest_ms;
     }
 
-    /// The lease duration that came with [`Self::last_answer`], if the leader specified one.
+    /// The lease duration that came with [`Self::last_lease_tick`], if the leader specified one.
     pub(crate) fn granted_ms(&self) -> Option<u64> {
-        let known = self.answers.iter().filter(|(_, index, _)| *index <= self.applied());
-        known.max_by_key(|(asked, ..)| *asked)?.2
+        let known = self.lease_responses.iter().filter(|(_, index, _)| *index <= self.applied());
+        known.max_by_key(|(request_tick, ..)| *request_tick)?.2
     }
 
     /// Whether a message shows that this member has acknowledged entries that its log lacks.
@@ -269,8 +275,8 @@ impl Member {
     }
 
     /// Handles a message from another member.
-    pub(crate) fn hear(&mut self, mut message: Message) {
-        if self.halted.is_some() {
+    pub(crate) fn step(&mut self, mut message: Message) {
+        if self.stop_reason.is_some() {
             return;
         }
         if self.has_lost_entries(&message) {
@@ -278,7 +284,7 @@ impl Member {
             message.commit = self.committed();
         }
         match message.get_msg_type() {
-            MessageType::MsgReadIndex if self.refused.contains(&message.from) => return,
+            MessageType::MsgReadIndex if self.denied_members.contains(&message.from) => return,
             MessageType::MsgReadIndex => {
                 let context = self.grant_lease(message.from, &message.entries[0].data);
                 let Some(context) = context else { return };
@@ -293,14 +299,14 @@ impl Member {
             }
             _ => {}
         }
-        self.heard.insert(message.from, self.now);
+        self.last_heard.insert(message.from, self.now);
         // A message that does not fit the current state is treated as lost.
         let _ = self.raft.step(message);
     }
 
     /// Sends a proposal to the leader. It may get lost.
-    pub fn propose(&mut self, proposal: &Proposal) {
-        if self.halted.is_none() {
+    pub fn propose(&mut self, proposal: &TopologyProposal) {
+        if self.stop_reason.is_none() {
             let data = serde_json::to_vec(proposal).expect("plain data");
             // Without a leader it is treated as lost.
             let _ = self.raft.propose(Vec::new(), data);
@@ -310,85 +316,85 @@ impl Member {
     /// The next ready batch, if there is anything to do.
     ///
     /// # Panics
-    /// If the previous batch was not completed with [`Self::written`].
-    pub fn turn(&mut self) -> Option<Turn> {
+    /// If the previous batch was not completed with [`Self::on_persisted`].
+    pub fn next_ready(&mut self) -> Option<RaftReady> {
         assert!(self.ready.is_none(), "the previous ready batch is not completed");
-        if self.halted.is_some() {
+        if self.stop_reason.is_some() {
             return None;
         }
         if !self.committed.is_empty() {
-            let hard = Some(self.raft.raft.hard_state());
-            return Some(Turn {
-                write: LogWrite { hard, ..LogWrite::default() },
-                ..Turn::default()
+            let hard_state = Some(self.raft.raft.hard_state());
+            return Some(RaftReady {
+                write: LogWrite { hard_state, ..LogWrite::default() },
+                ..RaftReady::default()
             });
         }
         if self.raft.has_ready() {
             let mut ready = self.raft.ready();
             let messages = ready.take_messages();
-            for answer in ready.take_read_states() {
-                if let Some((request, lease_ms)) = LeaseRequest::decode(&answer.request_ctx)
-                    && request.start == self.start
+            for read_state in ready.take_read_states() {
+                if let Some((request, lease_ms)) = LeaseRequest::decode(&read_state.request_ctx)
+                    && request.start == self.start_id
                 {
-                    self.begins_at = self.begins_at.or(Some(answer.index));
-                    self.answers.push((request.tick, answer.index, lease_ms));
+                    self.catch_up_index = self.catch_up_index.or(Some(read_state.index));
+                    self.lease_responses.push((request.tick, read_state.index, lease_ms));
                 }
             }
             let snapshot = Some(ready.snapshot().clone()).filter(|snapshot| !snapshot.is_empty());
-            let is_written = ready.must_sync() || change_members(ready.committed_entries());
+            let is_written = ready.must_sync() || changes_membership(ready.committed_entries());
             let write = LogWrite {
-                hard: is_written.then(|| self.raft.raft.hard_state()),
+                hard_state: is_written.then(|| self.raft.raft.hard_state()),
                 is_received: snapshot.is_some(),
                 snapshot,
                 entries: ready.take_entries(),
             };
             self.ready = Some((ready, write.clone()));
-            return Some(Turn { send: self.letters(messages), write });
+            return Some(RaftReady { send: self.encode_messages(messages), write });
         }
         let (log, entries_max) = (self.raft.store(), self.tuning.entries_max);
-        if log.kept.entries.len() > entries_max
-            && log.applied > log.kept.base() + (entries_max / 2) as u64
+        if log.persisted.entries.len() > entries_max
+            && log.applied > log.persisted.snapshot_index() + (entries_max / 2) as u64
         {
-            let snapshot = Some(log.snapshot_now().expect("an applied entry is in the log"));
+            let snapshot = Some(log.current_snapshot().expect("an applied entry is in the log"));
             // The commit index on disk must not be lower than the snapshot's.
-            let hard = Some(self.raft.raft.hard_state());
-            let write = LogWrite { hard, snapshot, ..LogWrite::default() };
-            self.raft.mut_store().kept.write(&write);
-            return Some(Turn { write, ..Turn::default() });
+            let hard_state = Some(self.raft.raft.hard_state());
+            let write = LogWrite { hard_state, snapshot, ..LogWrite::default() };
+            self.raft.mut_store().persisted.apply_write(&write);
+            return Some(RaftReady { write, ..RaftReady::default() });
         }
         None
     }
 
     /// Called when the last batch's write is durable.
-    pub fn written(&mut self) -> Outcome {
-        let mut outcome = Outcome::default();
+    pub fn on_persisted(&mut self) -> PersistOutcome {
+        let mut outcome = PersistOutcome::default();
         let Some((mut ready, write)) = self.ready.take() else {
             let committed = std::mem::take(&mut self.committed);
             if !committed.is_empty() {
-                self.raft.mut_store().kept.hard = self.raft.raft.hard_state();
+                self.raft.mut_store().persisted.hard_state = self.raft.raft.hard_state();
                 self.apply(committed, &mut outcome);
                 self.raft.advance_apply();
             }
             return outcome;
         };
         let log = self.raft.mut_store();
-        log.kept.write(&write);
+        log.persisted.apply_write(&write);
         if write.is_received
-            && let Err(error) = log.begin_at_snapshot()
+            && let Err(error) = log.restore_from_snapshot()
         {
-            self.halted = Some(format!("the leader's topology cannot be read: {error}"));
+            self.stop_reason = Some(format!("the leader's topology cannot be read: {error}"));
             return outcome;
         }
-        outcome.send = self.letters(ready.take_persisted_messages());
+        outcome.send = self.encode_messages(ready.take_persisted_messages());
         self.apply(ready.take_committed_entries(), &mut outcome);
-        if self.halted.is_some() {
+        if self.stop_reason.is_some() {
             return outcome;
         }
         let mut light = self.raft.advance(ready);
         let messages = light.take_messages();
-        outcome.send.extend(self.letters(messages));
+        outcome.send.extend(self.encode_messages(messages));
         let committed = light.take_committed_entries();
-        if change_members(&committed) {
+        if changes_membership(&committed) {
             self.committed = committed;
         } else if !committed.is_empty() {
             self.apply(committed, &mut outcome);
@@ -398,16 +404,17 @@ impl Member {
     }
 
     /// Sets the interval between lease requests, in ticks. `None` turns them off.
-    pub fn keep_asking(&mut self, every: Option<u64>) {
-        self.asks = every;
+    pub fn set_renewal_interval(&mut self, interval: Option<u64>) {
+        self.renewal_interval = interval;
     }
 
     /// The tick of the last answered lease request whose commit index has been applied.
-    pub fn last_answer(&mut self) -> Option<u64> {
+    pub fn last_lease_tick(&mut self) -> Option<u64> {
         let applied = self.applied();
-        let known = self.answers.iter().filter(|(_, index, _)| *index <= applied);
-        let last = known.map(|(asked, ..)| *asked).max();
-        self.answers.retain(|(asked, ..)| last.is_none_or(|last| *asked >= last));
+        let known = self.lease_responses.iter().filter(|(_, index, _)| *index <= applied);
+        let last = known.map(|(request_tick, ..)| *request_tick).max();
+        self.lease_responses
+            .retain(|(request_tick, ..)| last.is_none_or(|last| *request_tick >= last));
         last
     }
 
@@ -418,21 +425,24 @@ impl Member {
     }
 
     /// Ignores lease requests from these members from now on.
-    pub(crate) fn refuse_questions(&mut self, of: Vec<u64>) {
-        self.refused = of;
+    pub(crate) fn deny_leases(&mut self, member_ids: Vec<u64>) {
+        self.denied_members = member_ids;
     }
 
     /// Stops taking part in Raft.
-    pub(crate) fn halt(&mut self, why: &str) {
-        self.halted = Some(why.to_owned());
+    pub(crate) fn stop(&mut self, reason: &str) {
+        self.stop_reason = Some(reason.to_owned());
     }
 
     /// Transfers leadership if this member is the leader. With `None`, picks the voter with the
     /// longest log. Returns false if no other voter could lead.
-    pub fn hand_over(&mut self, to: Option<u64>) -> bool {
+    pub fn transfer_leadership(&mut self, to: Option<u64>) -> bool {
         let raft = &self.raft.raft;
-        let voters =
-            self.conf().voters.iter().filter(|voter| **voter != raft.id && self.is_heard(**voter));
+        let voters = self
+            .conf()
+            .voters
+            .iter()
+            .filter(|voter| **voter != raft.id && self.is_reachable(**voter));
         let best =
             voters.max_by_key(|voter| raft.prs().get(**voter).map(|progress| progress.matched));
         let to = to.or(best.copied());
@@ -458,14 +468,14 @@ impl Member {
     /// The leader, if this member has heard from one recently.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
-        Some(self.raft.raft.leader_id).filter(|leader| *leader != 0 && self.halted.is_none())
+        Some(self.raft.raft.leader_id).filter(|leader| *leader != 0 && self.stop_reason.is_none())
     }
 
     /// Whether the topology is as recent as the leader's was when this member found it. A node that
     /// was down may have lost slots meanwhile, and must not serve them.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.begins_at.is_some_and(|index| self.applied() >= index)
+        self.catch_up_index.is_some_and(|index| self.applied() >= index)
     }
 
     /// The current term.
@@ -506,40 +516,40 @@ impl Member {
 
     /// The reason why the member has stopped, if it has.
     #[must_use]
-    pub fn halted(&self) -> Option<&str> {
-        self.halted.as_deref()
+    pub fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.as_deref()
     }
 
     /// Whether this member is the leader or has heard from it recently. A learner keeps its leader
     /// however long that is silent.
     #[must_use]
-    pub fn hears_leader(&self) -> bool {
-        self.leader().is_some_and(|leader| leader == self.id() || self.is_heard(leader))
+    pub fn has_live_leader(&self) -> bool {
+        self.leader().is_some_and(|leader| leader == self.id() || self.is_reachable(leader))
     }
 
-    fn is_heard(&self, member: u64) -> bool {
-        self.heard
+    fn is_reachable(&self, member: u64) -> bool {
+        self.last_heard
             .get(&member)
-            .is_some_and(|heard| self.now - heard < self.tuning.election.start as u64)
+            .is_some_and(|heard| self.now - heard < self.tuning.election_ticks.start as u64)
     }
 
-    fn letters(&mut self, messages: Vec<Message>) -> Vec<Letter> {
-        let mut letters = Vec::new();
+    fn encode_messages(&mut self, messages: Vec<Message>) -> Vec<RaftMessage> {
+        let mut encoded = Vec::new();
         for message in messages {
-            letters.push(Letter::new(&message));
+            encoded.push(RaftMessage::new(&message));
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 // If it gets lost, the next heartbeat shows that the receiver still lacks it.
                 self.raft.report_snapshot(message.to, SnapshotStatus::Finish);
             }
         }
-        letters
+        encoded
     }
 
-    fn apply(&mut self, entries: Vec<Entry>, outcome: &mut Outcome) {
+    fn apply(&mut self, entries: Vec<Entry>, outcome: &mut PersistOutcome) {
         for entry in entries {
             if let Err(error) = self.apply_one(&entry, outcome) {
                 let index = entry.index;
-                self.halted =
+                self.stop_reason =
                     Some(format!("entry {index} of the log needs a newer release: {error}"));
                 return;
             }
@@ -547,11 +557,11 @@ impl Member {
         }
     }
 
-    fn apply_one(&mut self, entry: &Entry, outcome: &mut Outcome) -> Result<(), String> {
+    fn apply_one(&mut self, entry: &Entry, outcome: &mut PersistOutcome) -> Result<(), String> {
         let change = match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => return Ok(()),
             EntryType::EntryNormal => {
-                let proposal: Proposal =
+                let proposal: TopologyProposal =
                     serde_json::from_slice(&entry.data).map_err(|error| error.to_string())?;
                 let topology = Arc::make_mut(&mut self.raft.mut_store().topology);
                 outcome.applied.push((proposal.request, topology.apply(&proposal)));
@@ -570,7 +580,7 @@ impl Member {
     }
 
     /// On the leader, updates the Raft membership to match the topology.
-    fn tend_members(&mut self) {
+    fn reconcile_members(&mut self) {
         let now = self.now;
         let raft = &self.raft.raft;
         if raft.has_pending_conf() || raft.lead_transferee.is_some() {
@@ -578,30 +588,37 @@ impl Member {
         }
         let last = raft.raft_log.last_index();
         let health = |id: u64| {
-            let heard = self.heard.get(&id).copied();
+            let heard = self.last_heard.get(&id).copied();
             let matched = raft.prs().get(id).map_or(0, |progress| progress.matched);
             match heard {
-                _ if id == raft.id => Health::Current,
-                Some(heard) if now - heard >= self.tuning.gone => Health::Gone,
-                Some(_) if self.is_heard(id) && matched + BEHIND_MAX >= last && matched > 0 => {
-                    Health::Current
+                _ if id == raft.id => MemberProgress::Current,
+                Some(heard) if now - heard >= self.tuning.voter_timeout_ticks => {
+                    MemberProgress::Gone
                 }
-                _ => Health::Behind,
+                Some(_)
+                    if self.is_reachable(id)
+                        && matched + LAG_ENTRIES_MAX >= last
+                        && matched > 0 =>
+                {
+                    MemberProgress::Current
+                }
+                _ => MemberProgress::Lagging,
             }
         };
         let nodes = self.topology().nodes();
-        let members = nodes.map(|node| (node.id.raft(), node.addresses.failure_domain())).collect();
+        let members =
+            nodes.map(|node| (node.id.raft_id(), node.addresses.failure_domain())).collect();
         match voters::next(self.conf(), &members, raft.id, health) {
             voters::VoterStep::None => {}
             // If it gets lost, a later tick proposes it again.
             voters::VoterStep::Change(change) => {
                 drop(self.raft.propose_conf_change(Vec::new(), change));
             }
-            voters::VoterStep::HandOver(to) => self.raft.transfer_leader(to),
+            voters::VoterStep::TransferLeadership(to) => self.raft.transfer_leader(to),
         }
         // Silence is counted from the first tick in which a member could have been heard.
         for id in self.conf().voters.clone() {
-            self.heard.entry(id).or_insert(now);
+            self.last_heard.entry(id).or_insert(now);
         }
     }
 
@@ -610,7 +627,7 @@ impl Member {
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
         let log = self.raft.store();
-        let (from, to) = (log.kept.base() + 1, log.applied + 1);
+        let (from, to) = (log.persisted.snapshot_index() + 1, log.applied + 1);
         log.entries(from, to, None, GetEntriesContext::empty(false)).unwrap_or_default()
     }
 }

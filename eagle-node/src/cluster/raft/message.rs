@@ -10,25 +10,25 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 
 /// An encoded Raft message for another member.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Letter {
+pub struct RaftMessage {
     /// The receiver.
     pub to: u64,
     /// The encoded message.
     pub bytes: Vec<u8>,
     /// It is a response to the receiver, or a request to it as the leader.
-    pub is_answer: bool,
+    pub is_response: bool,
 }
 
-impl Letter {
+impl RaftMessage {
     pub(crate) fn new(message: &Message) -> Self {
         let bytes = message.write_to_bytes().expect("a whole message");
-        Self { to: message.to, bytes, is_answer: is_answer(message) }
+        Self { to: message.to, bytes, is_response: is_response(message) }
     }
 }
 
 /// Whether a message is a reaction to one from its receiver. All other messages come from leaders
 /// and candidates.
-pub(crate) fn is_answer(message: &Message) -> bool {
+pub(crate) fn is_response(message: &Message) -> bool {
     !matches!(
         message.get_msg_type(),
         MessageType::MsgAppend
@@ -41,9 +41,9 @@ pub(crate) fn is_answer(message: &Message) -> bool {
 }
 
 /// Decodes another member's message. Returns `None` if it is invalid.
-pub(crate) fn read(bytes: &[u8]) -> Option<Message> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
     let mut message = Message::default();
-    if !LockTable::Letter.is_sound(bytes) || message.merge_from_bytes(bytes).is_err() {
+    if !ProtoType::Message.is_well_formed(bytes) || message.merge_from_bytes(bytes).is_err() {
         return None;
     }
     // raft-rs reads the first entry of these without checking that it exists.
@@ -53,46 +53,47 @@ pub(crate) fn read(bytes: &[u8]) -> Option<Message> {
         return None;
     }
     // It also decodes configuration changes itself.
-    let is_sound = |entry: &raft::eraftpb::Entry| {
-        entry.get_entry_type() == EntryType::EntryNormal || LockTable::Change.is_sound(&entry.data)
+    let is_well_formed = |entry: &raft::eraftpb::Entry| {
+        entry.get_entry_type() == EntryType::EntryNormal
+            || ProtoType::ConfChange.is_well_formed(&entry.data)
     };
-    message.entries.iter().all(is_sound).then_some(message)
+    message.entries.iter().all(is_well_formed).then_some(message)
 }
 
 /// The message types of `eraftpb.proto`, by the nested messages that they contain.
 #[derive(Clone, Copy)]
-enum LockTable {
+enum ProtoType {
     /// Contains entries and a snapshot.
-    Letter,
+    Message,
     /// Contains metadata.
     Snapshot,
     /// Contains the Raft configuration.
     Metadata,
     /// Contains single changes.
-    Change,
+    ConfChange,
     /// Contains no nested message.
-    Nothing,
+    Leaf,
 }
 
-impl LockTable {
+impl ProtoType {
     /// The type of the message in a field. `None` if the field is not a message.
-    fn within(self, field: u32) -> Option<Self> {
+    fn nested_type(self, field: u32) -> Option<Self> {
         match (self, field) {
-            (Self::Letter, 7) | (Self::Metadata, 1) | (Self::Change, 2) => Some(Self::Nothing),
-            (Self::Letter, 9) => Some(Self::Snapshot),
+            (Self::Message, 7) | (Self::Metadata, 1) | (Self::ConfChange, 2) => Some(Self::Leaf),
+            (Self::Message, 9) => Some(Self::Snapshot),
             (Self::Snapshot, 2) => Some(Self::Metadata),
             _ => None,
         }
     }
 
     /// Whether these bytes are well-formed fields without groups.
-    fn is_sound(self, mut bytes: &[u8]) -> bool {
+    fn is_well_formed(self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            let Some(tag) = short_number(&mut bytes) else { return false };
+            let Some(tag) = take_varint32(&mut bytes) else { return false };
             let length = match tag & 7 {
-                0 => number(&mut bytes).map(|_| 0),
+                0 => take_varint(&mut bytes).map(|_| 0),
                 1 => Some(8),
-                2 => short_number(&mut bytes),
+                2 => take_varint32(&mut bytes),
                 5 => Some(4),
                 // The start or end of a group.
                 _ => None,
@@ -102,7 +103,9 @@ impl LockTable {
             else {
                 return false;
             };
-            if tag & 7 == 2 && self.within(tag >> 3).is_some_and(|holds| !holds.is_sound(value)) {
+            if tag & 7 == 2
+                && self.nested_type(tag >> 3).is_some_and(|nested| !nested.is_well_formed(value))
+            {
                 return false;
             }
             bytes = rest;
@@ -112,18 +115,18 @@ impl LockTable {
 }
 
 /// Consumes a tag or a length. Rejects values above 32 bits, which the library would truncate.
-fn short_number(bytes: &mut &[u8]) -> Option<u32> {
-    number(bytes).and_then(|number| u32::try_from(number).ok())
+fn take_varint32(bytes: &mut &[u8]) -> Option<u32> {
+    take_varint(bytes).and_then(|value| u32::try_from(value).ok())
 }
 
 /// Consumes a varint.
-fn number(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     const BYTES_MAX: usize = 10;
     let last = bytes.iter().take(BYTES_MAX).position(|byte| *byte < 0x80)?;
-    let (number, rest) = bytes.split_at(last + 1);
+    let (varint, rest) = bytes.split_at(last + 1);
     *bytes = rest;
     let add = |sum, (at, byte): (usize, &u8)| sum | u64::from(byte & 0x7f) << (7 * at);
-    Some(number.iter().enumerate().fold(0, add))
+    Some(varint.iter().enumerate().fold(0, add))
 }
 
 #[cfg(test)]
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_come_back_as_they_were_sent() {
+    fn raft_messages_survive_a_round_trip() {
         // Data may look like groups. Only nested messages are inspected.
         let mut change = ConfChangeV2::default();
         change.set_changes(vec![ConfChangeSingle::default(); 2].into());
@@ -156,15 +159,15 @@ mod tests {
         for message in
             [message(EntryType::EntryConfChangeV2, change), message(EntryType::EntryNormal, vec![])]
         {
-            assert_eq!(read(&Letter::new(&message).bytes), Some(message));
+            assert_eq!(decode(&RaftMessage::new(&message).bytes), Some(message));
         }
         for kind in [MessageType::MsgPropose, MessageType::MsgReadIndex] {
             let mut empty = Message::default();
             empty.set_msg_type(kind);
-            assert_eq!(read(&Letter::new(&empty).bytes), None, "{kind:?}");
+            assert_eq!(decode(&RaftMessage::new(&empty).bytes), None, "{kind:?}");
         }
-        let cut = &Letter::new(&message(EntryType::EntryNormal, vec![1; 50])).bytes[..40];
-        assert_eq!(read(cut), None);
+        let cut = &RaftMessage::new(&message(EntryType::EntryNormal, vec![1; 50])).bytes[..40];
+        assert_eq!(decode(cut), None);
     }
 
     #[test]
@@ -173,21 +176,22 @@ mod tests {
         // configuration change.
         let groups = [0xa3, 0x01].repeat(1 << 20);
         for fields in [&[][..], &[7], &[9], &[9, 2], &[9, 2, 1]] {
-            let whole = fields.iter().rev().fold(groups.clone(), |inner, at| wrapped(*at, &inner));
-            assert_eq!(read(&whole), None, "{fields:?}");
+            let whole =
+                fields.iter().rev().fold(groups.clone(), |inner, at| encode_field(*at, &inner));
+            assert_eq!(decode(&whole), None, "{fields:?}");
         }
         for kind in [EntryType::EntryConfChange, EntryType::EntryConfChangeV2] {
-            for change in [groups.clone(), wrapped(2, &groups)] {
-                assert_eq!(read(&Letter::new(&message(kind, change)).bytes), None);
+            for change in [groups.clone(), encode_field(2, &groups)] {
+                assert_eq!(decode(&RaftMessage::new(&message(kind, change)).bytes), None);
             }
         }
         // A tag whose upper half the library would ignore.
         let long = [&[0xa3, 0x81, 0x80, 0x80, 0x80, 0x01][..], &groups].concat();
-        assert_eq!(read(&long), None);
+        assert_eq!(decode(&long), None);
     }
 
     /// Encodes these bytes as a length-delimited field.
-    fn wrapped(field: u8, bytes: &[u8]) -> Vec<u8> {
+    fn encode_field(field: u8, bytes: &[u8]) -> Vec<u8> {
         let mut length = bytes.len();
         let mut whole = vec![field << 3 | 2];
         while length >= 0x80 {

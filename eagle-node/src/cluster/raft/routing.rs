@@ -16,42 +16,48 @@ use std::collections::BTreeMap;
 
 /// Ticks of silence after which a route counts as broken. This is shorter than the election
 /// timeout, so a broken link does not depose the leader.
-const SILENT: u64 = 5;
+const SILENT_TICKS: u64 = 5;
 
 /// The state of a member's routes to the other members.
 #[derive(Debug, Default)]
-pub(crate) struct Ways {
-    ways: BTreeMap<u64, Way>,
+pub(crate) struct RouteTable {
+    routes: BTreeMap<u64, PeerRoute>,
 }
 
 /// When messages from one member last arrived.
 #[derive(Debug, Default)]
-struct Way {
+struct PeerRoute {
     /// The last direct message.
-    heard: Option<u64>,
+    direct_at: Option<u64>,
     /// The last direct response.
-    answered: Option<u64>,
+    response_at: Option<u64>,
     /// The last forwarded message, and the member that forwarded it.
-    passed: Option<(u64, u64)>,
+    forwarded: Option<(u64, u64)>,
 }
 
 /// The routes chosen for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Choice {
+pub(crate) struct RouteChoice {
     /// Send it directly to its receiver.
-    pub(crate) is_straight: bool,
+    pub(crate) is_direct: bool,
     /// Send it to this member, which forwards it.
-    pub(crate) by: Option<u64>,
+    pub(crate) via: Option<u64>,
 }
 
-impl Ways {
+impl RouteTable {
     /// Records a message that arrived directly or via another member.
-    pub(crate) fn hear(&mut self, author: u64, by: Option<u64>, is_answer: bool, now: u64) {
-        let way = self.ways.entry(author).or_default();
-        match by {
-            Some(by) => way.passed = Some((by, now)),
-            None if is_answer => (way.heard, way.answered) = (Some(now), Some(now)),
-            None => way.heard = Some(now),
+    pub(crate) fn record_message(
+        &mut self,
+        author: u64,
+        via: Option<u64>,
+        is_response: bool,
+        now: u64,
+    ) {
+        let route = self.routes.entry(author).or_default();
+        match via {
+            Some(via) => route.forwarded = Some((via, now)),
+            None if is_response => (route.direct_at, route.response_at) = (Some(now), Some(now)),
+            None => route.direct_at = Some(now),
         }
     }
 
@@ -59,29 +65,31 @@ impl Ways {
     pub(crate) fn choose(
         &self,
         to: u64,
-        is_answer: bool,
+        is_response: bool,
         others: &[u64],
         now: u64,
         rng: &mut fastrand::Rng,
-    ) -> Choice {
-        let is_fresh = |at: Option<u64>| at.is_some_and(|at| now - at < SILENT);
-        let way = self.ways.get(&to);
-        if is_answer {
-            let passed = way.and_then(|way| way.passed).filter(|(by, at)| {
+    ) -> RouteChoice {
+        let is_fresh = |at: Option<u64>| at.is_some_and(|at| now - at < SILENT_TICKS);
+        let route = self.routes.get(&to);
+        if is_response {
+            let forwarded = route.and_then(|route| route.forwarded).filter(|(via, at)| {
                 // A forgotten node forwards nothing.
-                is_fresh(Some(*at)) && others.contains(by)
+                is_fresh(Some(*at)) && others.contains(via)
             });
-            let is_straight = passed.is_none() || is_fresh(way.and_then(|way| way.heard));
-            return Choice { is_straight, by: passed.map(|(by, _)| by) };
+            let is_direct =
+                forwarded.is_none() || is_fresh(route.and_then(|route| route.direct_at));
+            return RouteChoice { is_direct, via: forwarded.map(|(via, _)| via) };
         }
-        if is_fresh(way.and_then(|way| way.answered)) {
-            return Choice { is_straight: true, by: None };
+        if is_fresh(route.and_then(|route| route.response_at)) {
+            return RouteChoice { is_direct: true, via: None };
         }
         let others: Vec<u64> = others.iter().copied().filter(|other| *other != to).collect();
-        let answers = |other: &u64| is_fresh(self.ways.get(other).and_then(|way| way.answered));
-        let able: Vec<u64> = others.iter().copied().filter(answers).collect();
-        let by = rng.choice(if able.is_empty() { others } else { able });
-        Choice { is_straight: true, by }
+        let responds =
+            |other: &u64| is_fresh(self.routes.get(other).and_then(|route| route.response_at));
+        let responsive: Vec<u64> = others.iter().copied().filter(responds).collect();
+        let via = rng.choice(if responsive.is_empty() { others } else { responsive });
+        RouteChoice { is_direct: true, via }
     }
 }
 
@@ -90,34 +98,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_take_a_detour_until_an_answer_comes_straight() {
+    fn messages_take_a_detour_until_a_direct_response_arrives() {
         // The leader sends to 2. Member 3 responds to it, 4 does not.
-        let (mut ways, mut rng) = (Ways::default(), fastrand::Rng::with_seed(1));
-        let straight = Choice { is_straight: true, by: None };
-        let mut choose =
-            |ways: &Ways, is_answer, now| ways.choose(2, is_answer, &[2, 3, 4], now, &mut rng);
-        ways.hear(2, None, true, 10);
-        assert_eq!(choose(&ways, false, 10 + SILENT - 1), straight);
-        ways.hear(3, None, true, 10 + SILENT);
-        let both = Choice { is_straight: true, by: Some(3) };
-        assert_eq!(choose(&ways, false, 10 + SILENT), both);
+        let (mut routes, mut rng) = (RouteTable::default(), fastrand::Rng::with_seed(1));
+        let direct = RouteChoice { is_direct: true, via: None };
+        let mut choose = |routes: &RouteTable, is_response, now| {
+            routes.choose(2, is_response, &[2, 3, 4], now, &mut rng)
+        };
+        routes.record_message(2, None, true, 10);
+        assert_eq!(choose(&routes, false, 10 + SILENT_TICKS - 1), direct);
+        routes.record_message(3, None, true, 10 + SILENT_TICKS);
+        let both = RouteChoice { is_direct: true, via: Some(3) };
+        assert_eq!(choose(&routes, false, 10 + SILENT_TICKS), both);
         // A message that is not a response proves only one direction.
-        ways.hear(2, None, false, 10 + SILENT);
-        assert_eq!(choose(&ways, false, 10 + SILENT), both);
+        routes.record_message(2, None, false, 10 + SILENT_TICKS);
+        assert_eq!(choose(&routes, false, 10 + SILENT_TICKS), both);
     }
 
     #[test]
-    fn an_answer_goes_the_ways_on_which_its_asker_is_heard() {
+    fn a_response_takes_the_routes_on_which_requests_arrive() {
         // At first nothing is known. Then the requester is heard via 3, then on both routes.
-        let (mut ways, mut rng) = (Ways::default(), fastrand::Rng::with_seed(1));
-        let mut choose = |ways: &Ways, now| ways.choose(2, true, &[2, 3, 4], now, &mut rng);
-        assert_eq!(choose(&ways, 1), Choice { is_straight: true, by: None });
-        ways.hear(2, Some(3), false, 10);
-        assert_eq!(choose(&ways, 10), Choice { is_straight: false, by: Some(3) });
-        ways.hear(2, None, false, 11);
-        assert_eq!(choose(&ways, 11), Choice { is_straight: true, by: Some(3) });
-        ways.hear(2, Some(5), false, 11);
-        assert_eq!(choose(&ways, 11), Choice { is_straight: true, by: None }, "5 is no member");
-        assert_eq!(choose(&ways, 10 + SILENT), Choice { is_straight: true, by: None });
+        let (mut routes, mut rng) = (RouteTable::default(), fastrand::Rng::with_seed(1));
+        let mut choose =
+            |routes: &RouteTable, now| routes.choose(2, true, &[2, 3, 4], now, &mut rng);
+        assert_eq!(choose(&routes, 1), RouteChoice { is_direct: true, via: None });
+        routes.record_message(2, Some(3), false, 10);
+        assert_eq!(choose(&routes, 10), RouteChoice { is_direct: false, via: Some(3) });
+        routes.record_message(2, None, false, 11);
+        assert_eq!(choose(&routes, 11), RouteChoice { is_direct: true, via: Some(3) });
+        routes.record_message(2, Some(5), false, 11);
+        assert_eq!(
+            choose(&routes, 11),
+            RouteChoice { is_direct: true, via: None },
+            "5 is no member"
+        );
+        assert_eq!(choose(&routes, 10 + SILENT_TICKS), RouteChoice { is_direct: true, via: None });
     }
 }

@@ -20,75 +20,75 @@ use redb::{BackendError, StorageBackend, backends::FileBackend};
 
 /// A file that records failed syncs. See the [module](self).
 #[derive(Debug)]
-pub(super) struct Medium {
+pub(super) struct StoreBackend {
     file: FileBackend,
     has_failed: Arc<AtomicBool>,
 }
 
-type Result<T> = std::result::Result<T, BackendError>;
+type BackendResult<T> = std::result::Result<T, BackendError>;
 
-impl Medium {
+impl StoreBackend {
     /// Opens or creates a file. `has_failed` is set when a sync fails.
     pub(super) fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
-        forget(&file);
+        drop_page_cache(&file);
         Ok(Self { file: FileBackend::new(file), has_failed: Arc::clone(has_failed) })
     }
 }
 
 /// Drops a file's clean pages from the page cache, so that reads come from the disk.
-fn forget(file: &File) {
+fn drop_page_cache(file: &File) {
     // SAFETY: no memory is passed. The advice may be ignored.
     let _ = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
-impl StorageBackend for Medium {
-    fn len(&self) -> Result<u64> {
+impl StorageBackend for StoreBackend {
+    fn len(&self) -> BackendResult<u64> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> Result<()> {
+    fn sync_data(&self) -> BackendResult<()> {
         self.file.sync_data().inspect_err(|_| self.has_failed.store(true, Ordering::Release))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         self.file.write(offset, data)
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self) -> BackendResult<()> {
         self.file.close()
     }
 
-    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool> {
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.try_lock_range(start, end)
     }
 
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool> {
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.try_lock_shared_range(start, end)
     }
 
-    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<()> {
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.lock_range(start, end)
     }
 
-    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<()> {
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.lock_shared_range(start, end)
     }
 
-    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<()> {
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.unlock_range(start, end)
     }
 
-    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool> {
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.query_lock_range(start, end)
     }
 }

@@ -25,15 +25,15 @@ use raft::eraftpb::{
 use crate::topology::FailureDomain;
 
 /// The failure domain of each node in the topology, by Raft ID.
-type Members<'t> = BTreeMap<u64, FailureDomain<'t>>;
+type MemberDomains<'t> = BTreeMap<u64, FailureDomain<'t>>;
 
 /// A member's state as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum MemberProgress {
     /// It responds and its log is up to date.
     Current,
     /// Its log lags, or it has been silent briefly.
-    Behind,
+    Lagging,
     /// It has been silent for a long time.
     Gone,
 }
@@ -46,15 +46,15 @@ pub(super) enum VoterStep {
     /// Propose this change.
     Change(ConfChangeV2),
     /// Transfer leadership to this voter, because the leader is no longer in the cluster.
-    HandOver(u64),
+    TransferLeadership(u64),
 }
 
 /// The next step towards a Raft group of `members`.
 pub(super) fn next(
     conf: &ConfState,
-    members: &Members<'_>,
+    members: &MemberDomains<'_>,
     me: u64,
-    health: impl Fn(u64) -> Health,
+    health: impl Fn(u64) -> MemberProgress,
 ) -> VoterStep {
     if !conf.voters_outgoing.is_empty() {
         // The previous change is still in progress.
@@ -72,7 +72,7 @@ pub(super) fn next(
                 .map(|id| (ConfChangeType::RemoveNode, *id)),
         );
     } else if let Some(next) = wanted.iter().find(|id| voters.contains(id)) {
-        return VoterStep::HandOver(*next);
+        return VoterStep::TransferLeadership(*next);
     } else {
         wanted.insert(me);
     }
@@ -99,34 +99,35 @@ pub(super) fn next(
 fn wanted(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,
-    members: &Members<'_>,
+    members: &MemberDomains<'_>,
     me: u64,
-    health: impl Fn(u64) -> Health,
+    health: impl Fn(u64) -> MemberProgress,
 ) -> BTreeSet<u64> {
     let rank = |id: &u64| match (voters.contains(id), health(*id)) {
         _ if *id == me => Some(0),
-        (true, Health::Current | Health::Behind) => Some(1),
-        (false, Health::Current) if learners.contains(id) => Some(2),
-        (true, Health::Gone) => Some(3),
+        (true, MemberProgress::Current | MemberProgress::Lagging) => Some(1),
+        (false, MemberProgress::Current) if learners.contains(id) => Some(2),
+        (true, MemberProgress::Gone) => Some(3),
         (false, _) => None,
     };
-    let mut able: Vec<(i32, u64)> =
+    let mut eligible: Vec<(i32, u64)> =
         members.keys().filter_map(|id| Some((rank(id)?, *id))).collect();
-    able.sort_unstable();
-    let able: Vec<u64> = able.into_iter().map(|(_, id)| id).collect();
-    let most = match members.len() {
+    eligible.sort_unstable();
+    let eligible: Vec<u64> = eligible.into_iter().map(|(_, id)| id).collect();
+    let voters_max = match members.len() {
         0..=2 => 1,
         3 | 4 => 3,
         _ => 5,
     };
-    let count = most.min(able.len());
+    let count = voters_max.min(eligible.len());
     let count = if count % 2 == 0 { count.saturating_sub(1) } else { count };
-    let choose = |count| spread(&able, count, members, me, &health);
+    let choose = |count| spread_voters(&eligible, count, members, me, &health);
     let chosen = choose(count);
     if count == 5 && has_majority(&chosen, members) != [false; 2] {
         let fewer = choose(3);
         // A lagging voter may be dead. Two of those among three would stop the cluster.
-        let is_safe = fewer == *voters || fewer.iter().all(|id| health(*id) == Health::Current);
+        let is_safe =
+            fewer == *voters || fewer.iter().all(|id| health(*id) == MemberProgress::Current);
         if is_safe && has_majority(&fewer, members) < has_majority(&chosen, members) {
             return fewer;
         }
@@ -136,12 +137,12 @@ fn wanted(
 
 /// Takes the first `count` of `ranked`, and swaps them for later ones while that improves the
 /// spread.
-fn spread(
+fn spread_voters(
     ranked: &[u64],
     count: usize,
-    members: &Members<'_>,
+    members: &MemberDomains<'_>,
     me: u64,
-    health: impl Fn(u64) -> Health,
+    health: impl Fn(u64) -> MemberProgress,
 ) -> BTreeSet<u64> {
     let mut chosen: BTreeSet<u64> = ranked[..count].iter().copied().collect();
     loop {
@@ -151,8 +152,9 @@ fn spread(
             let rest = || chosen.iter().copied().filter(|id| *id != old);
             let before = count_colocated(old, rest(), members);
             // A lagging member never displaces one that responds.
-            let is_able = |id: &u64| !chosen.contains(id) && health(*id) == Health::Current;
-            let others = ranked.iter().copied().enumerate().filter(|(_, id)| is_able(id));
+            let is_eligible =
+                |id: &u64| !chosen.contains(id) && health(*id) == MemberProgress::Current;
+            let others = ranked.iter().copied().enumerate().filter(|(_, id)| is_eligible(id));
             let best = others.map(|(rank, id)| (count_colocated(id, rest(), members), rank, id));
             if let Some((after, rank, new)) = best.min().filter(|(after, ..)| *after < before) {
                 swaps.push((before, Reverse((after, rank)), old_rank, old, new));
@@ -169,16 +171,16 @@ fn spread(
 fn count_colocated(
     id: u64,
     others: impl Iterator<Item = u64>,
-    members: &Members<'_>,
+    members: &MemberDomains<'_>,
 ) -> [usize; 2] {
     others.fold([0; 2], |counts, other| {
-        let [zone, host] = members[&id].shares(members[&other]).map(usize::from);
+        let [zone, host] = members[&id].overlap_with(members[&other]).map(usize::from);
         [counts[0] + zone, counts[1] + host]
     })
 }
 
 /// Whether some zone has a majority of these voters, and whether some host has.
-fn has_majority(voters: &BTreeSet<u64>, members: &Members<'_>) -> [bool; 2] {
+fn has_majority(voters: &BTreeSet<u64>, members: &MemberDomains<'_>) -> [bool; 2] {
     let count = |id: &u64| count_colocated(*id, voters.iter().copied(), members);
     [0, 1].map(|level| voters.iter().any(|id| 2 * count(id)[level] > voters.len()))
 }
@@ -196,13 +198,14 @@ mod tests {
         gone: &[u64],
     ) -> (Vec<u64>, Vec<u64>, Option<u64>) {
         let mut conf = ConfState { voters: voters.to_vec(), ..ConfState::default() };
-        let members: Members<'_> =
+        let members: MemberDomains<'_> =
             members.iter().map(|id| (*id, FailureDomain::default())).collect();
-        let health = |id| if gone.contains(&id) { Health::Gone } else { Health::Current };
+        let health =
+            |id| if gone.contains(&id) { MemberProgress::Gone } else { MemberProgress::Current };
         for _ in 0..10 {
             let change = match next(&conf, &members, me, health) {
                 VoterStep::None => return (conf.voters, conf.learners, None),
-                VoterStep::HandOver(to) => return (conf.voters, conf.learners, Some(to)),
+                VoterStep::TransferLeadership(to) => return (conf.voters, conf.learners, Some(to)),
                 VoterStep::Change(change) => change,
             };
             for change in change.changes.iter() {
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_is_gone_makes_place_for_a_learner() {
+    fn a_dead_voter_is_replaced_by_a_learner() {
         // Only if a learner is available. A forgotten node is removed.
         assert_eq!(settle(&[1, 2, 3], &[1, 2, 3, 4], 1, &[3]), (vec![1, 2, 4], vec![3], None));
         assert_eq!(settle(&[1, 2, 3], &[1, 2, 3], 1, &[3]), (vec![1, 2, 3], vec![], None));
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_forgotten_lets_another_lead() {
+    fn a_forgotten_leader_transfers_its_leadership() {
         // If there is no other voter yet, a learner is promoted first.
         assert_eq!(settle(&[1, 2, 3], &[2, 3], 1, &[]), (vec![1, 2, 3], vec![], Some(2)));
         assert_eq!(settle(&[1], &[2], 1, &[]), (vec![1, 2], vec![], Some(2)));

@@ -6,59 +6,65 @@ use std::collections::BTreeMap;
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{command::args::is, error::Error, slot::SlotId};
 
-use super::{INVALID_SLOT, node, slot, unknown_node, view};
+use super::{INVALID_SLOT, node, parse_slot, unknown_node, view};
 use crate::{
     config::Config,
     core::{
         Core,
         call::{
-            Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, merge_ok, refuse,
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+            merge_ok, reply_error,
         },
-        jobs::{ClusterChange, Task},
+        jobs::{ClusterChange, JobTask},
     },
-    shared::cluster::{PoolState, View},
-    topology::{Entry, NodeId, SlotNumber, SlotSet},
+    shared::cluster::{ClusterView, PoolState},
+    topology::{NodeId, SlotNumber, SlotSet, TopologyEntry},
 };
 
-const fn change(begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<Begin, Error>) -> NodeRun {
-    NodeRun::Every { begin, each: follow, merge: merge_ok }
+const fn change_handler(
+    begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<StartOutcome, Error>,
+) -> NodeHandler {
+    NodeHandler::AllCores { begin, per_core: refresh_topology, merge: merge_ok }
 }
 
-pub(super) const ADD_SLOTS: NodeRun = change(add_slots);
-pub(super) const DELETE_SLOTS: NodeRun =
-    NodeRun::Every { begin: delete_slots, each: free_slots, merge: merge_ok };
-pub(super) const FLUSH_SLOTS: NodeRun = change(flush_slots);
-pub(super) const FORGET: NodeRun = change(forget);
-pub(super) const MEET: NodeRun = change(meet);
-pub(super) const FAILOVER: NodeRun = change(failover);
-pub(super) const REPLICATE: NodeRun = change(replicate);
-pub(super) const RESET: NodeRun = change(reset);
-pub(super) const SET_EPOCH: NodeRun = change(set_epoch);
-pub(super) const SET_SLOT: NodeRun = change(set_slot);
-pub(super) const BUMP_EPOCH: NodeRun =
-    NodeRun::Every { begin: bump_epoch, each: follow, merge: say_bumped };
+pub(super) const ADD_SLOTS: NodeHandler = change_handler(add_slots);
+pub(super) const DELETE_SLOTS: NodeHandler =
+    NodeHandler::AllCores { begin: delete_slots, per_core: release_slots, merge: merge_ok };
+pub(super) const FLUSH_SLOTS: NodeHandler = change_handler(flush_slots);
+pub(super) const FORGET: NodeHandler = change_handler(forget);
+pub(super) const MEET: NodeHandler = change_handler(meet);
+pub(super) const FAILOVER: NodeHandler = change_handler(failover);
+pub(super) const REPLICATE: NodeHandler = change_handler(replicate);
+pub(super) const RESET: NodeHandler = change_handler(reset);
+pub(super) const SET_EPOCH: NodeHandler = change_handler(set_epoch);
+pub(super) const SET_SLOT: NodeHandler = change_handler(set_slot);
+pub(super) const BUMP_EPOCH: NodeHandler = NodeHandler::AllCores {
+    begin: bump_epoch,
+    per_core: refresh_topology,
+    merge: merge_bump_epoch,
+};
 
 /// Each core adopts the new topology before the client gets its reply.
-fn follow(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    core.follow_cluster(call.now);
-    CoreReport { core: core.id(), part: Report::Done }
+fn refresh_topology(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    core.update_cluster_view(call.now);
+    CoreReport { core: core.id(), payload: ReportPayload::Done }
 }
 
-fn log(_: &Config, args: Args<'_>) {
-    let words: Vec<_> = args.iter().skip(1).take(4).map(String::from_utf8_lossy).collect();
+fn log_change(_: &Config, args: Args<'_>) {
+    let shown_args: Vec<_> = args.iter().skip(1).take(4).map(String::from_utf8_lossy).collect();
     let more = if args.len() > 5 { " ..." } else { "" };
-    tracing::info!("a client has changed the cluster: {}{more}", words.join(" "));
+    tracing::info!("a client has changed the cluster: {}{more}", shown_args.join(" "));
 }
 
 /// Proposes a change to the control plane.
-fn ask(entry: Entry) -> Begin {
-    Begin::BackgroundJob(Task::Cluster(vec![ClusterChange::Change(entry)]), log)
+fn propose(entry: TopologyEntry) -> StartOutcome {
+    StartOutcome::BackgroundJob(JobTask::Cluster(vec![ClusterChange::Change(entry)]), log_change)
 }
 
 /// Replies with the given error line.
-fn say(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> Begin {
-    refuse(core, call, line.as_bytes());
-    Begin::Replied
+fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> StartOutcome {
+    reply_error(core, call, line.as_bytes());
+    StartOutcome::Replied
 }
 
 /// Parses the slot arguments, given singly or as ranges.
@@ -74,7 +80,7 @@ fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
             return Err(Error::Arity(name));
         }
         for at in (2..args.len()).step_by(2) {
-            let (first, last) = (slot(&args[at])?.get(), slot(&args[at + 1])?.get());
+            let (first, last) = (parse_slot(&args[at])?.get(), parse_slot(&args[at + 1])?.get());
             if first > last {
                 let line =
                     format!("ERR start slot number {first} is greater than end slot number {last}");
@@ -83,86 +89,92 @@ fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
             slots.extend((first..=last).filter_map(SlotId::new));
         }
     } else {
-        for word in args.from(2) {
-            slots.push(slot(word)?);
+        for arg in args.from(2) {
+            slots.push(parse_slot(arg)?);
         }
     }
     let set: SlotSet = slots.iter().copied().collect();
     if set.len() < slots.len() {
         let mut seen = [false; eagle_shard::slot::SLOT_COUNT];
-        let twice = slots.iter().find(|slot| std::mem::replace(&mut seen[slot.index()], true));
-        let number = twice.map_or(0, |slot| slot.get());
+        let duplicate = slots.iter().find(|slot| std::mem::replace(&mut seen[slot.index()], true));
+        let number = duplicate.map_or(0, |slot| slot.get());
         return Ok(Err(format!("ERR Slot {number} specified multiple times")));
     }
     Ok(Ok(set))
 }
 
-fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let slots = match slots(call.args)? {
         Ok(slots) => slots,
-        Err(line) => return Ok(say(core, call, &line)),
+        Err(line) => return Ok(reject(core, call, &line)),
     };
     // Slots that DELSLOTS released on this node are taken from their owners. This is how `redis-cli
     // --cluster fix` assigns a slot to the node that has its keys.
     let mut owners: BTreeMap<Option<NodeId>, Vec<SlotId>> = BTreeMap::new();
     for slot in slots.iter() {
         let owner = view.topology.owner(slot);
-        if owner.is_some_and(|owner| !core.may_take(slot, owner, call.now)) {
-            return Ok(say(core, call, &format!("ERR Slot {} is already busy", slot.get())));
+        if owner.is_some_and(|owner| !core.may_claim_slot(slot, owner, call.now)) {
+            return Ok(reject(core, call, &format!("ERR Slot {} is already busy", slot.get())));
         }
         owners.entry(owner).or_default().push(slot);
     }
-    let take = |(from, slots): (_, Vec<SlotId>)| {
+    let assign = |(from, slots): (_, Vec<SlotId>)| {
         let slots = slots.into_iter().collect();
-        ClusterChange::Change(Entry::SlotAssign { slots, from, to: Some(view.me) })
+        ClusterChange::Change(TopologyEntry::SlotAssign { slots, from, to: Some(view.me) })
     };
-    Ok(Begin::BackgroundJob(Task::Cluster(owners.into_iter().map(take).collect()), log))
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::Cluster(owners.into_iter().map(assign).collect()),
+        log_change,
+    ))
 }
 
-fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let slots = match slots(call.args)? {
         Ok(slots) => slots,
-        Err(line) => return Ok(say(core, call, &line)),
+        Err(line) => return Ok(reject(core, call, &line)),
     };
     if let Some(free) = slots.iter().find(|slot| view.topology.owner(*slot).is_none()) {
         let line = format!("ERR Slot {} is already unassigned", free.get());
-        return Ok(say(core, call, &line));
+        return Ok(reject(core, call, &line));
     }
     let is_own = |slot: &SlotId| view.topology.owner(*slot) == Some(view.me);
     let own: SlotSet = slots.iter().filter(is_own).collect();
     if own.is_empty() {
-        return Ok(Begin::FanOut);
+        return Ok(StartOutcome::FanOut);
     }
-    Ok(ask(Entry::SlotAssign { slots: own, from: Some(view.me), to: None }))
+    Ok(propose(TopologyEntry::SlotAssign { slots: own, from: Some(view.me), to: None }))
 }
 
 /// In Redis, DELSLOTS makes only the local node forget the slot's owner, until it learns it again,
 /// and ADDSLOTS can claim the slot meanwhile. To emulate that, each core remembers the released
 /// slots for a while.
-fn free_slots(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let report = follow(core, call);
+fn release_slots(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    let report = refresh_topology(core, call);
     if let Ok(Ok(slots)) = slots(call.args) {
-        core.free_slots(&slots, call.now);
+        core.mark_slots_claimable(&slots, call.now);
     }
     report
 }
 
-fn not_owner(slot: SlotId) -> String {
+fn not_owner_error(slot: SlotId) -> String {
     format!("ERR I'm not the owner of hash slot {}", slot.get())
 }
 
-fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn flush_slots(core: &mut Core, _: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let slots = view.topology.slots_of(view.me);
-    let entry = Entry::SlotAssign { slots, from: Some(view.me), to: None };
+    let entry = TopologyEntry::SlotAssign { slots, from: Some(view.me), to: None };
     let cluster_change = Box::new(ClusterChange::Change(entry));
-    let why = "ERR DB must be empty to perform CLUSTER FLUSHSLOTS.".to_owned();
-    Ok(Begin::BackgroundJob(Task::ClusterIfEmpty { slot: None, why, cluster_change }, log))
+    let error_line = "ERR DB must be empty to perform CLUSTER FLUSHSLOTS.".to_owned();
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
+        log_change,
+    ))
 }
 
-fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     match node(&view, &call.args[2]) {
         None => {
@@ -170,68 +182,75 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
             // cluster-wide.
             let id = std::str::from_utf8(&call.args[2]).ok().and_then(|name| name.parse().ok());
             if !id.is_some_and(|id| core.has_left_cluster(id)) {
-                return Ok(say(core, call, &unknown_node(&call.args[2])));
+                return Ok(reject(core, call, &unknown_node(&call.args[2])));
             }
             call.reply.ok();
-            Ok(Begin::Replied)
+            Ok(StartOutcome::Replied)
         }
         Some(id) if id == view.me => {
             Err(Error::Line("ERR I tried hard but I can't forget myself..."))
         }
-        Some(node) => Ok(ask(Entry::NodeForget { node })),
+        Some(node) => Ok(propose(TopologyEntry::NodeForget { node })),
     }
 }
 
-fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const BUS_OFFSET: i64 = 10_000;
     view(core)?;
     let text = |at: usize| String::from_utf8_lossy(&call.args[at]).into_owned();
     let host = text(2);
     let Some(port) = number::parse_i64(&call.args[3]) else {
         let line = format!("ERR Invalid TCP base port specified: {}", text(3));
-        return Ok(say(core, call, &line));
+        return Ok(reject(core, call, &line));
     };
     let bus_port = match call.args.get(4).map(number::parse_i64) {
         Some(Some(port)) => port,
         None => port + BUS_OFFSET,
         Some(None) => {
             let line = format!("ERR Invalid bus port specified: {}", text(4));
-            return Ok(say(core, call, &line));
+            return Ok(reject(core, call, &line));
         }
     };
     let valid = |port: i64| u16::try_from(port).ok().filter(|port| *port > 0);
     let (Some(port), Some(bus_port), false) = (valid(port), valid(bus_port), host.is_empty())
     else {
         let line = format!("ERR Invalid node address specified: {host}:{}", text(3));
-        return Ok(say(core, call, &line));
+        return Ok(reject(core, call, &line));
     };
-    Ok(Begin::BackgroundJob(Task::Cluster(vec![ClusterChange::Meet { host, port, bus_port }]), log))
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::Cluster(vec![ClusterChange::Meet { host, port, bus_port }]),
+        log_change,
+    ))
 }
 
-fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let is_hard = match call.args.get(2) {
         None => false,
-        Some(word) if is(word, "SOFT") && call.args.len() == 3 => false,
-        Some(word) if is(word, "HARD") && call.args.len() == 3 => true,
+        Some(arg) if is(arg, "SOFT") && call.args.len() == 3 => false,
+        Some(arg) if is(arg, "HARD") && call.args.len() == 3 => true,
         Some(_) => return Err(Error::Syntax),
     };
     let cluster_change = ClusterChange::Reset { is_hard };
     let group = view.topology.group_of(view.me);
-    if group.map_or(!core.config().replica.of.is_empty(), |group| group.primary != view.me) {
+    if group.map_or(!core.config().replica.primary.is_empty(), |group| group.primary != view.me) {
         // The primary has the keys. This replica deletes its copy after it has left.
-        return Ok(Begin::BackgroundJob(Task::Cluster(vec![cluster_change]), log));
+        return Ok(StartOutcome::BackgroundJob(JobTask::Cluster(vec![cluster_change]), log_change));
     }
-    let why = "ERR CLUSTER RESET can't be called with master nodes containing keys".to_owned();
+    let error_line =
+        "ERR CLUSTER RESET can't be called with master nodes containing keys".to_owned();
     let cluster_change = Box::new(cluster_change);
-    Ok(Begin::BackgroundJob(Task::ClusterIfEmpty { slot: None, why, cluster_change }, log))
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
+        log_change,
+    ))
 }
 
-fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let epoch = number::parse_i64(&call.args[2]).ok_or(Error::NotInteger)?;
     let Ok(epoch) = u64::try_from(epoch) else {
-        return Ok(say(core, call, &format!("ERR Invalid config epoch specified: {epoch}")));
+        return Ok(reject(core, call, &format!("ERR Invalid config epoch specified: {epoch}")));
     };
     if view.topology.nodes().count() > 1 {
         return Err(Error::Line(
@@ -239,87 +258,91 @@ fn set_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
              node.",
         ));
     }
-    Ok(ask(Entry::GroupEpoch { node: view.me, epoch: Some(epoch) }))
+    Ok(propose(TopologyEntry::GroupEpoch { node: view.me, epoch: Some(epoch) }))
 }
 
-fn bump_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn bump_epoch(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
     let epoch = epoch(&view);
     if epoch > 0 && epoch == view.topology.epoch() {
         call.reply.simple(&format!("STILL {epoch}"));
-        return Ok(Begin::Replied);
+        return Ok(StartOutcome::Replied);
     }
-    Ok(ask(Entry::GroupEpoch { node: view.me, epoch: None }))
+    Ok(propose(TopologyEntry::GroupEpoch { node: view.me, epoch: None }))
 }
 
-fn epoch(view: &View) -> u64 {
+fn epoch(view: &ClusterView) -> u64 {
     view.topology.group_of(view.me).map_or(0, |group| group.epoch)
 }
 
-fn say_bumped(core: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+fn merge_bump_epoch(core: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let epoch = core.cluster().map_or(0, |(view, _)| epoch(view));
     reply.simple(&format!("BUMPED {epoch}"));
 }
 
-fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const INVALID: Error =
         Error::Line("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP");
     let (view, _) = view(core)?;
-    let is_primary = |id: NodeId| view.topology.group_of(id).is_none_or(|of| of.primary == id);
+    let is_primary =
+        |id: NodeId| view.topology.group_of(id).is_none_or(|group| group.primary == id);
     if !is_primary(view.me) {
         return Err(Error::Line("ERR You can use SETSLOT only with masters."));
     }
-    let slot = slot(&call.args[2]).map_err(|_| INVALID_SLOT)?;
+    let slot = parse_slot(&call.args[2]).map_err(|_| INVALID_SLOT)?;
     let (number, owner, me) = (SlotNumber(slot), view.topology.owner(slot), view.me);
     let action = &call.args[3];
     if is(action, "STABLE") && call.args.len() == 4 {
-        return Ok(ask(Entry::SlotStable { slot: number, node: me }));
+        return Ok(propose(TopologyEntry::SlotStable { slot: number, node: me }));
     }
     let Some(name) = call.args.get(4).filter(|_| call.args.len() == 5) else { return Err(INVALID) };
     let found = node(&view, name);
     if is(action, "NODE") {
-        let Some(to) = found else { return Ok(say(core, call, &unknown_node(name))) };
+        let Some(to) = found else { return Ok(reject(core, call, &unknown_node(name))) };
         if !is_primary(to) {
             return Err(Error::Line("ERR Target node is not a master"));
         }
-        if owner == Some(to) && view.topology.moving(slot).is_none() {
+        if owner == Some(to) && view.topology.migrating(slot).is_none() {
             call.reply.ok();
-            return Ok(Begin::Replied);
+            return Ok(StartOutcome::Replied);
         }
         if owner == Some(to) {
-            return Ok(ask(Entry::SlotStable { slot: number, node: me }));
+            return Ok(propose(TopologyEntry::SlotStable { slot: number, node: me }));
         }
-        let entry =
-            Entry::SlotAssign { slots: [slot].into_iter().collect(), from: owner, to: Some(to) };
+        let entry = TopologyEntry::SlotAssign {
+            slots: [slot].into_iter().collect(),
+            from: owner,
+            to: Some(to),
+        };
         if owner != Some(me) {
-            return Ok(ask(entry));
+            return Ok(propose(entry));
         }
-        let why = format!(
+        let error_line = format!(
             "ERR Can't assign hashslot {} to a different node while I still hold keys for this \
              hash slot.",
             slot.get()
         );
-        let task = Task::ClusterIfEmpty {
+        let task = JobTask::ClusterIfEmpty {
             slot: Some((slot, to)),
-            why,
+            error: error_line,
             cluster_change: Box::new(ClusterChange::Change(entry)),
         };
-        return Ok(Begin::BackgroundJob(task, log));
+        return Ok(StartOutcome::BackgroundJob(task, log_change));
     }
     let is_migrating = is(action, "MIGRATING");
     if !is_migrating && !is(action, "IMPORTING") {
         return Err(INVALID);
     }
     if is_migrating && owner != Some(me) {
-        return Ok(say(core, call, &not_owner(slot)));
+        return Ok(reject(core, call, &not_owner_error(slot)));
     }
     if !is_migrating && owner == Some(me) {
         let line = format!("ERR I'm already the owner of hash slot {}", slot.get());
-        return Ok(say(core, call, &line));
+        return Ok(reject(core, call, &line));
     }
     let Some(other) = found else {
         let line = format!("ERR I don't know about node {}", String::from_utf8_lossy(name));
-        return Ok(say(core, call, &line));
+        return Ok(reject(core, call, &line));
     };
     if !is_primary(other) {
         return Err(Error::Line("ERR Target node is not a master"));
@@ -327,50 +350,55 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if view.topology.is_replacing(if is_migrating { other } else { me }) {
         return Err(Error::Line(super::REPLACING));
     }
-    Ok(ask(if is_migrating {
-        Entry::SlotMigrating { slot: number, from: me, to: other }
+    Ok(propose(if is_migrating {
+        TopologyEntry::SlotMigrating { slot: number, from: me, to: other }
     } else {
-        Entry::SlotImporting { slot: number, into: me, from: other }
+        TopologyEntry::SlotImporting { slot: number, into: me, from: other }
     }))
 }
 
 /// A primary must be empty. A replica may switch to another primary, whose data then replaces its
 /// own.
-fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    const FULL: &str = "ERR To set a master the node must be empty and without assigned slots.";
+fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
+    const NOT_EMPTY: &str =
+        "ERR To set a master the node must be empty and without assigned slots.";
     let (view, _) = view(core)?;
-    let Some(of) = node(&view, &call.args[2]) else {
-        return Ok(say(core, call, &unknown_node(&call.args[2])));
+    let Some(new_primary) = node(&view, &call.args[2]) else {
+        return Ok(reject(core, call, &unknown_node(&call.args[2])));
     };
-    if of == view.me {
+    if new_primary == view.me {
         return Err(Error::Line("ERR Can't replicate myself"));
     }
     let primary = |id: NodeId| view.topology.group_of(id).map_or(id, |group| group.primary);
-    if primary(of) != of {
+    if primary(new_primary) != new_primary {
         return Err(Error::Line("ERR I can only replicate a master, not a replica."));
     }
-    let entry = Entry::Replicate { node: view.me, of };
+    let entry = TopologyEntry::Replicate { node: view.me, of: new_primary };
     if primary(view.me) != view.me {
-        return Ok(ask(entry));
+        return Ok(propose(entry));
     }
     if !view.topology.slots_of(view.me).is_empty() {
-        return Err(Error::Line(FULL));
+        return Err(Error::Line(NOT_EMPTY));
     }
-    if view.topology.all_moving().any(|(_, moving)| moving.to == Some(view.me)) {
+    if view.topology.key_migrations().any(|(_, moving)| moving.to == Some(view.me)) {
         // Keys may arrive after they were counted.
-        return Err(Error::Line(FULL));
+        return Err(Error::Line(NOT_EMPTY));
     }
-    let (why, cluster_change) = (FULL.to_owned(), Box::new(ClusterChange::Change(entry)));
-    Ok(Begin::BackgroundJob(Task::ClusterIfEmpty { slot: None, why, cluster_change }, log))
+    let (error_line, cluster_change) =
+        (NOT_EMPTY.to_owned(), Box::new(ClusterChange::Change(entry)));
+    Ok(StartOutcome::BackgroundJob(
+        JobTask::ClusterIfEmpty { slot: None, error: error_line, cluster_change },
+        log_change,
+    ))
 }
 
 /// Promotes this replica. By default the current primary hands over; `FORCE` does not involve it.
 /// Only `TAKEOVER` can lose acknowledged writes.
-fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
-    let how = call.args.get(2);
-    let is_forced = how.is_some_and(|word| is(word, "TAKEOVER"));
-    let is_known = how.is_none_or(|word| is_forced || is(word, "FORCE"));
+    let mode = call.args.get(2);
+    let is_forced = mode.is_some_and(|arg| is(arg, "TAKEOVER"));
+    let is_known = mode.is_none_or(|arg| is_forced || is(arg, "FORCE"));
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
@@ -381,10 +409,18 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let Some(group) = group else {
         return Err(Error::Line("ERR You should send CLUSTER FAILOVER to a replica"));
     };
-    if how.is_none() {
-        return Ok(Begin::BackgroundJob(Task::Cluster(vec![ClusterChange::Succeed]), log));
+    if mode.is_none() {
+        return Ok(StartOutcome::BackgroundJob(
+            JobTask::Cluster(vec![ClusterChange::Handover]),
+            log_change,
+        ));
     }
-    Ok(ask(Entry::Lead { node: view.me, since: group.since, is_forced, has_ended: false }))
+    Ok(propose(TopologyEntry::Lead {
+        node: view.me,
+        since: group.since,
+        is_forced,
+        has_ended: false,
+    }))
 }
 
 /// The control plane stores each change before it is applied.

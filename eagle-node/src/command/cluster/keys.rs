@@ -9,23 +9,27 @@ use eagle_shard::{
     slot::{SLOT_COUNT, SlotId},
 };
 
-use super::{slot, view};
+use super::{parse_slot, view};
 use crate::core::{
     Core,
-    call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, refuse_count},
+    call::{
+        CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        reply_subcommand_arity_error,
+    },
     connection::Session,
 };
 
-pub(super) const COUNT: NodeRun =
-    NodeRun::Every { begin: count, each: count_each, merge: count_merge };
-pub(super) const GET: NodeRun = NodeRun::Every { begin: get, each: get_each, merge: get_merge };
-pub(super) const STATS: NodeRun =
-    NodeRun::Every { begin: stats, each: stats_each, merge: stats_merge };
+pub(super) const COUNT: NodeHandler =
+    NodeHandler::AllCores { begin: count, per_core: count_each, merge: count_merge };
+pub(super) const GET: NodeHandler =
+    NodeHandler::AllCores { begin: get, per_core: get_each, merge: get_merge };
+pub(super) const STATS: NodeHandler =
+    NodeHandler::AllCores { begin: stats, per_core: stats_each, merge: stats_merge };
 
 /// Cluster mode has only database 0.
 const DB: DbId = DbId(0);
 
-pub(super) fn slot_of(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+pub(super) fn keyslot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
         return Err(super::DISABLED);
     }
@@ -34,29 +38,29 @@ pub(super) fn slot_of(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Er
 }
 
 /// Parses the slot argument.
-fn asked(args: Args<'_>, refusal: &'static str) -> Result<SlotId, Error> {
+fn parse_slot_arg(args: Args<'_>, error_line: &'static str) -> Result<SlotId, Error> {
     number::parse_i64(&args[2]).ok_or(Error::NotInteger)?;
-    slot(&args[2]).map_err(|_| Error::Line(refusal))
+    parse_slot(&args[2]).map_err(|_| Error::Line(error_line))
 }
 
-fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     view(core)?;
-    let slot = asked(call.args, "ERR Invalid slot")?;
-    Ok(ask_owner(core, call.session, slot))
+    let slot = parse_slot_arg(call.args, "ERR Invalid slot")?;
+    Ok(send_to_owner(core, call.session, slot))
 }
 
 /// Runs the command on the slot's core, at a point where no transaction or script is in progress.
-fn ask_owner(core: &Core, session: &Session, slot: SlotId) -> Begin {
+fn send_to_owner(core: &Core, session: &Session, slot: SlotId) -> StartOutcome {
     if session.keys_are_locked() {
-        Begin::Request(vec![core.core_of(slot)])
+        StartOutcome::FanOutTo(vec![core.core_of(slot)])
     } else {
-        Begin::LockAll
+        StartOutcome::LockAll
     }
 }
 
 fn count_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let count = slot(&call.args[2]).map_or(0, |slot| core.shard_mut().len_in_slot(DB, slot));
-    CoreReport { core: core.id(), part: Report::Counts(vec![count as u64]) }
+    let count = parse_slot(&call.args[2]).map_or(0, |slot| core.shard_mut().len_in_slot(DB, slot));
+    CoreReport { core: core.id(), payload: ReportPayload::Counts(vec![count as u64]) }
 }
 
 fn count_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -64,19 +68,19 @@ fn count_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
 }
 
 fn counts(reports: Vec<CoreReport>) -> impl Iterator<Item = u64> {
-    reports.into_iter().flat_map(|report| match report.part {
-        Report::Counts(counts) => counts,
+    reports.into_iter().flat_map(|report| match report.payload {
+        ReportPayload::Counts(counts) => counts,
         other => unreachable!("expected counts, got {other:?}"),
     })
 }
 
-fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn get(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     const INVALID: &str = "ERR Invalid slot or number of keys";
     view(core)?;
     number::parse_i64(&call.args[3]).ok_or(Error::NotInteger)?;
-    let slot = asked(call.args, INVALID)?;
+    let slot = parse_slot_arg(call.args, INVALID)?;
     number_of_keys(call.args).ok_or(Error::Line(INVALID))?;
-    Ok(ask_owner(core, call.session, slot))
+    Ok(send_to_owner(core, call.session, slot))
 }
 
 fn number_of_keys(args: Args<'_>) -> Option<usize> {
@@ -84,16 +88,16 @@ fn number_of_keys(args: Args<'_>) -> Option<usize> {
 }
 
 fn get_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let keys = match (slot(&call.args[2]), number_of_keys(call.args)) {
+    let keys = match (parse_slot(&call.args[2]), number_of_keys(call.args)) {
         (Ok(slot), Some(count)) => core.shard_mut().keys_in_slot(DB, slot, count),
         _ => Vec::new(),
     };
-    CoreReport { core: core.id(), part: Report::Names(keys) }
+    CoreReport { core: core.id(), payload: ReportPayload::Names(keys) }
 }
 
 fn get_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     for report in reports {
-        let Report::Names(keys) = report.part else { unreachable!("expected key names") };
+        let ReportPayload::Names(keys) = report.payload else { unreachable!("expected key names") };
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(key));
     }
@@ -101,20 +105,20 @@ fn get_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &
 
 /// The slot selection of `CLUSTER SLOT-STATS`.
 #[derive(Debug, PartialEq, Eq)]
-enum Filter {
+enum SlotStatsFilter {
     /// The slots in this range that the node owns.
     Range(u16, u16),
     /// The first `count` of the node's slots, ordered by key count.
     Order { count: usize, is_descending: bool },
 }
 
-impl Filter {
+impl SlotStatsFilter {
     /// Returns `None` if the arguments are not a filter.
     fn parse(args: Args<'_>) -> Result<Option<Self>, Error> {
         const LIMIT: Error =
             Error::Line("ERR Limit has to lie in between 1 and 16384 (maximum number of slots).");
         if is(&args[2], "SLOTSRANGE") && args.len() == 5 {
-            return Ok(Some(Self::Range(slot(&args[3])?.get(), slot(&args[4])?.get())));
+            return Ok(Some(Self::Range(parse_slot(&args[3])?.get(), parse_slot(&args[4])?.get())));
         }
         if !is(&args[2], "ORDERBY") {
             return Ok(None);
@@ -123,15 +127,15 @@ impl Filter {
             return Err(Error::Line("ERR Unrecognized sort metric for ORDERBY."));
         }
         let (mut limit, mut order, mut at) = (None, None, 4);
-        while let Some(word) = args.get(at) {
-            let is_new = if is(word, "LIMIT") {
+        while let Some(arg) = args.get(at) {
+            let is_new = if is(arg, "LIMIT") {
                 at += 1;
                 let count = number::parse_i64(args.get(at).ok_or(Error::Syntax)?);
                 let count = count.and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| (1..=SLOT_COUNT).contains(count)).ok_or(LIMIT)?;
                 limit.replace(count).is_none()
-            } else if is(word, "ASC") || is(word, "DESC") {
-                order.replace(is(word, "DESC")).is_none()
+            } else if is(arg, "ASC") || is(arg, "DESC") {
+                order.replace(is(arg, "DESC")).is_none()
             } else {
                 return Err(Error::Syntax);
             };
@@ -147,39 +151,39 @@ impl Filter {
     }
 }
 
-fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     view(core)?;
-    match Filter::parse(call.args)? {
-        Some(Filter::Range(first, last)) if first > last => {
+    match SlotStatsFilter::parse(call.args)? {
+        Some(SlotStatsFilter::Range(first, last)) if first > last => {
             let line =
                 format!("ERR Start slot number {first} is greater than end slot number {last}");
-            crate::core::call::refuse(core, call, line.as_bytes());
-            Ok(Begin::Replied)
+            crate::core::call::reply_error(core, call, line.as_bytes());
+            Ok(StartOutcome::Replied)
         }
-        Some(_) => Ok(Begin::FanOut),
+        Some(_) => Ok(StartOutcome::FanOut),
         None => {
-            refuse_count(core, call, "CLUSTER");
-            Ok(Begin::Replied)
+            reply_subcommand_arity_error(core, call, "CLUSTER");
+            Ok(StartOutcome::Replied)
         }
     }
 }
 
 /// Each reported number packs the slot into its upper 32 bits and the key count into the lower.
 fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let filter = Filter::parse(call.args).ok().flatten();
+    let filter = SlotStatsFilter::parse(call.args).ok().flatten();
     let slots = view(core).map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();
     let mut counts = Vec::new();
     for slot in slots.iter() {
-        let is_asked = match &filter {
-            Some(Filter::Range(first, last)) => (*first..=*last).contains(&slot.get()),
+        let is_selected = match &filter {
+            Some(SlotStatsFilter::Range(first, last)) => (*first..=*last).contains(&slot.get()),
             _ => true,
         };
-        if is_asked && core.core_of(slot) == core.id() {
+        if is_selected && core.core_of(slot) == core.id() {
             let count = core.shard_mut().len_in_slot(DB, slot) as u64;
             counts.push(u64::from(slot.get()) << 32 | count);
         }
     }
-    CoreReport { core: core.id(), part: Report::Counts(counts) }
+    CoreReport { core: core.id(), payload: ReportPayload::Counts(counts) }
 }
 
 fn stats_merge(
@@ -191,7 +195,9 @@ fn stats_merge(
     let split = |number: u64| (number >> 32, number & u64::from(u32::MAX));
     let mut slots: Vec<(u64, u64)> = counts(reports).map(split).collect();
     slots.sort_unstable();
-    if let Ok(Some(Filter::Order { count, is_descending })) = Filter::parse(call.args) {
+    if let Ok(Some(SlotStatsFilter::Order { count, is_descending })) =
+        SlotStatsFilter::parse(call.args)
+    {
         slots.sort_by_key(|(_, keys)| if is_descending { u64::MAX - keys } else { *keys });
         slots.truncate(count);
     }

@@ -6,7 +6,7 @@
 
 mod change;
 mod keys;
-mod moves;
+mod migration;
 mod scan;
 mod show;
 #[cfg(test)]
@@ -22,21 +22,21 @@ use eagle_shard::{
 use crate::{
     core::{
         Core,
-        call::{NodeCall, NodeRun, help},
+        call::{NodeCall, NodeHandler, reply_help},
     },
-    shared::cluster::View,
+    shared::cluster::ClusterView,
     topology::NodeId,
 };
 
 pub(crate) use self::show::info_text;
 
-pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("asking", NodeRun::AtOnce(asking)),
+pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
+    ("asking", NodeHandler::Immediate(asking)),
     ("cluster|addslots", change::ADD_SLOTS),
     ("cluster|addslotsrange", change::ADD_SLOTS),
     ("cluster|bumpepoch", change::BUMP_EPOCH),
-    ("cluster|cancelslotmigrations", moves::CANCEL),
-    ("cluster|count-failure-reports", NodeRun::Here(show::failure_reports)),
+    ("cluster|cancelslotmigrations", migration::CANCEL),
+    ("cluster|count-failure-reports", NodeHandler::Local(show::failure_reports)),
     ("cluster|countkeysinslot", keys::COUNT),
     ("cluster|delslots", change::DELETE_SLOTS),
     ("cluster|delslotsrange", change::DELETE_SLOTS),
@@ -44,31 +44,31 @@ pub(super) const RUNS: &[(&str, NodeRun)] = &[
     ("cluster|flushslots", change::FLUSH_SLOTS),
     ("cluster|forget", change::FORGET),
     ("cluster|getkeysinslot", keys::GET),
-    ("cluster|getslotmigrations", NodeRun::Here(moves::show)),
-    ("cluster|help", NodeRun::Here(print_help)),
-    ("cluster|info", NodeRun::Here(show::info)),
-    ("cluster|keyslot", NodeRun::Here(keys::slot_of)),
-    ("cluster|links", NodeRun::Here(show::links)),
+    ("cluster|getslotmigrations", NodeHandler::Local(migration::get_slot_migrations)),
+    ("cluster|help", NodeHandler::Local(print_help)),
+    ("cluster|info", NodeHandler::Local(show::info)),
+    ("cluster|keyslot", NodeHandler::Local(keys::keyslot)),
+    ("cluster|links", NodeHandler::Local(show::links)),
     ("cluster|meet", change::MEET),
-    ("cluster|migrateslots", moves::MIGRATE),
-    ("cluster|migration", moves::MIGRATION),
-    ("cluster|myid", NodeRun::Here(show::my_id)),
-    ("cluster|myshardid", NodeRun::Here(show::my_shard_id)),
-    ("cluster|nodes", NodeRun::Here(show::nodes)),
-    ("cluster|replicas", NodeRun::Here(show::replicas)),
+    ("cluster|migrateslots", migration::MIGRATE),
+    ("cluster|migration", migration::MIGRATION),
+    ("cluster|myid", NodeHandler::Local(show::my_id)),
+    ("cluster|myshardid", NodeHandler::Local(show::my_shard_id)),
+    ("cluster|nodes", NodeHandler::Local(show::nodes)),
+    ("cluster|replicas", NodeHandler::Local(show::replicas)),
     ("cluster|replicate", change::REPLICATE),
     ("cluster|reset", change::RESET),
-    ("cluster|saveconfig", NodeRun::Here(change::save)),
+    ("cluster|saveconfig", NodeHandler::Local(change::save)),
     ("cluster|set-config-epoch", change::SET_EPOCH),
     ("cluster|setslot", change::SET_SLOT),
-    ("cluster|shards", NodeRun::Here(show::shards)),
-    ("cluster|slaves", NodeRun::Here(show::replicas)),
+    ("cluster|shards", NodeHandler::Local(show::shards)),
+    ("cluster|slaves", NodeHandler::Local(show::replicas)),
     ("cluster|slot-stats", keys::STATS),
-    ("cluster|slots", NodeRun::Here(show::slots)),
-    ("cluster|syncslots", moves::SYNC),
+    ("cluster|slots", NodeHandler::Local(show::slots)),
+    ("cluster|syncslots", migration::SYNC),
     ("clusterscan", scan::SCAN),
-    ("readonly", NodeRun::Here(read_only)),
-    ("readwrite", NodeRun::Here(read_write)),
+    ("readonly", NodeHandler::Local(read_only)),
+    ("readwrite", NodeHandler::Local(read_write)),
 ];
 
 const DISABLED: Error = Error::Line("ERR This instance has cluster support disabled");
@@ -77,7 +77,7 @@ const NOT_JOINED: Error = Error::Line("CLUSTERDOWN This node does not know its c
 const INVALID_SLOT: Error = Error::Line("ERR Invalid or out of range slot");
 
 /// This core's view of the cluster, and whether the cluster serves keys.
-fn view(core: &Core) -> Result<(Arc<View>, bool), Error> {
+fn view(core: &Core) -> Result<(Arc<ClusterView>, bool), Error> {
     if !core.config().cluster.is_enabled {
         return Err(DISABLED);
     }
@@ -86,7 +86,7 @@ fn view(core: &Core) -> Result<(Arc<View>, bool), Error> {
 }
 
 /// Parses a node ID argument. `None` if the cluster has no such node.
-fn node(view: &View, name: &[u8]) -> Option<NodeId> {
+fn node(view: &ClusterView, name: &[u8]) -> Option<NodeId> {
     let id = std::str::from_utf8(name).ok()?.parse().ok()?;
     view.topology.node(id).map(|node| node.id)
 }
@@ -96,8 +96,8 @@ fn unknown_node(name: &[u8]) -> String {
     format!("ERR Unknown node {}", String::from_utf8_lossy(name))
 }
 
-fn slot(word: &[u8]) -> Result<SlotId, Error> {
-    let number = eagle_resp::number::parse_i64(word).and_then(|number| u16::try_from(number).ok());
+fn parse_slot(arg: &[u8]) -> Result<SlotId, Error> {
+    let number = eagle_resp::number::parse_i64(arg).and_then(|number| u16::try_from(number).ok());
     number
         .filter(|number| usize::from(*number) < SLOT_COUNT)
         .and_then(SlotId::new)
@@ -108,24 +108,28 @@ fn asking(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
         return Err(DISABLED);
     }
-    call.session.ask();
+    call.session.set_asking();
     call.reply.ok();
     Ok(())
 }
 
 fn read_only(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    read_replicas(core, call, true)
+    set_replica_reads(core, call, true)
 }
 
 fn read_write(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    read_replicas(core, call, false)
+    set_replica_reads(core, call, false)
 }
 
-fn read_replicas(core: &mut Core, call: &mut NodeCall<'_>, reads: bool) -> Result<(), Error> {
-    if !core.config().cluster.is_enabled && !call.session.takes_redirects() {
+fn set_replica_reads(
+    core: &mut Core,
+    call: &mut NodeCall<'_>,
+    is_enabled: bool,
+) -> Result<(), Error> {
+    if !core.config().cluster.is_enabled && !call.session.accepts_redirects() {
         return Err(DISABLED);
     }
-    call.session.reads_replicas = reads;
+    call.session.reads_replicas = is_enabled;
     call.reply.ok();
     Ok(())
 }
@@ -134,7 +138,7 @@ fn print_help(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.config().cluster.is_enabled {
         return Err(DISABLED);
     }
-    help("CLUSTER", HELP, &mut call.reply);
+    reply_help("CLUSTER", HELP, &mut call.reply);
     Ok(())
 }
 

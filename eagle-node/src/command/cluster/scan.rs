@@ -17,105 +17,109 @@ use eagle_shard::{
     call::DbId,
     command::{
         args::is,
-        scan::{keys_wanted, scan_slot, scan_slots, slot_matched},
+        scan::{parse_count, pattern_slot, scan_slot, scan_slots},
     },
     dash::CURSOR_BITS,
     error::Error,
     slot::{SLOT_COUNT, SlotId},
 };
 
-use super::{slot, view};
+use super::{parse_slot, view};
 use crate::{
     core::{
         Core,
-        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
+        call::{
+            CoreCall, CoreReport, MergeCall, NodeCall, NodeHandler, ReportPayload, StartOutcome,
+        },
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
 };
 
 /// Shorter ranges are scanned slot by slot, which reads 1/256 of a shard's keys per slot.
 const RANGE_MIN: u16 = 256;
 
-pub(super) const SCAN: NodeRun = NodeRun::Every { begin, each, merge };
+pub(super) const SCAN: NodeHandler = NodeHandler::AllCores { begin, per_core, merge };
 
 /// A short hash tag for each slot: the first alphanumeric string that hashes to it.
-static TEXTS: LazyLock<Vec<String>> = LazyLock::new(|| {
+static SLOT_TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let letters = || ('0'..='9').chain('A'..='Z').chain('a'..='z');
-    let (mut texts, mut left) = (vec![String::new(); SLOT_COUNT], SLOT_COUNT);
-    let mut words = vec![String::new()];
+    let (mut tags, mut left) = (vec![String::new(); SLOT_COUNT], SLOT_COUNT);
+    let mut candidates = vec![String::new()];
     while left > 0 {
-        words = words
+        candidates = candidates
             .iter()
-            .flat_map(|word| letters().map(move |one| format!("{word}{one}")))
+            .flat_map(|candidate| letters().map(move |letter| format!("{candidate}{letter}")))
             .collect();
-        for word in &words {
-            let text = &mut texts[SlotId::of(word.as_bytes()).index()];
+        for candidate in &candidates {
+            let text = &mut tags[SlotId::of(candidate.as_bytes()).index()];
             if text.is_empty() {
-                word.clone_into(text);
+                candidate.clone_into(text);
                 left -= 1;
             }
         }
     }
-    texts
+    tags
 });
 
 /// The parsed arguments of CLUSTERSCAN.
-struct Ask {
+struct ClusterScanArgs {
     /// The cursor's slot; `None` at the start of the scan.
     slot: Option<SlotId>,
     /// Identifies the node and range that issued the cursor.
-    mark: u64,
+    fingerprint: u64,
     /// The scan position within the slot.
     cursor: u64,
     /// The only slot to scan, if `SLOT` or the pattern implies one.
-    only: Option<SlotId>,
+    only_slot: Option<SlotId>,
     /// `SLOT` and the pattern imply different slots, so no key matches.
     is_empty: bool,
     /// The remaining options, in the form of a `SCAN` command.
     options: OwnedArgs,
 }
 
-impl Ask {
+impl ClusterScanArgs {
     fn parse(args: Args<'_>) -> Result<Self, Error> {
-        let mut only = None;
+        let mut only_slot = None;
         let mut options: OwnedArgs = [&b"SCAN"[..], b"0"].into_iter().collect();
         for at in (2..args.len()).step_by(2) {
             let pair = args.from(at);
             if !is(&pair[0], "SLOT") {
                 options.extend(pair.first(pair.len().min(2)).iter());
-            } else if only.replace(slot(pair.get(1).ok_or(Error::Syntax)?)?).is_some() {
+            } else if only_slot.replace(parse_slot(pair.get(1).ok_or(Error::Syntax)?)?).is_some() {
                 return Err(Error::Syntax);
             }
         }
-        keys_wanted(options.as_args())?;
-        let (slot, mark, cursor) = match &args[1] {
+        parse_count(options.as_args())?;
+        let (slot, fingerprint, cursor) = match &args[1] {
             b"0" => (None, 0, 0),
             cursor => {
-                let (slot, mark, cursor) = place(cursor).ok_or(Error::InvalidCursor)?;
-                (Some(slot), mark, cursor)
+                let (slot, fingerprint, cursor) =
+                    parse_cursor(cursor).ok_or(Error::InvalidCursor)?;
+                (Some(slot), fingerprint, cursor)
             }
         };
-        if only.is_some_and(|only| slot.is_some_and(|slot| slot != only)) {
+        if only_slot.is_some_and(|only_slot| slot.is_some_and(|slot| slot != only_slot)) {
             return Err(Error::Line("ERR the cursor is of another slot than SLOT names"));
         }
-        let matched = slot_matched(options.as_args());
-        let is_empty = only.zip(matched).is_some_and(|(only, matched)| only != matched);
-        Ok(Self { slot, mark, cursor, only: only.or(matched), is_empty, options })
+        let matched = pattern_slot(options.as_args());
+        let is_empty =
+            only_slot.zip(matched).is_some_and(|(only_slot, matched)| only_slot != matched);
+        Ok(Self { slot, fingerprint, cursor, only_slot: only_slot.or(matched), is_empty, options })
     }
 }
 
 /// Parses a cursor: `fingerprint-{tag}-position`.
-fn place(cursor: &[u8]) -> Option<(SlotId, u64, u64)> {
-    let (mark, rest) = std::str::from_utf8(cursor).ok()?.split_once("-{")?;
+fn parse_cursor(cursor: &[u8]) -> Option<(SlotId, u64, u64)> {
+    let (fingerprint, rest) = std::str::from_utf8(cursor).ok()?.split_once("-{")?;
     let (text, cursor) = rest.split_once("}-")?;
     let slot = (!text.is_empty()).then(|| SlotId::of(text.as_bytes()))?;
-    Some((slot, u64::from_str_radix(mark, 16).ok()?, cursor.parse().ok()?))
+    Some((slot, u64::from_str_radix(fingerprint, 16).ok()?, cursor.parse().ok()?))
 }
 
 /// Formats the cursor with which a client continues.
-fn cursor_of(slot: SlotId, mark: u64, cursor: u64) -> String {
-    let mark = if cursor == 0 { 0 } else { mark };
-    format!("{mark:x}-{{{}}}-{cursor}", TEXTS[slot.index()])
+fn format_cursor(slot: SlotId, fingerprint: u64, cursor: u64) -> String {
+    let fingerprint = if cursor == 0 { 0 } else { fingerprint };
+    format!("{fingerprint:x}-{{{}}}-{cursor}", SLOT_TAGS[slot.index()])
 }
 
 /// The position of a scan on this node.
@@ -124,73 +128,76 @@ struct ScanPosition {
     first: SlotId,
     last: SlotId,
     /// Changes with the node and the range.
-    mark: u64,
+    fingerprint: u64,
     core: CoreId,
     /// The cursor of that core's shard.
     cursor: u64,
 }
 
 impl ScanPosition {
-    fn of(core: &Core, ask: &Ask, first: SlotId) -> Self {
-        let view = core.cluster().filter(|_| ask.only.is_none());
+    fn resolve(core: &Core, request: &ClusterScanArgs, first: SlotId) -> Self {
+        let view = core.cluster().filter(|_| request.only_slot.is_none());
         let own = view.map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();
         let end = own.ranges().find(|range| range.contains(&first.get())).map(|range| *range.end());
         let end = end.filter(|end| end - first.get() >= RANGE_MIN);
         let last = end.and_then(SlotId::new).unwrap_or(first);
-        let mark = core.scan_mark() + 2 * u64::from(last.get() - first.get());
-        let cursor = if ask.mark == mark { ask.cursor } else { 0 };
+        let fingerprint = core.scan_cursor_tag() + 2 * u64::from(last.get() - first.get());
+        let cursor = if request.fingerprint == fingerprint { request.cursor } else { 0 };
         if first == last {
-            return Self { first, last, mark, core: core.core_of(first), cursor };
+            return Self { first, last, fingerprint, core: core.core_of(first), cursor };
         }
         let shard = u16::try_from(cursor >> CURSOR_BITS).ok().filter(|shard| *shard < core.cores());
         let cursor = shard.map_or(0, |_| cursor & ((1 << CURSOR_BITS) - 1));
-        Self { first, last, mark, core: CoreId(shard.unwrap_or(0)), cursor }
+        Self { first, last, fingerprint, core: CoreId(shard.unwrap_or(0)), cursor }
     }
 
     /// The next cursor for the client, given the one that the shard returned.
-    fn next(&self, ask: &Ask, cores: u16, cursor: u64) -> String {
+    fn next_cursor(&self, request: &ClusterScanArgs, cores: u16, cursor: u64) -> String {
         let shard = if self.first == self.last { 0 } else { u64::from(self.core.0) };
         if cursor > 0 {
-            return cursor_of(self.first, self.mark, shard << CURSOR_BITS | cursor);
+            return format_cursor(self.first, self.fingerprint, shard << CURSOR_BITS | cursor);
         }
         if self.first != self.last && self.core.0 + 1 < cores {
-            return cursor_of(self.first, self.mark, (shard + 1) << CURSOR_BITS);
+            return format_cursor(self.first, self.fingerprint, (shard + 1) << CURSOR_BITS);
         }
-        let next = SlotId::new(self.last.get() + 1).filter(|_| ask.only.is_none());
-        next.map_or_else(|| "0".to_owned(), |next| cursor_of(next, 0, 0))
+        let next = SlotId::new(self.last.get() + 1).filter(|_| request.only_slot.is_none());
+        next.map_or_else(|| "0".to_owned(), |next| format_cursor(next, 0, 0))
     }
 }
 
-fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     view(core)?;
-    let ask = Ask::parse(call.args)?;
-    let next = match (ask.slot, ask.only) {
-        _ if ask.is_empty => "0".to_owned(),
-        (Some(slot), only) if only.is_none_or(|only| only == slot) => {
-            return Ok(Begin::Request(vec![ScanPosition::of(core, &ask, slot).core]));
+    let request = ClusterScanArgs::parse(call.args)?;
+    let next = match (request.slot, request.only_slot) {
+        _ if request.is_empty => "0".to_owned(),
+        (Some(slot), only_slot) if only_slot.is_none_or(|only_slot| only_slot == slot) => {
+            return Ok(StartOutcome::FanOutTo(vec![
+                ScanPosition::resolve(core, &request, slot).core,
+            ]));
         }
-        (_, only) => cursor_of(only.unwrap_or(SlotId::ZERO), 0, 0),
+        (_, only_slot) => format_cursor(only_slot.unwrap_or(SlotId::ZERO), 0, 0),
     };
     write_reply(&mut call.reply, next.as_bytes(), &[]);
-    Ok(Begin::Replied)
+    Ok(StartOutcome::Replied)
 }
 
 /// Reports the keys, followed by the next cursor.
-fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let ask = Ask::parse(call.args).expect("validated before the fan-out");
-    let (next, mut keys) = scan_shard(core, &ask, call.now);
+fn per_core(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+    let request = ClusterScanArgs::parse(call.args).expect("validated before the fan-out");
+    let (next, mut keys) = scan_shard(core, &request, call.now);
     keys.push(next.into_bytes());
-    CoreReport { core: core.id(), part: Report::Names(keys) }
+    CoreReport { core: core.id(), payload: ReportPayload::Names(keys) }
 }
 
-fn scan_shard(core: &Core, ask: &Ask, now: Now) -> (String, Vec<Vec<u8>>) {
-    let position = ScanPosition::of(core, ask, ask.slot.expect("the cursor has a slot"));
+fn scan_shard(core: &Core, request: &ClusterScanArgs, now: TurnTime) -> (String, Vec<Vec<u8>>) {
+    let position =
+        ScanPosition::resolve(core, request, request.slot.expect("the cursor has a slot"));
     let ScanPosition { first, last, .. } = position;
     if position.core != core.id() {
         // The range has changed since the client's core chose this core.
-        return (cursor_of(first, 0, 0), Vec::new());
+        return (format_cursor(first, 0, 0), Vec::new());
     }
-    let (cursor, options) = (position.cursor.to_string(), ask.options.as_args());
+    let (cursor, options) = (position.cursor.to_string(), request.options.as_args());
     let args: OwnedArgs =
         [&options[0], cursor.as_bytes()].into_iter().chain(options.from(2).iter()).collect();
     let scanned = match first == last {
@@ -198,12 +205,14 @@ fn scan_shard(core: &Core, ask: &Ask, now: Now) -> (String, Vec<Vec<u8>>) {
         false => scan_slots(core.shard(), (DbId(0), first..=last), args.as_args(), now.unix),
     };
     let (cursor, keys) = scanned.expect("its options were validated before the fan-out");
-    (position.next(ask, core.cores(), cursor), keys)
+    (position.next_cursor(request, core.cores(), cursor), keys)
 }
 
 fn merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     for report in reports {
-        let Report::Names(names) = report.part else { unreachable!("one core has scanned") };
+        let ReportPayload::Names(names) = report.payload else {
+            unreachable!("one core has scanned")
+        };
         let (next, keys) = names.split_last().expect("the report ends with the next cursor");
         write_reply(reply, next, keys);
     }
@@ -221,17 +230,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_slot_has_a_text() {
+    fn each_slot_has_a_hash_tag() {
         // The tags match the examples in Valkey's manual.
         let slot = |number| SlotId::new(number).expect("a slot");
-        assert_eq!(cursor_of(slot(0), 5, 0), "0-{06S}-0");
-        assert_eq!(cursor_of(slot(1), 0x1f, 96), "1f-{Qi}-96");
+        assert_eq!(format_cursor(slot(0), 5, 0), "0-{06S}-0");
+        assert_eq!(format_cursor(slot(1), 0x1f, 96), "1f-{Qi}-96");
         for number in (0..SLOT_COUNT as u16).step_by(7) {
-            let cursor = cursor_of(slot(number), 10, 3);
-            assert_eq!(place(cursor.as_bytes()), Some((slot(number), 10, 3)), "{cursor}");
+            let cursor = format_cursor(slot(number), 10, 3);
+            assert_eq!(parse_cursor(cursor.as_bytes()), Some((slot(number), 10, 3)), "{cursor}");
         }
         for wrong in ["", "1", "0-{}-0", "0-{a}-", "x-{a}-0", "0-a-0"] {
-            assert_eq!(place(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(parse_cursor(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

@@ -8,35 +8,35 @@ use eagle_shard::{error::Error, slot::SlotId};
 
 use super::{node, unknown_node, view};
 use crate::{
-    config::{Config, Endpoint},
+    config::{Config, EndpointType},
     core::{
         Core,
-        call::{NodeCall, refuse},
+        call::{NodeCall, reply_error},
         cluster::redirect::endpoint,
     },
-    origin::Peer,
+    origin::PeerAddr,
     shared::{
-        Shared,
-        cluster::{NodeLink, View},
+        SharedState,
+        cluster::{ClusterView, NodeLink},
     },
-    topology::{Addresses, Node, NodeId, SlotSet},
+    topology::{NodeEndpoints, NodeId, SlotSet, TopologyNode},
 };
 
 /// A node is shown as failed if its link is down and it was not heard from within the node timeout.
-fn has_failed(view: &View, node: &Node, config: &Config, unix_ms: u64) -> bool {
-    let silent = |link: &NodeLink| {
-        !link.is_up && link.heard_unix_ms + config.cluster.node_timeout_ms < unix_ms
+fn has_failed(view: &ClusterView, node: &TopologyNode, config: &Config, unix_ms: u64) -> bool {
+    let is_timed_out = |link: &NodeLink| {
+        !link.is_up && link.last_seen_unix_ms + config.cluster.node_timeout_ms < unix_ms
     };
-    node.id != view.me && view.links.get(&node.id).is_none_or(silent)
+    node.id != view.me && view.links.get(&node.id).is_none_or(is_timed_out)
 }
 
 /// The addresses of a node. If this node does not know its own host, it uses the address that the
 /// client connected to.
-fn addresses(view: &View, node: &Node, call: &NodeCall<'_>) -> Addresses {
+fn addresses(view: &ClusterView, node: &TopologyNode, call: &NodeCall<'_>) -> NodeEndpoints {
     let mut addresses = node.addresses.clone();
     if node.id == view.me
         && addresses.host.is_empty()
-        && let Peer::Tcp { local, .. } = &call.session.peer
+        && let PeerAddr::Tcp { local, .. } = &call.session.peer
     {
         addresses.host = local.ip().to_canonical().to_string();
     }
@@ -65,16 +65,16 @@ pub(super) fn info(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error
 
 /// The text of `CLUSTER INFO`. `is_up` is whether the cluster serves keys.
 pub(crate) fn info_text(
-    shared: &Shared,
-    (view, is_up): (&View, bool),
+    shared: &SharedState,
+    (view, is_up): (&ClusterView, bool),
     config: &Config,
     unix_ms: u64,
 ) -> String {
     let topology = &view.topology;
-    let slots_of = |node: &Node| topology.slots_of(node.id).len();
+    let slots_of = |node: &TopologyNode| topology.slots_of(node.id).len();
     let failed = topology.nodes().filter(|node| has_failed(view, node, config, unix_ms));
     let failed: usize = failed.map(slots_of).sum();
-    let assigned = topology.assigned();
+    let assigned = topology.assigned_slots();
     let size = topology.nodes().filter(|node| slots_of(node) > 0).count().max(1);
     let epoch = topology.group_of(view.me).map_or(0, |group| group.epoch);
     let mut text = String::new();
@@ -92,14 +92,14 @@ pub(crate) fn info_text(
         let _ = write!(text, "cluster_{name}:{value}\r\n");
     }
     let traffic = &shared.cluster.traffic;
-    for (way, counts) in [("sent", &traffic.sent), ("received", &traffic.received)] {
+    for (direction, counts) in [("sent", &traffic.sent), ("received", &traffic.received)] {
         for (kind, count) in counts.all() {
-            let _ = write!(text, "cluster_stats_messages_{}_{way}:{count}\r\n", kind.name());
+            let _ = write!(text, "cluster_stats_messages_{}_{direction}:{count}\r\n", kind.name());
         }
         let all: u64 = counts.all().map(|(_, count)| count).sum();
-        let _ = write!(text, "cluster_stats_messages_{way}:{all}\r\n");
+        let _ = write!(text, "cluster_stats_messages_{direction}:{all}\r\n");
     }
-    let lost = traffic.lost.load(Ordering::Relaxed);
+    let lost = traffic.dropped.load(Ordering::Relaxed);
     let _ = write!(text, "total_cluster_links_buffer_limit_exceeded:{lost}\r\n");
     text
 }
@@ -108,7 +108,7 @@ pub(super) fn nodes(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     let (view, _) = view(core)?;
     let mut text = String::new();
     for node in view.topology.nodes() {
-        line(&view, node, core.config(), call, &mut text);
+        write_node_line(&view, node, core.config(), call, &mut text);
         text.push('\n');
     }
     call.reply.verbatim("txt", text.as_bytes());
@@ -116,9 +116,15 @@ pub(super) fn nodes(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
 }
 
 /// Writes a node's line of `CLUSTER NODES`.
-fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &mut String) {
+fn write_node_line(
+    view: &ClusterView,
+    node: &TopologyNode,
+    config: &Config,
+    call: &NodeCall<'_>,
+    text: &mut String,
+) {
     let (addresses, is_me) = (addresses(view, node, call), node.id == view.me);
-    let is_tls = addresses.tls_port > 0 && call.session.speaks_tls() || addresses.port == 0;
+    let is_tls = addresses.tls_port > 0 && call.session.uses_tls() || addresses.port == 0;
     let port = if is_tls { addresses.tls_port } else { addresses.port };
     let _ = write!(text, "{} {}:{port}@{}", node.id, addresses.host, addresses.bus_port);
     if !addresses.hostname.is_empty() {
@@ -138,7 +144,7 @@ fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &m
     if link.map_or(is_me && config.cluster.no_failover, |link| link.no_failover) {
         flags.push_str(",nofailover");
     }
-    let (heard_ms, is_up) = link.map_or((0, is_me), |link| (link.heard_unix_ms, link.is_up));
+    let (heard_ms, is_up) = link.map_or((0, is_me), |link| (link.last_seen_unix_ms, link.is_up));
     let epoch = group.map_or(0, |group| group.epoch);
     let state = if is_up || is_me { "connected" } else { "disconnected" };
     let _ = write!(text, " {flags} {primary} 0 {heard_ms} {epoch} {state}");
@@ -146,11 +152,11 @@ fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &m
     if !slots.is_empty() {
         let _ = write!(text, " {slots}");
     }
-    for (slot, moving) in view.topology.all_moving().filter(|_| is_me) {
-        if let Some(to) = moving.to.filter(|_| view.topology.owner(slot) == Some(view.me)) {
+    for (slot, migration) in view.topology.key_migrations().filter(|_| is_me) {
+        if let Some(to) = migration.to.filter(|_| view.topology.owner(slot) == Some(view.me)) {
             let _ = write!(text, " [{}->-{to}]", slot.get());
         }
-        if let Some((_, from)) = moving.into.filter(|(into, _)| *into == view.me) {
+        if let Some((_, from)) = migration.into.filter(|(into, _)| *into == view.me) {
             let _ = write!(text, " [{}-<-{from}]", slot.get());
         }
     }
@@ -159,14 +165,14 @@ fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &m
 pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (view, _) = view(core)?;
     let config = core.config();
-    let speaks_tls = call.session.speaks_tls();
-    let mut ranges: Vec<(u16, u16, u16, &Node)> = Vec::new();
+    let speaks_tls = call.session.uses_tls();
+    let mut ranges: Vec<(u16, u16, u16, &TopologyNode)> = Vec::new();
     for node in view.topology.nodes() {
         for slot in view.topology.slots_of(node.id).iter() {
             let port = node.addresses.port_of(slot, speaks_tls);
             match ranges.last_mut() {
-                Some((_, last, of, owner))
-                    if *last + 1 == slot.get() && *of == port && owner.id == node.id =>
+                Some((_, last, range_port, owner))
+                    if *last + 1 == slot.get() && *range_port == port && owner.id == node.id =>
                 {
                     *last = slot.get();
                 }
@@ -178,39 +184,47 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     call.reply.array(ranges.len());
     for (first, last, port, node) in ranges {
         // Clients may read from the listed replicas, so unreachable ones are omitted.
-        let is_there = |node: &&Node| !has_failed(&view, node, config, call.now.unix.0);
-        let replicas: Vec<&Node> = replicas_of(&view, node.id).filter(is_there).collect();
+        let is_reachable = |node: &&TopologyNode| !has_failed(&view, node, config, call.now.unix.0);
+        let replicas: Vec<&TopologyNode> =
+            replicas_of(&view, node.id).filter(is_reachable).collect();
         call.reply.array(3 + replicas.len());
         call.reply.integer(i64::from(first));
         call.reply.integer(i64::from(last));
-        put_node(&view, node, port, config, call);
+        write_slots_node(&view, node, port, config, call);
         for replica in replicas {
             let port = SlotId::new(first).map(|slot| replica.addresses.port_of(slot, speaks_tls));
-            put_node(&view, replica, port.unwrap_or_default(), config, call);
+            write_slots_node(&view, replica, port.unwrap_or_default(), config, call);
         }
     }
     Ok(())
 }
 
 /// The replicas of a node.
-fn replicas_of(view: &View, node: NodeId) -> impl Iterator<Item = &Node> {
+fn replicas_of(view: &ClusterView, node: NodeId) -> impl Iterator<Item = &TopologyNode> {
     let group = view.topology.group_of(node).filter(|group| group.primary == node);
     let replicas = group.into_iter().flat_map(|group| group.replicas.keys());
     replicas.filter_map(|replica| view.topology.node(*replica))
 }
 
 /// Writes a node's entry of `CLUSTER SLOTS`.
-fn put_node(view: &View, node: &Node, port: u16, config: &Config, call: &mut NodeCall<'_>) {
+fn write_slots_node(
+    view: &ClusterView,
+    node: &TopologyNode,
+    port: u16,
+    config: &Config,
+    call: &mut NodeCall<'_>,
+) {
     let addresses = addresses(view, node, call);
     let reply = &mut call.reply;
     reply.array(4);
-    put_endpoint(&addresses, config, reply);
+    write_endpoint(&addresses, config, reply);
     reply.integer(i64::from(port));
     reply.bulk(node.id.to_string().as_bytes());
-    let is_ip = config.cluster.endpoint == Endpoint::Ip;
-    let is_named = config.cluster.endpoint == Endpoint::Hostname || addresses.hostname.is_empty();
+    let is_ip = config.cluster.endpoint == EndpointType::Ip;
+    let is_named =
+        config.cluster.endpoint == EndpointType::Hostname || addresses.hostname.is_empty();
     let others = [("ip", &addresses.host, is_ip), ("hostname", &addresses.hostname, is_named)];
-    let others: Vec<_> = others.into_iter().filter(|(.., is_said)| !is_said).collect();
+    let others: Vec<_> = others.into_iter().filter(|(.., is_redundant)| !is_redundant).collect();
     reply.map(others.len());
     for (name, value, _) in others {
         reply.bulk(name.as_bytes());
@@ -218,9 +232,9 @@ fn put_node(view: &View, node: &Node, port: u16, config: &Config, call: &mut Nod
     }
 }
 
-fn put_endpoint(addresses: &Addresses, config: &Config, reply: &mut Reply<'_>) {
+fn write_endpoint(addresses: &NodeEndpoints, config: &Config, reply: &mut Reply<'_>) {
     match config.cluster.endpoint {
-        Endpoint::Unknown => reply.null(),
+        EndpointType::Unknown => reply.null(),
         _ => reply.bulk(endpoint(addresses, config).as_bytes()),
     }
 }
@@ -239,23 +253,30 @@ pub(super) fn shards(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Err
             reply.integer(i64::from(*range.end()));
         }
         reply.bulk(b"nodes");
-        let nodes: Vec<&Node> = group.members().filter_map(|id| view.topology.node(id)).collect();
+        let nodes: Vec<&TopologyNode> =
+            group.members().filter_map(|id| view.topology.node(id)).collect();
         reply.array(nodes.len());
         for node in nodes {
-            put_member(core, &view, node, node.id == group.primary, call);
+            write_shard_node(core, &view, node, node.id == group.primary, call);
         }
     }
     Ok(())
 }
 
 /// Writes a node's entry of `CLUSTER SHARDS`.
-fn put_member(core: &Core, view: &View, node: &Node, is_primary: bool, call: &mut NodeCall<'_>) {
+fn write_shard_node(
+    core: &Core,
+    view: &ClusterView,
+    node: &TopologyNode,
+    is_primary: bool,
+    call: &mut NodeCall<'_>,
+) {
     let (addresses, config) = (addresses(view, node, call), core.config());
     let has_failed = has_failed(view, node, config, call.now.unix.0);
     // Other nodes do not report their replication offsets.
     let offset = match (node.id == view.me, is_primary) {
         (true, true) => core.shared().replicas.offset(),
-        (true, false) => core.shared().following.link().offset,
+        (true, false) => core.shared().primary_link.status().offset,
         (false, _) => 0,
     };
     let reply = &mut call.reply;
@@ -310,7 +331,7 @@ pub(super) fn links(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
 pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (view, _) = view(core)?;
     let Some(id) = node(&view, &call.args[2]) else {
-        refuse(core, call, unknown_node(&call.args[2]).as_bytes());
+        reply_error(core, call, unknown_node(&call.args[2]).as_bytes());
         return Ok(());
     };
     if view.topology.group_of(id).is_some_and(|group| group.primary != id) {
@@ -319,11 +340,11 @@ pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), E
     let mut lines: Vec<String> = Vec::new();
     for replica in replicas_of(&view, id) {
         let mut text = String::new();
-        line(&view, replica, core.config(), call, &mut text);
+        write_node_line(&view, replica, core.config(), call, &mut text);
         lines.push(text);
     }
     call.reply.array(lines.len());
-    lines.iter().for_each(|line| call.reply.bulk(line.as_bytes()));
+    lines.iter().for_each(|line_text| call.reply.bulk(line_text.as_bytes()));
     Ok(())
 }
 
@@ -336,7 +357,7 @@ pub(super) fn failure_reports(core: &mut Core, call: &mut NodeCall<'_>) -> Resul
             let has_failed = has_failed(&view, node, core.config(), call.now.unix.0);
             call.reply.integer(i64::from(has_failed));
         }
-        None => refuse(core, call, unknown_node(&call.args[2]).as_bytes()),
+        None => reply_error(core, call, unknown_node(&call.args[2]).as_bytes()),
     }
     Ok(())
 }

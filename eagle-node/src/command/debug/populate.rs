@@ -10,14 +10,14 @@ use crate::core::call::CoreCall;
 
 /// The parsed arguments of DEBUG POPULATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Population<'a> {
+pub(super) struct PopulateArgs<'a> {
     count: u64,
     prefix: &'a [u8],
     /// The length of each value in bytes; 0 means no padding or truncation.
     value_len: usize,
 }
 
-impl<'a> Population<'a> {
+impl<'a> PopulateArgs<'a> {
     /// `DEBUG POPULATE count [prefix] [size]`.
     ///
     /// # Errors
@@ -33,7 +33,7 @@ impl<'a> Population<'a> {
     }
 
     /// Whether the requested value length exceeds `bytes`.
-    pub(super) fn has_values_beyond(&self, bytes: u64) -> bool {
+    pub(super) fn has_values_longer_than(&self, bytes: u64) -> bool {
         self.value_len as u64 > bytes
     }
 
@@ -42,7 +42,7 @@ impl<'a> Population<'a> {
     ///
     /// # Errors
     /// If memory runs out.
-    pub(super) fn make(&self, core: &mut Core, call: &CoreCall<'_>) -> Result<(), Error> {
+    pub(super) fn create_keys(&self, core: &mut Core, call: &CoreCall<'_>) -> Result<(), Error> {
         let (mut key, mut value) = (Vec::new(), Vec::new());
         for number in 0..self.count {
             key.clear();
@@ -57,7 +57,7 @@ impl<'a> Population<'a> {
                 value.resize(self.value_len, 0);
             }
             let args: OwnedArgs = [&b"SET"[..], &key, &value, b"NX"].into_iter().collect();
-            core.write_unasked(args.as_args(), call.db, call.now)?;
+            core.write_internal(args.as_args(), call.db, call.now)?;
         }
         Ok(())
     }
@@ -65,15 +65,17 @@ impl<'a> Population<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::trial::Trial;
-    use crate::config::{Allowed, Config};
+    use super::super::super::test_node::TestNode;
+    use crate::config::{AllowedClients, Config};
 
     #[test]
     fn keys_and_values_are_those_of_redis() {
         // Recorded from redis-server 7.0.15 and run on two shards. Existing keys are not changed.
-        let mut trial =
-            Trial::new(2, Config { enable_debug_command: Allowed::Local, ..Config::default() });
-        let client = trial.connect(0);
+        let mut fixture = TestNode::new(
+            2,
+            Config { enable_debug_command: AllowedClients::Local, ..Config::default() },
+        );
+        let client = fixture.connect(0);
         let positive = "-ERR value is out of range, must be positive";
         for (request, reply) in [
             ("SET key:7 mine", "+OK"),
@@ -91,7 +93,7 @@ mod tests {
             ("DEBUG POPULATE -1", positive),
             ("DEBUG POPULATE 1 a -5", positive),
         ] {
-            assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
+            assert_eq!(fixture.call(client, request), format!("{reply}\r\n"), "{request}");
         }
     }
 }

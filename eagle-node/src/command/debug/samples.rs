@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn samples_are_those_of_redis() {
         // Recorded from redis-server 7.0.15 in both protocols.
-        for (name, two, three) in [
+        for (name, resp2, resp3) in [
             ("string", "$11\r\nHello World\r\n", "$11\r\nHello World\r\n"),
             ("INTEGER", ":12345\r\n", ":12345\r\n"),
             ("double", "$5\r\n3.141\r\n", ",3.141\r\n"),
@@ -103,7 +103,7 @@ mod tests {
             ("true", ":1\r\n", "#t\r\n"),
             ("false", ":0\r\n", "#f\r\n"),
         ] {
-            for (protocol, expected) in [(Protocol::Resp2, two), (Protocol::Resp3, three)] {
+            for (protocol, expected) in [(Protocol::Resp2, resp2), (Protocol::Resp3, resp3)] {
                 let mut out = Vec::new();
                 let mut reply = Reply::new(&mut out, protocol);
                 if let Err(Error::Line(line)) = write(name.as_bytes(), &mut reply) {

@@ -1,9 +1,9 @@
 //! The directives that have an effect: name, syntax, default and description.
 
-use super::{Directive, Field, fixed, live};
+use super::{ConfigField, DirectiveSpec, fixed, live};
 use crate::config::{
-    Allowed, Endpoint, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode, Supervision, SyncMode,
-    form::Form, grammar::Grammar,
+    AllowedClients, EndpointType, EvictionPolicy, LogLevel, OomScoreAdj, PoolMode, SupervisorMode,
+    SyncMode, format::ValueFormat, grammar::CustomSyntax,
 };
 
 const I32: i64 = i32::MAX as i64;
@@ -13,81 +13,81 @@ const MB: i64 = 1 << 20;
 
 /// In the order of the generated configuration file.
 #[rustfmt::skip]
-pub(super) const ACTING: &[Directive] = &[
-    live("port", Form::Integer(0, 65535), "6379", Field::U16(|c| &mut c.port),
+pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
+    live("port", ValueFormat::Integer(0, 65535), "6379", ConfigField::U16(|c| &mut c.port),
         "TCP port for clients, 0 for none").by_runtime()
         .long("The TCP port for clients. 0 opens none: clients then use tls-port or unixsocket."),
-    live("tls-port", Form::Integer(0, 65535), "0", Field::U16(|c| &mut c.tls.port),
+    live("tls-port", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.tls.port),
         "TCP port for clients with TLS, 0 for none").by_runtime()
         .long("The TCP port for clients that use TLS. It needs tls-cert-file and tls-key-file. Set \
                'port 0' to refuse clients without TLS."),
-    live("tls-cert-file", Form::Text, "", Field::Text(|c| &mut c.tls.cert_file),
+    live("tls-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.cert_file),
         "certificate of the server and its chain, PEM").by_runtime()
         .long("The certificate of the server, then the certificates of its issuers, in PEM. CONFIG \
                SET reads the file again, even if the name is the same. Open connections keep the \
                old certificate."),
-    live("tls-key-file", Form::Text, "", Field::Text(|c| &mut c.tls.key_file),
+    live("tls-key-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.key_file),
         "private key of tls-cert-file, PEM").by_runtime()
         .long("The private key of tls-cert-file, in PEM, without a passphrase."),
-    live("tls-ca-cert-file", Form::Text, "", Field::Text(|c| &mut c.tls.ca_cert_file),
+    live("tls-ca-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.ca_cert_file),
         "certificates of the authorities that are trusted, PEM").by_runtime()
         .long("The authorities that sign the certificates of clients and of other servers, in PEM. \
                At least one authority is needed unless tls-auth-clients is 'no'."),
-    live("tls-ca-cert-dir", Form::Text, "", Field::Text(|c| &mut c.tls.ca_cert_dir),
+    live("tls-ca-cert-dir", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.ca_cert_dir),
         "folder with such certificates").by_runtime()
         .long("A folder with certificates of authorities, in addition to tls-ca-cert-file. The \
                server reads files that end in .pem, .crt or .cer, and links that 'openssl rehash' \
                made."),
-    live("tls-auth-clients", Form::Choice(&["no", "yes", "optional"]), "yes",
-        Field::Choice(|c| &mut c.tls.auth_clients),
+    live("tls-auth-clients", ValueFormat::Choice(&["no", "yes", "optional"]), "yes",
+        ConfigField::Choice(|c| &mut c.tls.auth_clients),
         "whether clients need a certificate").by_runtime()
         .long("Whether clients of tls-port need a certificate. With 'optional', a client may have \
                none, but a wrong one is refused."),
-    live("tls-protocols", Form::Text, "", Field::Text(|c| &mut c.tls.protocols),
+    live("tls-protocols", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.protocols),
         "allowed versions of TLS, \"\" for 1.2 and 1.3").by_runtime()
         .long("The versions of TLS that may be used: \"TLSv1.2 TLSv1.3\" or one of them. \"\" \
                allows both."),
-    live("tls-prefer-server-ciphers", Form::Flag, "no",
-        Field::Flag(|c| &mut c.tls.prefers_server_ciphers),
+    live("tls-prefer-server-ciphers", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.tls.prefers_server_ciphers),
         "let the server choose the cipher").by_runtime()
         .long("Choose the cipher that the server prefers. Otherwise the client's order decides."),
-    live("tls-session-caching", Form::Flag, "yes", Field::Flag(|c| &mut c.tls.session_caching),
+    live("tls-session-caching", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.tls.session_caching),
         "let returning clients resume their TLS session").by_runtime()
         .long("Let a client that connects again resume its TLS session. This makes the handshake \
                cheaper."),
-    live("tls-client-cert-file", Form::Text, "", Field::Text(|c| &mut c.tls.client_cert_file),
+    live("tls-client-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.client_cert_file),
         "certificate for connections to other servers, PEM").by_runtime()
         .long("The certificate that this server shows to other servers, in PEM. \"\" uses \
                tls-cert-file."),
-    live("tls-client-key-file", Form::Text, "", Field::Text(|c| &mut c.tls.client_key_file),
+    live("tls-client-key-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.client_key_file),
         "private key of tls-client-cert-file, PEM").by_runtime()
         .long("The private key of tls-client-cert-file, in PEM, without a passphrase."),
-    live("bind", Form::Addresses, "* -::*", Field::Words(|c| &mut c.bind),
+    live("bind", ValueFormat::Addresses, "* -::*", ConfigField::Words(|c| &mut c.bind),
         "addresses for clients; '* -::*' are all").by_runtime()
         .long("The addresses on which the server accepts clients. '*' is all of IPv4 and '::*' all \
                of IPv6. An address with '-' before it may be missing on this machine."),
-    fixed("admin-port", Form::Integer(0, 65535), "9121", Field::AdminPort,
+    fixed("admin-port", ValueFormat::Integer(0, 65535), "9121", ConfigField::AdminPort,
         "TCP port of status page and metrics, 0 for none")
         .long("The TCP port of the status page, of the metrics (/metrics) and of the health checks \
                (/health, /ready, /serving, /started, /live). 0 opens none. If it is not set and \
                another process has port 9121, the server takes the next free port."),
-    fixed("admin-bind", Form::Addresses, "127.0.0.1 -::1", Field::Words(|c| &mut c.admin_bind),
+    fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1", ConfigField::Words(|c| &mut c.admin_bind),
         "addresses for admin-port, which has no password")
         .long("The addresses on which admin-port listens. It has no password. Name only addresses \
                whose users may read the figures."),
-    fixed("unixsocket", Form::Text, "", Field::Text(|c| &mut c.unixsocket),
+    fixed("unixsocket", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.unixsocket),
         "path of a Unix socket for clients, \"\" for none")
         .long("The path of a Unix socket for clients on this machine. \"\" opens none."),
-    fixed("unixsocketperm", Form::Octal(0o777), "0", Field::U32(|c| &mut c.unixsocketperm),
+    fixed("unixsocketperm", ValueFormat::Octal(0o777), "0", ConfigField::U32(|c| &mut c.unixsocketperm),
         "permissions of the Unix socket, 0 to keep them")
         .long("The permissions of the Unix socket, such as 770. 0 keeps those with which the \
                system creates it."),
-    live("dir", Form::Text, ".", Field::Text(|c| &mut c.dir),
+    live("dir", ValueFormat::Text, ".", ConfigField::Text(|c| &mut c.dir),
         "folder of the data").protected().by_runtime()
         .long("The working directory. Pools, snapshots and relative paths of other directives are \
                in it. CONFIG SET changes the directory for new files; open pools stay where they \
                are."),
-    fixed("shards", Form::Integer(0, 1024), "0", Field::U16(|c| &mut c.shards),
+    fixed("shards", ValueFormat::Integer(0, 1024), "0", ConfigField::U16(|c| &mut c.shards),
         "cores to use, 0 to choose by the machine")
         .long("How many cores the server uses. Each core owns one shard: a part of the keys. 0 \
                takes one shard for each physical core, but a single shard on two cores. Several \
@@ -95,7 +95,7 @@ pub(super) const ACTING: &[Directive] = &[
                more CPU time if its keys are on several shards. Each shard takes about 3 MB of \
                memory and 16 MB of disk before it has any data. The next start with another number \
                moves the keys to their new shards first."),
-    fixed("together", Form::Words, "", Field::Words(|c| &mut c.together),
+    fixed("together", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.together),
         "patterns of keys that lie on one shard, such as \"bull:*:\"")
         .long("Patterns of keys that belong together. A pattern matches the beginning of a key, and * \
                stands for any characters, as few as possible. All keys with the same beginning lie \
@@ -103,518 +103,518 @@ pub(super) const ACTING: &[Directive] = &[
                BullMQ do. So transactions and scripts on them take less CPU time. Keys with a hash \
                tag keep to that. The next start with other patterns moves the keys to their new \
                shards first. A cluster has no such patterns."),
-    fixed("pool", Form::Choice(PoolMode::NAMES), "auto", Field::Pool,
+    fixed("pool", ValueFormat::Choice(PoolMode::NAMES), "auto", ConfigField::Pool,
         "where data is kept; 'none' keeps it in memory only")
         .long("Where the server keeps the data. 'file' writes it to a file for each shard, and \
                'dax' to persistent memory. 'auto' uses persistent memory if the folder has it, and \
                files otherwise. 'none' writes no pool: a restart loses all keys that are not in a \
                snapshot."),
-    live("sync", Form::Choice(SyncMode::NAMES), "everysec", Field::Sync,
-        "what a reply survives: a crash, or a power failure too").or("appendfsync")
+    live("sync", ValueFormat::Choice(SyncMode::NAMES), "everysec", ConfigField::Sync,
+        "what a reply survives: a crash, or a power failure too").alias("appendfsync")
         .long("What the data in a reply survives. 'always' survives a power failure. 'everysec' \
                survives a crash of the server, and a power failure except for the last second. \
                'no' survives a crash of the server. With 'appendonly no' the default is 'no'."),
-    live("appendonly", Form::Flag, "yes", Field::AppendOnly,
+    live("appendonly", ValueFormat::Flag, "yes", ConfigField::AppendOnly,
         "'no' means 'sync no', unless 'sync' is set")
         .long("For configurations of Redis: 'no' means 'sync no', unless 'sync' is set too. The \
                pool is written in both cases. With 'pool none' the only value is 'no'."),
-    fixed("pool-dirs", Form::Words, "", Field::Words(|c| &mut c.pool_dirs),
+    fixed("pool-dirs", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.pool_dirs),
         "folders for new pools, \"\" for 'dir'").protected()
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \
                node of its core. If there is none, shards take the folders in turn. \"\" puts \
                pools into 'dir'."),
-    fixed("pool-size-max", Form::Memory(0, MAX), "0", Field::U64(|c| &mut c.pool_size_max),
+    fixed("pool-size-max", ValueFormat::Memory(0, MAX), "0", ConfigField::U64(|c| &mut c.pool_size_max),
         "bytes that all pools together may take, 0 for no limit")
         .long("The size that all pools together may have. Beyond it, writes are refused and \
                deletes still work. They may use a quarter more, so leave that much space on the \
                disk. 0 is no limit."),
-    live("checkpoint-bytes", Form::Memory(0, MAX), "48mb", Field::U64(|c| &mut c.checkpoint_bytes),
+    live("checkpoint-bytes", ValueFormat::Memory(0, MAX), "48mb", ConfigField::U64(|c| &mut c.checkpoint_bytes),
         "new data after which a pool's index is saved")
         .long("The server saves the index of a pool after this much new data. If the index is \
                larger, it waits for as much data as that. A start after a crash then reads only \
                newer data. 0 saves the index only when the server stops."),
-    fixed("accept-damage", Form::Flag, "no", Field::Flag(|c| &mut c.accept_damage),
+    fixed("accept-damage", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.accept_damage),
         "start without records that are damaged")
         .long("Start even if saved records are damaged, and leave them out. Older values of \
                damaged keys may come back. The damaged bytes are copied to a quarantine file."),
-    live("scrub-mb-per-second", Form::Integer(0, 100_000), "4",
-        Field::U32(|c| &mut c.scrub_mb_per_second),
+    live("scrub-mb-per-second", ValueFormat::Integer(0, 100_000), "4",
+        ConfigField::U32(|c| &mut c.scrub_mb_per_second),
         "MB a second that each shard checks for damage")
         .long("How many megabytes a second each shard reads again to look for damage, in memory \
                and on the disk. 0 turns this off."),
-    live("spin-us", Form::Integer(0, 1000), "100", Field::U32(|c| &mut c.spin_us),
+    live("spin-us", ValueFormat::Integer(0, 1000), "100", ConfigField::U32(|c| &mut c.spin_us),
         "microseconds that an idle core polls before it sleeps")
         .long("How long an idle core polls for new requests before it sleeps, in microseconds. It \
                polls only while requests arrive that often. 0 saves CPU time and makes replies a \
                little slower."),
-    live("lend-cores", Form::Flag, "yes", Field::Flag(|c| &mut c.lends_cores),
+    live("lend-cores", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.lends_cores),
         "serve short requests for a sleeping core without waking it")
         .long("If a command needs a shard whose core sleeps, the core of the client does that \
                part itself. This saves CPU time and shortens replies. With no, each core is woken \
                for its own shard."),
-    fixed("databases", Form::Integer(1, 65535), "16", Field::U16(|c| &mut c.databases),
+    fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(|c| &mut c.databases),
         "number of databases")
         .long("The number of databases that SELECT can choose."),
-    live("maxclients", Form::Integer(1, U32), "10000", Field::U32(|c| &mut c.maxclients),
+    live("maxclients", ValueFormat::Integer(1, U32), "10000", ConfigField::U32(|c| &mut c.maxclients),
         "connections at most").by_runtime()
         .long("How many clients may be connected. Others are refused. Each connection needs an \
                open file (LimitNOFILE, ulimit -n)."),
-    live("timeout", Form::Integer(0, I32), "300", Field::U32(|c| &mut c.timeout),
+    live("timeout", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.timeout),
         "seconds until an idle client is disconnected, 0 for never")
         .long("After how many seconds an idle client is disconnected. 0 keeps idle clients, as \
                Redis does by default. Replicas, subscribers and clients that wait for a reply are \
                not idle."),
-    fixed("tcp-backlog", Form::Integer(0, I32), "511", Field::U32(|c| &mut c.tcp_backlog),
+    fixed("tcp-backlog", ValueFormat::Integer(0, I32), "511", ConfigField::U32(|c| &mut c.tcp_backlog),
         "connections that may wait to be accepted")
         .long("How many new connections may wait until the server accepts them. The system limits \
                this to net.core.somaxconn."),
-    live("tcp-keepalive", Form::Integer(0, I32), "300", Field::U32(|c| &mut c.tcp_keepalive_s),
+    live("tcp-keepalive", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.tcp_keepalive_s),
         "seconds between TCP keep-alives, 0 for none").by_runtime()
         .long("How many seconds a connection is silent before TCP checks that the client still \
                exists. 0 turns this off."),
-    live("disable-thp", Form::Flag, "yes", Field::Flag(|c| &mut c.disable_thp),
+    live("disable-thp", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.disable_thp),
         "use small memory pages for data").at_start()
         .long("Use memory pages of 4 KiB for data. 'no' allows huge pages: commands are up to a \
                tenth faster, but pauses of some milliseconds become more likely."),
-    live("protected-mode", Form::Flag, "yes", Field::Flag(|c| &mut c.protected_mode),
+    live("protected-mode", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.protected_mode),
         "without a password, refuse clients of other hosts")
         .long("While the default user has no password, refuse clients of other hosts."),
-    live("requirepass", Form::Text, "", Field::Secret,
+    live("requirepass", ValueFormat::Text, "", ConfigField::Secret,
         "password of the default user, \"\" for none")
         .long("The password of the default user. \"\" is no password."),
-    fixed("aclfile", Form::Text, "", Field::Text(|c| &mut c.aclfile),
+    fixed("aclfile", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.aclfile),
         "file with the users and their rights, \"\" for none")
         .long("The file with the users and their rights. ACL LOAD reads it and ACL SAVE writes it. \
                \"\" is no file: 'user' lines of the configuration file name them."),
-    live("acl-pubsub-default", Form::Choice(&["allchannels", "resetchannels"]), "resetchannels",
-        Field::Choice(|c| &mut c.acl_pubsub_default),
+    live("acl-pubsub-default", ValueFormat::Choice(&["allchannels", "resetchannels"]), "resetchannels",
+        ConfigField::Choice(|c| &mut c.acl_pubsub_default),
         "whether new users may use channels")
         .long("Whether new users may use all channels ('allchannels') or none ('resetchannels')."),
-    live("auth-failures-per-minute", Form::Integer(0, 1_000_000), "60",
-        Field::U32(|c| &mut c.auth_failures_per_minute),
+    live("auth-failures-per-minute", ValueFormat::Integer(0, 1_000_000), "60",
+        ConfigField::U32(|c| &mut c.auth_failures_per_minute),
         "wrong passwords a minute before an address is refused")
         .long("How many wrong passwords an address may try for a user in a minute. After that its \
                logins as this user are refused for a time, even with the right password. 0 is no \
                limit."),
-    live("acllog-max-len", Form::Integer(0, MAX), "128", Field::U64(|c| &mut c.acllog_max_len),
+    live("acllog-max-len", ValueFormat::Integer(0, MAX), "128", ConfigField::U64(|c| &mut c.acllog_max_len),
         "entries that ACL LOG keeps")
         .long("How many entries ACL LOG keeps."),
-    live("loglevel", Form::Choice(LogLevel::NAMES), "notice", Field::LogLevel,
-        "least severe messages that are logged").or("log-level")
+    live("loglevel", ValueFormat::Choice(LogLevel::NAMES), "notice", ConfigField::LogLevel,
+        "least severe messages that are logged").alias("log-level")
         .long("The least severe messages that are logged. 'debug' also logs each request, without \
                keys and values."),
-    fixed("logfile", Form::Text, "", Field::Text(|c| &mut c.logfile),
-        "path of the log, \"\" for standard output").or("log-file")
+    fixed("logfile", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.logfile),
+        "path of the log, \"\" for standard output").alias("log-file")
         .long("The file of the log: a path, or a name in 'dir'. \"\" logs to standard output. To \
                rotate the log, move the file away."),
-    fixed("log-json", Form::Flag, "no", Field::Flag(|c| &mut c.log_json),
+    fixed("log-json", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.log_json),
         "log lines of JSON")
         .long("Write each line of the log as JSON."),
-    fixed("supervised", Form::Choice(Supervision::NAMES), "no", Field::Supervision,
+    fixed("supervised", ValueFormat::Choice(SupervisorMode::NAMES), "no", ConfigField::Supervision,
         "service manager that is told when the server is ready")
         .long("The service manager that is told when the server is ready, alive and stopping: \
                systemd (Type=notify, WatchdogSec) or upstart (expect stop). 'auto' chooses by the \
                environment."),
-    live("hash-max-listpack-entries", Form::Integer(0, MAX), "512",
-        Field::U64(|c| &mut c.hash_max_listpack_entries),
-        "fields up to which a hash is packed").or("hash-max-ziplist-entries")
+    live("hash-max-listpack-entries", ValueFormat::Integer(0, MAX), "512",
+        ConfigField::U64(|c| &mut c.hash_max_listpack_entries),
+        "fields up to which a hash is packed").alias("hash-max-ziplist-entries")
         .long("How many fields a hash may have to be packed. Packed values take less memory, and \
                large ones take longer to change."),
-    live("hash-max-listpack-value", Form::Memory(0, MAX), "64",
-        Field::U64(|c| &mut c.hash_max_listpack_value),
-        "longest field or value of a packed hash").or("hash-max-ziplist-value")
+    live("hash-max-listpack-value", ValueFormat::Memory(0, MAX), "64",
+        ConfigField::U64(|c| &mut c.hash_max_listpack_value),
+        "longest field or value of a packed hash").alias("hash-max-ziplist-value")
         .long("The longest field or value that a packed hash may have."),
-    live("set-max-intset-entries", Form::Integer(0, MAX), "512",
-        Field::U64(|c| &mut c.set_max_intset_entries),
+    live("set-max-intset-entries", ValueFormat::Integer(0, MAX), "512",
+        ConfigField::U64(|c| &mut c.set_max_intset_entries),
         "members up to which a set of integers is packed")
         .long("How many members a set may have to be packed as integers."),
-    live("set-max-listpack-entries", Form::Integer(0, MAX), "128",
-        Field::U64(|c| &mut c.set_max_listpack_entries),
+    live("set-max-listpack-entries", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.set_max_listpack_entries),
         "members up to which a set is packed")
         .long("How many members a set may have to be packed."),
-    live("zset-max-listpack-entries", Form::Integer(0, MAX), "128",
-        Field::U64(|c| &mut c.zset_max_listpack_entries),
-        "members up to which a sorted set is packed").or("zset-max-ziplist-entries")
+    live("zset-max-listpack-entries", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.zset_max_listpack_entries),
+        "members up to which a sorted set is packed").alias("zset-max-ziplist-entries")
         .long("How many members a sorted set may have to be packed."),
-    live("zset-max-listpack-value", Form::Memory(0, MAX), "64",
-        Field::U64(|c| &mut c.zset_max_listpack_value),
-        "longest member of a packed sorted set").or("zset-max-ziplist-value")
+    live("zset-max-listpack-value", ValueFormat::Memory(0, MAX), "64",
+        ConfigField::U64(|c| &mut c.zset_max_listpack_value),
+        "longest member of a packed sorted set").alias("zset-max-ziplist-value")
         .long("The longest member that a packed sorted set may have."),
-    live("list-max-listpack-size", Form::Integer(-I32 - 1, I32), "-2",
-        Field::I64(|c| &mut c.list_max_listpack_size),
-        "size up to which OBJECT ENCODING says listpack").or("list-max-ziplist-size")
+    live("list-max-listpack-size", ValueFormat::Integer(-I32 - 1, I32), "-2",
+        ConfigField::I64(|c| &mut c.list_max_listpack_size),
+        "size up to which OBJECT ENCODING says listpack").alias("list-max-ziplist-size")
         .long("Up to which size OBJECT ENCODING calls a list a listpack. A positive number counts \
                items. -1 to -5 are 4, 8, 16, 32 and 64 KiB."),
-    live("set-max-listpack-value", Form::Integer(0, MAX), "64",
-        Field::U64(|c| &mut c.set_max_listpack_value),
+    live("set-max-listpack-value", ValueFormat::Integer(0, MAX), "64",
+        ConfigField::U64(|c| &mut c.set_max_listpack_value),
         "longest member of a packed set")
         .long("The longest member that a packed set may have."),
-    live("stream-node-max-bytes", Form::Memory(0, MAX), "4096",
-        Field::U64(|c| &mut c.stream_node_max_bytes),
+    live("stream-node-max-bytes", ValueFormat::Memory(0, MAX), "4096",
+        ConfigField::U64(|c| &mut c.stream_node_max_bytes),
         "size up to which a stream is packed")
         .long("The size up to which a stream is packed. XADD and XTRIM with ~ remove entries of \
                this size together."),
-    live("stream-node-max-entries", Form::Integer(0, MAX), "100",
-        Field::U64(|c| &mut c.stream_node_max_entries),
+    live("stream-node-max-entries", ValueFormat::Integer(0, MAX), "100",
+        ConfigField::U64(|c| &mut c.stream_node_max_entries),
         "entries that a trim with ~ removes together")
         .long("How many entries XADD and XTRIM remove together if the limit is given with ~."),
-    live("hll-sparse-max-bytes", Form::Memory(0, MAX), "3000",
-        Field::U64(|c| &mut c.hll_sparse_max_bytes),
+    live("hll-sparse-max-bytes", ValueFormat::Memory(0, MAX), "3000",
+        ConfigField::U64(|c| &mut c.hll_sparse_max_bytes),
         "size up to which a HyperLogLog is sparse")
         .long("The size up to which a HyperLogLog is stored in its sparse form. Larger ones take \
                12 KiB."),
-    live("proto-max-bulk-len", Form::Memory(MB, MAX), "512mb",
-        Field::U64(|c| &mut c.proto_max_bulk_len),
+    live("proto-max-bulk-len", ValueFormat::Memory(MB, MAX), "512mb",
+        ConfigField::U64(|c| &mut c.proto_max_bulk_len),
         "longest argument, and longest string")
         .long("The longest argument of a request, and the longest string that a key can have."),
-    live("proto-max-multibulk-len", Form::Integer(1024, I32), "1048576",
-        Field::U32(|c| &mut c.proto_max_multibulk_len),
+    live("proto-max-multibulk-len", ValueFormat::Integer(1024, I32), "1048576",
+        ConfigField::U32(|c| &mut c.proto_max_multibulk_len),
         "arguments of a request at most")
         .long("How many arguments a request may have."),
-    live("client-query-buffer-limit", Form::Memory(MB, MAX), "1gb",
-        Field::U64(|c| &mut c.client_query_buffer_limit),
+    live("client-query-buffer-limit", ValueFormat::Memory(MB, MAX), "1gb",
+        ConfigField::U64(|c| &mut c.client_query_buffer_limit),
         "bytes of an unfinished request at most")
         .long("How much of a request the server keeps until it is complete. A client that sends \
                more is disconnected."),
-    live("client-output-buffer-limit", Form::OutputLimits,
-        "normal 0 0 0 replica 256mb 64mb 60 pubsub 32mb 8mb 60", Field::OutputLimits,
+    live("client-output-buffer-limit", ValueFormat::OutputLimits,
+        "normal 0 0 0 replica 256mb 64mb 60 pubsub 32mb 8mb 60", ConfigField::OutputLimits,
         "unread replies after which a client is disconnected")
         .long("How many bytes of replies a client may leave unread. It is disconnected at the hard \
                limit, or after some seconds above the soft limit. There are limits for normal \
                clients, replicas and subscribers. 0 means half of the memory, 4 GiB at most."),
-    live("maxmemory", Form::Memory(0, MAX), "0", Field::U64(|c| &mut c.maxmemory),
+    live("maxmemory", ValueFormat::Memory(0, MAX), "0", ConfigField::U64(|c| &mut c.maxmemory),
         "memory for data, 0 for no limit")
         .long("The memory that data may take. At the limit, maxmemory-policy decides. Buffers of \
                clients do not count, and up to a hundredth is for the program itself. 0 is no \
                limit."),
-    live("maxmemory-clients", Form::MemoryOrPercent, "0", Field::I64(|c| &mut c.maxmemory_clients),
+    live("maxmemory-clients", ValueFormat::MemoryOrPercent, "0", ConfigField::I64(|c| &mut c.maxmemory_clients),
         "memory for all clients, 0 for as much as maxmemory")
         .long("The memory that the buffers of all clients may take: bytes, or a percentage of \
                maxmemory. At the limit, the largest clients are disconnected. Searches, cursors \
                and cached scripts may take parts of it again. 0 means as much as maxmemory, but \
                at least 128 MB, or half of the machine's memory if maxmemory is 0."),
-    live("maxmemory-policy", Form::Choice(EvictionPolicy::NAMES), "noeviction", Field::Policy,
+    live("maxmemory-policy", ValueFormat::Choice(EvictionPolicy::NAMES), "noeviction", ConfigField::Policy,
         "keys that are evicted at maxmemory")
         .long("Which keys are evicted at maxmemory. 'noeviction' evicts none and refuses writes. \
                'volatile' policies evict only keys that expire."),
-    live("maxmemory-samples", Form::Integer(1, 64), "5", Field::U32(|c| &mut c.maxmemory_samples),
+    live("maxmemory-samples", ValueFormat::Integer(1, 64), "5", ConfigField::U32(|c| &mut c.maxmemory_samples),
         "keys compared to find one to evict")
         .long("How many keys are compared to find one to evict, at least. More find a better one \
                and take longer."),
-    live("lfu-log-factor", Form::Integer(0, I32), "10", Field::U32(|c| &mut c.lfu_log_factor),
+    live("lfu-log-factor", ValueFormat::Integer(0, I32), "10", ConfigField::U32(|c| &mut c.lfu_log_factor),
         "how slowly the use counts of LFU grow")
         .long("How slowly the use counts of the 'lfu' policies grow. With a higher value, they \
                tell apart keys that are used more often."),
-    live("lfu-decay-time", Form::Integer(0, I32), "1", Field::U32(|c| &mut c.lfu_decay_time),
+    live("lfu-decay-time", ValueFormat::Integer(0, I32), "1", ConfigField::U32(|c| &mut c.lfu_decay_time),
         "minutes until a use count of LFU falls by one")
         .long("After how many minutes the use count of a key falls by one. 0 never lowers it."),
-    live("save", Form::Grammar(Grammar::SavePoints), "", Field::Text(|c| &mut c.save),
+    live("save", ValueFormat::Grammar(CustomSyntax::SavePoints), "", ConfigField::Text(|c| &mut c.save),
         "when to take a snapshot: seconds and changes")
         .long("Take a snapshot after this many seconds if there were this many changes, such as \
                'save 900 1'. By default none is taken: the pool keeps all data, and newer."),
-    live("snapshot-interval", Form::Integer(0, I32), "0",
-        Field::U64(|c| &mut c.snapshot_interval_s),
+    live("snapshot-interval", ValueFormat::Integer(0, I32), "0",
+        ConfigField::U64(|c| &mut c.snapshot_interval_s),
         "seconds from one snapshot to the next, 0 for none")
         .long("Take a snapshot every so many seconds. 0 takes none."),
-    live("snapshot-keep", Form::Integer(1, 10_000), "1", Field::U32(|c| &mut c.snapshot_keep),
+    live("snapshot-keep", ValueFormat::Integer(1, 10_000), "1", ConfigField::U32(|c| &mut c.snapshot_keep),
         "snapshots to keep")
         .long("How many snapshots to keep. Older ones have their time in the name."),
-    fixed("snapshot-dir", Form::Text, "snapshots", Field::Text(|c| &mut c.snapshot_dir),
+    fixed("snapshot-dir", ValueFormat::Text, "snapshots", ConfigField::Text(|c| &mut c.snapshot_dir),
         "folder of the snapshots")
         .long("The folder of the snapshots. A relative path is in 'dir'. Copies for replicas are \
                written there too."),
-    live("dbfilename", Form::Text, "dump.rdb", Field::Text(|c| &mut c.dbfilename),
+    live("dbfilename", ValueFormat::Text, "dump.rdb", ConfigField::Text(|c| &mut c.dbfilename),
         "name of the newest snapshot").protected()
         .long("The name of the newest snapshot, without a path."),
-    live("rdbcompression", Form::Flag, "yes", Field::Flag(|c| &mut c.rdbcompression),
+    live("rdbcompression", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.rdbcompression),
         "compress long strings in snapshots")
         .long("Compress long strings in snapshots."),
-    fixed("rdbchecksum", Form::Flag, "yes", Field::Flag(|c| &mut c.rdbchecksum),
+    fixed("rdbchecksum", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.rdbchecksum),
         "end snapshots with a checksum, and check it")
         .long("End each snapshot with a checksum of the whole file, and check it when a snapshot \
                is loaded."),
-    live("shutdown-timeout", Form::Integer(0, I32), "10", Field::U32(|c| &mut c.shutdown_timeout_s),
+    live("shutdown-timeout", ValueFormat::Integer(0, I32), "10", ConfigField::U32(|c| &mut c.shutdown_timeout_s),
         "seconds that a stop waits for replicas and clients")
         .long("How many seconds the server waits when it stops: for replicas that lag, and for \
                requests that are being answered."),
-    live("notify-keyspace-events", Form::Grammar(Grammar::Events), "",
-        Field::Text(|c| &mut c.notify_keyspace_events),
+    live("notify-keyspace-events", ValueFormat::Grammar(CustomSyntax::Events), "",
+        ConfigField::Text(|c| &mut c.notify_keyspace_events),
         "changes of keys that are published, \"\" for none")
         .long("Which changes of keys are published to subscribers, as letters of Redis: 'KEA' is \
                nearly all. \"\" publishes none."),
-    live("tracking-table-max-keys", Form::Integer(0, MAX), "1000000",
-        Field::U64(|c| &mut c.tracking_table_max_keys),
+    live("tracking-table-max-keys", ValueFormat::Integer(0, MAX), "1000000",
+        ConfigField::U64(|c| &mut c.tracking_table_max_keys),
         "keys to remember for clients that cache them")
         .long("How many keys the server remembers for clients that cache them. Beyond that, \
                clients are told to drop some. 0 is no limit."),
-    live("latency-tracking", Form::Flag, "yes", Field::Flag(|c| &mut c.latency_tracking),
+    live("latency-tracking", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.latency_tracking),
         "measure how long commands take")
         .long("Measure how long each command takes, for INFO latencystats and the metrics."),
-    live("latency-tracking-info-percentiles", Form::Grammar(Grammar::Percentiles), "50 99 99.9",
-        Field::Text(|c| &mut c.latency_percentiles),
+    live("latency-tracking-info-percentiles", ValueFormat::Grammar(CustomSyntax::Percentiles), "50 99 99.9",
+        ConfigField::Text(|c| &mut c.latency_percentiles),
         "percentiles that INFO latencystats shows")
         .long("The percentiles that INFO latencystats shows."),
-    live("latency-monitor-threshold", Form::Integer(0, MAX), "0",
-        Field::U64(|c| &mut c.latency_threshold_ms),
+    live("latency-monitor-threshold", ValueFormat::Integer(0, MAX), "0",
+        ConfigField::U64(|c| &mut c.latency_threshold_ms),
         "milliseconds from which LATENCY records an event")
         .long("LATENCY records events that take at least this many milliseconds. 0 records none."),
-    live("slowlog-log-slower-than", Form::Integer(-1, MAX), "10000",
-        Field::I64(|c| &mut c.slowlog_slower_than_us),
-        "microseconds from which SLOWLOG records a command").or("commandlog-execution-slower-than")
+    live("slowlog-log-slower-than", ValueFormat::Integer(-1, MAX), "10000",
+        ConfigField::I64(|c| &mut c.slowlog_slower_than_us),
+        "microseconds from which SLOWLOG records a command").alias("commandlog-execution-slower-than")
         .long("SLOWLOG records commands that take at least this many microseconds. -1 records \
                none. Below 1000, each command takes 30 ns longer."),
-    live("slowlog-max-len", Form::Integer(0, MAX), "128", Field::U64(|c| &mut c.slowlog_max_len),
-        "commands that SLOWLOG keeps").or("commandlog-slow-execution-max-len")
+    live("slowlog-max-len", ValueFormat::Integer(0, MAX), "128", ConfigField::U64(|c| &mut c.slowlog_max_len),
+        "commands that SLOWLOG keeps").alias("commandlog-slow-execution-max-len")
         .long("How many commands SLOWLOG keeps."),
-    live("commandlog-request-larger-than", Form::Integer(-1, MAX), "1048576",
-        Field::I64(|c| &mut c.log_requests_from_bytes),
+    live("commandlog-request-larger-than", ValueFormat::Integer(-1, MAX), "1048576",
+        ConfigField::I64(|c| &mut c.log_requests_from_bytes),
         "bytes of a request from which COMMANDLOG records it")
         .long("COMMANDLOG records requests that have at least this many bytes. -1 records none. \
                Below 65537, each command takes 30 ns longer."),
-    live("commandlog-large-request-max-len", Form::Integer(0, MAX), "128",
-        Field::U64(|c| &mut c.log_requests_max_len), "large requests that COMMANDLOG keeps")
+    live("commandlog-large-request-max-len", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.log_requests_max_len), "large requests that COMMANDLOG keeps")
         .long("How many large requests COMMANDLOG keeps."),
-    live("commandlog-reply-larger-than", Form::Integer(-1, MAX), "1048576",
-        Field::I64(|c| &mut c.log_replies_from_bytes),
+    live("commandlog-reply-larger-than", ValueFormat::Integer(-1, MAX), "1048576",
+        ConfigField::I64(|c| &mut c.log_replies_from_bytes),
         "bytes of a reply from which COMMANDLOG records its command")
         .long("COMMANDLOG records commands whose reply has at least this many bytes. -1 records \
                none. Below 65537, each command takes 30 ns longer."),
-    live("commandlog-large-reply-max-len", Form::Integer(0, MAX), "128",
-        Field::U64(|c| &mut c.log_replies_max_len), "large replies that COMMANDLOG keeps")
+    live("commandlog-large-reply-max-len", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.log_replies_max_len), "large replies that COMMANDLOG keeps")
         .long("How many commands with a large reply COMMANDLOG keeps."),
-    live("oom-score-adj", Form::Choice(OomScoreAdj::NAMES), "no", Field::OomScoreAdj,
+    live("oom-score-adj", ValueFormat::Choice(OomScoreAdj::NAMES), "no", ConfigField::OomScoreAdj,
         "change the score by which Linux kills processes").by_runtime()
         .long("Change the score by which Linux chooses a process to kill when memory runs out. \
                'yes' and 'relative' add the first of oom-score-adj-values to the score. 'absolute' \
                sets it."),
-    live("oom-score-adj-values", Form::Grammar(Grammar::OomScores), "0 200 800",
-        Field::Text(|c| &mut c.oom_score_adj_values),
+    live("oom-score-adj-values", ValueFormat::Grammar(CustomSyntax::OomScores), "0 200 800",
+        ConfigField::Text(|c| &mut c.oom_score_adj_values),
         "these scores; only the first is used").by_runtime()
         .long("Three scores from -2000 to 2000: for a server, a replica and a child process. Only \
                the first is used. A process with a higher score is killed earlier."),
-    fixed("enable-debug-command", Form::Choice(Allowed::NAMES), "no",
-        Field::Allowed(|c| &mut c.enable_debug_command),
+    fixed("enable-debug-command", ValueFormat::Choice(AllowedClients::NAMES), "no",
+        ConfigField::Allowed(|c| &mut c.enable_debug_command),
         "clients that may use DEBUG")
         .long("Which clients may use DEBUG: none, all, or those of this host ('local')."),
-    fixed("enable-protected-configs", Form::Choice(Allowed::NAMES), "no",
-        Field::Allowed(|c| &mut c.enable_protected_configs),
+    fixed("enable-protected-configs", ValueFormat::Choice(AllowedClients::NAMES), "no",
+        ConfigField::Allowed(|c| &mut c.enable_protected_configs),
         "clients that may set directives that name files")
         .long("Which clients may use CONFIG SET for directives that name files: none, all, or \
                those of this host ('local')."),
-    fixed("cluster-enabled", Form::Flag, "no", Field::Flag(|c| &mut c.cluster.is_enabled),
+    fixed("cluster-enabled", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.cluster.is_enabled),
         "be a node of a cluster")
         .long("Be a node of a cluster. The nodes share the keys by 16384 slots."),
-    fixed("cluster-join", Form::Words, "", Field::Words(|c| &mut c.cluster.join),
+    fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.join),
         "nodes whose cluster a new node joins, each host:port")
         .long("The nodes whose cluster a new node joins when it starts: host:port, with blanks \
                between them. The first node of the list founds the cluster."),
-    fixed("cluster-secret", Form::Text, "", Field::Hidden(|c| &mut c.cluster.secret),
+    fixed("cluster-secret", ValueFormat::Text, "", ConfigField::Redacted(|c| &mut c.cluster.secret),
         "secret that all nodes of a cluster share, \"\" for none")
         .long("A secret that all nodes of a cluster share. A node without it cannot join. With \
                \"\", protected-mode refuses nodes of other hosts, unless the cluster has some."),
-    fixed("cluster-port", Form::Integer(0, 65535), "0", Field::U16(|c| &mut c.cluster.port),
+    fixed("cluster-port", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.cluster.port),
         "TCP port for other nodes, 0 for 'port' plus 10000")
         .long("The TCP port for other nodes. 0 is the port for clients plus 10000."),
-    fixed("cluster-config-file", Form::Text, "nodes.conf", Field::Text(|c| &mut c.cluster.file),
+    fixed("cluster-config-file", ValueFormat::Text, "nodes.conf", ConfigField::Text(|c| &mut c.cluster.file),
         "file in 'dir' where a node keeps its cluster")
         .long("The name of the file in 'dir' where a node keeps its name and its part of the \
                cluster's log. Never copy it to another node."),
-    live("cluster-node-timeout", Form::Integer(0, MAX), "15000",
-        Field::U64(|c| &mut c.cluster.node_timeout_ms),
+    live("cluster-node-timeout", ValueFormat::Integer(0, MAX), "15000",
+        ConfigField::U64(|c| &mut c.cluster.node_timeout_ms),
         "milliseconds until a silent node counts as failed")
         .long("After how many milliseconds a silent node is shown as failed. A node that has not \
                heard of a leader for this long serves no keys."),
-    live("cluster-wait-for-replicas", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.cluster.waits_for_replicas),
+    live("cluster-wait-for-replicas", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.cluster.waits_for_replicas),
         "reply when all replicas in sync have a write")
         .long("Reply to a write when all replicas in sync have it, so that no acknowledged write \
                dies with a node. With 'no', replies leave at once, and a failover can lose the \
                last writes."),
-    live("cluster-replica-no-failover", Form::Flag, "no",
-        Field::Flag(|c| &mut c.cluster.no_failover),
-        "never take over from the primary automatically").or("cluster-slave-no-failover")
+    live("cluster-replica-no-failover", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.cluster.no_failover),
+        "never take over from the primary automatically").alias("cluster-slave-no-failover")
         .long("Never become the primary automatically, neither when the primary fails nor when it \
                stops. CLUSTER FAILOVER still works."),
-    live("cluster-zone", Form::Grammar(Grammar::Zone), "", Field::Text(|c| &mut c.cluster.zone),
+    live("cluster-zone", ValueFormat::Grammar(CustomSyntax::Zone), "", ConfigField::Text(|c| &mut c.cluster.zone),
         "zone or rack of this node, \"\" for none")
         .long("The name of what this node may fail together with: an availability zone, a rack, or \
                the machine of a container. Voters and new replicas are spread over zones, and \
                within them over hosts. \"\" is none."),
-    live("cluster-rebalance", Form::Choice(&["no", "auto"]), "no",
-        Field::Choice(|c| &mut c.cluster.takes_share),
+    live("cluster-rebalance", ValueFormat::Choice(&["no", "auto"]), "no",
+        ConfigField::Choice(|c| &mut c.cluster.auto_rebalance),
         "whether a new node takes its share of the slots by itself")
         .long("With 'auto', a new node takes its share of the slots by itself. If a primary has \
                fewer replicas than others, the new node becomes its replica. It does so once, when \
                the cluster has not changed for 5 seconds."),
-    live("cluster-announce-ip", Form::Text, "", Field::Text(|c| &mut c.cluster.announced.ip),
+    live("cluster-announce-ip", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.cluster.announced.ip),
         "address of this node for clients and nodes")
         .long("The address at which clients and other nodes find this node. \"\" is the address \
                that other nodes see. Set it behind NAT and in containers."),
-    live("cluster-announce-port", Form::Integer(0, 65535), "0",
-        Field::U16(|c| &mut c.cluster.announced.port),
+    live("cluster-announce-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.announced.port),
         "port of this node for clients, 0 for 'port'")
         .long("The port at which clients find this node. 0 is 'port'."),
-    live("cluster-announce-tls-port", Form::Integer(0, 65535), "0",
-        Field::U16(|c| &mut c.cluster.announced.tls_port),
+    live("cluster-announce-tls-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.announced.tls_port),
         "port of this node for TLS, 0 for tls-port")
         .long("The port at which clients with TLS find this node. 0 is tls-port."),
-    live("cluster-announce-bus-port", Form::Integer(0, 65535), "0",
-        Field::U16(|c| &mut c.cluster.announced.bus_port),
+    live("cluster-announce-bus-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.announced.bus_port),
         "port of this node for nodes, 0 for cluster-port")
         .long("The port at which other nodes find this node. 0 is cluster-port."),
-    live("cluster-announce-hostname", Form::Grammar(Grammar::Hostname), "",
-        Field::Text(|c| &mut c.cluster.announced.hostname),
+    live("cluster-announce-hostname", ValueFormat::Grammar(CustomSyntax::Hostname), "",
+        ConfigField::Text(|c| &mut c.cluster.announced.hostname),
         "host name of this node for clients, \"\" for none")
         .long("The host name that clients are told for this node. \"\" is none."),
-    live("cluster-announce-human-nodename", Form::Grammar(Grammar::NodeName), "",
-        Field::Text(|c| &mut c.cluster.announced.nodename),
+    live("cluster-announce-human-nodename", ValueFormat::Grammar(CustomSyntax::NodeName), "",
+        ConfigField::Text(|c| &mut c.cluster.announced.nodename),
         "name of this node for people, \"\" for none")
         .long("The name of this node in 'eagle-node cluster status'. \"\" is none."),
-    live("cluster-preferred-endpoint-type", Form::Choice(Endpoint::NAMES), "ip", Field::Endpoint,
+    live("cluster-preferred-endpoint-type", ValueFormat::Choice(EndpointType::NAMES), "ip", ConfigField::Endpoint,
         "how clients are told where a node is")
         .long("How clients are told where a node is. 'ip' names its address and 'hostname' its \
                host name. 'unknown-endpoint' names only the port: clients use the host that they \
                know."),
-    live("cluster-require-full-coverage", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.cluster.needs_all_slots),
+    live("cluster-require-full-coverage", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.cluster.needs_all_slots),
         "serve no keys while a slot has no owner")
         .long("Serve no keys while a slot of the cluster has no owner. With 'no', each node serves \
                the slots that it owns."),
-    live("cluster-allow-reads-when-down", Form::Flag, "no",
-        Field::Flag(|c| &mut c.cluster.reads_when_down),
+    live("cluster-allow-reads-when-down", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.cluster.reads_when_down),
         "allow reads while the cluster is down")
         .long("Let clients read the keys of this node while the cluster is down. They may read old \
                values."),
-    live("cluster-allow-pubsubshard-when-down", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.cluster.publishes_when_down),
+    live("cluster-allow-pubsubshard-when-down", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.cluster.publishes_when_down),
         "allow sharded pub/sub while the cluster is down")
         .long("Let clients use SPUBLISH and SSUBSCRIBE while the cluster is down."),
-    live("tls-cluster", Form::Flag, "no", Field::Flag(|c| &mut c.cluster.speaks_tls),
+    live("tls-cluster", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.cluster.uses_tls),
         "use TLS between nodes, and for MIGRATE").by_runtime()
         .long("Use TLS between the nodes of a cluster, and for MIGRATE. All nodes need the same \
                value."),
-    fixed("shard-ports", Form::Integer(0, 65535), "0", Field::U16(|c| &mut c.cluster.shard_ports),
+    fixed("shard-ports", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.cluster.shard_ports),
         "first of a TCP port for each shard, 0 for none")
         .long("The first of several TCP ports: one for each shard, served by the core of the \
                shard. CLUSTER SLOTS, MOVED and ASK name these ports, so clients reach the right \
                core at once. 0 opens none."),
-    live("import-mode", Form::Flag, "no", Field::Flag(|c| &mut c.is_importing),
+    live("import-mode", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.is_importing),
         "keep expired keys while another server is copied")
         .long("Keep expired keys. A tool that copies another server needs this: its connections \
                send CLIENT IMPORT-SOURCE ON, and see them. Other clients do not. Keys are evicted \
                all the same."),
-    fixed("replicaof", Form::Grammar(Grammar::Primary), "", Field::Text(|c| &mut c.replica.of),
-        "host and port of a server to copy and follow").or("slaveof")
+    fixed("replicaof", ValueFormat::Grammar(CustomSyntax::Primary), "", ConfigField::Text(|c| &mut c.replica.primary),
+        "host and port of a server to copy and follow").alias("slaveof")
         .long("The host and port of a Redis, Valkey or EagleDB to copy and follow. This replaces \
                all data here. \"\" follows none. REPLICAOF and FAILOVER change the role while the \
                server runs. That role is kept in 'dir' until this directive is changed."),
-    live("masterauth", Form::Text, "", Field::Text(|c| &mut c.replica.password),
-        "password for the server that is followed").or("primaryauth")
+    live("masterauth", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.password),
+        "password for the server that is followed").alias("primaryauth")
         .long("The password for the server that replicaof names, and for the other nodes of a \
                cluster. \"\" is no password; in a cluster, it is that of requirepass."),
-    live("masteruser", Form::Text, "", Field::Text(|c| &mut c.replica.user),
-        "user for the server that is followed").or("primaryuser")
+    live("masteruser", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.user),
+        "user for the server that is followed").alias("primaryuser")
         .long("The user for the server that replicaof names. \"\" is the default user."),
-    live("tls-replication", Form::Flag, "no", Field::Flag(|c| &mut c.replica.speaks_tls),
+    live("tls-replication", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.uses_tls),
         "use TLS to the server that is followed").by_runtime()
         .long("Use TLS to the server that replicaof names."),
-    live("replica-read-only", Form::Flag, "yes", Field::Flag(|c| &mut c.replica.is_read_only),
-        "refuse writes of clients on a replica").or("slave-read-only")
+    live("replica-read-only", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.replica.is_read_only),
+        "refuse writes of clients on a replica").alias("slave-read-only")
         .long("Refuse writes of clients while this server is a replica."),
-    live("replica-serve-stale-data", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.replica.serves_stale),
-        "let a replica without a link answer reads").or("slave-serve-stale-data")
+    live("replica-serve-stale-data", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.replica.serves_stale),
+        "let a replica without a link answer reads").alias("slave-serve-stale-data")
         .long("Let clients read while the link to the followed server is down. They may read old \
                values. With 'no' they get MASTERDOWN."),
-    live("replica-ignore-maxmemory", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.replica.ignores_maxmemory),
-        "let a replica evict nothing by itself").or("slave-ignore-maxmemory")
+    live("replica-ignore-maxmemory", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.replica.ignores_maxmemory),
+        "let a replica evict nothing by itself").alias("slave-ignore-maxmemory")
         .long("While this server is a replica, ignore maxmemory. The followed server decides which \
                keys are evicted."),
-    live("replica-announce-ip", Form::Text, "", Field::Text(|c| &mut c.replica.announced_ip),
-        "address of this replica for its primary and Sentinel").or("slave-announce-ip")
+    live("replica-announce-ip", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.announced_ip),
+        "address of this replica for its primary and Sentinel").alias("slave-announce-ip")
         .long("The address that this replica announces to its primary, where Sentinel finds it. \
                \"\" is the address that the primary sees. A change applies to the next link."),
-    live("replica-announce-port", Form::Integer(0, 65535), "0",
-        Field::U16(|c| &mut c.replica.announced_port),
-        "port of this replica for its primary, 0 for 'port'").or("slave-announce-port")
+    live("replica-announce-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.replica.announced_port),
+        "port of this replica for its primary, 0 for 'port'").alias("slave-announce-port")
         .long("The port that this replica announces to its primary. 0 is 'port', or tls-port with \
                tls-replication. A change applies to the next link."),
-    live("replica-announced", Form::Flag, "yes", Field::Flag(|c| &mut c.replica.is_announced),
+    live("replica-announced", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.replica.is_announced),
         "let Sentinel list this replica to clients")
         .long("With 'no', Sentinel leaves this replica out of SENTINEL REPLICAS. It may still \
                promote it."),
-    live("repl-timeout", Form::Integer(1, I32), "60", Field::U32(|c| &mut c.replica.timeout_s),
+    live("repl-timeout", ValueFormat::Integer(1, I32), "60", ConfigField::U32(|c| &mut c.replica.timeout_s),
         "seconds of silence after which a link is closed")
         .long("After how many seconds of silence the link between a server and its replica is \
                closed. Both sides use it. The replica then connects again."),
-    live("repl-backlog-size", Form::Memory(1, MAX), "1mb",
-        Field::U64(|c| &mut c.replica.backlog_bytes),
+    live("repl-backlog-size", ValueFormat::Memory(1, MAX), "1mb",
+        ConfigField::U64(|c| &mut c.replica.backlog_bytes),
         "changes kept for replicas that reconnect")
         .long("How many bytes of changes are kept for replicas. A replica that reconnects \
                continues from there. If it lags further, it copies all data again. In a \
                cluster, the default grows to 256mb while a node of the group is out of sync. It \
                stays below a tenth of maxmemory, and of the memory of the machine."),
-    live("repl-backlog-ttl", Form::Integer(0, MAX), "3600",
-        Field::U64(|c| &mut c.replica.backlog_ttl_s),
+    live("repl-backlog-ttl", ValueFormat::Integer(0, MAX), "3600",
+        ConfigField::U64(|c| &mut c.replica.backlog_ttl_s),
         "seconds until changes for absent replicas are dropped")
         .long("How many seconds without any replica the backlog is kept. 0 keeps it."),
-    live("repl-ping-replica-period", Form::Integer(1, I32), "10",
-        Field::U32(|c| &mut c.replica.ping_period_s),
-        "seconds between PINGs to replicas").or("repl-ping-slave-period")
+    live("repl-ping-replica-period", ValueFormat::Integer(1, I32), "10",
+        ConfigField::U32(|c| &mut c.replica.ping_period_s),
+        "seconds between PINGs to replicas").alias("repl-ping-slave-period")
         .long("How many seconds pass between PINGs to replicas."),
-    live("replicas-know-field-expiry", Form::Flag, "no",
-        Field::Flag(|c| &mut c.replica.know_field_expiry),
+    live("replicas-know-field-expiry", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.replica.know_field_expiry),
         "copy fields that expire to replicas without a version")
         .long("Copy hashes with fields that expire to replicas that do not say their version. \
                Redis 7.4 needs 'yes' for that. An older Redis loses all its data if it gets such a \
                copy. Redis 8, Valkey 9 and EagleDB do not need this."),
-    live("replicas-have-modules", Form::Flag, "no", Field::Flag(|c| &mut c.replica.have_modules),
+    live("replicas-have-modules", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.have_modules),
         "send JSON and Bloom filters to replicas unchecked")
         .long("Trust that replicas have the modules for JSON, Bloom filters and search. With 'no', \
                this server connects to a replica and asks, before it sends such data. A Redis \
                without the module loses its data if it gets such a value in a full sync."),
-    live("min-replicas-to-write", Form::Integer(0, I32), "0", Field::U32(|c| &mut c.replica.least),
-        "replicas that must be connected for writes").or("min-slaves-to-write")
+    live("min-replicas-to-write", ValueFormat::Integer(0, I32), "0", ConfigField::U32(|c| &mut c.replica.min_replicas),
+        "replicas that must be connected for writes").alias("min-slaves-to-write")
         .long("How many replicas must be connected for clients to write. With fewer, writes get \
                NOREPLICAS. 0 turns this off."),
-    live("min-replicas-max-lag", Form::Integer(0, I32), "10",
-        Field::U32(|c| &mut c.replica.lag_max_s),
-        "seconds of silence until a replica does not count").or("min-slaves-max-lag")
+    live("min-replicas-max-lag", ValueFormat::Integer(0, I32), "10",
+        ConfigField::U32(|c| &mut c.replica.lag_max_s),
+        "seconds of silence until a replica does not count").alias("min-slaves-max-lag")
         .long("A replica that has been silent for more seconds than this does not count for \
                min-replicas-to-write. 0 always counts it."),
-    fixed("load-snapshot", Form::Text, "", Field::Text(|c| &mut c.import.snapshot),
+    fixed("load-snapshot", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.import.snapshot),
         "snapshot to load into an empty folder")
         .long("The snapshot of Redis, Valkey or EagleDB to load if 'dir' has no pools yet. \"\" \
                loads the files of a Redis in 'dir', if there are any."),
-    fixed("skip-unknown", Form::Flag, "no", Field::Flag(|c| &mut c.import.skips_unknown),
+    fixed("skip-unknown", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.import.skips_unknown),
         "leave out data of modules when loading")
         .long("Leave out data of modules when data of another server is loaded, and log how much. \
                Otherwise such data stops the load."),
-    fixed("appenddirname", Form::Text, "appendonlydir", Field::Text(|c| &mut c.import.log_folder),
+    fixed("appenddirname", ValueFormat::Text, "appendonlydir", ConfigField::Text(|c| &mut c.import.aof_dir),
         "folder of a Redis' append-only files to load")
         .long("The folder in 'dir' with append-only files of a Redis. A server without data loads \
                them."),
-    fixed("appendfilename", Form::Text, "appendonly.aof", Field::Text(|c| &mut c.import.log_name),
+    fixed("appendfilename", ValueFormat::Text, "appendonly.aof", ConfigField::Text(|c| &mut c.import.aof_name),
         "name of these append-only files")
         .long("The name of these append-only files."),
-    live("aof-load-truncated", Form::Flag, "yes", Field::Flag(|c| &mut c.import.takes_truncated),
+    live("aof-load-truncated", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.import.allows_truncated),
         "load such files even if the last command is cut off")
         .long("Load append-only files even if the last command is cut off, and leave that command \
                out."),
-    live("script-undeclared-keys", Form::Flag, "yes",
-        Field::Flag(|c| &mut c.script_undeclared_keys),
+    live("script-undeclared-keys", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.script_undeclared_keys),
         "let scripts use keys that they do not declare")
         .long("Let scripts use keys that are not among their KEYS. With 'no', such keys are an \
                error, and all scripts with different keys run in parallel."),
-    live("script-keys-share-tag", Form::Flag, "no", Field::Flag(|c| &mut c.script_keys_share_tag),
+    live("script-keys-share-tag", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.script_keys_share_tag),
         "scripts whose keys have one tag lock only its shard")
         .long("If all KEYS of a script have the same hash tag, or the same match of 'together', the \
                script locks only their shard. Once it has written, a key without that tag is an \
                error. With 'no', a script that may use undeclared keys locks all shards."),
-    live("busy-reply-threshold", Form::Integer(0, MAX), "5000",
-        Field::U64(|c| &mut c.busy_reply_threshold_ms),
-        "milliseconds until a script is busy and can be killed").or("lua-time-limit")
+    live("busy-reply-threshold", ValueFormat::Integer(0, MAX), "5000",
+        ConfigField::U64(|c| &mut c.busy_reply_threshold_ms),
+        "milliseconds until a script is busy and can be killed").alias("lua-time-limit")
         .long("After how many milliseconds a script is busy. SCRIPT KILL can end it, and clients \
                that need its keys get BUSY."),
 ];

@@ -14,8 +14,8 @@
 //!
 //! A pause ends at its timeout, which the core checks each turn (about ten times a second when
 //! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
-//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by `CLIENT
-//! PAUSE` are closed without a reply.
+//! have disconnected ([`crate::core::blocked::unblock_by_id`]). At shutdown, clients stopped by
+//! `CLIENT PAUSE` are closed without a reply.
 //!
 //! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can
 //! extend or widen the first, but never shorten or narrow it. `ALL` stops everything, including
@@ -24,32 +24,32 @@
 use eagle_resp::{OwnedArgs, Protocol};
 use eagle_shard::{
     call::DbId,
-    spec::{ChannelArgs, Group, KeyFlags, KeySpec, Run, Spec},
+    spec::{ChannelArgs, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::table::{Parked, Until},
-        call::{CoreReport, Report},
-        connection::{Halt, Session},
-        event::End,
-        rpc::message::{Outcome, RequestId},
+        blocked::table::{ParkedEntry, WakeOn},
+        call::{CoreReport, ReportPayload},
+        connection::{Session, StopReason},
+        event::ShutdownMode,
+        rpc::message::{RequestId, RequestOutcome},
         transaction::{
             fan_out::{FanOut, FanOutKind, node_context},
-            snapshot::NOBODY,
+            snapshot::NO_CLIENT,
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
     table,
 };
 
 /// How long replies may wait for replicas during shutdown, in microseconds.
-const COPIES_MAX_US: u64 = 500_000;
+const REPLICA_WAIT_US_MAX: u64 = 500_000;
 
 /// Which commands are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Paused {
+pub enum PauseMode {
     /// Commands that may change data.
     Writes,
     /// All commands.
@@ -58,43 +58,49 @@ pub enum Paused {
 
 /// Why commands are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum PausePurpose {
     /// `CLIENT PAUSE`.
     Client,
     /// `DEBUG SLEEP`.
     Sleep,
     /// The node waits for its replicas before it shuts down.
-    End,
+    Shutdown,
     /// A node without pools is taking its final snapshot.
-    Save,
+    FinalSnapshot,
     /// The node is handing over to a cluster replica, to which clients are then redirected.
-    Heir,
+    Handover,
     /// `FAILOVER` waits until a replica has all writes.
     Failover,
 }
 
-impl Purpose {
-    const ALL: [Self; 6] =
-        [Self::Client, Self::Sleep, Self::End, Self::Save, Self::Heir, Self::Failover];
+impl PausePurpose {
+    const ALL: [Self; 6] = [
+        Self::Client,
+        Self::Sleep,
+        Self::Shutdown,
+        Self::FinalSnapshot,
+        Self::Handover,
+        Self::Failover,
+    ];
 }
 
 /// The pauses of a core.
 #[derive(Debug, Default)]
-pub struct Pause {
-    /// By [`Purpose`]: which commands are paused, and until when (monotonic microseconds).
-    pauses: [Option<(Paused, u64)>; Purpose::ALL.len()],
+pub struct PauseState {
+    /// By [`PausePurpose`]: which commands are paused, and until when (monotonic microseconds).
+    pauses: [Option<(PauseMode, u64)>; PausePurpose::ALL.len()],
     /// The widest active pause, which is checked before each command.
-    now: Option<Paused>,
+    mode: Option<PauseMode>,
     /// Clients that wait until this core is quiescent.
     pub(crate) requests: Vec<PauseRequest>,
     /// All commands started before the pause have finished, and the pause was acknowledged.
-    is_still: bool,
+    is_quiescent: bool,
     /// This core is counted as quiescent for the final snapshot.
     is_counted: bool,
     /// The node is shutting down. Paused writes will never be executed.
-    is_final: bool,
+    is_shutting_down: bool,
     /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
-    copies_us: Option<u64>,
+    replica_wait_since_us: Option<u64>,
 }
 
 /// A client that has requested a pause, and waits until a core is quiescent.
@@ -108,55 +114,55 @@ pub(crate) struct PauseRequest {
     pub request_bytes: usize,
 }
 
-impl Pause {
+impl PauseState {
     /// Which commands are paused now, if any.
     #[inline]
     #[must_use]
-    pub fn now(&self) -> Option<Paused> {
-        self.now
+    pub fn mode(&self) -> Option<PauseMode> {
+        self.mode
     }
 
     /// Whether `CLIENT PAUSE` has paused commands.
     pub(crate) fn is_by_client(&self) -> bool {
-        self.pauses[Purpose::Client as usize].is_some()
+        self.pauses[PausePurpose::Client as usize].is_some()
     }
 
     /// Whether `DEBUG SLEEP` has paused commands.
-    pub(crate) fn is_asleep(&self) -> bool {
-        self.pauses[Purpose::Sleep as usize].is_some()
+    pub(crate) fn is_debug_sleep(&self) -> bool {
+        self.pauses[PausePurpose::Sleep as usize].is_some()
     }
 
     /// Whether the node is waiting for its replicas before it shuts down.
-    pub(crate) fn is_for_end(&self) -> bool {
-        self.pauses[Purpose::End as usize].is_some()
+    pub(crate) fn is_for_shutdown(&self) -> bool {
+        self.pauses[PausePurpose::Shutdown as usize].is_some()
     }
 
     /// Whether the requests of a paused client are dropped when it disconnects.
-    pub(crate) fn is_of_clients(&self) -> bool {
-        let is_for = |purpose: Purpose| self.pauses[purpose as usize].is_some();
-        let hands_over = is_for(Purpose::Heir) || is_for(Purpose::Failover);
-        self.is_by_client() || self.is_for_end() || self.is_for_save() || hands_over
+    pub(crate) fn drops_on_disconnect(&self) -> bool {
+        let is_for = |purpose: PausePurpose| self.pauses[purpose as usize].is_some();
+        let hands_over = is_for(PausePurpose::Handover) || is_for(PausePurpose::Failover);
+        self.is_by_client() || self.is_for_shutdown() || self.is_for_final_snapshot() || hands_over
     }
 
-    fn is_for_save(&self) -> bool {
-        self.pauses[Purpose::Save as usize].is_some()
+    fn is_for_final_snapshot(&self) -> bool {
+        self.pauses[PausePurpose::FinalSnapshot as usize].is_some()
     }
 
     /// Whether the node is shutting down and refuses all further writes.
     #[inline]
-    pub(crate) fn is_final(&self) -> bool {
-        self.is_final
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
     }
 
     /// Whether the pause is acknowledged, so that the data no longer changes.
     #[inline]
-    pub(crate) fn is_still(&self) -> bool {
-        self.is_still
+    pub(crate) fn is_quiescent(&self) -> bool {
+        self.is_quiescent
     }
 
-    fn set(&mut self, purpose: Purpose, pause: Option<(Paused, u64)>) {
+    fn set(&mut self, purpose: PausePurpose, pause: Option<(PauseMode, u64)>) {
         self.pauses[purpose as usize] = pause;
-        self.now = self.pauses.iter().flatten().map(|(what, _)| *what).max();
+        self.mode = self.pauses.iter().flatten().map(|(mode, _)| *mode).max();
     }
 
     /// When it ends, in monotonic microseconds; 0 if nothing is paused.
@@ -165,77 +171,79 @@ impl Pause {
         self.pauses.iter().flatten().map(|(_, until_us)| *until_us).max().unwrap_or(0)
     }
 
-    pub(crate) fn stops(&self, spec: &Spec) -> bool {
-        match self.now() {
+    pub(crate) fn covers(&self, spec: &CommandSpec) -> bool {
+        match self.mode() {
             None => false,
-            Some(Paused::Writes) => spec.writes() || may_replicate(spec),
-            Some(Paused::All) => true,
+            Some(PauseMode::Writes) => spec.writes() || may_replicate(spec),
+            Some(PauseMode::All) => true,
         }
     }
 }
 
 /// Whether a command is read-only but, as in Redis, paused with the writes because it may be
 /// replicated: `PUBLISH`, and `PFCOUNT`, which may cache its count.
-pub(crate) fn may_replicate(spec: &Spec) -> bool {
-    let publishes = spec.group == Group::PubSub && spec.channels == ChannelArgs::One;
-    let notes = |key: &KeySpec| key.access.contains(KeyFlags::RW);
-    publishes || matches!(spec.run, Run::Shard(_)) && spec.keys.iter().any(notes)
+pub(crate) fn may_replicate(spec: &CommandSpec) -> bool {
+    let publishes = spec.group == CommandGroup::PubSub && spec.channels == ChannelArgs::One;
+    let may_update = |key: &KeySpec| key.access.contains(KeyFlags::RW);
+    publishes || matches!(spec.run, CommandRunner::Shard(_)) && spec.keys.iter().any(may_update)
 }
 
 impl Core {
     /// Which commands are paused now, if any, and for how many milliseconds.
     #[must_use]
-    pub fn paused(&self, now: Now) -> Option<(Paused, u64)> {
+    pub fn pause_status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
         Some((
-            self.ongoing.pause.now()?,
+            self.ongoing.pause.mode()?,
             self.ongoing.pause.until_us().saturating_sub(now.mono_us) / 1000,
         ))
     }
 
     /// Pauses commands for `ms` milliseconds, unless an existing pause lasts longer.
-    pub fn pause(&mut self, purpose: Purpose, what: Paused, ms: u64, now: Now) {
+    pub fn pause(&mut self, purpose: PausePurpose, mode: PauseMode, ms: u64, now: TurnTime) {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
-        let wider = |(before, until): (Paused, u64)| (before.max(what), until.max(until_us));
+        let wider = |(before, until): (PauseMode, u64)| (before.max(mode), until.max(until_us));
         let before = self.ongoing.pause.pauses[purpose as usize];
-        self.ongoing.pause.set(purpose, Some(before.map_or((what, until_us), wider)));
-        self.shard.sweeps = false;
-        self.shard.evicts = false;
+        self.ongoing.pause.set(purpose, Some(before.map_or((mode, until_us), wider)));
+        self.shard.active_expire = false;
+        self.shard.eviction_enabled = false;
     }
 
     /// Whether all writes that this core's clients started before the pause have finished. A
     /// command that is blocked on a key (`BLPOP`) does not count as started. A transaction that
     /// itself requested the pause continues afterwards.
     #[must_use]
-    pub fn is_done_with_writes(&self) -> bool {
+    pub fn has_finished_writes(&self) -> bool {
         let has_paused = |session: &Session| {
             let is_own =
                 |request: &PauseRequest| (request.from, request.conn) == (self.id, session.conn);
             self.ongoing.pause.requests.iter().any(is_own)
         };
         let is_done = |session: &Session| {
-            let waits = session.is_waiting() && session.last.is_some_and(Spec::writes);
-            !session.has_begun_to_write() && session.replies.awaited_writes() <= usize::from(waits)
+            let waits =
+                session.is_waiting() && session.last_command.is_some_and(CommandSpec::writes);
+            !session.has_started_writing()
+                && session.replies.pending_write_count() <= usize::from(waits)
         };
         self.sessions.all.iter().flatten().all(|session| is_done(session) || has_paused(session))
     }
 
     /// Acknowledges the pause once this core is quiescent. The pause fails if a busy script may
     /// still write.
-    pub(crate) fn tell_of_pause(&mut self) {
-        let is_paused = self.ongoing.pause.now().is_some();
-        let waits = is_paused && !self.draining && !self.is_done_with_writes();
+    pub(crate) fn acknowledge_pause(&mut self) {
+        let is_paused = self.ongoing.pause.mode().is_some();
+        let waits = is_paused && !self.draining && !self.has_finished_writes();
         if waits && !self.has_busy_writer() {
             return;
         }
-        self.ongoing.pause.is_still = is_paused && !waits;
+        self.ongoing.pause.is_quiescent = is_paused && !waits;
         for request in std::mem::take(&mut self.ongoing.pause.requests) {
-            let part = if waits { Report::Busy } else { Report::Done };
-            let report = Box::new(CoreReport { core: self.id, part });
+            let payload = if waits { ReportPayload::Busy } else { ReportPayload::Done };
+            let report = Box::new(CoreReport { core: self.id, payload });
             self.respond(
                 request.from,
                 request.request_id,
                 request.request_bytes,
-                Outcome::Report(report),
+                RequestOutcome::Report(report),
             );
         }
     }
@@ -243,131 +251,141 @@ impl Core {
     fn has_busy_writer(&self) -> bool {
         let is_busy = |session: &Session| {
             let script = session.script.as_ref();
-            script.is_some_and(|script| script.busy.is_some()) && session.has_begun_to_write()
+            script.is_some_and(|script| script.busy.is_some()) && session.has_started_writing()
         };
         self.has_busy_scripts()
             && self.sessions.all.iter().flatten().any(|session| is_busy(session))
     }
 
     /// Ends a client pause on all cores, after it has failed on one of them.
-    pub(crate) fn call_off_pause(&mut self) {
+    pub(crate) fn abort_pause(&mut self) {
         let args = OwnedArgs::default();
-        let spec = table::named("client|unpause");
+        let spec = table::spec_by_name("client|unpause");
         let context = node_context(spec, args.as_args(), DbId(0), Protocol::Resp2);
-        let fan_out = FanOut::new(NOBODY, context.terms, OwnedArgs::default(), FanOutKind::Reports);
+        let fan_out =
+            FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), FanOutKind::Reports);
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.expect(fan_out, usize::from(self.cores));
-        self.request_reports(fan_out, NOBODY, &context);
+        self.expect_responses(fan_out, usize::from(self.cores));
+        self.request_reports(fan_out, NO_CLIENT, &context);
     }
 
     /// Whether writes are paused for this purpose and this core is quiescent. In a cluster, all
     /// in-sync replicas then have its clients' writes.
-    pub fn is_still_for(&mut self, purpose: Purpose) -> bool {
-        let is_still = self.ongoing.pause.pauses[purpose as usize].is_some()
-            && self.is_done_with_writes()
-            && (purpose != Purpose::Heir || self.durability.gate.copies.has_all());
-        self.ongoing.pause.is_still |= is_still;
-        is_still
+    pub fn is_quiescent_for(&mut self, purpose: PausePurpose) -> bool {
+        let is_quiescent = self.ongoing.pause.pauses[purpose as usize].is_some()
+            && self.has_finished_writes()
+            && (purpose != PausePurpose::Handover
+                || self.durability.gate.replicas.is_fully_acked());
+        self.ongoing.pause.is_quiescent |= is_quiescent;
+        is_quiescent
     }
 
     /// Starts or ends the write pause that lets the final snapshot include every acknowledged
     /// write.
-    fn pause_for_last_snapshot(&mut self, now: Now) {
-        let (holds, is_held) =
-            (self.shared.snapshots.holder().is_some(), self.ongoing.pause.is_for_save());
+    fn update_final_snapshot_pause(&mut self, now: TurnTime) {
+        let (holds, is_held) = (
+            self.shared.snapshots.pause_holder().is_some(),
+            self.ongoing.pause.is_for_final_snapshot(),
+        );
         if self.draining || !holds && !is_held {
             return;
         }
-        self.release_lost_hold();
+        self.release_stale_write_pause();
         match (holds, is_held) {
-            (true, false) => self.pause(Purpose::Save, Paused::Writes, u64::MAX, now),
-            (false, true) => self.unpause(Purpose::Save, now),
+            (true, false) => {
+                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now)
+            }
+            (false, true) => self.unpause(PausePurpose::FinalSnapshot, now),
             _ => {}
         }
-        let is_still = holds && (self.ongoing.pause.is_counted || self.is_done_with_writes());
-        self.ongoing.pause.is_still |= is_still;
-        if std::mem::replace(&mut self.ongoing.pause.is_counted, is_still) != is_still {
-            self.shared.snapshots.count_still(is_still);
+        let is_quiescent = holds && (self.ongoing.pause.is_counted || self.has_finished_writes());
+        self.ongoing.pause.is_quiescent |= is_quiescent;
+        if std::mem::replace(&mut self.ongoing.pause.is_counted, is_quiescent) != is_quiescent {
+            self.shared.snapshots.count_quiescent(is_quiescent);
         }
     }
 
     /// Checks whether this core is quiescent, and retries waiting commands, which may have timed
     /// out.
-    pub(crate) fn tend_pause(&mut self, now: Now) {
+    pub(crate) fn poll_pause(&mut self, now: TurnTime) {
         if !self.ongoing.pause.requests.is_empty() {
-            self.tell_of_pause();
-            self.settle(now);
+            self.acknowledge_pause();
+            self.drain_local_messages(now);
         }
-        self.pause_for_last_snapshot(now);
+        self.update_final_snapshot_pause(now);
         if self.draining {
-            self.give_up_copies(now);
+            self.drop_unreplicated_replies(now);
         }
-        self.wake(Until::EndOfTurn, now);
+        self.wake(WakeOn::EndOfTurn, now);
     }
 
     /// During shutdown, drops the replies that replicas do not acknowledge in time. Their clients
     /// see the connection close.
-    fn give_up_copies(&mut self, now: Now) {
-        if !self.durability.gate.copies.has_all() {
-            let since_us = *self.ongoing.pause.copies_us.get_or_insert(now.mono_us);
-            if now.mono_us >= since_us + COPIES_MAX_US {
+    fn drop_unreplicated_replies(&mut self, now: TurnTime) {
+        if !self.durability.gate.replicas.is_fully_acked() {
+            let since_us = *self.ongoing.pause.replica_wait_since_us.get_or_insert(now.mono_us);
+            if now.mono_us >= since_us + REPLICA_WAIT_US_MAX {
                 self.drop_gated();
             }
         }
     }
 
     /// Ends the pause with this purpose.
-    pub fn unpause(&mut self, purpose: Purpose, now: Now) {
+    pub fn unpause(&mut self, purpose: PausePurpose, now: TurnTime) {
         self.ongoing.pause.set(purpose, None);
-        if self.ongoing.pause.now().is_none() {
-            self.set_sweeps();
-            self.shard.evicts = true;
-            self.ongoing.pause.is_still = false;
-            self.serve_ready(now);
+        if self.ongoing.pause.mode().is_none() {
+            self.update_active_expiry();
+            self.shard.eviction_enabled = true;
+            self.ongoing.pause.is_quiescent = false;
+            self.serve_ready_keys(now);
         }
-        self.resume_halted();
+        self.resume_paused_clients();
     }
 
     /// Resumes the paused clients. Those that another pause covers stop again.
-    pub(crate) fn resume_halted(&mut self) {
+    pub(crate) fn resume_paused_clients(&mut self) {
         // They are only added to the backlog, so the time does not matter.
-        self.wake(Until::PauseEnds, Now::default());
+        self.wake(WakeOn::PauseEnds, TurnTime::default());
     }
 
     /// Enables or disables active expiry. Any pause suspends it regardless.
     pub fn set_active_expiry(&mut self, on: bool) {
         self.active_expiry = on;
-        self.set_sweeps();
+        self.update_active_expiry();
     }
 
     /// Disables or enables periodic work. Without it, expired keys and idle clients are not
     /// removed.
     pub fn pause_cron(&mut self, is_cron_paused: bool) {
         self.is_cron_paused = is_cron_paused;
-        self.set_sweeps();
+        self.update_active_expiry();
     }
 
     /// Recomputes whether active expiry runs. It never does on a replica, where the primary decides
     /// which keys have expired.
-    pub(crate) fn set_sweeps(&mut self) {
+    pub(crate) fn update_active_expiry(&mut self) {
         self.keeps_expired = self.config.keeps_expired();
-        self.shard.sweeps = self.active_expiry
+        self.shard.active_expire = self.active_expiry
             && !self.is_cron_paused
             && !self.keeps_expired
-            && self.ongoing.pause.now().is_none();
+            && self.ongoing.pause.mode().is_none();
     }
 
     /// Whether the pause covers this command. If so, stops the session, or closes it if the client
     /// has closed its side.
-    pub(crate) fn waits_for_pause(&mut self, session: &mut Session, spec: &'static Spec) -> bool {
-        let stops = self.ongoing.pause.stops(spec);
-        if stops && self.ends_at_pause(session) {
+    pub(crate) fn waits_for_pause(
+        &mut self,
+        session: &mut Session,
+        spec: &'static CommandSpec,
+    ) -> bool {
+        let stops = self.ongoing.pause.covers(spec);
+        if stops && self.closes_on_pause(session) {
             session.close_after_replies();
         } else if stops {
-            session.halt = Halt::Paused;
-            session.last = Some(spec);
+            session.stop_reason = StopReason::Paused;
+            session.last_command = Some(spec);
             self.sessions.blocked += 1;
-            self.ongoing.parked.add_client(Until::PauseEnds, session);
+            self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
         }
         stops
     }
@@ -375,18 +393,18 @@ impl Core {
     /// Whether the node is waiting for its replicas before it shuts down.
     #[must_use]
     pub fn waits_for_replicas(&self) -> bool {
-        self.ongoing.pause.is_for_end()
+        self.ongoing.pause.is_for_shutdown()
     }
 
     /// At shutdown, drops the paused commands and refuses further writes, because another server
     /// may have taken over.
-    pub(crate) fn give_up_paused(&mut self) {
-        if !self.ongoing.pause.is_of_clients() {
+    pub(crate) fn drop_paused_commands(&mut self) {
+        if !self.ongoing.pause.drops_on_disconnect() {
             return;
         }
-        self.ongoing.pause.is_final = true;
-        for parked in self.ongoing.parked.take(Until::PauseEnds) {
-            if let Parked::Client(conn, _) = parked {
+        self.ongoing.pause.is_shutting_down = true;
+        for parked in self.ongoing.parked.take(WakeOn::PauseEnds) {
+            if let ParkedEntry::Client(conn, _) = parked {
                 self.kill(conn, true);
             }
         }
@@ -394,12 +412,15 @@ impl Core {
 
     /// Handles a client's `SHUTDOWN`. Success is signaled by closing the connection. If the
     /// shutdown is aborted, the client gets an error.
-    pub fn request_shutdown(&mut self, session: &mut Session, how: End) {
-        if how == End::Orderly && !self.draining && self.shared.replicas.followers() > 0 {
-            let (spec, args) = (table::named("shutdown"), OwnedArgs::default());
+    pub fn request_shutdown(&mut self, session: &mut Session, mode: ShutdownMode) {
+        if mode == ShutdownMode::Orderly
+            && !self.draining
+            && self.shared.replicas.acking_replicas() > 0
+        {
+            let (spec, args) = (table::spec_by_name("shutdown"), OwnedArgs::default());
             let context = node_context(spec, args.as_args(), session.db, session.protocol);
             let fan_out = self.begin_fan_out(session, &context, FanOutKind::Reports, 0, false);
-            self.ongoing.parked.add_command(Until::NodeEnds, fan_out);
+            self.ongoing.parked.add_command(WakeOn::Shutdown, fan_out);
         } else {
             session.close_after_replies();
         }
@@ -407,8 +428,8 @@ impl Core {
 
     /// Completes pending `SHUTDOWN` commands, when the node shuts down or the shutdown is aborted.
     pub(crate) fn reply_to_shutdowns(&mut self, ends: bool) {
-        for parked in self.ongoing.parked.take(Until::NodeEnds) {
-            let Parked::Command(index) = parked else { continue };
+        for parked in self.ongoing.parked.take(WakeOn::Shutdown) {
+            let ParkedEntry::Command(index) = parked else { continue };
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
             if ends {
                 self.kill(fan_out.conn, false);
@@ -420,8 +441,8 @@ impl Core {
     }
 
     /// Ends the pauses that have timed out, or all of them if `all`.
-    pub(crate) fn end_pauses(&mut self, all: bool, now: Now) {
-        for purpose in Purpose::ALL {
+    pub(crate) fn expire_pauses(&mut self, all: bool, now: TurnTime) {
+        for purpose in PausePurpose::ALL {
             if self.ongoing.pause.pauses[purpose as usize]
                 .is_some_and(|(_, until_us)| all || until_us <= now.mono_us)
             {

@@ -14,26 +14,28 @@
 //! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
 //! it.
 //!
-//! Writers wait as if a reader had locked all keys ([`crate::core::locks::table`]), so each
+//! Writers wait as if a reader had locked all keys ([`crate::core::lock_count::table`]), so each
 //! client's requests stay in order.
 
 use ahash::AHashMap;
-use eagle_shard::memory::free_space::PartBytes;
+use eagle_shard::memory::free_space::WriteSize;
 
 use crate::{
-    core::{Core, blocked::table::Until, dispatch::context::RequestContext, rpc::events::ClientId},
-    origin::Now,
+    core::{
+        Core, blocked::table::WakeOn, dispatch::context::RequestContext, rpc::events::ClientId,
+    },
+    origin::TurnTime,
 };
 
 /// Maximum stall for pool space, in microseconds. Writers are then refused.
 const WAIT_US_MAX: u64 = 10_000_000;
 /// The maximum for a cache, where eviction is certain to free space unless the disk or a
 /// transaction hangs.
-const CACHE_US_MAX: u64 = 60_000_000;
+const CACHE_WAIT_US_MAX: u64 = 60_000_000;
 /// The maximum while a delete is among the stalled writes.
-const FREE_US_MAX: u64 = 3_000_000;
+const DELETE_WAIT_US_MAX: u64 = 3_000_000;
 /// Maximum stall for memory. Writers then exceed the limit.
-const MEMORY_US_MAX: u64 = 1_000_000;
+const MEMORY_WAIT_US_MAX: u64 = 1_000_000;
 /// Maximum stall for a snapshot: the first if the pool is large enough for one, the second if not.
 const SNAPSHOT_US_MAX: u64 = 5_000_000;
 const SNAPSHOT_US_MIN: u64 = 1_000_000;
@@ -42,26 +44,26 @@ const POLL_US: u64 = 2_000;
 
 /// The write stall state of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct Space {
+pub(crate) struct WriteStall {
     /// When the stall started, in monotonic microseconds.
     since_us: Option<u64>,
     /// The last stall freed no space, and no writer has had to wait since.
-    is_hopeless: bool,
+    is_exhausted: bool,
     /// The stall for memory has timed out, so writers proceed in this turn.
-    is_overdue: bool,
+    has_timed_out: bool,
     /// The time of the next poll during a stall.
     poll_us: u64,
     /// The most recently admitted transaction part was refused because of `maxmemory`.
     pub(crate) is_part_refused: bool,
     /// Bytes reserved for the writes of each client's transaction.
-    kept: AHashMap<ClientId, usize>,
+    reserved: AHashMap<ClientId, usize>,
 }
 
-impl Space {
+impl WriteStall {
     /// Whether a command that finds no space may wait for it.
     #[inline]
-    pub(crate) const fn may_come(&self) -> bool {
-        !self.is_hopeless
+    pub(crate) const fn may_wait(&self) -> bool {
+        !self.is_exhausted
     }
 
     /// When the core needs a turn, in monotonic microseconds.
@@ -70,136 +72,137 @@ impl Space {
     }
 
     /// Reserves space for the writes of a client's transaction.
-    pub(crate) fn keep(&mut self, by: ClientId, bytes: usize) {
+    pub(crate) fn reserve(&mut self, client: ClientId, bytes: usize) {
         if bytes > 0 {
-            *self.kept.entry(by).or_default() += bytes;
+            *self.reserved.entry(client).or_default() += bytes;
         }
     }
 
     /// Whether any transaction has reserved space.
     #[inline]
-    pub(crate) fn is_kept(&self) -> bool {
-        !self.kept.is_empty()
+    pub(crate) fn has_reservations(&self) -> bool {
+        !self.reserved.is_empty()
     }
 
     /// Releases up to `bytes` of a client's reservation, and returns the amount.
-    pub(crate) fn take_kept(&mut self, by: ClientId, bytes: usize) -> usize {
-        let Some(kept) = self.kept.get_mut(&by) else { return 0 };
-        let taken = bytes.min(*kept);
-        *kept -= taken;
-        if *kept == 0 {
-            self.kept.remove(&by);
+    pub(crate) fn release_reserved(&mut self, client: ClientId, bytes: usize) -> usize {
+        let Some(reserved) = self.reserved.get_mut(&client) else { return 0 };
+        let taken = bytes.min(*reserved);
+        *reserved -= taken;
+        if *reserved == 0 {
+            self.reserved.remove(&client);
         }
         taken
     }
 
     /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
-    pub(crate) fn locks(&self) -> u32 {
+    pub(crate) fn lock_count(&self) -> u32 {
         u32::from(self.since_us.is_some())
     }
 }
 
 impl Core {
     /// Whether the command that was just refused should wait instead. If so, stalls all writers.
-    pub(crate) fn waits_for_space(&mut self, now: Now) -> bool {
-        let waits = self.shard.refused_for_now();
-        self.stop_writers_if(waits, now)
+    pub(crate) fn waits_for_space(&mut self, now: TurnTime) -> bool {
+        let waits = self.shard.should_retry();
+        self.stall_writers_if(waits, now)
     }
 
     /// Whether a transaction part must wait for space before its keys are locked. If so, stalls all
     /// writers.
-    pub(crate) fn waits_for_pool(&mut self, part: PartBytes, now: Now) -> bool {
-        let waits = self.ongoing.space.may_come() && self.shard.lacks_room_for_now(part);
-        self.stop_writers_if(waits, now)
+    pub(crate) fn waits_for_pool(&mut self, part: WriteSize, now: TurnTime) -> bool {
+        let waits = self.ongoing.write_stall.may_wait() && self.shard.should_wait_for_space(part);
+        self.stall_writers_if(waits, now)
     }
 
     /// Whether a write must wait for other shards to evict. If so, stalls all writers.
     #[inline]
-    pub(crate) fn waits_for_memory(&mut self, now: Now) -> bool {
+    pub(crate) fn waits_for_memory(&mut self, now: TurnTime) -> bool {
         self.shard.awaits_memory() && {
-            let waits = !self.ongoing.space.is_overdue && !self.shard.has_arrived();
-            self.stop_writers_if(waits, now)
+            let waits =
+                !self.ongoing.write_stall.has_timed_out && !self.shard.has_incoming_string();
+            self.stall_writers_if(waits, now)
         }
     }
 
-    /// Lets a transaction's command use its reserved space, until `is_promised` is cleared.
-    pub(crate) fn use_kept_room(&mut self, by: ClientId, context: &RequestContext<'_>) {
-        let written = PartBytes::by_key(context.terms.spec, context.args);
+    /// Lets a transaction's command use its reserved space, until `is_space_reserved` is cleared.
+    pub(crate) fn use_reserved_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
+        let written = WriteSize::by_key(context.meta.spec, context.args);
         let bytes = written.map(|part| part.bytes).sum();
-        let kept = self.ongoing.space.take_kept(by, bytes);
-        self.shard.free_part(kept);
-        self.shard.is_promised = kept > 0;
+        let reserved = self.ongoing.write_stall.release_reserved(client, bytes);
+        self.shard.release_part(reserved);
+        self.shard.is_space_reserved = reserved > 0;
     }
 
     /// Stalls all writers if `waits`. Returns `waits`.
-    fn stop_writers_if(&mut self, waits: bool, now: Now) -> bool {
-        if waits && self.ongoing.space.since_us.is_none() {
-            let space = &mut self.ongoing.space;
+    fn stall_writers_if(&mut self, waits: bool, now: TurnTime) -> bool {
+        if waits && self.ongoing.write_stall.since_us.is_none() {
+            let space = &mut self.ongoing.write_stall;
             (space.since_us, space.poll_us) = (Some(now.mono_us), now.mono_us);
             self.ongoing.locks.lock_everything(false);
-            self.shard.keep_waiting(true);
+            self.shard.set_writers_waiting(true);
         }
         waits
     }
 
     /// Starts a stall when space is nearly exhausted. Ends it when there is space again, or none
     /// can be freed.
-    pub(crate) fn tend_space(&mut self, now: Now) {
-        let is_stuck = self.draining || self.why_nothing_is_written().is_some();
-        self.ongoing.space.is_overdue = false;
-        let Some(since_us) = self.ongoing.space.since_us else {
+    pub(crate) fn update_write_stall(&mut self, now: TurnTime) {
+        let is_stuck = self.draining || self.storage_error().is_some();
+        self.ongoing.write_stall.has_timed_out = false;
+        let Some(since_us) = self.ongoing.write_stall.since_us else {
             let is_out = !is_stuck && self.shard.is_out_of_space();
-            let waits = is_out && self.ongoing.space.may_come()
+            let waits = is_out && self.ongoing.write_stall.may_wait()
                 || !is_stuck && self.shard.has_compaction_backlog();
-            self.stop_writers_if(waits, now);
-            self.ongoing.space.is_hopeless &= is_out;
+            self.stall_writers_if(waits, now);
+            self.ongoing.write_stall.is_exhausted &= is_out;
             return;
         };
         let waited_us = now.mono_us.saturating_sub(since_us);
-        self.look_for_room();
-        let lacks_space = self.ongoing.space.may_come() && self.shard.awaits_space();
+        self.refresh_headroom();
+        let lacks_space = self.ongoing.write_stall.may_wait() && self.shard.awaits_space();
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
         let waits = lacks_space && self.may_wait_longer_for_space(waited_us)
-            || lacks_memory && waited_us < MEMORY_US_MAX;
-        let is_paused = self.ongoing.pause.now().is_some();
+            || lacks_memory && waited_us < MEMORY_WAIT_US_MAX;
+        let is_paused = self.ongoing.pause.mode().is_some();
         if waits && !is_stuck {
             // A pause is acknowledged only after the writes that wait here.
-            self.shard.evicts = !is_paused || !self.ongoing.pause.is_still();
-            return self.poll_for_room(now);
+            self.shard.eviction_enabled = !is_paused || !self.ongoing.pause.is_quiescent();
+            return self.poll_for_space(now);
         }
-        let space = &mut self.ongoing.space;
-        space.is_hopeless |= lacks_space || is_stuck;
-        (space.since_us, space.is_overdue) = (None, lacks_memory);
-        self.shard.evicts = !is_paused;
-        self.shard.keep_waiting(false);
-        self.ongoing.parked.pass_on(Until::Space, Until::NextTurn);
+        let space = &mut self.ongoing.write_stall;
+        space.is_exhausted |= lacks_space || is_stuck;
+        (space.since_us, space.has_timed_out) = (None, lacks_memory);
+        self.shard.eviction_enabled = !is_paused;
+        self.shard.set_writers_waiting(false);
+        self.ongoing.parked.move_entries(WakeOn::Space, WakeOn::NextTurn);
         self.ongoing.locks.unlock_everything(false);
         self.serve_unlocked(now);
-        self.serve_waiting(now);
+        self.serve_lock_waiters(now);
     }
 
     /// Whether writers should continue to wait for pool space after `waited_us`. A snapshot that
     /// pins the space is aborted earlier.
     fn may_wait_longer_for_space(&self, waited_us: u64) -> bool {
-        let frees = self.shard.waits_to_free();
-        let spares_snapshot = !frees && self.shard.has_room_for_snapshot();
+        let is_deleting = self.shard.is_delete_waiting();
+        let spares_snapshot = !is_deleting && self.shard.has_space_for_snapshot();
         if waited_us >= if spares_snapshot { SNAPSHOT_US_MAX } else { SNAPSHOT_US_MIN } {
             self.shard.recall_snapshot();
         }
-        let most_us = match frees {
-            _ if self.shard.will_evict() => CACHE_US_MAX,
-            true => FREE_US_MAX,
+        let max_us = match is_deleting {
+            _ if self.shard.will_evict() => CACHE_WAIT_US_MAX,
+            true => DELETE_WAIT_US_MAX,
             false => WAIT_US_MAX,
         };
-        waited_us < most_us
+        waited_us < max_us
     }
 
     /// Triggers background work on this core and the others, to free space for the stalled writers.
-    fn poll_for_room(&mut self, now: Now) {
-        if now.mono_us >= self.ongoing.space.poll_us {
-            self.ongoing.space.poll_us = now.mono_us + POLL_US;
+    fn poll_for_space(&mut self, now: TurnTime) {
+        if now.mono_us >= self.ongoing.write_stall.poll_us {
+            self.ongoing.write_stall.poll_us = now.mono_us + POLL_US;
             self.background_due = true;
-            self.note_need_for_others();
+            self.request_remote_eviction();
         }
     }
 }

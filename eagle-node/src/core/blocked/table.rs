@@ -6,14 +6,14 @@
 use crate::{
     core::{
         Core,
-        connection::{Halt, Session},
+        connection::{Session, StopReason},
     },
-    origin::{ConnId, Now},
+    origin::{ConnId, TurnTime},
 };
 
 /// The event that wakes a parked command or client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Until {
+pub(crate) enum WakeOn {
     /// The command has finished a slice of its work, and yields to other clients.
     NextTurn,
     /// The pool has space again, or none can be freed.
@@ -30,48 +30,48 @@ pub(crate) enum Until {
     /// Each turn checks whether the command's snapshot has ended.
     SnapshotEnds,
     /// No snapshot is in progress, so the final one can start.
-    LastSnapshot,
+    FinalSnapshot,
     /// The node shuts down, or the shutdown is aborted.
-    NodeEnds,
+    Shutdown,
 }
 
 /// An entry of the table.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Parked {
+pub(crate) enum ParkedEntry {
     /// A command in progress, identified by its fan-out.
     Command(u32),
     /// A client that has stopped before its next command, for this reason.
-    Client(ConnId, Halt),
+    Client(ConnId, StopReason),
 }
 
 /// The entries for each event, in FIFO order.
 #[derive(Debug, Default)]
-pub(crate) struct ParkedTable([Vec<Parked>; Until::NodeEnds as usize + 1]);
+pub(crate) struct ParkedTable([Vec<ParkedEntry>; WakeOn::Shutdown as usize + 1]);
 
 impl ParkedTable {
     /// Parks a command.
-    pub(crate) fn add_command(&mut self, until: Until, fan_out: u32) {
-        self.0[until as usize].push(Parked::Command(fan_out));
+    pub(crate) fn add_command(&mut self, event: WakeOn, fan_out: u32) {
+        self.0[event as usize].push(ParkedEntry::Command(fan_out));
     }
 
     /// Parks a stopped session.
-    pub(crate) fn add_client(&mut self, until: Until, session: &Session) {
-        self.0[until as usize].push(Parked::Client(session.conn, session.halt));
+    pub(crate) fn add_client(&mut self, event: WakeOn, session: &Session) {
+        self.0[event as usize].push(ParkedEntry::Client(session.conn, session.stop_reason));
     }
 
     /// Whether anything waits for an event.
     #[inline]
-    pub(crate) fn has(&self, until: Until) -> bool {
-        !self.0[until as usize].is_empty()
+    pub(crate) fn has(&self, event: WakeOn) -> bool {
+        !self.0[event as usize].is_empty()
     }
 
     /// Removes the entries of an event.
-    pub(crate) fn take(&mut self, until: Until) -> Vec<Parked> {
-        std::mem::take(&mut self.0[until as usize])
+    pub(crate) fn take(&mut self, event: WakeOn) -> Vec<ParkedEntry> {
+        std::mem::take(&mut self.0[event as usize])
     }
 
     /// Moves the entries of one event to another.
-    pub(crate) fn pass_on(&mut self, from: Until, to: Until) {
+    pub(crate) fn move_entries(&mut self, from: WakeOn, to: WakeOn) {
         let entries = self.take(from);
         self.0[to as usize].extend(entries);
     }
@@ -80,12 +80,14 @@ impl ParkedTable {
 impl Core {
     /// Wakes the commands and clients that wait for an event. They may park on it again.
     #[inline]
-    pub(crate) fn wake(&mut self, until: Until, now: Now) {
-        if self.ongoing.parked.has(until) {
-            for parked in self.ongoing.parked.take(until) {
+    pub(crate) fn wake(&mut self, event: WakeOn, now: TurnTime) {
+        if self.ongoing.parked.has(event) {
+            for parked in self.ongoing.parked.take(event) {
                 match parked {
-                    Parked::Command(fan_out) => self.advance(fan_out, now),
-                    Parked::Client(conn, halt) => self.resume(conn, halt),
+                    ParkedEntry::Command(fan_out) => self.advance_fan_out(fan_out, now),
+                    ParkedEntry::Client(conn, stop_reason) => {
+                        self.resume_session(conn, stop_reason)
+                    }
                 }
             }
         }

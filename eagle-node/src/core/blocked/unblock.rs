@@ -8,38 +8,38 @@
 //! `CLIENT UNBLOCK` only affects blocking commands, never a pause (Redis 7.2, `src/networking.c`).
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
-use eagle_shard::{call::DbId, spec::Flags};
+use eagle_shard::{call::DbId, spec::CommandFlags};
 
 use crate::{
     core::{
         Core,
-        blocked::serving::WaitEnd,
-        connection::{Ending, Halt, Session, input::Input},
-        rpc::message::{Outcome, RequestId, RequestKind},
+        blocked::serving::WakeReason,
+        connection::{CloseState, Session, StopReason, input::InputBuffer},
+        rpc::message::{RequestId, RequestKind, RequestOutcome},
         transaction::fan_out::node_context,
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
     table,
 };
 
 /// How a client is unblocked before its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unblocked {
+pub enum UnblockMode {
     /// As if it had timed out.
     Timeout,
     /// With an error.
     Error,
     /// Without a reply, because the client has disconnected.
-    Gone,
+    Disconnected,
     /// With an error, and the connection is closed: the server has become a replica.
     Demoted,
 }
 
-impl Unblocked {
+impl UnblockMode {
     /// The error that the client receives.
-    fn line(self) -> Option<&'static str> {
+    fn error_line(self) -> Option<&'static str> {
         match self {
-            Self::Timeout | Self::Gone => None,
+            Self::Timeout | Self::Disconnected => None,
             Self::Error => Some("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
             Self::Demoted => Some(
                 "UNBLOCKED force unblock from blocking operation, instance state changed (master \
@@ -53,13 +53,13 @@ impl Session {
     /// Whether the client is blocked.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
-        self.halt == Halt::Paused || self.is_waiting
+        self.stop_reason == StopReason::Paused || self.is_waiting
     }
 
     /// Whether it is in a blocking command, which may or may not have blocked yet.
-    pub(crate) fn may_time_out(&self) -> bool {
-        self.halt == Halt::Barrier
-            && self.last.is_some_and(|spec| spec.flags.contains(Flags::BLOCKING))
+    pub(crate) fn is_in_blocking_command(&self) -> bool {
+        self.stop_reason == StopReason::Barrier
+            && self.last_command.is_some_and(|spec| spec.flags.contains(CommandFlags::BLOCKING))
     }
 }
 
@@ -71,7 +71,7 @@ impl Core {
     }
 
     /// Marks a client as blocked.
-    pub(crate) fn begins_to_wait(&mut self, conn: ConnId) {
+    pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn)
             && !std::mem::replace(&mut session.is_waiting, true)
         {
@@ -80,7 +80,7 @@ impl Core {
     }
 
     /// Marks a client as unblocked, before its command is retried.
-    pub(crate) fn waits_no_longer(&mut self, conn: ConnId) {
+    pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn)
             && std::mem::take(&mut session.is_waiting)
         {
@@ -89,29 +89,31 @@ impl Core {
     }
 
     /// Unblocks the client with this ID, if it is on this core and in a blocking command.
-    pub fn unblock(&mut self, id: u64, how: Unblocked) -> bool {
-        let found = self.sessions().find(|session| session.id == id && session.may_time_out());
+    pub fn unblock_by_id(&mut self, id: u64, mode: UnblockMode) -> bool {
+        let found =
+            self.sessions().find(|session| session.id == id && session.is_in_blocking_command());
         let Some(conn) = found.map(|session| session.conn) else {
             return false;
         };
-        self.end_wait(conn, how);
+        self.unblock_session(conn, mode);
         true
     }
 
     /// Unblocks clients after the server has become a replica: they may no longer consume its keys,
     /// and their writes are not replicated. In a cluster, the slot check redirects clients blocked
     /// on keys to the new primary.
-    pub(crate) fn end_all_waits(&mut self) {
+    pub(crate) fn unblock_all_on_demotion(&mut self) {
         // The topology that names the new primary was published before the new role.
         self.refresh_cluster();
         let is_clustered = self.slots.is_some();
         let is_redirected = |session: &Session| {
-            is_clustered && session.last.is_some_and(|spec| !spec.keys.is_empty())
+            is_clustered && session.last_command.is_some_and(|spec| !spec.keys.is_empty())
         };
-        let waiting =
-            self.sessions().filter(|session| session.may_time_out() && !is_redirected(session));
+        let waiting = self
+            .sessions()
+            .filter(|session| session.is_in_blocking_command() && !is_redirected(session));
         for conn in waiting.map(|session| session.conn).collect::<Vec<_>>() {
-            self.end_wait(conn, Unblocked::Demoted);
+            self.unblock_session(conn, UnblockMode::Demoted);
         }
         if !is_clustered {
             self.demote_waiters();
@@ -120,51 +122,51 @@ impl Core {
 
     /// Handles end of input from a client. If it is blocked, its input is dropped. `DEBUG SLEEP` is
     /// the exception: a sleeping Redis finds the requests in the socket when it wakes.
-    pub(crate) fn sends_no_more(&mut self, conn: ConnId) {
-        let is_paused = self.ongoing.pause.is_of_clients();
+    pub(crate) fn unblock_on_eof(&mut self, conn: ConnId) {
+        let is_paused = self.ongoing.pause.drops_on_disconnect();
         let Some(session) = self.sessions.get_mut(conn) else {
             return;
         };
-        let waits = session.may_time_out();
-        if waits || is_paused && session.halt == Halt::Paused {
-            session.input = Input::default();
+        let waits = session.is_in_blocking_command();
+        if waits || is_paused && session.stop_reason == StopReason::Paused {
+            session.input = InputBuffer::default();
             session.close_after_replies();
         }
         if waits {
-            self.end_wait(conn, Unblocked::Gone);
+            self.unblock_session(conn, UnblockMode::Disconnected);
         }
     }
 
     /// Cleans up the blocking state of a client that has disconnected.
-    pub(crate) fn has_left(&mut self, session: &Session) {
+    pub(crate) fn unblock_on_disconnect(&mut self, session: &Session) {
         self.sessions.blocked -= usize::from(session.is_blocked());
-        self.ongoing.delayed.forget(session.conn);
+        self.ongoing.delayed.remove_client(session.conn);
         if !session.watched.is_empty() {
-            self.tell_unwatched(session.conn);
+            self.broadcast_unwatch(session.conn);
         }
-        if session.may_time_out() {
-            self.tell_to_leave(session.conn);
+        if session.is_in_blocking_command() {
+            self.broadcast_stop_waiting(session.conn);
         }
     }
 
-    pub(crate) fn end_wait(&mut self, conn: ConnId, how: Unblocked) {
+    pub(crate) fn unblock_session(&mut self, conn: ConnId, mode: UnblockMode) {
         let Some(session) = self.sessions.get_mut(conn) else {
             return;
         };
-        let mut instead = (how != Unblocked::Timeout).then(Vec::new);
-        if let (Some(reply), Some(line)) = (&mut instead, how.line()) {
+        let mut reply_override = (mode != UnblockMode::Timeout).then(Vec::new);
+        if let (Some(reply), Some(line)) = (&mut reply_override, mode.error_line()) {
             Reply::new(reply, session.protocol).error_line(line);
-            let row = session.last.map(table::row);
-            row.into_iter().for_each(|row| self.metrics.stats.failed_call(row));
-            self.metrics.stats.error(row, line);
+            let row = session.last_command.map(table::row);
+            row.into_iter().for_each(|row| self.metrics.stats.count_failed(row));
+            self.metrics.stats.count_error(row, line);
         }
-        if how == Unblocked::Demoted {
+        if mode == UnblockMode::Demoted {
             session.close_after_replies();
         }
         if let Some((delay, mut finished)) = self.ongoing.delayed.take(conn) {
-            match instead {
-                Some(instead) => finished.reply = instead,
-                None => delay.end(&mut finished.reply),
+            match reply_override {
+                Some(reply_override) => finished.reply = reply_override,
+                None => delay.complete_reply(&mut finished.reply),
             }
             return self.ongoing.finished.push(finished);
         }
@@ -174,16 +176,20 @@ impl Core {
             .iter_mut()
             .find(|(_, fan_out)| fan_out.conn == conn && fan_out.barrier)
         {
-            (fan_out.instead, fan_out.is_unblocked) = (instead, true);
+            (fan_out.reply_override, fan_out.is_unblocked) = (reply_override, true);
         }
-        self.tell_to_leave(conn);
+        self.broadcast_stop_waiting(conn);
     }
 
     /// Cancels a connection's waits on all cores.
-    pub(crate) fn tell_to_leave(&mut self, conn: ConnId) {
+    pub(crate) fn broadcast_stop_waiting(&mut self, conn: ConnId) {
         let none = OwnedArgs::default();
-        let context =
-            node_context(table::named("client|unblock"), none.as_args(), DbId(0), Protocol::Resp2);
+        let context = node_context(
+            table::spec_by_name("client|unblock"),
+            none.as_args(),
+            DbId(0),
+            Protocol::Resp2,
+        );
         for core in 0..self.cores {
             self.send_request(
                 CoreId(core),
@@ -196,7 +202,7 @@ impl Core {
     }
 
     /// Cancels the waits of a connection on core `from`, and makes its delayed reports due.
-    pub(crate) fn let_leave(&mut self, from: CoreId, conn: ConnId, now: Now) {
+    pub(crate) fn handle_stop_waiting(&mut self, from: CoreId, conn: ConnId, now: TurnTime) {
         for delayed in self
             .peers
             .delayed_reports
@@ -206,17 +212,19 @@ impl Core {
             delayed.due_us = 0..0;
         }
         self.unblock_client(from, conn);
-        for waiting in self.ongoing.locks.forget_waits(from, conn) {
+        for waiting in self.ongoing.locks.cancel_blocking_waiters(from, conn) {
             let (request_id, request_bytes) =
                 (waiting.request.request_id, waiting.args.as_args().bytes_len());
-            self.respond(from, request_id, request_bytes, Outcome::Reply { len: 0 });
-            self.send_unblocked(from, request_id, WaitEnd::Nothing, &[]);
+            self.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
+            self.send_unblocked(from, request_id, WakeReason::NoData, &[]);
         }
-        self.serve_waiting(now);
+        self.serve_lock_waiters(now);
     }
 
     /// Whether a session should close instead of pausing, because its client has closed its side.
-    pub(crate) fn ends_at_pause(&self, session: &Session) -> bool {
-        session.ended && session.ending == Ending::Open && self.ongoing.pause.is_of_clients()
+    pub(crate) fn closes_on_pause(&self, session: &Session) -> bool {
+        session.is_eof
+            && session.close_state == CloseState::Open
+            && self.ongoing.pause.drops_on_disconnect()
     }
 }

@@ -20,50 +20,50 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
     call::DbId,
-    dash::Hashed,
+    dash::HashedKey,
     slot::{SLOT_COUNT, SlotId},
-    spec::{Flags, Group, Spec, Traits},
+    spec::{CommandFlags, CommandGroup, CommandSpec, CommandTraits},
 };
 use smallvec::SmallVec;
 
-use super::slot_migration::SeenMoves;
+use super::slot_migration::MigrationView;
 use crate::{
-    config::{Config, Endpoint},
+    config::{Config, EndpointType},
     core::{
         Core,
-        call::NodeRun,
+        call::NodeHandler,
         connection::Session,
-        dispatch::context::{DecodedRequest, Flow},
+        dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::stats::ClusterAvailability,
-        rpc::message::{Outcome, PeerRequest, RequestKind},
+        rpc::message::{PeerRequest, RequestKind, RequestOutcome},
     },
-    origin::{CoreId, Now},
-    shared::cluster::View,
-    table::{self, Row},
-    topology::{Addresses, NodeId, SlotSet},
+    origin::{CoreId, TurnTime},
+    shared::cluster::ClusterView,
+    table::{self, CommandRow},
+    topology::{NodeEndpoints, NodeId, SlotSet},
 };
 
 /// How many departed nodes are remembered.
-const GONE_MAX: usize = 64;
+const DEPARTED_MAX: usize = 64;
 /// How long clients wait for a newly elected primary to start serving, in microseconds. Replicas
 /// that died with the old primary leave the in-sync set within two seconds.
-const ARRIVAL_MAX_US: u64 = 3_000_000;
+const PROMOTION_WAIT_US_MAX: u64 = 3_000_000;
 /// How long this node may claim another node's slot after a client deleted it here, in
 /// microseconds.
-const FREE_US: u64 = 15_000_000;
+const CLAIMABLE_US: u64 = 15_000_000;
 
 /// The slot check that a command needs before it accesses its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlotCheck {
     /// No check: cluster mode is off, or the command is internal.
     #[default]
-    Free,
+    Unchecked,
     /// The node must serve the keys.
     Checked {
         /// The client was redirected here by `ASK`, and has sent `ASKING`.
         is_asking: bool,
         /// The client uses TLS, so redirects carry TLS ports.
-        speaks_tls: bool,
+        uses_tls: bool,
         /// The client has sent `READONLY`, so a replica may serve its reads.
         reads_replicas: bool,
     },
@@ -78,11 +78,11 @@ impl SlotCheck {
 
 /// Why a command is not served here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Redirect {
+pub(crate) enum SlotRedirect {
     /// Its keys are in several slots.
     CrossSlot,
     /// Some of its keys are here, and some are on the slot's migration target.
-    Split,
+    PartlyMigrated,
     /// A `MIGRATE` was interrupted, and the other node may have a copy of its keys.
     Interrupted,
     /// The cluster serves no keys.
@@ -97,13 +97,15 @@ pub(crate) enum Redirect {
     Ask(SlotId, String, u16),
 }
 
-impl fmt::Display for Redirect {
+impl fmt::Display for SlotRedirect {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::CrossSlot => {
                 out.write_str("CROSSSLOT Keys in request don't hash to the same slot")
             }
-            Self::Split => out.write_str("TRYAGAIN Multiple keys request during rehashing of slot"),
+            Self::PartlyMigrated => {
+                out.write_str("TRYAGAIN Multiple keys request during rehashing of slot")
+            }
             Self::Interrupted => {
                 out.write_str("TRYAGAIN The migration of this slot was interrupted")
             }
@@ -123,35 +125,35 @@ impl fmt::Display for Redirect {
 pub(crate) struct SlotView {
     /// The version of the cached view.
     version: u64,
-    view: Option<Arc<View>>,
+    view: Option<Arc<ClusterView>>,
     /// Nodes that recently left the cluster, oldest first.
-    gone: Vec<NodeId>,
+    departed: Vec<NodeId>,
     /// Other nodes' slots that a client has deleted here: each one's owner, and until when this
     /// node may claim it, in monotonic microseconds.
-    free: BTreeMap<u16, (NodeId, u64)>,
+    claimable: BTreeMap<u16, (NodeId, u64)>,
     /// Bitmap of the slots that are served and have all their keys here.
     served: Box<[u64; SLOT_COUNT / 64]>,
     /// Bitmap of the slots of the primary that this node replicates.
     replicated: Box<[u64; SLOT_COUNT / 64]>,
     /// When a Raft leader was last known, in monotonic microseconds; 0 if never.
-    led_us: u64,
+    leader_seen_us: u64,
     /// The time of the last refresh, in monotonic microseconds.
-    looked_us: u64,
+    refreshed_us: u64,
     /// When this primary's lease expires, in monotonic microseconds. After that, another primary
     /// may have been elected. Only the primary of a group with replicas needs a lease.
     lease_until_us: u64,
     /// When this node first learned that it is the primary of such a group.
-    leads_us: Option<u64>,
+    primary_since_us: Option<u64>,
     is_up: bool,
     /// The cluster is serving keys, although this node may not be.
     is_cluster_up: bool,
     /// The election epoch in which this node last served as primary, or timed out waiting to.
-    served_since: Option<u64>,
+    served_epoch: Option<u64>,
     /// While this node is about to serve as a new primary: its election epoch, and until when
     /// clients wait for it, in monotonic microseconds.
-    arrival: Option<(u64, u64)>,
+    promotion: Option<(u64, u64)>,
     /// The state of atomic slot migrations.
-    pub(crate) moves: SeenMoves,
+    pub(crate) migrations: MigrationView,
 }
 
 impl SlotView {
@@ -159,60 +161,61 @@ impl SlotView {
         Self {
             version: u64::MAX,
             view: None,
-            gone: Vec::new(),
-            free: BTreeMap::new(),
+            departed: Vec::new(),
+            claimable: BTreeMap::new(),
             served: Box::new([0; SLOT_COUNT / 64]),
             replicated: Box::new([0; SLOT_COUNT / 64]),
-            led_us: 0,
-            looked_us: 0,
+            leader_seen_us: 0,
+            refreshed_us: 0,
             lease_until_us: u64::MAX,
-            leads_us: None,
+            primary_since_us: None,
             is_up: false,
             is_cluster_up: false,
-            served_since: None,
-            arrival: None,
-            moves: SeenMoves::default(),
+            served_epoch: None,
+            promotion: None,
+            migrations: MigrationView::default(),
         }
     }
 
-    pub(crate) fn view(&self) -> Option<&Arc<View>> {
+    pub(crate) fn view(&self) -> Option<&Arc<ClusterView>> {
         self.view.as_ref()
     }
 
     #[inline]
-    fn serves(&self, slot: SlotId) -> bool {
+    fn serves_slot(&self, slot: SlotId) -> bool {
         self.served[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
     }
 
     /// Whether this node, as a replica, serves the command's reads on a slot.
-    fn lets_read(&self, spec: &Spec, slot: SlotId, slot_check: SlotCheck) -> bool {
+    fn allows_replica_read(&self, spec: &CommandSpec, slot: SlotId, slot_check: SlotCheck) -> bool {
         self.replicated[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
             && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
             && spec.sharded.is_empty()
     }
 
     /// Installs a new view. Returns whether the topology is unchanged.
-    fn take(&mut self, view: Option<Arc<View>>) -> bool {
+    fn install_view(&mut self, view: Option<Arc<ClusterView>>) -> bool {
         if view.as_ref().is_some_and(|view| view.raft.leader.is_some()) {
-            self.led_us = self.looked_us;
+            self.leader_seen_us = self.refreshed_us;
         }
         let before = std::mem::replace(&mut self.view, view);
         let (Some(before), Some(now)) = (before, &self.view) else { return false };
         let is_same = before.me == now.me && before.topology.version() == now.topology.version();
         if !is_same {
-            let gone = before.topology.nodes().filter(|node| now.topology.node(node.id).is_none());
-            self.gone.extend(gone.map(|node| node.id));
-            let surplus = self.gone.len().saturating_sub(GONE_MAX);
-            self.gone.drain(..surplus);
+            let departed =
+                before.topology.nodes().filter(|node| now.topology.node(node.id).is_none());
+            self.departed.extend(departed.map(|node| node.id));
+            let surplus = self.departed.len().saturating_sub(DEPARTED_MAX);
+            self.departed.drain(..surplus);
         }
         is_same
     }
 
     /// Whether the control plane had a leader recently. If not, the slots may have another owner by
     /// now.
-    fn is_led(&self, config: &Config) -> bool {
+    fn has_recent_leader(&self, config: &Config) -> bool {
         let timeout_us = config.cluster.node_timeout_ms.saturating_mul(1000);
-        self.led_us > 0 && self.looked_us - self.led_us <= timeout_us
+        self.leader_seen_us > 0 && self.refreshed_us - self.leader_seen_us <= timeout_us
     }
 
     /// Recomputes when this primary's lease expires.
@@ -221,23 +224,23 @@ impl SlotView {
         let half_us = granted_ms.unwrap_or(config.failover_ms() / 2).saturating_mul(1000);
         let group = self.view.as_ref().and_then(|view| {
             let group = view.topology.group_of(view.me)?;
-            let leads = group.primary == view.me && !group.replicas.is_empty();
-            leads.then_some((view.raft.lease_us, group.since))
+            let needs_lease = group.primary == view.me && !group.replicas.is_empty();
+            needs_lease.then_some((view.raft.lease_us, group.since))
         });
         self.lease_until_us = match group {
             None => {
-                self.leads_us = None;
+                self.primary_since_us = None;
                 u64::MAX
             }
-            Some((0, 0)) => *self.leads_us.get_or_insert(self.looked_us) + half_us,
+            Some((0, 0)) => *self.primary_since_us.get_or_insert(self.refreshed_us) + half_us,
             // An elected primary must obtain a lease before it serves.
             Some((0, _)) => 0,
-            Some((asked_us, _)) => asked_us + half_us,
+            Some((requested_us, _)) => requested_us + half_us,
         };
     }
 
     /// Recomputes which slots are served.
-    fn judge(&mut self, config: &Config, confirmed: u64) {
+    fn recompute_served_slots(&mut self, config: &Config, confirmed: u64) {
         self.served.fill(0);
         self.replicated.fill(0);
         let Some(view) = &self.view else {
@@ -251,12 +254,13 @@ impl SlotView {
             group.since == 0 || group.replicas.is_empty() || group.since == confirmed
         });
         let is_replica = view.topology.group_of(view.me).is_some() && group.is_none();
-        let has_role = is_replica || config.replica.of.is_empty() && is_confirmed;
-        let is_whole = view.topology.is_covered() || !config.cluster.needs_all_slots;
-        self.is_cluster_up = is_whole && self.is_led(config);
-        let serves = has_role && self.looked_us <= self.lease_until_us;
+        let has_role = is_replica || config.replica.primary.is_empty() && is_confirmed;
+        let is_covered = view.topology.is_covered() || !config.cluster.needs_all_slots;
+        self.is_cluster_up = is_covered && self.has_recent_leader(config);
+        let serves = has_role && self.refreshed_us <= self.lease_until_us;
         self.is_up = serves && self.is_cluster_up;
-        let since = group.filter(|group| !group.replicas.is_empty()).map(|group| group.since);
+        let election_epoch =
+            group.filter(|group| !group.replicas.is_empty()).map(|group| group.since);
         if self.is_up {
             for slot in view.topology.slots_of(view.me).iter() {
                 self.served[slot.index() / 64] |= 1 << (slot.index() % 64);
@@ -267,56 +271,62 @@ impl SlotView {
                     self.replicated[slot.index() / 64] |= 1 << (slot.index() % 64);
                 }
             }
-            for (slot, _) in view.topology.all_moving() {
+            for (slot, _) in view.topology.key_migrations() {
                 self.served[slot.index() / 64] &= !(1 << (slot.index() % 64));
             }
-            self.served_since = since;
+            self.served_epoch = election_epoch;
         }
         // At startup, no leader is known yet.
-        let is_awaited = !serves && is_whole && (self.is_cluster_up || self.led_us == 0);
-        self.arrival = self.next_arrival(since, is_awaited);
+        let is_awaited = !serves && is_covered && (self.is_cluster_up || self.leader_seen_us == 0);
+        self.promotion = self.next_promotion(election_epoch, is_awaited);
     }
 }
 
 impl SlotView {
-    /// Computes until when clients wait for this node, which was elected at epoch `since`. They do
-    /// not wait for a primary that has already served in that epoch.
-    fn next_arrival(&mut self, since: Option<u64>, is_awaited: bool) -> Option<(u64, u64)> {
-        let since = since.filter(|_| is_awaited && self.served_since != since)?;
-        let known = self.arrival.filter(|(known, _)| *known == since);
-        let arrival = known.unwrap_or((since, self.looked_us + ARRIVAL_MAX_US));
-        if self.looked_us <= arrival.1 {
-            return Some(arrival);
+    /// Computes until when clients wait for this node, which was elected at epoch `election_epoch`.
+    /// They do not wait for a primary that has already served in that epoch.
+    fn next_promotion(
+        &mut self,
+        election_epoch: Option<u64>,
+        is_awaited: bool,
+    ) -> Option<(u64, u64)> {
+        let election_epoch =
+            election_epoch.filter(|_| is_awaited && self.served_epoch != election_epoch)?;
+        let known = self.promotion.filter(|(known, _)| *known == election_epoch);
+        let promotion =
+            known.unwrap_or((election_epoch, self.refreshed_us + PROMOTION_WAIT_US_MAX));
+        if self.refreshed_us <= promotion.1 {
+            return Some(promotion);
         }
-        self.served_since = Some(since);
+        self.served_epoch = Some(election_epoch);
         None
     }
 
-    fn is_late(&self) -> bool {
-        self.arrival.is_some_and(|(_, until_us)| self.looked_us > until_us)
+    fn is_promotion_overdue(&self) -> bool {
+        self.promotion.is_some_and(|(_, until_us)| self.refreshed_us > until_us)
     }
 }
 
-type Keys<'k> = SmallVec<[&'k [u8]; 4]>;
+type KeyList<'k> = SmallVec<[&'k [u8]; 4]>;
 
 /// The keys among a command's arguments.
-pub(crate) fn keys_of<'k>(spec: &Spec, args: Args<'k>) -> Keys<'k> {
+pub(crate) fn command_keys<'k>(spec: &CommandSpec, args: Args<'k>) -> KeyList<'k> {
     spec.key_indices(args).filter_map(|index| args.get(index)).collect()
 }
 
 /// A node's host, as it appears in redirects.
-pub(crate) fn endpoint(addresses: &Addresses, config: &Config) -> String {
+pub(crate) fn endpoint(addresses: &NodeEndpoints, config: &Config) -> String {
     match config.cluster.endpoint {
-        Endpoint::Ip => addresses.host.clone(),
-        Endpoint::Hostname if addresses.hostname.is_empty() => "?".to_owned(),
-        Endpoint::Hostname => addresses.hostname.clone(),
-        Endpoint::Unknown => String::new(),
+        EndpointType::Ip => addresses.host.clone(),
+        EndpointType::Hostname if addresses.hostname.is_empty() => "?".to_owned(),
+        EndpointType::Hostname => addresses.hostname.clone(),
+        EndpointType::Unknown => String::new(),
     }
 }
 
 impl Core {
     /// Creates the slot view, if cluster mode is enabled.
-    pub(crate) fn join_cluster(&mut self) {
+    pub(crate) fn init_cluster_view(&mut self) {
         self.slots = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
         if self.slots.is_some() {
             self.shard.keep_definitions();
@@ -324,47 +334,47 @@ impl Core {
     }
 
     /// Loads the published cluster view, if there is a new one.
-    pub(crate) fn follow_cluster(&mut self, now: Now) {
+    pub(crate) fn update_cluster_view(&mut self, now: TurnTime) {
         let Some(slots) = &mut self.slots else { return };
         // Read the version first: if another view is published in between, the core refreshes
         // again.
         let version = self.shared.cluster.version();
-        let is_led = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
-        slots.looked_us = now.mono_us;
-        if is_led {
-            slots.led_us = now.mono_us;
+        let has_leader = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
+        slots.refreshed_us = now.mono_us;
+        if has_leader {
+            slots.leader_seen_us = now.mono_us;
         }
-        let is_known = version == slots.version && !slots.is_late();
-        if is_known && (!slots.is_up || slots.is_led(&self.config)) {
+        let is_known = version == slots.version && !slots.is_promotion_overdue();
+        if is_known && (!slots.is_up || slots.has_recent_leader(&self.config)) {
             return;
         }
         let is_first = slots.version == u64::MAX;
         slots.version = version;
         // Read this before the view, which then includes the outcome for the released slots.
-        let are_released = slots.moves.look(&self.shared.cluster.moves);
-        let is_same = slots.take(self.shared.cluster.view());
+        let are_released = slots.migrations.refresh(&self.shared.cluster.migrations);
+        let is_same = slots.install_view(self.shared.cluster.view());
         slots.renew_lease(&self.config);
-        if !is_same || !slots.is_up || !slots.is_led(&self.config) {
-            self.judge_cluster();
+        if !is_same || !slots.is_up || !slots.has_recent_leader(&self.config) {
+            self.update_served_slots();
         }
         if !is_same {
-            self.follow_agreed(is_first);
+            self.adopt_cluster_definitions(is_first);
         }
         if are_released {
-            self.resume_halted();
+            self.resume_paused_clients();
         }
     }
 
     /// The same without reading the clock, using the time of the last refresh.
     pub(crate) fn refresh_cluster(&mut self) {
-        if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.looked_us) {
-            self.follow_cluster(Now { mono_us, ..Now::default() });
+        if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.refreshed_us) {
+            self.update_cluster_view(TurnTime { mono_us, ..TurnTime::default() });
         }
     }
 
     /// Whether clients are waiting for this node to start serving as primary.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.arrival.is_some())
+    pub(crate) fn is_promotion_pending(&self) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.promotion.is_some())
     }
 
     /// Whether this node serves under a lease that it must renew.
@@ -381,50 +391,50 @@ impl Core {
             && slots.is_up
             && mono_us > slots.lease_until_us
         {
-            slots.looked_us = mono_us;
-            self.judge_cluster();
+            slots.refreshed_us = mono_us;
+            self.update_served_slots();
         }
     }
 
     /// Whether a node has recently left the cluster.
     #[must_use]
     pub fn has_left_cluster(&self, node: NodeId) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.gone.contains(&node))
+        self.slots.as_ref().is_some_and(|slots| slots.departed.contains(&node))
     }
 
     /// Records slots that a client has deleted here. This node may claim those of other nodes for a
     /// while.
-    pub(crate) fn free_slots(&mut self, deleted: &SlotSet, now: Now) {
+    pub(crate) fn mark_slots_claimable(&mut self, deleted: &SlotSet, now: TurnTime) {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         let Some(view) = &slots.view else { return };
-        slots.free.retain(|_, (_, until_us)| *until_us > now.mono_us);
+        slots.claimable.retain(|_, (_, until_us)| *until_us > now.mono_us);
         for slot in deleted.iter() {
             if let Some(owner) = view.topology.owner(slot).filter(|owner| *owner != view.me) {
-                slots.free.insert(slot.get(), (owner, now.mono_us + FREE_US));
+                slots.claimable.insert(slot.get(), (owner, now.mono_us + CLAIMABLE_US));
             }
         }
     }
 
     /// Whether this node may claim a slot from its owner.
-    pub(crate) fn may_take(&self, slot: SlotId, owner: NodeId, now: Now) -> bool {
-        let free = self.slots.as_ref().and_then(|slots| slots.free.get(&slot.get()));
-        free.is_some_and(|(from, until_us)| *from == owner && now.mono_us < *until_us)
+    pub(crate) fn may_claim_slot(&self, slot: SlotId, owner: NodeId, now: TurnTime) -> bool {
+        let claim = self.slots.as_ref().and_then(|slots| slots.claimable.get(&slot.get()));
+        claim.is_some_and(|(from, until_us)| *from == owner && now.mono_us < *until_us)
     }
 
     /// Recomputes which slots are served under the current configuration.
-    pub(crate) fn judge_cluster(&mut self) {
+    pub(crate) fn update_served_slots(&mut self) {
         if let Some(slots) = &mut self.slots {
-            let was_awaited = slots.arrival.is_some();
-            slots.judge(&self.config, self.shared.cluster.confirmed());
+            let was_awaited = slots.promotion.is_some();
+            slots.recompute_served_slots(&self.config, self.shared.cluster.confirmed_epoch());
             if let Some(view) = slots.view.as_ref().filter(|_| slots.is_up) {
-                self.shared.cluster.moves.keys.begin_serving(view);
+                self.shared.cluster.migrations.keys.begin_serving(view);
             }
-            let has_arrived = was_awaited && slots.arrival.is_none();
-            self.leave_out_foreign_keys();
-            self.turn_waiters_away();
-            self.end_foreign_channels();
-            if has_arrived {
-                self.resume_halted();
+            let is_promoted = was_awaited && slots.promotion.is_none();
+            self.hide_foreign_keys();
+            self.redirect_blocked_clients();
+            self.unsubscribe_foreign_channels();
+            if is_promoted {
+                self.resume_paused_clients();
             }
         }
     }
@@ -437,15 +447,15 @@ impl Core {
 
     /// This core's view of the cluster, and whether the node serves keys.
     #[must_use]
-    pub fn cluster(&self) -> Option<(&Arc<View>, bool)> {
+    pub fn cluster(&self) -> Option<(&Arc<ClusterView>, bool)> {
         let slots = self.slots.as_ref()?;
         slots.view.as_ref().map(|view| (view, slots.is_up))
     }
 
     /// Which key commands the cluster allows, as far as this core knows.
-    pub(crate) fn serves(&self) -> ClusterAvailability {
+    pub(crate) fn cluster_availability(&self) -> ClusterAvailability {
         let Some(slots) = &self.slots else { return ClusterAvailability::Everything };
-        let has_slots = slots.view.as_ref().is_some_and(|view| view.topology.assigned() > 0);
+        let has_slots = slots.view.as_ref().is_some_and(|view| view.topology.assigned_slots() > 0);
         match has_slots {
             true if slots.is_up => ClusterAvailability::Everything,
             true if self.config.cluster.reads_when_down => ClusterAvailability::Reads,
@@ -454,21 +464,22 @@ impl Core {
     }
 
     /// The slot check on the client's core. Returns `Some` if the request is not served here.
-    pub(crate) fn redirect(
+    pub(crate) fn check_slots(
         &mut self,
         session: &mut Session,
-        row: &Row,
-        plan: &DecodedRequest,
+        row: &CommandRow,
+        resolved: &DecodedRequest,
         args: Args<'_>,
-    ) -> Option<Flow> {
+    ) -> Option<DispatchFlow> {
         session.slot_check = session.next_slot_check();
-        let (spec, is_exec) = (row.spec, matches!(self.run_of(row), Some(NodeRun::Transaction)));
-        let writes = spec.writes() || is_exec && session.queues_writes();
+        let (spec, is_exec) =
+            (row.spec, matches!(self.handler_of(row), Some(NodeHandler::Transaction)));
+        let writes = spec.writes() || is_exec && session.has_queued_writes();
         if let SlotCheck::Checked { reads_replicas, .. } = &mut session.slot_check {
             // Before the first full sync, a replica has nothing to read.
-            *reads_replicas &= !writes && self.shared.following.has_data();
+            *reads_replicas &= !writes && self.shared.primary_link.has_data();
         }
-        let keys: Keys<'_> = if !spec.sharded.is_empty() && spec.group == Group::Cluster {
+        let keys: KeyList<'_> = if !spec.sharded.is_empty() && spec.group == CommandGroup::Cluster {
             // A cluster scan may start on any node.
             args.get(1).filter(|cursor| *cursor != b"0").into_iter().collect()
         } else if !spec.sharded.is_empty() {
@@ -480,168 +491,187 @@ impl Core {
         } else if is_exec {
             session.queued_keys()?.iter().collect()
         } else {
-            if self.serves_at_once(spec, plan.key) {
+            if self.is_trivially_served(spec, resolved.key) {
                 return None;
             }
-            keys_of(spec, args)
+            command_keys(spec, args)
         };
-        let why = self.why_redirected(spec, &keys, session.slot_check)?;
-        if self.is_premature(&why, &keys) {
+        let redirect = self.redirect_for_keys(spec, &keys, session.slot_check)?;
+        if self.is_redirect_premature(&redirect, &keys) {
             return None;
         }
         drop(keys);
-        if matches!(why, Redirect::Down | Redirect::ReadOnly) && self.is_awaited() {
-            self.halt_for_slots(session, spec);
-            return Some(Flow::Wait);
+        if matches!(redirect, SlotRedirect::Down | SlotRedirect::ReadOnly)
+            && self.is_promotion_pending()
+        {
+            self.park_until_slots_settle(session, spec);
+            return Some(DispatchFlow::Wait);
         }
         if is_exec {
             self.discard_transaction(session);
         }
-        self.metrics.stats.rejected_call(row);
-        let (line, protocol) = (why.to_string(), session.protocol);
-        session.spoil_transaction();
-        self.metrics.stats.error(Some(row), &line);
-        let durable_position = self.position_of_redirect(&why);
-        session.replies.now(|out| {
+        self.metrics.stats.count_rejected(row);
+        let (line, protocol) = (redirect.to_string(), session.protocol);
+        session.flag_transaction_dirty();
+        self.metrics.stats.count_error(Some(row), &line);
+        let durable_position = self.redirect_position(&redirect);
+        session.replies.write_ready(|out| {
             Reply::new(out, protocol).error_line(&line);
             durable_position
         });
-        Some(Flow::Next)
+        Some(DispatchFlow::Next)
     }
 
     /// The fast path: whether a command has no key, or a single key that is served here.
     #[inline]
-    fn serves_at_once(&self, spec: &Spec, first: Option<Hashed>) -> bool {
+    fn is_trivially_served(&self, spec: &CommandSpec, first: Option<HashedKey>) -> bool {
         let Some(first) = first else { return true };
-        let is_one = matches!(spec.keys, [range] if range.last == 0);
-        is_one && self.slots.as_ref().is_some_and(|slots| slots.serves(first.slot))
+        let is_single_key = matches!(spec.keys, [range] if range.last == 0);
+        is_single_key && self.slots.as_ref().is_some_and(|slots| slots.serves_slot(first.slot))
     }
 
     /// The redirect or error for a command with these keys, if it is not served here.
-    pub(crate) fn why_redirected(
+    pub(crate) fn redirect_for_keys(
         &self,
-        spec: &Spec,
+        spec: &CommandSpec,
         keys: &[&[u8]],
         slot_check: SlotCheck,
-    ) -> Option<Redirect> {
-        let slots = self.slots.as_deref().filter(|_| slot_check != SlotCheck::Free)?;
+    ) -> Option<SlotRedirect> {
+        let slots = self.slots.as_deref().filter(|_| slot_check != SlotCheck::Unchecked)?;
         let (first, others) = keys.split_first()?;
         let slot = SlotId::of(first);
         let is_crossing = others.iter().any(|key| SlotId::of(key) != slot);
-        if !is_crossing && (slots.serves(slot) || slots.lets_read(spec, slot, slot_check)) {
+        if !is_crossing
+            && (slots.serves_slot(slot) || slots.allows_replica_read(spec, slot, slot_check))
+        {
             return None;
         }
         let owner = slots.view.as_deref().and_then(|view| view.topology.owner(slot));
         match owner {
-            None => Some(Redirect::Unbound),
-            Some(_) if is_crossing => Some(Redirect::CrossSlot),
-            Some(_) => self.why_not_served(spec, slot, keys.iter().copied(), slot_check),
+            None => Some(SlotRedirect::Unbound),
+            Some(_) if is_crossing => Some(SlotRedirect::CrossSlot),
+            Some(_) => self.redirect_for_slot(spec, slot, keys.iter().copied(), slot_check),
         }
     }
 
     /// The redirect or error for keys of a slot, if they are not served here.
-    pub(crate) fn why_not_served<'k>(
+    pub(crate) fn redirect_for_slot<'k>(
         &self,
-        spec: &Spec,
+        spec: &CommandSpec,
         slot: SlotId,
         keys: impl Iterator<Item = &'k [u8]>,
         slot_check: SlotCheck,
-    ) -> Option<Redirect> {
-        let SlotCheck::Checked { is_asking, speaks_tls, .. } = slot_check else { return None };
-        let slots = self.slots.as_deref().filter(|slots| !slots.serves(slot))?;
-        if slots.lets_read(spec, slot, slot_check) {
+    ) -> Option<SlotRedirect> {
+        let SlotCheck::Checked { is_asking, uses_tls, .. } = slot_check else { return None };
+        let slots = self.slots.as_deref().filter(|slots| !slots.serves_slot(slot))?;
+        if slots.allows_replica_read(spec, slot, slot_check) {
             return None;
         }
-        let Some(view) = &slots.view else { return Some(Redirect::Unbound) };
-        let Some(owner) = view.topology.owner(slot) else { return Some(Redirect::Unbound) };
+        let Some(view) = &slots.view else { return Some(SlotRedirect::Unbound) };
+        let Some(owner) = view.topology.owner(slot) else { return Some(SlotRedirect::Unbound) };
         let settings = &self.config.cluster;
         let allows = if spec.sharded.is_empty() {
             settings.reads_when_down
         } else {
             settings.publishes_when_down
         };
-        let moving = view.topology.moving(slot).unwrap_or_default();
-        let leaves_to = moving.to.filter(|_| owner == view.me);
-        let comes = moving.into.is_some_and(|(into, _)| into == view.me);
+        let migration = view.topology.migrating(slot).unwrap_or_default();
+        let migrating_to = migration.to.filter(|_| owner == view.me);
+        let is_importing = migration.into.is_some_and(|(into, _)| into == view.me);
         // A node that cannot serve its own keys still redirects for those of other nodes.
-        let is_up = if owner == view.me || comes { slots.is_up } else { slots.is_cluster_up };
+        let is_up =
+            if owner == view.me || is_importing { slots.is_up } else { slots.is_cluster_up };
         if !is_up && !allows {
-            return Some(Redirect::Down);
+            return Some(SlotRedirect::Down);
         }
         if !is_up && spec.writes() {
-            return Some(Redirect::ReadOnly);
+            return Some(SlotRedirect::ReadOnly);
         }
-        if spec.traits.contains(Traits::MOVES_KEYS) && (leaves_to.is_some() || comes) {
+        if spec.traits.contains(CommandTraits::MOVES_KEYS)
+            && (migrating_to.is_some() || is_importing)
+        {
             return None;
         }
-        let is_asked_for = comes && (is_asking || spec.flags.contains(Flags::ASKING));
-        if leaves_to.is_none() && !is_asked_for {
-            let moved = |(host, port)| Redirect::Moved(slot, host, port);
-            return (owner != view.me).then(|| moved(self.address(view, owner, slot, speaks_tls)));
+        let serves_import =
+            is_importing && (is_asking || spec.flags.contains(CommandFlags::ASKING));
+        if migrating_to.is_none() && !serves_import {
+            let moved = |(host, port)| SlotRedirect::Moved(slot, host, port);
+            return (owner != view.me)
+                .then(|| moved(self.redirect_address(view, owner, slot, uses_tls)));
         }
-        if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.node_loads() {
+        if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.is_node_loading() {
             // The core that owns the keys checks whether they are present, once it has loaded them.
             return None;
         }
         let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
             .filter(|key| SlotId::of(key) == slot)
-            .partition(|key| self.shard.has(DbId(0), self.key(key)));
+            .partition(|key| self.shard.contains_key(DbId(0), self.key(key)));
         present.dedup();
         missing.dedup();
-        match leaves_to {
-            Some(_) if missing.is_empty() && self.writes_interrupted(spec, slot) => {
-                Some(Redirect::Interrupted)
+        match migrating_to {
+            Some(_) if missing.is_empty() && self.writes_interrupted_slot(spec, slot) => {
+                Some(SlotRedirect::Interrupted)
             }
             _ if missing.is_empty() => None,
-            Some(_) if !present.is_empty() => Some(Redirect::Split),
+            Some(_) if !present.is_empty() => Some(SlotRedirect::PartlyMigrated),
             Some(to) => {
-                let (host, port) = self.address(view, to, slot, speaks_tls);
-                Some(Redirect::Ask(slot, host, port))
+                let (host, port) = self.redirect_address(view, to, slot, uses_tls);
+                Some(SlotRedirect::Ask(slot, host, port))
             }
-            None => (present.len() + missing.len() > 1).then_some(Redirect::Split),
+            None => (present.len() + missing.len() > 1).then_some(SlotRedirect::PartlyMigrated),
         }
     }
 
     /// Whether this core knows which keys of a slot are present: the slot is not migrating, or this
     /// core owns it.
-    pub(crate) fn has_settled(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
-        let serves = self.slots.as_ref().is_none_or(|slots| slots.serves(slot));
-        serves || slot_check == SlotCheck::Free || self.core_of(slot) == self.id
+    pub(crate) fn knows_slot_keys(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
+        let serves = self.slots.as_ref().is_none_or(|slots| slots.serves_slot(slot));
+        serves || slot_check == SlotCheck::Unchecked || self.core_of(slot) == self.id
     }
 
     /// The host and port at which a node serves a slot.
-    fn address(&self, view: &View, node: NodeId, slot: SlotId, speaks_tls: bool) -> (String, u16) {
+    fn redirect_address(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+        slot: SlotId,
+        uses_tls: bool,
+    ) -> (String, u16) {
         let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
-        let port = node.addresses.port_of(slot, speaks_tls);
+        let port = node.addresses.port_of(slot, uses_tls);
         (endpoint(&node.addresses, &self.config), port)
     }
 
     /// The slot check for a request that came from another core or has waited. Responds with a
     /// redirect and returns true if this node no longer serves the keys.
-    pub(crate) fn redirects(
+    pub(crate) fn redirect_peer_request(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         args: Args<'_>,
     ) -> bool {
-        let spec = request.terms.spec;
-        let is_checked = request.kind.runs() || request.kind == RequestKind::Await;
-        if !is_checked || self.serves_at_once(spec, request.terms.key) {
+        let spec = request.meta.spec;
+        let is_checked = request.kind.is_standalone() || request.kind == RequestKind::RunBlocking;
+        if !is_checked || self.is_trivially_served(spec, request.meta.key) {
             return false;
         }
-        let keys = keys_of(spec, args);
-        let why = self.why_redirected(spec, &keys, request.terms.slot_check);
-        let Some(why) = why.filter(|why| !self.is_premature(why, &keys)) else { return false };
-        let line = why.to_string();
+        let keys = command_keys(spec, args);
+        let redirect = self.redirect_for_keys(spec, &keys, request.meta.slot_check);
+        let Some(redirect) =
+            redirect.filter(|redirect| !self.is_redirect_premature(redirect, &keys))
+        else {
+            return false;
+        };
+        let line = redirect.to_string();
         let row = table::row(spec);
-        self.metrics.stats.rejected_call(row);
-        self.metrics.stats.error(Some(row), &line);
-        let durable_position = self.position_of_redirect(&why);
+        self.metrics.stats.count_rejected(row);
+        self.metrics.stats.count_error(Some(row), &line);
+        let durable_position = self.redirect_position(&redirect);
         let reached = self.durability.gate.reached();
         if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
             let mut reply = Vec::new();
-            Reply::new(&mut reply, request.terms.protocol).error_line(&line);
-            self.respond_later(
+            Reply::new(&mut reply, request.meta.protocol).error_line(&line);
+            self.respond_when_durable(
                 from,
                 request.request_id,
                 args.bytes_len(),
@@ -652,9 +682,9 @@ impl Core {
         }
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
         let start = bytes.len();
-        Reply::new(bytes, request.terms.protocol).error_line(&line);
+        Reply::new(bytes, request.meta.protocol).error_line(&line);
         let len = bytes.len() - start;
-        self.respond(from, request.request_id, args.bytes_len(), Outcome::Reply { len });
+        self.respond(from, request.request_id, args.bytes_len(), RequestOutcome::Reply { len });
         true
     }
 

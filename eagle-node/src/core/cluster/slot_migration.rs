@@ -12,64 +12,65 @@
 use std::sync::Arc;
 
 use eagle_shard::{
-    dash::Hashed,
+    dash::HashedKey,
     error::Error,
     slot::{SlotBits, SlotId},
-    spec::{Group, Route, Spec},
+    spec::{CommandGroup, CommandRoute, CommandSpec},
 };
 
 use super::redirect::SlotCheck;
 use crate::{
     core::{
         Core,
-        blocked::table::Until,
-        call::NodeRun,
-        connection::{Halt, Session},
+        blocked::table::WakeOn,
+        call::NodeHandler,
+        connection::{Session, StopReason},
     },
-    shared::cluster::migration::{Moves, Take},
-    table::Row,
+    shared::cluster::migration::{IncomingMigration, SlotMigrations},
+    table::CommandRow,
     topology::SlotSet,
 };
 
 /// A core's cached view of the slot migrations.
 #[derive(Debug, Default)]
-pub(crate) struct SeenMoves {
-    held: Option<Arc<SlotBits>>,
-    takes: Arc<[Arc<Take>]>,
+pub(crate) struct MigrationView {
+    frozen: Option<Arc<SlotBits>>,
+    incoming_migrations: Arc<[Arc<IncomingMigration>]>,
     /// Slots that other groups own, but whose keys are still stored here.
-    left: SlotSet,
+    foreign: SlotSet,
 }
 
-impl SeenMoves {
+impl MigrationView {
     /// Reloads the migration state. Returns whether the frozen slots were released.
-    pub(crate) fn look(&mut self, moves: &Moves) -> bool {
-        self.takes = moves.takes();
-        let before = std::mem::replace(&mut self.held, moves.held());
-        before.is_some() && self.held.is_none()
+    pub(crate) fn refresh(&mut self, migrations: &SlotMigrations) -> bool {
+        self.incoming_migrations = migrations.incoming();
+        let before = std::mem::replace(&mut self.frozen, migrations.frozen());
+        before.is_some() && self.frozen.is_none()
     }
 
     /// Whether a slot is frozen, so that its clients wait.
-    pub(crate) fn holds(&self, slot: SlotId) -> bool {
-        self.held.as_ref().is_some_and(|held| held.has(slot))
+    pub(crate) fn is_frozen(&self, slot: SlotId) -> bool {
+        self.frozen.as_ref().is_some_and(|frozen| frozen.has(slot))
     }
 }
 
 impl Core {
     /// Makes the shard hide the keys of slots that its group no longer owns.
-    pub(crate) fn leave_out_foreign_keys(&mut self) {
+    pub(crate) fn hide_foreign_keys(&mut self) {
         let Some(slots) = &mut self.slots else { return };
         let view = slots.view();
-        let left = view.and_then(|view| view.topology.left_of(view.me)).map(|(left, _)| left);
-        let left = left.cloned().unwrap_or_default();
-        if left != slots.moves.left {
-            let bits = (!left.is_empty()).then(|| Arc::new(left.iter().collect()));
-            let before = std::mem::replace(&mut slots.moves.left, left);
-            let lost = slots.moves.left.without(&before);
-            self.shard.set_away(bits);
+        let foreign =
+            view.and_then(|view| view.topology.leftovers_of(view.me)).map(|(foreign, _)| foreign);
+        let foreign = foreign.cloned().unwrap_or_default();
+        if foreign != slots.migrations.foreign {
+            let bits = (!foreign.is_empty()).then(|| Arc::new(foreign.iter().collect()));
+            let before = std::mem::replace(&mut slots.migrations.foreign, foreign);
+            let lost = slots.migrations.foreign.without(&before);
+            self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();
-                self.lose_watched(&lost);
-                self.ongoing.tracked.lose(&lost);
+                self.touch_watched_slots(&lost);
+                self.ongoing.tracked.mark_slots_lost(&lost);
             }
         }
     }
@@ -80,79 +81,99 @@ impl Core {
     pub(crate) fn waits_for_slots(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
-        key: Option<Hashed>,
+        row: &'static CommandRow,
+        key: Option<HashedKey>,
     ) -> bool {
-        let is_held = self.slots.as_ref().is_some_and(|slots| slots.moves.held.is_some());
-        if !is_held || session.slot_check == SlotCheck::Free || !self.uses_held(session, row, key) {
+        let has_frozen = self.slots.as_ref().is_some_and(|slots| slots.migrations.frozen.is_some());
+        if !has_frozen
+            || session.slot_check == SlotCheck::Unchecked
+            || !self.uses_frozen_slot(session, row, key)
+        {
             return false;
         }
-        self.halt_for_slots(session, row.spec);
+        self.park_until_slots_settle(session, row.spec);
         true
     }
 
     #[cold]
-    fn uses_held(&self, session: &Session, row: &'static Row, key: Option<Hashed>) -> bool {
-        if matches!(self.run_of(row), Some(NodeRun::Transaction)) {
+    fn uses_frozen_slot(
+        &self,
+        session: &Session,
+        row: &'static CommandRow,
+        key: Option<HashedKey>,
+    ) -> bool {
+        if matches!(self.handler_of(row), Some(NodeHandler::Transaction)) {
             let keys = session.queued_keys().into_iter().flat_map(|keys| keys.iter());
             let mut keys = keys.chain(session.watched.names());
-            return session.may_flush() || keys.any(|key| self.holds_slot(SlotId::of(key)));
+            return session.may_flush() || keys.any(|key| self.is_slot_frozen(SlotId::of(key)));
         }
         match key {
-            Some(key) => self.holds_slot(key.slot),
+            Some(key) => self.is_slot_frozen(key.slot),
             // It may use any key.
-            None => is_flush(row.spec) || row.spec.group == Group::Scripting,
+            None => is_flush(row.spec) || row.spec.group == CommandGroup::Scripting,
         }
     }
 
     /// The error if a client may not flush now. Incoming keys may already belong to this node, and
     /// outgoing keys to another.
-    pub(crate) fn why_not_flushed(&self, session: &Session, spec: &Spec) -> Option<Error> {
-        const MOVES: Error = Error::Line("TRYAGAIN Slots are about to move. Try again in a moment");
-        let slots = self.slots.as_ref().filter(|_| is_flush(spec) && !session.is_of_node())?;
+    pub(crate) fn flush_error(&self, session: &Session, spec: &CommandSpec) -> Option<Error> {
+        const MIGRATING: Error =
+            Error::Line("TRYAGAIN Slots are about to move. Try again in a moment");
+        let slots = self.slots.as_ref().filter(|_| is_flush(spec) && !session.is_internal())?;
         let view = slots.view()?;
         let group = view.topology.group_of(view.me)?.id;
-        let may_flush = |take: &Arc<Take>| take.flush();
-        let comes = view.topology.moves().any(|of| {
-            let is_it = |take: &&Arc<Take>| {
-                take.id == of.id && of.attempt.is_some_and(|attempt| attempt.number == take.attempt)
+        let may_flush = |incoming: &Arc<IncomingMigration>| incoming.try_flush();
+        let is_importing = view.topology.migrations().any(|migration| {
+            let is_match = |incoming: &&Arc<IncomingMigration>| {
+                incoming.id == migration.id
+                    && migration.attempt.is_some_and(|attempt| attempt.number == incoming.attempt)
             };
-            of.into == group
-                && of.attempt.is_some()
-                && !slots.moves.takes.iter().find(is_it).is_some_and(may_flush)
+            migration.into == group
+                && migration.attempt.is_some()
+                && !slots
+                    .migrations
+                    .incoming_migrations
+                    .iter()
+                    .find(is_match)
+                    .is_some_and(may_flush)
         });
-        (comes || slots.moves.held.is_some()).then_some(MOVES)
+        (is_importing || slots.migrations.frozen.is_some()).then_some(MIGRATING)
     }
 
     /// Whether a slot is frozen, so that its clients wait.
-    pub(crate) fn holds_slot(&self, slot: SlotId) -> bool {
-        self.slots.as_ref().is_some_and(|slots| slots.moves.holds(slot))
+    pub(crate) fn is_slot_frozen(&self, slot: SlotId) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.migrations.is_frozen(slot))
     }
 
     /// Whether this node owns a slot and it is not migrating, even if the node is not serving.
     pub(crate) fn owns_slot(&self, slot: SlotId) -> bool {
         let view = self.slots.as_ref().and_then(|slots| slots.view());
-        !self.holds_slot(slot)
+        !self.is_slot_frozen(slot)
             && view.is_some_and(|view| {
-                view.topology.owner(slot) == Some(view.me) && view.topology.moving(slot).is_none()
+                view.topology.owner(slot) == Some(view.me)
+                    && view.topology.migrating(slot).is_none()
             })
     }
 
     /// The incoming slot migrations.
-    pub(crate) fn takes(&self) -> &[Arc<Take>] {
-        self.slots.as_ref().map_or(&[], |slots| &slots.moves.takes)
+    pub(crate) fn incoming_migrations(&self) -> &[Arc<IncomingMigration>] {
+        self.slots.as_ref().map_or(&[], |slots| &slots.migrations.incoming_migrations)
     }
 
     /// Parks a command before it starts, until this node knows whether it serves the keys.
-    pub(crate) fn halt_for_slots(&mut self, session: &mut Session, spec: &'static Spec) {
-        session.halt = Halt::Paused;
-        session.last = Some(spec);
+    pub(crate) fn park_until_slots_settle(
+        &mut self,
+        session: &mut Session,
+        spec: &'static CommandSpec,
+    ) {
+        session.stop_reason = StopReason::Paused;
+        session.last_command = Some(spec);
         self.sessions.blocked += 1;
-        self.ongoing.parked.add_client(Until::PauseEnds, session);
+        self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
     }
 }
 
 /// Whether a command removes the keys of all slots.
-pub(crate) fn is_flush(spec: &Spec) -> bool {
-    matches!(spec.route, Route::Every(_)) && spec.writes()
+pub(crate) fn is_flush(spec: &CommandSpec) -> bool {
+    matches!(spec.route, CommandRoute::Broadcast(_)) && spec.writes()
 }

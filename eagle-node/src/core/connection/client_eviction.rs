@@ -12,44 +12,44 @@
 //! does evicts them. `CLIENT NO-EVICT` protects a client, but its memory still counts. Based on
 //! Redis 7.2, `src/networking.c` (`evictClients`, `getClientEvictionLimit`).
 
-use super::{Ending, Session, command_memory::LARGE_BYTES};
+use super::{CloseState, Session, command_memory::LARGE_BYTES};
 use crate::{
-    core::{Core, event::Actions},
+    core::{Core, event::CoreActions},
     origin::ConnId,
     shared::client_memory::{ClientMemory, class_of},
 };
 
 /// A core publishes its total when it has changed by the limit divided by this, so that ordinary
 /// turns write to no shared counter.
-const PUBLISHED_PART: u64 = 4096;
+const PUBLISH_DIVISOR: u64 = 4096;
 /// When the limit is exceeded by this fraction and by at least this many bytes, a core evicts its
 /// own large clients even if another core has larger ones. That core may be busy or asleep.
-const OVERSHOOT_PART: u64 = 4;
+const OVERSHOOT_DIVISOR: u64 = 4;
 const OVERSHOOT_BYTES_MIN: u64 = 8 << 20;
 /// The minimum size of a client that is evicted in that case.
 const OVERSHOOT_CLIENT_BYTES: u64 = 256 << 10;
 
 /// A session's contribution to total client memory.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Share {
+pub(crate) struct SessionUsage {
     bytes: u64,
     class: Option<u8>,
 }
 
 /// A core's contribution to total client memory.
 #[derive(Debug, Default)]
-pub(crate) struct ClientMemoryPart {
+pub(crate) struct CoreClientMemory {
     /// The limit for all clients, in bytes. 0 disables the limit and the accounting.
     limit: u64,
     /// Bytes used by this core's sessions.
     bytes: u64,
     /// The value that this core last published to the shared counter.
-    told: u64,
+    published: u64,
     /// Evicted connections that the runtime has yet to close.
     evicted: Vec<ConnId>,
 }
 
-impl ClientMemoryPart {
+impl CoreClientMemory {
     /// The limit for all clients, in bytes; 0 for none.
     #[inline]
     pub(crate) fn limit(&self) -> u64 {
@@ -57,71 +57,76 @@ impl ClientMemoryPart {
     }
 
     /// Updates the accounting for a session's current memory.
-    pub(crate) fn note(&mut self, session: &mut Session, client_memory: &ClientMemory) {
+    pub(crate) fn account(&mut self, session: &mut Session, client_memory: &ClientMemory) {
         if self.limit == 0 {
             return;
         }
-        let is_counted = session.ending != Ending::Closed;
+        let is_counted = session.close_state != CloseState::Closed;
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
         let class =
-            (is_counted && !session.no_evict && !session.is_of_node()).then(|| class_of(bytes));
-        self.replace(session, Share { bytes, class }, client_memory);
+            (is_counted && !session.no_evict && !session.is_internal()).then(|| class_of(bytes));
+        self.replace(session, SessionUsage { bytes, class }, client_memory);
     }
 
     /// Removes a closing session from the accounting.
-    pub(crate) fn forget(&mut self, session: &mut Session, client_memory: &ClientMemory) {
-        self.replace(session, Share::default(), client_memory);
+    pub(crate) fn remove(&mut self, session: &mut Session, client_memory: &ClientMemory) {
+        self.replace(session, SessionUsage::default(), client_memory);
     }
 
-    fn replace(&mut self, session: &mut Session, share: Share, client_memory: &ClientMemory) {
-        client_memory.sort(session.share.class, share.class);
-        self.bytes = self.bytes - session.share.bytes + share.bytes;
-        session.share = share;
+    fn replace(
+        &mut self,
+        session: &mut Session,
+        usage: SessionUsage,
+        client_memory: &ClientMemory,
+    ) {
+        client_memory.move_class(session.memory_usage.class, usage.class);
+        self.bytes = self.bytes - session.memory_usage.bytes + usage.bytes;
+        session.memory_usage = usage;
     }
 
-    fn tell(&mut self, client_memory: &ClientMemory) {
-        client_memory.replace(std::mem::replace(&mut self.told, self.bytes), self.bytes);
+    fn publish(&mut self, client_memory: &ClientMemory) {
+        client_memory.replace(std::mem::replace(&mut self.published, self.bytes), self.bytes);
     }
 }
 
 impl Core {
     /// Loads the configured limit. Starts accounting for all sessions if there was no limit before,
     /// or stops if there is none now.
-    pub(crate) fn limit_clients(&mut self) {
+    pub(crate) fn update_client_limit(&mut self) {
         let limit = match self.config.clients_limit() {
             0 => self.shared.host.usable_bytes / 2,
             limit => limit,
         };
         let before = std::mem::replace(&mut self.sessions.client_memory.limit, limit);
-        self.limit_commands();
+        self.update_command_limits();
         if (before == 0) == (limit == 0) {
             return;
         }
         for session in self.sessions.all.iter_mut().flatten() {
             if limit == 0 {
-                self.sessions.client_memory.forget(session, &self.shared.client_memory);
+                self.sessions.client_memory.remove(session, &self.shared.client_memory);
             } else {
-                self.sessions.client_memory.note(session, &self.shared.client_memory);
+                self.sessions.client_memory.account(session, &self.shared.client_memory);
             }
         }
-        self.sessions.client_memory.tell(&self.shared.client_memory);
+        self.sessions.client_memory.publish(&self.shared.client_memory);
     }
 
     /// Enforces the limit in the middle of a turn if a session has many reply bytes, because one
     /// turn can serve thousands of clients.
     #[inline]
-    pub(crate) fn note_client_growth(&mut self, conn: ConnId, bytes: usize) {
+    pub(crate) fn check_client_growth(&mut self, conn: ConnId, bytes: usize) {
         if bytes >= LARGE_BYTES
-            && let Some(session) = super::table::session_in(&mut self.sessions.all, conn)
+            && let Some(session) = super::table::find_session(&mut self.sessions.all, conn)
         {
-            self.sessions.client_memory.note(session, &self.shared.client_memory);
+            self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.evict_largest_clients();
         }
     }
 
     /// Enforces the limit at the end of a turn, and asks the runtime to close the evicted
     /// connections.
-    pub(crate) fn evict_clients(&mut self, actions: &mut Actions) {
+    pub(crate) fn evict_clients(&mut self, actions: &mut CoreActions) {
         self.evict_largest_clients();
         actions.close.append(&mut self.sessions.client_memory.evicted);
     }
@@ -129,21 +134,22 @@ impl Core {
     /// Disconnects this core's clients while the limit is exceeded and this core has some of the
     /// largest.
     fn evict_largest_clients(&mut self) {
-        let (part, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
-        let limit = part.limit;
+        let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
+        let limit = local.limit;
         if limit == 0
-            || part.bytes.abs_diff(part.told) <= limit / PUBLISHED_PART && !shared.exceeds(limit)
+            || local.bytes.abs_diff(local.published) <= limit / PUBLISH_DIVISOR
+                && !shared.exceeds(limit)
         {
             return;
         }
-        part.tell(shared);
+        local.publish(shared);
         let is_configured = self.config.maxmemory_clients != 0 && self.config.clients_limit() > 0;
-        let least = u8::from(!is_configured);
+        let min_class = u8::from(!is_configured);
         while self.shared.client_memory.exceeds(limit)
-            && let Some(top) = self.shared.client_memory.top().filter(|top| *top >= least)
+            && let Some(top) = self.shared.client_memory.top_class().filter(|top| *top >= min_class)
             && self.evict_while_above(limit, top)
         {}
-        let overshoot = limit.saturating_add((limit / OVERSHOOT_PART).max(OVERSHOOT_BYTES_MIN));
+        let overshoot = limit.saturating_add((limit / OVERSHOOT_DIVISOR).max(OVERSHOOT_BYTES_MIN));
         if self.shared.client_memory.exceeds(overshoot) {
             self.evict_while_above(overshoot, class_of(OVERSHOOT_CLIENT_BYTES));
         }
@@ -153,31 +159,32 @@ impl Core {
     /// `limit` or more. Returns true if there were any and all of them were evicted.
     #[cold]
     fn evict_while_above(&mut self, limit: u64, class: u8) -> bool {
-        let (part, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
+        let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
         let sessions = self.sessions.all.iter_mut().flatten().map(|session| &mut **session);
         let mut largest: Vec<&mut Session> =
-            sessions.filter(|session| session.share.class >= Some(class)).collect();
-        largest.sort_unstable_by_key(|session| std::cmp::Reverse(session.share.bytes));
+            sessions.filter(|session| session.memory_usage.class >= Some(class)).collect();
+        largest.sort_unstable_by_key(|session| std::cmp::Reverse(session.memory_usage.bytes));
         let has_any = !largest.is_empty();
         for session in largest {
-            let bytes = session.share.bytes;
-            if !shared.claim(bytes, limit) {
+            let bytes = session.memory_usage.bytes;
+            if !shared.claim_eviction(bytes, limit) {
                 return false;
             }
-            part.told -= bytes;
-            part.forget(session, shared);
-            if std::mem::replace(&mut session.ending, Ending::Closed) == Ending::Closed {
+            local.published -= bytes;
+            local.remove(session, shared);
+            if std::mem::replace(&mut session.close_state, CloseState::Closed) == CloseState::Closed
+            {
                 // It was closed for another reason since it was counted.
                 continue;
             }
-            session.outlet().discard();
+            session.client_replies().discard();
             session.stop_script_without_writes("ERR the client was evicted");
-            part.evicted.push(session.conn);
+            local.evicted.push(session.conn);
             self.metrics.stats.evicted_clients += 1;
             tracing::info!(
                 "Evicting client: id={} tot-mem={bytes}, clients may take {} (maxmemory-clients)",
                 session.id,
-                part.limit
+                local.limit
             );
         }
         has_any

@@ -20,33 +20,33 @@
 
 use eagle_resp::Args;
 use eagle_shard::{
-    command::{self as data, SEARCH_SHARE},
+    command::{self as data, SHARD_SEARCH},
     search::SearchMemory,
-    spec::{Route, Spec, Steps},
+    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::table::Until,
-        connection::{Halt, Session},
-        dispatch::context::Terms,
+        blocked::table::WakeOn,
+        connection::{Session, StopReason},
+        dispatch::context::RequestMeta,
         rpc::message::{PeerRequest, RequestId, RequestKind},
-        transaction::fan_out::Failure,
+        transaction::fan_out::FanOutFailure,
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
 };
 
 /// The size at which a response or buffer counts as large.
 pub(crate) const LARGE_BYTES: usize = 64 << 10;
 /// Fetched values may use the limit divided by this. A command copies them several times.
-const FETCHED_PART: usize = 8;
+const FETCHED_DIVISOR: usize = 8;
 /// The floor of the limit on responses in messages.
 const IN_MESSAGES_BYTES_MIN: usize = 4 << 20;
 /// The floor of the limit on a per-core table.
 const TABLE_BYTES_MIN: usize = 8 << 20;
 /// New scripts wait once running ones use the limit divided by this.
-const SCRIPTS_PART: usize = 4;
+const SCRIPTS_DIVISOR: usize = 4;
 /// The floor of the limit on a step's response, however low the output limit is. The response may
 /// be for a script and never reach the client.
 const STEP_BYTES_MIN: usize = 128 << 20;
@@ -54,7 +54,7 @@ const STEP_BYTES_MIN: usize = 128 << 20;
 const RETRY_US: u64 = 2_000;
 
 /// Whether this is a step that fetches values for a command on another shard.
-pub(crate) fn fetches_values(spec: &Spec) -> bool {
+pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
     std::ptr::eq(spec, &data::FETCH) || std::ptr::eq(spec, &data::sort::VALUES)
 }
 
@@ -73,7 +73,7 @@ impl Core {
     }
 
     /// Passes the current limit to the components that enforce it themselves.
-    pub(super) fn limit_commands(&mut self) {
+    pub(super) fn update_command_limits(&mut self) {
         let (memory, limit) = (&self.shared.command_memory, self.clients_limit());
         let (searches, cursors) = (memory.searches.clone(), memory.cursors.clone());
         self.shard.set_search_memory(SearchMemory { searches, cursors, limit });
@@ -82,54 +82,56 @@ impl Core {
 
     /// The maximum size of the response to a request.
     #[inline]
-    pub(crate) fn room_for(&self, request: &PeerRequest) -> usize {
+    pub(crate) fn response_bytes_max(&self, request: &PeerRequest) -> usize {
         match request.kind {
-            RequestKind::RunLocked => self.room_for_step(request),
-            _ => self.room_for_reply(&request.terms),
+            RequestKind::RunLocked => self.step_bytes_max(request),
+            _ => self.reply_bytes_max(&request.meta),
         }
     }
 
     /// The maximum size of a reply that reaches its session through a message.
     #[inline]
-    pub(crate) fn room_for_reply(&self, terms: &Terms) -> usize {
-        let room = self.sessions.output_limit.bytes();
-        if self.has_too_many_responses(terms) { room.min(LARGE_BYTES) } else { room }
+    pub(crate) fn reply_bytes_max(&self, meta: &RequestMeta) -> usize {
+        let bytes_max = self.sessions.output_limit.bytes();
+        if self.has_too_many_responses(meta) { bytes_max.min(LARGE_BYTES) } else { bytes_max }
     }
 
     /// Whether large responses have reached their limit and this command's may be truncated.
     /// Transactions, scripts and replayed commands must run to completion.
     #[inline]
-    fn has_too_many_responses(&self, terms: &Terms) -> bool {
+    fn has_too_many_responses(&self, meta: &RequestMeta) -> bool {
         self.shared.command_memory.responses.bytes() >= self.clients_limit()
-            && terms.as_of.0 == 0
-            && !terms.is_replayed
+            && meta.as_of.0 == 0
+            && !meta.is_replayed
     }
 
     /// The maximum response size for a request whose keys are locked. Data that a command passes
     /// between shards is not a reply, and has no limit.
-    fn room_for_step(&self, request: &PeerRequest) -> usize {
-        let (terms, spec) = (&request.terms, request.terms.spec);
-        if terms.is_replayed {
+    fn step_bytes_max(&self, request: &PeerRequest) -> usize {
+        let (meta, spec) = (&request.meta, request.meta.spec);
+        if meta.is_replayed {
             return usize::MAX;
         }
-        let room = self.sessions.output_limit.bytes().max(STEP_BYTES_MIN);
+        let bytes_max = self.sessions.output_limit.bytes().max(STEP_BYTES_MIN);
         if matches!(request.request_id, RequestId::Reply { .. }) {
-            return room;
+            return bytes_max;
         }
-        if terms.is_speculative
-            && self.shared.command_memory.fetched.bytes() >= self.clients_limit() / FETCHED_PART
+        if meta.is_speculative
+            && self.shared.command_memory.fetched.bytes() >= self.clients_limit() / FETCHED_DIVISOR
         {
             return LARGE_BYTES;
         }
         let is_part_of_reply = matches!(
             spec.route,
-            Route::Split(_) | Route::Every(_) | Route::Keys(Steps::Pick | Steps::Streams)
+            CommandRoute::Split(_)
+                | CommandRoute::Broadcast(_)
+                | CommandRoute::Keys(MultiKeyPlan::RandomFields | MultiKeyPlan::Streams)
         );
         if std::ptr::eq(spec, &data::sort::VALUES) {
             // A pattern can name one large value for each element.
-            room
+            bytes_max
         } else if !spec.writes() && (is_part_of_reply || std::ptr::eq(spec, &data::COMPUTE)) {
-            if self.has_too_many_responses(terms) { LARGE_BYTES } else { room }
+            if self.has_too_many_responses(meta) { LARGE_BYTES } else { bytes_max }
         } else {
             usize::MAX
         }
@@ -138,7 +140,12 @@ impl Core {
     /// Accounts for a response in the outbox until core `to` has received it. `spec` is the command
     /// or step that produced it, if known.
     #[inline]
-    pub(crate) fn count_response_memory(&mut self, to: CoreId, spec: Option<&Spec>, bytes: usize) {
+    pub(crate) fn count_response_memory(
+        &mut self,
+        to: CoreId,
+        spec: Option<&CommandSpec>,
+        bytes: usize,
+    ) {
         if bytes >= LARGE_BYTES {
             let memory = &self.shared.command_memory;
             let is_fetched = spec.is_some_and(fetches_values);
@@ -152,18 +159,14 @@ impl Core {
     /// Whether requests from other cores must wait until a slow core has consumed its large
     /// responses.
     #[inline]
-    pub(crate) fn has_too_much_in_messages(&self) -> bool {
+    pub(crate) fn is_message_memory_full(&self) -> bool {
         let bytes_max = (self.clients_limit() / 2).max(IN_MESSAGES_BYTES_MIN);
         self.shared.command_memory.in_messages.bytes() >= bytes_max
     }
 
     /// Whether a command that is broadcast to all cores must wait for credit. Only large arguments
     /// need credit: each core gets a copy, which outlives an evicted client.
-    pub(crate) fn lacks_credit_for_copies(
-        &mut self,
-        session: &mut Session,
-        args: Args<'_>,
-    ) -> bool {
+    pub(crate) fn lacks_broadcast_credit(&mut self, session: &mut Session, args: Args<'_>) -> bool {
         args.bytes_len() >= LARGE_BYTES && {
             let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
             !self.has_credit_for_all(session, &cores)
@@ -182,59 +185,62 @@ impl Core {
 
     #[cold]
     fn reserve_for_parts(&mut self, index: u32) {
-        let terms = self.ongoing.fan_outs[index as usize].terms;
-        let is_over = self.has_too_many_responses(&terms);
+        let meta = self.ongoing.fan_outs[index as usize].meta;
+        let is_over = self.has_too_many_responses(&meta);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let memory = &self.shared.command_memory;
-        let counter = match terms.spec.route {
-            Route::Keys(Steps::Fetch) => &memory.fetched,
-            Route::Keys(Steps::Pick | Steps::Streams)
-            | Route::Split(_)
-            | Route::Every(_)
-            | Route::Search(_) => &memory.responses,
-            _ if std::ptr::eq(terms.spec, &SEARCH_SHARE) => &memory.responses,
+        let counter = match meta.spec.route {
+            CommandRoute::Keys(MultiKeyPlan::Fetch) => &memory.fetched,
+            CommandRoute::Keys(MultiKeyPlan::RandomFields | MultiKeyPlan::Streams)
+            | CommandRoute::Split(_)
+            | CommandRoute::Broadcast(_)
+            | CommandRoute::Search(_) => &memory.responses,
+            _ if std::ptr::eq(meta.spec, &SHARD_SEARCH) => &memory.responses,
             // Other commands forward each slice before they get the next.
             _ => return,
         };
         fan_out.memory.get_or_insert_with(|| counter.reserve(0)).resize(fan_out.received_bytes);
         // Its slices are too small to be truncated, and their number is unbounded.
-        if is_over && terms.spec.route == Route::Keys(Steps::Pick) && !terms.spec.writes() {
-            fan_out.failed = fan_out.failed.or(Some(Failure::Length));
+        if is_over
+            && meta.spec.route == CommandRoute::Keys(MultiKeyPlan::RandomFields)
+            && !meta.spec.writes()
+        {
+            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
         }
     }
 
     /// Whether a session must wait before it starts a script. Running scripts hold all their locks,
     /// so they finish regardless.
     #[inline]
-    pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: Now) -> bool {
+    pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: TurnTime) -> bool {
         let waits = self.shared.command_memory.scripts.bytes()
-            >= self.clients_limit() / SCRIPTS_PART
-            && !session.is_of_node();
+            >= self.clients_limit() / SCRIPTS_DIVISOR
+            && !session.is_internal();
         if waits {
-            session.halt = Halt::Credit;
-            self.ongoing.parked.add_client(Until::Memory, session);
+            session.stop_reason = StopReason::Credit;
+            self.ongoing.parked.add_client(WakeOn::Memory, session);
             self.schedule_memory_retry(now);
         }
         waits
     }
 
     /// Parks a command until memory may have been released.
-    pub(crate) fn wait_for_memory(&mut self, index: u32, now: Now) {
-        self.ongoing.parked.add_command(Until::Memory, index);
+    pub(crate) fn wait_for_memory(&mut self, index: u32, now: TurnTime) {
+        self.ongoing.parked.add_command(WakeOn::Memory, index);
         self.schedule_memory_retry(now);
     }
 
     /// Schedules a retry of the commands that wait for memory.
-    pub(crate) fn schedule_memory_retry(&mut self, now: Now) {
+    pub(crate) fn schedule_memory_retry(&mut self, now: TurnTime) {
         self.ongoing.memory_retry_us.get_or_insert(now.mono_us + RETRY_US);
     }
 
     /// Retries the commands that wait for memory, if the retry is due.
     #[inline]
-    pub(crate) fn retry_for_memory(&mut self, now: Now) {
+    pub(crate) fn retry_memory_waiters(&mut self, now: TurnTime) {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {
             self.ongoing.offloads.may_start = true;
-            self.wake(Until::Memory, now);
+            self.wake(WakeOn::Memory, now);
         }
         if self.ongoing.offloads.may_start {
             self.start_offloads(now);

@@ -7,12 +7,12 @@ const NAME_OVERHEAD: usize = 40;
 
 /// Field lists, keyed by fieldset name.
 #[derive(Debug, Default)]
-pub(crate) struct Fieldsets {
+pub(crate) struct FieldsetTable {
     sets: BTreeMap<Box<[u8]>, Vec<Box<[u8]>>>,
     bytes: usize,
 }
 
-impl Fieldsets {
+impl FieldsetTable {
     /// The fields of a set.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[Box<[u8]>]> {
         self.sets.get(name).map(Vec::as_slice)

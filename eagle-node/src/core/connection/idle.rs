@@ -1,38 +1,38 @@
 //! Closes idle clients after `timeout` seconds. The log names the client and the directive, because
 //! some client libraries exit the process when a connection closes.
 
-use super::{Halt, Session};
+use super::{Session, StopReason};
 use crate::{
     config::Config,
-    origin::{self, Now},
+    origin::{self, TurnTime},
 };
 
 /// Maximum log lines per minute, since a whole connection pool can become idle at once.
-const LINES_MAX: u64 = 10;
+const LOG_LINES_MAX: u64 = 10;
 const MINUTE_US: u64 = 60_000_000;
 
 /// Counts the idle clients that a core has closed in the current minute, to rate-limit the log.
 #[derive(Debug, Default)]
-pub(crate) struct Idlers {
+pub(crate) struct IdleTracker {
     minute: u64,
     closed: u64,
 }
 
-impl Idlers {
+impl IdleTracker {
     /// Whether a client should be closed as idle. If so, logs it.
     ///
     /// Clients that wait for a reply, replicas, subscribers and `MONITOR` clients are never idle.
     /// As in Redis, a client that does not read its replies is idle.
-    pub(crate) fn note(&mut self, session: &Session, config: &Config, now: Now) -> bool {
+    pub(crate) fn check_idle(&mut self, session: &Session, config: &Config, now: TurnTime) -> bool {
         let idle_s = now.mono_us.saturating_sub(session.active_us) / 1_000_000;
-        let waits = session.replies.awaits() || session.halt != Halt::None;
+        let waits = session.replies.has_pending() || session.stop_reason != StopReason::None;
         let is_idle = config.timeout > 0
             && idle_s > u64::from(config.timeout)
             && !waits
-            && !session.watches()
-            && !session.listens()
+            && !session.is_monitor()
+            && !session.is_subscriber()
             && !session.is_replica()
-            && !session.is_of_node();
+            && !session.is_internal();
         if is_idle {
             self.log(session, config.timeout, now);
         }
@@ -40,22 +40,22 @@ impl Idlers {
     }
 
     #[cold]
-    fn log(&mut self, session: &Session, timeout_s: u32, now: Now) {
+    fn log(&mut self, session: &Session, timeout_s: u32, now: TurnTime) {
         let minute = now.mono_us / MINUTE_US;
         if minute != self.minute {
-            let left_out = self.closed.saturating_sub(LINES_MAX);
-            if left_out > 0 {
-                tracing::info!("{left_out} more idle clients were closed");
+            let suppressed = self.closed.saturating_sub(LOG_LINES_MAX);
+            if suppressed > 0 {
+                tracing::info!("{suppressed} more idle clients were closed");
             }
             *self = Self { minute, closed: 0 };
         }
         self.closed += 1;
-        if self.closed <= LINES_MAX {
+        if self.closed <= LOG_LINES_MAX {
             tracing::info!(
                 "Closed idle client id={} addr={} name={} user={}: it sent nothing for {timeout_s} \
                  s (directive 'timeout'; 0 keeps idle clients)",
                 session.id,
-                origin::remote(&session.peer),
+                origin::remote_address(&session.peer),
                 String::from_utf8_lossy(&session.name),
                 String::from_utf8_lossy(session.user.name()),
             );

@@ -11,49 +11,49 @@
 //! ```
 
 /// Bytes of a request that must have arrived before capacity is reserved for the rest.
-const SHOWN_MIN: usize = 8 << 10;
+const RECEIVED_MIN: usize = 8 << 10;
 /// Reserve at most this multiple of the received bytes: a client can declare a length and send
 /// nothing.
-const ROOM_TIMES: usize = 32;
+const RESERVE_FACTOR: usize = 32;
 /// The cap on that reservation, unless more bytes than this have already arrived.
-const ROOM_MAX: usize = 4 << 20;
+const RESERVE_MAX: usize = 4 << 20;
 /// The minimum size of a request whose rest is received in place. Smaller ones arrive in few
 /// pieces.
-const LARGE_MIN: usize = 64 << 10;
+const IN_PLACE_MIN: usize = 64 << 10;
 /// Maximum bytes per in-place receive, so that other clients only wait for microseconds.
-const AT_ONCE_MAX: usize = 256 << 10;
+const RECEIVE_MAX: usize = 256 << 10;
 
 /// Bytes received and not executed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Input {
+pub(crate) struct InputBuffer {
     bytes: Vec<u8>,
     /// The length of the executed prefix of `bytes`.
-    done: usize,
+    consumed: usize,
     /// A lower bound on the bytes that the last request still needs; 0 if unknown.
     need: usize,
     /// The length to fill the buffer to before the core processes it, and the capacity to reserve.
     /// 0 means up to the end of the request.
     fill_to: usize,
-    room: usize,
+    capacity_wanted: usize,
     /// While the runtime has the buffer: its length and capacity.
-    lent: Option<Lent>,
+    lent: Option<LentBuffer>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lent {
+struct LentBuffer {
     len: usize,
     capacity: usize,
 }
 
-impl Input {
+impl InputBuffer {
     /// The number of pending bytes.
     pub(crate) fn len(&self) -> usize {
-        self.lent.map_or(self.bytes.len() - self.done, |lent| lent.len)
+        self.lent.map_or(self.bytes.len() - self.consumed, |lent| lent.len)
     }
 
     /// Whether there is nothing to decode now.
     pub(crate) fn is_empty(&self) -> bool {
-        self.done == self.bytes.len()
+        self.consumed == self.bytes.len()
     }
 
     /// The memory of its buffer, in bytes.
@@ -68,32 +68,32 @@ impl Input {
 
     /// The pending bytes.
     pub(crate) fn pending(&self) -> &[u8] {
-        &self.bytes[self.done..]
+        &self.bytes[self.consumed..]
     }
 
     /// Sets the length to fill the buffer to, and its capacity. The rest of the request is received
     /// elsewhere.
-    pub(crate) fn fill_to(&mut self, len: usize, room: usize) {
-        self.settle();
-        (self.fill_to, self.room) = (len, room);
+    pub(crate) fn fill_to(&mut self, len: usize, capacity_wanted: usize) {
+        self.compact();
+        (self.fill_to, self.capacity_wanted) = (len, capacity_wanted);
     }
 
     /// Accounts for request bytes that were received outside this buffer.
-    pub(crate) fn came(&mut self, bytes: usize) {
+    pub(crate) fn count_bypassed(&mut self, bytes: usize) {
         self.need = self.need.saturating_sub(bytes);
     }
 
     /// Removes `len` bytes at offset `at`.
-    pub(crate) fn cut(&mut self, at: usize, len: usize) {
-        let from = self.done + at;
+    pub(crate) fn remove_range(&mut self, at: usize, len: usize) {
+        let from = self.consumed + at;
         self.bytes.drain(from..from + len);
     }
 
     /// Replaces the first `len` bytes with a shorter prefix.
-    pub(crate) fn fold(&mut self, len: usize, head: &[u8]) {
-        let from = self.done + len - head.len();
+    pub(crate) fn replace_prefix(&mut self, len: usize, head: &[u8]) {
+        let from = self.consumed + len - head.len();
         self.bytes[from..from + head.len()].copy_from_slice(head);
-        (self.done, self.fill_to, self.room) = (from, 0, 0);
+        (self.consumed, self.fill_to, self.capacity_wanted) = (from, 0, 0);
     }
 
     /// Replaces the pending bytes. The number of missing bytes is unchanged.
@@ -102,101 +102,108 @@ impl Input {
     }
 
     /// Moves the pending bytes to the start of the buffer.
-    fn settle(&mut self) {
-        self.bytes.drain(..self.done);
-        self.done = 0;
+    fn compact(&mut self) {
+        self.bytes.drain(..self.consumed);
+        self.consumed = 0;
     }
 
     /// Adds received bytes.
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
-        self.make_room();
-        if self.done > 0 && self.done >= self.bytes.len() / 2 {
-            self.bytes.drain(..self.done);
-            self.done = 0;
+        self.reserve_for_request();
+        if self.consumed > 0 && self.consumed >= self.bytes.len() / 2 {
+            self.bytes.drain(..self.consumed);
+            self.consumed = 0;
         }
         self.bytes.extend_from_slice(bytes);
         self.need = self.need.saturating_sub(bytes.len());
     }
 
     /// Records that the last request needs at least `need` more bytes.
-    pub(crate) fn expect(&mut self, need: usize) {
+    pub(crate) fn set_needed(&mut self, need: usize) {
         self.need = need;
     }
 
     /// Reserves capacity for the rest of a request, in proportion to what the client has sent so
     /// far.
-    fn make_room(&mut self) {
+    fn reserve_for_request(&mut self) {
         if self.fill_to > 0 {
-            self.bytes.reserve_exact(self.room.saturating_sub(self.bytes.len()));
+            self.bytes.reserve_exact(self.capacity_wanted.saturating_sub(self.bytes.len()));
             return;
         }
-        let (shown, spare) = (self.len(), self.bytes.capacity() - self.bytes.len());
-        if self.need > spare && spare < shown.min(AT_ONCE_MAX) && shown >= SHOWN_MIN {
+        let (received_len, spare) = (self.len(), self.bytes.capacity() - self.bytes.len());
+        if self.need > spare
+            && spare < received_len.min(RECEIVE_MAX)
+            && received_len >= RECEIVED_MIN
+        {
             // Above that cap the buffer doubles, so that few bytes are moved.
-            let room = self.need.min(ROOM_TIMES * shown).min(ROOM_MAX.max(shown));
-            if self.done == 0 {
-                self.bytes.reserve_exact(room);
+            let additional =
+                self.need.min(RESERVE_FACTOR * received_len).min(RESERVE_MAX.max(received_len));
+            if self.consumed == 0 {
+                self.bytes.reserve_exact(additional);
             } else {
-                let mut bytes = Vec::with_capacity(shown + room);
-                bytes.extend_from_slice(&self.bytes[self.done..]);
-                (self.bytes, self.done) = (bytes, 0);
+                let mut bytes = Vec::with_capacity(received_len + additional);
+                bytes.extend_from_slice(&self.bytes[self.consumed..]);
+                (self.bytes, self.consumed) = (bytes, 0);
             }
         }
     }
 
     /// Whether the rest of a large request should be received in place.
-    pub(crate) fn wants_rest(&self) -> bool {
-        let shown = self.len();
-        self.need > 0 && shown >= SHOWN_MIN && shown + self.need >= LARGE_MIN && self.lent.is_none()
+    pub(crate) fn wants_in_place_receive(&self) -> bool {
+        let received_len = self.len();
+        self.need > 0
+            && received_len >= RECEIVED_MIN
+            && received_len + self.need >= IN_PLACE_MIN
+            && self.lent.is_none()
     }
 
     /// Lends out the buffer to receive the rest of a large request, with the number of bytes to
-    /// append. It has the capacity for them. The input is empty until [`Self::take_rest`].
-    pub(crate) fn lend_rest(&mut self) -> Option<(Vec<u8>, usize)> {
-        if !self.wants_rest() {
+    /// append. It has the capacity for them. The input is empty until [`Self::finish_receive`].
+    pub(crate) fn lend_for_receive(&mut self) -> Option<(Vec<u8>, usize)> {
+        if !self.wants_in_place_receive() {
             return None;
         }
-        self.make_room();
-        let room = self.bytes.capacity() - self.bytes.len();
+        self.reserve_for_request();
+        let spare = self.bytes.capacity() - self.bytes.len();
         let wanted = match self.fill_to {
             0 => self.need,
             len => self.need.min(len.saturating_sub(self.bytes.len())),
         };
-        let at_once = wanted.min(room).min(AT_ONCE_MAX);
-        if self.done > 0 || at_once == 0 {
+        let receive_len = wanted.min(spare).min(RECEIVE_MAX);
+        if self.consumed > 0 || receive_len == 0 {
             return None;
         }
-        self.lent = Some(Lent { len: self.bytes.len(), capacity: self.bytes.capacity() });
-        Some((std::mem::take(&mut self.bytes), at_once))
+        self.lent = Some(LentBuffer { len: self.bytes.len(), capacity: self.bytes.capacity() });
+        Some((std::mem::take(&mut self.bytes), receive_len))
     }
 
     /// Takes the buffer back with `received` more bytes.
-    pub(crate) fn take_rest(&mut self, bytes: Vec<u8>, received: usize) {
+    pub(crate) fn finish_receive(&mut self, bytes: Vec<u8>, received: usize) {
         debug_assert!(self.lent.is_some() && self.bytes.is_empty(), "it was lent");
-        (self.bytes, self.done, self.lent) = (bytes, 0, None);
+        (self.bytes, self.consumed, self.lent) = (bytes, 0, None);
         self.need = self.need.saturating_sub(received);
     }
 
     /// Lends out the buffer for decoding and execution, from offset [`Self::start`]. The input is
     /// empty until it is returned.
     pub(crate) fn lend(&mut self) -> Vec<u8> {
-        (self.done, self.need) = (0, 0);
+        (self.consumed, self.need) = (0, 0);
         std::mem::take(&mut self.bytes)
     }
 
     /// The offset of the pending bytes in the buffer.
     pub(crate) fn start(&self) -> usize {
-        self.done
+        self.consumed
     }
 
-    /// Takes the buffer back, executed up to `done`.
-    pub(crate) fn give_back(&mut self, bytes: Vec<u8>, done: usize) {
-        if done == bytes.len() {
+    /// Takes the buffer back, executed up to `consumed`.
+    pub(crate) fn give_back(&mut self, bytes: Vec<u8>, consumed: usize) {
+        if consumed == bytes.len() {
             // An idle connection holds no buffer.
             *self = Self::default();
         } else {
             self.bytes = bytes;
-            self.done = done;
+            self.consumed = consumed;
         }
     }
 }
@@ -212,66 +219,66 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_of_a_large_request_is_received_behind_its_beginning() {
+    fn large_request_is_received_in_place() {
         // The first 16 KB of a 1 MB request have arrived. The rest is received into the same buffer
         // in few pieces, and never beyond the request's end.
-        const WHOLE: usize = 1_000_000;
-        let mut input = Input::default();
+        const TOTAL: usize = 1_000_000;
+        let mut input = InputBuffer::default();
         input.extend(&[b'a'; 16 << 10]);
-        assert!(input.lend_rest().is_none(), "nobody knows of a large request yet");
-        input.expect(WHOLE - (16 << 10));
+        assert!(input.lend_for_receive().is_none(), "nobody knows of a large request yet");
+        input.set_needed(TOTAL - (16 << 10));
         let mut rounds = 0;
-        while let Some((mut bytes, count)) = input.lend_rest() {
+        while let Some((mut bytes, count)) = input.lend_for_receive() {
             assert!(
                 input.is_empty() && input.len() == bytes.len() && input.memory() >= bytes.len()
             );
-            assert!(input.lend_rest().is_none(), "it is lent");
+            assert!(input.lend_for_receive().is_none(), "it is lent");
             receive(&mut bytes, count);
-            input.take_rest(bytes, count);
+            input.finish_receive(bytes, count);
             rounds += 1;
         }
-        assert_eq!((input.len(), input.needs_more_than(0)), (WHOLE, false));
+        assert_eq!((input.len(), input.needs_more_than(0)), (TOTAL, false));
         assert!(rounds <= 8, "{rounds}");
         let bytes = input.lend();
         assert!(bytes.starts_with(&[b'a'; 16 << 10]) && bytes.ends_with(b"x"));
     }
 
     #[test]
-    fn a_huge_request_is_moved_few_times() {
+    fn huge_request_causes_few_reallocations() {
         // 64 MB, in pieces of the maximum in-place size, and in pieces of one buffer as with TLS.
-        const WHOLE: usize = 64 << 20;
-        for piece in [AT_ONCE_MAX, 16 << 10] {
-            let mut input = Input::default();
+        const TOTAL: usize = 64 << 20;
+        for piece in [RECEIVE_MAX, 16 << 10] {
+            let mut input = InputBuffer::default();
             input.extend(&[0; 16 << 10]);
-            input.expect(WHOLE - (16 << 10));
+            input.set_needed(TOTAL - (16 << 10));
             let (mut moves, mut capacity) = (0, input.memory());
             while input.needs_more_than(0) {
-                if piece == AT_ONCE_MAX {
-                    let (mut bytes, count) = input.lend_rest().expect("it is large");
+                if piece == RECEIVE_MAX {
+                    let (mut bytes, count) = input.lend_for_receive().expect("it is large");
                     receive(&mut bytes, count);
-                    input.take_rest(bytes, count);
+                    input.finish_receive(bytes, count);
                 } else {
                     input.extend(&vec![0; piece]);
                 }
                 moves += usize::from(std::mem::replace(&mut capacity, input.memory()) != capacity);
             }
             assert!(moves < 12, "{moves} with pieces of {piece}");
-            assert_eq!(input.len(), WHOLE);
+            assert_eq!(input.len(), TOTAL);
         }
     }
 
     #[test]
-    fn what_was_executed_makes_way_for_the_rest() {
+    fn executed_bytes_are_dropped_on_growth() {
         // A large request follows executed ones. Only the pending bytes are retained when the
         // buffer grows.
-        let mut input = Input::default();
+        let mut input = InputBuffer::default();
         let mut bytes = vec![b'd'; 10_000];
         bytes.extend_from_slice(&[b'w'; 10_000]);
         input.extend(&bytes);
         let bytes = input.lend();
         input.give_back(bytes, 10_000);
-        input.expect(100_000);
-        let (bytes, count) = input.lend_rest().expect("a large request waits");
+        input.set_needed(100_000);
+        let (bytes, count) = input.lend_for_receive().expect("a large request waits");
         assert!(bytes == [b'w'; 10_000] && count == 100_000);
     }
 
@@ -279,12 +286,12 @@ mod tests {
     fn a_declared_length_takes_no_memory_before_bytes_come() {
         // 500 MB are declared. After 100 bytes nothing is reserved; after 10 KB, 32 times that
         // much.
-        let mut input = Input::default();
+        let mut input = InputBuffer::default();
         input.extend(&[0; 100]);
-        input.expect(500_000_000);
-        assert!(input.memory() < 1000 && input.lend_rest().is_none());
+        input.set_needed(500_000_000);
+        assert!(input.memory() < 1000 && input.lend_for_receive().is_none());
         input.extend(&[0; 10_000]);
-        let (bytes, count) = input.lend_rest().expect("enough bytes have arrived");
+        let (bytes, count) = input.lend_for_receive().expect("enough bytes have arrived");
         assert!(bytes.capacity() < 400_000 && count <= bytes.capacity() - bytes.len());
     }
 }

@@ -7,11 +7,11 @@ use crate::{
     core::{
         Core,
         blocked::pause::PauseRequest,
-        call::{CoreReport, Report},
+        call::{CoreReport, ReportPayload},
         connection::Session,
-        rpc::message::Outcome,
+        rpc::message::RequestOutcome,
     },
-    origin::{ConnId, Now},
+    origin::{ConnId, TurnTime},
 };
 
 /// How long a kill waits at most. A write whose disk has failed never gets its response.
@@ -41,8 +41,8 @@ impl PendingKills {
 /// A transaction that is still waiting for its locks is dropped once it has them, so it does not
 /// count.
 fn has_writes_in_progress(session: &Session) -> bool {
-    session.replies.awaited_writes() > 0
-        || session.is_in_transaction() && session.has_begun_to_write()
+    session.replies.pending_write_count() > 0
+        || session.is_in_transaction() && session.has_started_writing()
 }
 
 impl Core {
@@ -53,25 +53,25 @@ impl Core {
         &mut self,
         request: PauseRequest,
         (killed, writers, in_transaction): (u64, Vec<ConnId>, bool),
-        now: Now,
+        now: TurnTime,
     ) {
         let deadline_us = now.mono_us + if in_transaction { 0 } else { WAIT_MAX_US };
         let kill = PendingKill { request, killed, writers, deadline_us };
-        self.report_or_keep(kill, now);
+        self.report_or_defer_kill(kill, now);
     }
 
     /// Sends the reports of kills whose victims have no writes in progress any more.
     #[inline]
-    pub(crate) fn report_finished_kills(&mut self, now: Now) {
+    pub(crate) fn report_finished_kills(&mut self, now: TurnTime) {
         if !self.ongoing.kills.0.is_empty() {
             for kill in std::mem::take(&mut self.ongoing.kills.0) {
-                self.report_or_keep(kill, now);
+                self.report_or_defer_kill(kill, now);
             }
-            self.settle(now);
+            self.drain_local_messages(now);
         }
     }
 
-    fn report_or_keep(&mut self, mut kill: PendingKill, now: Now) {
+    fn report_or_defer_kill(&mut self, mut kill: PendingKill, now: TurnTime) {
         kill.writers.retain(|conn| {
             self.sessions.get_mut(*conn).is_some_and(|session| has_writes_in_progress(session))
         });
@@ -79,7 +79,8 @@ impl Core {
             return self.ongoing.kills.0.push(kill);
         }
         let PauseRequest { from, request_id, request_bytes, .. } = kill.request;
-        let report = Box::new(CoreReport { core: self.id, part: Report::Killed(kill.killed) });
-        self.respond(from, request_id, request_bytes, Outcome::Report(report));
+        let report =
+            Box::new(CoreReport { core: self.id, payload: ReportPayload::Killed(kill.killed) });
+        self.respond(from, request_id, request_bytes, RequestOutcome::Report(report));
     }
 }

@@ -2,25 +2,25 @@
 
 use eagle_resp::{Protocol, Reply};
 
-use super::{Halt, Session};
+use super::{Session, StopReason};
 use crate::{
     core::{Core, dispatch},
-    origin::{ConnId, Now, Peer},
+    origin::{ConnId, PeerAddr, TurnTime},
 };
 
 impl Core {
-    pub(crate) fn sent(&mut self, conn: ConnId, bytes: usize, now: Now) {
+    pub(crate) fn on_sent(&mut self, conn: ConnId, bytes: usize, now: TurnTime) {
         if let Some(session) = self.sessions.get_mut(conn) {
-            session.outlet().sent(bytes);
+            session.client_replies().mark_sent(bytes);
             session.active_us = now.mono_us;
-            if session.halt == Halt::Socket && session.replies.is_quiet() {
+            if session.stop_reason == StopReason::Socket && session.replies.is_idle() {
                 self.end_socket_wait(conn);
             }
-            self.sessions.list(conn);
+            self.sessions.touch(conn);
         }
     }
 
-    pub(crate) fn accepted(&mut self, conn: ConnId, peer: Peer, fd: i32, now: Now) {
+    pub(crate) fn on_accepted(&mut self, conn: ConnId, peer: PeerAddr, fd: i32, now: TurnTime) {
         let index = conn.index as usize;
         if self.sessions.all.len() <= index {
             self.sessions.all.resize_with(index + 1, || None);
@@ -30,72 +30,72 @@ impl Core {
         let mut session = Box::new(Session::new(conn, id, peer, fd, &self.config.acl, now));
         session.core = self.id;
         if tracing::enabled!(tracing::Level::DEBUG) {
-            let _connection = dispatch::log_connection(&session);
+            let _connection = dispatch::connection_span(&session);
             tracing::debug!(core = self.id.0, "Accepted");
         }
-        if session.is_of_node() {
+        if session.is_internal() {
             self.sessions.all[index] = Some(session);
-            return self.sessions.list(conn);
+            return self.sessions.touch(conn);
         }
         if self.slots.is_some() {
             let port = match &session.peer {
-                Peer::Tcp { local, .. } => local.port(),
+                PeerAddr::Tcp { local, .. } => local.port(),
                 _ => 0,
             };
             let first = self.config.cluster.shard_ports;
-            let is_of_shard = first > 0 && port == first + self.id.0;
-            session.route(port > 0 && port == self.config.tls.port, is_of_shard);
+            let is_shard_port = first > 0 && port == first + self.id.0;
+            session.enable_slot_checks(port > 0 && port == self.config.tls.port, is_shard_port);
         }
         self.sessions.open += 1;
         self.metrics.stats.connections += 1;
-        let refusal = if self.shared.client_came() > self.config.maxclients as usize {
+        let rejection = if self.shared.add_client() > self.config.maxclients as usize {
             self.metrics.stats.rejected += 1;
             Some("ERR max number of clients reached")
         } else {
-            dispatch::protection(&self.config, &session.peer)
+            dispatch::protected_mode_error(&self.config, &session.peer)
         };
-        if let Some(line) = refusal {
-            session.replies.now(|out| {
+        if let Some(line) = rejection {
+            session.replies.write_ready(|out| {
                 Reply::new(out, Protocol::Resp2).error_line(line);
                 None
             });
-            session.refuse();
+            session.close_after_error();
         }
         self.sessions.all[index] = Some(session);
-        self.sessions.list(conn);
+        self.sessions.touch(conn);
     }
 
-    pub(crate) fn end_of_stream(&mut self, conn: ConnId) {
+    pub(crate) fn on_end_of_stream(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn) {
             // Complete requests are still executed, and their replies are sent.
-            session.ended = true;
-            self.sessions.list(conn);
-            self.sends_no_more(conn);
+            session.is_eof = true;
+            self.sessions.touch(conn);
+            self.unblock_on_eof(conn);
         }
     }
 
-    pub(crate) fn gone(&mut self, conn: ConnId) {
+    pub(crate) fn on_disconnected(&mut self, conn: ConnId) {
         if let Some(mut session) = self.sessions.take(conn) {
-            self.metrics.memory.forget(&session);
+            self.metrics.memory.remove(&session);
             self.abandon_transaction(&mut session);
-            self.drop_value(&mut session);
-            self.forget_subscriptions(&mut session);
-            self.untrack(&mut session);
-            self.has_left(&session);
+            self.drop_streamed_value(&mut session);
+            self.unsubscribe_all(&mut session);
+            self.disable_tracking(&mut session);
+            self.unblock_on_disconnect(&session);
             if session.is_replica() {
-                self.lose_replica(session.id);
+                self.report_replica_disconnect(session.id);
             }
-            self.sessions.client_memory.forget(&mut session, &self.shared.client_memory);
+            self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {
-                let _connection = dispatch::log_connection(&session);
+                let _connection = dispatch::connection_span(&session);
                 tracing::debug!(commands = session.commands, "Client closed connection");
             }
-            if session.watches {
-                self.forget_watcher(conn);
+            if session.is_monitor {
+                self.unregister_monitor(conn);
             }
-            if session.counts {
+            if session.counts_as_client {
                 self.sessions.open -= 1;
-                self.shared.client_left();
+                self.shared.remove_client();
             }
         }
     }

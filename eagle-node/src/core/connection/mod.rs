@@ -6,16 +6,16 @@
 //! the turn. An idle connection holds no buffers.
 
 pub(crate) mod client_eviction;
+pub mod client_info;
 pub(crate) mod command_memory;
 pub mod cron;
+pub mod cross_protocol;
 pub mod fairness;
 pub(crate) mod fieldsets;
 pub(crate) mod idle;
 pub(crate) mod input;
-pub mod intrusion;
 pub(crate) mod kill;
 mod lifecycle;
-pub mod line;
 pub(crate) mod output_limit;
 pub(crate) mod random_fields;
 pub mod replies;
@@ -25,31 +25,32 @@ pub(crate) mod table;
 use std::sync::Arc;
 
 use eagle_resp::{Decoder, Protocol};
-use eagle_shard::{call::DbId, memory::reservation::MemoryCounter, spec::Spec};
+use eagle_shard::{call::DbId, memory::reservation::MemoryCounter, spec::CommandSpec};
 
 use self::{
-    client_eviction::Share,
-    fieldsets::Fieldsets,
-    input::Input,
-    replies::{Mute, Replies},
+    client_eviction::SessionUsage,
+    fieldsets::FieldsetTable,
+    input::InputBuffer,
+    replies::{MuteMode, ReplyQueue},
 };
 use super::{
-    cluster::redirect::SlotCheck, dispatch::arriving::Value, replication::session::Introduced,
+    cluster::redirect::SlotCheck, dispatch::streamed_value::StreamedValue,
+    replication::session::ReplicaHandshake,
 };
 use crate::{
-    acl::{Acl, User},
+    acl::{Acl, AclUser},
     config::SyncMode,
     core::{
-        notify::{pubsub::Subscriptions, tracking::Tracking, watch::Watching},
-        transaction::{multi::Transaction, script::ScriptRun},
+        notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
+        transaction::{multi::MultiState, script::ScriptRun},
     },
-    origin::{ConnId, CoreId, Now, Peer},
-    shared::cluster::migration::{Take, keys::FencingToken},
+    origin::{ConnId, CoreId, PeerAddr, TurnTime},
+    shared::cluster::migration::{IncomingMigration, keys::FencingToken},
 };
 
 /// Why a session has stopped executing requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Halt {
+pub enum StopReason {
     /// It has not stopped.
     None,
     /// A multi-shard or multi-core command is executing, and later requests wait for it.
@@ -68,7 +69,7 @@ pub enum Halt {
 
 /// Whether and how a session is closing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum CloseState {
     /// It is not closing.
     Open,
     /// Accepts no more requests, and closes once its replies are sent.
@@ -77,30 +78,30 @@ pub enum Ending {
     /// it continues to send.
     Refused,
     /// Closed at the end of the turn, even with unsent replies.
-    Now,
+    Immediate,
     /// The runtime was asked to close it.
     Closed,
 }
 
 /// A session's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Login {
+enum AuthState {
     /// It has to log in before it may run commands.
-    Needed,
+    Required,
     /// It connected while the default user had a password, which has since been removed.
-    NotNeeded,
+    NotRequired,
     /// It has logged in, or the default user had no password when it connected.
-    Done,
+    Authenticated,
 }
 
 /// A client's routing state in cluster mode.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Routing {
-    speaks_tls: bool,
+pub(super) struct ClusterRouting {
+    uses_tls: bool,
     /// It is connected to a per-shard port.
-    is_of_shard: bool,
+    is_shard_port: bool,
     /// The sequence number of the command that follows its `ASKING`.
-    asked_before: Option<u64>,
+    asking_command: Option<u64>,
 }
 
 /// The state of one connection.
@@ -113,7 +114,7 @@ pub struct Session {
     /// Unique on this node, increasing: `CLIENT ID`.
     pub id: u64,
     /// The remote peer.
-    pub peer: Peer,
+    pub peer: PeerAddr,
     /// Its descriptor, for `CLIENT LIST`.
     pub fd: i32,
     /// `CLIENT SETNAME`.
@@ -127,51 +128,51 @@ pub struct Session {
     /// RESP2 until `HELLO 3`.
     pub protocol: Protocol,
     /// Its user.
-    pub user: Arc<User>,
-    login: Login,
+    pub user: Arc<AclUser>,
+    auth_state: AuthState,
     /// It has been authenticated at some point.
     was_authenticated: bool,
     /// Whether its user lacks any permission.
-    pub is_limited: bool,
+    pub is_restricted: bool,
     /// Whether each command is checked: for permissions, or for the slot of its keys.
-    pub(super) is_checked: bool,
+    pub(super) needs_checks: bool,
     /// Its routing state, in cluster mode.
-    pub(super) routing: Option<Routing>,
+    pub(super) routing: Option<ClusterRouting>,
     /// The slot check of the current command.
     pub(super) slot_check: SlotCheck,
     /// `CLIENT CAPA redirect`: a replica redirects it to the primary instead of replying.
-    pub(super) takes_redirects: bool,
+    pub(super) accepts_redirects: bool,
     /// `READONLY`: it accepts reads from a replica.
     pub reads_replicas: bool,
     /// Its commands replay those of another server: it is an internal session, or has sent `CLIENT
     /// IMPORT-SOURCE`.
-    pub(super) replays: bool,
+    pub(super) is_replaying: bool,
     /// Its fieldsets for `HIMPORT SET`.
-    pub(crate) fieldsets: Fieldsets,
+    pub(crate) fieldsets: FieldsetTable,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
     /// `CLIENT NO-EVICT`.
     pub no_evict: bool,
     /// It receives the commands of all clients (`MONITOR`).
-    pub(super) watches: bool,
+    pub(super) is_monitor: bool,
     /// Its command is blocked (`BLPOP`, `WAIT`).
     pub(super) is_waiting: bool,
     /// Its transaction, from `MULTI` on.
-    pub(super) transaction: Option<Box<Transaction>>,
+    pub(super) transaction: Option<Box<MultiState>>,
     /// The script that it runs.
     pub(super) script: Option<Box<ScriptRun>>,
     /// The incoming slot migration whose keys it delivers.
-    pub(super) feeds: Option<Arc<Take>>,
+    pub(super) incoming_migration: Option<Arc<IncomingMigration>>,
     /// Identifies the node whose `MIGRATE` sends keys over this connection.
     pub(crate) fencing_token: Option<Box<FencingToken>>,
     /// Its `CLIENT TRACKING` state, if enabled.
-    pub(crate) tracking: Option<Box<Tracking>>,
+    pub(crate) tracking: Option<Box<ClientTracking>>,
     /// The replica's handshake, if the peer is a replica.
-    pub(in crate::core) replica: Option<Box<Introduced>>,
+    pub(in crate::core) replica: Option<Box<ReplicaHandshake>>,
     /// Its subscriptions, if any.
-    pub(crate) subscriptions: Option<Box<Subscriptions>>,
+    pub(crate) subscriptions: Option<Box<ClientSubscriptions>>,
     /// Keys that it watches.
-    pub watched: Watching,
+    pub watched: WatchSet,
     /// `CLIENT DURABILITY`: overrides how durable writes must be before their replies are sent.
     pub durability: Option<SyncMode>,
     /// When it was accepted, monotonic microseconds.
@@ -179,7 +180,7 @@ pub struct Session {
     /// When it last sent or received bytes, in monotonic microseconds.
     pub active_us: u64,
     /// Its last command.
-    pub last: Option<&'static Spec>,
+    pub last_command: Option<&'static CommandSpec>,
     /// Commands executed for it.
     pub commands: u64,
     /// Bytes received from it.
@@ -192,44 +193,44 @@ pub struct Session {
     /// microseconds. 0 if they are not.
     pub(super) linger_until_us: u64,
     /// Its memory as last accounted towards the limit.
-    pub(super) memory_noted: usize,
+    pub(super) accounted_memory: usize,
     /// Its contribution to the limit on total client memory.
-    pub(super) share: Share,
+    pub(super) memory_usage: SessionUsage,
     /// Memory that all cores hold for its command while it is stopped at a barrier.
     pub(super) barrier_bytes: usize,
     /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
-    pub(super) halt: Halt,
-    pub(super) ending: Ending,
-    pub(super) paused: bool,
+    pub(super) stop_reason: StopReason,
+    pub(super) close_state: CloseState,
+    pub(super) is_read_paused: bool,
     /// The documents of the index that it is dropping are deleted, except for the last batch.
     pub(super) has_dropped_documents: bool,
     /// Commands executed this turn.
-    pub(super) spent: usize,
+    pub(super) turn_commands: usize,
     /// Bytes of requests executed this turn.
-    pub(super) spent_bytes: usize,
+    pub(super) turn_request_bytes: usize,
     /// Bytes of replies produced this turn.
-    pub(super) spent_replies: usize,
+    pub(super) turn_reply_bytes: usize,
     /// The client has closed its side of the connection.
-    pub(super) ended: bool,
+    pub(super) is_eof: bool,
     /// It counts towards the number of clients.
-    pub(super) counts: bool,
+    pub(super) counts_as_client: bool,
     /// It is in the core's list of sessions to process at the end of the turn.
-    pub(super) listed: bool,
+    pub(super) is_touched: bool,
     /// It is in the core's backlog of sessions with unexecuted requests.
     pub(super) backlogged: bool,
     pub(super) decoder: Decoder,
-    pub(super) input: Input,
+    pub(super) input: InputBuffer,
     /// The long string of a partial request, if it is being streamed to the log.
-    pub(super) arriving: Option<Box<Value>>,
-    pub(super) replies: Replies,
+    pub(super) streamed_value: Option<Box<StreamedValue>>,
+    pub(super) replies: ReplyQueue,
 }
 
 impl Session {
     /// A new connection's state.
     #[must_use]
-    pub fn new(conn: ConnId, id: u64, peer: Peer, fd: i32, acl: &Acl, now: Now) -> Self {
-        let is_of_node = matches!(peer, Peer::Node { .. });
+    pub fn new(conn: ConnId, id: u64, peer: PeerAddr, fd: i32, acl: &Acl, now: TurnTime) -> Self {
+        let is_internal = matches!(peer, PeerAddr::Node { .. });
         let mut session = Self {
             conn,
             core: CoreId(0),
@@ -242,56 +243,56 @@ impl Session {
             db: DbId(0),
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
-            login: Login::Needed,
+            auth_state: AuthState::Required,
             was_authenticated: false,
-            is_limited: true,
-            is_checked: true,
+            is_restricted: true,
+            needs_checks: true,
             routing: None,
-            slot_check: SlotCheck::Free,
-            takes_redirects: false,
+            slot_check: SlotCheck::Unchecked,
+            accepts_redirects: false,
             reads_replicas: false,
-            replays: is_of_node,
-            fieldsets: Fieldsets::default(),
+            is_replaying: is_internal,
+            fieldsets: FieldsetTable::default(),
             no_touch: false,
             no_evict: false,
-            watches: false,
+            is_monitor: false,
             is_waiting: false,
             transaction: None,
             script: None,
-            feeds: None,
+            incoming_migration: None,
             fencing_token: None,
             replica: None,
             subscriptions: None,
             tracking: None,
-            watched: Watching::default(),
+            watched: WatchSet::default(),
             durability: None,
             created_us: now.mono_us,
             active_us: now.mono_us,
-            last: None,
+            last_command: None,
             commands: 0,
             bytes_in: 0,
             bytes_out: 0,
             above_soft_since_us: None,
             linger_until_us: 0,
-            memory_noted: 0,
-            share: Share::default(),
+            accounted_memory: 0,
+            memory_usage: SessionUsage::default(),
             barrier_bytes: 0,
             search_memory: None,
-            halt: Halt::None,
-            ending: Ending::Open,
-            paused: false,
+            stop_reason: StopReason::None,
+            close_state: CloseState::Open,
+            is_read_paused: false,
             has_dropped_documents: false,
-            spent: 0,
-            spent_bytes: 0,
-            spent_replies: 0,
-            ended: false,
-            counts: !is_of_node,
-            listed: false,
+            turn_commands: 0,
+            turn_request_bytes: 0,
+            turn_reply_bytes: 0,
+            is_eof: false,
+            counts_as_client: !is_internal,
+            is_touched: false,
             backlogged: false,
             decoder: Decoder::default(),
-            input: Input::default(),
-            arriving: None,
-            replies: Replies::default(),
+            input: InputBuffer::default(),
+            streamed_value: None,
+            replies: ReplyQueue::default(),
         };
         session.log_out(acl);
         session.was_authenticated = session.is_authenticated();
@@ -299,84 +300,85 @@ impl Session {
     }
 
     /// Logs in as a user.
-    pub fn log_in(&mut self, user: &Arc<User>) {
+    pub fn log_in(&mut self, user: &Arc<AclUser>) {
         self.user = user.clone();
-        (self.login, self.was_authenticated) = (Login::Done, true);
-        self.limit();
+        (self.auth_state, self.was_authenticated) = (AuthState::Authenticated, true);
+        self.update_check_flags();
     }
 
-    fn limit(&mut self) {
-        self.is_limited = !self.user.is_unrestricted();
-        self.is_checked = self.is_limited
+    fn update_check_flags(&mut self) {
+        self.is_restricted = !self.user.is_unrestricted();
+        self.needs_checks = self.is_restricted
             || self.routing.is_some()
-            || self.takes_redirects
-            || self.feeds.is_some();
+            || self.accepts_redirects
+            || self.incoming_migration.is_some();
     }
 
     /// Enables redirects to the primary for its commands.
-    pub fn take_redirects(&mut self) {
-        self.takes_redirects = true;
-        self.is_checked = true;
+    pub fn enable_redirects(&mut self) {
+        self.accepts_redirects = true;
+        self.needs_checks = true;
     }
 
     /// Sets whether its commands are treated as replayed from another server.
-    pub fn import(&mut self, is_on: bool) {
-        self.replays = is_on || self.is_of_node() || self.feeds.is_some();
+    pub fn set_import_source(&mut self, is_on: bool) {
+        self.is_replaying = is_on || self.is_internal() || self.incoming_migration.is_some();
     }
 
     /// Makes it the connection that delivers the keys of an incoming slot migration.
-    pub fn feed(&mut self, take: Arc<Take>) {
-        self.feeds = Some(take);
-        (self.is_checked, self.no_evict) = (true, true);
-        self.import(false);
+    pub fn attach_migration(&mut self, migration: Arc<IncomingMigration>) {
+        self.incoming_migration = Some(migration);
+        (self.needs_checks, self.no_evict) = (true, true);
+        self.set_import_source(false);
     }
 
     /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
-    pub fn imports(&self) -> bool {
-        self.replays && !self.is_of_node()
+    pub fn is_import_source(&self) -> bool {
+        self.is_replaying && !self.is_internal()
     }
 
     /// Whether it has sent `CLIENT CAPA redirect`.
     #[must_use]
-    pub fn takes_redirects(&self) -> bool {
-        self.takes_redirects
+    pub fn accepts_redirects(&self) -> bool {
+        self.accepts_redirects
     }
 
     /// Enables slot checks for its commands.
-    pub(super) fn route(&mut self, speaks_tls: bool, is_of_shard: bool) {
-        self.routing = Some(Routing { speaks_tls, is_of_shard, asked_before: None });
-        self.is_checked = true;
+    pub(super) fn enable_slot_checks(&mut self, uses_tls: bool, is_shard_port: bool) {
+        self.routing = Some(ClusterRouting { uses_tls, is_shard_port, asking_command: None });
+        self.needs_checks = true;
     }
 
     /// `ASKING`: the next command, or the transaction that it starts, may use keys of a slot that
     /// this node is importing.
-    pub fn ask(&mut self) {
+    pub fn set_asking(&mut self) {
         if let Some(routing) = &mut self.routing {
-            routing.asked_before = Some(self.commands + 1);
+            routing.asking_command = Some(self.commands + 1);
         }
     }
 
     /// The slot check of the next command.
     pub(super) fn next_slot_check(&self) -> SlotCheck {
-        let Some(routing) = self.routing else { return SlotCheck::Free };
-        let is_asking = routing.asked_before == Some(self.commands) || self.asks_in_transaction();
-        let (speaks_tls, reads_replicas) = (routing.speaks_tls, self.reads_replicas);
-        SlotCheck::Checked { is_asking, speaks_tls, reads_replicas }
+        let Some(routing) = self.routing else { return SlotCheck::Unchecked };
+        let is_asking =
+            routing.asking_command == Some(self.commands) || self.is_asking_in_transaction();
+        let (uses_tls, reads_replicas) = (routing.uses_tls, self.reads_replicas);
+        SlotCheck::Checked { is_asking, uses_tls, reads_replicas }
     }
 
     /// Whether it may run commands: it has logged in, or need not.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.login != Login::Needed
+        self.auth_state != AuthState::Required
     }
 
     /// Whether it is an internal session, whose commands come from one of the node's threads:
     /// loaded data, or another server's replication stream. They are never refused.
     #[inline]
     #[must_use]
-    pub fn is_of_node(&self) -> bool {
-        matches!(self.peer, Peer::Node { .. })
+    pub fn is_internal(&self) -> bool {
+        matches!(self.peer, PeerAddr::Node { .. })
     }
 
     /// Whether its command is blocked.
@@ -387,100 +389,103 @@ impl Session {
     /// Whether a command that holds key locks is waiting for this session.
     #[inline]
     pub(crate) fn has_locks(&self) -> bool {
-        matches!(self.peer, Peer::Node { holds: true })
+        matches!(self.peer, PeerAddr::Node { holds_locks: true })
     }
 
     /// Whether it uses TLS. Only known in cluster mode.
     #[must_use]
-    pub fn speaks_tls(&self) -> bool {
-        self.routing.is_some_and(|routing| routing.speaks_tls)
+    pub fn uses_tls(&self) -> bool {
+        self.routing.is_some_and(|routing| routing.uses_tls)
     }
 
     /// Whether keyless commands apply to one shard only. Cluster clients treat each shard port as a
     /// node, and query all of them for their keys.
     pub(crate) fn sees_one_shard(&self) -> bool {
-        self.routing.is_some_and(|routing| routing.is_of_shard)
+        self.routing.is_some_and(|routing| routing.is_shard_port)
     }
 
     /// Resets it to the default user, like a new connection.
     pub fn log_out(&mut self, acl: &Acl) {
         let user = acl.default_user();
         self.log_in(user);
-        if self.is_of_node() {
-            (self.is_limited, self.is_checked) = (false, false);
+        if self.is_internal() {
+            (self.is_restricted, self.needs_checks) = (false, false);
             return;
         }
-        if !user.is_open() {
-            self.login = Login::Needed;
+        if !user.allows_passwordless_login() {
+            self.auth_state = AuthState::Required;
         }
     }
 
     /// Refreshes its user from the ACL. Returns false if the user was deleted.
     #[must_use]
-    pub fn follow(&mut self, acl: &Acl) -> bool {
-        if self.is_of_node() {
+    pub fn refresh_user(&mut self, acl: &Acl) -> bool {
+        if self.is_internal() {
             return true;
         }
-        let Some(user) = acl.again(&self.user) else {
+        let Some(user) = acl.find_same_user(&self.user) else {
             self.log_out(acl);
-            self.login = Login::Needed;
+            self.auth_state = AuthState::Required;
             return false;
         };
-        if self.login != Login::Done {
-            self.login =
-                if acl.default_user().is_open() { Login::NotNeeded } else { Login::Needed };
+        if self.auth_state != AuthState::Authenticated {
+            self.auth_state = if acl.default_user().allows_passwordless_login() {
+                AuthState::NotRequired
+            } else {
+                AuthState::Required
+            };
         }
         self.user = user.clone();
-        self.limit();
+        self.update_check_flags();
         true
     }
 
     /// Accepts no more requests, and closes once its replies are sent.
     pub fn close_after_replies(&mut self) {
-        if self.ending == Ending::Open {
-            self.ending = Ending::AfterReplies;
+        if self.close_state == CloseState::Open {
+            self.close_state = CloseState::AfterReplies;
         }
     }
 
     /// Accepts no more requests, for the reason given in its last reply. It closes once the client
     /// has had a chance to read that reply.
-    pub fn refuse(&mut self) {
-        if matches!(self.ending, Ending::Open | Ending::AfterReplies) {
-            self.ending = Ending::Refused;
+    pub fn close_after_error(&mut self) {
+        if matches!(self.close_state, CloseState::Open | CloseState::AfterReplies) {
+            self.close_state = CloseState::Refused;
         }
     }
 
     /// Suppresses replies, for `CLIENT REPLY`.
-    pub fn mute(&mut self, mute: Mute) {
+    pub fn set_reply_mode(&mut self, mute: MuteMode) {
         // Another thread writes to a replica.
         if self.is_replica() {
             return;
         }
-        let ends_later = mute == Mute::ThisAndNext && self.skips_reply_behind_transaction();
-        self.replies.mute(if ends_later { Mute::This } else { mute });
+        let ends_later = mute == MuteMode::ThisAndNext && self.skip_reply_after_exec();
+        self.replies.mute(if ends_later { MuteMode::This } else { mute });
     }
 
     /// Whether it may run commands now.
     #[must_use]
-    pub fn runs(&self) -> bool {
+    pub fn is_runnable(&self) -> bool {
         // A transaction is completed, although its client may have disconnected.
         let may = match self.transaction {
             _ if self.script.is_some() => self.has_pending_call(),
-            Some(_) if self.is_in_transaction() => self.runs_transaction(),
-            _ => self.ending == Ending::Open,
+            Some(_) if self.is_in_transaction() => self.is_running_transaction(),
+            _ => self.close_state == CloseState::Open,
         };
-        self.halt == Halt::None && may
+        self.stop_reason == StopReason::None && may
     }
 
     /// Whether it has requests that have not started.
     pub(super) fn has_requests(&self) -> bool {
-        !self.input.is_empty() || self.runs_transaction() || self.has_pending_call()
+        !self.input.is_empty() || self.is_running_transaction() || self.has_pending_call()
     }
 
     /// Whether it receives the commands of all clients (`MONITOR`).
     #[must_use]
-    pub fn watches(&self) -> bool {
-        self.watches
+    pub fn is_monitor(&self) -> bool {
+        self.is_monitor
     }
 
     /// Bytes received and not executed yet (`qbuf` of `CLIENT LIST`).
@@ -491,13 +496,13 @@ impl Session {
 
     /// Bytes of a long string that are already in the log, although the request is incomplete.
     pub(super) fn bytes_in_log(&self) -> usize {
-        self.arriving.as_ref().map_or(0, |value| value.bytes_written())
+        self.streamed_value.as_ref().map_or(0, |value| value.bytes_written())
     }
 
     /// Bytes of replies not yet taken by the kernel (`obl` and `oll` of `CLIENT LIST`).
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {
-        self.replies.unsent()
+        self.replies.unsent_bytes()
     }
 
     /// All memory attributed to it, in bytes (`tot-mem`).
@@ -512,7 +517,7 @@ impl Session {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.memory());
         let buffers = self.input.memory() + self.replies.memory();
         let script = self.script.as_ref().map_or(0, |script| script.memory());
-        let barrier = if self.halt == Halt::Barrier { self.barrier_bytes } else { 0 };
+        let barrier = if self.stop_reason == StopReason::Barrier { self.barrier_bytes } else { 0 };
         let commands = transaction + script + barrier;
         size_of::<Self>() + buffers + self.bytes_in_log() + commands + self.names_bytes()
     }
@@ -520,9 +525,9 @@ impl Session {
     /// Bytes of all the names stored for it, such as channels and watched keys. The client controls
     /// how many there are.
     fn names_bytes(&self) -> usize {
-        let listens = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
-        let tracks = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);
+        let subscriptions_bytes = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
+        let tracking_bytes = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);
         let own = self.name.capacity() + self.lib_name.capacity() + self.lib_ver.capacity();
-        self.watched.bytes() + listens + tracks + own + self.fieldsets.memory()
+        self.watched.bytes() + subscriptions_bytes + tracking_bytes + own + self.fieldsets.memory()
     }
 }

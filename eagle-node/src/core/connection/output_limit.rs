@@ -15,10 +15,10 @@ use crate::{
     config::Config,
     core::{
         Core,
-        connection::{Ending, Session},
+        connection::{CloseState, Session},
         metrics::stats::CoreStats,
     },
-    shared::Host,
+    shared::HostInfo,
 };
 
 /// The hard cap on a reply, regardless of configuration: the same as for a request.
@@ -26,13 +26,13 @@ const BYTES_MAX: u64 = u32::MAX as u64;
 
 /// The maximum size of a reply, and the directive that sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OutputLimit {
+pub(crate) struct ReplyLimit {
     bytes: usize,
-    why: &'static str,
+    source: &'static str,
 }
 
-impl OutputLimit {
-    pub(crate) fn new(config: &Config, host: &Host) -> Self {
+impl ReplyLimit {
+    pub(crate) fn new(config: &Config, host: &HostInfo) -> Self {
         let limits = [
             (
                 config.client_output_buffer_limit.normal.hard_bytes,
@@ -42,10 +42,10 @@ impl OutputLimit {
             (host.usable_bytes / 2, "half of the memory"),
             (BYTES_MAX, "no reply has more"),
         ];
-        let least =
+        let smallest =
             limits.into_iter().filter(|(bytes, _)| *bytes > 0).min_by_key(|(bytes, _)| *bytes);
-        let (bytes, why) = least.expect("one is always set");
-        Self { bytes: usize::try_from(bytes).unwrap_or(usize::MAX), why }
+        let (bytes, source) = smallest.expect("one is always set");
+        Self { bytes: usize::try_from(bytes).unwrap_or(usize::MAX), source }
     }
 
     /// The maximum size of a reply, in bytes.
@@ -56,8 +56,8 @@ impl OutputLimit {
 
     /// The maximum size of a session's next reply.
     #[inline]
-    pub(crate) fn room(self, session: &Session) -> usize {
-        if session.is_of_node() {
+    pub(crate) fn remaining_for(self, session: &Session) -> usize {
+        if session.is_internal() {
             usize::MAX
         } else {
             self.bytes.saturating_sub(session.unsent_bytes())
@@ -67,11 +67,11 @@ impl OutputLimit {
     /// Disconnects a client whose reply was truncated.
     #[cold]
     pub(crate) fn disconnect(self, session: &mut Session, stats: &mut CoreStats) {
-        if session.ending == Ending::Closed {
+        if session.close_state == CloseState::Closed {
             return;
         }
-        session.ending = Ending::Now;
-        session.outlet().discard();
+        session.close_state = CloseState::Immediate;
+        session.client_replies().discard();
         stats.closed_by_output += 1;
         tracing::warn!(
             "Client id={} name={} closed for overcoming of output buffer limits: a reply takes \
@@ -79,7 +79,7 @@ impl OutputLimit {
             session.id,
             String::from_utf8_lossy(&session.name),
             self.bytes,
-            self.why
+            self.source
         );
     }
 }
@@ -87,7 +87,7 @@ impl OutputLimit {
 impl Core {
     /// Disconnects the current command's client because its reply was truncated, unless the client
     /// has turned replies off.
-    pub(crate) fn heed_cut(&mut self, session: &mut Session, is_muted: bool) {
+    pub(crate) fn handle_truncated_reply(&mut self, session: &mut Session, is_muted: bool) {
         if !is_muted {
             self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
         }
@@ -99,13 +99,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_limit_bounds_a_reply() {
+    fn smallest_limit_bounds_a_reply() {
         // Half of the memory if no limit is set, else the smallest limit. Without either, only the
         // hard cap applies.
         let limit = |limits: &[(&[u8], &[u8])], usable_bytes| {
-            let config = Config::default().with(limits, true).unwrap();
-            let limit = OutputLimit::new(&config, &Host { usable_bytes, ..Host::default() });
-            (limit.bytes, limit.why)
+            let config = Config::default().with_changes(limits, true).unwrap();
+            let limit = ReplyLimit::new(&config, &HostInfo { usable_bytes, ..HostInfo::default() });
+            (limit.bytes, limit.source)
         };
         assert_eq!(limit(&[], 0), (u32::MAX as usize, "no reply has more"));
         assert_eq!(limit(&[], 4 << 30), (2 << 30, "half of the memory"));

@@ -8,44 +8,45 @@
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_i64, value::array_header};
 
 /// Fields per slice: about 50 us for a large hash, under a millisecond for a packed one.
-const SLICE: u64 = 1024;
+const SLICE_FIELDS: u64 = 1024;
 
 /// The progress of such a command.
 #[derive(Debug, Default)]
-pub(crate) struct Picking {
+pub(crate) struct RandomSampler {
     /// The fields that remain to be sampled. Set once the first slice shows that the key has any.
-    left: u64,
+    remaining: u64,
     reply: Vec<u8>,
 }
 
 /// The state of the command after a slice.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Picked {
+pub(crate) enum SampleProgress {
     /// Another slice is needed.
     More,
     /// It is complete, with this reply.
-    All(Vec<u8>),
+    Complete(Vec<u8>),
     /// It fails because the reply exceeds its limit.
     TooLong,
 }
 
 /// The number of fields that a request asks for, if it must be sliced.
-pub(crate) fn count_of(args: Args<'_>) -> Option<u64> {
+pub(crate) fn sliced_count(args: Args<'_>) -> Option<u64> {
     let count = parse_i64(args.get(2)?).filter(|count| *count < 0)?.unsigned_abs();
-    let is_whole = args.len() == 3 || (args.len() == 4 && is_with_values(&args[3]));
+    let is_well_formed = args.len() == 3 || (args.len() == 4 && is_with_values(&args[3]));
     // The shard refuses what is out of range.
-    (is_whole && count > SLICE && count <= i64::MAX as u64 / 2).then_some(count)
+    (is_well_formed && count > SLICE_FIELDS && count <= i64::MAX as u64 / 2).then_some(count)
 }
 
 /// `WITHVALUES` of `HRANDFIELD`, `WITHSCORES` of `ZRANDMEMBER`. The shard refuses the wrong one.
-fn is_with_values(word: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(b"WITHVALUES") || word.eq_ignore_ascii_case(b"WITHSCORES")
+fn is_with_values(arg: &[u8]) -> bool {
+    arg.eq_ignore_ascii_case(b"WITHVALUES") || arg.eq_ignore_ascii_case(b"WITHSCORES")
 }
 
-impl Picking {
+impl RandomSampler {
     /// The arguments that sample the next slice for the request `args`.
-    pub(crate) fn next(&self, args: Args<'_>) -> OwnedArgs {
-        let wanted = if self.reply.is_empty() { SLICE } else { self.left.min(SLICE) };
+    pub(crate) fn next_slice_args(&self, args: Args<'_>) -> OwnedArgs {
+        let wanted =
+            if self.reply.is_empty() { SLICE_FIELDS } else { self.remaining.min(SLICE_FIELDS) };
         let count = format!("-{wanted}");
         args.iter()
             .enumerate()
@@ -53,36 +54,36 @@ impl Picking {
             .collect()
     }
 
-    /// Appends a slice to the reply, which is limited to `room` bytes.
-    pub(crate) fn add(
+    /// Appends a slice to the reply, which is limited to `bytes_max` bytes.
+    pub(crate) fn append_slice(
         &mut self,
         slice: &[u8],
         args: Args<'_>,
         protocol: Protocol,
-        room: usize,
-    ) -> Picked {
+        bytes_max: usize,
+    ) -> SampleProgress {
         let (replies, start) = match array_header(slice).expect("a shard's reply is well-formed") {
             Some((replies, start)) if replies > 0 => (replies as u64, start),
             // The key is missing or has the wrong type.
-            _ => return Picked::All(slice.to_vec()),
+            _ => return SampleProgress::Complete(slice.to_vec()),
         };
         if self.reply.is_empty() {
-            let count = count_of(args).expect("that is why there are slices");
-            self.left = count;
+            let count = sliced_count(args).expect("that is why there are slices");
+            self.remaining = count;
             // In RESP2, each value is a separate array element.
-            let replies = count.saturating_mul(replies / SLICE);
-            let mut reply = Reply::within(&mut self.reply, protocol, room);
+            let replies = count.saturating_mul(replies / SLICE_FIELDS);
+            let mut reply = Reply::with_limit(&mut self.reply, protocol, bytes_max);
             reply.array(usize::try_from(replies).unwrap_or(usize::MAX));
-            if reply.is_cut() {
-                return Picked::TooLong;
+            if reply.is_truncated() {
+                return SampleProgress::TooLong;
             }
         }
         self.reply.extend_from_slice(&slice[start..]);
-        self.left -= self.left.min(SLICE);
-        match self.left {
-            _ if self.reply.len() > room => Picked::TooLong,
-            0 => Picked::All(std::mem::take(&mut self.reply)),
-            _ => Picked::More,
+        self.remaining -= self.remaining.min(SLICE_FIELDS);
+        match self.remaining {
+            _ if self.reply.len() > bytes_max => SampleProgress::TooLong,
+            0 => SampleProgress::Complete(std::mem::take(&mut self.reply)),
+            _ => SampleProgress::More,
         }
     }
 }
@@ -108,7 +109,7 @@ mod tests {
             ("HRANDFIELD h -5000 WITHVALUES x", None),
             ("HRANDFIELD h -9223372036854775807", None),
         ] {
-            assert_eq!(count_of(args(request).as_args()), count, "{request}");
+            assert_eq!(sliced_count(args(request).as_args()), count, "{request}");
         }
     }
 
@@ -118,26 +119,31 @@ mod tests {
         // soon as it exceeds the limit.
         let request = args("HRANDFIELD h -2500");
         let slice = |len: usize| format!("*{len}\r\n{}", "$1\r\na\r\n".repeat(len)).into_bytes();
-        let pick = |room: usize| {
-            let mut picking = Picking::default();
+        let pick = |bytes_max: usize| {
+            let mut sampler = RandomSampler::default();
             let mut wanted = Vec::new();
             loop {
-                let next = picking.next(request.as_args());
+                let next = sampler.next_slice_args(request.as_args());
                 let len = next.as_args()[2][1..]
                     .iter()
                     .fold(0, |len, digit| 10 * len + usize::from(digit - b'0'));
                 wanted.push(len);
-                match picking.add(&slice(len), request.as_args(), Protocol::Resp2, room) {
-                    Picked::More => {}
+                match sampler.append_slice(
+                    &slice(len),
+                    request.as_args(),
+                    Protocol::Resp2,
+                    bytes_max,
+                ) {
+                    SampleProgress::More => {}
                     end => return (wanted, end),
                 }
             }
         };
-        assert_eq!(pick(1 << 20), (vec![1024, 1024, 452], Picked::All(slice(2500))));
-        assert_eq!(pick(12_000), (vec![1024, 1024], Picked::TooLong));
-        assert_eq!(pick(7_000), (vec![1024], Picked::TooLong));
-        let mut picking = Picking::default();
-        let none = picking.add(b"*0\r\n", request.as_args(), Protocol::Resp2, 100);
-        assert_eq!(none, Picked::All(b"*0\r\n".to_vec()));
+        assert_eq!(pick(1 << 20), (vec![1024, 1024, 452], SampleProgress::Complete(slice(2500))));
+        assert_eq!(pick(12_000), (vec![1024, 1024], SampleProgress::TooLong));
+        assert_eq!(pick(7_000), (vec![1024], SampleProgress::TooLong));
+        let mut sampler = RandomSampler::default();
+        let none = sampler.append_slice(b"*0\r\n", request.as_args(), Protocol::Resp2, 100);
+        assert_eq!(none, SampleProgress::Complete(b"*0\r\n".to_vec()));
     }
 }

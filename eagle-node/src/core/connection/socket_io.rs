@@ -13,20 +13,20 @@
 //! reply. The session's next request waits briefly until they are sent, since otherwise a whole
 //! pipeline of long strings would be copied. A client that does not read is still served.
 
-use eagle_resp::Outlet;
-use eagle_shard::spec::Traits;
+use eagle_resp::ReplySink;
+use eagle_shard::spec::CommandTraits;
 
 use crate::{
     core::{
         Core,
-        connection::{Halt, Session},
+        connection::{Session, StopReason},
         dispatch::context::RequestContext,
     },
-    origin::{ConnId, Now},
+    origin::{ConnId, TurnTime},
 };
 
 /// A session waits for its socket once it has this many unsent bytes.
-const UNSENT_BYTES: usize = 64 << 10;
+const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// A tick ends that wait after this many microseconds.
 const WAIT_US_MAX: u64 = 100_000;
 
@@ -39,7 +39,7 @@ pub trait SocketIo: Send {
     fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize;
 
     /// The number of bytes available to read.
-    fn waiting(&self, conn: ConnId) -> usize;
+    fn readable_bytes(&self, conn: ConnId) -> usize;
 
     /// Receives as many available bytes as fit. Returns the count.
     ///
@@ -48,31 +48,31 @@ pub trait SocketIo: Send {
 }
 
 /// Sends directly to the socket of the current command's client.
-pub(crate) struct Sending<'a> {
+pub(crate) struct DirectSender<'a> {
     socket_io: &'a dyn SocketIo,
     conn: ConnId,
     /// The number of bytes sent, and the bytes that were not.
-    went: Option<(usize, Vec<u8>)>,
+    progress: Option<(usize, Vec<u8>)>,
 }
 
-impl std::fmt::Debug for Sending<'_> {
+impl std::fmt::Debug for DirectSender<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Sending").field("conn", &self.conn).finish_non_exhaustive()
     }
 }
 
-impl Outlet for Sending<'_> {
+impl ReplySink for DirectSender<'_> {
     fn send(&mut self, parts: &[&[u8]]) -> usize {
         let sent = self.socket_io.send(self.conn, parts);
         if sent > 0 {
-            self.went = Some((sent, Vec::new()));
+            self.progress = Some((sent, Vec::new()));
         }
         sent
     }
 
-    fn keep(&mut self, rest: Vec<u8>) {
-        if let Some((_, kept)) = &mut self.went {
-            *kept = rest;
+    fn queue_unsent(&mut self, rest: Vec<u8>) {
+        if let Some((_, unsent)) = &mut self.progress {
+            *unsent = rest;
         }
     }
 }
@@ -86,48 +86,60 @@ impl Core {
     /// Whether this command's reply may be sent during execution: it may contain a long string, all
     /// earlier replies can be sent too, and it needs no commit.
     #[inline]
-    pub(crate) fn may_send_at_once(&self, session: &Session, context: &RequestContext<'_>) -> bool {
-        context.terms.spec.traits.contains(Traits::SHOWS_STRING)
+    pub(crate) fn can_send_directly(
+        &self,
+        session: &Session,
+        context: &RequestContext<'_>,
+    ) -> bool {
+        context.meta.spec.traits.contains(CommandTraits::RETURNS_STRING)
             && self.shard.has_large_strings()
             && self.socket_io.is_some()
             && !session.keys_are_locked()
-            && session.replies.may_leave_at_once()
+            && session.replies.can_send_directly()
             // The replication stream must be flushed before replies.
-            && self.ongoing.stream.is_handed_out()
-            && self.position_of_reading(context).is_none()
+            && self.ongoing.stream.is_flushed()
+            && self.read_position(context).is_none()
     }
 
     /// Executes a command whose reply may be sent directly.
     #[cold]
-    pub(crate) fn execute_sending(&mut self, session: &mut Session, context: &RequestContext<'_>) {
+    pub(crate) fn execute_with_direct_send(
+        &mut self,
+        session: &mut Session,
+        context: &RequestContext<'_>,
+    ) {
         let socket_io =
             self.socket_io.take().expect("the caller checked that direct I/O is enabled");
-        let mut sending = Sending { socket_io: &*socket_io, conn: session.conn, went: None };
-        self.execute_with(session, context, Some(&mut sending));
-        if let Some((sent, rest)) = sending.went {
-            session.replies.went(rest);
-            session.spent_replies += sent;
+        let mut sender =
+            DirectSender { socket_io: &*socket_io, conn: session.conn, progress: None };
+        self.execute_with_sink(session, context, Some(&mut sender));
+        if let Some((sent, rest)) = sender.progress {
+            session.replies.finish_direct_send(rest);
+            session.turn_reply_bytes += sent;
             session.bytes_out += sent as u64;
             self.metrics.stats.bytes_out += sent as u64;
             self.metrics.stats.writes += 1;
         }
         self.socket_io = Some(socket_io);
-        if session.replies.unsent() >= UNSENT_BYTES && session.runs() && !session.paused {
-            session.halt = Halt::Socket;
-            self.sessions.await_socket.insert(session.conn, context.now.mono_us);
+        if session.replies.unsent_bytes() >= UNSENT_BYTES_MAX
+            && session.is_runnable()
+            && !session.is_read_paused
+        {
+            session.stop_reason = StopReason::Socket;
+            self.sessions.socket_waits.insert(session.conn, context.now.mono_us);
         }
     }
 
     /// Resumes a session that was waiting for its socket.
     pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
-        self.sessions.await_socket.remove(&conn);
-        self.resume(conn, Halt::Socket);
+        self.sessions.socket_waits.remove(&conn);
+        self.resume_session(conn, StopReason::Socket);
     }
 
     /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
     /// until the client has read them all.
-    pub(crate) fn end_late_socket_waits(&mut self, now: Now) {
-        let waiting = self.sessions.await_socket.iter();
+    pub(crate) fn expire_socket_waits(&mut self, now: TurnTime) {
+        let waiting = self.sessions.socket_waits.iter();
         let late = waiting.filter(|(_, since)| now.mono_us.saturating_sub(**since) >= WAIT_US_MAX);
         let late: Vec<ConnId> = late.map(|(conn, _)| *conn).collect();
         late.into_iter().for_each(|conn| self.end_socket_wait(conn));

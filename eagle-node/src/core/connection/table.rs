@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Ending, Session, client_eviction, idle::Idlers};
+use super::{CloseState, Session, client_eviction, idle::IdleTracker};
 use crate::{
-    core::connection::{cron::Buffers, fairness::Shares, output_limit::OutputLimit},
+    core::connection::{cron::BufferSizes, fairness::FairScheduler, output_limit::ReplyLimit},
     origin::ConnId,
 };
 
@@ -14,7 +14,7 @@ const SPARE_MAX: usize = 64;
 const SPARE_BYTES_MAX: usize = 64 << 10;
 
 /// A core's sessions.
-pub(crate) struct Sessions {
+pub(crate) struct SessionTable {
     /// Indexed by connection index.
     pub all: Vec<Option<Box<Session>>>,
     /// The number of open client connections.
@@ -22,7 +22,7 @@ pub(crate) struct Sessions {
     /// How many of them are blocked.
     pub blocked: usize,
     /// Sessions touched in this turn, to be processed at its end.
-    pub listed: Vec<ConnId>,
+    pub touched: Vec<ConnId>,
     /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
     /// microseconds).
     pub lingering: VecDeque<(ConnId, u64)>,
@@ -31,40 +31,40 @@ pub(crate) struct Sessions {
     /// Sessions whose replies wait at the commit gate.
     pub gated: Vec<ConnId>,
     /// Sessions that wait for socket buffer space, and since when (monotonic microseconds).
-    pub await_socket: BTreeMap<ConnId, u64>,
+    pub socket_waits: BTreeMap<ConnId, u64>,
     /// Decides each session's quota per turn.
-    pub shares: Shares,
+    pub scheduler: FairScheduler,
     /// The output limit of a reply.
-    pub output_limit: OutputLimit,
+    pub output_limit: ReplyLimit,
     /// This core's contribution to total client memory.
-    pub client_memory: client_eviction::ClientMemoryPart,
+    pub client_memory: client_eviction::CoreClientMemory,
     /// The index of the next session that the clients cron checks.
-    pub sweep_at: usize,
+    pub sweep_cursor: usize,
     /// Counts the clients that were closed as idle.
-    pub idlers: Idlers,
+    pub idle_tracker: IdleTracker,
     /// The largest buffers in the current and the previous pass of the clients cron.
-    pub largest: [Buffers; 2],
+    pub largest: [BufferSizes; 2],
     /// Spare output buffers, shared by all connections.
     pub spare: Vec<Vec<u8>>,
 }
 
-impl Sessions {
+impl SessionTable {
     /// An empty table.
-    pub(crate) fn new(output_limit: OutputLimit) -> Self {
+    pub(crate) fn new(output_limit: ReplyLimit) -> Self {
         Self {
             all: Vec::new(),
             open: 0,
             blocked: 0,
-            listed: Vec::new(),
+            touched: Vec::new(),
             lingering: VecDeque::new(),
             backlog: VecDeque::new(),
             gated: Vec::new(),
-            await_socket: BTreeMap::new(),
-            shares: Shares::default(),
+            socket_waits: BTreeMap::new(),
+            scheduler: FairScheduler::default(),
             output_limit,
-            client_memory: client_eviction::ClientMemoryPart::default(),
-            sweep_at: 0,
-            idlers: Idlers::default(),
+            client_memory: client_eviction::CoreClientMemory::default(),
+            sweep_cursor: 0,
+            idle_tracker: IdleTracker::default(),
             largest: Default::default(),
             spare: Vec::new(),
         }
@@ -72,7 +72,7 @@ impl Sessions {
 
     /// The session of a connection, if it still exists.
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Session> {
-        session_in(&mut self.all, conn)
+        find_session(&mut self.all, conn)
     }
 
     /// As [`Self::get_mut`], read only.
@@ -85,44 +85,45 @@ impl Sessions {
     pub(crate) fn is_open(&self, conn: ConnId) -> bool {
         let session = self.all.get(conn.index as usize).and_then(Option::as_deref);
         session.is_some_and(|session| {
-            session.conn == conn && !matches!(session.ending, Ending::Now | Ending::Closed)
+            session.conn == conn
+                && !matches!(session.close_state, CloseState::Immediate | CloseState::Closed)
         })
     }
 
     /// Marks a session for processing at the end of the turn.
-    pub(crate) fn list(&mut self, conn: ConnId) {
-        if let Some(session) = session_in(&mut self.all, conn)
-            && !session.listed
+    pub(crate) fn touch(&mut self, conn: ConnId) {
+        if let Some(session) = find_session(&mut self.all, conn)
+            && !session.is_touched
         {
-            session.listed = true;
-            self.listed.push(conn);
+            session.is_touched = true;
+            self.touched.push(conn);
         }
     }
 
     /// Takes a session out while its commands are executed.
     pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Session>> {
-        let place = self.all.get_mut(conn.index as usize)?;
-        if place.as_ref()?.conn == conn { place.take() } else { None }
+        let entry = self.all.get_mut(conn.index as usize)?;
+        if entry.as_ref()?.conn == conn { entry.take() } else { None }
     }
 
     /// Puts a session back, and marks it for processing at the end of the turn.
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
-        if !session.listed {
-            session.listed = true;
-            self.listed.push(session.conn);
+        if !session.is_touched {
+            session.is_touched = true;
+            self.touched.push(session.conn);
         }
         let index = session.conn.index as usize;
         self.all[index] = Some(session);
     }
 
     /// Retains an output buffer for reuse.
-    pub(crate) fn keep(&mut self, buffer: Vec<u8>) {
-        keep(&mut self.spare, buffer);
+    pub(crate) fn recycle_buffer(&mut self, buffer: Vec<u8>) {
+        recycle_buffer(&mut self.spare, buffer);
     }
 }
 
 /// The session of a connection, if it still exists.
-pub(crate) fn session_in(
+pub(crate) fn find_session(
     sessions: &mut [Option<Box<Session>>],
     conn: ConnId,
 ) -> Option<&mut Session> {
@@ -130,7 +131,7 @@ pub(crate) fn session_in(
 }
 
 /// Retains an output buffer for reuse, unless there are enough spares or it is too large.
-pub(crate) fn keep(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
+pub(crate) fn recycle_buffer(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
     if spare.len() < SPARE_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
         buffer.clear();
         spare.push(buffer);
@@ -145,11 +146,11 @@ mod tests {
     fn few_buffers_of_ordinary_size_are_kept() {
         // At most 64 buffers of at most 64 KiB are retained, and none without capacity.
         let mut spare = Vec::new();
-        keep(&mut spare, Vec::new());
-        keep(&mut spare, Vec::with_capacity(1 << 20));
+        recycle_buffer(&mut spare, Vec::new());
+        recycle_buffer(&mut spare, Vec::with_capacity(1 << 20));
         assert!(spare.is_empty());
         for len in 0..200 {
-            keep(&mut spare, vec![0; len + 1]);
+            recycle_buffer(&mut spare, vec![0; len + 1]);
         }
         assert!(spare.len() == SPARE_MAX && spare.iter().all(Vec::is_empty));
     }

@@ -3,20 +3,20 @@
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
     error::Error,
-    spec::{Flags, Indexes, Spec},
+    spec::{CommandFlags, CommandSpec, IndexAccess},
 };
 
 use crate::{
-    acl::{Denied, log::Reason},
+    acl::{AclDenial, log::DenialReason},
     core::{
         Core,
-        call::NodeRun,
+        call::NodeHandler,
         cluster::redirect::SlotCheck,
         connection::Session,
-        dispatch::context::{DecodedRequest, Flow},
+        dispatch::context::{DecodedRequest, DispatchFlow},
     },
-    origin::{ConnId, Now},
-    table::{self, Row},
+    origin::{ConnId, TurnTime},
+    table::{self, CommandRow},
 };
 
 /// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
@@ -25,56 +25,65 @@ pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to wri
 impl Core {
     /// Checks the client's permissions, and whether this node serves the keys. Returns `Some` if
     /// the request was handled and must not be executed here.
-    pub(super) fn check(
+    pub(super) fn check_access(
         &mut self,
         session: &mut Session,
-        row: &Row,
-        plan: &DecodedRequest,
+        row: &CommandRow,
+        resolved: &DecodedRequest,
         args: Args<'_>,
-        now: Now,
-    ) -> Option<Flow> {
-        if session.is_limited
+        now: TurnTime,
+    ) -> Option<DispatchFlow> {
+        if session.is_restricted
             && let Err(denied) = session.user.check(row, args, session.db, self.shard.catalog())
             // The database of a queued command is only known when it runs.
-            && !(session.queues() && matches!(denied, Denied::Database(_)))
+            && !(session.is_queueing() && matches!(denied, AclDenial::Database(_)))
         {
-            return Some(self.deny(session, row, args, denied, now));
+            return Some(self.reject_denied(session, row, args, denied, now));
         }
-        if session.takes_redirects()
+        if session.accepts_redirects()
             && !session.keys_are_locked()
-            && let Some(flow) = self.send_to_primary(session, row)
+            && let Some(flow) = self.redirect_to_primary(session, row)
         {
             return Some(flow);
         }
         self.slots.as_ref()?;
         if self.is_fenced(session) {
             let error = Error::Line("TRYAGAIN The source has given up this MIGRATE");
-            return Some(self.refuse(session, row, error));
+            return Some(self.reject_command(session, row, error));
         }
-        if let Some(take) = &session.feeds {
-            let is_taken = plan.key.is_none_or(|key| take.is_fed() && take.slots.has(key.slot));
-            session.slot_check = SlotCheck::Free;
+        if let Some(migration) = &session.incoming_migration {
+            let is_accepted = resolved
+                .key
+                .is_none_or(|key| migration.is_receiving() && migration.slots.has(key.slot));
+            session.slot_check = SlotCheck::Unchecked;
             let error = Error::Line("ERR This move of slots has ended");
-            return (!is_taken).then(|| self.refuse(session, row, error));
+            return (!is_accepted).then(|| self.reject_command(session, row, error));
         }
         if !session.keys_are_locked()
-            && let Some(flow) = self.redirect(session, row, plan, args)
+            && let Some(flow) = self.check_slots(session, row, resolved, args)
         {
             return Some(flow);
         }
-        let why =
-            row.spec.in_cluster.filter(|_| !session.queues()).and_then(|refuses| refuses(args));
-        why.map(|line| self.refuse(session, row, Error::Line(line)))
+        let reason = row
+            .spec
+            .cluster_check
+            .filter(|_| !session.is_queueing())
+            .and_then(|refuses| refuses(args));
+        reason.map(|line| self.reject_command(session, row, Error::Line(line)))
     }
 
     /// Redirects a command from this replica to its primary: writes, and also reads unless the
     /// client has sent `READONLY`.
     #[cold]
-    fn send_to_primary(&mut self, session: &mut Session, row: &Row) -> Option<Flow> {
-        let is_exec = matches!(self.run_of(row), Some(NodeRun::Transaction));
-        let writes = row.spec.writes() || is_exec && session.queues_writes();
-        let reads = row.spec.flags.contains(Flags::READONLY) && !session.reads_replicas;
-        let primary = &self.config.replica.of;
+    fn redirect_to_primary(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+    ) -> Option<DispatchFlow> {
+        let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
+        let writes = row.spec.writes() || is_exec && session.has_queued_writes();
+        let reads = row.spec.flags.contains(CommandFlags::READONLY) && !session.reads_replicas;
+        let primary = &self.config.replica.primary;
         if primary.is_empty() || self.slots.is_some() || !(writes || reads) {
             return None;
         }
@@ -82,31 +91,31 @@ impl Core {
         if is_exec {
             self.discard_transaction(session);
         }
-        self.metrics.stats.rejected_call(row);
-        Some(self.refuse_bytes(session, Some(row), line.as_bytes()))
+        self.metrics.stats.count_rejected(row);
+        Some(self.reply_with_error_line(session, Some(row), line.as_bytes()))
     }
 
     /// The error if the server's state currently forbids this command.
     #[inline]
-    pub(crate) fn why_not_now(&self, spec: &Spec) -> Option<&'static str> {
-        self.why_not_with(spec.flags)
+    pub(crate) fn server_state_error(&self, spec: &CommandSpec) -> Option<&'static str> {
+        self.server_state_error_for(spec.flags)
     }
 
     /// The error if the server's state currently forbids commands with these flags.
     #[inline]
-    pub(crate) fn why_not_with(&self, flags: Flags) -> Option<&'static str> {
-        let writes = flags.contains(Flags::WRITE);
-        if self.node_loads() && !flags.contains(Flags::LOADING) {
+    pub(crate) fn server_state_error_for(&self, flags: CommandFlags) -> Option<&'static str> {
+        let writes = flags.contains(CommandFlags::WRITE);
+        if self.is_node_loading() && !flags.contains(CommandFlags::LOADING) {
             return Some("LOADING Redis is loading the dataset in memory");
         }
-        if self.ongoing.pause.is_final() && writes {
+        if self.ongoing.pause.is_shutting_down() && writes {
             return Some("ERR the server is shutting down");
         }
         let replica = &self.config.replica;
-        if replica.of.is_empty() {
+        if replica.primary.is_empty() {
             return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
         }
-        let is_stale = self.refuses_stale_data() && !flags.contains(Flags::STALE);
+        let is_stale = self.refuses_stale_data() && !flags.contains(CommandFlags::STALE);
         if replica.is_read_only && writes {
             return Some("READONLY You can't write against a read only replica.");
         }
@@ -119,30 +128,30 @@ impl Core {
     #[inline]
     pub(crate) fn lacks_replicas(&self) -> bool {
         let replica = &self.config.replica;
-        replica.least > 0
-            && replica.of.is_empty()
-            && self.shared.replicas.good() < replica.least as usize
+        replica.min_replicas > 0
+            && replica.primary.is_empty()
+            && self.shared.replicas.good_count() < replica.min_replicas as usize
     }
 
     /// Whether this server is a replica that serves no data, because its link is down.
     #[inline]
     pub(crate) fn refuses_stale_data(&self) -> bool {
         let replica = &self.config.replica;
-        !replica.serves_stale && !replica.of.is_empty() && !self.shared.following.is_up()
+        !replica.serves_stale && !replica.primary.is_empty() && !self.shared.primary_link.is_up()
     }
 
     /// The error reply for a command that has waited and may no longer run. Permissions, slots or
     /// the server's role may have changed since it started.
-    pub(crate) fn why_refused_by_now(&mut self, index: u32, now: Now) -> Option<Vec<u8>> {
+    pub(crate) fn recheck_command(&mut self, index: u32, now: TurnTime) -> Option<Vec<u8>> {
         let fan_out = &self.ongoing.fan_outs[index as usize];
-        let (conn, terms, args) = (fan_out.conn, fan_out.terms, fan_out.args.clone());
-        let (row, args) = (table::row(terms.spec), args.as_args());
+        let (conn, meta, args) = (fan_out.conn, fan_out.meta, fan_out.args.clone());
+        let (row, args) = (table::row(meta.spec), args.as_args());
         let session = self.sessions.take(conn)?;
-        let line = match session.user.check(row, args, terms.db, self.shard.catalog()) {
-            Err(denied) => Some(self.denial(&session, row, args, denied, now)),
+        let line = match session.user.check(row, args, meta.db, self.shard.catalog()) {
+            Err(denied) => Some(self.denial_error(&session, row, args, denied, now)),
             Ok(()) => {
-                let obstacle = self.why_not_now(terms.spec).map(Error::Line);
-                let error = obstacle.or_else(|| self.admit_whole(terms.spec).err());
+                let state_error = self.server_state_error(meta.spec).map(Error::Line);
+                let error = state_error.or_else(|| self.admit_command(meta.spec).err());
                 error.map(|error| {
                     let mut line = String::new();
                     error.write(&mut line);
@@ -152,10 +161,10 @@ impl Core {
         };
         self.sessions.put_back(session);
         let line = line?;
-        self.metrics.stats.rejected_begun_call(row);
-        self.metrics.stats.error(Some(row), &line);
+        self.metrics.stats.count_rejected_after_start(row);
+        self.metrics.stats.count_error(Some(row), &line);
         let mut reply = Vec::new();
-        Reply::new(&mut reply, terms.protocol).error_bytes(&line);
+        Reply::new(&mut reply, meta.protocol).error_bytes(&line);
         Some(reply)
     }
 
@@ -163,47 +172,47 @@ impl Core {
     /// to other keys by now.
     pub(crate) fn is_still_allowed(&self, client: ConnId, index: u32) -> bool {
         let fan_out = &self.ongoing.fan_outs[index as usize];
-        let (terms, args) = (fan_out.terms, fan_out.args.as_args());
-        let session = self.sessions.get(client).filter(|session| session.is_limited);
+        let (meta, args) = (fan_out.meta, fan_out.args.as_args());
+        let session = self.sessions.get(client).filter(|session| session.is_restricted);
         session.is_none_or(|session| {
-            let row = table::row(terms.spec);
-            session.user.check(row, args, terms.db, self.shard.catalog()).is_ok()
+            let row = table::row(meta.spec);
+            session.user.check(row, args, meta.db, self.shard.catalog()).is_ok()
         })
     }
 
     /// Refuses a command for which the session's user has no permission.
     #[cold]
-    fn deny(
+    fn reject_denied(
         &mut self,
         session: &mut Session,
-        row: &Row,
+        row: &CommandRow,
         args: Args<'_>,
-        denied: Denied,
-        now: Now,
-    ) -> Flow {
-        if let Denied::Option(_) = denied {
-            self.metrics.stats.failed_call(row);
+        denied: AclDenial,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        if let AclDenial::Option(_) = denied {
+            self.metrics.stats.count_failed(row);
         } else {
-            self.metrics.stats.rejected_call(row);
+            self.metrics.stats.count_rejected(row);
         }
-        let line = self.denial(session, row, args, denied, now);
-        self.refuse_bytes(session, Some(row), &line)
+        let line = self.denial_error(session, row, args, denied, now);
+        self.reply_with_error_line(session, Some(row), &line)
     }
 
     /// Builds the error line for a denied command, and records the denial in the ACL log.
-    fn denial(
+    fn denial_error(
         &mut self,
         session: &Session,
-        row: &Row,
+        row: &CommandRow,
         args: Args<'_>,
-        denied: Denied,
-        now: Now,
+        denied: AclDenial,
+        now: TurnTime,
     ) -> Vec<u8> {
         let name = session.user.name().to_vec();
         let command = row.spec.name.as_bytes();
         let database;
         let (reason, object, line) = match denied {
-            Denied::Command => {
+            AclDenial::Command => {
                 let line = [
                     b"NOPERM User ",
                     &name[..],
@@ -211,76 +220,96 @@ impl Core {
                     command,
                     b"' command",
                 ];
-                (Reason::Command, command, line.concat())
+                (DenialReason::Command, command, line.concat())
             }
-            Denied::Database(db) => {
+            AclDenial::Database(db) => {
                 database = db.map_or_else(|| "all".to_owned(), |db| db.to_string());
                 let line = b"NOPERM No permissions to access a database".to_vec();
-                (Reason::Database, database.as_bytes(), line)
+                (DenialReason::Database, database.as_bytes(), line)
             }
-            Denied::Key(index) => {
-                (Reason::Key, &args[index], b"NOPERM No permissions to access a key".to_vec())
+            AclDenial::Key(index) => {
+                (DenialReason::Key, &args[index], b"NOPERM No permissions to access a key".to_vec())
             }
-            Denied::Index => {
+            AclDenial::Index => {
                 let line = b"NOPERM User does not have the required permissions to query the index";
-                let place = match row.spec.indexes {
-                    Indexes::Named([.., last]) => *last,
+                let arg_index = match row.spec.indexes {
+                    IndexAccess::Named([.., last]) => *last,
                     _ => 1,
                 };
-                (Reason::Key, &args[place], line.to_vec())
+                (DenialReason::Key, &args[arg_index], line.to_vec())
             }
-            Denied::Channel(index) => (
-                Reason::Channel,
+            AclDenial::Channel(index) => (
+                DenialReason::Channel,
                 &args[index],
                 b"NOPERM No permissions to access a channel".to_vec(),
             ),
-            Denied::Option(option) => {
+            AclDenial::Option(option) => {
                 let line = format!(
                     "ERR {option} option of SORT denied due to insufficient ACL permissions."
                 );
                 return line.into_bytes();
             }
         };
-        self.note_denied(session, row.spec, reason, [object, &name], now);
+        self.log_denial(session, row.spec, reason, [object, &name], now);
         line
     }
 
-    pub(crate) fn refuse(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
-        self.metrics.stats.rejected_call(row);
-        self.error(session, row, error)
+    pub(crate) fn reject_command(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        error: Error,
+    ) -> DispatchFlow {
+        self.metrics.stats.count_rejected(row);
+        self.reply_with_error(session, row, error)
     }
 
     /// Refuses a started command for lack of memory. It also counts as a call.
-    pub(crate) fn refuse_begun(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
-        self.metrics.stats.rejected_begun_call(row);
-        self.error(session, row, error)
+    pub(crate) fn reject_started_command(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        error: Error,
+    ) -> DispatchFlow {
+        self.metrics.stats.count_rejected_after_start(row);
+        self.reply_with_error(session, row, error)
     }
 
     /// Replies with the error that a command failed with.
-    pub(crate) fn fail(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
-        self.metrics.stats.failed_call(row);
-        self.error(session, row, error)
-    }
-
-    fn error(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
-        let mut line = String::new();
-        error.write(&mut line);
-        self.refuse_bytes(session, Some(row), line.as_bytes())
-    }
-
-    pub(crate) fn refuse_bytes(
+    pub(crate) fn fail_command(
         &mut self,
         session: &mut Session,
-        row: Option<&Row>,
+        row: &CommandRow,
+        error: Error,
+    ) -> DispatchFlow {
+        self.metrics.stats.count_failed(row);
+        self.reply_with_error(session, row, error)
+    }
+
+    fn reply_with_error(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        error: Error,
+    ) -> DispatchFlow {
+        let mut line = String::new();
+        error.write(&mut line);
+        self.reply_with_error_line(session, Some(row), line.as_bytes())
+    }
+
+    pub(crate) fn reply_with_error_line(
+        &mut self,
+        session: &mut Session,
+        row: Option<&CommandRow>,
         line: &[u8],
-    ) -> Flow {
-        session.spoil_transaction();
-        self.metrics.stats.error(row, line);
+    ) -> DispatchFlow {
+        session.flag_transaction_dirty();
+        self.metrics.stats.count_error(row, line);
         let protocol = session.protocol;
-        session.replies.now(|out| {
+        session.replies.write_ready(|out| {
             Reply::new(out, protocol).error_bytes(line);
             None
         });
-        Flow::Next
+        DispatchFlow::Next
     }
 }

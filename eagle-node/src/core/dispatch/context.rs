@@ -3,52 +3,52 @@
 use eagle_resp::{Args, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
-    dash::Hashed,
-    memory::free_space::PartBytes,
+    dash::HashedKey,
+    memory::free_space::WriteSize,
     shard::hash_key,
-    spec::Spec,
+    spec::CommandSpec,
 };
 
 use crate::{
-    core::{cluster::redirect::SlotCheck, durability::commit_gate::Level},
-    origin::{CoreId, Now},
-    table::Found,
+    core::{cluster::redirect::SlotCheck, durability::commit_gate::DurabilityLevel},
+    origin::{CoreId, TurnTime},
+    table::FoundCommand,
 };
 
 /// A decoded request's command, first key and owning core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DecodedRequest {
-    pub(crate) found: Found,
-    pub(crate) key: Option<Hashed>,
+    pub(crate) lookup: FoundCommand,
+    pub(crate) key: Option<HashedKey>,
     pub(crate) owner: CoreId,
 }
 
 /// Whether dispatch can continue with the connection's next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
+pub(crate) enum DispatchFlow {
     /// Continue.
     Next,
     /// Stop: this request ends the batch.
     Stop,
     /// Stop: this request is restarted once its keys are locked.
-    Again,
+    Restart,
     /// Stop for this turn: the replies have used up the connection's quota.
-    Full,
+    QuotaExhausted,
     /// Stop: this request was not started.
     Wait,
 }
 
 /// The request metadata, which travels with a command to other cores.
 #[derive(Clone, Copy, Debug)]
-pub struct Terms {
+pub struct RequestMeta {
     /// The command's spec.
-    pub spec: &'static Spec,
+    pub spec: &'static CommandSpec,
     /// The connection's database.
     pub db: DbId,
     /// The connection's protocol.
     pub protocol: Protocol,
     /// Slot and hash of the first key.
-    pub key: Option<Hashed>,
+    pub key: Option<HashedKey>,
     /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
     pub no_touch: bool,
     /// It is a step of a write command, so a missing key does not count as a miss.
@@ -57,7 +57,7 @@ pub struct Terms {
     /// memory.
     pub is_speculative: bool,
     /// The client caches the keys that the command reads (`CLIENT TRACKING`).
-    pub tracks: bool,
+    pub is_tracked: bool,
     /// Another server has already executed it, and everything before it. Expired keys still count
     /// as present.
     pub is_replayed: bool,
@@ -66,24 +66,24 @@ pub struct Terms {
     /// When its transaction or script started, or 0. Keys do not expire while that runs.
     pub as_of: UnixMs,
     /// How durable the reply must be.
-    pub level: Level,
+    pub level: DurabilityLevel,
     /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
     /// The configuration version under which its permissions were checked.
-    pub allowed_in: u32,
+    pub acl_version: u32,
     /// For a lock request: an estimate of what the command will write on that shard.
-    pub part: PartBytes,
+    pub write_estimate: WriteSize,
 }
 
-impl Terms {
+impl RequestMeta {
     /// The time against which it checks key expiry.
     #[inline]
-    pub(crate) fn time(&self, now: Now) -> Now {
-        if self.as_of == UnixMs(0) { now } else { Now { unix: self.as_of, ..now } }
+    pub(crate) fn effective_time(&self, now: TurnTime) -> TurnTime {
+        if self.as_of == UnixMs(0) { now } else { TurnTime { unix: self.as_of, ..now } }
     }
 
     /// The metadata of a keyless command whose reply waits for no commit.
-    pub(crate) fn plain(spec: &'static Spec, db: DbId, protocol: Protocol) -> Self {
+    pub(crate) fn plain(spec: &'static CommandSpec, db: DbId, protocol: Protocol) -> Self {
         Self {
             spec,
             db,
@@ -95,11 +95,11 @@ impl Terms {
             as_of: UnixMs(0),
             is_step: false,
             is_speculative: false,
-            tracks: false,
-            level: Level::Written,
-            slot_check: SlotCheck::Free,
-            allowed_in: 0,
-            part: PartBytes::default(),
+            is_tracked: false,
+            level: DurabilityLevel::Written,
+            slot_check: SlotCheck::Unchecked,
+            acl_version: 0,
+            write_estimate: WriteSize::default(),
         }
     }
 }
@@ -107,18 +107,18 @@ impl Terms {
 /// A request with everything that [`crate::core::Core::execute`] needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestContext<'a> {
-    pub terms: Terms,
+    pub meta: RequestMeta,
     pub args: Args<'a>,
     /// The maximum size of its reply, in bytes.
-    pub room: usize,
-    pub now: Now,
+    pub reply_max: usize,
+    pub now: TurnTime,
 }
 
 impl RequestContext<'_> {
     /// The hashes of its keys. The first is already known.
-    pub(crate) fn hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
-        let mut first = self.terms.key;
-        self.terms.spec.key_indices(self.args).map(move |index| {
+    pub(crate) fn key_hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
+        let mut first = self.meta.key;
+        self.meta.spec.key_indices(self.args).map(move |index| {
             let hashed = first.take().unwrap_or_else(|| hash_key(seed, &self.args[index]));
             hashed.hash.raw()
         })

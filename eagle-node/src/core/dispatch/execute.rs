@@ -1,23 +1,23 @@
 //! Executes a command on the core's own shard, and determines the durable position that its reply
 //! waits for.
 
-use eagle_pmem::Position;
-use eagle_resp::{Outlet, Reply};
+use eagle_pmem::LogPosition;
+use eagle_resp::{Reply, ReplySink};
 use eagle_shard::{
     call::Call,
-    command::list::pass::waits_for_one,
+    command::list::lmove::blocks_for_one_item,
     error::Error,
-    shard::{Manner, Shard},
-    spec::{Flags, Spec, Traits},
+    shard::{ExecOptions, Shard},
+    spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 
 use crate::{
     core::{
         Core,
-        connection::{Session, replies::Mute},
-        dispatch::context::{RequestContext, Terms},
+        connection::{Session, replies::MuteMode},
+        dispatch::context::{RequestContext, RequestMeta},
         durability::commit_gate::DurablePosition,
-        metrics::latency_events::Event,
+        metrics::latency_events::LatencyEvent,
         rpc::{
             events::ClientId,
             message::{RequestId, RequestKind},
@@ -28,99 +28,103 @@ use crate::{
 
 /// The result of a command that produced a reply.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Executed {
+pub(crate) struct ExecOutcome {
     /// The reply waits until this is durable.
     pub(crate) durable_position: Option<DurablePosition>,
     /// The command found no data, and its client will block for this many milliseconds; 0 means
     /// forever.
-    pub(crate) waits_ms: Option<u64>,
+    pub(crate) block_ms: Option<u64>,
 }
 
 /// Why a command has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoReply {
     /// The reply exceeded the output limit. The command's changes remain.
-    Cut,
+    Truncated,
     /// The command was not executed. It waits for memory, or for space in the pool.
-    Waits,
+    Stalled,
     /// The command was not executed. It is slow, and must run on another thread.
-    Offloads,
+    NeedsOffload,
 }
 
 /// The client for which a shard executes a command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct CommandCaller {
     /// `None`: the node itself executes the command.
     client: Option<ClientId>,
     /// The command belongs to a transaction, which is replicated as a whole.
-    is_of_transaction: bool,
+    in_transaction: bool,
 }
 
-impl Caller {
+impl CommandCaller {
     /// The node itself.
-    pub(crate) const NODE: Self = Self { client: None, is_of_transaction: false };
+    pub(crate) const NODE: Self = Self { client: None, in_transaction: false };
 
     /// A client, and whether its command belongs to a transaction.
     #[inline]
-    pub(crate) fn of(client: ClientId, is_of_transaction: bool) -> Self {
-        Self { client: Some(client), is_of_transaction }
+    pub(crate) fn new(client: ClientId, in_transaction: bool) -> Self {
+        Self { client: Some(client), in_transaction }
     }
 }
 
 impl Core {
     /// Executes a command on this core's shard for a session.
     #[inline]
-    pub(crate) fn execute_for(&mut self, session: &mut Session, context: &RequestContext<'_>) {
-        if self.may_send_at_once(session, context) {
-            self.execute_sending(session, context);
+    pub(crate) fn execute_for_session(
+        &mut self,
+        session: &mut Session,
+        context: &RequestContext<'_>,
+    ) {
+        if self.can_send_directly(session, context) {
+            self.execute_with_direct_send(session, context);
         } else {
-            self.execute_with(session, context, None);
+            self.execute_with_sink(session, context, None);
         }
     }
 
     /// The same, with an optional socket for sending the reply directly.
     #[inline]
-    pub(crate) fn execute_with(
+    pub(crate) fn execute_with_sink(
         &mut self,
         session: &mut Session,
         context: &RequestContext<'_>,
-        outlet: Option<&mut dyn Outlet>,
+        sink: Option<&mut dyn ReplySink>,
     ) {
-        let (mute, mut unsent) = (session.replies.next_mute(), None);
-        let is_of_transaction = session.keys_are_locked();
-        let caller = Caller::of((self.id, session.conn), is_of_transaction);
-        session.replies.now(|out| {
+        let (mute, mut no_reply) = (session.replies.next_mute(), None);
+        let in_transaction = session.keys_are_locked();
+        let caller = CommandCaller::new((self.id, session.conn), in_transaction);
+        session.replies.write_ready(|out| {
             // The transaction was admitted when it started.
-            let executed = self.execute_to(caller, context, !is_of_transaction, out, outlet);
-            executed.map_err(|why| unsent = Some(why)).unwrap_or_default().durable_position
+            let executed = self.admit_and_execute(caller, context, !in_transaction, out, sink);
+            executed.map_err(|reason| no_reply = Some(reason)).unwrap_or_default().durable_position
         });
-        match unsent {
+        match no_reply {
             None => {}
-            Some(NoReply::Cut) => self.heed_cut(session, mute != Mute::Off),
-            Some(NoReply::Waits) => {
-                session.replies.mute_next(mute);
-                self.wait_here(session, context);
+            Some(NoReply::Truncated) => self.handle_truncated_reply(session, mute != MuteMode::Off),
+            Some(NoReply::Stalled) => {
+                session.replies.restore_mute(mute);
+                self.queue_locally(session, context);
             }
-            Some(NoReply::Offloads) => {
-                session.replies.mute_next(mute);
-                self.offload_here(session, context);
+            Some(NoReply::NeedsOffload) => {
+                session.replies.restore_mute(mute);
+                self.offload_local(session, context);
             }
         }
-        if !is_of_transaction && self.may_serve() {
-            self.serve_ready(context.now);
+        if !in_transaction && self.can_serve_blocked() {
+            self.serve_ready_keys(context.now);
         }
     }
 
     /// Queues a command for this core's shard as if its keys were locked.
     #[cold]
-    fn wait_here(&mut self, session: &mut Session, context: &RequestContext<'_>) {
-        let request = Self::keep_place(session, context);
+    fn queue_locally(&mut self, session: &mut Session, context: &RequestContext<'_>) {
+        let request = Self::reserve_reply_slot(session, context);
         let request_id = RequestId::Reply { conn: session.conn, request };
         self.wait_for_keys(
             self.id,
             request_id,
             session.conn,
-            RequestKind::of_single(context),
+            RequestKind::for_standalone(context),
             context,
         );
     }
@@ -133,171 +137,183 @@ impl Core {
     /// There is no reply, and `out` is unchanged.
     pub(crate) fn execute(
         &mut self,
-        caller: Caller,
+        caller: CommandCaller,
         context: &RequestContext<'_>,
         refusable: bool,
         out: &mut Vec<u8>,
-    ) -> Result<Executed, NoReply> {
-        self.execute_to(caller, context, refusable, out, None)
+    ) -> Result<ExecOutcome, NoReply> {
+        self.admit_and_execute(caller, context, refusable, out, None)
     }
 
     #[inline]
-    fn execute_to(
+    fn admit_and_execute(
         &mut self,
-        caller: Caller,
+        caller: CommandCaller,
         context: &RequestContext<'_>,
         refusable: bool,
         out: &mut Vec<u8>,
-        outlet: Option<&mut dyn Outlet>,
-    ) -> Result<Executed, NoReply> {
-        let writes = context.terms.spec.writes();
-        self.ongoing.keyspace_events.by = caller.client;
-        if let Some(why) = self.why_nothing_is_written()
-            && (writes || self.position_of_reading(context).is_some())
+        sink: Option<&mut dyn ReplySink>,
+    ) -> Result<ExecOutcome, NoReply> {
+        let writes = context.meta.spec.writes();
+        self.ongoing.keyspace_events.current_client = caller.client;
+        if let Some(reason) = self.storage_error()
+            && (writes || self.read_position(context).is_some())
         {
-            self.refuse_part(context, refusable, why, out);
-            return Ok(Executed::default());
+            self.reject_unwritable(context, refusable, reason, out);
+            return Ok(ExecOutcome::default());
         }
-        if context.terms.spec.flags.contains(Flags::DENYOOM) {
+        if context.meta.spec.flags.contains(CommandFlags::DENYOOM) {
             match self.admit_timed(context) {
                 Err(error) if refusable => {
-                    self.reject(context, error, out);
-                    return Ok(Executed::default());
+                    self.write_rejection(context, error, out);
+                    return Ok(ExecOutcome::default());
                 }
                 Ok(()) if refusable && self.waits_for_memory(context.now) => {
-                    return Err(NoReply::Waits);
+                    return Err(NoReply::Stalled);
                 }
                 _ => {}
             }
         }
-        self.execute_admitted(caller, context, refusable, out, outlet, Shard::execute_as)
+        self.execute_admitted(caller, context, refusable, out, sink, Shard::execute_with)
     }
 
     /// Executes an admitted command. `run` performs the call on the shard.
     #[inline]
     pub(crate) fn execute_admitted(
         &mut self,
-        caller: Caller,
+        caller: CommandCaller,
         context: &RequestContext<'_>,
         refusable: bool,
         out: &mut Vec<u8>,
-        outlet: Option<&mut dyn Outlet>,
-        run: impl FnOnce(&mut Shard, &mut Call<'_>, Manner) -> Option<u64>,
-    ) -> Result<Executed, NoReply> {
+        sink: Option<&mut dyn ReplySink>,
+        run: impl FnOnce(&mut Shard, &mut Call<'_>, ExecOptions) -> Option<u64>,
+    ) -> Result<ExecOutcome, NoReply> {
         let mut call = Call {
-            spec: context.terms.spec,
+            spec: context.meta.spec,
             args: context.args,
-            db: context.terms.db,
+            db: context.meta.db,
             now: context.now.unix,
-            first: context.terms.key,
-            reply: Reply::within(out, context.terms.protocol, context.room),
+            first: context.meta.key,
+            reply: Reply::with_limit(out, context.meta.protocol, context.reply_max),
         };
-        call.reply.outlet = outlet.map(|outlet| outlet as &mut dyn Outlet);
-        let begin = call.reply.out.len();
-        let manner = self.manner_of(context, refusable);
-        let transaction = self.begin_command(caller.client, context.terms.spec);
-        if let Some(client) = caller.client.filter(|_| caller.is_of_transaction)
-            && context.terms.spec.writes()
-            && self.ongoing.space.is_kept()
+        call.reply.sink = sink.map(|sink| sink as &mut dyn ReplySink);
+        let reply_start = call.reply.out.len();
+        let options = self.exec_options(context, refusable);
+        let transaction = self.begin_command(caller.client, context.meta.spec);
+        if let Some(client) = caller.client.filter(|_| caller.in_transaction)
+            && context.meta.spec.writes()
+            && self.ongoing.write_stall.has_reservations()
         {
-            self.use_kept_room(client, context);
+            self.use_reserved_space(client, context);
         }
-        let waits_ms = run(&mut self.shard, &mut call, manner);
-        self.shard.is_promised = false;
+        let block_ms = run(&mut self.shard, &mut call, options);
+        self.shard.is_space_reserved = false;
         self.end_command(transaction);
         if self.shard.has_changes() {
-            let reply = if call.reply.is_cut() { &[][..] } else { &call.reply.out[begin..] };
-            self.follow_changes(caller, context, reply);
+            let reply =
+                if call.reply.is_truncated() { &[][..] } else { &call.reply.out[reply_start..] };
+            self.publish_command_changes(caller, context, reply);
         }
-        if context.terms.tracks {
-            self.note_copies(context);
+        if context.meta.is_tracked {
+            self.track_read_keys(context);
         }
-        if !refusable && waits_ms.is_some() && waits_for_one(context.terms.spec) {
+        if !refusable && block_ms.is_some() && blocks_for_one_item(context.meta.spec) {
             // A BLMOVE that may not block replies differently from one that times out.
-            call.reply.out.truncate(begin);
+            call.reply.out.truncate(reply_start);
             call.reply.null();
         }
-        let mut unsent = call.reply.is_cut().then_some(NoReply::Cut);
-        if out.get(begin) == Some(&b'-') {
-            let is_full = manner.is_patient && out[begin..].starts_with(b"-OOM");
+        let mut no_reply = call.reply.is_truncated().then_some(NoReply::Truncated);
+        if out.get(reply_start) == Some(&b'-') {
+            let is_full = options.can_wait && out[reply_start..].starts_with(b"-OOM");
             if self.shard.wants_offload() {
-                unsent = Some(NoReply::Offloads);
+                no_reply = Some(NoReply::NeedsOffload);
             } else if is_full && self.waits_for_space(context.now) {
-                unsent = Some(NoReply::Waits);
+                no_reply = Some(NoReply::Stalled);
             } else {
-                self.count_failure(context.terms.spec, &out[begin + 1..]);
+                self.count_failure(context.meta.spec, &out[reply_start + 1..]);
             }
         }
-        if unsent.is_some() {
-            out.truncate(begin);
+        if no_reply.is_some() {
+            out.truncate(reply_start);
         }
-        let durable_position = match self.durability.gate.waits() {
-            true => self.position_of(context, transaction.is_some()),
+        let durable_position = match self.durability.gate.is_active() {
+            true => self.reply_position(context, transaction.is_some()),
             false => None,
         };
-        unsent.map_or(Ok(Executed { durable_position, waits_ms }), Err)
+        no_reply.map_or(Ok(ExecOutcome { durable_position, block_ms }), Err)
     }
 
     /// The shard's execution options for a command.
     #[inline]
-    pub(crate) fn manner_of(&self, context: &RequestContext<'_>, refusable: bool) -> Manner {
-        let Terms { spec, no_touch, is_replayed, is_step, .. } = context.terms;
+    pub(crate) fn exec_options(
+        &self,
+        context: &RequestContext<'_>,
+        refusable: bool,
+    ) -> ExecOptions {
+        let RequestMeta { spec, no_touch, is_replayed, is_step, .. } = context.meta;
         let writes = spec.writes();
-        Manner {
-            touches: (!no_touch || spec.traits.contains(Traits::ALWAYS_TOUCHES))
+        ExecOptions {
+            touches_keys: (!no_touch || spec.traits.contains(CommandTraits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
             // A replica removes no expired keys: its primary decides which have expired.
-            removes: writes || is_replayed || self.may_remove(spec),
-            replays: is_replayed,
-            misses: !is_step,
-            is_patient: refusable && self.ongoing.space.may_come() && !self.shard.has_arrived(),
+            removes_expired: writes || is_replayed || self.may_remove_expired(spec),
+            is_replicated: is_replayed,
+            counts_misses: !is_step,
+            can_wait: refusable
+                && self.ongoing.write_stall.may_wait()
+                && !self.shard.has_incoming_string(),
             may_offload: refusable,
         }
     }
 
     /// Refuses a command, or this core's part of it, because storage cannot be written now.
     #[cold]
-    fn refuse_part(
+    fn reject_unwritable(
         &mut self,
         context: &RequestContext<'_>,
         refusable: bool,
-        why: &'static str,
+        reason: &'static str,
         out: &mut Vec<u8>,
     ) {
         // Each core refuses its own part of a keyless command.
-        if refusable && !context.terms.spec.keys.is_empty() {
-            self.reject(context, Error::Line(why), out);
+        if refusable && !context.meta.spec.keys.is_empty() {
+            self.write_rejection(context, Error::Line(reason), out);
         } else {
-            Reply::new(out, context.terms.protocol).error_line(why);
+            Reply::new(out, context.meta.protocol).error_line(reason);
         }
     }
 
     /// Propagates a command's changes to replicas and clients.
     #[inline]
-    fn follow_changes(&mut self, caller: Caller, context: &RequestContext<'_>, reply: &[u8]) {
-        if !context.terms.is_replayed && self.is_writable_replica() {
-            self.note_own_keys();
+    fn publish_command_changes(
+        &mut self,
+        caller: CommandCaller,
+        context: &RequestContext<'_>,
+        reply: &[u8],
+    ) {
+        if !context.meta.is_replayed && self.is_writable_replica() {
+            self.record_replica_local_keys();
         }
-        let transaction = caller.client.filter(|_| caller.is_of_transaction);
+        let transaction = caller.client.filter(|_| caller.in_transaction);
         self.propagate(Some((context, reply)), transaction);
-        self.pass_changes_on();
+        self.notify_changes();
     }
 
     /// The durable position that the reply to an executed command waits for.
     #[inline]
-    fn position_of(
+    fn reply_position(
         &mut self,
         context: &RequestContext<'_>,
-        is_marked: bool,
+        in_log_transaction: bool,
     ) -> Option<DurablePosition> {
-        let durable_position = if context.terms.spec.writes() {
-            self.note_written(context);
+        let durable_position = if context.meta.spec.writes() {
+            self.mark_keys_dirty(context);
             // The last record of a transaction carries the durable position for all of it.
-            let copied = self.durability.gate.copies.promise();
-            let position = DurablePosition::new(self.shard.position(), context.terms.level);
-            (!is_marked).then_some(DurablePosition { copied, ..position })
+            let replicated = self.durability.gate.replicas.require_batch();
+            let position = DurablePosition::new(self.shard.position(), context.meta.level);
+            (!in_log_transaction).then_some(DurablePosition { replicated, ..position })
         } else {
-            self.position_of_reading(context)
+            self.read_position(context)
         };
         if let Some(durable_position) = durable_position {
             self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
@@ -307,21 +323,21 @@ impl Core {
 
     /// Whether a read command removes the expired keys that it encounters.
     #[inline]
-    fn may_remove(&self, spec: &Spec) -> bool {
+    fn may_remove_expired(&self, spec: &CommandSpec) -> bool {
         // A keyless command does not check locks.
         let is_guarded = self.ongoing.transactions.has_joined() && spec.keys.is_empty();
-        self.ongoing.pause.now().is_none() && !self.keeps_expired && !is_guarded
+        self.ongoing.pause.mode().is_none() && !self.keeps_expired && !is_guarded
     }
 
     /// The error line for clients if storage cannot be written now.
     #[inline]
-    pub(crate) fn why_nothing_is_written(&self) -> Option<&'static str> {
+    pub(crate) fn storage_error(&self) -> Option<&'static str> {
         const FAILED: &str = "MISCONF The disk has reported an error. Writes, and reads of data \
                               that was not saved, are refused until the server is restarted. See \
                               its log.";
         const NO_SPACE: &str = "MISCONF The disk is full. Writes, and reads of data that was not \
                                 saved, are refused until there is space.";
-        match (self.durability.gate.failed(), self.durability.storage.starves) {
+        match (self.durability.gate.has_failed(), self.durability.storage.is_disk_full) {
             (false, false) => None,
             (true, _) => Some(FAILED),
             (false, true) => Some(NO_SPACE),
@@ -334,12 +350,12 @@ impl Core {
         if self.config.memory_limit() == 0 || self.config.latency_threshold_ms == 0 {
             return self.admit(bytes);
         }
-        let (evicted, begun_ns) = (self.shard.stats.evicted, self.metrics.samples.now_ns());
+        let (evicted, start_ns) = (self.shard.stats.evicted, self.metrics.samples.now_ns());
         let admitted = self.admit(bytes);
         if self.shard.stats.evicted > evicted {
-            self.note_latency_event(
-                Event::EvictionCycle,
-                (self.metrics.samples.now_ns() - begun_ns) / 1000,
+            self.record_latency_event(
+                LatencyEvent::EvictionCycle,
+                (self.metrics.samples.now_ns() - start_ns) / 1000,
                 context.now,
             );
         }
@@ -348,72 +364,73 @@ impl Core {
 
     /// Replies with an error to a command that was not started.
     #[cold]
-    fn reject(&mut self, context: &RequestContext<'_>, error: Error, out: &mut Vec<u8>) {
+    fn write_rejection(&mut self, context: &RequestContext<'_>, error: Error, out: &mut Vec<u8>) {
         let mut line = String::new();
         error.write(&mut line);
-        if let Some(row) = table::find_named(context.terms.spec.name.as_bytes()) {
-            self.metrics.stats.rejected_begun_call(row);
-            self.metrics.stats.error(Some(row), &line);
+        if let Some(row) = table::find_named(context.meta.spec.name.as_bytes()) {
+            self.metrics.stats.count_rejected_after_start(row);
+            self.metrics.stats.count_error(Some(row), &line);
         }
-        Reply::new(out, context.terms.protocol).error_line(&line);
+        Reply::new(out, context.meta.protocol).error_line(&line);
     }
 
     #[cold]
-    pub(crate) fn count_failure(&mut self, spec: &Spec, line: &[u8]) {
+    pub(crate) fn count_failure(&mut self, spec: &CommandSpec, line: &[u8]) {
         // The internal requests between cores are not in the command table.
         if let Some(row) = table::find_named(spec.name.as_bytes()) {
-            self.metrics.stats.failed_call(row);
-            self.metrics.stats.error(Some(row), line);
+            self.metrics.stats.count_failed(row);
+            self.metrics.stats.count_error(Some(row), line);
         }
     }
 
-    fn note_written(&mut self, context: &RequestContext<'_>) {
-        if context.terms.spec.keys.is_empty() {
-            self.durability.gate.wrote_all();
+    fn mark_keys_dirty(&mut self, context: &RequestContext<'_>) {
+        if context.meta.spec.keys.is_empty() {
+            self.durability.gate.mark_all_dirty();
         }
         let (seed, gate) = (self.hash_seed, &mut self.durability.gate);
-        context.hashes(seed).for_each(|hash| gate.wrote(hash));
+        context.key_hashes(seed).for_each(|hash| gate.mark_dirty(hash));
     }
 
     /// The durable position that a reply waits for if it exposes these keys. The data must be as
     /// durable as the connection requires.
-    pub(crate) fn position_of_reading(
-        &self,
-        context: &RequestContext<'_>,
-    ) -> Option<DurablePosition> {
-        let level = context.terms.level;
-        if self.durability.gate.copies.is_on() {
-            return self.position_with_copies(context);
+    pub(crate) fn read_position(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
+        let level = context.meta.level;
+        if self.durability.gate.replicas.is_on() {
+            return self.read_position_with_replicas(context);
         }
-        self.position_on_storage(context).map(|position| DurablePosition::new(position, level))
+        self.read_log_position(context).map(|position| DurablePosition::new(position, level))
     }
 
     /// The same in a cluster with replicas.
     #[cold]
-    fn position_with_copies(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
-        let reads_all = context.terms.spec.keys.is_empty();
-        let copied = self.durability.gate.copies.shows(context.hashes(self.hash_seed), reads_all);
-        let position = self.position_on_storage(context);
-        let start = Position::from_raw(0);
-        (copied > 0 || position.is_some()).then(|| {
+    fn read_position_with_replicas(&self, context: &RequestContext<'_>) -> Option<DurablePosition> {
+        let reads_all = context.meta.spec.keys.is_empty();
+        let replicated = self
+            .durability
+            .gate
+            .replicas
+            .batch_for_read(context.key_hashes(self.hash_seed), reads_all);
+        let position = self.read_log_position(context);
+        let start = LogPosition::from_raw(0);
+        (replicated > 0 || position.is_some()).then(|| {
             let position = position.unwrap_or(start);
-            DurablePosition { position, level: context.terms.level, copied }
+            DurablePosition { position, level: context.meta.level, replicated }
         })
     }
 
     /// The log position that a reply waits for if it exposes these keys.
-    fn position_on_storage(&self, context: &RequestContext<'_>) -> Option<Position> {
-        let level = context.terms.level;
-        if !self.durability.gate.dirty(level) {
+    fn read_log_position(&self, context: &RequestContext<'_>) -> Option<LogPosition> {
+        let level = context.meta.level;
+        if !self.durability.gate.is_dirty(level) {
             return None;
         }
         let now = self.shard.position();
-        if context.terms.spec.keys.is_empty() {
-            self.durability.gate.shows_any(level, now)
+        if context.meta.spec.keys.is_empty() {
+            self.durability.gate.any_dirty_position(level, now)
         } else {
             context
-                .hashes(self.hash_seed)
-                .filter_map(|hash| self.durability.gate.shows(hash, level, now))
+                .key_hashes(self.hash_seed)
+                .filter_map(|hash| self.durability.gate.dirty_position(hash, level, now))
                 .max()
         }
     }

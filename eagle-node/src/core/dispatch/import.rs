@@ -7,10 +7,10 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{Flow, RequestContext},
+        dispatch::context::{DispatchFlow, RequestContext},
     },
     origin::CoreId,
-    table::Row,
+    table::CommandRow,
 };
 
 impl Core {
@@ -21,8 +21,8 @@ impl Core {
         session: &mut Session,
         context: RequestContext<'_>,
         owner: CoreId,
-        row: &'static Row,
-    ) -> Flow {
+        row: &'static CommandRow,
+    ) -> DispatchFlow {
         let values = context.args.len() - 4;
         let error = match session.fieldsets.get(&context.args[3]) {
             None => "ERR no such fieldset",
@@ -31,9 +31,9 @@ impl Core {
                 let names = fields.iter().map(|field| &**field);
                 let args: OwnedArgs = context.args.iter().chain(names).collect();
                 let context = RequestContext { args: args.as_args(), ..context };
-                return self.data_command(session, context, owner);
+                return self.run_data_command(session, context, owner);
             }
         };
-        self.fail(session, row, Error::Line(error))
+        self.fail_command(session, row, Error::Line(error))
     }
 }

@@ -2,59 +2,60 @@
 
 use super::Core;
 use crate::{
-    core::connection::{Ending, Halt, Session, table::session_in},
-    origin::{ConnId, Now},
+    core::connection::{CloseState, Session, StopReason, table::find_session},
+    origin::{ConnId, TurnTime},
 };
 
 impl Core {
-    pub(crate) fn received(&mut self, conn: ConnId, bytes: &mut [u8], now: Now) {
-        if self.draining && !self.sessions.get_mut(conn).is_some_and(|session| session.is_of_node())
+    pub(crate) fn on_received(&mut self, conn: ConnId, bytes: &mut [u8], now: TurnTime) {
+        if self.draining
+            && !self.sessions.get_mut(conn).is_some_and(|session| session.is_internal())
         {
             // The connection closes with the node. Otherwise busy clients would prevent the
             // shutdown. Internal sessions still complete their commands.
             return;
         }
         if self.slots.is_some() {
-            self.follow_cluster(now);
+            self.update_cluster_view(now);
         }
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
         self.count_input(&mut session, bytes.len(), now);
-        if session.ending == Ending::Open {
+        if session.close_state == CloseState::Open {
             if session.is_in_transaction() || session.input.needs_more_than(bytes.len()) {
                 // The transaction must complete first, or a partial request needs more bytes.
                 session.input.extend(bytes);
-                self.follow_value(&mut session);
-            } else if session.runs() && self.puts_off(bytes.len()) {
-                if !self.begins_with_value(&mut session, bytes) {
+                self.stream_pending_value(&mut session);
+            } else if session.is_runnable() && self.should_defer_input(bytes.len()) {
+                if !self.try_start_streaming(&mut session, bytes) {
                     session.input.extend(bytes);
-                    self.more(&mut session, true);
+                    self.add_to_backlog_if(&mut session, true);
                 }
-            } else if session.input.is_empty() && session.runs() {
-                let ran = self.run(&mut session, bytes, 0, now);
-                if let Some(lent) = self.ongoing.lent.take() {
-                    self.hand_over(lent, bytes.to_vec(), bytes.len());
+            } else if session.input.is_empty() && session.is_runnable() {
+                let progress = self.run_requests(&mut session, bytes, 0, now);
+                if let Some(lent) = self.ongoing.lent_args.take() {
+                    self.transfer_input(lent, bytes.to_vec(), bytes.len());
                 }
-                if session.ending == Ending::Open {
-                    session.input.extend(&bytes[ran.done..]);
-                    session.input.expect(ran.need);
-                    self.follow_value(&mut session);
+                if session.close_state == CloseState::Open {
+                    session.input.extend(&bytes[progress.consumed..]);
+                    session.input.set_needed(progress.need);
+                    self.stream_pending_value(&mut session);
                 }
-                self.more(&mut session, ran.more);
+                self.add_to_backlog_if(&mut session, progress.has_more);
             } else {
                 session.input.extend(bytes);
-                if session.runs() && !session.backlogged {
+                if session.is_runnable() && !session.backlogged {
                     self.run_input(&mut session, now);
                 }
             }
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
-        self.note_client_growth(conn, unsent);
+        self.check_client_growth(conn, unsent);
     }
 
-    fn count_input(&mut self, session: &mut Session, bytes: usize, now: Now) {
+    fn count_input(&mut self, session: &mut Session, bytes: usize, now: TurnTime) {
         session.bytes_in += bytes as u64;
         session.active_us = now.mono_us;
         self.metrics.stats.bytes_in += bytes as u64;
@@ -62,33 +63,34 @@ impl Core {
     }
 
     /// Whether the rest of a large request should be received in place.
-    pub fn wants_rest(&self, conn: ConnId) -> bool {
-        self.sessions.get(conn).is_some_and(|session| session.input.wants_rest())
+    pub fn wants_in_place_receive(&self, conn: ConnId) -> bool {
+        self.sessions.get(conn).is_some_and(|session| session.input.wants_in_place_receive())
     }
 
     /// Lends out the buffer of a partial large request, with the number of bytes to receive into
     /// it. [`crate::core::event::Event::Filled`] returns the buffer.
     pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
-        let waits = session.ending == Ending::Open && session.runs() && !session.backlogged;
-        if waits && !session.is_in_transaction() { session.input.lend_rest() } else { None }
+        let waits =
+            session.close_state == CloseState::Open && session.is_runnable() && !session.backlogged;
+        if waits && !session.is_in_transaction() { session.input.lend_for_receive() } else { None }
     }
 
     /// Takes back a lent buffer with `bytes` more in it.
-    pub(crate) fn filled(&mut self, conn: ConnId, buffer: Vec<u8>, bytes: usize, now: Now) {
+    pub(crate) fn on_filled(&mut self, conn: ConnId, buffer: Vec<u8>, bytes: usize, now: TurnTime) {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
         self.count_input(&mut session, bytes, now);
-        if session.ending == Ending::Open {
-            session.input.take_rest(buffer, bytes);
-            let more = self.write_value(&mut session, true);
+        if session.close_state == CloseState::Open {
+            session.input.finish_receive(buffer, bytes);
+            let more = self.write_streamed_value(&mut session, true);
             self.count_input(&mut session, more, now);
-            let is_whole = !session.input.needs_more_than(0);
-            let is_late = self.draining && !session.is_of_node();
-            if is_whole && session.runs() && !session.is_in_transaction() && !is_late {
-                if self.puts_off(bytes) {
-                    self.more(&mut session, true);
+            let is_complete = !session.input.needs_more_than(0);
+            let is_late = self.draining && !session.is_internal();
+            if is_complete && session.is_runnable() && !session.is_in_transaction() && !is_late {
+                if self.should_defer_input(bytes) {
+                    self.add_to_backlog_if(&mut session, true);
                 } else if !session.backlogged {
                     self.run_input(&mut session, now);
                 }
@@ -98,7 +100,7 @@ impl Core {
     }
 
     /// Runs the sessions that have unexecuted requests.
-    pub(crate) fn run_backlog(&mut self, now: Now) {
+    pub(crate) fn run_backlog(&mut self, now: TurnTime) {
         for _ in 0..self.sessions.backlog.len() {
             let Some(conn) = self.sessions.backlog.pop_front() else {
                 break;
@@ -107,7 +109,7 @@ impl Core {
                 continue;
             };
             session.backlogged = false;
-            if session.runs() && session.has_requests() {
+            if session.is_runnable() && session.has_requests() {
                 self.run_input(&mut session, now);
             }
             self.sessions.put_back(session);
@@ -117,58 +119,60 @@ impl Core {
         }
     }
 
-    fn run_input(&mut self, session: &mut Session, now: Now) {
+    fn run_input(&mut self, session: &mut Session, now: TurnTime) {
         if session.has_pending_call() {
-            return self.go_on_with_script(session, now);
+            return self.resume_script(session, now);
         }
-        if session.runs_transaction() {
+        if session.is_running_transaction() {
             return self.run_transaction(session, now);
         }
-        if session.arriving.is_some() && !self.is_value_whole(session) {
+        if session.streamed_value.is_some() && !self.is_streamed_value_complete(session) {
             return;
         }
         let start = session.input.start();
         let mut bytes = session.input.lend();
-        let ran = self.run(session, &mut bytes, start, now);
-        match self.ongoing.lent.take() {
-            None => session.input.give_back(bytes, ran.done),
-            Some(lent) => session.input.give_back(self.hand_over(lent, bytes, ran.done), 0),
+        let progress = self.run_requests(session, &mut bytes, start, now);
+        match self.ongoing.lent_args.take() {
+            None => session.input.give_back(bytes, progress.consumed),
+            Some(lent) => {
+                session.input.give_back(self.transfer_input(lent, bytes, progress.consumed), 0)
+            }
         }
-        session.input.expect(ran.need);
-        if ran.need > 0 {
-            self.follow_value(session);
+        session.input.set_needed(progress.need);
+        if progress.need > 0 {
+            self.stream_pending_value(session);
         }
-        self.more(session, ran.more);
+        self.add_to_backlog_if(session, progress.has_more);
     }
 
-    pub(crate) fn more(&mut self, session: &mut Session, more: bool) {
-        if more && !session.backlogged && session.runs() {
+    pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, more: bool) {
+        if more && !session.backlogged && session.is_runnable() {
             session.backlogged = true;
             self.sessions.backlog.push_back(session.conn);
         }
     }
 
     /// Resumes a session's requests after a transaction.
-    pub(crate) fn go_on(&mut self, session: &mut Session) {
+    pub(crate) fn continue_session(&mut self, session: &mut Session) {
         let has_requests = session.has_requests();
-        self.more(session, has_requests);
+        self.add_to_backlog_if(session, has_requests);
     }
 
     /// Resumes a session that was stopped for this reason.
-    pub(crate) fn resume(&mut self, conn: ConnId, halt: Halt) {
-        let Some(session) = session_in(&mut self.sessions.all, conn) else {
+    pub(crate) fn resume_session(&mut self, conn: ConnId, stop_reason: StopReason) {
+        let Some(session) = find_session(&mut self.sessions.all, conn) else {
             return;
         };
-        if session.halt != halt {
+        if session.stop_reason != stop_reason {
             return;
         }
         self.sessions.blocked -= usize::from(session.is_blocked());
         session.is_waiting = false;
-        session.halt = Halt::None;
+        session.stop_reason = StopReason::None;
         if !session.backlogged && session.has_requests() {
             session.backlogged = true;
             self.sessions.backlog.push_back(conn);
         }
-        self.sessions.list(conn);
+        self.sessions.touch(conn);
     }
 }

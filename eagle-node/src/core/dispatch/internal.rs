@@ -3,13 +3,13 @@
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{call::DbId, error::Error};
 
-use super::execute::Caller;
+use super::execute::CommandCaller;
 use crate::{
     core::{
         Core,
-        dispatch::context::{RequestContext, Terms},
+        dispatch::context::{RequestContext, RequestMeta},
     },
-    origin::Now,
+    origin::TurnTime,
     table,
 };
 
@@ -20,24 +20,25 @@ impl Core {
     /// # Errors
     ///
     /// There is no memory.
-    pub fn write_unasked(&mut self, args: Args<'_>, db: DbId, now: Now) -> Result<(), Error> {
-        let spec = table::named("set");
+    pub fn write_internal(&mut self, args: Args<'_>, db: DbId, now: TurnTime) -> Result<(), Error> {
+        let spec = table::spec_by_name("set");
         debug_assert!(args.get(0).is_some_and(|name| name == b"SET"));
         self.admit(args.bytes_len())?;
         let key = Some(self.key_at(args, 1).hashed);
-        let terms = Terms { key, ..Terms::plain(spec, db, Protocol::Resp2) };
-        let context = RequestContext { terms, args, room: self.sessions.output_limit.bytes(), now };
-        let _ = self.execute(Caller::NODE, &context, false, &mut Vec::new());
+        let meta = RequestMeta { key, ..RequestMeta::plain(spec, db, Protocol::Resp2) };
+        let context =
+            RequestContext { meta, args, reply_max: self.sessions.output_limit.bytes(), now };
+        let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
         Ok(())
     }
 
     /// Deletes a key of this core.
-    pub fn delete_unasked(&mut self, key: &[u8], now: Now) {
-        let spec = table::named("del");
-        let words: OwnedArgs = [b"DEL", key].into_iter().collect();
+    pub fn delete_internal(&mut self, key: &[u8], now: TurnTime) {
+        let spec = table::spec_by_name("del");
+        let args: OwnedArgs = [b"DEL", key].into_iter().collect();
         let key = Some(self.key(key).hashed);
-        let terms = Terms { key, ..Terms::plain(spec, DbId(0), Protocol::Resp2) };
-        let context = RequestContext { terms, args: words.as_args(), room: usize::MAX, now };
-        let _ = self.execute(Caller::NODE, &context, false, &mut Vec::new());
+        let meta = RequestMeta { key, ..RequestMeta::plain(spec, DbId(0), Protocol::Resp2) };
+        let context = RequestContext { meta, args: args.as_args(), reply_max: usize::MAX, now };
+        let _ = self.execute(CommandCaller::NODE, &context, false, &mut Vec::new());
     }
 }

@@ -16,35 +16,35 @@
 //! A checkpoint never delays or fails a command. After an error, the core logs it, removes the
 //! file, and retries later. The previous checkpoint stays valid.
 
-use eagle_pmem::Position;
+use eagle_pmem::LogPosition;
 
-use super::{Durability, DurabilityContext};
+use super::{DurabilityContext, DurabilityState};
 use crate::core::{
     durability::{
-        commit_gate::{DurablePosition, Level},
-        recovery::Recovery,
+        commit_gate::{DurabilityLevel, DurablePosition},
+        recovery::RecoveryPhase,
     },
-    event::{Actions, Checkpoint as Action},
+    event::{CheckpointOp as Action, CoreActions},
 };
 
 /// The minimum size of a write, except for the last.
 const WRITE_BYTES_MIN: usize = 256 << 10;
 /// The delay before a retry after a failure, in microseconds.
-const AGAIN_US: u64 = 10_000_000;
+const RETRY_US: u64 = 10_000_000;
 
 /// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpointing {
+pub(crate) struct Checkpointer {
     stage: CheckpointStage,
     in_flight: bool,
     /// Where the last checkpoint was cut. `None` before the first, in which case the bytes read
     /// during recovery also count.
-    cut: Option<Position>,
-    begun_us: u64,
+    cut: Option<LogPosition>,
+    start_us: u64,
     bytes: u64,
-    again_us: u64,
+    retry_us: u64,
     /// Whether a client has requested a checkpoint.
-    is_asked: bool,
+    is_requested: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,122 +52,125 @@ enum CheckpointStage {
     #[default]
     Idle,
     /// The shard was asked for a cut.
-    Wanted,
+    Requested,
     /// The file exists and is being written.
     Writing,
     /// The file is replacing the previous checkpoint.
     Finishing,
     /// The checkpoint was aborted, and its file is being removed.
-    Dropping,
+    Aborting,
 }
 
-impl Checkpointing {
+impl Checkpointer {
     /// Whether no operation is in flight.
-    pub(crate) fn is_quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.in_flight
     }
 
     /// Requests a checkpoint even if few bytes were appended.
     pub(crate) fn request(&mut self) {
-        self.is_asked = true;
+        self.is_requested = true;
     }
 
-    fn begin(&mut self, action: Action, actions: &mut Actions) {
+    fn submit(&mut self, action: Action, actions: &mut CoreActions) {
         self.in_flight = true;
         actions.checkpoint.push(action);
     }
 }
 
-impl Durability {
+impl DurabilityState {
     /// Starts a checkpoint that is due, or advances the one in progress.
-    pub(crate) fn tend_checkpoint(
+    pub(crate) fn poll_checkpoint(
         &mut self,
-        parts: &mut DurabilityContext<'_>,
-        actions: &mut Actions,
+        context: &mut DurabilityContext<'_>,
+        actions: &mut CoreActions,
     ) {
-        if self.checkpointing.in_flight || self.recovery != Recovery::Open {
+        if self.checkpointer.in_flight || self.recovery != RecoveryPhase::Open {
             return;
         }
-        match self.checkpointing.stage {
+        match self.checkpointer.stage {
             CheckpointStage::Idle => {
-                if self.is_checkpoint_due(parts) {
-                    parts.shard.want_checkpoint();
-                    *parts.background_due = true;
-                    (self.checkpointing.stage, self.checkpointing.bytes) =
-                        (CheckpointStage::Wanted, 0);
-                    self.checkpointing.is_asked = false;
+                if self.is_checkpoint_due(context) {
+                    context.shard.request_checkpoint();
+                    *context.background_due = true;
+                    (self.checkpointer.stage, self.checkpointer.bytes) =
+                        (CheckpointStage::Requested, 0);
+                    self.checkpointer.is_requested = false;
                 }
             }
-            CheckpointStage::Wanted if parts.draining || !parts.shard.is_checkpoint_wanted() => {
-                parts.shard.give_up_checkpoint();
-                self.checkpointing.stage = CheckpointStage::Idle;
+            CheckpointStage::Requested
+                if context.draining || !context.shard.is_checkpoint_requested() =>
+            {
+                context.shard.abort_checkpoint();
+                self.checkpointer.stage = CheckpointStage::Idle;
             }
-            CheckpointStage::Wanted => {
-                if parts.shard.checkpoint_cut().is_some() {
-                    (self.checkpointing.stage, self.checkpointing.begun_us) =
-                        (CheckpointStage::Writing, parts.now.mono_us);
-                    self.checkpointing.begin(Action::Begin, actions);
+            CheckpointStage::Requested => {
+                if context.shard.checkpoint_cut().is_some() {
+                    (self.checkpointer.stage, self.checkpointer.start_us) =
+                        (CheckpointStage::Writing, context.now.mono_us);
+                    self.checkpointer.submit(Action::Begin, actions);
                 }
             }
-            CheckpointStage::Writing => self.write_checkpoint(parts, actions),
-            CheckpointStage::Dropping => self.checkpointing.begin(Action::Drop, actions),
+            CheckpointStage::Writing => self.write_checkpoint(context, actions),
+            CheckpointStage::Aborting => self.checkpointer.submit(Action::Drop, actions),
             CheckpointStage::Finishing => unreachable!("it is in flight"),
         }
     }
 
-    fn is_checkpoint_due(&self, parts: &DurabilityContext<'_>) -> bool {
-        let (state, least) = (&self.checkpointing, parts.config.checkpoint_bytes);
-        let appended = parts.shard.position().raw() - state.cut.map_or(0, Position::raw);
-        let read = if state.cut.is_none() { parts.shard.recovery().bytes } else { 0 };
+    fn is_checkpoint_due(&self, context: &DurabilityContext<'_>) -> bool {
+        let (state, bytes_min) = (&self.checkpointer, context.config.checkpoint_bytes);
+        let appended = context.shard.position().raw() - state.cut.map_or(0, LogPosition::raw);
+        let read = if state.cut.is_none() { context.shard.recovery().bytes } else { 0 };
         let appended = appended + read;
-        let is_worth_it =
-            least > 0 && appended >= least && appended >= parts.shard.usage().index_bytes as u64;
-        (is_worth_it || state.is_asked && appended > 0)
-            && !parts.draining
-            && parts.now.mono_us >= state.again_us
+        let is_worth_it = bytes_min > 0
+            && appended >= bytes_min
+            && appended >= context.shard.usage().index_bytes as u64;
+        (is_worth_it || state.is_requested && appended > 0)
+            && !context.draining
+            && context.now.mono_us >= state.retry_us
     }
 
-    fn write_checkpoint(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
-        let (state, waiting) = (&mut self.checkpointing, parts.shard.checkpoint_bytes_waiting());
-        let Some(cut) = parts.shard.checkpoint_cut().filter(|_| !parts.draining) else {
-            parts.shard.give_up_checkpoint();
-            state.stage = CheckpointStage::Dropping;
-            return state.begin(Action::Drop, actions);
+    fn write_checkpoint(&mut self, context: &mut DurabilityContext<'_>, actions: &mut CoreActions) {
+        let (state, waiting) = (&mut self.checkpointer, context.shard.checkpoint_bytes_waiting());
+        let Some(cut) = context.shard.checkpoint_cut().filter(|_| !context.draining) else {
+            context.shard.abort_checkpoint();
+            state.stage = CheckpointStage::Aborting;
+            return state.submit(Action::Drop, actions);
         };
-        let is_complete = parts.shard.is_checkpoint_complete();
+        let is_complete = context.shard.is_checkpoint_complete();
         if waiting >= WRITE_BYTES_MIN || is_complete && waiting > 0 {
-            let bytes = parts.shard.take_checkpoint_bytes();
+            let bytes = context.shard.take_checkpoint_bytes();
             state.bytes += bytes.len() as u64;
-            *parts.background_due = true;
-            state.begin(Action::Write(bytes), actions);
-        } else if is_complete && self.gate.synced_to() >= cut && parts.shard.is_stable(cut) {
+            *context.background_due = true;
+            state.submit(Action::Write(bytes), actions);
+        } else if is_complete && self.gate.synced_to() >= cut && context.shard.is_stable(cut) {
             (state.stage, state.cut) = (CheckpointStage::Finishing, Some(cut));
-            state.begin(Action::Finish, actions);
+            state.submit(Action::Finish, actions);
         } else if is_complete {
-            let durable_position = DurablePosition::new(cut, Level::Synced);
-            self.storage.wait_for(durable_position, self.gate.on_storage());
+            let durable_position = DurablePosition::new(cut, DurabilityLevel::Synced);
+            self.storage.wait_for(durable_position, self.gate.storage_watermarks());
         }
     }
 
     /// Handles the completion of the last checkpoint operation.
-    pub(crate) fn checkpointed(
+    pub(crate) fn on_checkpoint_io(
         &mut self,
-        parts: &mut DurabilityContext<'_>,
+        context: &mut DurabilityContext<'_>,
         result: Result<(), i32>,
     ) {
-        let state = &mut self.checkpointing;
+        let state = &mut self.checkpointer;
         state.in_flight = false;
         match (state.stage, result) {
-            (CheckpointStage::Dropping, _) => state.stage = CheckpointStage::Idle,
+            (CheckpointStage::Aborting, _) => state.stage = CheckpointStage::Idle,
             (CheckpointStage::Finishing, Ok(())) => {
                 let (bytes, ms) =
-                    (state.bytes, parts.now.mono_us.saturating_sub(state.begun_us) / 1000);
+                    (state.bytes, context.now.mono_us.saturating_sub(state.start_us) / 1000);
                 tracing::info!(
                     "Core {} wrote a checkpoint of {bytes} bytes in {ms} ms",
-                    parts.id.0
+                    context.id.0
                 );
                 state.stage = CheckpointStage::Idle;
-                parts.shard.end_checkpoint();
+                context.shard.end_checkpoint();
             }
             (_, Ok(())) => {}
             (_, Err(code)) => {
@@ -175,12 +178,12 @@ impl Durability {
                 tracing::warn!(
                     "Core {} cannot write a checkpoint: {error}. It tries again in {} seconds. \
                      Without a new one, a start after a crash takes longer.",
-                    parts.id.0,
-                    AGAIN_US / 1_000_000
+                    context.id.0,
+                    RETRY_US / 1_000_000
                 );
-                state.stage = CheckpointStage::Dropping;
-                state.again_us = parts.now.mono_us + AGAIN_US;
-                parts.shard.give_up_checkpoint();
+                state.stage = CheckpointStage::Aborting;
+                state.retry_us = context.now.mono_us + RETRY_US;
+                context.shard.abort_checkpoint();
             }
         }
     }

@@ -5,17 +5,22 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        durability::{Durability, DurabilityContext, commit_gate::Level, storage::Counted},
-        event::{Actions, Stored},
+        durability::{
+            DurabilityContext, DurabilityState, commit_gate::DurabilityLevel, storage::StorageStats,
+        },
+        event::{CoreActions, StorageOpKind},
     },
-    origin::Now,
+    origin::TurnTime,
     shared::heartbeat::ServiceFault,
 };
 
 impl Core {
     /// Splits the core into its durability state and the context for calling it.
-    pub(crate) fn durability(&mut self, now: Now) -> (&mut Durability, DurabilityContext<'_>) {
-        let parts = DurabilityContext {
+    pub(crate) fn durability_parts(
+        &mut self,
+        now: TurnTime,
+    ) -> (&mut DurabilityState, DurabilityContext<'_>) {
+        let context = DurabilityContext {
             id: self.id,
             shard: &mut self.shard,
             config: &self.config,
@@ -26,61 +31,66 @@ impl Core {
             background_due: &mut self.background_due,
             now,
         };
-        (&mut self.durability, parts)
+        (&mut self.durability, context)
     }
 
     /// Commits the turn's writes, and starts any other storage work that is due.
-    pub(crate) fn commit(&mut self, now: Now, actions: &mut Actions) {
-        let (durability, mut parts) = self.durability(now);
-        durability.commit(&mut parts, actions);
-        if self.shared.pool_positions.are_wanted() {
+    pub(crate) fn commit(&mut self, now: TurnTime, actions: &mut CoreActions) {
+        let (durability, mut context) = self.durability_parts(now);
+        durability.commit(&mut context, actions);
+        if self.shared.pool_positions.is_enabled() {
             self.publish_pool_position();
         }
     }
 
     /// Handles the completion of a storage operation.
-    pub(crate) fn stored(&mut self, what: Stored, result: Result<(), i32>, now: Now) {
-        let (durability, mut parts) = self.durability(now);
-        if durability.stored(&mut parts, what, result).is_err() {
-            self.commit_failed();
+    pub(crate) fn on_storage_io(
+        &mut self,
+        operation: StorageOpKind,
+        result: Result<(), i32>,
+        now: TurnTime,
+    ) {
+        let (durability, mut context) = self.durability_parts(now);
+        if durability.on_storage_io(&mut context, operation, result).is_err() {
+            self.on_commit_failed();
         }
     }
 
     /// Handles the completion of the last checkpoint operation.
-    pub(crate) fn checkpointed(&mut self, result: Result<(), i32>, now: Now) {
-        let (durability, mut parts) = self.durability(now);
-        durability.checkpointed(&mut parts, result);
+    pub(crate) fn on_checkpoint_io(&mut self, result: Result<(), i32>, now: TurnTime) {
+        let (durability, mut context) = self.durability_parts(now);
+        durability.on_checkpoint_io(&mut context, result);
     }
 
     /// Handles the completion of the scrub read in flight.
-    pub(crate) fn was_read(&mut self, bytes: Result<&[u8], i32>, now: Now) {
-        let (durability, mut parts) = self.durability(now);
-        durability.was_read(&mut parts, bytes);
+    pub(crate) fn on_scrub_read(&mut self, bytes: Result<&[u8], i32>, now: TurnTime) {
+        let (durability, mut context) = self.durability_parts(now);
+        durability.on_scrub_read(&mut context, bytes);
     }
 
     /// Loads a slice of the pool.
-    pub(crate) fn load(&mut self, records: usize, now: Now, actions: &mut Actions) {
-        let (durability, mut parts) = self.durability(now);
-        durability.load(&mut parts, records, actions);
+    pub(crate) fn load_slice(&mut self, records: usize, now: TurnTime, actions: &mut CoreActions) {
+        let (durability, mut context) = self.durability_parts(now);
+        durability.load_slice(&mut context, records, actions);
     }
 
     /// The level of durability that a connection's replies wait for.
     #[inline]
-    pub(crate) fn level_of(&self, session: &Session) -> Level {
-        self.durability.level_of(session.durability)
+    pub(crate) fn durability_level(&self, session: &Session) -> DurabilityLevel {
+        self.durability.durability_level(session.durability)
     }
 
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
-    pub(crate) fn node_loads(&self) -> bool {
-        self.durability.node_loads()
+    pub(crate) fn is_node_loading(&self) -> bool {
+        self.durability.is_node_loading()
     }
 
     /// Whether the core needs [`crate::core::event::Event::Load`] to load the next slice.
     #[inline]
     #[must_use]
-    pub fn loads(&self) -> bool {
-        self.durability.loads()
+    pub fn is_loading(&self) -> bool {
+        self.durability.is_loading()
     }
 
     /// Whether the core is still loading, or making the loaded data durable.
@@ -91,20 +101,20 @@ impl Core {
 
     /// Finishes the shard's background work after all cores have drained, so that the next startup
     /// finds a complete pool.
-    pub fn prepare_to_end(&mut self) {
-        self.durability.prepare_to_end(&mut self.shard);
+    pub fn prepare_shutdown(&mut self) {
+        self.durability.prepare_shutdown(&mut self.shard);
     }
 
     /// Whether no storage operation is in flight, and everything is as durable as it can be.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.durability.is_settled(&self.shard) && self.is_stable()
+        self.durability.is_settled(&self.shard) && self.are_transactions_stable()
     }
 
     /// Whether acknowledged writes survive the process.
     #[must_use]
-    pub fn keeps(&self) -> bool {
-        self.durability.keeps()
+    pub fn is_persistent(&self) -> bool {
+        self.durability.is_persistent()
     }
 
     /// Whether a write or sync has failed.
@@ -122,8 +132,8 @@ impl Core {
 
     /// The fault that prevents this core from serving, if any.
     #[must_use]
-    pub fn service_fault(&self, now: Now) -> Option<ServiceFault> {
-        if self.ongoing.pause.is_asleep() {
+    pub fn service_fault(&self, now: TurnTime) -> Option<ServiceFault> {
+        if self.ongoing.pause.is_debug_sleep() {
             return Some(ServiceFault::CoreHung);
         }
         self.durability.storage_fault(&self.shard, now)
@@ -131,7 +141,7 @@ impl Core {
 
     /// The storage counters of the core, and how many syncs are in flight.
     #[must_use]
-    pub fn storage_counted(&self) -> (&Counted, u64) {
-        self.durability.storage_counted()
+    pub fn storage_stats(&self) -> (&StorageStats, u64) {
+        self.durability.storage_stats()
     }
 }

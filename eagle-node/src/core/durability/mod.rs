@@ -12,40 +12,40 @@ pub mod storage;
 use eagle_shard::shard::Shard;
 
 use self::{
-    checkpoint::Checkpointing,
-    commit_gate::{CommitGate, CommitMode, Reached},
+    checkpoint::Checkpointer,
+    commit_gate::{CommitGate, CommitMode, DurableWatermarks},
     position::PositionTracker,
-    recovery::Recovery,
-    scrub::Scrubbing,
+    recovery::RecoveryPhase,
+    scrub::Scrubber,
     storage::StorageOperations,
 };
 use crate::{
     config::{Config, SyncMode},
     core::metrics::CoreMetrics,
-    origin::{CoreId, Now},
-    shared::{epochs::Epochs, loading::Loading},
+    origin::{CoreId, TurnTime},
+    shared::{epochs::EpochTracker, loading::LoadingProgress},
 };
 
 /// The durability state of a core's writes, and the operations in progress on its pool file.
-pub(crate) struct Durability {
+pub(crate) struct DurabilityState {
     /// Decides which replies may be sent.
     pub gate: CommitGate,
     /// The storage operations in progress.
     pub storage: StorageOperations,
     /// The checkpoint in progress.
-    pub checkpointing: Checkpointing,
+    pub checkpointer: Checkpointer,
     /// The scrubber, which detects corruption.
-    pub scrubbing: Scrubbing,
+    pub scrubber: Scrubber,
     /// Whether acknowledged writes survive the process.
     pub is_durable: bool,
     /// When commits are synced, as configured.
     pub sync: SyncMode,
     /// The progress of recovery after startup.
-    pub recovery: Recovery,
+    pub recovery: RecoveryPhase,
     /// Whether any core of the node is still loading.
-    pub node_loads: bool,
+    pub is_node_loading: bool,
     /// The position up to which responses and replies have passed the commit gate.
-    pub passed: Reached,
+    pub passed: DurableWatermarks,
     /// The pool's log position, for the next startup.
     pub position: PositionTracker,
 }
@@ -59,9 +59,9 @@ pub(crate) struct DurabilityContext<'a> {
     /// The configuration.
     pub config: &'a Config,
     /// The loading progress of all cores.
-    pub loading: &'a Loading,
+    pub loading: &'a LoadingProgress,
     /// The epochs, which determine which transactions are stable.
-    pub epochs: &'a Epochs,
+    pub epochs: &'a EpochTracker,
     /// Records latency events.
     pub metrics: &'a mut CoreMetrics,
     /// The core accepts no new work.
@@ -69,23 +69,32 @@ pub(crate) struct DurabilityContext<'a> {
     /// Set if the shard has background work.
     pub background_due: &'a mut bool,
     /// The current time.
-    pub now: Now,
+    pub now: TurnTime,
 }
 
-impl Durability {
+impl DurabilityState {
     /// The state for a shard whose current data is already durable.
-    pub(crate) fn new(commit: CommitMode, shard: &Shard, sync: SyncMode, node_loads: bool) -> Self {
+    pub(crate) fn new(
+        commit: CommitMode,
+        shard: &Shard,
+        sync: SyncMode,
+        is_node_loading: bool,
+    ) -> Self {
         let position = shard.position();
         Self {
             gate: CommitGate::new(commit, position),
             storage: StorageOperations::new(position),
-            checkpointing: Checkpointing::default(),
-            scrubbing: Scrubbing::default(),
+            checkpointer: Checkpointer::default(),
+            scrubber: Scrubber::default(),
             is_durable: commit == CommitMode::Reported || shard.pool_file().is_some(),
             sync,
-            recovery: if shard.loading().is_some() { Recovery::Loading } else { Recovery::Open },
-            node_loads,
-            passed: Reached::all(position),
+            recovery: if shard.loading().is_some() {
+                RecoveryPhase::Loading
+            } else {
+                RecoveryPhase::Open
+            },
+            is_node_loading,
+            passed: DurableWatermarks::all(position),
             position: PositionTracker::default(),
         }
     }

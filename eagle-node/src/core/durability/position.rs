@@ -1,7 +1,7 @@
 //! Tracks the written and the synced tail of a core's log, and publishes both
 //! ([`crate::shared::cluster::pool_positions`]).
 
-use eagle_pmem::{LogTail, Position};
+use eagle_pmem::{LogPosition, LogTail};
 
 use crate::{core::Core, shared::cluster::pool_positions::PoolPosition};
 
@@ -10,13 +10,13 @@ use crate::{core::Core, shared::cluster::pool_positions::PoolPosition};
 struct DurableTail {
     tail: Option<LogTail>,
     /// A later tail, and the position that the log must reach for it.
-    pending: Option<(Position, LogTail)>,
+    pending: Option<(LogPosition, LogTail)>,
 }
 
 impl DurableTail {
     /// Returns whether the tail has moved.
-    fn advance(&mut self, reached: Position, end: Option<(Position, LogTail)>) -> bool {
-        let is_reached = |(position, _): &(Position, LogTail)| *position <= reached;
+    fn advance(&mut self, reached: LogPosition, end: Option<(LogPosition, LogTail)>) -> bool {
+        let is_reached = |(position, _): &(LogPosition, LogTail)| *position <= reached;
         let Some((_, tail)) = end.filter(is_reached).or(self.pending.filter(is_reached)) else {
             self.pending = self.pending.or(end);
             return false;

@@ -13,12 +13,12 @@
 use eagle_pmem::TransactionMark;
 use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 
-use super::{Durability, DurabilityContext};
-use crate::{core::event::Actions, shared::loading::FoundTransactions};
+use super::{DurabilityContext, DurabilityState};
+use crate::{core::event::CoreActions, shared::loading::FoundTransactions};
 
 /// The phase of a core's recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recovery {
+pub(crate) enum RecoveryPhase {
     /// Records are being read.
     Loading,
     /// The loaded data is being made durable.
@@ -27,51 +27,58 @@ pub(crate) enum Recovery {
     Open,
 }
 
-impl Recovery {
+impl RecoveryPhase {
     /// Whether recovery requires the next commit to be synced.
     pub(crate) fn wants_sync(self) -> bool {
         self == Self::Committing
     }
 }
 
-impl Durability {
+impl DurabilityState {
     /// Whether the core needs [`crate::core::event::Event::Load`] to load the next slice.
-    pub(crate) fn loads(&self) -> bool {
-        self.recovery == Recovery::Loading
+    pub(crate) fn is_loading(&self) -> bool {
+        self.recovery == RecoveryPhase::Loading
     }
 
     /// Whether the core is still loading, or making the loaded data durable.
     pub(crate) fn is_recovering(&self) -> bool {
-        self.recovery != Recovery::Open
+        self.recovery != RecoveryPhase::Open
     }
 
     /// Whether its shard has all its data.
     pub(crate) fn is_loaded(&self) -> bool {
-        self.recovery != Recovery::Loading
+        self.recovery != RecoveryPhase::Loading
     }
 
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
-    pub(crate) fn node_loads(&self) -> bool {
-        self.node_loads
+    pub(crate) fn is_node_loading(&self) -> bool {
+        self.is_node_loading
     }
 
     /// Loads a slice.
-    pub(crate) fn load(
+    pub(crate) fn load_slice(
         &mut self,
-        parts: &mut DurabilityContext<'_>,
+        context: &mut DurabilityContext<'_>,
         records: usize,
-        actions: &mut Actions,
+        actions: &mut CoreActions,
     ) {
-        if !self.loads() {
+        if !self.is_loading() {
             return;
         }
-        if !parts.shard.is_decided() && parts.loading.knows_cores() && !decide_transactions(parts) {
+        if !context.shard.is_decided()
+            && context.loading.knows_cores()
+            && !resolve_transactions(context)
+        {
             return;
         }
-        let loaded = parts.shard.load(parts.now.unix, records).and_then(|()| {
+        let loaded = context.shard.load(context.now.unix, records).and_then(|()| {
             // Once all records are read, finish loading immediately.
-            if is_read(parts.shard) { parts.shard.load(parts.now.unix, 1) } else { Ok(()) }
+            if is_fully_read(context.shard) {
+                context.shard.load(context.now.unix, 1)
+            } else {
+                Ok(())
+            }
         });
         if let Err(error) = loaded {
             let hint = if matches!(error, ReplayError::Damaged(_)) {
@@ -79,39 +86,41 @@ impl Durability {
             } else {
                 ""
             };
-            actions.broken =
-                Some(format!("the pool of shard {} cannot be loaded: {error}{hint}", parts.id.0));
+            actions.fatal_error =
+                Some(format!("the pool of shard {} cannot be loaded: {error}{hint}", context.id.0));
             return;
         }
-        if let Some(progress) = parts.shard.loading() {
-            parts.loading.note(parts.id, progress);
+        if let Some(progress) = context.shard.loading() {
+            context.loading.record_progress(context.id, progress);
         }
-        if is_read(parts.shard) {
-            self.recovery = Recovery::Committing;
-            while !self.gate.is_reported() && parts.shard.loading().is_some() {
+        if is_fully_read(context.shard) {
+            self.recovery = RecoveryPhase::Committing;
+            while !self.gate.is_reported() && context.shard.loading().is_some() {
                 // Without a commit gate, each commit is durable at once.
-                let position = parts.shard.commit().position;
-                self.gate.begin(position, position);
+                let position = context.shard.commit().position;
+                self.gate.begin_commit(position, position);
             }
-            self.opened(parts, parts.now.unix.0);
+            self.open_if_durable(context, context.now.unix.0);
         }
     }
 
     /// Starts serving once all loaded data is durable. On a nearly full disk, the reserve for
     /// deletes has been allocated by then, if possible.
-    pub(crate) fn opened(&mut self, parts: &mut DurabilityContext<'_>, unix_ms: u64) {
-        let is_ready = parts.shard.loading().is_none() && !parts.shard.awaits_reserve();
-        if self.recovery == Recovery::Committing && is_ready {
-            self.recovery = Recovery::Open;
-            let keys = (0..parts.config.databases).map(|db| parts.shard.len(DbId(db)) as u64).sum();
-            self.tell_recovery(parts, keys);
-            parts.loading.core_ends(parts.id, keys, unix_ms);
+    pub(crate) fn open_if_durable(&mut self, context: &mut DurabilityContext<'_>, unix_ms: u64) {
+        let is_ready = context.shard.loading().is_none() && !context.shard.awaits_reserve();
+        if self.recovery == RecoveryPhase::Committing && is_ready {
+            self.recovery = RecoveryPhase::Open;
+            let keys =
+                (0..context.config.databases).map(|db| context.shard.len(DbId(db)) as u64).sum();
+            self.log_recovery_summary(context, keys);
+            context.loading.finish_core(context.id, keys, unix_ms);
         }
     }
 
-    fn tell_recovery(&self, parts: &DurabilityContext<'_>, keys: u64) {
-        let (report, core) = (parts.shard.recovery(), parts.id.0);
-        let beyond = if parts.shard.took_checkpoint() { " beyond its checkpoint" } else { "" };
+    fn log_recovery_summary(&self, context: &DurabilityContext<'_>, keys: u64) {
+        let (report, core) = (context.shard.recovery(), context.id.0);
+        let beyond =
+            if context.shard.restored_checkpoint() { " beyond its checkpoint" } else { "" };
         let (records, extents) = (report.records, report.extents);
         tracing::info!(
             "Core {core} has {keys} keys: it has loaded {records} records of {extents} \
@@ -133,10 +142,10 @@ impl Durability {
                 path.display()
             );
         }
-        if parts.shard.keys_lost() > 0 {
+        if context.shard.keys_lost() > 0 {
             tracing::warn!(
                 "Core {core} removed {} keys that had lost a part",
-                parts.shard.keys_lost()
+                context.shard.keys_lost()
             );
         }
     }
@@ -144,21 +153,23 @@ impl Durability {
 
 /// Resolves which transactions at the ends of all logs are committed. Returns false until every
 /// core has scanned its own log.
-fn decide_transactions(parts: &mut DurabilityContext<'_>) -> bool {
-    let shard = &*parts.shard;
-    let found =
-        || FoundTransactions { noted: shard.noted_stable(), marks: shard.transaction_marks() };
-    let Some(found) = parts.loading.hand_in(parts.id, found) else { return false };
-    let noted = found.iter().map(|found| found.noted).max().unwrap_or_default();
+fn resolve_transactions(context: &mut DurabilityContext<'_>) -> bool {
+    let shard = &*context.shard;
+    let found = || FoundTransactions {
+        stable_epoch: shard.stable_epoch(),
+        marks: shard.transaction_markers(),
+    };
+    let Some(found) = context.loading.submit_transactions(context.id, found) else { return false };
+    let stable_epoch = found.iter().map(|found| found.stable_epoch).max().unwrap_or_default();
     let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
-    parts.epochs.raise(epochs.max().unwrap_or_default().max(noted) + 1);
+    context.epochs.raise(epochs.max().unwrap_or_default().max(stable_epoch) + 1);
     let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
-    let verdicts = recovery::decide(noted, &marks);
-    parts.shard.decide(&verdicts[parts.id.index()]);
+    let verdicts = recovery::decide_transactions(stable_epoch, &marks);
+    context.shard.apply_verdict(&verdicts[context.id.index()]);
     true
 }
 
 /// Whether all records of the shard's pool have been read.
-fn is_read(shard: &Shard) -> bool {
+fn is_fully_read(shard: &Shard) -> bool {
     shard.loading().is_none_or(|loading| loading.bytes_done == loading.bytes_total)
 }

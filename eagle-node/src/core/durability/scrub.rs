@@ -10,69 +10,73 @@
 
 use std::ops::Range;
 
-use super::{Durability, DurabilityContext};
-use crate::core::{durability::recovery::Recovery, event::Actions};
+use super::{DurabilityContext, DurabilityState};
+use crate::core::{durability::recovery::RecoveryPhase, event::CoreActions};
 
 /// The maximum size of a read. Comparing it takes about 20 us.
 const READ_BYTES: u64 = 256 << 10;
 /// The maximum lag that the scrubber catches up on, in microseconds.
-const BEHIND_US_MAX: u64 = 200_000;
+const LAG_US_MAX: u64 = 200_000;
 /// The pause between two passes, in microseconds.
-const PASS_US: u64 = 1_000_000;
+const PASS_INTERVAL_US: u64 = 1_000_000;
 
 /// The scrubber state of a core.
 #[derive(Debug, Default)]
-pub(crate) struct Scrubbing {
+pub(crate) struct Scrubber {
     reading: Option<Range<u64>>,
     next_us: u64,
 }
 
-impl Scrubbing {
+impl Scrubber {
     /// Whether no read is in flight.
-    pub(crate) fn is_quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.reading.is_none()
     }
 }
 
-impl Durability {
+impl DurabilityState {
     /// Starts a read if one is due.
-    pub(crate) fn tend_scrub(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
+    pub(crate) fn poll_scrub(
+        &mut self,
+        context: &mut DurabilityContext<'_>,
+        actions: &mut CoreActions,
+    ) {
         let (state, rate) =
-            (&mut self.scrubbing, u64::from(parts.config.scrub_mb_per_second) << 20);
-        let may_begin = state.is_quiet() && rate > 0 && parts.now.mono_us >= state.next_us;
-        if !may_begin || self.recovery != Recovery::Open || parts.draining {
+            (&mut self.scrubber, u64::from(context.config.scrub_mb_per_second) << 20);
+        let may_start = state.is_idle() && rate > 0 && context.now.mono_us >= state.next_us;
+        if !may_start || self.recovery != RecoveryPhase::Open || context.draining {
             return;
         }
-        let Some(range) = parts.shard.next_of_file(READ_BYTES) else {
-            state.next_us = parts.now.mono_us + PASS_US;
+        let Some(range) = context.shard.next_scrub_range(READ_BYTES) else {
+            state.next_us = context.now.mono_us + PASS_INTERVAL_US;
             return;
         };
-        let takes_us = (range.end - range.start) * 1_000_000 / rate;
+        let budget_us = (range.end - range.start) * 1_000_000 / rate;
         state.next_us =
-            state.next_us.max(parts.now.mono_us.saturating_sub(BEHIND_US_MAX)) + takes_us;
+            state.next_us.max(context.now.mono_us.saturating_sub(LAG_US_MAX)) + budget_us;
         state.reading = Some(range.clone());
         actions.read.push(range);
     }
 
     /// Handles the completion of the read in flight.
-    pub(crate) fn was_read(
+    pub(crate) fn on_scrub_read(
         &mut self,
-        parts: &mut DurabilityContext<'_>,
+        context: &mut DurabilityContext<'_>,
         bytes: Result<&[u8], i32>,
     ) {
-        let range = self.scrubbing.reading.take().expect("a completed read was in flight");
+        let range = self.scrubber.reading.take().expect("a completed read was in flight");
         let bytes = bytes.map_err(|code| std::io::Error::from_raw_os_error(code).to_string());
-        parts.shard.compare_file(range.start, bytes);
-        self.tell_damage(parts);
+        context.shard.compare_file(range.start, bytes);
+        self.log_scrub_damage(context);
     }
 
     /// Logs the damage that the shard or the comparison has found.
-    pub(crate) fn tell_damage(&mut self, parts: &mut DurabilityContext<'_>) {
-        for (byte, what) in parts.shard.take_scrub_damage() {
+    pub(crate) fn log_scrub_damage(&mut self, context: &mut DurabilityContext<'_>) {
+        for (byte, description) in context.shard.take_scrub_damage() {
             tracing::error!(
-                "Core {} has found damage at byte {byte:#x} of its pool: {what}. Check memory and \
+                "Core {} has found damage at byte {byte:#x} of its pool: {description}. Check memory and \
                  disk. Then stop the server and run 'eagle-node check'.",
-                parts.id.0
+                context.id.0
             );
         }
     }

@@ -11,20 +11,20 @@
 //! are sampled. Waiting for locks, a commit or a key does not count.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{Flags, Run, Spec};
+use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec};
 
 use super::timing::Stopwatch;
 use crate::{
     core::{
         Core,
-        call::NodeRun,
+        call::NodeHandler,
         connection::Session,
-        dispatch::context::Flow,
+        dispatch::context::DispatchFlow,
         rpc::message::{PeerRequest, RequestId},
         transaction::fan_out::FanOut,
     },
     origin::CoreId,
-    table::{self, Row},
+    table::{self, CommandRow},
 };
 
 /// A call with more arguments is always measured: `MGET` and `ZADD` are fast only with a few.
@@ -42,14 +42,14 @@ const UNSAMPLED_CALLS: std::ops::Range<u16> = 16..48;
 /// A measurement in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTimer {
-    begun_ns: u64,
+    start_ns: u64,
     /// [`CallTimes::measured_ns`] at the start.
     measured_ns: u64,
 }
 
 /// Decides which calls of one command are measured.
 #[derive(Clone, Copy, Debug)]
-struct Sampler {
+struct CallSampler {
     /// Calls to skip before the next sample.
     skips: u16,
     /// Calls to measure before any is skipped. `None`: all are measured.
@@ -61,8 +61,8 @@ struct Sampler {
 #[derive(Debug)]
 pub(crate) struct CallTimes {
     clock: Stopwatch,
-    /// Indexed by [`Row::index`].
-    samplers: Vec<Sampler>,
+    /// Indexed by [`CommandRow::index`].
+    samplers: Vec<CallSampler>,
     /// The sum of all measurements, which lets an outer measurement exclude nested ones.
     measured_ns: u64,
     /// The timer of the coordinator step that is running now.
@@ -70,18 +70,18 @@ pub(crate) struct CallTimes {
     /// The fan-out that the command being dispatched has started.
     new_fan_out: Option<u32>,
     /// Caches the row of the last request served, since pipelines repeat their commands.
-    last_row: &'static Row,
+    last_row: &'static CommandRow,
     rng: fastrand::Rng,
 }
 
 impl CallTimes {
     pub(crate) fn new(clock: Stopwatch) -> Self {
-        let sampler = |row: &Row| Sampler {
+        let sampler = |row: &CommandRow| CallSampler {
             skips: 0,
             exact_calls: takes_constant_time(row.spec).then_some(WARM_UP_CALLS),
             last_ns: 0,
         };
-        let last_row = table::row(table::named("get"));
+        let last_row = table::row(table::spec_by_name("get"));
         let mut samplers = vec![sampler(last_row); table::row_count()];
         table::all_rows().for_each(|row| samplers[usize::from(row.index)] = sampler(row));
         let rng = fastrand::Rng::with_seed(0);
@@ -90,7 +90,7 @@ impl CallTimes {
 
     /// Starts a measurement.
     pub(crate) fn start(&self) -> CallTimer {
-        CallTimer { begun_ns: (self.clock.0)(), measured_ns: self.measured_ns }
+        CallTimer { start_ns: (self.clock.0)(), measured_ns: self.measured_ns }
     }
 
     /// Ends a measurement. Returns its nanoseconds, excluding nested measurements.
@@ -102,12 +102,12 @@ impl CallTimes {
     }
 
     fn elapsed_ns(&self, timer: CallTimer) -> u64 {
-        (self.clock.0)().saturating_sub(timer.begun_ns)
+        (self.clock.0)().saturating_sub(timer.start_ns)
     }
 
     /// Starts measuring a call, unless sampling skips it.
     #[inline]
-    pub(crate) fn start_call(&mut self, row: &Row, args: Args<'_>) -> Option<CallTimer> {
+    pub(crate) fn start_call(&mut self, row: &CommandRow, args: Args<'_>) -> Option<CallTimer> {
         let sampler = &mut self.samplers[usize::from(row.index)];
         if sampler.skips > 0 && args.len() <= SAMPLED_ARGS_MAX {
             sampler.skips -= 1;
@@ -119,14 +119,14 @@ impl CallTimes {
     /// Ends the measurement from [`Self::start_call`]. Returns the nanoseconds attributed to the
     /// call.
     #[inline]
-    fn stop_call(&mut self, row: &Row, args: Args<'_>, timer: Option<CallTimer>) -> u64 {
+    fn stop_call(&mut self, row: &CommandRow, args: Args<'_>, timer: Option<CallTimer>) -> u64 {
         match timer {
             None => self.samplers[usize::from(row.index)].last_ns,
             Some(timer) => self.take_sample(row, args, timer),
         }
     }
 
-    fn take_sample(&mut self, row: &Row, args: Args<'_>, timer: CallTimer) -> u64 {
+    fn take_sample(&mut self, row: &CommandRow, args: Args<'_>, timer: CallTimer) -> u64 {
         let ns = self.stop(timer);
         let sampler = &mut self.samplers[usize::from(row.index)];
         match &mut sampler.exact_calls {
@@ -140,12 +140,12 @@ impl CallTimes {
     }
 
     /// Records the fan-out that the command being dispatched has started.
-    pub(crate) fn note_fan_out(&mut self, index: u32) {
+    pub(crate) fn set_new_fan_out(&mut self, index: u32) {
         self.new_fan_out = Some(index);
     }
 
     /// `None` for an internal request, which has no statistics.
-    fn row_of(&mut self, spec: &Spec) -> Option<&'static Row> {
+    fn row_of(&mut self, spec: &CommandSpec) -> Option<&'static CommandRow> {
         if !std::ptr::eq(self.last_row.spec, spec) {
             self.last_row = table::find_row(spec)?;
         }
@@ -153,9 +153,9 @@ impl CallTimes {
     }
 }
 
-fn takes_constant_time(spec: &Spec) -> bool {
-    matches!(spec.run, Run::Shard(_))
-        && (spec.flags.contains(Flags::FAST) || spec.complexity.starts_with("O(1)"))
+fn takes_constant_time(spec: &CommandSpec) -> bool {
+    matches!(spec.run, CommandRunner::Shard(_))
+        && (spec.flags.contains(CommandFlags::FAST) || spec.complexity.starts_with("O(1)"))
 }
 
 impl Core {
@@ -165,17 +165,18 @@ impl Core {
     pub(crate) fn end_dispatch_timer(
         &mut self,
         session: &mut Session,
-        (row, args): (&'static Row, Args<'_>),
+        (row, args): (&'static CommandRow, Args<'_>),
         timer: Option<CallTimer>,
-        (flow, awaited): (Flow, usize),
+        (flow, pending_before): (DispatchFlow, usize),
     ) {
-        let is_over = flow == Flow::Next && session.replies.awaited() <= awaited;
+        let is_finished =
+            flow == DispatchFlow::Next && session.replies.pending_count() <= pending_before;
         if let Some(timer) = timer
-            && (!is_over || matches!(row.spec.run, Run::Node))
+            && (!is_finished || matches!(row.spec.run, CommandRunner::Node))
         {
-            return self.end_long_dispatch_timer(session, row, timer, is_over);
+            return self.end_long_dispatch_timer(session, row, timer, is_finished);
         }
-        if is_over {
+        if is_finished {
             let ns = self.metrics.times.stop_call(row, args, timer);
             self.metrics.stats.record_call_time(row, ns);
         }
@@ -184,20 +185,20 @@ impl Core {
     fn end_long_dispatch_timer(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         timer: CallTimer,
-        is_over: bool,
+        is_finished: bool,
     ) {
-        let is_script = matches!(self.run_of(row), Some(NodeRun::Script { .. }));
+        let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
         let fan_out = self.metrics.times.new_fan_out.take();
         match (is_script, &mut session.script) {
-            (true, _) if is_over => self.record_elapsed(row, Some(timer)),
+            (true, _) if is_finished => self.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
             (true, None) => {}
             (false, _) => {
                 let ns = self.metrics.times.stop(timer);
                 match fan_out {
-                    _ if is_over => self.metrics.stats.record_call_time(row, ns),
+                    _ if is_finished => self.metrics.stats.record_call_time(row, ns),
                     Some(index) if self.is_fan_out_of(index, session) => {
                         self.add_part_time(index, ns);
                     }
@@ -213,7 +214,7 @@ impl Core {
     }
 
     /// Records the time of a finished script or transaction, including the commands that it ran.
-    pub(crate) fn record_elapsed(&mut self, row: &Row, timer: Option<CallTimer>) {
+    pub(crate) fn record_elapsed(&mut self, row: &CommandRow, timer: Option<CallTimer>) {
         if let Some(timer) = timer {
             let ns = self.metrics.times.elapsed_ns(timer);
             self.metrics.stats.record_call_time(row, ns);
@@ -230,7 +231,7 @@ impl Core {
         let times = &mut self.metrics.times;
         match request.request_id {
             RequestId::Reply { .. } => {
-                let row = times.row_of(request.terms.spec)?;
+                let row = times.row_of(request.meta.spec)?;
                 times.start_call(row, args)
             }
             RequestId::FanOut { .. } => Some(times.start()),
@@ -250,7 +251,7 @@ impl Core {
         let times = &mut self.metrics.times;
         match request.request_id {
             RequestId::Reply { .. } => {
-                let Some(row) = times.row_of(request.terms.spec) else { return };
+                let Some(row) = times.row_of(request.meta.spec) else { return };
                 let ns = times.stop_call(row, args, timer);
                 self.metrics.stats.record_call_time(row, ns);
             }
@@ -290,7 +291,7 @@ impl Core {
         let Some(parts_ns) = fan_out.call_ns else { return };
         let times = &mut self.metrics.times;
         let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
-        let Some(row) = times.row_of(fan_out.terms.spec) else { return };
+        let Some(row) = times.row_of(fan_out.meta.spec) else { return };
         self.metrics.stats.record_call_time(row, parts_ns + step_ns);
     }
 }
@@ -310,7 +311,7 @@ mod tests {
     /// Runs calls with these durations. Returns their attributed total, and how many were measured.
     fn run(name: &str, args: usize, calls_ns: impl Iterator<Item = u64>) -> (u64, usize) {
         let mut times = CallTimes::new(Stopwatch(|| NOW_NS.get()));
-        let row = table::row(table::named(name));
+        let row = table::row(table::spec_by_name(name));
         let args: OwnedArgs = std::iter::repeat_n(&b"word"[..], args).collect();
         let (mut total_ns, mut measured) = (0, 0);
         for ns in calls_ns {

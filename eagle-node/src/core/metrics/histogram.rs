@@ -34,12 +34,12 @@ impl Default for Histogram {
 
 /// The index of a histogram bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bucket(usize);
+pub struct LatencyBucket(usize);
 
-impl Bucket {
+impl LatencyBucket {
     /// The bucket for a duration in nanoseconds.
     #[must_use]
-    pub fn of(ns: u64) -> Self {
+    pub fn from_ns(ns: u64) -> Self {
         if ns < 1 << FLOOR_BITS {
             return Self(0);
         }
@@ -52,7 +52,7 @@ impl Bucket {
     }
 
     /// Its inclusive upper bound, in nanoseconds.
-    fn most_ns(self) -> u64 {
+    fn upper_bound_ns(self) -> u64 {
         match self.0 {
             0 => (1 << FLOOR_BITS) - 1,
             last if last == BUCKETS - 1 => NS_MAX,
@@ -68,15 +68,15 @@ impl Bucket {
 impl Histogram {
     /// Records a duration in nanoseconds, which must belong to `bucket`.
     #[inline]
-    pub fn count(&mut self, bucket: Bucket, ns: u64) {
+    pub fn record(&mut self, bucket: LatencyBucket, ns: u64) {
         self.counts[bucket.0] += 1;
         self.sum_ns += ns;
     }
 
     /// Records a duration in microseconds.
-    pub fn count_us(&mut self, us: u64) {
+    pub fn record_us(&mut self, us: u64) {
         let ns = us.saturating_mul(1000);
-        self.count(Bucket::of(ns), ns);
+        self.record(LatencyBucket::from_ns(ns), ns);
     }
 
     /// Adds the counts of another histogram.
@@ -116,11 +116,11 @@ impl Histogram {
     /// The upper bound in nanoseconds and the count of each non-empty bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         let counted = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
-        counted.map(|(index, count)| (Bucket(index).most_ns(), *count))
+        counted.map(|(index, count)| (LatencyBucket(index).upper_bound_ns(), *count))
     }
 
     /// Power-of-two bounds in nanoseconds, each with the number of samples below it.
-    pub fn below(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub fn cumulative_buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         let mut seen = self.counts[0];
         let octaves = self.counts[1..BUCKETS - 1].chunks_exact(STEPS);
         let above = octaves.enumerate().map(move |(octave, counts)| {
@@ -139,7 +139,7 @@ impl Histogram {
         for (index, count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= wanted {
-                return Bucket(index).most_ns();
+                return LatencyBucket(index).upper_bound_ns();
             }
         }
         0
@@ -151,20 +151,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_time_lies_in_a_bucket_a_sixteenth_wide() {
+    fn every_bucket_is_at_most_a_sixteenth_wide() {
         // No gaps or overlaps, from one nanosecond to beyond the maximum.
-        let mut before = Bucket::of(0);
+        let mut before = LatencyBucket::from_ns(0);
         let mut ns = 1;
         while ns < 2 * NS_MAX {
-            let bucket = Bucket::of(ns);
+            let bucket = LatencyBucket::from_ns(ns);
             assert!(bucket.0 >= before.0 && bucket.0 < BUCKETS);
             if bucket.0 > 0 && ns < NS_MAX {
                 assert!(
-                    bucket.most_ns() >= ns && bucket.most_ns() - ns <= ns / 16,
+                    bucket.upper_bound_ns() >= ns && bucket.upper_bound_ns() - ns <= ns / 16,
                     "{ns} in {bucket:?}"
                 );
-                assert_eq!(Bucket::of(bucket.most_ns()), bucket);
-                assert_ne!(Bucket::of(bucket.most_ns() + 1), bucket);
+                assert_eq!(LatencyBucket::from_ns(bucket.upper_bound_ns()), bucket);
+                assert_ne!(LatencyBucket::from_ns(bucket.upper_bound_ns() + 1), bucket);
             }
             before = bucket;
             ns += 1 + ns / 37;
@@ -177,11 +177,11 @@ mod tests {
         let (mut one, mut other) = (Histogram::default(), Histogram::default());
         assert_eq!(one.percentile_ns(50.0), 0);
         for _ in 0..49 {
-            one.count_us(2);
-            other.count_us(2);
+            one.record_us(2);
+            other.record_us(2);
         }
-        one.count_us(50);
-        other.count_us(9_000);
+        one.record_us(50);
+        other.record_us(9_000);
         one.add(&other);
         let near = |percent: f64, ns: u64| {
             let found = one.percentile_ns(percent);
@@ -197,28 +197,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_newer_is_told_from_what_was_there() {
+    fn since_returns_only_newer_samples() {
         // 3 calls, then 2 more. After a reset, all samples are new.
         let mut histogram = Histogram::default();
-        [5, 5, 9_000].into_iter().for_each(|us| histogram.count_us(us));
+        [5, 5, 9_000].into_iter().for_each(|us| histogram.record_us(us));
         let older = histogram.clone();
-        [5, 70].into_iter().for_each(|us| histogram.count_us(us));
+        [5, 70].into_iter().for_each(|us| histogram.record_us(us));
         let newer = histogram.since(&older);
         assert_eq!((newer.total(), newer.sum_ns()), (2, 75_000));
-        assert_eq!(newer.percentile_ns(100.0), Bucket::of(70_000).most_ns());
+        assert_eq!(newer.percentile_ns(100.0), LatencyBucket::from_ns(70_000).upper_bound_ns());
         let mut reset = Histogram::default();
-        reset.count_us(5);
+        reset.record_us(5);
         assert_eq!(reset.since(&older).total(), 1);
     }
 
     #[test]
-    fn bounds_double_and_count_all_that_is_below() {
+    fn cumulative_buckets_double_and_count_smaller_samples() {
         // Samples on both sides of bounds, at zero, and beyond the maximum.
         let mut histogram = Histogram::default();
         for ns in [0, 1023, 1024, 2047, 2048, (1 << 20) - 1, 1 << 20, NS_MAX] {
-            histogram.count(Bucket::of(ns), ns);
+            histogram.record(LatencyBucket::from_ns(ns), ns);
         }
-        let below: Vec<(u64, u64)> = histogram.below().collect();
+        let below: Vec<(u64, u64)> = histogram.cumulative_buckets().collect();
         assert_eq!(below[..3], [(1024, 2), (2048, 4), (4096, 5)]);
         assert_eq!(below[10..12], [(1 << 20, 6), (1 << 21, 7)]);
         assert_eq!(below.last(), Some(&(NS_MAX, 7)));

@@ -12,7 +12,7 @@ pub const SAMPLES_MAX: usize = 160;
 
 /// The kinds of latency events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Event {
+pub enum LatencyEvent {
     /// A command that is not `@fast`.
     Command,
     /// A `@fast` command.
@@ -30,7 +30,7 @@ pub enum Event {
     Sync,
 }
 
-impl Event {
+impl LatencyEvent {
     /// All of them.
     pub const ALL: [Self; 7] = [
         Self::Command,
@@ -58,14 +58,14 @@ impl Event {
 
     /// Looks up an event by name.
     #[must_use]
-    pub fn named(name: &[u8]) -> Option<Self> {
+    pub fn from_name(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|event| name == event.name().as_bytes())
     }
 }
 
 /// The longest latency within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sample {
+pub struct LatencySample {
     /// When, Unix seconds.
     pub unix_s: u64,
     /// How long, milliseconds.
@@ -74,15 +74,15 @@ pub struct Sample {
 
 /// The samples of an event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Series {
+pub struct LatencySeries {
     /// The oldest first.
-    pub samples: VecDeque<Sample>,
+    pub samples: VecDeque<LatencySample>,
     /// The all-time maximum, in milliseconds.
     pub max_ms: u64,
 }
 
-impl Series {
-    fn note(&mut self, sample: Sample) {
+impl LatencySeries {
+    fn record(&mut self, sample: LatencySample) {
         self.max_ms = self.max_ms.max(sample.ms);
         match self.samples.back_mut() {
             Some(last) if last.unix_s == sample.unix_s => last.ms = last.ms.max(sample.ms),
@@ -95,37 +95,37 @@ impl Series {
 
     /// Merges the samples of several cores.
     #[must_use]
-    pub fn together(all: &[Self]) -> Self {
-        let mut samples: Vec<Sample> =
+    pub fn merged(all: &[Self]) -> Self {
+        let mut samples: Vec<LatencySample> =
             all.iter().flat_map(|series| series.samples.iter().copied()).collect();
         samples.sort_by_key(|sample| sample.unix_s);
-        let mut together = Self::default();
-        samples.into_iter().for_each(|sample| together.note(sample));
-        together.max_ms = all.iter().map(|series| series.max_ms).max().unwrap_or(0);
-        together
+        let mut merged = Self::default();
+        samples.into_iter().for_each(|sample| merged.record(sample));
+        merged.max_ms = all.iter().map(|series| series.max_ms).max().unwrap_or(0);
+        merged
     }
 }
 
 /// The latency events of a core.
 #[derive(Clone, Debug, Default)]
 pub struct LatencyEvents {
-    series: [Option<Series>; Event::ALL.len()],
+    series: [Option<LatencySeries>; LatencyEvent::ALL.len()],
 }
 
 impl LatencyEvents {
     /// Records a sample.
-    pub fn note(&mut self, event: Event, unix_s: u64, ms: u64) {
-        self.series[event as usize].get_or_insert_default().note(Sample { unix_s, ms });
+    pub fn record(&mut self, event: LatencyEvent, unix_s: u64, ms: u64) {
+        self.series[event as usize].get_or_insert_default().record(LatencySample { unix_s, ms });
     }
 
     /// The samples of an event, if there were any.
     #[must_use]
-    pub fn of(&self, event: Event) -> Option<&Series> {
+    pub fn series_of(&self, event: LatencyEvent) -> Option<&LatencySeries> {
         self.series[event as usize].as_ref()
     }
 
     /// Resets an event, and returns its samples.
-    pub fn reset(&mut self, event: Event) -> Option<Series> {
+    pub fn reset(&mut self, event: LatencyEvent) -> Option<LatencySeries> {
         self.series[event as usize].take()
     }
 }
@@ -139,43 +139,48 @@ mod tests {
         // Samples in the same second are merged, and the oldest are dropped. The all-time maximum
         // stays. A reset clears the event.
         let mut latency_events = LatencyEvents::default();
-        latency_events.note(Event::Command, 10, 500);
+        latency_events.record(LatencyEvent::Command, 10, 500);
         for second in 10..300 {
-            latency_events.note(Event::Command, second, 7);
-            latency_events.note(Event::Command, second, 9);
-            latency_events.note(Event::Command, second, 8);
+            latency_events.record(LatencyEvent::Command, second, 7);
+            latency_events.record(LatencyEvent::Command, second, 9);
+            latency_events.record(LatencyEvent::Command, second, 8);
         }
-        let series = latency_events.of(Event::Command).unwrap();
+        let series = latency_events.series_of(LatencyEvent::Command).unwrap();
         assert_eq!((series.samples.len(), series.max_ms), (SAMPLES_MAX, 500));
         assert!(series.samples.iter().all(|sample| sample.ms == 9));
         assert_eq!(series.samples.back().unwrap().unix_s, 299);
         assert!(
-            latency_events.reset(Event::Command).is_some()
-                && latency_events.reset(Event::Command).is_none()
+            latency_events.reset(LatencyEvent::Command).is_some()
+                && latency_events.reset(LatencyEvent::Command).is_none()
         );
-        assert!(latency_events.of(Event::FastCommand).is_none());
+        assert!(latency_events.series_of(LatencyEvent::FastCommand).is_none());
     }
 
     #[test]
-    fn cores_together_are_one_history() {
+    fn series_of_all_cores_are_merged() {
         // Sorted by time, with one sample per second.
         let series = |pairs: &[(u64, u64)]| {
-            let mut series = Series::default();
-            pairs.iter().for_each(|(unix_s, ms)| series.note(Sample { unix_s: *unix_s, ms: *ms }));
+            let mut series = LatencySeries::default();
+            pairs
+                .iter()
+                .for_each(|(unix_s, ms)| series.record(LatencySample { unix_s: *unix_s, ms: *ms }));
             series
         };
-        let together = Series::together(&[series(&[(1, 5), (3, 9)]), series(&[(2, 4), (3, 11)])]);
-        assert_eq!(together, series(&[(1, 5), (2, 4), (3, 9), (3, 11)]));
-        assert_eq!((together.samples.len(), together.max_ms), (3, 11));
+        let merged =
+            LatencySeries::merged(&[series(&[(1, 5), (3, 9)]), series(&[(2, 4), (3, 11)])]);
+        assert_eq!(merged, series(&[(1, 5), (2, 4), (3, 9), (3, 11)]));
+        assert_eq!((merged.samples.len(), merged.max_ms), (3, 11));
     }
 
     #[test]
     fn events_are_found_by_their_names() {
         // Each event by its own name, and by no other.
         assert!(
-            Event::ALL.iter().all(|event| Event::named(event.name().as_bytes()) == Some(*event))
+            LatencyEvent::ALL
+                .iter()
+                .all(|event| LatencyEvent::from_name(event.name().as_bytes()) == Some(*event))
         );
-        assert_eq!(Event::named(b"fork"), None);
-        assert!(Event::ALL.iter().enumerate().all(|(at, event)| *event as usize == at));
+        assert_eq!(LatencyEvent::from_name(b"fork"), None);
+        assert!(LatencyEvent::ALL.iter().enumerate().all(|(at, event)| *event as usize == at));
     }
 }

@@ -1,38 +1,38 @@
 //! Metrics of a core: counters, latencies, slow commands.
 
 pub(crate) mod call_times;
-pub(crate) mod figures;
 pub mod histogram;
 pub mod hot_keys;
 pub mod latency_events;
 pub mod monitor;
 pub mod slowlog;
 pub mod stats;
+pub(crate) mod stats_snapshot;
 pub mod timing;
 
 use self::{
     call_times::CallTimes,
     hot_keys::HotKeys,
-    latency_events::{Event, LatencyEvents},
-    monitor::Monitor,
+    latency_events::{LatencyEvent, LatencyEvents},
+    monitor::MonitorState,
     slowlog::CommandLog,
     stats::CoreStats,
     timing::TimingSamples,
 };
-use crate::{acl, config::Config, core::memory_limit::Memory, origin::Now};
+use crate::{acl, config::Config, core::memory_limit::MemoryAccounting, origin::TurnTime};
 
 /// The metrics of a core.
 pub(crate) struct CoreMetrics {
     /// Its counters.
     pub stats: CoreStats,
     /// Its ACL log.
-    pub denials: acl::log::AclLog,
+    pub acl_log: acl::log::AclLog,
     /// Its timing samples, which find slow commands.
     pub samples: TimingSamples,
     /// Its command timers.
     pub times: CallTimes,
     /// Its `MONITOR` state.
-    pub monitor: Monitor,
+    pub monitor: MonitorState,
     /// Its logs of slow or large commands, indexed by [`slowlog::Kind`].
     pub logs: [CommandLog; 3],
     /// The cost of commands per key, while hot key tracking is on.
@@ -40,7 +40,7 @@ pub(crate) struct CoreMetrics {
     /// Its latency events.
     pub latency_events: LatencyEvents,
     /// Its memory accounting.
-    pub memory: Memory,
+    pub memory: MemoryAccounting,
 }
 
 impl CoreMetrics {
@@ -48,22 +48,28 @@ impl CoreMetrics {
     pub(crate) fn new(stats: CoreStats, samples: TimingSamples, times: CallTimes) -> Self {
         Self {
             stats,
-            denials: acl::log::AclLog::default(),
+            acl_log: acl::log::AclLog::default(),
             samples,
             times,
-            monitor: Monitor::default(),
+            monitor: MonitorState::default(),
             logs: Default::default(),
             hot_keys: HotKeys::default(),
             latency_events: LatencyEvents::default(),
-            memory: Memory::default(),
+            memory: MemoryAccounting::default(),
         }
     }
 
     /// Records a latency event if it reaches `latency-monitor-threshold`.
-    pub(crate) fn note_latency_event(&mut self, config: &Config, event: Event, us: u64, now: Now) {
+    pub(crate) fn record_latency_event(
+        &mut self,
+        config: &Config,
+        event: LatencyEvent,
+        us: u64,
+        now: TurnTime,
+    ) {
         let (threshold_ms, ms) = (config.latency_threshold_ms, us / 1000);
         if threshold_ms > 0 && ms >= threshold_ms {
-            self.latency_events.note(event, now.unix.0 / 1000, ms);
+            self.latency_events.record(event, now.unix.0 / 1000, ms);
         }
     }
 }

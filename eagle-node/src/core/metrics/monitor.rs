@@ -24,16 +24,16 @@
 use std::io::Write as _;
 
 use eagle_resp::{Args, words::push_quoted};
-use eagle_shard::spec::{Flags, Spec};
+use eagle_shard::spec::{CommandFlags, CommandSpec};
 
 use super::slowlog;
 use crate::{
     core::{
         Core,
-        connection::{Ending, Session},
+        connection::{CloseState, Session},
     },
-    origin::{self, ConnId, Now, Peer},
-    shared::watchers::Seen,
+    origin::{self, ConnId, PeerAddr, TurnTime},
+    shared::subscribers::SubscriberCores,
     table,
 };
 
@@ -42,41 +42,41 @@ const LINES_BYTES_MAX: usize = 64 << 20;
 
 /// A core's `MONITOR` state.
 #[derive(Debug, Default)]
-pub(crate) struct Monitor {
+pub(crate) struct MonitorState {
     /// Its connections that have sent `MONITOR`.
-    watching: Vec<ConnId>,
+    clients: Vec<ConnId>,
     /// The cores with such connections.
-    seen: Seen,
+    monitor_cores: SubscriberCores,
     /// Lines of this turn.
     lines: Vec<u8>,
 }
 
-impl Monitor {
+impl MonitorState {
     /// Whether any client has sent `MONITOR`.
     #[inline]
-    pub(crate) fn is_watched(&self) -> bool {
-        !self.seen.cores().is_empty()
+    pub(crate) fn has_monitors(&self) -> bool {
+        !self.monitor_cores.cores().is_empty()
     }
 }
 
 /// Lines for the `MONITOR` clients of another core.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct MonitorLines {
     pub(crate) bytes: Vec<u8>,
     /// The lines overflowed, so those clients must be closed.
-    pub(crate) is_cut: bool,
+    pub(crate) has_overflowed: bool,
 }
 
-impl Lines {
+impl MonitorLines {
     /// Whether there are no lines.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty() && !self.is_cut
+        self.bytes.is_empty() && !self.has_overflowed
     }
 
     fn add(&mut self, bytes: &[u8]) {
-        self.is_cut |= self.bytes.len() + bytes.len() > LINES_BYTES_MAX;
-        if self.is_cut {
+        self.has_overflowed |= self.bytes.len() + bytes.len() > LINES_BYTES_MAX;
+        if self.has_overflowed {
             self.bytes = Vec::new();
         } else {
             self.bytes.extend_from_slice(bytes);
@@ -85,7 +85,7 @@ impl Lines {
 
     /// Adds the lines of a later message.
     pub(crate) fn append(&mut self, later: &mut Self) {
-        self.is_cut |= later.is_cut;
+        self.has_overflowed |= later.has_overflowed;
         self.add(&later.bytes);
         *later = Self::default();
     }
@@ -93,44 +93,50 @@ impl Lines {
 
 impl Core {
     /// Registers a monitor client, and returns whether it is new. Other cores see it after their
-    /// next [`Self::look_for_watchers`].
-    pub fn watch(&mut self, session: &mut Session) -> bool {
-        let begins = !session.watches;
-        if begins {
-            session.watches = true;
-            self.metrics.monitor.watching.push(session.conn);
-            self.shared.watchers.change(self.id, |count| count + 1);
+    /// next [`Self::refresh_monitor_cores`].
+    pub fn add_monitor(&mut self, session: &mut Session) -> bool {
+        let is_new = !session.is_monitor;
+        if is_new {
+            session.is_monitor = true;
+            self.metrics.monitor.clients.push(session.conn);
+            self.shared.monitors.update(self.id, |count| count + 1);
         }
-        begins
+        is_new
     }
 
     /// Unregisters a monitor client.
-    pub fn unwatch(&mut self, session: &mut Session) {
-        if std::mem::take(&mut session.watches) {
-            self.forget_watcher(session.conn);
+    pub fn remove_monitor(&mut self, session: &mut Session) {
+        if std::mem::take(&mut session.is_monitor) {
+            self.unregister_monitor(session.conn);
         }
     }
 
-    pub(crate) fn forget_watcher(&mut self, conn: ConnId) {
-        self.metrics.monitor.watching.retain(|watching| *watching != conn);
-        self.shared.watchers.change(self.id, |count| count - 1);
-        self.look_for_watchers();
+    pub(crate) fn unregister_monitor(&mut self, conn: ConnId) {
+        self.metrics.monitor.clients.retain(|client| *client != conn);
+        self.shared.monitors.update(self.id, |count| count - 1);
+        self.refresh_monitor_cores();
     }
 
     /// Refreshes the set of cores that have monitor clients.
     #[inline]
-    pub fn look_for_watchers(&mut self) {
-        self.metrics.monitor.seen.look(&self.shared.watchers);
+    pub fn refresh_monitor_cores(&mut self) {
+        self.metrics.monitor.monitor_cores.refresh(&self.shared.monitors);
     }
 
     /// Adds the line of a command that was executed or sent to another core.
     #[cold]
-    pub(crate) fn show(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>, now: Now) {
+    pub(crate) fn feed_monitors(
+        &mut self,
+        session: &mut Session,
+        spec: &CommandSpec,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
         // The internal steps of a command are shown only as that command.
-        if !spec.flags.intersects(Flags::ADMIN | Flags::SKIP_MONITOR)
-            && !matches!(session.peer, Peer::Node { holds: true })
+        if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
+            && !matches!(session.peer, PeerAddr::Node { holds_locks: true })
             && self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
-            && session.transaction.as_mut().is_none_or(|transaction| transaction.shows_next())
+            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {
             write_line(&mut self.metrics.monitor.lines, session, spec, args, now);
         }
@@ -138,69 +144,88 @@ impl Core {
 
     /// Adds the line of a script that is starting. Its calls follow it.
     #[cold]
-    pub(crate) fn show_script(&mut self, session: &mut Session, args: Args<'_>, now: Now) {
+    pub(crate) fn feed_monitors_script(
+        &mut self,
+        session: &mut Session,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
         if self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
-            && session.transaction.as_mut().is_none_or(|transaction| transaction.shows_next())
+            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
         {
-            write_line(&mut self.metrics.monitor.lines, session, table::named("eval"), args, now);
+            write_line(
+                &mut self.metrics.monitor.lines,
+                session,
+                table::spec_by_name("eval"),
+                args,
+                now,
+            );
         }
     }
 
     /// Sends this turn's lines to the cores with monitor clients.
-    pub(crate) fn hand_out_lines(&mut self) {
-        self.look_for_watchers();
+    pub(crate) fn flush_monitor_lines(&mut self) {
+        self.refresh_monitor_cores();
         if self.metrics.monitor.lines.is_empty() {
             return;
         }
-        let mut lines = Lines::default();
+        let mut lines = MonitorLines::default();
         lines.add(&std::mem::take(&mut self.metrics.monitor.lines));
-        for core in self.metrics.monitor.seen.cores().to_vec() {
+        for core in self.metrics.monitor.monitor_cores.cores().to_vec() {
             if core == self.id {
-                self.take_lines(&lines);
+                self.deliver_monitor_lines(&lines);
             } else {
                 let waiting = self.peers.links[core.index()].outbox.lines();
-                waiting.is_cut |= lines.is_cut;
+                waiting.has_overflowed |= lines.has_overflowed;
                 waiting.add(&lines.bytes);
             }
         }
     }
 
     /// Delivers lines to this core's monitor clients.
-    pub(crate) fn take_lines(&mut self, lines: &Lines) {
-        for conn in self.metrics.monitor.watching.clone() {
+    pub(crate) fn deliver_monitor_lines(&mut self, lines: &MonitorLines) {
+        for conn in self.metrics.monitor.clients.clone() {
             let Some(session) = self.sessions.get_mut(conn) else {
                 continue;
             };
-            if lines.is_cut {
+            if lines.has_overflowed {
                 self.metrics.stats.closed_by_output += 1;
-                session.ending = Ending::Now;
-            } else if session.ending == Ending::Open && !session.outlet().is_muted() {
-                session.tell(&lines.bytes);
+                session.close_state = CloseState::Immediate;
+            } else if session.close_state == CloseState::Open
+                && !session.client_replies().is_muted()
+            {
+                session.send_push(&lines.bytes);
             }
-            self.sessions.list(conn);
-            self.note_client_growth(conn, lines.bytes.len());
+            self.sessions.touch(conn);
+            self.check_client_growth(conn, lines.bytes.len());
         }
     }
 }
 
-fn write_line(out: &mut Vec<u8>, session: &Session, spec: &Spec, args: Args<'_>, now: Now) {
+fn write_line(
+    out: &mut Vec<u8>,
+    session: &Session,
+    spec: &CommandSpec,
+    args: Args<'_>,
+    now: TurnTime,
+) {
     let us = now.unix_us();
     let _ = write!(out, "+{}.{:06} [{} ", us / 1_000_000, us % 1_000_000, session.db.0);
     match &session.peer {
         _ if session.script.is_some() => out.extend_from_slice(b"lua"),
-        Peer::Tcp { .. } | Peer::Node { .. } => {
-            out.extend_from_slice(origin::remote(&session.peer).as_bytes());
+        PeerAddr::Tcp { .. } | PeerAddr::Node { .. } => {
+            out.extend_from_slice(origin::remote_address(&session.peer).as_bytes());
         }
-        Peer::Unix { path } => {
+        PeerAddr::Unix { path } => {
             let _ = write!(out, "unix:{path}");
         }
     }
     out.push(b']');
-    for (index, word) in args.iter().enumerate() {
+    for (index, arg) in args.iter().enumerate() {
         out.push(b' ');
         push_quoted(
             out,
-            if slowlog::is_secret(spec, args, index) { slowlog::REDACTED } else { word },
+            if slowlog::is_secret(spec, args, index) { slowlog::REDACTED } else { arg },
         );
     }
     out.extend_from_slice(b"\r\n");
@@ -211,16 +236,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_nobody_takes_do_not_grow() {
+    fn undelivered_monitor_lines_are_bounded() {
         // Beyond the limit no lines are retained, and the clients must be closed.
-        let mut lines = Lines::default();
+        let mut lines = MonitorLines::default();
         lines.add(&vec![b'x'; LINES_BYTES_MAX]);
-        assert!(!lines.is_cut && !lines.is_empty());
+        assert!(!lines.has_overflowed && !lines.is_empty());
         lines.add(b"x");
         lines.add(b"y");
-        assert!(lines.is_cut && lines.bytes.is_empty() && !lines.is_empty());
-        let mut other = Lines::default();
+        assert!(lines.has_overflowed && lines.bytes.is_empty() && !lines.is_empty());
+        let mut other = MonitorLines::default();
         other.append(&mut lines);
-        assert!(other.is_cut && lines.is_empty());
+        assert!(other.has_overflowed && lines.is_empty());
     }
 }

@@ -8,18 +8,18 @@
 use std::collections::VecDeque;
 
 use eagle_resp::Args;
-use eagle_shard::{command::args::is, spec::Spec};
+use eagle_shard::{command::args::is, spec::CommandSpec};
 
 use crate::config::Config;
 
 /// The maximum arguments stored per entry.
-const WORDS_MAX: usize = 32;
+const ARGS_MAX: usize = 32;
 /// The maximum bytes stored per argument.
-const WORD_BYTES_MAX: usize = 128;
+const ARG_BYTES_MAX: usize = 128;
 /// The replacement for a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
 /// Directives whose values are secret.
-const SECRETS: [&str; 8] = [
+const SECRET_DIRECTIVES: [&str; 8] = [
     "requirepass",
     "masterauth",
     "cluster-secret",
@@ -32,7 +32,7 @@ const SECRETS: [&str; 8] = [
 
 /// The reasons for logging a command, each with its own log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum CommandLogKind {
     /// It was slow.
     Slow,
     /// Its request was large.
@@ -41,26 +41,26 @@ pub enum Kind {
     LargeReply,
 }
 
-impl Kind {
+impl CommandLogKind {
     /// All kinds, in discriminant order.
     pub const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
 
     /// Looks up a kind by its name in `COMMANDLOG`.
     #[must_use]
-    pub fn named(word: &[u8]) -> Option<Self> {
+    pub fn from_name(arg: &[u8]) -> Option<Self> {
         const NAMES: [&str; 3] = ["slow", "large-request", "large-reply"];
-        Self::ALL.into_iter().zip(NAMES).find(|(_, name)| is(word, name)).map(|(kind, _)| kind)
+        Self::ALL.into_iter().zip(NAMES).find(|(_, name)| is(arg, name)).map(|(kind, _)| kind)
     }
 
     /// The amount from which a command is logged. `None` if the log is disabled.
     #[must_use]
-    pub fn bound(self, config: &Config) -> Option<u64> {
-        let bound = match self {
+    pub fn threshold(self, config: &Config) -> Option<u64> {
+        let threshold = match self {
             Self::Slow => config.slowlog_slower_than_us,
             Self::LargeRequest => config.log_requests_from_bytes,
             Self::LargeReply => config.log_replies_from_bytes,
         };
-        u64::try_from(bound).ok().filter(|_| self.len_max(config) > 0)
+        u64::try_from(threshold).ok().filter(|_| self.len_max(config) > 0)
     }
 
     /// The maximum number of entries.
@@ -76,7 +76,7 @@ impl Kind {
 
 /// A logged command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct CommandLogEntry {
     /// Unique in this node's log, increasing.
     pub id: u64,
     /// When it was executed, Unix seconds.
@@ -84,7 +84,7 @@ pub struct Entry {
     /// Its duration in microseconds, or its size in bytes.
     pub amount: u64,
     /// Its arguments, as truncated by [`words`].
-    pub words: Vec<Vec<u8>>,
+    pub args: Vec<Vec<u8>>,
     /// The client's address; empty if it had disconnected.
     pub client: String,
     /// The client's name.
@@ -95,12 +95,12 @@ pub struct Entry {
 #[derive(Debug, Default)]
 pub struct CommandLog {
     /// The newest first.
-    entries: VecDeque<Entry>,
+    entries: VecDeque<CommandLogEntry>,
 }
 
 impl CommandLog {
     /// Adds an entry, and drops the oldest beyond `len_max`.
-    pub fn push(&mut self, entry: Entry, len_max: u64) {
+    pub fn push(&mut self, entry: CommandLogEntry, len_max: u64) {
         self.entries.push_front(entry);
         self.trim(len_max);
     }
@@ -116,7 +116,7 @@ impl CommandLog {
     }
 
     /// The newest first.
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub fn entries(&self) -> impl Iterator<Item = &CommandLogEntry> {
         self.entries.iter()
     }
 }
@@ -124,43 +124,45 @@ impl CommandLog {
 /// A command's arguments as they are logged: at most 32 of at most 128 bytes each, with secrets
 /// redacted.
 ///
-/// The longest argument has `unseen` more bytes than `args` contains, which were streamed to the
-/// log.
+/// The longest argument has `streamed_bytes` more bytes than `args` contains, which were streamed
+/// to the log.
 #[must_use]
-pub fn words(spec: &Spec, args: Args<'_>, unseen: usize) -> Vec<Vec<u8>> {
-    let shown = args.len().min(WORDS_MAX);
+pub fn logged_args(spec: &CommandSpec, args: Args<'_>, streamed_bytes: usize) -> Vec<Vec<u8>> {
+    let shown = args.len().min(ARGS_MAX);
     let longest = args.iter().map(<[u8]>::len).max();
-    let word = |index: usize| {
+    let arg = |index: usize| {
         if shown < args.len() && index == shown - 1 {
             return format!("... ({} more arguments)", args.len() - shown + 1).into_bytes();
         }
-        let word = if is_secret(spec, args, index) { REDACTED } else { &args[index] };
-        if word.len() <= WORD_BYTES_MAX {
-            return word.to_vec();
+        let arg = if is_secret(spec, args, index) { REDACTED } else { &args[index] };
+        if arg.len() <= ARG_BYTES_MAX {
+            return arg.to_vec();
         }
-        let unseen = if Some(word.len()) == longest { unseen } else { 0 };
-        let more = format!("... ({} more bytes)", word.len() - WORD_BYTES_MAX + unseen);
-        [&word[..WORD_BYTES_MAX], more.as_bytes()].concat()
+        let streamed_bytes = if Some(arg.len()) == longest { streamed_bytes } else { 0 };
+        let more = format!("... ({} more bytes)", arg.len() - ARG_BYTES_MAX + streamed_bytes);
+        [&arg[..ARG_BYTES_MAX], more.as_bytes()].concat()
     };
-    (0..shown).map(word).collect()
+    (0..shown).map(arg).collect()
 }
 
-/// The size of a request on the wire, including RESP framing. The longest argument has `unseen`
-/// more bytes than `args` contains.
+/// The size of a request on the wire, including RESP framing. The longest argument has
+/// `streamed_bytes` more bytes than `args` contains.
 #[must_use]
-pub fn request_bytes(args: Args<'_>, unseen: usize) -> usize {
+pub fn request_bytes(args: Args<'_>, streamed_bytes: usize) -> usize {
     // The array and each argument have a header: a type byte, a number and CRLF. Each argument also
     // ends with CRLF.
     let header = |number: usize| 3 + number.checked_ilog10().unwrap_or(0) as usize + 1;
-    let words: usize = args.iter().map(|word| header(word.len()) + word.len() + 2).sum();
-    header(args.len()) + words + unseen
+    let args_bytes: usize = args.iter().map(|arg| header(arg.len()) + arg.len() + 2).sum();
+    header(args.len()) + args_bytes + streamed_bytes
 }
 
 /// Whether an argument is secret: passwords, and everything about users. This follows Redis, except
 /// that Redis reveals the arguments of a malformed command.
 #[must_use]
-pub fn is_secret(spec: &Spec, args: Args<'_>, index: usize) -> bool {
-    spec.secrets.has(args, index, |directive| SECRETS.iter().any(|name| is(directive, name)))
+pub fn is_secret(spec: &CommandSpec, args: Args<'_>, index: usize) -> bool {
+    spec.secrets.is_secret(args, index, |directive| {
+        SECRET_DIRECTIVES.iter().any(|name| is(directive, name))
+    })
 }
 
 #[cfg(test)]
@@ -172,14 +174,14 @@ mod tests {
 
     fn shown(name: &str, request: &str) -> String {
         let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
-        let spec =
-            table::find_named(name.as_bytes()).map_or_else(|| table::named("get"), |row| row.spec);
-        let words = words(spec, args.as_args(), 0);
-        words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
+        let spec = table::find_named(name.as_bytes())
+            .map_or_else(|| table::spec_by_name("get"), |row| row.spec);
+        let logged_args = logged_args(spec, args.as_args(), 0);
+        logged_args.iter().map(|arg| String::from_utf8_lossy(arg)).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn words_are_cut_as_redis_cuts_them() {
+    fn arguments_are_truncated_as_in_redis() {
         // At most 32, the last of which counts the omitted ones, and at most 128 bytes each.
         assert_eq!(shown("mget", "MGET a b"), "MGET a b");
         let request = format!("MGET{}", " k".repeat(40));
@@ -199,15 +201,15 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_request_are_those_that_came() {
+    fn request_bytes_match_the_wire_size() {
         // Including the RESP framing, for any lengths.
-        for words in [&["PING"][..], &["SET", "key", ""], &["SET", "k", "0123456789"]] {
+        for parts in [&["PING"][..], &["SET", "key", ""], &["SET", "k", "0123456789"]] {
             let mut sent = Vec::new();
             let mut reply = eagle_resp::Reply::new(&mut sent, eagle_resp::Protocol::Resp2);
-            reply.array(words.len());
-            words.iter().for_each(|word| reply.bulk(word.as_bytes()));
-            let args: OwnedArgs = words.iter().map(|word| word.as_bytes()).collect();
-            assert_eq!(request_bytes(args.as_args(), 5), sent.len() + 5, "{words:?}");
+            reply.array(parts.len());
+            parts.iter().for_each(|arg| reply.bulk(arg.as_bytes()));
+            let args: OwnedArgs = parts.iter().map(|arg| arg.as_bytes()).collect();
+            assert_eq!(request_bytes(args.as_args(), 5), sent.len() + 5, "{parts:?}");
         }
     }
 
@@ -246,13 +248,13 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go() {
+    fn oldest_entries_are_dropped_first() {
         // Both when an entry is added and when the length limit changes.
-        let entry = |id| Entry {
+        let entry = |id| CommandLogEntry {
             id,
             unix_s: 0,
             amount: 0,
-            words: Vec::new(),
+            args: Vec::new(),
             client: String::new(),
             name: Vec::new(),
         };

@@ -8,24 +8,24 @@ use std::collections::BTreeMap;
 use ahash::AHashSet;
 use eagle_shard::{
     ScrubStats,
-    shard::{ShardUsage, Stats},
+    shard::{ShardStats, ShardUsage},
 };
 
 use super::{
-    histogram::{Bucket, Histogram},
-    hot_keys::KeyFigures,
+    histogram::{Histogram, LatencyBucket},
+    hot_keys::KeyStats,
 };
 use crate::{
     acl,
     core::{
-        blocked::pause::Paused,
-        call::{CoreReport, Report},
-        durability::storage::Counted,
+        blocked::pause::PauseMode,
+        call::{CoreReport, ReportPayload},
+        durability::storage::StorageStats,
         metrics::latency_events,
-        transaction::script_cache::ScriptFigures,
+        transaction::script_cache::ScriptStats,
     },
     origin::{ConnId, CoreId},
-    table::{self, Row},
+    table::{self, CommandRow},
 };
 
 /// The maximum number of distinct error codes that are counted. Without a limit, a client that
@@ -42,7 +42,7 @@ pub struct CommandStats {
     /// Requests refused before execution: arity, authentication, memory.
     pub rejected: u64,
     /// The rejected requests that the client's core had already counted in `calls`.
-    begun: u64,
+    rejected_after_start: u64,
     /// Executions that ended in an error.
     pub failed: u64,
 }
@@ -58,7 +58,7 @@ impl CommandStats {
         self.calls += other.calls;
         self.ns += other.ns;
         self.rejected += other.rejected;
-        self.begun += other.begun;
+        self.rejected_after_start += other.rejected_after_start;
         self.failed += other.failed;
     }
 }
@@ -77,7 +77,7 @@ pub struct CoreStats {
     /// Connections closed because their unexecuted requests exceeded a limit.
     pub closed_by_input: u64,
     /// Denied commands and logins, by [`acl::log::Reason`].
-    pub denied: [u64; acl::log::REASONS],
+    pub denied: [u64; acl::log::REASON_COUNT],
     /// The number of socket reads.
     pub reads: u64,
     /// The number of socket writes.
@@ -96,19 +96,19 @@ pub struct CoreStats {
     pub locked_all: u64,
     /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
-    /// Indexed by [`Row::index`].
+    /// Indexed by [`CommandRow::index`].
     commands: Vec<CommandStats>,
-    /// The latency of each command, if tracked. Indexed by [`Row::index`].
+    /// The latency of each command, if tracked. Indexed by [`CommandRow::index`].
     latencies: Vec<Option<Histogram>>,
     tracks_latency: bool,
     /// How long a request waits before the core handles it. Measured with probes, so there are
     /// samples even without client traffic.
     pub request_waits: Histogram,
     /// How long messages from other cores waited before this one handled them.
-    pub waits: Histogram,
-    /// Error replies by code, and by the [`Row::index`] of the command.
+    pub message_waits: Histogram,
+    /// Error replies by code, and by the [`CommandRow::index`] of the command.
     errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
-    rates: Rates,
+    rates: RateSampler,
 }
 
 impl Default for CoreStats {
@@ -119,7 +119,7 @@ impl Default for CoreStats {
             closed_by_output: 0,
             evicted_clients: 0,
             closed_by_input: 0,
-            denied: [0; acl::log::REASONS],
+            denied: [0; acl::log::REASON_COUNT],
             reads: 0,
             writes: 0,
             turns: 0,
@@ -133,9 +133,9 @@ impl Default for CoreStats {
             latencies: vec![None; table::row_count()],
             tracks_latency: true,
             request_waits: Histogram::default(),
-            waits: Histogram::default(),
+            message_waits: Histogram::default(),
             errors: BTreeMap::new(),
-            rates: Rates::default(),
+            rates: RateSampler::default(),
         }
     }
 }
@@ -160,16 +160,16 @@ impl CoreStats {
         self.served += other.served;
         self.locked_all += other.locked_all;
         self.lent_turns += other.lent_turns;
-        for (command, their) in self.commands.iter_mut().zip(&other.commands) {
-            command.add(*their);
+        for (command, addend) in self.commands.iter_mut().zip(&other.commands) {
+            command.add(*addend);
         }
-        for (latency, their) in self.latencies.iter_mut().zip(&other.latencies) {
-            if let Some(their) = their {
-                latency.get_or_insert_default().add(their);
+        for (latency, addend) in self.latencies.iter_mut().zip(&other.latencies) {
+            if let Some(addend) = addend {
+                latency.get_or_insert_default().add(addend);
             }
         }
         self.request_waits.add(&other.request_waits);
-        self.waits.add(&other.waits);
+        self.message_waits.add(&other.message_waits);
         for (code, by_command) in &other.errors {
             let own = self.errors.entry(code.clone()).or_default();
             by_command.iter().for_each(|(row, count)| *own.entry(*row).or_default() += count);
@@ -178,43 +178,43 @@ impl CoreStats {
 
     /// Counts an executed command.
     #[inline]
-    pub fn count(&mut self, row: &Row) {
+    pub fn count_call(&mut self, row: &CommandRow) {
         self.commands[usize::from(row.index)].calls += 1;
     }
 
     /// Records the duration of a call, which another core may have counted.
     #[inline]
-    pub fn record_call_time(&mut self, row: &Row, ns: u64) {
+    pub fn record_call_time(&mut self, row: &CommandRow, ns: u64) {
         let index = usize::from(row.index);
         self.commands[index].ns += ns;
         if self.tracks_latency {
-            self.latencies[index].get_or_insert_default().count(Bucket::of(ns), ns);
+            self.latencies[index].get_or_insert_default().record(LatencyBucket::from_ns(ns), ns);
         }
     }
 
     /// Counts a request that was refused before execution.
-    pub fn rejected_call(&mut self, row: &Row) {
+    pub fn count_rejected(&mut self, row: &CommandRow) {
         self.commands[usize::from(row.index)].rejected += 1;
     }
 
-    /// Like [`Self::rejected_call`], for a request that the client's core counts as a call.
-    pub fn rejected_begun_call(&mut self, row: &Row) {
-        self.rejected_call(row);
-        self.commands[usize::from(row.index)].begun += 1;
+    /// Like [`Self::count_rejected`], for a request that the client's core counts as a call.
+    pub fn count_rejected_after_start(&mut self, row: &CommandRow) {
+        self.count_rejected(row);
+        self.commands[usize::from(row.index)].rejected_after_start += 1;
     }
 
-    /// Counts a command that failed. [`Self::count`] counts it as well.
-    pub fn failed_call(&mut self, row: &Row) {
+    /// Counts a command that failed. [`Self::count_call`] counts it as well.
+    pub fn count_failed(&mut self, row: &CommandRow) {
         self.commands[usize::from(row.index)].failed += 1;
     }
 
     /// Counts an error reply (`ERR syntax error`), by command if there was one. The first word is
     /// the code. As in Redis, a line without a short first word counts as `ERR`.
-    pub fn error(&mut self, row: Option<&Row>, line: impl AsRef<[u8]>) {
+    pub fn count_error(&mut self, row: Option<&CommandRow>, line: impl AsRef<[u8]>) {
         const CODE_MAX: usize = 30;
         let line = line.as_ref();
-        let blank = line.iter().take(CODE_MAX + 1).position(|byte| *byte == b' ');
-        let code = blank.map_or(&b"ERR"[..], |blank| &line[..blank]);
+        let space_at = line.iter().take(CODE_MAX + 1).position(|byte| *byte == b' ');
+        let code = space_at.map_or(&b"ERR"[..], |space_at| &line[..space_at]);
         let code = String::from_utf8_lossy(code);
         let row = row.map(|row| row.index);
         if let Some(by_command) = self.errors.get_mut(code.as_ref()) {
@@ -225,7 +225,7 @@ impl CoreStats {
     }
 
     /// Records a turn and its duration.
-    pub fn turn_took(&mut self, ns: u64) {
+    pub fn record_turn(&mut self, ns: u64) {
         self.turns += 1;
         self.turns_ns += ns;
     }
@@ -248,8 +248,8 @@ impl CoreStats {
     /// Per-second rates over roughly the last 1.5 s: commands, bytes in, bytes out, turns, and turn
     /// nanoseconds.
     #[must_use]
-    pub fn rates(&self) -> [f64; RATES] {
-        self.rates.a_second()
+    pub fn rates(&self) -> [f64; RATE_COUNT] {
+        self.rates.per_second()
     }
 
     /// Resets all counters.
@@ -259,27 +259,27 @@ impl CoreStats {
 }
 
 /// The number of rates: see [`CoreStats::rates`].
-pub const RATES: usize = 5;
+pub const RATE_COUNT: usize = 5;
 
 /// A ring of recent counter samples, for computing rates.
 #[derive(Clone, Debug, Default)]
-struct Rates {
-    samples: [(u64, [u64; RATES]); Rates::SAMPLES],
+struct RateSampler {
+    samples: [(u64, [u64; RATE_COUNT]); RateSampler::SAMPLES],
     /// The total number of samples taken.
     taken: usize,
 }
 
-impl Rates {
+impl RateSampler {
     const SAMPLES: usize = 16;
 
-    fn sample(&mut self, mono_us: u64, numbers: [u64; RATES]) {
-        self.samples[self.taken % Self::SAMPLES] = (mono_us, numbers);
+    fn sample(&mut self, mono_us: u64, counters: [u64; RATE_COUNT]) {
+        self.samples[self.taken % Self::SAMPLES] = (mono_us, counters);
         self.taken += 1;
     }
 
-    fn a_second(&self) -> [f64; RATES] {
+    fn per_second(&self) -> [f64; RATE_COUNT] {
         if self.taken < 2 {
-            return [0.0; RATES];
+            return [0.0; RATE_COUNT];
         }
         let oldest = self.taken.saturating_sub(Self::SAMPLES);
         let (from_us, from) = self.samples[oldest % Self::SAMPLES];
@@ -291,7 +291,7 @@ impl Rates {
 
 /// The key stats of one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DatabaseFigures {
+pub struct DatabaseStats {
     /// Keys.
     pub keys: u64,
     /// How many of them have an expiry.
@@ -302,9 +302,9 @@ pub struct DatabaseFigures {
     pub expiring_hashes: u64,
 }
 
-/// The memory stats of a core, or of the whole node after [`MemoryFigures::add`].
+/// The memory stats of a core, or of the whole node after [`MemoryStats::add`].
 #[derive(Clone, Debug)]
-pub struct MemoryFigures {
+pub struct MemoryStats {
     /// The memory usage of its shard.
     pub usage: ShardUsage,
     /// Keys and bytes of the index, by database.
@@ -315,45 +315,45 @@ pub struct MemoryFigures {
     pub clients_bytes: u64,
 }
 
-impl MemoryFigures {
+impl MemoryStats {
     /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         add_usage(&mut self.usage, &other.usage);
-        for (database, their) in self.databases.iter_mut().zip(&other.databases) {
-            database.0 += their.0;
-            database.1 += their.1;
+        for (database, addend) in self.databases.iter_mut().zip(&other.databases) {
+            database.0 += addend.0;
+            database.1 += addend.1;
         }
         self.clients += other.clients;
         self.clients_bytes += other.clients_bytes;
     }
 }
 
-/// A snapshot of the stats of a core, or of the whole node after [`Figures::add`].
+/// A snapshot of the stats of a core, or of the whole node after [`StatsSnapshot::add`].
 #[derive(Clone, Debug)]
-pub struct Figures {
+pub struct StatsSnapshot {
     /// Its statistics.
     pub stats: CoreStats,
     /// Its rates: see [`CoreStats::rates`].
-    pub rates: [f64; RATES],
+    pub rates: [f64; RATE_COUNT],
     /// The statistics of its shard.
-    pub shard: Stats,
+    pub shard: ShardStats,
     /// The memory of its shard.
     pub usage: ShardUsage,
     /// Keys by database.
-    pub databases: Vec<DatabaseFigures>,
+    pub databases: Vec<DatabaseStats>,
     /// Open connections.
     pub clients: u64,
     /// How many of them are blocked.
     pub blocked_clients: u64,
     /// How many of them are subscribers.
-    pub listeners: u64,
+    pub subscribers: u64,
     /// Keys of its shard that are watched (`WATCH`).
     pub watched_keys: u64,
     /// The clients of any core that watch them.
     pub watching_clients: AHashSet<(CoreId, ConnId)>,
     /// The distinct channels, patterns, shard channels and tracking prefixes in use on any core,
     /// among those that this core counts.
-    pub names: [u64; 4],
+    pub subscription_counts: [u64; 4],
     /// The number of tracked keys, of (key, client) pairs, and of tracking clients.
     pub tracked: [u64; 3],
     /// Memory of their sessions and buffers, in bytes.
@@ -364,23 +364,23 @@ pub struct Figures {
     pub unsent_bytes_max: u64,
     /// Which commands are paused by `CLIENT PAUSE` or `DEBUG SLEEP`, if any, and for how many
     /// milliseconds.
-    pub paused: Option<(Paused, u64)>,
+    pub paused: Option<(PauseMode, u64)>,
     /// Requests to other cores that have no response yet.
-    pub requests: u64,
+    pub requests_in_flight: u64,
     /// The counters of its storage.
-    pub storage: Counted,
+    pub storage: StorageStats,
     /// Syncs in flight.
     pub syncs_in_flight: u64,
     /// The storage of its pool: `none`, `file` or `dax`.
     pub pool_mode: &'static str,
     /// Whether acknowledged writes outlive the process.
-    pub keeps: bool,
+    pub is_persistent: bool,
     /// Which key commands the cluster allows.
-    pub serves: ClusterAvailability,
+    pub availability: ClusterAvailability,
     /// The extent size, in bytes.
     pub extent_bytes: u64,
     /// Bytes of old records that a snapshot pins.
-    pub snapshot_bytes_kept: u64,
+    pub snapshot_pinned_bytes: u64,
     /// The size of its pool file, in bytes.
     pub pool_bytes: u64,
     /// The disk space allocated to that file, in bytes.
@@ -392,19 +392,20 @@ pub struct Figures {
     /// The memory limit is exceeded, from its writers' point of view.
     pub lacks_memory: bool,
     /// The results of loading its pool.
-    pub recovery: RecoveryFigures,
+    pub recovery: RecoveryStats,
     /// The scrubber's counters.
     pub scrub: ScrubStats,
     /// Commands in its slow log.
-    pub slow: u64,
+    pub slowlog_len: u64,
     /// The ID of the newest of them, and its duration in microseconds.
     pub last_slow: Option<(u64, u64)>,
     /// The hottest and largest keys, while the status page requests them. Not summed over cores.
-    pub keys: Option<Box<KeyFigures>>,
+    pub keys: Option<Box<KeyStats>>,
     /// The latest sample of each kind of latency event, if any.
-    pub latency_events: [Option<latency_events::Sample>; latency_events::Event::ALL.len()],
+    pub latency_events:
+        [Option<latency_events::LatencySample>; latency_events::LatencyEvent::ALL.len()],
     /// Its scripts and functions.
-    pub scripts: ScriptFigures,
+    pub scripts: ScriptStats,
 }
 
 /// Which key commands the node's cluster allows.
@@ -419,9 +420,9 @@ pub enum ClusterAvailability {
     Everything,
 }
 
-/// The results of loading a core's pool, or all pools of the node after [`RecoveryFigures::add`].
+/// The results of loading a core's pool, or all pools of the node after [`RecoveryStats::add`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecoveryFigures {
+pub struct RecoveryStats {
     /// Complete records, including dead ones.
     pub records: u64,
     /// Their size in bytes.
@@ -436,7 +437,7 @@ pub struct RecoveryFigures {
     pub keys_lost: u64,
 }
 
-impl RecoveryFigures {
+impl RecoveryStats {
     /// Adds another core's stats.
     pub fn add(&mut self, other: Self) {
         self.records += other.records;
@@ -448,62 +449,65 @@ impl RecoveryFigures {
     }
 }
 
-impl Figures {
+impl StatsSnapshot {
     /// Sums the stats of all cores.
     ///
     /// # Panics
     /// If a report has another payload, or there are no reports.
     #[must_use]
-    pub fn together(reports: Vec<CoreReport>) -> Self {
-        let mut parts = reports.into_iter().map(|report| match report.part {
-            Report::Figures(figures) => *figures,
+    pub fn merge_reports(reports: Vec<CoreReport>) -> Self {
+        let mut parts = reports.into_iter().map(|report| match report.payload {
+            ReportPayload::Stats(snapshot) => *snapshot,
             other => unreachable!("expected stats, not {other:?}"),
         });
-        let mut figures = parts.next().expect("at least the home core reports");
-        parts.for_each(|part| figures.add(&part));
-        figures
+        let mut snapshot = parts.next().expect("at least the home core reports");
+        parts.for_each(|part| snapshot.add(&part));
+        snapshot
     }
 
     /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         self.stats.add(&other.stats);
-        for (rate, their) in self.rates.iter_mut().zip(other.rates) {
-            *rate += their;
+        for (rate, addend) in self.rates.iter_mut().zip(other.rates) {
+            *rate += addend;
         }
         add_shard(&mut self.shard, &other.shard);
         add_usage(&mut self.usage, &other.usage);
         let databases = self.databases.len().max(other.databases.len());
-        self.databases.resize_with(databases, DatabaseFigures::default);
-        for (database, their) in self.databases.iter_mut().zip(&other.databases) {
-            database.keys += their.keys;
-            database.expires += their.expires;
-            database.ttl_ms_total += their.ttl_ms_total;
-            database.expiring_hashes += their.expiring_hashes;
+        self.databases.resize_with(databases, DatabaseStats::default);
+        for (database, addend) in self.databases.iter_mut().zip(&other.databases) {
+            database.keys += addend.keys;
+            database.expires += addend.expires;
+            database.ttl_ms_total += addend.ttl_ms_total;
+            database.expiring_hashes += addend.expiring_hashes;
         }
-        self.slow += other.slow;
+        self.slowlog_len += other.slowlog_len;
         self.last_slow = self.last_slow.max(other.last_slow);
-        for (spike, their) in self.latency_events.iter_mut().zip(other.latency_events) {
-            *spike = [*spike, their].into_iter().flatten().max_by_key(|sample| sample.unix_s);
+        for (spike, addend) in self.latency_events.iter_mut().zip(other.latency_events) {
+            *spike = [*spike, addend].into_iter().flatten().max_by_key(|sample| sample.unix_s);
         }
         self.clients += other.clients;
         self.blocked_clients += other.blocked_clients;
         self.scripts.add(&other.scripts);
-        self.listeners += other.listeners;
+        self.subscribers += other.subscribers;
         self.watched_keys += other.watched_keys;
         self.watching_clients.extend(&other.watching_clients);
-        self.names.iter_mut().zip(other.names).for_each(|(own, other)| *own += other);
+        self.subscription_counts
+            .iter_mut()
+            .zip(other.subscription_counts)
+            .for_each(|(own, other)| *own += other);
         self.tracked.iter_mut().zip(other.tracked).for_each(|(own, other)| *own += other);
         self.clients_memory += other.clients_memory;
         self.query_bytes_max = self.query_bytes_max.max(other.query_bytes_max);
         self.unsent_bytes_max = self.unsent_bytes_max.max(other.unsent_bytes_max);
         self.paused = self.paused.or(other.paused);
-        self.requests += other.requests;
+        self.requests_in_flight += other.requests_in_flight;
         self.storage.add(&other.storage);
         self.syncs_in_flight += other.syncs_in_flight;
         self.pool_bytes += other.pool_bytes;
-        self.snapshot_bytes_kept += other.snapshot_bytes_kept;
-        self.keeps |= other.keeps;
-        self.serves = self.serves.min(other.serves);
+        self.snapshot_pinned_bytes += other.snapshot_pinned_bytes;
+        self.is_persistent |= other.is_persistent;
+        self.availability = self.availability.min(other.availability);
         self.pool_allocated_bytes += other.pool_allocated_bytes;
         self.has_failed |= other.has_failed;
         self.lacks_space |= other.lacks_space;
@@ -520,14 +524,22 @@ impl Figures {
     /// Commands executed.
     #[must_use]
     pub fn commands_processed(&self) -> u64 {
-        self.stats.commands.iter().map(|command| command.calls.saturating_sub(command.begun)).sum()
+        self.stats
+            .commands
+            .iter()
+            .map(|command| command.calls.saturating_sub(command.rejected_after_start))
+            .sum()
     }
 
     /// The counters of a command.
     #[must_use]
-    pub fn command(&self, row: &Row) -> CommandStats {
+    pub fn command(&self, row: &CommandRow) -> CommandStats {
         let counted = self.stats.commands[usize::from(row.index)];
-        CommandStats { calls: counted.calls.saturating_sub(counted.begun), begun: 0, ..counted }
+        CommandStats {
+            calls: counted.calls.saturating_sub(counted.rejected_after_start),
+            rejected_after_start: 0,
+            ..counted
+        }
     }
 
     /// Time of all commands in nanoseconds.
@@ -545,7 +557,7 @@ impl Figures {
 
     /// A command's latency histogram, if tracking is on and it was called.
     #[must_use]
-    pub fn latency(&self, row: &Row) -> Option<&Histogram> {
+    pub fn latency(&self, row: &CommandRow) -> Option<&Histogram> {
         self.stats.latencies[usize::from(row.index)].as_ref()
     }
 
@@ -557,7 +569,7 @@ impl Figures {
             .map(|(code, by_command)| (code.as_str(), by_command.values().sum()))
     }
 
-    /// Error replies by the [`Row::index`] of the command, if any, and by code.
+    /// Error replies by the [`CommandRow::index`] of the command, if any, and by code.
     pub fn command_errors(&self) -> impl Iterator<Item = (Option<u16>, &str, u64)> {
         self.stats.errors.iter().flat_map(|(code, by_command)| {
             by_command.iter().map(move |(row, count)| (*row, code.as_str(), *count))
@@ -571,7 +583,7 @@ impl Figures {
     }
 }
 
-fn add_shard(sum: &mut Stats, other: &Stats) {
+fn add_shard(sum: &mut ShardStats, other: &ShardStats) {
     sum.commands += other.commands;
     sum.hits += other.hits;
     sum.misses += other.misses;
@@ -581,7 +593,7 @@ fn add_shard(sum: &mut Stats, other: &Stats) {
     sum.moved += other.moved;
     sum.moved_bytes += other.moved_bytes;
     sum.patches += other.patches;
-    sum.folded += other.folded;
+    sum.merged_patches += other.merged_patches;
 }
 
 fn add_usage(sum: &mut ShardUsage, other: &ShardUsage) {
@@ -608,7 +620,7 @@ mod tests {
         let (one, two) = (rows[0], rows[1]);
         let mut stats = CoreStats::default();
         for (row, ns) in [(one, 500), (two, 1000), (one, 1500)] {
-            stats.count(row);
+            stats.count_call(row);
             stats.record_call_time(row, ns);
         }
         let counted = stats.latencies[usize::from(one.index)].as_ref().map(Histogram::total);
@@ -630,9 +642,9 @@ mod tests {
         // A client that invents codes fills a bounded table.
         let mut stats = CoreStats::default();
         let rows: Vec<_> = crate::table::rows().collect();
-        stats.error(Some(rows[0]), "ERR syntax error");
-        stats.error(None, "ERR");
-        stats.error(Some(rows[1]), "WRONGTYPE Operation");
+        stats.count_error(Some(rows[0]), "ERR syntax error");
+        stats.count_error(None, "ERR");
+        stats.count_error(Some(rows[1]), "WRONGTYPE Operation");
         let (one, other) = (Some(rows[0].index), Some(rows[1].index));
         let counted = [
             ("ERR".to_owned(), [(one, 1), (None, 1)].into()),
@@ -640,7 +652,7 @@ mod tests {
         ];
         assert_eq!(stats.errors, counted.into());
         for i in 0..1000 {
-            stats.error(Some(rows[0]), format!("CODE{i} x"));
+            stats.count_error(Some(rows[0]), format!("CODE{i} x"));
         }
         assert_eq!(stats.errors.len(), ERROR_CODES_MAX);
     }
@@ -648,13 +660,13 @@ mod tests {
     #[test]
     fn rates_are_those_of_the_last_samples() {
         // 100 commands every 100 ms are 1000 per second, regardless of the earlier rate.
-        let mut rates = Rates::default();
-        assert_eq!(rates.a_second(), [0.0; RATES]);
+        let mut rates = RateSampler::default();
+        assert_eq!(rates.per_second(), [0.0; RATE_COUNT]);
         let mut commands = 0;
         for tick in 0..100u64 {
             commands += if tick < 50 { 7 } else { 100 };
             rates.sample(tick * 100_000, [commands, 0, 2 * commands, 0, 0]);
         }
-        assert_eq!(rates.a_second(), [1000.0, 0.0, 2000.0, 0.0, 0.0]);
+        assert_eq!(rates.per_second(), [1000.0, 0.0, 2000.0, 0.0, 0.0]);
     }
 }

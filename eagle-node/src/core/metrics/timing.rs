@@ -10,7 +10,7 @@
 //! A sample is the time between two clock reads. A sample ends after:
 //!
 //! - each command in a batch of up to `FEW` (clients that do not pipeline), and every command while
-//!   a threshold is below `FINE_NS`;
+//!   a threshold is below `FINE_THRESHOLD_NS`;
 //! - a command whose work is not bounded by its arguments and reply (`KEYS`, `DEL`, a node
 //!   command), or whose arguments and reply exceed `LARGE` bytes;
 //! - the last command of a batch, and a request from another core.
@@ -32,30 +32,32 @@
 
 use std::ops::Range;
 
-use eagle_resp::{Args, Requests};
-use eagle_shard::spec::{Flags, Route, Run, Spec, Steps, Traits};
+use eagle_resp::{Args, ArgsBatch};
+use eagle_shard::spec::{
+    CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, MultiKeyPlan,
+};
 
-use super::slowlog::{self, Entry, Kind};
+use super::slowlog::{self, CommandLogEntry, CommandLogKind};
 use crate::{
     config::Config,
     core::{
         Core,
         connection::Session,
         dispatch::context::DecodedRequest,
-        metrics::latency_events::Event,
+        metrics::latency_events::LatencyEvent,
         rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::fan_out::FanOut,
     },
-    origin::{self, ConnId, CoreId, Now},
-    table::Found,
+    origin::{self, ConnId, CoreId, TurnTime},
+    table::FoundCommand,
 };
 
 /// In a batch of up to this many commands, each ends a sample.
-const FEW: usize = 4;
+const SMALL_BATCH_MAX: usize = 4;
 /// If a threshold is below this, every command ends a sample.
-const FINE_NS: u64 = 1_000_000;
+const FINE_THRESHOLD_NS: u64 = 1_000_000;
 /// A command may be slow if its arguments and reply exceed this many bytes.
-const LARGE: usize = 64 << 10;
+const LARGE_COMMAND_BYTES: usize = 64 << 10;
 
 /// A monotonic nanosecond clock, supplied by the runtime.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +70,7 @@ impl Stopwatch {
 
 /// The cost of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cost {
+pub(crate) struct CommandCost {
     /// Its duration.
     pub ns: u64,
     /// Bytes of its request; 0 if unknown.
@@ -77,13 +79,13 @@ pub(crate) struct Cost {
     pub reply_bytes: usize,
 }
 
-impl Cost {
+impl CommandCost {
     /// The amount that a log of this kind records.
-    fn amount(self, kind: Kind) -> u64 {
+    fn amount(self, kind: CommandLogKind) -> u64 {
         match kind {
-            Kind::Slow => self.ns / 1000,
-            Kind::LargeRequest => self.request_bytes as u64,
-            Kind::LargeReply => self.reply_bytes as u64,
+            CommandLogKind::Slow => self.ns / 1000,
+            CommandLogKind::LargeRequest => self.request_bytes as u64,
+            CommandLogKind::LargeReply => self.reply_bytes as u64,
         }
     }
 }
@@ -91,7 +93,7 @@ impl Cost {
 /// The timing samples of a core.
 #[derive(Debug)]
 pub(crate) struct TimingSamples {
-    watch: Stopwatch,
+    stopwatch: Stopwatch,
     /// The stopwatch, or a stopped clock if no time threshold is set.
     clock: Stopwatch,
     /// Some time or size threshold is set.
@@ -99,28 +101,28 @@ pub(crate) struct TimingSamples {
     /// A threshold is so low that every command ends a sample.
     is_fine: bool,
     /// The lower of the two time thresholds.
-    long_ns: u64,
+    slow_ns: u64,
     /// The duration from which a sample is reported: that threshold, or 0 during hot key tracking.
-    bound_ns: u64,
+    report_ns: u64,
     /// The size from which a sample is reported.
-    bound_bytes: usize,
+    report_bytes: usize,
     /// Every command of the batch ends a sample.
-    each: bool,
+    samples_each: bool,
     /// When the current sample started; 0 if none has in this turn.
     since_ns: u64,
 }
 
 impl TimingSamples {
-    pub(crate) fn new(watch: Stopwatch, config: &Config) -> Self {
+    pub(crate) fn new(stopwatch: Stopwatch, config: &Config) -> Self {
         let mut samples = Self {
-            watch,
-            clock: watch,
+            stopwatch,
+            clock: stopwatch,
             is_on: false,
             is_fine: false,
-            long_ns: 0,
-            bound_ns: 0,
-            bound_bytes: 0,
-            each: false,
+            slow_ns: 0,
+            report_ns: 0,
+            report_bytes: 0,
+            samples_each: false,
             since_ns: 0,
         };
         samples.configure(config, false);
@@ -128,42 +130,44 @@ impl TimingSamples {
     }
 
     /// Loads the configured thresholds, and whether hot keys are tracked.
-    pub(crate) fn configure(&mut self, config: &Config, counts_keys: bool) {
-        let bound = |kind: Kind| kind.bound(config).unwrap_or(u64::MAX);
+    pub(crate) fn configure(&mut self, config: &Config, tracks_hot_keys: bool) {
+        let threshold = |kind: CommandLogKind| kind.threshold(config).unwrap_or(u64::MAX);
         let spike_us = match config.latency_threshold_ms {
             0 => u64::MAX,
             ms => ms.saturating_mul(1000),
         };
-        self.long_ns = bound(Kind::Slow).min(spike_us).saturating_mul(1000);
-        let was_timed = self.bound_ns < u64::MAX;
-        self.bound_ns = if counts_keys { 0 } else { self.long_ns };
-        let large = bound(Kind::LargeRequest).min(bound(Kind::LargeReply));
-        self.bound_bytes = usize::try_from(large).unwrap_or(usize::MAX);
-        let is_timed = self.bound_ns < u64::MAX;
+        self.slow_ns = threshold(CommandLogKind::Slow).min(spike_us).saturating_mul(1000);
+        let was_timed = self.report_ns < u64::MAX;
+        self.report_ns = if tracks_hot_keys { 0 } else { self.slow_ns };
+        let large =
+            threshold(CommandLogKind::LargeRequest).min(threshold(CommandLogKind::LargeReply));
+        self.report_bytes = usize::try_from(large).unwrap_or(usize::MAX);
+        let is_timed = self.report_ns < u64::MAX;
         if is_timed != was_timed {
             // A reading of the previous clock is meaningless now.
             self.since_ns = 0;
         }
-        self.clock = if is_timed { self.watch } else { Stopwatch::STOPPED };
-        self.is_on = is_timed || self.bound_bytes < usize::MAX;
-        self.is_fine = self.bound_ns < FINE_NS || self.bound_bytes <= LARGE;
+        self.clock = if is_timed { self.stopwatch } else { Stopwatch::STOPPED };
+        self.is_on = is_timed || self.report_bytes < usize::MAX;
+        self.is_fine =
+            self.report_ns < FINE_THRESHOLD_NS || self.report_bytes <= LARGE_COMMAND_BYTES;
     }
 
     /// Whether a command reaches a logging threshold.
-    fn is_costly(&self, cost: Cost) -> bool {
-        cost.ns >= self.long_ns || cost.request_bytes.max(cost.reply_bytes) >= self.bound_bytes
+    fn is_costly(&self, cost: CommandCost) -> bool {
+        cost.ns >= self.slow_ns || cost.request_bytes.max(cost.reply_bytes) >= self.report_bytes
     }
 
     /// The current time.
     pub(crate) fn now_ns(&self) -> u64 {
-        (self.watch.0)()
+        (self.stopwatch.0)()
     }
 
     /// Starts a batch of this many commands.
     #[inline]
-    pub(crate) fn begin(&mut self, commands: usize) {
+    pub(crate) fn start_batch(&mut self, commands: usize) {
         if self.is_on {
-            self.each = commands <= FEW || self.is_fine;
+            self.samples_each = commands <= SMALL_BATCH_MAX || self.is_fine;
             if self.since_ns == 0 {
                 self.since_ns = (self.clock.0)();
             }
@@ -172,64 +176,71 @@ impl TimingSamples {
 
     /// Stops timing: the following time belongs to no command.
     #[inline]
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn suspend(&mut self) {
         self.since_ns = 0;
     }
 
     /// Whether a sample ends after a command whose arguments and reply have `bytes()` bytes.
     #[inline]
-    fn ends(&self, spec: Option<&Spec>, bytes: impl FnOnce() -> usize) -> bool {
-        self.is_on && (self.each || spec.is_some_and(|spec| !is_quick(spec)) || bytes() > LARGE)
+    fn ends_after(&self, spec: Option<&CommandSpec>, bytes: impl FnOnce() -> usize) -> bool {
+        self.is_on
+            && (self.samples_each
+                || spec.is_some_and(|spec| !is_quick(spec))
+                || bytes() > LARGE_COMMAND_BYTES)
     }
 
-    /// Ends the sample if `is_over`. Returns its nanoseconds if it reaches a threshold.
+    /// Ends the sample if `is_finished`. Returns its nanoseconds if it reaches a threshold.
     #[inline]
-    pub(crate) fn sample_if(&mut self, is_over: bool) -> Option<u64> {
-        if is_over { self.sample(0) } else { None }
+    pub(crate) fn take_sample_if(&mut self, is_finished: bool) -> Option<u64> {
+        if is_finished { self.take_sample(0) } else { None }
     }
 
     /// Starts timing the serving of a blocked client, nested within a sample. Returns the current
     /// time, or 0 if timing is off.
-    pub(crate) fn begin_aside(&self) -> u64 {
+    pub(crate) fn start_nested(&self) -> u64 {
         if self.is_on { (self.clock.0)() } else { 0 }
     }
 
     /// Ends the nested timing, which transferred `bytes`, and excludes it from the current sample.
     /// Returns its nanoseconds if it reaches a time or size threshold.
-    pub(crate) fn end_aside(&mut self, begun_ns: u64, bytes: usize) -> Option<u64> {
-        if begun_ns == 0 {
+    pub(crate) fn end_nested(&mut self, start_ns: u64, bytes: usize) -> Option<u64> {
+        if start_ns == 0 {
             return None;
         }
-        let took_ns = (self.clock.0)() - begun_ns;
+        let elapsed_ns = (self.clock.0)() - start_ns;
         if self.since_ns > 0 {
-            self.since_ns += took_ns;
+            self.since_ns += elapsed_ns;
         }
-        (took_ns >= self.bound_ns || bytes >= self.bound_bytes).then_some(took_ns)
+        (elapsed_ns >= self.report_ns || bytes >= self.report_bytes).then_some(elapsed_ns)
     }
 
     /// Ends a sample that transferred at most `bytes`. Returns its nanoseconds if it reaches a time
     /// threshold, or may reach a size threshold.
     #[inline]
-    pub(crate) fn sample(&mut self, bytes: usize) -> Option<u64> {
+    pub(crate) fn take_sample(&mut self, bytes: usize) -> Option<u64> {
         if !self.is_on || self.since_ns == 0 {
             return None;
         }
         let now = (self.clock.0)();
-        let took_ns = now - self.since_ns;
+        let elapsed_ns = now - self.since_ns;
         self.since_ns = now;
         // Test both without short-circuiting, so that the size check adds no branch.
-        ((took_ns >= self.bound_ns) | (bytes >= self.bound_bytes)).then_some(took_ns)
+        ((elapsed_ns >= self.report_ns) | (bytes >= self.report_bytes)).then_some(elapsed_ns)
     }
 }
 
 /// Whether a command's work is bounded by the bytes of its arguments and its reply.
-fn is_quick(spec: &Spec) -> bool {
-    let one_shard = matches!(spec.run, Run::Shard(_))
-        && matches!(spec.route, Route::Keys(Steps::Single | Steps::Pick) | Route::Split(_));
+fn is_quick(spec: &CommandSpec) -> bool {
+    let one_shard = matches!(spec.run, CommandRunner::Shard(_))
+        && matches!(
+            spec.route,
+            CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
+                | CommandRoute::Split(_)
+        );
     one_shard
-        && (spec.flags.contains(Flags::FAST)
+        && (spec.flags.contains(CommandFlags::FAST)
             || spec.complexity.starts_with("O(1)")
-            || spec.traits.contains(Traits::BOUNDED_BY_REPLY))
+            || spec.traits.contains(CommandTraits::BOUNDED_BY_REPLY))
 }
 
 /// A slow part of a command, reported to the client's core.
@@ -237,10 +248,10 @@ fn is_quick(spec: &Spec) -> bool {
 pub struct SlowPart {
     request_id: RequestId,
     conn: ConnId,
-    spec: &'static Spec,
-    cost: Cost,
+    spec: &'static CommandSpec,
+    cost: CommandCost,
     /// The arguments for the slow log, if this is the command's only part.
-    words: Vec<Vec<u8>>,
+    logged_args: Vec<Vec<u8>>,
 }
 
 impl Core {
@@ -250,88 +261,96 @@ impl Core {
     pub(crate) fn end_sample(
         &mut self,
         session: &Session,
-        sample: &Sampled<'_>,
-        ended_by: EndedBy,
-        now: Now,
+        sample: &SampledBatch<'_>,
+        end_reason: SampleEnd,
+        now: TurnTime,
     ) {
-        let bytes_max = sample.bytes.len() + sample.unseen + sample.reply_bytes;
-        if let Some(ns) = self.metrics.samples.sample(bytes_max) {
-            self.note_sample(session, sample, ended_by, ns, now);
+        let bytes_max = sample.bytes.len() + sample.streamed_bytes + sample.reply_bytes;
+        if let Some(ns) = self.metrics.samples.take_sample(bytes_max) {
+            self.record_sample(session, sample, end_reason, ns, now);
         }
     }
 
     #[cold]
-    fn note_sample(
+    fn record_sample(
         &mut self,
         session: &Session,
-        sample: &Sampled<'_>,
-        ended_by: EndedBy,
+        sample: &SampledBatch<'_>,
+        end_reason: SampleEnd,
         ns: u64,
-        now: Now,
+        now: TurnTime,
     ) {
         let args = |index: usize| sample.requests.args(index, sample.bytes);
-        let last = sample.stretch.end - 1;
-        let most =
-            || sample.stretch.clone().max_by_key(|index| args(*index).bytes_len()).unwrap_or(last);
-        let (index, cost) = match ended_by {
-            EndedBy::Last => {
-                let request_bytes = slowlog::request_bytes(args(last), sample.unseen);
-                (last, Cost { ns, request_bytes, reply_bytes: sample.reply_bytes })
+        let last = sample.range.end - 1;
+        let largest =
+            || sample.range.clone().max_by_key(|index| args(*index).bytes_len()).unwrap_or(last);
+        let (index, cost) = match end_reason {
+            SampleEnd::CommandDone => {
+                let request_bytes = slowlog::request_bytes(args(last), sample.streamed_bytes);
+                (last, CommandCost { ns, request_bytes, reply_bytes: sample.reply_bytes })
             }
-            EndedBy::Batch => (most(), Cost { ns, ..Cost::default() }),
-            EndedBy::Other => return,
+            SampleEnd::BatchDone => (largest(), CommandCost { ns, ..CommandCost::default() }),
+            SampleEnd::Unfinished => return,
         };
-        if let Found::Row(row) = sample.planned[index].found {
-            self.count_keys(row.spec, args(index), cost);
+        if let FoundCommand::Command(row) = sample.decoded[index].lookup {
+            self.record_key_cost(row.spec, args(index), cost);
             if self.metrics.samples.is_costly(cost) {
-                let words = slowlog::words(row.spec, args(index), sample.unseen);
-                self.note_costly(row.spec, &words, cost, Some(session), now);
+                let logged_args =
+                    slowlog::logged_args(row.spec, args(index), sample.streamed_bytes);
+                self.log_costly_command(row.spec, &logged_args, cost, Some(session), now);
             }
         }
     }
 
     /// Whether a sample ends after this command, given the size of its reply.
     #[inline]
-    pub(crate) fn sample_ends(
+    pub(crate) fn should_end_sample(
         &self,
-        plan: &DecodedRequest,
+        resolved: &DecodedRequest,
         args: Args<'_>,
         reply_bytes: usize,
     ) -> bool {
-        let spec = match plan.found {
-            Found::Row(row) => Some(row.spec),
+        let spec = match resolved.lookup {
+            FoundCommand::Command(row) => Some(row.spec),
             _ => None,
         };
-        self.metrics.samples.ends(spec, || args.bytes_len() + reply_bytes)
+        self.metrics.samples.ends_after(spec, || args.bytes_len() + reply_bytes)
     }
 
     /// Records a costly command in each log whose threshold it reaches.
-    fn note_costly(
+    fn log_costly_command(
         &mut self,
-        spec: &Spec,
-        words: &[Vec<u8>],
-        cost: Cost,
+        spec: &CommandSpec,
+        logged_args: &[Vec<u8>],
+        cost: CommandCost,
         session: Option<&Session>,
-        now: Now,
+        now: TurnTime,
     ) {
-        let event =
-            if spec.flags.contains(Flags::FAST) { Event::FastCommand } else { Event::Command };
-        self.note_latency_event(event, cost.ns / 1000, now);
+        let event = if spec.flags.contains(CommandFlags::FAST) {
+            LatencyEvent::FastCommand
+        } else {
+            LatencyEvent::Command
+        };
+        self.record_latency_event(event, cost.ns / 1000, now);
         // The commands with which `MIGRATE` reads its keys do not come from a client.
-        if spec.flags.contains(Flags::SKIP_SLOWLOG) || session.is_some_and(Session::has_locks) {
+        if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
+            || session.is_some_and(Session::has_locks)
+        {
             return;
         }
-        for kind in Kind::ALL {
+        for kind in CommandLogKind::ALL {
             let amount = cost.amount(kind);
-            if kind.bound(&self.config).is_none_or(|bound| amount < bound) {
+            if kind.threshold(&self.config).is_none_or(|threshold| amount < threshold) {
                 continue;
             }
-            let entry = Entry {
+            let entry = CommandLogEntry {
                 id: self.shared.next_log_id(kind as usize),
                 unix_s: now.unix.0 / 1000,
                 amount,
-                words: words.to_vec(),
-                client: session.map(|session| origin::remote(&session.peer)).unwrap_or_default(),
+                args: logged_args.to_vec(),
+                client: session
+                    .map(|session| origin::remote_address(&session.peer))
+                    .unwrap_or_default(),
                 name: session.map(|session| logged_name(&session.name)).unwrap_or_default(),
             };
             self.metrics.logs[kind as usize].push(entry, kind.len_max(&self.config));
@@ -341,21 +360,21 @@ impl Core {
     /// Ends the sample of a request from core `from` that was served here, given the sizes of the
     /// message and the reply. A costly one is reported to the client's core.
     #[inline]
-    pub(crate) fn end_sample_of(
+    pub(crate) fn end_peer_sample(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         args: Args<'_>,
         [message_bytes, reply_bytes]: [usize; 2],
     ) {
-        if let Some(ns) = self.metrics.samples.sample(message_bytes + reply_bytes) {
-            self.note_part(from, request, args, (ns, reply_bytes));
+        if let Some(ns) = self.metrics.samples.take_sample(message_bytes + reply_bytes) {
+            self.report_costly_part(from, request, args, (ns, reply_bytes));
         }
     }
 
     /// Whether a sample ends after a request that was served here.
     #[inline]
-    pub(crate) fn sample_ends_with(
+    pub(crate) fn should_end_peer_sample(
         &self,
         request: &PeerRequest,
         args: Args<'_>,
@@ -365,50 +384,50 @@ impl Core {
             && self
                 .metrics
                 .samples
-                .ends(Some(request.terms.spec), || args.bytes_len() + reply_bytes)
+                .ends_after(Some(request.meta.spec), || args.bytes_len() + reply_bytes)
     }
 
     #[cold]
-    pub(crate) fn note_part(
+    pub(crate) fn report_costly_part(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         args: Args<'_>,
         (ns, reply_bytes): (u64, usize),
     ) {
-        let is_of_command = matches!(
+        let is_command_part = matches!(
             request.kind,
             RequestKind::RunPart
                 | RequestKind::RunLocked
                 | RequestKind::Read
                 | RequestKind::ReadAll
-                | RequestKind::Await
-                | RequestKind::Node
+                | RequestKind::RunBlocking
+                | RequestKind::NodeCommand
         );
-        if !is_of_command && !request.kind.runs() {
+        if !is_command_part && !request.kind.is_standalone() {
             return;
         }
-        let cost = Cost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
-        self.count_keys(request.terms.spec, args, cost);
+        let cost = CommandCost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
+        self.record_key_cost(request.meta.spec, args, cost);
         if !self.metrics.samples.is_costly(cost) {
             return;
         }
-        let words = match request.request_id {
-            RequestId::Reply { .. } => slowlog::words(request.terms.spec, args, 0),
+        let logged_args = match request.request_id {
+            RequestId::Reply { .. } => slowlog::logged_args(request.meta.spec, args, 0),
             RequestId::FanOut { .. } => Vec::new(),
         };
         let part = SlowPart {
             request_id: request.request_id,
             conn: request.conn,
-            spec: request.terms.spec,
+            spec: request.meta.spec,
             cost,
-            words,
+            logged_args,
         };
-        self.peers.links[from.index()].outbox.slow_part(part);
+        self.peers.links[from.index()].outbox.add_slow_part(part);
     }
 
     /// Records a costly part that another core executed for one of this core's clients.
-    pub(crate) fn slow_part(&mut self, part: &SlowPart, now: Now) {
+    pub(crate) fn on_slow_part(&mut self, part: &SlowPart, now: TurnTime) {
         match part.request_id {
             // It arrives before the response, so the fan-out still exists, unless a blocked client
             // has been served since.
@@ -418,111 +437,129 @@ impl Core {
                 }
             }
             RequestId::Reply { .. } => {
-                self.note_costly_of(Some(part.conn), part.spec, &part.words, part.cost, now);
+                self.log_costly_command_of(
+                    Some(part.conn),
+                    part.spec,
+                    &part.logged_args,
+                    part.cost,
+                    now,
+                );
             }
         }
     }
 
     /// Records a costly command of a connection that is not currently executing, with its client
     /// details if it is still open.
-    fn note_costly_of(
+    fn log_costly_command_of(
         &mut self,
         conn: Option<ConnId>,
-        spec: &'static Spec,
-        words: &[Vec<u8>],
-        cost: Cost,
-        now: Now,
+        spec: &'static CommandSpec,
+        logged_args: &[Vec<u8>],
+        cost: CommandCost,
+        now: TurnTime,
     ) {
-        let place = conn.and_then(|conn| Some(self.sessions.get_mut(conn)?.conn.index as usize));
-        let session = place.and_then(|index| self.sessions.all[index].take());
-        self.note_costly(spec, words, cost, session.as_deref(), now);
-        if let Some(index) = place {
+        let session_index =
+            conn.and_then(|conn| Some(self.sessions.get_mut(conn)?.conn.index as usize));
+        let session = session_index.and_then(|index| self.sessions.all[index].take());
+        self.log_costly_command(spec, logged_args, cost, session.as_deref(), now);
+        if let Some(index) = session_index {
             self.sessions.all[index] = session;
         }
     }
 
     /// Records a finished multi-core command if it was costly, given the size of its reply.
-    pub(crate) fn note_fan_out(&mut self, fan_out: &FanOut, reply_bytes: usize, now: Now) {
+    pub(crate) fn log_costly_fan_out(
+        &mut self,
+        fan_out: &FanOut,
+        reply_bytes: usize,
+        now: TurnTime,
+    ) {
         let (args, request_bytes_max) = (fan_out.args.as_args(), fan_out.args.memory());
-        let cost = Cost { ns: fan_out.slow_ns.unwrap_or(0), request_bytes: 0, reply_bytes };
-        let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.samples.bound_bytes;
+        let cost = CommandCost { ns: fan_out.slow_ns.unwrap_or(0), request_bytes: 0, reply_bytes };
+        let is_large = request_bytes_max.max(reply_bytes) >= self.metrics.samples.report_bytes;
         if is_large || fan_out.slow_ns.is_some() && self.metrics.samples.is_costly(cost) {
-            let cost = Cost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
-            let words = slowlog::words(fan_out.terms.spec, args, 0);
-            self.note_costly_of(Some(fan_out.conn), fan_out.terms.spec, &words, cost, now);
+            let cost = CommandCost { request_bytes: slowlog::request_bytes(args, 0), ..cost };
+            let logged_args = slowlog::logged_args(fan_out.meta.spec, args, 0);
+            self.log_costly_command_of(
+                Some(fan_out.conn),
+                fan_out.meta.spec,
+                &logged_args,
+                cost,
+                now,
+            );
         }
     }
 
     /// Adds the time that this core spent on its own part of a fan-out, or on building the reply.
-    pub(crate) fn end_sample_of_fan_out(&mut self, fan_out: u32, spec: &Spec, args: Args<'_>) {
-        let ns = self.metrics.samples.sample(0);
+    pub(crate) fn end_fan_out_sample(&mut self, fan_out: u32, spec: &CommandSpec, args: Args<'_>) {
+        let ns = self.metrics.samples.take_sample(0);
         self.ongoing.fan_outs[fan_out as usize].add_slow(ns);
         if let Some(ns) = ns {
-            self.count_keys(spec, args, Cost { ns, ..Cost::default() });
+            self.record_key_cost(spec, args, CommandCost { ns, ..CommandCost::default() });
         }
     }
 
     /// Starts timing work that belongs to no command, if the latency monitor is on.
-    pub(crate) fn begin_interval(&mut self) {
-        self.metrics.samples.rest();
+    pub(crate) fn start_interval(&mut self) {
+        self.metrics.samples.suspend();
         if self.config.latency_threshold_ms > 0 {
-            self.metrics.samples.begin(1);
+            self.metrics.samples.start_batch(1);
         }
     }
 
-    /// Ends the timing from [`Self::begin_interval`].
-    pub(crate) fn end_interval(&mut self, event: Event, now: Now) {
-        if let Some(ns) = self.metrics.samples.sample(0) {
-            self.note_latency_event(event, ns / 1000, now);
+    /// Ends the timing from [`Self::start_interval`].
+    pub(crate) fn end_interval(&mut self, event: LatencyEvent, now: TurnTime) {
+        if let Some(ns) = self.metrics.samples.take_sample(0) {
+            self.record_latency_event(event, ns / 1000, now);
         }
-        self.metrics.samples.rest();
+        self.metrics.samples.suspend();
     }
 
     /// Records a latency event if it reaches `latency-monitor-threshold`.
-    pub(crate) fn note_latency_event(&mut self, event: Event, us: u64, now: Now) {
-        self.metrics.note_latency_event(&self.config, event, us, now);
+    pub(crate) fn record_latency_event(&mut self, event: LatencyEvent, us: u64, now: TurnTime) {
+        self.metrics.record_latency_event(&self.config, event, us, now);
     }
 }
 
 /// The reason why a sample ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EndedBy {
+pub(crate) enum SampleEnd {
     /// Its last command finished.
-    Last,
+    CommandDone,
     /// The batch ended.
-    Batch,
+    BatchDone,
     /// Its last command was refused, or continues on another core or later.
-    Other,
+    Unfinished,
 }
 
 /// The requests of a batch that were executed since the last clock read.
-pub(crate) struct Sampled<'a> {
-    pub planned: &'a [DecodedRequest],
-    pub requests: &'a Requests,
+pub(crate) struct SampledBatch<'a> {
+    pub decoded: &'a [DecodedRequest],
+    pub requests: &'a ArgsBatch,
     pub bytes: &'a [u8],
     /// Bytes of the longest argument that were streamed to the log.
-    pub unseen: usize,
-    pub stretch: Range<usize>,
+    pub streamed_bytes: usize,
+    pub range: Range<usize>,
     /// Bytes of the last reply in it.
     pub reply_bytes: usize,
 }
 
-impl<'a> Sampled<'a> {
+impl<'a> SampledBatch<'a> {
     /// An empty range of a batch.
     #[inline]
-    pub(crate) fn of(
-        planned: &'a [DecodedRequest],
-        requests: &'a Requests,
+    pub(crate) fn new(
+        decoded: &'a [DecodedRequest],
+        requests: &'a ArgsBatch,
         bytes: &'a [u8],
-        unseen: usize,
+        streamed_bytes: usize,
     ) -> Self {
-        Self { planned, requests, bytes, unseen, stretch: 0..0, reply_bytes: 0 }
+        Self { decoded, requests, bytes, streamed_bytes, range: 0..0, reply_bytes: 0 }
     }
 
     /// The given range of the same batch.
     #[inline]
-    pub(crate) fn part(&self, stretch: Range<usize>, reply_bytes: usize) -> Self {
-        Self { stretch, reply_bytes, ..*self }
+    pub(crate) fn with_range(&self, range: Range<usize>, reply_bytes: usize) -> Self {
+        Self { range, reply_bytes, ..*self }
     }
 }
 
@@ -553,25 +590,25 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_as_long_as_the_lower_bound_is_told() {
+    fn sample_reaching_the_lower_threshold_is_reported() {
         // One threshold is in microseconds, the other in milliseconds. With neither, no clock is
         // read.
-        for (slower_than_us, threshold_ms, bound_ns) in
+        for (slower_than_us, threshold_ms, report_ns) in
             [(3000, 0, 3_000_000), (-1, 7, 7_000_000), (9000, 2, 2_000_000)]
         {
             let mut samples = samples(slower_than_us, threshold_ms);
-            samples.begin(1);
-            NOW_NS.set(NOW_NS.get() + bound_ns - 1);
-            assert_eq!(samples.sample(0), None);
-            NOW_NS.set(NOW_NS.get() + bound_ns);
-            assert_eq!(samples.sample(0), Some(bound_ns));
+            samples.start_batch(1);
+            NOW_NS.set(NOW_NS.get() + report_ns - 1);
+            assert_eq!(samples.take_sample(0), None);
+            NOW_NS.set(NOW_NS.get() + report_ns);
+            assert_eq!(samples.take_sample(0), Some(report_ns));
         }
         // Size thresholds work without a clock.
         let mut bytes = samples(-1, 0);
         let before = NOW_NS.get();
-        bytes.begin(1);
+        bytes.start_batch(1);
         NOW_NS.set(before + u64::from(u32::MAX));
-        assert_eq!([bytes.sample((1 << 20) - 1), bytes.sample(1 << 20)], [None, Some(0)]);
+        assert_eq!([bytes.take_sample((1 << 20) - 1), bytes.take_sample(1 << 20)], [None, Some(0)]);
         let nothing = Config {
             slowlog_slower_than_us: -1,
             log_requests_from_bytes: -1,
@@ -579,23 +616,26 @@ mod tests {
             ..Config::default()
         };
         let mut off = TimingSamples::new(Stopwatch(|| unreachable!("timing is off")), &nothing);
-        off.begin(1);
-        assert!(!off.ends(None, || usize::MAX) && off.sample(usize::MAX).is_none());
+        off.start_batch(1);
+        assert!(!off.ends_after(None, || usize::MAX) && off.take_sample(usize::MAX).is_none());
         // A sample in progress is dropped when the clock changes.
         for slower_than_us in [-1, 0] {
             let mut samples = self::samples(-1 - slower_than_us, 0);
-            samples.begin(1);
+            samples.start_batch(1);
             let slowlog_slower_than_us = slower_than_us;
             samples.configure(&Config { slowlog_slower_than_us, ..Config::default() }, false);
-            assert_eq!(samples.sample(0), None);
+            assert_eq!(samples.take_sample(0), None);
         }
         // During hot key tracking every sample is reported, but the logging thresholds are
         // unchanged.
         let mut all = self::samples(3000, 0);
         all.configure(&Config { slowlog_slower_than_us: 3000, ..Config::default() }, true);
-        all.begin(32);
-        assert!(all.ends(Some(table::named("get")), || 10) && all.sample(0) == Some(0));
-        let cost = |ns| Cost { ns, ..Cost::default() };
+        all.start_batch(32);
+        assert!(
+            all.ends_after(Some(table::spec_by_name("get")), || 10)
+                && all.take_sample(0) == Some(0)
+        );
+        let cost = |ns| CommandCost { ns, ..CommandCost::default() };
         assert!(!all.is_costly(cost(2_999_999)) && all.is_costly(cost(3_000_000)));
     }
 
@@ -603,16 +643,19 @@ mod tests {
     fn a_sample_ends_where_a_command_may_have_taken_long() {
         // In a long pipeline, samples only end after commands that are large or whose work is not
         // bounded by their size. In a small batch, or with a low threshold, every command ends one.
-        let (get, keys) = (table::named("get"), table::named("keys"));
+        let (get, keys) = (table::spec_by_name("get"), table::spec_by_name("keys"));
         let mut samples = samples(10_000, 0);
-        samples.begin(32);
-        assert!(!samples.ends(Some(get), || 10));
-        assert!(samples.ends(Some(keys), || 10) && samples.ends(Some(get), || LARGE + 1));
-        samples.begin(FEW);
-        assert!(samples.ends(Some(get), || 10));
+        samples.start_batch(32);
+        assert!(!samples.ends_after(Some(get), || 10));
+        assert!(
+            samples.ends_after(Some(keys), || 10)
+                && samples.ends_after(Some(get), || LARGE_COMMAND_BYTES + 1)
+        );
+        samples.start_batch(SMALL_BATCH_MAX);
+        assert!(samples.ends_after(Some(get), || 10));
         let mut fine = self::samples(10, 0);
-        fine.begin(32);
-        assert!(fine.ends(Some(get), || 10));
+        fine.start_batch(32);
+        assert!(fine.ends_after(Some(get), || 10));
         for (name, quick) in [
             ("set", true),
             ("mget", true),
@@ -621,7 +664,7 @@ mod tests {
             ("scan", false),
             ("ping", false),
         ] {
-            assert_eq!(is_quick(table::named(name)), quick, "{name}");
+            assert_eq!(is_quick(table::spec_by_name(name)), quick, "{name}");
         }
     }
 }

@@ -12,14 +12,19 @@
 
 use eagle_resp::encode_into;
 
-use crate::core::{Core, connection::Session, event::Actions};
+use crate::core::{Core, connection::Session, event::CoreActions};
 
 impl Core {
     /// Forwards a client's message to the other cluster nodes. A message from an internal session
     /// came from another node, and is not forwarded.
-    pub(crate) fn broadcast(&mut self, session: &Session, channel: &[u8], message: &[u8]) {
+    pub(crate) fn broadcast_to_cluster(
+        &mut self,
+        session: &Session,
+        channel: &[u8],
+        message: &[u8],
+    ) {
         let has_others = self.cluster().is_some_and(|(view, _)| view.topology.nodes().count() > 1);
-        if !has_others || session.is_of_node() {
+        if !has_others || session.is_internal() {
             return;
         }
         let out = &mut self.ongoing.broadcast;
@@ -27,7 +32,7 @@ impl Core {
     }
 
     /// Flushes the messages that clients have published in this turn.
-    pub(crate) fn hand_out_broadcast(&mut self, actions: &mut Actions) {
+    pub(crate) fn flush_cluster_broadcast(&mut self, actions: &mut CoreActions) {
         if self.ongoing.broadcast.is_empty() {
             return;
         }

@@ -16,12 +16,12 @@ use smallvec::SmallVec;
 use crate::{
     core::{Core, connection::Session},
     origin::{ConnId, CoreId},
-    shared::watchers::Seen,
+    shared::subscribers::SubscriberCores,
 };
 
 /// The kinds of subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Family {
+pub(crate) enum SubscriptionKind {
     /// A channel, by exact name.
     Channel,
     /// All channels that match a pattern.
@@ -30,50 +30,50 @@ pub(crate) enum Family {
     Shard,
 }
 
-impl Family {
+impl SubscriptionKind {
     /// All kinds.
     pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Shard];
 }
 
 /// A channel or pattern, shared by the client's table and the core's.
-type Name = Arc<[u8]>;
+type ChannelName = Arc<[u8]>;
 
 /// The overhead of a subscription in both tables, in bytes.
 const SUBSCRIPTION_BYTES: usize = 100;
 
 /// The subscriptions of one client, by kind.
 #[derive(Debug, Default)]
-pub(crate) struct Subscriptions {
-    names: [AHashSet<Name>; 3],
+pub(crate) struct ClientSubscriptions {
+    names: [AHashSet<ChannelName>; 3],
     bytes: usize,
 }
 
-impl Subscriptions {
+impl ClientSubscriptions {
     /// The subscribed names of one kind.
-    pub(crate) fn names(&self, family: Family) -> impl Iterator<Item = &Name> {
-        self.names[family as usize].iter()
+    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
+        self.names[kind as usize].iter()
     }
 
     fn is_empty(&self) -> bool {
         self.names.iter().all(|names| names.is_empty())
     }
 
-    fn has(&self, family: Family, name: &[u8]) -> bool {
-        self.names[family as usize].contains(name)
+    fn has(&self, kind: SubscriptionKind, name: &[u8]) -> bool {
+        self.names[kind as usize].contains(name)
     }
 
-    fn add(&mut self, family: Family, name: Name) {
+    fn add(&mut self, kind: SubscriptionKind, name: ChannelName) {
         self.bytes += name.len() + SUBSCRIPTION_BYTES;
-        self.names[family as usize].insert(name);
+        self.names[kind as usize].insert(name);
     }
 
     /// Returns whether the subscription existed.
-    fn remove(&mut self, family: Family, name: &[u8]) -> bool {
-        let was_there = self.names[family as usize].remove(name);
-        if was_there {
+    fn remove(&mut self, kind: SubscriptionKind, name: &[u8]) -> bool {
+        let existed = self.names[kind as usize].remove(name);
+        if existed {
             self.bytes -= name.len() + SUBSCRIPTION_BYTES;
         }
-        was_there
+        existed
     }
 
     /// Memory in bytes, as if no other client had subscribed to the same names.
@@ -84,30 +84,30 @@ impl Subscriptions {
 
 /// The subscribers of a core, by channel and pattern.
 #[derive(Debug, Default)]
-pub(crate) struct Channels {
-    tables: [AHashMap<Name, SmallVec<[ConnId; 2]>>; 3],
+pub(crate) struct ChannelTable {
+    tables: [AHashMap<ChannelName, SmallVec<[ConnId; 2]>>; 3],
     /// Clients with subscriptions.
     pub(crate) clients: u64,
     /// How many subscriptions may match keyspace events.
-    key_listeners: u64,
+    keyspace_subscriptions: u64,
     /// The cores with subscribers.
-    seen: Seen,
+    subscriber_cores: SubscriberCores,
 }
 
-impl Channels {
+impl ChannelTable {
     /// The names of one kind that have subscribers.
-    pub(crate) fn names(&self, family: Family) -> impl Iterator<Item = &Name> {
-        self.tables[family as usize].keys()
+    pub(crate) fn names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
+        self.tables[kind as usize].keys()
     }
 
     /// How many clients have subscribed to a name.
-    pub(crate) fn count(&self, family: Family, name: &[u8]) -> u64 {
-        self.tables[family as usize].get(name).map_or(0, |clients| clients.len() as u64)
+    pub(crate) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> u64 {
+        self.tables[kind as usize].get(name).map_or(0, |clients| clients.len() as u64)
     }
 
     /// Removes a subscription. Returns whether it was the last to that name.
-    fn remove(&mut self, family: Family, name: &[u8], conn: ConnId) -> bool {
-        let table = &mut self.tables[family as usize];
+    fn remove(&mut self, kind: SubscriptionKind, name: &[u8], conn: ConnId) -> bool {
+        let table = &mut self.tables[kind as usize];
         let Some(clients) = table.get_mut(name) else { return false };
         clients.retain(|client| *client != conn);
         let is_last = clients.is_empty();
@@ -119,28 +119,31 @@ impl Channels {
 }
 
 /// Whether keyspace events may be published on a channel, or on one that the pattern matches.
-fn gets_keyspace_events(family: Family, name: &[u8]) -> bool {
-    const BEGINS: [&[u8]; 2] = [b"__key", b"__subkey"];
-    match family {
-        Family::Channel => BEGINS.iter().any(|begin| name.starts_with(begin)),
-        Family::Pattern => {
-            let plain = name.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(name.len());
-            BEGINS.iter().any(|begin| begin.starts_with(&name[..plain]) || name.starts_with(begin))
+fn matches_keyspace_events(kind: SubscriptionKind, name: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 2] = [b"__key", b"__subkey"];
+    match kind {
+        SubscriptionKind::Channel => PREFIXES.iter().any(|prefix| name.starts_with(prefix)),
+        SubscriptionKind::Pattern => {
+            let literal_len =
+                name.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(name.len());
+            PREFIXES
+                .iter()
+                .any(|prefix| prefix.starts_with(&name[..literal_len]) || name.starts_with(prefix))
         }
-        Family::Shard => false,
+        SubscriptionKind::Shard => false,
     }
 }
 
 impl Session {
     /// Whether it has any subscription.
     #[must_use]
-    pub fn listens(&self) -> bool {
+    pub fn is_subscriber(&self) -> bool {
         self.subscriptions.is_some()
     }
 
     /// Whether earlier requests of the client have no reply yet.
     pub(crate) fn awaits_replies(&self) -> bool {
-        self.replies.awaits()
+        self.replies.has_pending()
     }
 
     /// Whether the reply to the current request is suppressed (`CLIENT REPLY`).
@@ -149,109 +152,115 @@ impl Session {
     }
 
     /// Whether its user may still use all channels to which it has subscribed.
-    pub(crate) fn may_listen(&self) -> bool {
+    pub(crate) fn may_keep_subscriptions(&self) -> bool {
         self.subscriptions.as_ref().is_none_or(|subscriptions| {
-            Family::ALL.into_iter().all(|family| {
-                let is_pattern = family == Family::Pattern;
-                subscriptions.names(family).all(|name| self.user.may_use_channel(name, is_pattern))
+            SubscriptionKind::ALL.into_iter().all(|kind| {
+                let is_pattern = kind == SubscriptionKind::Pattern;
+                subscriptions.names(kind).all(|name| self.user.may_use_channel(name, is_pattern))
             })
         })
     }
 
     /// How many subscriptions of one kind it has.
-    pub(crate) fn subscribed(&self, family: Family) -> usize {
+    pub(crate) fn subscription_count(&self, kind: SubscriptionKind) -> usize {
         self.subscriptions
             .as_ref()
-            .map_or(0, |subscriptions| subscriptions.names[family as usize].len())
+            .map_or(0, |subscriptions| subscriptions.names[kind as usize].len())
     }
 }
 
 impl Core {
     /// The subscriptions of this core's clients.
-    pub(crate) fn channels(&self) -> &Channels {
+    pub(crate) fn channels(&self) -> &ChannelTable {
         &self.ongoing.channels
     }
 
     /// Subscribes a client to a channel or pattern.
-    pub(crate) fn subscribe(&mut self, session: &mut Session, family: Family, name: &[u8]) {
+    pub(crate) fn subscribe(&mut self, session: &mut Session, kind: SubscriptionKind, name: &[u8]) {
         let channels = &mut self.ongoing.channels;
         if session.subscriptions.is_none() {
             channels.clients += 1;
             if channels.clients == 1 {
-                self.shared.listeners.change(self.id, |count| count + 1);
+                self.shared.subscribers.update(self.id, |count| count + 1);
             }
         }
         let subscriptions = session.subscriptions.get_or_insert_default();
-        if subscriptions.has(family, name) {
+        if subscriptions.has(kind, name) {
             return;
         }
-        let table = &mut channels.tables[family as usize];
-        let name =
-            table.get_key_value(name).map_or_else(|| Name::from(name), |(name, _)| name.clone());
-        subscriptions.add(family, name.clone());
+        let table = &mut channels.tables[kind as usize];
+        let name = table
+            .get_key_value(name)
+            .map_or_else(|| ChannelName::from(name), |(name, _)| name.clone());
+        subscriptions.add(kind, name.clone());
         let clients = table.entry(name.clone()).or_default();
         clients.push(session.conn);
         let is_first = clients.len() == 1;
-        if gets_keyspace_events(family, &name) {
-            channels.key_listeners += 1;
-            if channels.key_listeners == 1 {
-                self.shared.key_listeners.change(self.id, |count| count + 1);
+        if matches_keyspace_events(kind, &name) {
+            channels.keyspace_subscriptions += 1;
+            if channels.keyspace_subscriptions == 1 {
+                self.shared.keyspace_subscribers.update(self.id, |count| count + 1);
             }
         }
         if is_first {
-            self.tell_name(family as u8, &name, true);
+            self.report_name_use(kind as u8, &name, true);
         }
     }
 
     /// Removes a subscription of a client.
-    pub(crate) fn unsubscribe(&mut self, session: &mut Session, family: Family, name: &[u8]) {
+    pub(crate) fn unsubscribe(
+        &mut self,
+        session: &mut Session,
+        kind: SubscriptionKind,
+        name: &[u8],
+    ) {
         let Some(subscriptions) = &mut session.subscriptions else { return };
-        let was_one = subscriptions.remove(family, name);
-        let is_over = subscriptions.is_empty();
-        if was_one {
-            self.forget_name(family, name, session.conn);
+        let existed = subscriptions.remove(kind, name);
+        let is_last = subscriptions.is_empty();
+        if existed {
+            self.remove_subscription(kind, name, session.conn);
         }
-        if is_over {
+        if is_last {
             session.subscriptions = None;
-            self.forget_listener();
+            self.remove_subscriber();
         }
     }
 
-    fn forget_name(&mut self, family: Family, name: &[u8], conn: ConnId) {
+    fn remove_subscription(&mut self, kind: SubscriptionKind, name: &[u8], conn: ConnId) {
         let channels = &mut self.ongoing.channels;
-        let is_last = channels.remove(family, name, conn);
-        if gets_keyspace_events(family, name) {
-            channels.key_listeners -= 1;
-            if channels.key_listeners == 0 {
-                self.shared.key_listeners.change(self.id, |count| count - 1);
+        let is_last = channels.remove(kind, name, conn);
+        if matches_keyspace_events(kind, name) {
+            channels.keyspace_subscriptions -= 1;
+            if channels.keyspace_subscriptions == 0 {
+                self.shared.keyspace_subscribers.update(self.id, |count| count - 1);
             }
         }
         if is_last {
-            self.tell_name(family as u8, name, false);
+            self.report_name_use(kind as u8, name, false);
         }
     }
 
-    fn forget_listener(&mut self) {
+    fn remove_subscriber(&mut self) {
         self.ongoing.channels.clients -= 1;
         if self.ongoing.channels.clients == 0 {
-            self.shared.listeners.change(self.id, |count| count - 1);
+            self.shared.subscribers.update(self.id, |count| count - 1);
         }
     }
 
     /// The cores with subscribers.
-    pub(crate) fn listening_cores(&mut self) -> &[CoreId] {
-        self.ongoing.channels.seen.look(&self.shared.listeners);
-        self.ongoing.channels.seen.cores()
+    pub(crate) fn subscriber_cores(&mut self) -> &[CoreId] {
+        self.ongoing.channels.subscriber_cores.refresh(&self.shared.subscribers);
+        self.ongoing.channels.subscriber_cores.cores()
     }
 
     /// Closes the subscribers to keyspace events, because they have missed some.
-    pub(crate) fn close_key_listeners(&mut self) {
-        let tables = [Family::Channel, Family::Pattern]
-            .map(|family| (family, &self.ongoing.channels.tables[family as usize]));
+    pub(crate) fn close_keyspace_subscribers(&mut self) {
+        let tables = [SubscriptionKind::Channel, SubscriptionKind::Pattern]
+            .map(|kind| (kind, &self.ongoing.channels.tables[kind as usize]));
         let names = tables
             .into_iter()
-            .flat_map(|(family, table)| table.iter().map(move |entry| (family, entry)));
-        let clients = names.filter(|(family, (name, _))| gets_keyspace_events(*family, name));
+            .flat_map(|(kind, table)| table.iter().map(move |entry| (kind, entry)));
+        let clients = names.filter(|(kind, (name, _))| matches_keyspace_events(*kind, name));
         let clients: AHashSet<ConnId> =
             clients.flat_map(|(_, (_, clients))| clients.iter().copied()).collect();
         for conn in clients {
@@ -262,78 +271,86 @@ impl Core {
 
     /// Ends the subscriptions to shard channels whose slots have moved to another node, and
     /// notifies the clients.
-    pub(crate) fn end_foreign_channels(&mut self) {
-        let all = self.ongoing.channels.tables[Family::Shard as usize].iter();
+    pub(crate) fn unsubscribe_foreign_channels(&mut self) {
+        let all = self.ongoing.channels.tables[SubscriptionKind::Shard as usize].iter();
         let foreign = all.filter(|(name, _)| !self.has_slot(SlotId::of(name)));
         let foreign: Vec<_> =
             foreign.map(|(name, clients)| (name.clone(), clients.clone())).collect();
         for (name, clients) in foreign {
             for conn in clients {
-                self.change_session(conn, |core, session| {
-                    core.unsubscribe(session, Family::Shard, &name);
+                self.update_session(conn, |core, session| {
+                    core.unsubscribe(session, SubscriptionKind::Shard, &name);
                     let mut bytes = Vec::new();
-                    let mut reply = Reply::new(&mut bytes, session.protocol_of_client());
+                    let mut reply = Reply::new(&mut bytes, session.client_protocol());
                     reply.push(3);
                     reply.bulk(b"sunsubscribe");
                     reply.bulk(&name);
-                    reply.integer(session.subscribed(Family::Shard) as i64);
-                    session.tell(&bytes);
+                    reply.integer(session.subscription_count(SubscriptionKind::Shard) as i64);
+                    session.send_push(&bytes);
                 });
-                self.sessions.list(conn);
+                self.sessions.touch(conn);
             }
         }
     }
 
     /// Removes all subscriptions of a client.
-    pub(crate) fn forget_subscriptions(&mut self, session: &mut Session) {
+    pub(crate) fn unsubscribe_all(&mut self, session: &mut Session) {
         let Some(subscriptions) = session.subscriptions.take() else { return };
-        for family in Family::ALL {
-            for name in subscriptions.names(family) {
-                self.forget_name(family, name, session.conn);
+        for kind in SubscriptionKind::ALL {
+            for name in subscriptions.names(kind) {
+                self.remove_subscription(kind, name, session.conn);
             }
         }
-        self.forget_listener();
+        self.remove_subscriber();
     }
 
     /// Sends a message to the subscribers on this core. Returns how many times it was sent.
-    pub(crate) fn deliver(&mut self, family: Family, channel: &[u8], message: &[u8]) -> u64 {
-        let kind: &[u8] = if family == Family::Shard { b"smessage" } else { b"message" };
+    pub(crate) fn deliver_message(
+        &mut self,
+        subscription_kind: SubscriptionKind,
+        channel: &[u8],
+        message: &[u8],
+    ) -> u64 {
+        let kind: &[u8] =
+            if subscription_kind == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut count = 0;
-        if let Some(clients) = self.ongoing.channels.tables[family as usize].get(channel).cloned() {
-            count += self.push_to(&clients, &[kind, channel, message]);
-        }
-        if family == Family::Channel
-            && !self.ongoing.channels.tables[Family::Pattern as usize].is_empty()
+        if let Some(clients) =
+            self.ongoing.channels.tables[subscription_kind as usize].get(channel).cloned()
         {
-            let patterns = self.ongoing.channels.tables[Family::Pattern as usize].iter();
+            count += self.push_to_clients(&clients, &[kind, channel, message]);
+        }
+        if subscription_kind == SubscriptionKind::Channel
+            && !self.ongoing.channels.tables[SubscriptionKind::Pattern as usize].is_empty()
+        {
+            let patterns = self.ongoing.channels.tables[SubscriptionKind::Pattern as usize].iter();
             let matching = patterns
-                .filter(|(pattern, _)| glob::matches(pattern, channel, glob::Case::Sensitive));
+                .filter(|(pattern, _)| glob::matches(pattern, channel, glob::MatchCase::Sensitive));
             let matching: Vec<_> =
                 matching.map(|(pattern, clients)| (pattern.clone(), clients.clone())).collect();
             for (pattern, clients) in matching {
-                count += self.push_to(&clients, &[b"pmessage", &pattern, channel, message]);
+                count += self.push_to_clients(&clients, &[b"pmessage", &pattern, channel, message]);
             }
         }
         count
     }
 
-    fn push_to(&mut self, clients: &[ConnId], parts: &[&[u8]]) -> u64 {
-        let mut written: [Option<Vec<u8>>; 2] = [None, None];
+    fn push_to_clients(&mut self, clients: &[ConnId], parts: &[&[u8]]) -> u64 {
+        let mut encoded: [Option<Vec<u8>>; 2] = [None, None];
         for conn in clients {
             let Some(session) = self.sessions.get_mut(*conn) else { continue };
-            let protocol = session.protocol_of_client();
+            let protocol = session.client_protocol();
             let bytes =
-                written[usize::from(protocol == Protocol::Resp3)].get_or_insert_with(|| {
+                encoded[usize::from(protocol == Protocol::Resp3)].get_or_insert_with(|| {
                     let mut bytes = Vec::new();
                     let mut reply = Reply::new(&mut bytes, protocol);
                     reply.push(parts.len());
                     parts.iter().for_each(|part| reply.bulk(part));
                     bytes
                 });
-            session.tell(bytes);
+            session.send_push(bytes);
             let unsent = session.unsent_bytes();
-            self.sessions.list(*conn);
-            self.note_client_growth(*conn, unsent);
+            self.sessions.touch(*conn);
+            self.check_client_growth(*conn, unsent);
         }
         clients.len() as u64
     }

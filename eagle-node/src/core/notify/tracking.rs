@@ -23,9 +23,9 @@ use ahash::{AHashSet, RandomState};
 use eagle_resp::{Protocol, Reply};
 use eagle_shard::{
     call::DbId,
-    keyspace::change::{Change, Class, Event},
+    keyspace::change::{EventClass, KeyChange, KeyEvent},
     slot::{SLOT_COUNT, SlotBits, SlotId},
-    spec::{Flags, Spec, Traits},
+    spec::{CommandFlags, CommandSpec, CommandTraits},
 };
 use indexmap::IndexMap;
 use smallvec::SmallVec;
@@ -35,27 +35,27 @@ use crate::{
         Core,
         connection::Session,
         dispatch::context::RequestContext,
-        notify::keyspace_events::PREFIXES,
+        notify::keyspace_events::PREFIX_KIND,
         rpc::events::{ClientId, PeerEvent},
     },
     origin::ConnId,
 };
 
 /// The channel on which RESP2 clients get invalidations.
-const CHANNEL: &[u8] = b"__redis__:invalidate";
+const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// The overhead per key in the tracking table, in bytes.
 const TRACKED_BYTES: usize = 80;
 
 /// The maximum keys that one command evicts from an overfull tracking table.
-const FORGOTTEN_MAX: usize = 100;
+const EVICTED_MAX: usize = 100;
 
 /// The maximum tracked keys checked against lost slots per turn: about a millisecond of work.
-const COMPARED_MAX: usize = 10_000;
+const SLOT_CHECKS_MAX: usize = 10_000;
 
 /// Which keys a client caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum TrackingMode {
     /// All that it reads.
     #[default]
     Read,
@@ -69,25 +69,25 @@ pub(crate) enum Mode {
 
 /// A client's tracking settings.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tracking {
-    pub(crate) mode: Mode,
+pub(crate) struct ClientTracking {
+    pub(crate) mode: TrackingMode,
     /// It gets no invalidations for its own changes (`NOLOOP`).
     pub(crate) skips_own: bool,
     /// The client that receives the invalidations instead (`REDIRECT`): its ID, core and
     /// connection.
     pub(crate) redirect: Option<(u64, ClientId)>,
     /// That client has disconnected.
-    pub(crate) is_lost: bool,
+    pub(crate) is_redirect_broken: bool,
     pub(crate) prefixes: Vec<Box<[u8]>>,
     /// Memory of the prefixes.
     pub(crate) prefix_bytes: usize,
     /// `CLIENT CACHING` was sent for the next command.
-    pub(crate) is_said: bool,
+    pub(crate) has_caching_flag: bool,
 }
 
 /// A shard's tracking table, and the tracking clients of its core.
 #[derive(Debug, Default)]
-pub(crate) struct Tracked {
+pub(crate) struct TrackingTable {
     /// Keys of this core's shard, with the clients of any core that cache them.
     keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
     /// The total number of (key, client) pairs.
@@ -101,10 +101,10 @@ pub(crate) struct Tracked {
     /// Everything that this core's clients cache is stale.
     pub(crate) is_flushed: bool,
     /// Slots that have moved to another node, and how many keys remain to be checked against them.
-    lost: Option<(SlotBits, usize)>,
+    lost_slots: Option<(SlotBits, usize)>,
 }
 
-impl Tracked {
+impl TrackingTable {
     /// Whether no client caches a key of this shard.
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
@@ -122,23 +122,23 @@ impl Tracked {
     }
 
     /// Records that these slots have moved to another node, which may change their keys.
-    pub(crate) fn lose(&mut self, slots: &SlotBits) {
-        let before = self.lost.take();
+    pub(crate) fn mark_slots_lost(&mut self, slots: &SlotBits) {
+        let before = self.lost_slots.take();
         let is_lost = |slot: &SlotId| {
             slots.has(*slot) || before.as_ref().is_some_and(|(before, _)| before.has(*slot))
         };
         let all = (0..SLOT_COUNT as u16).filter_map(SlotId::new).filter(is_lost).collect();
-        self.lost = (!self.keys.is_empty()).then_some((all, self.keys.len()));
+        self.lost_slots = (!self.keys.is_empty()).then_some((all, self.keys.len()));
     }
 
     /// Whether some keys remain to be checked against lost slots.
-    pub(crate) fn has_lost(&self) -> bool {
-        self.lost.is_some()
+    pub(crate) fn has_lost_slots(&self) -> bool {
+        self.lost_slots.is_some()
     }
 
-    pub(crate) fn note_changed(&mut self, key: &[u8], by: Option<ClientId>) {
-        if let Entry::Vacant(place) = self.changed.entry(key.into()) {
-            place.insert(by);
+    pub(crate) fn record_change(&mut self, key: &[u8], writer: Option<ClientId>) {
+        if let Entry::Vacant(vacant) = self.changed.entry(key.into()) {
+            vacant.insert(writer);
         }
     }
 }
@@ -154,27 +154,27 @@ impl Session {
 
     /// Whether the client will cache the keys that this command reads.
     #[inline]
-    pub(crate) fn remembers(&self, spec: &Spec) -> bool {
+    pub(crate) fn tracks_reads(&self, spec: &CommandSpec) -> bool {
         self.tracking.as_ref().is_some_and(|tracking| {
-            let remembers = match tracking.mode {
-                Mode::Read => true,
-                Mode::OptIn => tracking.is_said,
-                Mode::OptOut => !tracking.is_said,
-                Mode::Broadcast => false,
+            let tracks_reads = match tracking.mode {
+                TrackingMode::Read => true,
+                TrackingMode::OptIn => tracking.has_caching_flag,
+                TrackingMode::OptOut => !tracking.has_caching_flag,
+                TrackingMode::Broadcast => false,
             };
-            remembers && spec.flags.contains(Flags::READONLY)
+            tracks_reads && spec.flags.contains(CommandFlags::READONLY)
         })
     }
 
     /// Clears `CLIENT CACHING` after a command. It applies to that command, or to the whole
     /// transaction.
     #[inline]
-    pub(crate) fn forget_caching(&mut self, spec: Option<&Spec>) {
+    pub(crate) fn clear_caching_flag(&mut self, spec: Option<&CommandSpec>) {
         if let Some(tracking) = &mut self.tracking
             && self.transaction.is_none()
-            && spec.is_none_or(|spec| !spec.traits.contains(Traits::KEEPS_CACHING))
+            && spec.is_none_or(|spec| !spec.traits.contains(CommandTraits::KEEPS_CACHING))
         {
-            tracking.is_said = false;
+            tracking.has_caching_flag = false;
         }
     }
 }
@@ -182,12 +182,12 @@ impl Session {
 impl Core {
     /// Enables tracking for a client, or changes its settings. A `BCAST` client must already have
     /// been announced.
-    pub(crate) fn track(&mut self, session: &mut Session, mut tracking: Tracking) {
+    pub(crate) fn enable_tracking(&mut self, session: &mut Session, mut tracking: ClientTracking) {
         let before = session.tracking.take().unwrap_or_default();
         let mut prefixes = before.prefixes;
         for prefix in std::mem::take(&mut tracking.prefixes) {
             if !prefixes.contains(&prefix) {
-                self.tell_name(PREFIXES, &prefix, true);
+                self.report_name_use(PREFIX_KIND, &prefix, true);
                 prefixes.push(prefix);
             }
         }
@@ -197,7 +197,7 @@ impl Core {
         tracking.prefixes = prefixes;
         session.tracking = Some(Box::new(tracking));
         self.ongoing.tracked.clients.insert(session.conn);
-        self.select_changes();
+        self.update_change_filter();
     }
 
     /// Whether any client of this core tracks keys.
@@ -209,35 +209,40 @@ impl Core {
 
     /// Queues the invalidations that would otherwise wait for the end of the turn.
     pub fn deliver_invalidations(&mut self) {
-        self.tell_trackers();
+        self.flush_invalidations();
     }
 
     /// Disables tracking for a client.
-    pub(crate) fn untrack(&mut self, session: &mut Session) {
+    pub(crate) fn disable_tracking(&mut self, session: &mut Session) {
         let Some(tracking) = session.tracking.take() else { return };
         self.ongoing.tracked.clients.remove(&session.conn);
-        tracking.prefixes.iter().for_each(|prefix| self.tell_name(PREFIXES, prefix, false));
-        if tracking.mode == Mode::Broadcast {
-            self.announce_tracker(false);
+        tracking
+            .prefixes
+            .iter()
+            .for_each(|prefix| self.report_name_use(PREFIX_KIND, prefix, false));
+        if tracking.mode == TrackingMode::Broadcast {
+            self.announce_bcast_client(false);
         }
-        self.select_changes();
+        self.update_change_filter();
     }
 
     /// Announces to all cores that this one has gained or lost a `BCAST` client.
-    pub(crate) fn announce_tracker(&mut self, comes: bool) {
-        self.shared.trackers.change(self.id, |count| if comes { count + 1 } else { count - 1 });
+    pub(crate) fn announce_bcast_client(&mut self, is_added: bool) {
+        self.shared
+            .bcast_clients
+            .update(self.id, |count| if is_added { count + 1 } else { count - 1 });
     }
 
     /// Records that the command's client caches the keys that it has read.
     #[cold]
-    pub(crate) fn note_copies(&mut self, context: &RequestContext<'_>) {
-        let Some(client) = self.ongoing.keyspace_events.by else { return };
-        if !context.terms.spec.flags.contains(Flags::READONLY) {
+    pub(crate) fn track_read_keys(&mut self, context: &RequestContext<'_>) {
+        let Some(client) = self.ongoing.keyspace_events.current_client else { return };
+        if !context.meta.spec.flags.contains(CommandFlags::READONLY) {
             return;
         }
         let was_empty = self.ongoing.tracked.is_empty();
         let tracked = &mut self.ongoing.tracked;
-        for index in context.terms.spec.key_indices(context.args) {
+        for index in context.meta.spec.key_indices(context.args) {
             let Some(key) = context.args.get(index) else { continue };
             let clients = match tracked.keys.get_mut(key) {
                 Some(clients) => clients,
@@ -253,16 +258,16 @@ impl Core {
             }
         }
         if was_empty {
-            self.select_changes();
+            self.update_change_filter();
         }
-        self.limit_copies();
+        self.trim_tracking_table();
     }
 
     /// Evicts some tracked keys if the table is over its count or size limit. Their clients get
     /// invalidations.
-    pub(crate) fn limit_copies(&mut self) {
+    pub(crate) fn trim_tracking_table(&mut self) {
         let keys_max = self.config.tracking_table_max_keys.div_ceil(u64::from(self.cores));
-        for _ in 0..FORGOTTEN_MAX {
+        for _ in 0..EVICTED_MAX {
             let len = self.ongoing.tracked.keys.len();
             let fits = self.ongoing.tracked.bytes <= self.table_bytes_max();
             if fits && (keys_max == 0 || len as u64 <= keys_max) {
@@ -270,84 +275,94 @@ impl Core {
             }
             let at = self.rng.usize(..len);
             if let Some((key, clients)) = self.ongoing.tracked.keys.swap_remove_index(at) {
-                self.tell_owners(&key, &clients, None);
+                self.invalidate_for_clients(&key, &clients, None);
             }
         }
     }
 
     /// Drops the tracked keys of lost slots, scanning from the end of the table. Their clients get
     /// invalidations.
-    pub(crate) fn forget_lost_copies(&mut self) {
-        let Some((slots, end)) = self.ongoing.tracked.lost.take() else { return };
+    pub(crate) fn invalidate_lost_slots(&mut self) {
+        let Some((slots, end)) = self.ongoing.tracked.lost_slots.take() else { return };
         let end = end.min(self.ongoing.tracked.keys.len());
-        let begin = end.saturating_sub(COMPARED_MAX);
+        let begin = end.saturating_sub(SLOT_CHECKS_MAX);
         for at in (begin..end).rev() {
             let keys = &mut self.ongoing.tracked.keys;
             let is_lost = keys.get_index(at).is_some_and(|(key, _)| slots.has(SlotId::of(key)));
             if is_lost && let Some((key, clients)) = keys.swap_remove_index(at) {
-                self.tell_owners(&key, &clients, None);
+                self.invalidate_for_clients(&key, &clients, None);
             }
         }
-        self.ongoing.tracked.lost = (begin > 0).then_some((slots, begin));
+        self.ongoing.tracked.lost_slots = (begin > 0).then_some((slots, begin));
     }
 
     /// Sends invalidations for a changed key to the clients that cache it, on all cores.
-    pub(crate) fn invalidate_key(&mut self, change: Change<'_>) {
-        if change.event == Event::FLUSHED {
+    pub(crate) fn invalidate_key(&mut self, change: KeyChange<'_>) {
+        if change.event == KeyEvent::FLUSHED {
             self.ongoing.tracked.is_flushed = true;
             (self.ongoing.tracked.items, self.ongoing.tracked.bytes) = (0, 0);
             self.ongoing.tracked.keys.clear();
             return;
         }
-        if change.event == Event::SWAPPED {
+        if change.event == KeyEvent::SWAPPED {
             return;
         }
-        let is_own = change.event.class.intersects(Class::EXPIRED | Class::EVICTED);
-        let by = if is_own { None } else { self.ongoing.keyspace_events.by };
+        let is_removal = change.event.class.intersects(EventClass::EXPIRED | EventClass::EVICTED);
+        let writer = if is_removal { None } else { self.ongoing.keyspace_events.current_client };
         if let Some(clients) = self.ongoing.tracked.keys.swap_remove(change.key) {
-            self.tell_owners(change.key, &clients, by);
+            self.invalidate_for_clients(change.key, &clients, writer);
         }
-        for at in 0..self.ongoing.keyspace_events.trackers.cores().len() {
-            let core = self.ongoing.keyspace_events.trackers.cores()[at];
-            self.events_for(core).add(PeerEvent::Changed(by), change.db, change.key);
+        for at in 0..self.ongoing.keyspace_events.bcast_cores.cores().len() {
+            let core = self.ongoing.keyspace_events.bcast_cores.cores()[at];
+            self.events_for(core).add(PeerEvent::Changed(writer), change.db, change.key);
         }
     }
 
-    fn tell_owners(&mut self, key: &[u8], clients: &[ClientId], by: Option<ClientId>) {
+    fn invalidate_for_clients(
+        &mut self,
+        key: &[u8],
+        clients: &[ClientId],
+        writer: Option<ClientId>,
+    ) {
         self.ongoing.tracked.items -= clients.len() as u64;
         self.ongoing.tracked.bytes -= key.len() + TRACKED_BYTES + size_of_val(clients);
         for (core, conn) in clients {
-            self.events_for(*core).add(PeerEvent::Stale(*conn, by), DbId(0), key);
+            self.events_for(*core).add(PeerEvent::Invalidate(*conn, writer), DbId(0), key);
         }
     }
 
     /// Sends a client the invalidation for a key that it caches.
-    pub(crate) fn tell_stale(&mut self, conn: ConnId, by: Option<ClientId>, key: &[u8]) {
+    pub(crate) fn deliver_invalidation(
+        &mut self,
+        conn: ConnId,
+        writer: Option<ClientId>,
+        key: &[u8],
+    ) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         let skips = session
             .tracking
             .as_ref()
-            .is_none_or(|tracking| tracking.skips_own && by == Some((self.id, conn)));
+            .is_none_or(|tracking| tracking.skips_own && writer == Some((self.id, conn)));
         if !skips {
             let mut keys = Vec::new();
             let mut reply = Reply::new(&mut keys, Protocol::Resp2);
             reply.array(1);
             reply.bulk(key);
-            self.invalidate(conn, &keys);
+            self.send_invalidation(conn, &keys);
         }
     }
 
     /// Sends a client an invalidation. `keys` is an encoded array, or empty for all keys.
-    fn invalidate(&mut self, conn: ConnId, keys: &[u8]) {
+    fn send_invalidation(&mut self, conn: ConnId, keys: &[u8]) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         match session.tracking.as_ref().map(|tracking| tracking.redirect) {
             None => {}
             Some(Some((_, (core, to)))) => {
                 self.events_for(core).add(PeerEvent::Redirected(to, conn), DbId(0), keys);
             }
-            Some(None) if session.protocol_of_client() == Protocol::Resp3 => {
-                session.tell(&message(Protocol::Resp3, keys));
-                self.sessions.list(conn);
+            Some(None) if session.client_protocol() == Protocol::Resp3 => {
+                session.send_push(&invalidation_message(Protocol::Resp3, keys));
+                self.sessions.touch(conn);
             }
             // A RESP2 client could not distinguish an invalidation from a reply.
             Some(None) => {}
@@ -355,39 +370,44 @@ impl Core {
     }
 
     /// Sends a client of this core the redirected invalidations of another.
-    pub(crate) fn tell_redirected(&mut self, to: ConnId, (core, tracker): ClientId, keys: &[u8]) {
+    pub(crate) fn deliver_redirected_invalidation(
+        &mut self,
+        to: ConnId,
+        (core, tracker): ClientId,
+        keys: &[u8],
+    ) {
         if !self.sessions.is_open(to) {
-            return self.events_for(core).add(PeerEvent::Lost(tracker), DbId(0), b"");
+            return self.events_for(core).add(PeerEvent::RedirectBroken(tracker), DbId(0), b"");
         }
         let Some(session) = self.sessions.get_mut(to) else { return };
-        let protocol = session.protocol_of_client();
-        if protocol == Protocol::Resp3 || session.listens() {
-            session.tell(&message(protocol, keys));
-            self.sessions.list(to);
+        let protocol = session.client_protocol();
+        if protocol == Protocol::Resp3 || session.is_subscriber() {
+            session.send_push(&invalidation_message(protocol, keys));
+            self.sessions.touch(to);
         }
     }
 
     /// Handles the disconnection of this client's redirect target.
-    pub(crate) fn lose_redirection(&mut self, conn: ConnId) {
+    pub(crate) fn mark_redirect_broken(&mut self, conn: ConnId) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
-        let protocol = session.protocol_of_client();
+        let protocol = session.client_protocol();
         let Some(tracking) = &mut session.tracking else { return };
         let Some((id, _)) = tracking.redirect else { return };
-        tracking.is_lost = true;
+        tracking.is_redirect_broken = true;
         if protocol == Protocol::Resp3 {
             let mut bytes = Vec::new();
             let mut reply = Reply::new(&mut bytes, protocol);
             reply.push(2);
             reply.bulk(b"tracking-redir-broken");
             reply.integer(id as i64);
-            session.tell(&bytes);
-            self.sessions.list(conn);
+            session.send_push(&bytes);
+            self.sessions.touch(conn);
         }
     }
 
     /// At the end of a turn, invalidates all keys after a flush, and sends the changed keys to
     /// `BCAST` clients.
-    pub(crate) fn tell_trackers(&mut self) {
+    pub(crate) fn flush_invalidations(&mut self) {
         let changed = std::mem::take(&mut self.ongoing.tracked.changed);
         let is_flushed = std::mem::take(&mut self.ongoing.tracked.is_flushed);
         if changed.is_empty() && !is_flushed {
@@ -397,17 +417,18 @@ impl Core {
         clients.sort_unstable_by_key(|conn| conn.index);
         for conn in clients {
             if is_flushed {
-                self.invalidate(conn, b"");
+                self.send_invalidation(conn, b"");
             }
             let Some(session) = self.sessions.get_mut(conn) else { continue };
             let Some(tracking) = &session.tracking else { continue };
             let own = tracking.skips_own.then_some((self.id, conn));
             let of_prefix = |prefix: &[u8]| {
-                let behind = (Bound::Included(prefix), Bound::Unbounded);
-                let keys =
-                    changed.range::<[u8], _>(behind).take_while(|(key, _)| key.starts_with(prefix));
+                let from_prefix = (Bound::Included(prefix), Bound::Unbounded);
+                let keys = changed
+                    .range::<[u8], _>(from_prefix)
+                    .take_while(|(key, _)| key.starts_with(prefix));
                 let keys: Vec<&[u8]> = keys
-                    .filter(|(_, by)| by.is_none() || **by != own)
+                    .filter(|(_, writer)| writer.is_none() || **writer != own)
                     .map(|(key, _)| &**key)
                     .collect();
                 let mut array = Vec::new();
@@ -423,13 +444,13 @@ impl Core {
             stale
                 .iter()
                 .filter(|keys| !keys.is_empty())
-                .for_each(|keys| self.invalidate(conn, keys));
+                .for_each(|keys| self.send_invalidation(conn, keys));
         }
     }
 }
 
 /// Encodes an invalidation message.
-fn message(protocol: Protocol, keys: &[u8]) -> Vec<u8> {
+fn invalidation_message(protocol: Protocol, keys: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, protocol);
     if protocol == Protocol::Resp3 {
@@ -438,7 +459,7 @@ fn message(protocol: Protocol, keys: &[u8]) -> Vec<u8> {
     } else {
         reply.push(3);
         reply.bulk(b"message");
-        reply.bulk(CHANNEL);
+        reply.bulk(INVALIDATION_CHANNEL);
     }
     match keys {
         [] => reply.null(),

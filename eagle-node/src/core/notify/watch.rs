@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
-    keyspace::change::{Change, Event},
+    keyspace::change::{KeyChange, KeyEvent},
     slot::{SlotBits, SlotId},
 };
 
@@ -21,7 +21,7 @@ use crate::{
         connection::Session,
         rpc::message::{RequestId, RequestKind},
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
 };
 
 /// The overhead per watched key in bytes, besides its name, which is stored three times.
@@ -29,12 +29,12 @@ const WATCH_BYTES: usize = 160;
 
 /// The keys that one client watches, on any core.
 #[derive(Debug, Default)]
-pub struct Watching {
+pub struct WatchSet {
     keys: BTreeSet<(DbId, Box<[u8]>)>,
     bytes: usize,
 }
 
-impl Watching {
+impl WatchSet {
     /// Adds a key, unless the client watches it already.
     pub(crate) fn add(&mut self, db: DbId, key: &[u8]) {
         if self.keys.insert((db, key.into())) {
@@ -70,17 +70,17 @@ impl Watching {
 
 /// A client's watch on a key.
 #[derive(Debug)]
-struct Watch {
-    by: (CoreId, ConnId),
+struct KeyWatch {
+    client: (CoreId, ConnId),
     db: DbId,
-    was_there: bool,
-    has_changed: bool,
+    existed: bool,
+    is_dirty: bool,
 }
 
 /// The watched keys of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct WatchedKeys {
-    by_key: AHashMap<Box<[u8]>, Vec<Watch>>,
+    by_key: AHashMap<Box<[u8]>, Vec<KeyWatch>>,
     by_client: AHashMap<(CoreId, ConnId), Vec<Box<[u8]>>>,
 }
 
@@ -102,10 +102,10 @@ impl WatchedKeys {
     }
 
     /// Drops the watches of a client.
-    pub(crate) fn forget(&mut self, by: (CoreId, ConnId)) {
-        for key in self.by_client.remove(&by).unwrap_or_default() {
+    pub(crate) fn remove_client(&mut self, client: (CoreId, ConnId)) {
+        for key in self.by_client.remove(&client).unwrap_or_default() {
             if let Some(watches) = self.by_key.get_mut(&key) {
-                watches.retain(|watch| watch.by != by);
+                watches.retain(|watch| watch.client != client);
                 if watches.is_empty() {
                     self.by_key.remove(&key);
                 }
@@ -116,96 +116,101 @@ impl WatchedKeys {
 
 impl Core {
     /// Watches a key for a client, if this shard owns it.
-    pub(crate) fn watch_key(&mut self, by: (CoreId, ConnId), db: DbId, key: &[u8], now: Now) {
+    pub(crate) fn watch_key(
+        &mut self,
+        client: (CoreId, ConnId),
+        db: DbId,
+        key: &[u8],
+        now: TurnTime,
+    ) {
         if self.owner(&self.key(key)) != self.id {
             return;
         }
         let watches = self.ongoing.watched.by_key.get(key);
-        if watches
-            .is_some_and(|watches| watches.iter().any(|watch| watch.by == by && watch.db == db))
-        {
+        if watches.is_some_and(|watches| {
+            watches.iter().any(|watch| watch.client == client && watch.db == db)
+        }) {
             return;
         }
         // An expired key counts as missing, even if it has not been removed yet.
-        let was_there = self.shard.shows(db, self.shard.key(key), now.unix);
+        let existed = self.shard.is_visible(db, self.shard.key(key), now.unix);
         let watched = &mut self.ongoing.watched;
-        watched.by_key.entry(key.into()).or_default().push(Watch {
-            by,
+        watched.by_key.entry(key.into()).or_default().push(KeyWatch {
+            client,
             db,
-            was_there,
-            has_changed: false,
+            existed,
+            is_dirty: false,
         });
-        watched.by_client.entry(by).or_default().push(key.into());
-        self.select_changes();
+        watched.by_client.entry(client).or_default().push(key.into());
+        self.update_change_filter();
     }
 
     /// Marks the watches on a changed key as dirty.
-    pub(crate) fn mark_watched(&mut self, change: Change<'_>) {
+    pub(crate) fn touch_watched_key(&mut self, change: KeyChange<'_>) {
         if self.ongoing.watched.is_empty() {
             return;
         }
-        if change.event != Event::FLUSHED && change.event != Event::SWAPPED {
+        if change.event != KeyEvent::FLUSHED && change.event != KeyEvent::SWAPPED {
             let watches = self.ongoing.watched.by_key.get_mut(change.key).into_iter().flatten();
             // If a key had expired before the watch, its removal is no change.
-            let is_change = |watch: &&mut Watch| {
-                watch.db == change.db && (watch.was_there || change.event != Event::EXPIRED)
+            let is_change = |watch: &&mut KeyWatch| {
+                watch.db == change.db && (watch.existed || change.event != KeyEvent::EXPIRED)
             };
-            watches.filter(is_change).for_each(|watch| watch.has_changed = true);
+            watches.filter(is_change).for_each(|watch| watch.is_dirty = true);
             return;
         }
         // When a whole database changes, only keys that existed before or exist now have changed.
         let mut by_key = std::mem::take(&mut self.ongoing.watched.by_key);
         for (key, watches) in &mut by_key {
-            for watch in
-                watches.iter_mut().filter(|watch| watch.db == change.db && !watch.has_changed)
+            for watch in watches.iter_mut().filter(|watch| watch.db == change.db && !watch.is_dirty)
             {
-                watch.has_changed =
-                    watch.was_there || self.shard.has(watch.db, self.shard.key(key));
+                watch.is_dirty =
+                    watch.existed || self.shard.contains_key(watch.db, self.shard.key(key));
             }
         }
         self.ongoing.watched.by_key = by_key;
     }
 
     /// Marks the watches in these slots as dirty, because their new owner may change the keys.
-    pub(crate) fn lose_watched(&mut self, slots: &SlotBits) {
+    pub(crate) fn touch_watched_slots(&mut self, slots: &SlotBits) {
         let watched = self.ongoing.watched.by_key.iter_mut();
         let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
-        lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.has_changed = true);
+        lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.is_dirty = true);
     }
 
     /// Whether a key that a client watches has changed, expired or been evicted.
-    pub(crate) fn has_changed(&self, by: (CoreId, ConnId), now: Now) -> bool {
-        let keys = self.ongoing.watched.by_client.get(&by).into_iter().flatten();
+    pub(crate) fn has_dirty_watch(&self, client: (CoreId, ConnId), now: TurnTime) -> bool {
+        let keys = self.ongoing.watched.by_client.get(&client).into_iter().flatten();
         keys.flat_map(|key| {
             let watches = self.ongoing.watched.by_key.get(key).map_or(&[][..], Vec::as_slice);
-            watches.iter().filter(|watch| watch.by == by).map(move |watch| (key, watch))
+            watches.iter().filter(|watch| watch.client == client).map(move |watch| (key, watch))
         })
         .any(|(key, watch)| {
-            let is_there = self.shard.shows(watch.db, self.shard.key(key), now.unix);
-            watch.has_changed || watch.was_there != is_there
+            let exists = self.shard.is_visible(watch.db, self.shard.key(key), now.unix);
+            watch.is_dirty || watch.existed != exists
         })
     }
 
     /// Drops a client's watches on this shard.
-    pub(crate) fn forget_watches(&mut self, by: (CoreId, ConnId)) {
-        self.ongoing.watched.forget(by);
+    pub(crate) fn unwatch_local(&mut self, client: (CoreId, ConnId)) {
+        self.ongoing.watched.remove_client(client);
         if self.ongoing.watched.is_empty() {
-            self.select_changes();
+            self.update_change_filter();
         }
     }
 
     /// Drops a client's watches on all cores.
-    pub(crate) fn forget_watched_keys(&mut self, session: &mut Session) {
+    pub(crate) fn unwatch_all(&mut self, session: &mut Session) {
         if !session.watched.is_empty() {
             session.watched.clear();
-            self.tell_unwatched(session.conn);
+            self.broadcast_unwatch(session.conn);
         }
     }
 
     /// Notifies all cores that a connection no longer watches any keys.
-    pub(crate) fn tell_unwatched(&mut self, conn: ConnId) {
+    pub(crate) fn broadcast_unwatch(&mut self, conn: ConnId) {
         let none = eagle_resp::OwnedArgs::default();
-        let spec = crate::table::named("unwatch");
+        let spec = crate::table::spec_by_name("unwatch");
         let context = crate::core::transaction::fan_out::node_context(
             spec,
             none.as_args(),

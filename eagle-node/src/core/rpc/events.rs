@@ -21,23 +21,23 @@ pub(crate) type ClientId = (CoreId, ConnId);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
-    Event { number: u64, event: &'static str },
+    Keyspace { sequence: u64, event: &'static str },
     /// The same for fields of a hash. The key is in the format of
     /// [`eagle_shard::keyspace::change::Named`].
-    Fields { number: u64, event: &'static str },
+    Fields { sequence: u64, event: &'static str },
     /// A client's cached copy of the key is stale. The last field is the client that changed the
     /// key.
-    Stale(ConnId, Option<ClientId>),
+    Invalidate(ConnId, Option<ClientId>),
     /// The key has changed: for clients that track keys by prefix (`BCAST`).
     Changed(Option<ClientId>),
     /// An invalidation for the second client, redirected to the first. The key is an encoded array
     /// of keys.
     Redirected(ConnId, ConnId),
     /// This client's redirect target has disconnected.
-    Lost(ConnId),
+    RedirectBroken(ConnId),
     /// Clients started or stopped using a channel, pattern or prefix that the receiving core
     /// counts.
-    Name { kind: u8, begins: bool },
+    NameUse { kind: u8, is_added: bool },
 }
 
 /// The events that a core sends to another.
@@ -46,7 +46,7 @@ pub struct PeerEvents {
     list: Vec<(PeerEvent, DbId, Range<usize>)>,
     bytes: Vec<u8>,
     /// Some events were dropped, because there were too many.
-    pub(crate) is_cut: bool,
+    pub(crate) has_overflowed: bool,
 }
 
 impl PeerEvents {
@@ -54,15 +54,15 @@ impl PeerEvents {
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.list.is_empty() && !self.is_cut
+        self.list.is_empty() && !self.has_overflowed
     }
 
     /// Adds an event about a key.
     pub(crate) fn add(&mut self, event: PeerEvent, db: DbId, key: &[u8]) {
-        let is_bounded = !matches!(event, PeerEvent::Name { .. } | PeerEvent::Lost(_));
+        let is_bounded = !matches!(event, PeerEvent::NameUse { .. } | PeerEvent::RedirectBroken(_));
         if is_bounded && self.bytes.len() + size_of_val(&*self.list) + key.len() > EVENTS_BYTES_MAX
         {
-            self.is_cut = true;
+            self.has_overflowed = true;
             return;
         }
         let start = self.bytes.len();
@@ -72,7 +72,7 @@ impl PeerEvents {
 
     /// Adds later events.
     pub(crate) fn append(&mut self, later: &mut Self) {
-        self.is_cut |= later.is_cut;
+        self.has_overflowed |= later.has_overflowed;
         later.iter().for_each(|(event, db, key)| self.add(event, db, key));
         *later = Self::default();
     }
@@ -88,21 +88,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_that_nobody_takes_do_not_grow() {
+    fn undelivered_peer_events_are_bounded() {
         // Events that do not fit are dropped, and the core learns of it. Name events are never
         // dropped, or the counts would be wrong.
         let mut events = PeerEvents::default();
         events.add(PeerEvent::Changed(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
-        assert!(!events.is_cut);
+        assert!(!events.has_overflowed);
         events.add(PeerEvent::Changed(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
-        events.add(PeerEvent::Name { kind: 0, begins: true }, DbId(0), b"name");
-        assert!(events.is_cut);
+        events.add(PeerEvent::NameUse { kind: 0, is_added: true }, DbId(0), b"name");
+        assert!(events.has_overflowed);
         assert_eq!(
             events.iter().map(|(_, _, key)| key.len()).collect::<Vec<_>>(),
             [EVENTS_BYTES_MAX / 2, 4]
         );
         let mut all = PeerEvents::default();
         all.append(&mut events);
-        assert!(all.is_cut && all.iter().count() == 2 && events.is_empty());
+        assert!(all.has_overflowed && all.iter().count() == 2 && events.is_empty());
     }
 }

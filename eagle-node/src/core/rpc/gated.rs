@@ -9,51 +9,52 @@ use std::ops::Range;
 use crate::{
     core::{
         Core,
-        blocked::serving::WaitEnd,
-        call::{CoreReport, Report},
-        durability::commit_gate::{DurablePosition, Level},
+        blocked::serving::WakeReason,
+        call::{CoreReport, ReportPayload},
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::{
             link::{DelayedReport, GatedResponse},
-            message::{Outcome, RequestId},
+            message::{RequestId, RequestOutcome},
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
 };
 
 impl Core {
     /// Responds to a request of `request_bytes` bytes once a position is durable. Replicas may lack
     /// the data that an *unreplicated* response exposes.
-    pub(crate) fn respond_later(
+    pub(crate) fn respond_when_durable(
         &mut self,
         to: CoreId,
         request_id: RequestId,
         request_bytes: usize,
         durable_position: DurablePosition,
-        (bytes, is_uncopied): (Vec<u8>, bool),
+        (bytes, is_unreplicated): (Vec<u8>, bool),
     ) {
         let request_bytes = Some(request_bytes);
-        self.peers.keep_gated(GatedResponse {
+        self.peers.push_gated(GatedResponse {
             to,
             request_id,
             request_bytes,
             durable_position,
-            is_uncopied,
+            is_unreplicated,
             bytes,
             pieces: Vec::new(),
         });
     }
 
     /// Sends an empty response as soon as a position is durable.
-    pub(crate) fn respond_durable(
+    pub(crate) fn acknowledge_when_durable(
         &mut self,
         to: CoreId,
         request_id: RequestId,
         request_bytes: usize,
         durable_position: DurablePosition,
     ) {
-        if self.durability.gate.waits() && !self.durability.gate.reached().covers(durable_position)
+        if self.durability.gate.is_active()
+            && !self.durability.gate.reached().covers(durable_position)
         {
-            self.respond_later(
+            self.respond_when_durable(
                 to,
                 request_id,
                 request_bytes,
@@ -61,12 +62,12 @@ impl Core {
                 (Vec::new(), false),
             );
         } else {
-            self.respond(to, request_id, request_bytes, Outcome::Reply { len: 0 });
+            self.respond(to, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
         }
     }
 
     /// Moves responses that are durable now into their outboxes.
-    pub(crate) fn send_gated_responses(&mut self, now: Now) {
+    pub(crate) fn send_gated_responses(&mut self, now: TurnTime) {
         let reached = self.durability.gate.reached();
         for responses in 0..self.peers.gated_responses.len() {
             while self.peers.gated_responses[responses]
@@ -81,14 +82,14 @@ impl Core {
                     self.send_unblocked(
                         gated.to,
                         gated.request_id,
-                        WaitEnd::Reply,
+                        WakeReason::Reply,
                         &[&gated.bytes],
                     );
                     continue;
                 };
                 if !gated.pieces.is_empty() {
-                    let outcome = Outcome::Pieces(gated.pieces);
-                    self.respond_late(gated.to, gated.request_id, outcome);
+                    let outcome = RequestOutcome::Pieces(gated.pieces);
+                    self.respond_after_offload(gated.to, gated.request_id, outcome);
                     continue;
                 }
                 self.peers.links[gated.to.index()]
@@ -100,41 +101,47 @@ impl Core {
                     gated.to,
                     gated.request_id,
                     request_bytes,
-                    Outcome::reply(gated.bytes.len(), gated.is_uncopied),
+                    RequestOutcome::reply(gated.bytes.len(), gated.is_unreplicated),
                 );
             }
         }
         self.send_due_reports(now);
-        self.settle(now);
+        self.drain_local_messages(now);
     }
 
-    fn send_due_reports(&mut self, now: Now) {
+    fn send_due_reports(&mut self, now: TurnTime) {
         let (reached, draining) = (self.durability.gate.reached(), self.draining);
         let is_due = |gated: &mut DelayedReport| {
-            let holds = gated.due_us.start <= now.mono_us && reached.covers(gated.durable_position);
-            holds || gated.due_us.end <= now.mono_us || draining
+            let is_satisfied =
+                gated.due_us.start <= now.mono_us && reached.covers(gated.durable_position);
+            is_satisfied || gated.due_us.end <= now.mono_us || draining
         };
         let due: Vec<DelayedReport> = self.peers.delayed_reports.extract_if(.., is_due).collect();
         for gated in due {
-            let part = Report::Synced(reached.covers(gated.durable_position));
-            let report = Box::new(CoreReport { core: self.id, part });
-            self.respond(gated.to, gated.request_id, gated.request_bytes, Outcome::Report(report));
+            let payload = ReportPayload::Synced(reached.covers(gated.durable_position));
+            let report = Box::new(CoreReport { core: self.id, payload });
+            self.respond(
+                gated.to,
+                gated.request_id,
+                gated.request_bytes,
+                RequestOutcome::Report(report),
+            );
         }
     }
 
     /// A report on whether all of this core's writes so far are synced. It is sent once they are,
     /// or at the end of `due_us` (monotonic microseconds), but not before its start. A sync is
     /// started immediately.
-    pub fn report_synced(&mut self, due_us: Range<u64>) -> Report {
-        let durable_position = DurablePosition::new(self.shard.position(), Level::Synced);
+    pub fn report_synced(&mut self, due_us: Range<u64>) -> ReportPayload {
+        let durable_position = DurablePosition::new(self.shard.position(), DurabilityLevel::Synced);
         if self.durability.gate.is_reported() {
             self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
         }
-        Report::WhenSynced { durable_position, due_us }
+        ReportPayload::WhenSynced { durable_position, due_us }
     }
 
     /// Handles a failed commit. The replies and responses that wait for it must never be sent.
-    pub(crate) fn commit_failed(&mut self) {
+    pub(crate) fn on_commit_failed(&mut self) {
         self.durability.gate.fail();
         self.drop_gated();
     }
@@ -149,8 +156,8 @@ impl Core {
             .flatten()
             .filter(|session| {
                 // While a script runs, its client's earlier replies are stored there.
-                let outer = session.script.as_ref().map(|script| &script.outer);
-                session.replies.gated(reached) || outer.is_some_and(|all| all.gated(reached))
+                let outer = session.script.as_ref().map(|script| &script.client_replies);
+                session.replies.is_gated(reached) || outer.is_some_and(|all| all.is_gated(reached))
             })
             .map(|session| session.conn)
             .collect();
@@ -160,22 +167,22 @@ impl Core {
         // A response that only waits for a healthy disk is still sent. Otherwise a transaction's
         // coordinator would take the failure for a disk error, and the shard would stop writing.
         let (for_storage, for_replicas) = self.peers.gated_responses.split_at_mut(2);
-        let has_failed = self.durability.gate.failed();
+        let has_failed = self.durability.gate.has_failed();
         let lost = for_storage.iter_mut().filter(|_| has_failed).chain(for_replicas);
         for gated in lost.flat_map(std::mem::take).collect::<Vec<_>>() {
             self.peers.release_gated(&gated);
             match gated.request_bytes {
                 Some(_) if !gated.pieces.is_empty() => {
-                    self.respond_late(gated.to, gated.request_id, Outcome::Failed);
+                    self.respond_after_offload(gated.to, gated.request_id, RequestOutcome::Failed);
                 }
                 Some(request_bytes) => {
-                    self.respond(gated.to, gated.request_id, request_bytes, Outcome::Failed);
+                    self.respond(gated.to, gated.request_id, request_bytes, RequestOutcome::Failed);
                 }
-                None => self.send_unblocked(gated.to, gated.request_id, WaitEnd::Failed, &[]),
+                None => self.send_unblocked(gated.to, gated.request_id, WakeReason::Failed, &[]),
             }
         }
         for gated in std::mem::take(&mut self.peers.delayed_reports) {
-            self.respond(gated.to, gated.request_id, gated.request_bytes, Outcome::Failed);
+            self.respond(gated.to, gated.request_id, gated.request_bytes, RequestOutcome::Failed);
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 
 use super::{
-    message::{Message, RequestId},
-    outbox::Outbox,
+    message::{PeerMessage, RequestId},
+    outbox::PeerOutbox,
 };
 use crate::{
     core::{connection::command_memory::LARGE_BYTES, durability::commit_gate::DurablePosition},
@@ -21,7 +21,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub(crate) struct PeerLink {
     /// The messages to send at the end of the turn.
-    pub outbox: Outbox,
+    pub outbox: PeerOutbox,
     /// Requests without a response yet.
     pub outstanding: u32,
     /// Bytes of their arguments.
@@ -34,7 +34,7 @@ impl PeerLink {
     /// An idle link, whose messages have at most `message_bytes_max` bytes of requests.
     pub(crate) fn new(message_bytes_max: usize) -> Self {
         Self {
-            outbox: Outbox::new(message_bytes_max),
+            outbox: PeerOutbox::new(message_bytes_max),
             outstanding: 0,
             outstanding_bytes: 0,
             waiters: VecDeque::new(),
@@ -55,14 +55,14 @@ impl PeerLink {
 
 /// A received message with requests that have not been served yet.
 #[derive(Debug)]
-pub(crate) struct Unserved {
+pub(crate) struct UnservedMessage {
     pub from: CoreId,
-    pub message: Box<Message>,
+    pub message: Box<PeerMessage>,
     /// The index of the first unserved request.
     pub next: usize,
 }
 
-impl Unserved {
+impl UnservedMessage {
     pub(crate) fn is_served(&self) -> bool {
         self.next == self.message.requests.len()
     }
@@ -77,8 +77,8 @@ pub(crate) struct GatedResponse {
     /// blocked.
     pub request_bytes: Option<usize>,
     pub durable_position: DurablePosition,
-    /// See [`Outcome::Uncopied`](super::message::Outcome).
-    pub is_uncopied: bool,
+    /// See [`Outcome::Unreplicated`](super::message::Outcome).
+    pub is_unreplicated: bool,
     pub bytes: Vec<u8>,
     /// If not empty, the response in pieces, instead of `bytes`.
     pub pieces: Vec<Vec<u8>>,
@@ -107,11 +107,11 @@ pub(crate) struct DelayedReport {
 
 /// The links of a core.
 #[derive(Debug)]
-pub(crate) struct Peers {
+pub(crate) struct PeerLinks {
     /// One for each core of the node, including this one.
     pub links: Vec<PeerLink>,
     /// Requests that wait for the next turn.
-    pub unserved: VecDeque<Unserved>,
+    pub unserved: VecDeque<UnservedMessage>,
     /// The maximum requests of ordinary commands in flight to one other core.
     pub credit: u32,
     /// One queue per durability level for responses that only wait for storage, then the same for
@@ -120,14 +120,14 @@ pub(crate) struct Peers {
     /// The total bytes ever added to these queues (wraps).
     pub gated_bytes: usize,
     /// Accounts for the large responses that are in them now.
-    gated_memory: Reservation,
+    gated_memory: MemoryReservation,
     /// Bytes of the large responses produced in this turn.
     pub large_bytes_in_turn: usize,
     /// Reports that are not due yet.
     pub delayed_reports: Vec<DelayedReport>,
 }
 
-impl Peers {
+impl PeerLinks {
     /// Idle links, whose messages have at most `message_bytes_max` bytes of requests. Large gated
     /// responses are accounted in `responses`.
     pub(crate) fn new(
@@ -149,11 +149,11 @@ impl Peers {
     }
 
     /// Holds a response until it is durable.
-    pub(crate) fn keep_gated(&mut self, gated: GatedResponse) {
+    pub(crate) fn push_gated(&mut self, gated: GatedResponse) {
         self.gated_bytes = self.gated_bytes.wrapping_add(gated.bytes.len());
         self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
-        let DurablePosition { level, copied, .. } = gated.durable_position;
-        self.gated_responses[level as usize + 2 * usize::from(copied > 0)].push_back(gated);
+        let DurablePosition { level, replicated, .. } = gated.durable_position;
+        self.gated_responses[level as usize + 2 * usize::from(replicated > 0)].push_back(gated);
     }
 
     /// Releases the memory of a gated response that is sent or dropped.
@@ -167,7 +167,7 @@ impl Peers {
     }
 
     /// Whether nothing is in flight.
-    pub(crate) fn are_quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.unserved.is_empty()
             && self.gated_responses.iter().all(VecDeque::is_empty)
             && self.delayed_reports.is_empty()

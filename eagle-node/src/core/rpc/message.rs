@@ -16,13 +16,13 @@
 
 use eagle_resp::{ArgRange, Args};
 
-use eagle_shard::memory::reservation::Reservation;
+use eagle_shard::memory::reservation::MemoryReservation;
 
 use crate::{
     core::{
         call::CoreReport,
-        dispatch::context::{RequestContext, Terms},
-        metrics::{monitor::Lines, timing::SlowPart},
+        dispatch::context::{RequestContext, RequestMeta},
+        metrics::{monitor::MonitorLines, timing::SlowPart},
         rpc::events::PeerEvents,
     },
     origin::ConnId,
@@ -88,8 +88,8 @@ pub enum RequestKind {
     Prepare,
     /// Another shard could not write its part of the connection's transaction. No response.
     Abort,
-    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
-    /// response.
+    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock_by_id`]).
+    /// No response.
     StopWaiting,
     /// The connection no longer watches any keys. No response.
     Unwatch,
@@ -98,29 +98,29 @@ pub enum RequestKind {
     /// Cache the script in the first argument. No response.
     CacheScript,
     /// Run this core's part of a node command.
-    Node,
+    NodeCommand,
     /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
     /// response is empty.
-    Await,
+    RunBlocking,
     /// Send `Unblocked` when one of these keys is ready. No response.
-    AwaitKeys,
-    /// Reports how an `Await` or an `AwaitKeys` has ended. No response.
+    BlockOnKeys,
+    /// Reports how an `RunBlocking` or an `BlockOnKeys` has ended. No response.
     Unblocked,
 }
 
 /// The response to a non-blocking request that would have to wait. No RESP reply starts with this
 /// byte.
-pub(crate) const REFUSED: &[u8] = b"?";
+pub(crate) const WOULD_BLOCK: &[u8] = b"?";
 /// The prefix of the response to a lock request for keys that this node does not serve. The
 /// client's error follows.
-pub(crate) const REDIRECT: u8 = b'>';
+pub(crate) const REDIRECT_PREFIX: u8 = b'>';
 /// The prefix of the response to a lock request that is refused because of a busy script. The
 /// client's error follows.
-pub(crate) const BUSY: u8 = b'!';
+pub(crate) const BUSY_PREFIX: u8 = b'!';
 
 impl RequestKind {
     /// Whether it locks keys.
-    pub(crate) fn locks(self) -> bool {
+    pub(crate) fn takes_locks(self) -> bool {
         matches!(self, Self::Lock | Self::TryLock | Self::Read) || self.locks_all()
     }
 
@@ -130,17 +130,17 @@ impl RequestKind {
     }
 
     /// Whether it waits until no key of the shard is locked.
-    pub(crate) fn needs_all(self) -> bool {
+    pub(crate) fn needs_all_keys(self) -> bool {
         self == Self::RunAll || self.locks_all()
     }
 
     /// The kind for a standalone command, which waits for its keys.
-    pub(crate) fn of_single(context: &RequestContext<'_>) -> Self {
-        if context.terms.spec.uses_any_key(context.args) { Self::RunAll } else { Self::Run }
+    pub(crate) fn for_standalone(context: &RequestContext<'_>) -> Self {
+        if context.meta.spec.uses_any_key(context.args) { Self::RunAll } else { Self::Run }
     }
 
     /// Whether it is a standalone command, which waits for its keys.
-    pub(crate) fn runs(self) -> bool {
+    pub(crate) fn is_standalone(self) -> bool {
         matches!(self, Self::Run | Self::RunAll)
     }
 
@@ -159,7 +159,7 @@ impl RequestKind {
                 | Self::Reclaim
                 | Self::CacheScript
                 | Self::Unwatch
-                | Self::AwaitKeys
+                | Self::BlockOnKeys
                 | Self::Unblocked
         )
     }
@@ -176,7 +176,7 @@ pub struct PeerRequest {
     /// The requested operation.
     pub kind: RequestKind,
     /// The request metadata.
-    pub terms: Terms,
+    pub meta: RequestMeta,
     /// The index of its first argument in the message's `args`.
     pub first_arg: u32,
     /// The number of arguments.
@@ -185,7 +185,7 @@ pub struct PeerRequest {
 
 /// The result of a request.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// A reply of this length, next in `response_bytes`.
     Reply {
         /// Its length in bytes.
@@ -193,7 +193,7 @@ pub enum Outcome {
     },
     /// Likewise, but the in-sync replicas may lack the data that it exposes. It must not be sent to
     /// the client until they have it.
-    Uncopied {
+    Unreplicated {
         /// Its length in bytes.
         len: usize,
     },
@@ -205,21 +205,21 @@ pub enum Outcome {
     /// The data that the reply exposes could not be made durable, so it must never be sent.
     Failed,
     /// The reply exceeds its client's output limit (`core::connection::output_limit`).
-    Cut,
+    Truncated,
     /// A core's report for a node command.
     Report(Box<CoreReport>),
 }
 
-impl Outcome {
+impl RequestOutcome {
     /// A reply of this length.
-    pub(crate) fn reply(len: usize, is_uncopied: bool) -> Self {
-        if is_uncopied { Self::Uncopied { len } } else { Self::Reply { len } }
+    pub(crate) fn reply(len: usize, is_unreplicated: bool) -> Self {
+        if is_unreplicated { Self::Unreplicated { len } } else { Self::Reply { len } }
     }
 
     /// The length of the reply, if there is one.
     pub(crate) fn reply_len(&self) -> Option<usize> {
         match self {
-            Self::Reply { len } | Self::Uncopied { len } => Some(*len),
+            Self::Reply { len } | Self::Unreplicated { len } => Some(*len),
             _ => None,
         }
     }
@@ -232,16 +232,16 @@ pub struct PeerResponse {
     pub request_id: RequestId,
     /// Bytes of the request's arguments, which are no longer in flight.
     pub request_bytes: usize,
-    /// Whether [`Outcome::Offloaded`] preceded it, so that the request no longer counts as in
-    /// flight.
-    pub is_late: bool,
+    /// Whether [`RequestOutcome::Offloaded`] preceded it, so that the request no longer counts as
+    /// in flight.
+    pub is_after_offload: bool,
     /// The result of the request.
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
 }
 
 /// Requests and responses from one core to another.
 #[derive(Debug, Default)]
-pub struct Message {
+pub struct PeerMessage {
     /// Requests.
     pub requests: Vec<PeerRequest>,
     /// Ranges of `bytes` that are the arguments of requests.
@@ -255,30 +255,30 @@ pub struct Message {
     /// When it was first posted, in monotonic microseconds; 0 if it has not been.
     pub posted_us: u64,
     /// Slow parts of the receiver's commands. Each arrives before its response.
-    pub slow: Vec<SlowPart>,
+    pub slow_parts: Vec<SlowPart>,
     /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,
     /// Lines for the receiver's `MONITOR` clients.
-    pub lines: Lines,
+    pub lines: MonitorLines,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
     /// The memory reservations for its large responses.
-    pub reservations: Vec<Reservation>,
+    pub reservations: Vec<MemoryReservation>,
 }
 
 /// Converts an offset in a message's buffers. The outbox ensures that it fits in 32 bits
 /// ([`super::outbox`]).
-fn position(at: usize) -> u32 {
+fn offset_u32(at: usize) -> u32 {
     u32::try_from(at).expect("an outbox is split before that")
 }
 
-impl Message {
+impl PeerMessage {
     /// Whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
             && self.responses.is_empty()
-            && self.slow.is_empty()
+            && self.slow_parts.is_empty()
             && self.lines.is_empty()
             && self.events.is_empty()
     }
@@ -292,7 +292,7 @@ impl Message {
 
     /// Whether a request of this size fits into a message of at most `bytes_max` bytes, and as many
     /// arguments. An empty message accepts any request.
-    pub(crate) fn has_room(&self, bytes: usize, args: usize, bytes_max: usize) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: usize, args: usize, bytes_max: usize) -> bool {
         let fits = self.bytes.len() + bytes <= bytes_max && self.args.len() + args <= bytes_max;
         fits || self.requests.is_empty()
     }
@@ -305,40 +305,40 @@ impl Message {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        let first_arg = position(self.args.len());
+        let first_arg = offset_u32(self.args.len());
         for argument in context.args.iter() {
-            let start = position(self.bytes.len());
+            let start = offset_u32(self.bytes.len());
             self.bytes.extend_from_slice(argument);
-            self.args.push(ArgRange { start, end: position(self.bytes.len()) });
+            self.args.push(ArgRange { start, end: offset_u32(self.bytes.len()) });
         }
         self.requests.push(PeerRequest {
             request_id,
             conn,
             kind,
-            terms: context.terms,
+            meta: context.meta,
             first_arg,
             argc: context.args.len() as u32,
         });
     }
 
     /// Moves the contents of a later message to the end of this one. They must fit
-    /// ([`Self::has_room`]).
+    /// ([`Self::has_capacity`]).
     pub(crate) fn append(&mut self, later: &mut Self) {
-        let (first, start) = (position(self.args.len()), position(self.bytes.len()));
-        position(self.bytes.len() + later.bytes.len());
+        let (first, start) = (offset_u32(self.args.len()), offset_u32(self.bytes.len()));
+        offset_u32(self.bytes.len() + later.bytes.len());
         self.requests.extend(
             later
                 .requests
                 .drain(..)
                 .map(|request| PeerRequest { first_arg: request.first_arg + first, ..request }),
         );
-        let moved =
+        let shifted =
             |range: ArgRange| ArgRange { start: range.start + start, end: range.end + start };
-        self.args.extend(later.args.drain(..).map(moved));
+        self.args.extend(later.args.drain(..).map(shifted));
         self.bytes.append(&mut later.bytes);
         self.responses.append(&mut later.responses);
         self.response_bytes.append(&mut later.response_bytes);
-        self.slow.append(&mut later.slow);
+        self.slow_parts.append(&mut later.slow_parts);
         self.part_times.append(&mut later.part_times);
         self.lines.append(&mut later.lines);
         self.events.append(&mut later.events);
@@ -347,17 +347,17 @@ impl Message {
 
     /// Empties it, retaining buffers of ordinary size for reuse.
     pub fn clear(&mut self) {
-        const KEPT_MAX: usize = 1 << 20;
+        const RETAINED_BYTES_MAX: usize = 1 << 20;
         self.requests.clear();
         self.args.clear();
         self.responses.clear();
         self.reservations.clear();
         self.posted_us = 0;
-        self.slow.clear();
+        self.slow_parts.clear();
         self.part_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {
             buffer.clear();
-            buffer.shrink_to(KEPT_MAX);
+            buffer.shrink_to(RETAINED_BYTES_MAX);
         }
     }
 }

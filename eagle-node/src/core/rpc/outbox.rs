@@ -19,13 +19,13 @@
 
 use std::collections::VecDeque;
 
-use eagle_shard::memory::reservation::Reservation;
+use eagle_shard::memory::reservation::MemoryReservation;
 
-use super::message::{Message, PeerResponse, RequestId, RequestKind};
+use super::message::{PeerMessage, PeerResponse, RequestId, RequestKind};
 use crate::{
     core::{
         dispatch::context::RequestContext,
-        metrics::{monitor::Lines, timing::SlowPart},
+        metrics::{monitor::MonitorLines, timing::SlowPart},
         rpc::events::PeerEvents,
     },
     origin::ConnId,
@@ -40,14 +40,14 @@ const SPARE_MAX: usize = 4;
 /// The messages for another core.
 #[derive(Debug)]
 #[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
-pub(crate) struct Outbox {
-    full: VecDeque<Box<Message>>,
-    growing: Box<Message>,
-    spare: Vec<Box<Message>>,
+pub(crate) struct PeerOutbox {
+    full: VecDeque<Box<PeerMessage>>,
+    growing: Box<PeerMessage>,
+    spare: Vec<Box<PeerMessage>>,
     bytes_max: usize,
 }
 
-impl Outbox {
+impl PeerOutbox {
     /// An empty outbox, whose messages have at most `bytes_max` bytes of requests.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max.min(MESSAGE_BYTES_MAX);
@@ -73,9 +73,10 @@ impl Outbox {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) {
-        if !self.growing.has_room(context.args.bytes_len(), context.args.len(), self.bytes_max) {
-            let empty = self.empty();
-            self.full.push_back(std::mem::replace(&mut self.growing, empty));
+        if !self.growing.has_capacity(context.args.bytes_len(), context.args.len(), self.bytes_max)
+        {
+            let spare_message = self.take_spare();
+            self.full.push_back(std::mem::replace(&mut self.growing, spare_message));
         }
         self.growing.add_request(request_id, conn, kind, context);
     }
@@ -86,12 +87,12 @@ impl Outbox {
     }
 
     /// Reports a slow request. Its response must be added afterwards.
-    pub(crate) fn slow_part(&mut self, part: SlowPart) {
-        self.growing.slow.push(part);
+    pub(crate) fn add_slow_part(&mut self, part: SlowPart) {
+        self.growing.slow_parts.push(part);
     }
 
     /// Holds a reservation until the current message has been received.
-    pub(crate) fn add_reservation(&mut self, reservation: Reservation) {
+    pub(crate) fn add_reservation(&mut self, reservation: MemoryReservation) {
         self.growing.reservations.push(reservation);
     }
 
@@ -101,7 +102,7 @@ impl Outbox {
     }
 
     /// Lines for the `MONITOR` clients of that core.
-    pub(crate) fn lines(&mut self) -> &mut Lines {
+    pub(crate) fn lines(&mut self) -> &mut MonitorLines {
         &mut self.growing.lines
     }
 
@@ -116,22 +117,22 @@ impl Outbox {
     }
 
     /// Takes the next message to send, if any.
-    pub(crate) fn take(&mut self) -> Option<Box<Message>> {
+    pub(crate) fn take(&mut self) -> Option<Box<PeerMessage>> {
         if let Some(first) = self.full.pop_front() {
             return Some(first);
         }
         if self.growing.is_empty() {
             return None;
         }
-        let empty = self.empty();
-        Some(std::mem::replace(&mut self.growing, empty))
+        let spare_message = self.take_spare();
+        Some(std::mem::replace(&mut self.growing, spare_message))
     }
 
     /// Returns the last taken message to the front, because it could not be sent.
-    pub(crate) fn put_back(&mut self, mut message: Box<Message>) {
+    pub(crate) fn put_back(&mut self, mut message: Box<PeerMessage>) {
         let growing = &self.growing;
         if self.full.is_empty()
-            && message.has_room(growing.bytes.len(), growing.args.len(), self.bytes_max)
+            && message.has_capacity(growing.bytes.len(), growing.args.len(), self.bytes_max)
         {
             std::mem::swap(&mut self.growing, &mut message);
             self.growing.append(&mut message);
@@ -142,14 +143,14 @@ impl Outbox {
     }
 
     /// Retains a consumed message, to reuse its buffers.
-    pub(crate) fn recycle(&mut self, mut message: Box<Message>) {
+    pub(crate) fn recycle(&mut self, mut message: Box<PeerMessage>) {
         message.clear();
         if self.spare.len() < SPARE_MAX {
             self.spare.push(message);
         }
     }
 
-    fn empty(&mut self) -> Box<Message> {
+    fn take_spare(&mut self) -> Box<PeerMessage> {
         self.spare.pop().unwrap_or_default()
     }
 }
@@ -161,15 +162,16 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::{rpc::message::Outcome, transaction::fan_out::node_context},
+        core::{rpc::message::RequestOutcome, transaction::fan_out::node_context},
         table,
     };
 
     const CONN: ConnId = ConnId { index: 0, generation: 0 };
 
-    fn add_request(outbox: &mut Outbox, nth: u32, words: &[&[u8]]) {
-        let args: OwnedArgs = words.iter().copied().collect();
-        let context = node_context(table::named("mset"), args.as_args(), DbId(0), Protocol::Resp2);
+    fn add_request(outbox: &mut PeerOutbox, nth: u32, parts: &[&[u8]]) {
+        let args: OwnedArgs = parts.iter().copied().collect();
+        let context =
+            node_context(table::spec_by_name("mset"), args.as_args(), DbId(0), Protocol::Resp2);
         outbox.add_request(
             RequestId::FanOut { fan_out: nth, part: 0 },
             CONN,
@@ -179,8 +181,8 @@ mod tests {
     }
 
     /// The requests of a message, each with its number and arguments.
-    fn requests_of(message: &Message) -> Vec<(u32, Vec<Vec<u8>>)> {
-        let words = |request| message.args(request).iter().map(<[u8]>::to_vec).collect();
+    fn requests_of(message: &PeerMessage) -> Vec<(u32, Vec<Vec<u8>>)> {
+        let parts = |request| message.args(request).iter().map(<[u8]>::to_vec).collect();
         let number = |request_id| {
             if let RequestId::FanOut { fan_out, .. } = request_id {
                 fan_out
@@ -191,7 +193,7 @@ mod tests {
         message
             .requests
             .iter()
-            .map(|request| (number(request.request_id), words(request)))
+            .map(|request| (number(request.request_id), parts(request)))
             .collect()
     }
 
@@ -203,23 +205,23 @@ mod tests {
         const BYTES_MAX: usize = 40;
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let mut outbox = Outbox::new(BYTES_MAX);
-            let (mut asked, mut said, mut responses) = (Vec::new(), Vec::new(), Vec::new());
+            let mut outbox = PeerOutbox::new(BYTES_MAX);
+            let (mut submitted, mut received, mut responses) = (Vec::new(), Vec::new(), Vec::new());
             let (mut messages, mut responded) = (0, 0);
             for nth in 0..100 {
-                let words: Vec<Vec<u8>> = (0..rng.usize(1..5))
+                let parts: Vec<Vec<u8>> = (0..rng.usize(1..5))
                     .map(|_| vec![b'a' + (nth % 26) as u8; rng.usize(0..20)])
                     .collect();
-                add_request(&mut outbox, nth, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
-                asked.push((nth, words));
+                add_request(&mut outbox, nth, &parts.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                submitted.push((nth, parts));
                 if rng.u8(0..3) == 0 {
                     outbox.response_bytes().push(responded);
                     let request_id = RequestId::FanOut { fan_out: responded.into(), part: 0 };
                     outbox.add_response(PeerResponse {
-                        is_late: false,
+                        is_after_offload: false,
                         request_id,
                         request_bytes: 0,
-                        outcome: Outcome::Reply { len: 1 },
+                        outcome: RequestOutcome::Reply { len: 1 },
                     });
                     responded += 1;
                 }
@@ -234,16 +236,16 @@ mod tests {
                         "seed {seed}"
                     );
                     messages += 1;
-                    said.extend(requests_of(&message));
+                    received.extend(requests_of(&message));
                     responses.extend_from_slice(&message.response_bytes);
                     outbox.recycle(message);
                 }
             }
             while let Some(message) = outbox.take() {
-                said.extend(requests_of(&message));
+                received.extend(requests_of(&message));
                 responses.extend_from_slice(&message.response_bytes);
             }
-            assert_eq!(said, asked, "seed {seed}");
+            assert_eq!(received, submitted, "seed {seed}");
             assert_eq!(responses, (0..responded).collect::<Vec<_>>(), "seed {seed}");
             assert!(messages > 20, "seed {seed}: {messages} messages");
             assert_eq!(outbox.request_bytes(), 0);

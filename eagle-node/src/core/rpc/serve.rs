@@ -19,27 +19,27 @@ use crate::{
     core::{
         Core,
         blocked::pause::PauseRequest,
-        call::{self, NodeRun, Report},
+        call::{self, NodeHandler, ReportPayload},
         connection::{
-            Ending, Halt, Session, command_memory::LARGE_BYTES, fairness::SHARE_REPLY_BYTES,
-            table::session_in,
+            CloseState, Session, StopReason, command_memory::LARGE_BYTES,
+            fairness::QUOTA_REPLY_BYTES, table::find_session,
         },
         dispatch::{
             context::RequestContext,
-            execute::{Caller, Executed, NoReply},
+            execute::{CommandCaller, ExecOutcome, NoReply},
         },
         durability::commit_gate::DurablePosition,
-        event::Actions,
-        locks::table::{Hashes, Waiting},
+        event::CoreActions,
+        locks::table::{KeyHashes, LockWaiter},
         rpc::{
-            link::{DelayedReport, REQUEST_BYTES_MAX, Unserved},
+            link::{DelayedReport, REQUEST_BYTES_MAX, UnservedMessage},
             message::{
-                Message, Outcome, PeerRequest, PeerResponse, REDIRECT, REFUSED, RequestId,
-                RequestKind,
+                PeerMessage, PeerRequest, PeerResponse, REDIRECT_PREFIX, RequestId, RequestKind,
+                RequestOutcome, WOULD_BLOCK,
             },
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
     table,
 };
 
@@ -53,12 +53,12 @@ impl Core {
         }
         let link = &mut self.peers.links[to.index()];
         // Unlock requests have no response, so the size of the outbox bounds them.
-        let has_room = to == self.id || link.outbox.request_bytes() < REQUEST_BYTES_MAX;
-        let may = has_room && link.has_credit(self.peers.credit);
-        if !may {
+        let has_capacity = to == self.id || link.outbox.request_bytes() < REQUEST_BYTES_MAX;
+        let is_allowed = has_capacity && link.has_credit(self.peers.credit);
+        if !is_allowed {
             link.waiters.push_back(session.conn);
         }
-        may
+        is_allowed
     }
 
     /// Puts a request into the outbox.
@@ -71,7 +71,7 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         if matches!(kind, RequestKind::RunPart | RequestKind::RunLocked)
-            && context.terms.spec.writes()
+            && context.meta.spec.writes()
         {
             self.join_transaction(to, conn);
         }
@@ -99,35 +99,43 @@ impl Core {
             request_id,
             conn,
             kind,
-            terms: context.terms,
+            meta: context.meta,
             first_arg: 0,
             argc: context.args.len() as u32,
         };
-        let keys = self.hashes_of(kind, context);
-        self.ongoing.locks.wait(Waiting { from, request, args: context.args.into(), keys });
+        let keys = self.request_key_hashes(kind, context);
+        self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
     }
 
     /// Handles a received message: processes its responses and serves its requests.
-    pub(crate) fn message(&mut self, from: CoreId, mut message: Box<Message>, now: Now) {
+    pub(crate) fn on_message(
+        &mut self,
+        from: CoreId,
+        mut message: Box<PeerMessage>,
+        now: TurnTime,
+    ) {
         if self.slots.is_some() {
-            self.follow_cluster(now);
+            self.update_cluster_view(now);
         }
         if message.posted_us > 0 {
-            self.metrics.stats.waits.count_us(now.mono_us.saturating_sub(message.posted_us));
+            self.metrics
+                .stats
+                .message_waits
+                .record_us(now.mono_us.saturating_sub(message.posted_us));
         }
-        for part in message.slow.drain(..) {
-            self.slow_part(&part, now);
+        for part in message.slow_parts.drain(..) {
+            self.on_slow_part(&part, now);
         }
         for (fan_out, ns) in message.part_times.drain(..) {
             self.add_part_time(fan_out, ns);
         }
         if !message.lines.is_empty() {
             let lines = std::mem::take(&mut message.lines);
-            self.take_lines(&lines);
+            self.deliver_monitor_lines(&lines);
         }
         if !message.events.is_empty() {
             let events = std::mem::take(&mut message.events);
-            self.take_events(from, &events);
+            self.handle_peer_events(from, &events);
         }
         message.reservations.clear();
         let mut start = 0;
@@ -135,38 +143,39 @@ impl Core {
             let len = response.outcome.reply_len().unwrap_or_default();
             let bytes = &message.response_bytes[start..start + len];
             start += len;
-            self.take_response(from, response, bytes, now);
+            self.on_response(from, response, bytes, now);
         }
         if start >= LARGE_BYTES && !message.requests.is_empty() {
             // The message lives until its requests are served, which may take many turns.
             message.response_bytes = Vec::new();
         }
-        let mut unserved = Unserved { from, message, next: 0 };
+        let mut unserved = UnservedMessage { from, message, next: 0 };
         if from != self.id {
             self.peers.unserved.push_back(unserved);
             return self.serve_requests(now);
         }
         // This core's requests to itself are served within the turn.
         while !unserved.is_served() {
-            self.serve_some(&mut unserved, now);
+            self.serve_next_batch(&mut unserved, now);
         }
         self.peers.links[from.index()].outbox.recycle(unserved.message);
     }
 
     /// Serves requests in arrival order: one batch, and more until the turn has run too long. None
     /// are served while earlier responses use too much memory.
-    pub(crate) fn serve_requests(&mut self, now: Now) {
+    pub(crate) fn serve_requests(&mut self, now: TurnTime) {
         while !self.peers.unserved.is_empty()
-            && !self.has_too_much_in_messages()
+            && !self.is_message_memory_full()
             && let Some(mut unserved) = self.peers.unserved.pop_front()
         {
-            self.serve_some(&mut unserved, now);
+            self.serve_next_batch(&mut unserved, now);
             if unserved.is_served() {
                 self.peers.links[unserved.from.index()].outbox.recycle(unserved.message);
             } else {
                 self.peers.unserved.push_front(unserved);
             }
-            if !self.peers.unserved.is_empty() && (self.has_responded_much() || self.is_turn_long())
+            if !self.peers.unserved.is_empty()
+                && (self.is_response_quota_exhausted() || self.is_turn_long())
             {
                 return;
             }
@@ -175,17 +184,17 @@ impl Core {
 
     /// Whether the large responses of this turn should be sent before more are produced.
     #[inline]
-    fn has_responded_much(&self) -> bool {
-        self.peers.large_bytes_in_turn >= SHARE_REPLY_BYTES
+    fn is_response_quota_exhausted(&self) -> bool {
+        self.peers.large_bytes_in_turn >= QUOTA_REPLY_BYTES
     }
 
     /// Serves the next batch of a message's requests.
-    fn serve_some(&mut self, unserved: &mut Unserved, now: Now) {
+    fn serve_next_batch(&mut self, unserved: &mut UnservedMessage, now: TurnTime) {
         let requests = &unserved.message.requests[unserved.next..];
-        let requests = &requests[..requests.len().min(crate::core::BATCH)];
+        let requests = &requests[..requests.len().min(crate::core::BATCH_MAX)];
         if requests.len() > 1 {
             self.prefetch(
-                requests.iter().filter_map(|request| Some((request.terms.db, request.terms.key?))),
+                requests.iter().filter_map(|request| Some((request.meta.db, request.meta.key?))),
             );
         }
         if !requests.is_empty() {
@@ -198,64 +207,76 @@ impl Core {
         &mut self,
         from: CoreId,
         mut requests: &[PeerRequest],
-        message: &Message,
-        now: Now,
+        message: &PeerMessage,
+        now: TurnTime,
     ) -> usize {
         let (mut sampled, is_clustered) = (0, self.slots.is_some());
-        self.metrics.samples.begin(requests.len());
+        self.metrics.samples.start_batch(requests.len());
         for (index, request) in requests.iter().enumerate() {
             let args = message.args(request);
             let before = self.peers.response_bytes(from);
-            if !is_clustered || !self.redirects(from, request, args) {
-                self.serve(from, request, args, now);
+            if !is_clustered || !self.redirect_peer_request(from, request, args) {
+                self.serve_request(from, request, args, now);
             }
-            let bytes = self.grown_since(from, before);
-            if self.sample_ends_with(request, args, bytes) {
-                self.end_sample_of(from, request, args, [message.bytes.len(), bytes]);
+            let bytes = self.response_bytes_since(from, before);
+            if self.should_end_peer_sample(request, args, bytes) {
+                self.end_peer_sample(from, request, args, [message.bytes.len(), bytes]);
                 sampled = index + 1;
             }
-            if self.has_responded_much() {
+            if self.is_response_quota_exhausted() {
                 requests = &requests[..=index];
                 break;
             }
         }
-        let most = |request: &&PeerRequest| message.args(request).bytes_len();
-        if let Some(ns) = self.metrics.samples.sample_if(sampled < requests.len())
-            && let Some(request) = requests[sampled..].iter().max_by_key(most)
+        let request_size = |request: &&PeerRequest| message.args(request).bytes_len();
+        if let Some(ns) = self.metrics.samples.take_sample_if(sampled < requests.len())
+            && let Some(request) = requests[sampled..].iter().max_by_key(request_size)
         {
-            self.note_part(from, request, message.args(request), (ns, 0));
+            self.report_costly_part(from, request, message.args(request), (ns, 0));
         }
         requests.len()
     }
 
     /// Serves one request.
-    pub(crate) fn serve(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>, now: Now) {
-        let room = self.room_for(request);
-        let context =
-            RequestContext { terms: request.terms, args, room, now: request.terms.time(now) };
+    pub(crate) fn serve_request(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
+        let reply_max = self.response_bytes_max(request);
+        let context = RequestContext {
+            meta: request.meta,
+            args,
+            reply_max,
+            now: request.meta.effective_time(now),
+        };
         match request.kind {
-            RequestKind::Busy | RequestKind::BusyAll => self.hear_of_busy(from, request, &context),
+            RequestKind::Busy | RequestKind::BusyAll => {
+                self.on_busy_notice(from, request, &context)
+            }
             RequestKind::Unlock | RequestKind::UnlockAll => {
                 self.serve_unlock(from, request, &context, now);
             }
-            RequestKind::Begin => self.begin_part(from, request.conn, args),
+            RequestKind::Begin => self.begin_participant(from, request.conn, args),
             RequestKind::Prepare => self.respond_prepared(from, request, args),
-            RequestKind::Abort => self.commit_failed(),
-            RequestKind::StopWaiting => self.let_leave(from, request.conn, now),
-            RequestKind::CacheScript => self.ongoing.scripts.learn(&args[0], false),
+            RequestKind::Abort => self.on_commit_failed(),
+            RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
+            RequestKind::CacheScript => self.ongoing.scripts.insert(&args[0], false),
             // The budget is checked at the end of each turn anyway.
             RequestKind::Reclaim => {}
-            RequestKind::Unwatch => self.forget_watches((from, request.conn)),
-            RequestKind::AwaitKeys => self.block_on_keys(from, request, &context),
-            RequestKind::Unblocked => self.unblocked(request.request_id, args, now),
-            RequestKind::Node => self.serve_node_command(from, request, args, now),
+            RequestKind::Unwatch => self.unwatch_local((from, request.conn)),
+            RequestKind::BlockOnKeys => self.block_on_keys(from, request, &context),
+            RequestKind::Unblocked => self.on_unblocked(request.request_id, args, now),
+            RequestKind::NodeCommand => self.serve_node_command(from, request, args, now),
             RequestKind::Lock
             | RequestKind::LockAll
             | RequestKind::Run
             | RequestKind::RunAll
-            | RequestKind::Await => {
+            | RequestKind::RunBlocking => {
                 if self.must_wait(from, request, &context) {
-                    if self.is_stopped_by_busy(request.kind, &context) {
+                    if self.is_blocked_by_busy_script(request.kind, &context) {
                         return self.respond_busy(from, request, args);
                     }
                     self.wait_for_locks(from, request, &context);
@@ -271,12 +292,12 @@ impl Core {
                     self.peers.links[from.index()]
                         .outbox
                         .response_bytes()
-                        .extend_from_slice(REFUSED);
+                        .extend_from_slice(WOULD_BLOCK);
                     self.respond(
                         from,
                         request.request_id,
                         args.bytes_len(),
-                        Outcome::Reply { len: REFUSED.len() },
+                        RequestOutcome::Reply { len: WOULD_BLOCK.len() },
                     );
                 } else {
                     self.serve_now(from, request, &context);
@@ -295,9 +316,9 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        let keys = self.hashes_of(request.kind, context);
+        let keys = self.request_key_hashes(request.kind, context);
         let request = PeerRequest { first_arg: 0, ..*request };
-        self.ongoing.locks.wait(Waiting { from, request, args: context.args.into(), keys });
+        self.ongoing.locks.enqueue(LockWaiter { from, request, args: context.args.into(), keys });
     }
 
     /// Unlocks some or all keys, and serves the requests that waited for them.
@@ -306,29 +327,31 @@ impl Core {
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
-        now: Now,
+        now: TurnTime,
     ) {
-        let (keys, is_everything) =
-            (self.hashes_of(request.kind, context), request.kind == RequestKind::UnlockAll);
-        self.ongoing.busy.forget((from, request.conn));
-        self.commit_part((from, request.conn), &keys, is_everything);
-        if request.terms.spec.writes() {
+        let (keys, is_everything) = (
+            self.request_key_hashes(request.kind, context),
+            request.kind == RequestKind::UnlockAll,
+        );
+        self.ongoing.busy.remove_client((from, request.conn));
+        self.commit_participant((from, request.conn), &keys, is_everything);
+        if request.meta.spec.writes() {
             // The end of the transaction is in the replication stream by now.
-            let copies = &mut self.durability.gate.copies;
-            keys.iter().for_each(|hash| copies.wrote(Some(*hash)));
+            let replica_gate = &mut self.durability.gate.replicas;
+            keys.iter().for_each(|hash| replica_gate.mark_dirty(Some(*hash)));
             if is_everything {
-                copies.wrote(None);
+                replica_gate.mark_dirty(None);
             }
         }
-        self.free_marks(from, request);
+        self.release_reservation(from, request);
         if is_everything {
-            self.ongoing.locks.unlock_everything(request.terms.spec.writes());
+            self.ongoing.locks.unlock_everything(request.meta.spec.writes());
         } else {
             self.ongoing.locks.unlock(&keys);
         }
-        self.propagate_late();
+        self.propagate_deferred_deletions();
         self.serve_unlocked(now);
-        self.serve_waiting(now);
+        self.serve_lock_waiters(now);
     }
 
     /// Runs this core's part of a node command. The report is sent immediately, or once its
@@ -338,32 +361,32 @@ impl Core {
         from: CoreId,
         request: &PeerRequest,
         args: Args<'_>,
-        now: Now,
+        now: TurnTime,
     ) {
-        let run = self.run_of(table::row(request.terms.spec));
-        let Some(NodeRun::Every { each, .. } | NodeRun::EveryLater { each, .. }) = run else {
-            unreachable!(
-                "only a command of all cores asks for reports: {}",
-                request.terms.spec.name
-            )
+        let run = self.handler_of(table::row(request.meta.spec));
+        let Some(
+            NodeHandler::AllCores { per_core, .. } | NodeHandler::AllCoresDelayed { per_core, .. },
+        ) = run
+        else {
+            unreachable!("only a command of all cores asks for reports: {}", request.meta.spec.name)
         };
-        let (conn, db) = (request.conn, request.terms.db);
+        let (conn, db) = (request.conn, request.meta.db);
         let (request_id, request_bytes) = (request.request_id, args.bytes_len());
         let timer = self.start_request_timer(request, args);
-        let report = each(self, &call::CoreCall { args, now, from, conn, db });
+        let report = per_core(self, &call::CoreCall { args, now, from, conn, db });
         self.end_request_timer(from, request, args, timer);
-        match report.part {
-            Report::WhenStill => {
+        match report.payload {
+            ReportPayload::WhenQuiescent => {
                 let request = PauseRequest { from, conn, request_id, request_bytes };
                 self.ongoing.pause.requests.push(request);
-                self.tell_of_pause();
+                self.acknowledge_pause();
             }
-            Report::WhenKilled { count, victims } => {
-                let killed = (count, victims, request.terms.in_transaction);
+            ReportPayload::WhenKilled { count, victims } => {
+                let killed = (count, victims, request.meta.in_transaction);
                 let request = PauseRequest { from, conn, request_id, request_bytes };
                 self.report_when_killed(request, killed, now);
             }
-            Report::WhenSynced { durable_position, due_us } => {
+            ReportPayload::WhenSynced { durable_position, due_us } => {
                 self.peers.delayed_reports.push(DelayedReport {
                     to: from,
                     conn,
@@ -373,12 +396,21 @@ impl Core {
                     due_us,
                 });
             }
-            _ => self.respond(from, request_id, request_bytes, Outcome::Report(Box::new(report))),
+            _ => self.respond(
+                from,
+                request_id,
+                request_bytes,
+                RequestOutcome::Report(Box::new(report)),
+            ),
         }
     }
 
     /// The key hashes of a request: all arguments of a lock request, or else the command's keys.
-    pub(crate) fn hashes_of(&self, kind: RequestKind, context: &RequestContext<'_>) -> Hashes {
+    pub(crate) fn request_key_hashes(
+        &self,
+        kind: RequestKind,
+        context: &RequestContext<'_>,
+    ) -> KeyHashes {
         match kind {
             RequestKind::Lock | RequestKind::TryLock | RequestKind::Busy | RequestKind::Unlock => {
                 return context.args.iter().map(|key| self.key(key).hashed.hash.raw()).collect();
@@ -388,11 +420,11 @@ impl Core {
             | RequestKind::TryLockAll
             | RequestKind::BusyAll
             | RequestKind::UnlockAll => {
-                return Hashes::new();
+                return KeyHashes::new();
             }
             _ => {}
         }
-        context.hashes(self.hash_seed).collect()
+        context.key_hashes(self.hash_seed).collect()
     }
 
     /// Responds that the keys are locked, with the reason if the command still must not run.
@@ -402,32 +434,37 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        let writes = request.terms.spec.writes();
-        let said = ((from, request.conn), request.terms.part);
-        let obstacle = if writes { self.why_no_transaction(Some(said)) } else { None };
-        let is_late =
-            !self.ongoing.watched.is_empty() && self.has_changed((from, request.conn), context.now);
-        let redirect = request.terms.key.and_then(|key| {
-            self.why_not_served(
-                request.terms.spec,
+        let writes = request.meta.spec.writes();
+        let estimate = ((from, request.conn), request.meta.write_estimate);
+        let error = if writes { self.reserve_for_transaction(Some(estimate)) } else { None };
+        let is_watch_dirty = !self.ongoing.watched.is_empty()
+            && self.has_dirty_watch((from, request.conn), context.now);
+        let redirect = request.meta.key.and_then(|key| {
+            self.redirect_for_slot(
+                request.meta.spec,
                 key.slot,
                 context.args.iter(),
-                request.terms.slot_check,
+                request.meta.slot_check,
             )
         });
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
         let start = bytes.len();
-        if let Some(why) = redirect {
-            bytes.push(REDIRECT);
-            Reply::new(bytes, context.terms.protocol).error_line(&why.to_string());
-        } else if let Some(why) = obstacle {
-            Reply::new(bytes, context.terms.protocol).error_line(why);
-        } else if is_late {
+        if let Some(reason) = redirect {
+            bytes.push(REDIRECT_PREFIX);
+            Reply::new(bytes, context.meta.protocol).error_line(&reason.to_string());
+        } else if let Some(reason) = error {
+            Reply::new(bytes, context.meta.protocol).error_line(reason);
+        } else if is_watch_dirty {
             // A single byte signals that a watched key has changed.
             bytes.push(b'1');
         }
         let len = bytes.len() - start;
-        self.respond(from, request.request_id, context.args.bytes_len(), Outcome::Reply { len });
+        self.respond(
+            from,
+            request.request_id,
+            context.args.bytes_len(),
+            RequestOutcome::Reply { len },
+        );
     }
 
     pub(crate) fn serve_now(
@@ -436,8 +473,8 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        if request.kind.locks() {
-            self.lock_for(request, context);
+        if request.kind.takes_locks() {
+            self.grant_locks(request, context);
         }
         if matches!(
             request.kind,
@@ -448,30 +485,29 @@ impl Core {
         ) {
             return self.respond_locked(from, request, context);
         }
-        let is_of_transaction =
-            matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
-        let caller = Caller::of((from, request.conn), is_of_transaction);
+        let in_transaction = matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
+        let caller = CommandCaller::new((from, request.conn), in_transaction);
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
         let start = bytes.len();
-        let is_refusable = request.kind.runs() || request.kind == RequestKind::Await;
+        let is_refusable = request.kind.is_standalone() || request.kind == RequestKind::RunBlocking;
         let timer = self.start_request_timer(request, context.args);
         let executed = self.execute(caller, context, is_refusable, &mut bytes);
-        if !matches!(executed, Err(NoReply::Waits | NoReply::Offloads)) {
+        if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);
         }
         self.metrics.stats.served += 1;
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
-        if let Ok(Executed { waits_ms: Some(wait_ms), .. }) = executed
-            && request.kind == RequestKind::Await
+        if let Ok(ExecOutcome { block_ms: Some(wait_ms), .. }) = executed
+            && request.kind == RequestKind::RunBlocking
         {
             bytes.truncate(start);
             *self.peers.links[from.index()].outbox.response_bytes() = bytes;
             self.block_client(from, request, context, wait_ms);
-            return self.respond(from, request_id, request_bytes, Outcome::Reply { len: 0 });
+            return self.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
         }
         self.respond_executed(from, request, context, executed, (bytes, start));
-        if !is_of_transaction && self.may_serve() {
-            self.serve_ready(context.now);
+        if !in_transaction && self.can_serve_blocked() {
+            self.serve_ready_keys(context.now);
         }
     }
 
@@ -482,77 +518,82 @@ impl Core {
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
-        executed: Result<Executed, NoReply>,
+        executed: Result<ExecOutcome, NoReply>,
         (mut bytes, start): (Vec<u8>, usize),
     ) {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
-        let is_of_transaction =
-            matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
+        let in_transaction = matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
         // Replicas only get a transaction when it has ended, and its reply then waits for them. If
         // this response waited instead, the keys would stay locked while a replica hangs.
-        let (writes, reached) = (context.terms.spec.writes(), self.durability.gate.reached());
+        let (writes, reached) = (context.meta.spec.writes(), self.durability.gate.reached());
         let is_reply = matches!(request_id, RequestId::Reply { .. });
-        let (is_early, mut is_uncopied) = (is_of_transaction && (writes || is_reply), false);
+        let (skips_replicas, mut is_unreplicated) = (in_transaction && (writes || is_reply), false);
         let waits_for = |position: DurablePosition| {
-            is_uncopied = is_early && !writes && position.copied > reached.copied;
-            if is_early { DurablePosition { copied: 0, ..position } } else { position }
+            is_unreplicated = skips_replicas && !writes && position.replicated > reached.replicated;
+            if skips_replicas { DurablePosition { replicated: 0, ..position } } else { position }
         };
         match executed.map(|executed| executed.durable_position.map(waits_for)) {
-            Err(NoReply::Cut) => {
+            Err(NoReply::Truncated) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond(from, request_id, request_bytes, Outcome::Cut);
+                self.respond(from, request_id, request_bytes, RequestOutcome::Truncated);
             }
-            Err(NoReply::Waits) => {
+            Err(NoReply::Stalled) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.wait_for_locks(from, request, context);
             }
-            Err(NoReply::Offloads) => {
+            Err(NoReply::NeedsOffload) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond(from, request_id, request_bytes, Outcome::Offloaded);
-                self.offload(from, *request, context, context.args.into());
+                self.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
+                self.offload_request(from, *request, context, context.args.into());
             }
             Ok(Some(durable_position)) if !reached.covers(durable_position) => {
-                let gated = (bytes.split_off(start), is_uncopied);
+                let gated = (bytes.split_off(start), is_unreplicated);
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond_later(from, request_id, request_bytes, durable_position, gated);
+                self.respond_when_durable(from, request_id, request_bytes, durable_position, gated);
             }
             _ => {
                 let len = bytes.len() - start;
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.count_response_memory(from, Some(context.terms.spec), len);
-                self.respond(from, request_id, request_bytes, Outcome::reply(len, is_uncopied));
+                self.count_response_memory(from, Some(context.meta.spec), len);
+                self.respond(
+                    from,
+                    request_id,
+                    request_bytes,
+                    RequestOutcome::reply(len, is_unreplicated),
+                );
             }
         }
     }
 
     /// Serves the requests that can proceed after an unlock.
-    pub(crate) fn serve_waiting(&mut self, now: Now) {
-        while let Some(waiting) = self.ongoing.locks.next_free() {
+    pub(crate) fn serve_lock_waiters(&mut self, now: TurnTime) {
+        while let Some(waiter) = self.ongoing.locks.pop_runnable() {
             let context = RequestContext {
-                terms: waiting.request.terms,
-                args: waiting.args.as_args(),
-                room: self.room_for(&waiting.request),
+                meta: waiter.request.meta,
+                args: waiter.args.as_args(),
+                reply_max: self.response_bytes_max(&waiter.request),
                 now,
             };
-            if self.slots.is_some() && self.redirects(waiting.from, &waiting.request, context.args)
+            if self.slots.is_some()
+                && self.redirect_peer_request(waiter.from, &waiter.request, context.args)
             {
                 continue;
             }
-            let part = waiting.request.terms.part;
+            let part = waiter.request.meta.write_estimate;
             if part.bytes > 0 && self.waits_for_admission(part, now) {
-                self.ongoing.locks.wait(waiting);
+                self.ongoing.locks.enqueue(waiter);
                 continue;
             }
-            self.metrics.samples.begin(1);
-            let before = self.peers.response_bytes(waiting.from);
-            self.serve_now(waiting.from, &waiting.request, &context);
-            let bytes = [context.args.bytes_len(), self.grown_since(waiting.from, before)];
-            self.end_sample_of(waiting.from, &waiting.request, context.args, bytes);
+            self.metrics.samples.start_batch(1);
+            let before = self.peers.response_bytes(waiter.from);
+            self.serve_now(waiter.from, &waiter.request, &context);
+            let bytes = [context.args.bytes_len(), self.response_bytes_since(waiter.from, before)];
+            self.end_peer_sample(waiter.from, &waiter.request, context.args, bytes);
         }
     }
 
     /// The response bytes produced for a core since the count was `before`.
-    fn grown_since(&mut self, from: CoreId, before: usize) -> usize {
+    fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
         // The outbox may have started another message.
         let grown = self.peers.response_bytes(from).wrapping_sub(before);
         usize::try_from(grown.cast_signed()).unwrap_or(0)
@@ -564,88 +605,103 @@ impl Core {
         to: CoreId,
         request_id: RequestId,
         request_bytes: usize,
-        outcome: Outcome,
+        outcome: RequestOutcome,
     ) {
         self.peers.links[to.index()].outbox.add_response(PeerResponse {
             request_id,
             request_bytes,
-            is_late: false,
+            is_after_offload: false,
             outcome,
         });
     }
 
     /// Responds to a request that was offloaded.
-    pub(crate) fn respond_late(&mut self, to: CoreId, request_id: RequestId, outcome: Outcome) {
-        if let Outcome::Pieces(pieces) = &outcome {
+    pub(crate) fn respond_after_offload(
+        &mut self,
+        to: CoreId,
+        request_id: RequestId,
+        outcome: RequestOutcome,
+    ) {
+        if let RequestOutcome::Pieces(pieces) = &outcome {
             self.count_response_memory(to, None, pieces.iter().map(Vec::len).sum());
         }
-        let response = PeerResponse { request_id, request_bytes: 0, is_late: true, outcome };
+        let response =
+            PeerResponse { request_id, request_bytes: 0, is_after_offload: true, outcome };
         self.peers.links[to.index()].outbox.add_response(response);
     }
 
     /// Handles one response.
-    fn take_response(&mut self, from: CoreId, response: PeerResponse, bytes: &[u8], now: Now) {
+    fn on_response(&mut self, from: CoreId, response: PeerResponse, bytes: &[u8], now: TurnTime) {
         let link = &mut self.peers.links[from.index()];
-        link.outstanding -= u32::from(!response.is_late);
+        link.outstanding -= u32::from(!response.is_after_offload);
         link.outstanding_bytes -= response.request_bytes;
         if link.has_credit(self.peers.credit) {
             while let Some(conn) = self.peers.links[from.index()].waiters.pop_front() {
-                self.resume(conn, Halt::Credit);
+                self.resume_session(conn, StopReason::Credit);
             }
         }
-        if matches!(response.outcome, Outcome::Offloaded) {
+        if matches!(response.outcome, RequestOutcome::Offloaded) {
             return;
         }
         match response.request_id {
             RequestId::FanOut { fan_out, part } => {
-                self.take_part(fan_out, part, response.outcome, bytes, now);
+                self.on_fan_out_response(fan_out, part, response.outcome, bytes, now);
             }
             RequestId::Reply { conn, request } => {
                 // The other core flushed its changes before this response, so this core's next
                 // replication batch comes after them.
-                let is_uncopied = matches!(response.outcome, Outcome::Uncopied { .. });
-                let copied = if is_uncopied { self.durability.gate.copies.promise() } else { 0 };
-                let gate = (copied > 0).then(|| DurablePosition::copied(copied));
-                let is_void = is_uncopied && self.is_demoted();
-                let Some(session) = session_in(&mut self.sessions.all, conn) else {
+                let is_unreplicated =
+                    matches!(response.outcome, RequestOutcome::Unreplicated { .. });
+                let replicated =
+                    if is_unreplicated { self.durability.gate.replicas.require_batch() } else { 0 };
+                let gate = (replicated > 0).then(|| DurablePosition::replicated(replicated));
+                let is_demoted = is_unreplicated && self.is_demoted();
+                let Some(session) = find_session(&mut self.sessions.all, conn) else {
                     return;
                 };
                 // A transaction must not wait for a reply that will never come.
                 let is_in_transaction = session.is_in_transaction();
                 let is_reply = response.outcome.reply_len().is_some()
-                    || matches!(response.outcome, Outcome::Pieces(_));
+                    || matches!(response.outcome, RequestOutcome::Pieces(_));
                 if is_in_transaction && !is_reply {
                     session.replies.fill(request, &[], None);
                 }
                 match response.outcome {
-                    Outcome::Reply { .. } | Outcome::Uncopied { .. } | Outcome::Pieces(_) => {
+                    RequestOutcome::Reply { .. }
+                    | RequestOutcome::Unreplicated { .. }
+                    | RequestOutcome::Pieces(_) => {
                         let spare = &mut self.sessions.spare;
-                        session.replies.lend(|| spare.pop().unwrap_or_default());
+                        session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
                         match response.outcome {
-                            Outcome::Pieces(pieces) => session.replies.fill_pieces(request, pieces),
+                            RequestOutcome::Pieces(pieces) => {
+                                session.replies.fill_pieces(request, pieces)
+                            }
                             _ => session.replies.fill(request, bytes, gate),
                         }
-                        if is_void && session.ending != Ending::Closed && !session.is_of_node() {
-                            session.ending = Ending::Now;
+                        if is_demoted
+                            && session.close_state != CloseState::Closed
+                            && !session.is_internal()
+                        {
+                            session.close_state = CloseState::Immediate;
                         }
                         let unsent = session.unsent_bytes();
-                        if session.replies.has_places() {
-                            self.resume(conn, Halt::Replies);
+                        if session.replies.has_free_slots() {
+                            self.resume_session(conn, StopReason::Replies);
                         }
-                        self.sessions.list(conn);
-                        self.note_client_growth(conn, unsent);
+                        self.sessions.touch(conn);
+                        self.check_client_growth(conn, unsent);
                     }
-                    Outcome::Failed => self.kill(conn, false),
-                    Outcome::Cut => {
+                    RequestOutcome::Failed => self.kill(conn, false),
+                    RequestOutcome::Truncated => {
                         self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
-                        self.sessions.list(conn);
+                        self.sessions.touch(conn);
                     }
-                    Outcome::Report(_) | Outcome::Offloaded => {
+                    RequestOutcome::Report(_) | RequestOutcome::Offloaded => {
                         unreachable!("a command has a reply")
                     }
                 }
                 if is_in_transaction {
-                    self.may_end_transaction(conn, now);
+                    self.try_end_transaction(conn, now);
                 }
             }
         }
@@ -653,12 +709,12 @@ impl Core {
 
     /// Serves this core's requests to itself, and passes the replies of finished fan-outs to their
     /// sessions, until nothing is left. A borrower leaves that to the core's own thread.
-    pub(crate) fn settle(&mut self, now: Now) {
+    pub(crate) fn drain_local_messages(&mut self, now: TurnTime) {
         while !self.is_lent {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {
-                self.message(self.id, own, now);
+                self.on_message(self.id, own, now);
             } else if let Some(finished) = self.ongoing.finished.pop() {
-                self.finish(&finished, now);
+                self.deliver_fan_out_reply(&finished, now);
             } else {
                 return;
             }
@@ -666,7 +722,7 @@ impl Core {
     }
 
     /// Posts one message to each core for which there is anything to send.
-    pub(crate) fn flush_links(&mut self, now: Now, actions: &mut Actions) {
+    pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
         self.peers.large_bytes_in_turn = 0;
         let first = actions.post.len();
         for index in 0..self.peers.links.len() {
@@ -682,7 +738,7 @@ impl Core {
                 // The outbox was full of unlock requests. They have no response that would resume
                 // the connections waiting for credit.
                 for conn in std::mem::take(&mut link.waiters) {
-                    self.resume(conn, Halt::Credit);
+                    self.resume_session(conn, StopReason::Credit);
                 }
             }
         }
@@ -700,7 +756,7 @@ impl Core {
     }
 
     /// Takes back a message that a full ring rejected. It is sent in the next turn.
-    pub fn refused(&mut self, to: CoreId, message: Box<Message>) {
+    pub fn requeue_message(&mut self, to: CoreId, message: Box<PeerMessage>) {
         self.peers.links[to.index()].outbox.put_back(message);
     }
 }
@@ -712,32 +768,33 @@ mod tests {
     use super::*;
     use crate::{
         config::Config,
-        core::{CoreConfig, PENDING_MAX, event::Event},
-        origin::Peer,
-        shared::Shared,
+        core::{CoreConfig, PENDING_INPUT_MAX, event::CoreEvent},
+        origin::PeerAddr,
+        shared::SharedState,
     };
 
     #[test]
-    fn who_sends_ahead_of_a_core_that_does_not_answer_is_read_no_further() {
+    fn pipeline_to_an_unresponsive_core_gets_backpressure() {
         // The other core never responds: first while a FLUSHALL that waits for it has locked all
         // keys, then without that. Of 50,000 requests, some would wait here and some there. Only a
         // few are in flight, the rest stay in the input, and reading is paused.
         const CREDIT: u32 = 100;
         const REQUESTS: usize = 50_000;
-        for is_held in [true, false] {
-            let shared = Arc::new(Shared::new(Config::default(), 2, 0, 0));
+        for is_locked in [true, false] {
+            let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
             let small = CoreConfig::small(0, 2);
             let config = CoreConfig { credit: CREDIT, message_bytes_max: 1 << 20, ..small };
             let mut core = Core::new(&config, shared).expect("memory for a shard");
-            let (now, mut actions) = (Now { mono_us: 1, ..Now::default() }, Actions::default());
+            let (now, mut actions) =
+                (TurnTime { mono_us: 1, ..TurnTime::default() }, CoreActions::default());
             let [flusher, writer] = [0, 1].map(|index| ConnId { index, generation: 0 });
             for conn in [flusher, writer] {
-                let peer = Peer::Unix { path: String::new() };
-                core.step(Event::Accepted { conn, peer, fd: 0 }, now, &mut actions);
+                let peer = PeerAddr::Unix { path: String::new() };
+                core.step(CoreEvent::Accepted { conn, peer, fd: 0 }, now, &mut actions);
             }
-            if is_held {
+            if is_locked {
                 core.step(
-                    Event::Received { conn: flusher, bytes: &mut b"FLUSHALL\r\n".to_vec() },
+                    CoreEvent::Received { conn: flusher, bytes: &mut b"FLUSHALL\r\n".to_vec() },
                     now,
                     &mut actions,
                 );
@@ -746,7 +803,7 @@ mod tests {
             let value = "v".repeat(100);
             let requests = (0..REQUESTS).map(|number| format!("SET key:{number} {value}\r\n"));
             let mut bytes = requests.collect::<String>().into_bytes();
-            core.step(Event::Received { conn: writer, bytes: &mut bytes }, now, &mut actions);
+            core.step(CoreEvent::Received { conn: writer, bytes: &mut bytes }, now, &mut actions);
             for _ in 0..REQUESTS {
                 core.end_turn(now, &mut actions);
             }
@@ -757,11 +814,11 @@ mod tests {
                 session.commands
             );
             assert!(
-                session.query_bytes() > PENDING_MAX && actions.pause == [writer],
+                session.query_bytes() > PENDING_INPUT_MAX && actions.pause == [writer],
                 "reading is paused"
             );
-            let under_way: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();
-            assert!(under_way <= 2 * CREDIT + 2, "{under_way} requests are in flight");
+            let in_flight: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();
+            assert!(in_flight <= 2 * CREDIT + 2, "{in_flight} requests are in flight");
         }
     }
 }

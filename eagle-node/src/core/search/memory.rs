@@ -4,12 +4,12 @@
 //! While total search memory is low, no search waits. Beyond that, long or large searches run one
 //! at a time, so that one finishes and releases its memory. Short ones never wait.
 
-use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, MemoryReservation};
 
-use crate::{origin::Now, shared::command_memory::CommandMemory};
+use crate::{origin::TurnTime, shared::command_memory::CommandMemory};
 
 /// Searches wait once their total memory reaches the client memory limit divided by this.
-const WAITING_PART: usize = 4;
+const WAIT_DIVISOR: usize = 4;
 /// The size at which a search counts as large.
 const LARGE_BYTES: usize = 256 << 10;
 
@@ -27,10 +27,10 @@ pub(super) enum SearchAdmission {
 /// A search's reservation of the shared search memory.
 #[derive(Debug)]
 pub(super) struct SearchReservation {
-    memory: Reservation,
-    overdraft: Option<Reservation>,
+    memory: MemoryReservation,
+    overdraft: Option<MemoryReservation>,
     /// When the search started, and since when it has waited, in monotonic microseconds.
-    begun_us: u64,
+    start_us: u64,
     waits_since_us: Option<u64>,
     /// It holds no locks that the search with the overdraft might wait for.
     may_wait: bool,
@@ -42,10 +42,10 @@ impl SearchReservation {
         all: &CommandMemory,
         client: &MemoryCounter,
         may_wait: bool,
-        now: Now,
+        now: TurnTime,
     ) -> Self {
         let memory = all.searches.reserve(0).owned_by(client);
-        Self { memory, overdraft: None, begun_us: now.mono_us, waits_since_us: None, may_wait }
+        Self { memory, overdraft: None, start_us: now.mono_us, waits_since_us: None, may_wait }
     }
 
     /// Records that the search now uses `bytes`, and decides on its next round.
@@ -53,17 +53,17 @@ impl SearchReservation {
         &mut self,
         (all, limit): (&CommandMemory, usize),
         (bytes, is_long): (usize, bool),
-        now: Now,
+        now: TurnTime,
     ) -> SearchAdmission {
         self.memory.resize(bytes);
         let (used, is_large) = (all.searches.bytes(), bytes >= LARGE_BYTES);
-        if self.overdraft.is_none() && used >= limit / WAITING_PART && (is_large || is_long) {
+        if self.overdraft.is_none() && used >= limit / WAIT_DIVISOR && (is_large || is_long) {
             // A waiting search does not grow, so it is not refused because others have grown.
             if is_large && used >= limit && self.waits_since_us.is_none() {
                 return SearchAdmission::Refuse;
             }
             if self.may_wait {
-                self.overdraft = all.search_overdraft.poll(self.begun_us);
+                self.overdraft = all.search_overdraft.poll(self.start_us);
                 if self.overdraft.is_none() {
                     self.waits_since_us.get_or_insert(now.mono_us);
                     return SearchAdmission::Wait;

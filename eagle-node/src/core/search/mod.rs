@@ -1,5 +1,5 @@
 //! Searches across all shards. The client's core queries the shards and merges their responses
-//! ([`eagle_shard::search::Conversation`]).
+//! ([`eagle_shard::search::SearchCoordinator`]).
 //!
 //! ```text
 //!  FT.SEARCH ─▶ #search to each shard ──▶ all have responded ┬▶ reply
@@ -20,9 +20,12 @@ use std::sync::{Arc, OnceLock};
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use eagle_shard::{
     call::DbId,
-    command::SEARCH_SHARE,
-    search::{Answered, Audience, Conversation, SEARCH_OUT_OF_MEMORY, SearchStep, ShardPlace},
-    spec::{Databases, SearchTopic},
+    command::SHARD_SEARCH,
+    search::{
+        ReceivedResponse, SEARCH_OUT_OF_MEMORY, SearchCoordinator, SearchStep, SearchTargets,
+        ShardAddress,
+    },
+    spec::{DatabaseAccess, SearchKind},
 };
 
 use self::memory::{SearchAdmission, SearchReservation};
@@ -31,53 +34,56 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{Flow, RequestContext, Terms},
-        jobs::{BackgroundJob, NodeQuestions, Task},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        jobs::{BackgroundJob, JobTask, NodeRequests},
         rpc::message::RequestKind,
         transaction::{
-            fan_out::{Failure, FanOut, FanOutKind, bulk, elements, integer, node_context},
-            snapshot::NOBODY,
+            fan_out::{
+                FanOut, FanOutFailure, FanOutKind, node_context, reply_bulk, reply_elements,
+                reply_integer,
+            },
+            snapshot::NO_CLIENT,
         },
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
     table,
     topology::NodeId,
 };
 
 /// The timeout for another node's response, in milliseconds.
-const ANSWER_MS_MAX: u64 = 5_000;
+const NODE_TIMEOUT_MS: u64 = 5_000;
 
 /// The state of a search in progress.
 #[derive(Debug)]
-pub(crate) struct SearchPlan {
+pub(crate) struct SearchFanOut {
     /// `None` if another node coordinates the search, and gets the shards' responses unmerged.
-    conversation: Option<Conversation>,
+    coordinator: Option<SearchCoordinator>,
     /// The shards that the last round's requests went to.
-    asked: Vec<ShardPlace>,
-    /// The cluster's other primaries, indexed by [`ShardPlace::node`], starting at 1.
-    others: Vec<NodeId>,
+    targets: Vec<ShardAddress>,
+    /// The cluster's other primaries, indexed by [`ShardAddress::node`], starting at 1.
+    other_primaries: Vec<NodeId>,
     /// Their responses in the last round.
-    answers: Arc<OnceLock<Vec<Vec<u8>>>>,
+    responses: Arc<OnceLock<Vec<Vec<u8>>>>,
     /// It is nested in an `EXEC` or a script, which holds its locks.
-    is_within: bool,
+    is_nested: bool,
     /// When it started, in monotonic microseconds.
-    begun_us: u64,
+    start_us: u64,
     /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
     /// The next requests, while it waits for memory.
-    deferred: Option<Vec<(ShardPlace, OwnedArgs)>>,
+    deferred: Option<Vec<(ShardAddress, OwnedArgs)>>,
 }
 
-impl SearchPlan {
+impl SearchFanOut {
     /// The state for a search that only forwards requests to this node's shards.
-    fn without_conversation(is_within: bool, now: Now) -> Self {
+    fn without_coordinator(is_nested: bool, now: TurnTime) -> Self {
         Self {
-            conversation: None,
-            asked: Vec::new(),
-            others: Vec::new(),
-            answers: Arc::default(),
-            is_within,
-            begun_us: now.mono_us,
+            coordinator: None,
+            targets: Vec::new(),
+            other_primaries: Vec::new(),
+            responses: Arc::default(),
+            is_nested,
+            start_us: now.mono_us,
             memory: None,
             deferred: None,
         }
@@ -85,7 +91,7 @@ impl SearchPlan {
 
     /// Whether other clients are served before it continues.
     pub(crate) fn is_long(&self) -> bool {
-        self.conversation.as_ref().is_some_and(Conversation::is_long)
+        self.coordinator.as_ref().is_some_and(SearchCoordinator::should_yield)
     }
 }
 
@@ -95,59 +101,64 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
-        topic: SearchTopic,
-    ) -> Flow {
-        let row = table::row(context.terms.spec);
-        let (places, others) = self.places_of_shards();
-        let is_within = session.keys_are_locked();
-        if is_within && !others.is_empty() {
-            const ALONE: &[u8] =
+        topic: SearchKind,
+    ) -> DispatchFlow {
+        let row = table::row(context.meta.spec);
+        let (targets, other_primaries) = self.search_targets();
+        let is_nested = session.keys_are_locked();
+        if is_nested && !other_primaries.is_empty() {
+            const NOT_IN_TRANSACTION: &[u8] =
                 b"ERR A search over several nodes cannot be part of a transaction \
                                    or script";
-            self.metrics.stats.rejected_call(row);
-            return self.refuse_bytes(session, Some(row), ALONE);
+            self.metrics.stats.count_rejected(row);
+            return self.reply_with_error_line(session, Some(row), NOT_IN_TRANSACTION);
         }
-        let own: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
-        if !self.has_credit_for_all(session, &own) {
-            return Flow::Wait;
+        let local: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
+        if !self.has_credit_for_all(session, &local) {
+            return DispatchFlow::Wait;
         }
-        let (mut conversation, step) = Conversation::begin(
+        let (mut coordinator, step) = SearchCoordinator::start(
             &self.shard,
             topic,
             context.args,
-            context.terms.protocol,
-            Audience { places, cores: self.cores, own: self.id.0 },
+            context.meta.protocol,
+            SearchTargets { shards: targets, cores: self.cores, own_core: self.id.0 },
             context.now.unix,
         );
-        let asked = match step {
-            SearchStep::Ask(asked) => asked,
+        let requests = match step {
+            SearchStep::Send(requests) => requests,
             SearchStep::Reply(reply) => {
-                self.count_refused_search(context.terms.spec, &reply);
-                session.replies.now(|out| {
+                self.count_refused_search(context.meta.spec, &reply);
+                session.replies.write_ready(|out| {
                     out.extend_from_slice(&reply);
                     None
                 });
-                return Flow::Next;
+                return DispatchFlow::Next;
             }
         };
         let client = session.search_memory.get_or_insert_default();
-        conversation.set_client_memory(client);
+        coordinator.set_client_memory(client);
         let memory =
-            SearchReservation::new(&self.shared.command_memory, client, !is_within, context.now);
-        let plan = SearchPlan {
-            conversation: Some(conversation),
-            others,
+            SearchReservation::new(&self.shared.command_memory, client, !is_nested, context.now);
+        let plan = SearchFanOut {
+            coordinator: Some(coordinator),
+            other_primaries,
             memory: Some(memory),
-            ..SearchPlan::without_conversation(is_within, context.now)
+            ..SearchFanOut::without_coordinator(is_nested, context.now)
         };
         let plan = FanOutKind::Search(Box::new(plan));
-        let fan_out = self.begin_fan_out(session, &context, plan, asked.len(), true);
-        self.ask_shards(fan_out, &asked, context.now);
-        Flow::Stop
+        let fan_out = self.begin_fan_out(session, &context, plan, requests.len(), true);
+        self.send_search_requests(fan_out, &requests, context.now);
+        DispatchFlow::Stop
     }
 
     /// Serves another node's search request: `#search core request ...`, or `*` for all cores.
-    pub(crate) fn share_search(&mut self, session: &mut Session, args: Args<'_>, now: Now) -> Flow {
+    pub(crate) fn serve_remote_search(
+        &mut self,
+        session: &mut Session,
+        args: Args<'_>,
+        now: TurnTime,
+    ) -> DispatchFlow {
         let cores: Vec<CoreId> = match args.get(1).and_then(parse_u64) {
             Some(core) => {
                 (0..self.cores).map(CoreId).filter(|id| u64::from(id.0) == core).collect()
@@ -155,240 +166,278 @@ impl Core {
             None => (0..self.cores).map(CoreId).collect(),
         };
         if cores.is_empty() || args.len() < 3 {
-            return self.refuse_bytes(session, None, b"ERR No such core");
+            return self.reply_with_error_line(session, None, b"ERR No such core");
         }
         if !self.has_credit_for_all(session, &cores) {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
-        let question: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
-        let place = |core: &CoreId| (ShardPlace::own(core.0), question.clone());
-        let asked: Vec<(ShardPlace, OwnedArgs)> = cores.iter().map(place).collect();
-        let plan = FanOutKind::Search(Box::new(SearchPlan::without_conversation(false, now)));
-        let terms = Terms::plain(&SEARCH_SHARE, DbId(0), Protocol::Resp2);
-        let context = RequestContext { terms, args, room: usize::MAX, now };
-        let fan_out = self.begin_fan_out(session, &context, plan, asked.len(), true);
-        self.ask_shards(fan_out, &asked, now);
-        Flow::Stop
+        let request: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
+        let target = |core: &CoreId| (ShardAddress::local(core.0), request.clone());
+        let requests: Vec<(ShardAddress, OwnedArgs)> = cores.iter().map(target).collect();
+        let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(false, now)));
+        let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
+        let context = RequestContext { meta, args, reply_max: usize::MAX, now };
+        let fan_out = self.begin_fan_out(session, &context, kind, requests.len(), true);
+        self.send_search_requests(fan_out, &requests, now);
+        DispatchFlow::Stop
     }
 
     /// The shards that a search covers: this node's if it is a primary, and those of all other
     /// primaries.
-    fn places_of_shards(&self) -> (Vec<ShardPlace>, Vec<NodeId>) {
-        let own = (0..self.cores).map(ShardPlace::own);
-        let Some((view, _)) = self.cluster() else { return (own.collect(), Vec::new()) };
+    fn search_targets(&self) -> (Vec<ShardAddress>, Vec<NodeId>) {
+        let local = (0..self.cores).map(ShardAddress::local);
+        let Some((view, _)) = self.cluster() else { return (local.collect(), Vec::new()) };
         let (me, topology) = (view.me, &view.topology);
         let is_primary = topology.group_of(me).is_none_or(|group| group.primary == me);
         let primaries = topology.groups().map(|group| group.primary);
-        let others: Vec<NodeId> =
+        let other_primaries: Vec<NodeId> =
             primaries.filter(|id| *id != me && !topology.slots_of(*id).is_empty()).collect();
-        let abroad = (1..).take(others.len()).map(ShardPlace::all_of);
-        (own.filter(|_| is_primary).chain(abroad).collect(), others)
+        let remote = (1..).take(other_primaries.len()).map(ShardAddress::all_of_node);
+        (local.filter(|_| is_primary).chain(remote).collect(), other_primaries)
     }
 
-    fn ask_shards(&mut self, index: u32, asked: &[(ShardPlace, OwnedArgs)], now: Now) {
+    fn send_search_requests(
+        &mut self,
+        index: u32,
+        requests: &[(ShardAddress, OwnedArgs)],
+        now: TurnTime,
+    ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let FanOutKind::Search(plan) = &mut fan_out.kind else { unreachable!("it is a search") };
-        plan.asked = asked.iter().map(|(place, _)| *place).collect();
-        plan.answers = Arc::default();
-        let abroad: Vec<(NodeId, OwnedArgs)> = asked
+        let FanOutKind::Search(search) = &mut fan_out.kind else { unreachable!("it is a search") };
+        search.targets = requests.iter().map(|(target, _)| *target).collect();
+        search.responses = Arc::default();
+        let remote: Vec<(NodeId, OwnedArgs)> = requests
             .iter()
-            .filter(|(place, _)| !place.is_own())
-            .map(|(place, args)| {
+            .filter(|(target, _)| !target.is_local())
+            .map(|(target, args)| {
                 let args = args.as_args();
-                let core = place.core_name();
-                let words = args.iter().take(1).chain([core.as_bytes()]).chain(args.iter().skip(1));
-                (plan.others[usize::from(place.node) - 1], words.collect())
+                let core = target.core_name();
+                let node_args =
+                    args.iter().take(1).chain([core.as_bytes()]).chain(args.iter().skip(1));
+                (search.other_primaries[usize::from(target.node) - 1], node_args.collect())
             })
             .collect();
-        let (answers, is_within) = (Arc::clone(&plan.answers), plan.is_within);
-        let (conn, terms) = (fan_out.conn, fan_out.terms);
+        let (responses, is_nested) = (Arc::clone(&search.responses), search.is_nested);
+        let (conn, meta) = (fan_out.conn, fan_out.meta);
         // The responses of all other nodes arrive together.
-        fan_out.awaited = (asked.len() - abroad.len() + usize::from(!abroad.is_empty())) as u32;
-        if !abroad.is_empty() {
-            let topology = self.cluster().map_or(0, |(view, _)| view.topology.version());
-            let questions =
-                NodeQuestions { questions: abroad, topology, ms_max: ANSWER_MS_MAX, answers };
-            let task = Task::AskNodes(questions);
+        fan_out.pending_responses =
+            (requests.len() - remote.len() + usize::from(!remote.is_empty())) as u32;
+        if !remote.is_empty() {
+            let topology_version = self.cluster().map_or(0, |(view, _)| view.topology.version());
+            let node_requests = NodeRequests {
+                requests: remote,
+                topology_version,
+                timeout_ms: NODE_TIMEOUT_MS,
+                replies: responses,
+            };
+            let task = JobTask::QueryNodes(node_requests);
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
         }
         // A transaction that has locked all keys must not wait for them.
-        let kind = if is_within { RequestKind::RunLocked } else { RequestKind::RunAll };
-        for (part, (to, args)) in asked.iter().enumerate().filter(|(_, (to, _))| to.is_own()) {
-            let terms = Terms { spec: &SEARCH_SHARE, key: None, ..terms };
-            let context = RequestContext { terms, args: args.as_args(), room: usize::MAX, now };
+        let kind = if is_nested { RequestKind::RunLocked } else { RequestKind::RunAll };
+        for (part, (to, args)) in requests.iter().enumerate().filter(|(_, (to, _))| to.is_local()) {
+            let meta = RequestMeta { spec: &SHARD_SEARCH, key: None, ..meta };
+            let context = RequestContext { meta, args: args.as_args(), reply_max: usize::MAX, now };
             self.request_part(CoreId(to.core), index, part, conn, (kind, false), &context);
         }
     }
 
     /// Handles the responses of the other nodes, or the failure of one of them.
-    pub(crate) fn nodes_answered(&mut self, index: u32, result: Result<i64, String>, now: Now) {
+    pub(crate) fn on_node_responses(
+        &mut self,
+        index: u32,
+        result: Result<i64, String>,
+        now: TurnTime,
+    ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let FanOutKind::Search(plan) = &fan_out.kind else { unreachable!("it is a search") };
-        let answers = plan.answers.get().cloned().unwrap_or_default();
-        let mut answers = answers.into_iter();
+        let FanOutKind::Search(search) = &fan_out.kind else { unreachable!("it is a search") };
+        let responses = search.responses.get().cloned().unwrap_or_default();
+        let mut responses = responses.into_iter();
         let error = result.err().map(|line| {
             let mut reply = Vec::new();
             Reply::new(&mut reply, Protocol::Resp2).error_line(&line);
             reply
         });
-        for (place, part) in plan.asked.iter().zip(&mut fan_out.parts) {
-            if !place.is_own() {
-                *part = error.clone().or_else(|| answers.next()).unwrap_or_default();
+        for (target, part) in search.targets.iter().zip(&mut fan_out.parts) {
+            if !target.is_local() {
+                *part = error.clone().or_else(|| responses.next()).unwrap_or_default();
             }
         }
-        fan_out.awaited -= 1;
-        if fan_out.awaited == 0 {
-            self.complete(index, now);
+        fan_out.pending_responses -= 1;
+        if fan_out.pending_responses == 0 {
+            self.complete_fan_out(index, now);
         }
     }
 
     /// Starts the next round or replies, once all shards have responded.
-    pub(crate) fn search_on(&mut self, index: u32, now: Now) {
+    pub(crate) fn advance_search(&mut self, index: u32, now: TurnTime) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let parts = std::mem::take(&mut fan_out.parts);
-        let FanOutKind::Search(mut plan) =
+        let FanOutKind::Search(mut search) =
             std::mem::replace(&mut fan_out.kind, FanOutKind::Reports)
         else {
             unreachable!("the fan-out is a search")
         };
         fan_out.release_responses();
-        let is_cut = fan_out.failed.take_if(|failure| *failure == Failure::Length).is_some();
-        let (conn, has_failed) = (fan_out.conn, fan_out.failed.is_some());
+        let is_truncated =
+            fan_out.failure.take_if(|failure| *failure == FanOutFailure::TooLong).is_some();
+        let (conn, has_failed) = (fan_out.conn, fan_out.failure.is_some());
         let error = parts.iter().find(|part| part.first() == Some(&b'-')).cloned();
-        let error = error.or_else(|| is_cut.then(out_of_memory));
-        let reply = if has_failed || !self.sessions.is_open(conn) && !plan.is_within {
+        let error = error.or_else(|| is_truncated.then(out_of_memory));
+        let reply = if has_failed || !self.sessions.is_open(conn) && !search.is_nested {
             Vec::new()
         } else if let Some(error) = error {
             error
-        } else if !plan.is_within
+        } else if !search.is_nested
             && !self.is_still_allowed(conn, index)
-            && let Some(refusal) = self.why_refused_by_now(index, now)
+            && let Some(rejection) = self.recheck_command(index, now)
         {
             // It counts as rejected, not as failed.
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
-            self.cancel_runs(*plan, &parts, now);
-            return self.end_fan_out(&fan_out, refusal);
-        } else if let Some(asked) = plan.deferred.take() {
-            return self.begin_round(index, plan, asked, now);
-        } else if let Some(conversation) = &mut plan.conversation {
-            let answers = answers_of(&plan.asked, &parts);
-            conversation.note_duration(now.mono_us.saturating_sub(plan.begun_us));
-            match conversation.go_on(&mut self.shard, &answers, now.unix) {
+            self.cancel_shard_searches(*search, &parts, now);
+            return self.end_fan_out(&fan_out, rejection);
+        } else if let Some(requests) = search.deferred.take() {
+            return self.begin_round(index, search, requests, now);
+        } else if let Some(coordinator) = &mut search.coordinator {
+            let responses = decode_shard_responses(&search.targets, &parts);
+            coordinator.set_duration(now.mono_us.saturating_sub(search.start_us));
+            match coordinator.handle_responses(&mut self.shard, &responses, now.unix) {
                 SearchStep::Reply(reply) => reply,
-                SearchStep::Ask(asked) => return self.begin_round(index, plan, asked, now),
+                SearchStep::Send(requests) => {
+                    return self.begin_round(index, search, requests, now);
+                }
             }
         } else {
-            shared(&plan.asked, &parts)
+            encode_shard_responses(&search.targets, &parts)
         };
-        self.end_search(index, *plan, &parts, reply, now);
+        self.end_search(index, *search, &parts, reply, now);
     }
 
     /// Sends the next requests of a search, if there is memory for their results.
     fn begin_round(
         &mut self,
         index: u32,
-        mut plan: Box<SearchPlan>,
-        asked: Vec<(ShardPlace, OwnedArgs)>,
-        now: Now,
+        mut search: Box<SearchFanOut>,
+        requests: Vec<(ShardAddress, OwnedArgs)>,
+        now: TurnTime,
     ) {
-        let (Some(conversation), Some(memory)) = (&mut plan.conversation, &mut plan.memory) else {
+        let (Some(coordinator), Some(memory)) = (&mut search.coordinator, &mut search.memory)
+        else {
             unreachable!("only a coordinated search has several rounds")
         };
         let all = (&self.shared.command_memory, self.clients_limit());
-        match memory.admit(all, (conversation.memory(), conversation.is_long()), now) {
+        match memory.admit(all, (coordinator.memory(), coordinator.should_yield()), now) {
             SearchAdmission::Proceed { waited_ms } => {
-                conversation.extend_timeout(waited_ms);
-                self.expect(index, asked.len());
-                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(plan);
-                self.ask_shards(index, &asked, now);
+                coordinator.extend_timeout(waited_ms);
+                self.expect_responses(index, requests.len());
+                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
+                self.send_search_requests(index, &requests, now);
             }
             SearchAdmission::Wait => {
-                plan.deferred = Some(asked);
-                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(plan);
+                search.deferred = Some(requests);
+                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(search);
                 self.wait_for_memory(index, now);
             }
-            SearchAdmission::Refuse => self.end_search(index, *plan, &[], out_of_memory(), now),
+            SearchAdmission::Refuse => self.end_search(index, *search, &[], out_of_memory(), now),
         }
     }
 
     /// Makes this node's shards drop their state for a search that is ending. `parts` are their
     /// last responses.
-    fn cancel_runs(&mut self, mut plan: SearchPlan, parts: &[Vec<u8>], now: Now) {
-        let (Some(conversation), Some(memory)) = (plan.conversation, &mut plan.memory) else {
+    fn cancel_shard_searches(
+        &mut self,
+        mut search: SearchFanOut,
+        parts: &[Vec<u8>],
+        now: TurnTime,
+    ) {
+        let (Some(coordinator), Some(memory)) = (search.coordinator, &mut search.memory) else {
             return;
         };
         memory.stop_waiting(&self.shared.command_memory);
-        let own = plan.asked.iter().zip(parts).enumerate().filter(|(_, (place, _))| place.is_own());
-        let answers: Vec<Answered<'_>> = own
-            .filter_map(|(question, (place, part))| {
-                Some(Answered { question, place: *place, answer: bulk(part)? })
+        let local = search
+            .targets
+            .iter()
+            .zip(parts)
+            .enumerate()
+            .filter(|(_, (target, _))| target.is_local());
+        let responses: Vec<ReceivedResponse<'_>> = local
+            .filter_map(|(request_index, (target, part))| {
+                Some(ReceivedResponse {
+                    request: request_index,
+                    shard: *target,
+                    response: reply_bulk(part)?,
+                })
             })
             .collect();
-        let asked = conversation.cancel(&answers);
-        if asked.is_empty() {
+        let requests = coordinator.cancel(&responses);
+        if requests.is_empty() {
             return;
         }
         // These requests read no keys, so they need not wait for locks.
-        let kind = FanOutKind::Search(Box::new(SearchPlan::without_conversation(true, now)));
-        let terms = Terms::plain(&SEARCH_SHARE, DbId(0), Protocol::Resp2);
-        let fan_out = FanOut::new(NOBODY, terms, OwnedArgs::default(), kind);
+        let kind = FanOutKind::Search(Box::new(SearchFanOut::without_coordinator(true, now)));
+        let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
+        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.expect(index, asked.len());
-        self.ask_shards(index, &asked, now);
+        self.expect_responses(index, requests.len());
+        self.send_search_requests(index, &requests, now);
     }
 
     /// Ends a search with its reply.
     fn end_search(
         &mut self,
         index: u32,
-        plan: SearchPlan,
+        search: SearchFanOut,
         parts: &[Vec<u8>],
         reply: Vec<u8>,
-        now: Now,
+        now: TurnTime,
     ) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
-        if plan.conversation.is_some() {
-            self.cancel_runs(plan, parts, now);
+        if search.coordinator.is_some() {
+            self.cancel_shard_searches(search, parts, now);
             if reply.len() > self.sessions.output_limit.bytes() {
-                fan_out.failed = fan_out.failed.or(Some(Failure::Length));
+                fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
             }
-            self.count_refused_search(fan_out.terms.spec, &reply);
-            self.note_fan_out(&fan_out, reply.len(), now);
+            self.count_refused_search(fan_out.meta.spec, &reply);
+            self.log_costly_fan_out(&fan_out, reply.len(), now);
         }
         self.end_fan_out(&fan_out, reply);
     }
 
-    fn count_refused_search(&mut self, spec: &'static eagle_shard::spec::Spec, reply: &[u8]) {
+    fn count_refused_search(
+        &mut self,
+        spec: &'static eagle_shard::spec::CommandSpec,
+        reply: &[u8],
+    ) {
         if let Some((b'-', line)) = reply.split_first() {
             self.count_failure(spec, line);
         }
     }
 
     /// Loads the currently published index definitions.
-    pub(crate) fn follow_definitions(&mut self, is_start: bool) {
+    pub(crate) fn refresh_index_definitions(&mut self, is_start: bool) {
         let catalog = Arc::clone(&self.shared.definitions.load());
-        self.shard.follow_catalog(&catalog, is_start);
+        self.shard.set_catalog(&catalog, is_start);
     }
 
     /// Loads the index definitions that the cluster has agreed on, if they have changed.
-    pub(crate) fn follow_agreed(&mut self, is_start: bool) {
+    pub(crate) fn adopt_cluster_definitions(&mut self, is_start: bool) {
         let Some((view, _)) = self.cluster() else { return };
         let agreed = view.topology.definitions().fingerprint();
         if agreed.is_some_and(|agreed| agreed != self.shard.catalog().agreed()) {
             self.shared.adopt_definitions();
-            self.follow_definitions(is_start);
+            self.refresh_index_definitions(is_start);
         }
     }
 
     /// Whether a command is a flush that removes index definitions from their file. Its reply waits
     /// for that, or a crash would bring them back.
     #[inline]
-    pub(crate) fn flushes_stored_definitions(&self, terms: &Terms) -> bool {
-        is_flush(terms.spec)
-            && match terms.spec.databases {
-                Databases::All => true,
-                Databases::Own => terms.db == DbId(0),
-                Databases::Named(_) | Databases::Option(_) => false,
+    pub(crate) fn flushes_stored_definitions(&self, meta: &RequestMeta) -> bool {
+        is_flush(meta.spec)
+            && match meta.spec.databases {
+                DatabaseAccess::All => true,
+                DatabaseAccess::Own => meta.db == DbId(0),
+                DatabaseAccess::Named(_) | DatabaseAccess::Option(_) => false,
             }
             && !self.shard.catalog().is_empty()
             && self.shared.definitions_file.is_some()
@@ -400,15 +449,15 @@ impl Core {
     pub(crate) fn publish_flushed_definitions(&mut self) {
         let flushed = Arc::clone(self.shard.catalog());
         let mut is_first = false;
-        let published = self.shared.definitions.update(|present| {
-            is_first = present.version() < flushed.version();
-            Ok::<_, std::convert::Infallible>(Arc::clone(if is_first { &flushed } else { present }))
+        let published = self.shared.definitions.update(|current| {
+            is_first = current.version() < flushed.version();
+            Ok::<_, std::convert::Infallible>(Arc::clone(if is_first { &flushed } else { current }))
         });
         published.unwrap_or_else(|never| match never {});
         if !is_first || self.shared.definitions_file.is_none() {
             return;
         }
-        let spec = table::named("ft.dropindex");
+        let spec = table::spec_by_name("ft.dropindex");
         let args = OwnedArgs::default();
         let context = node_context(
             spec,
@@ -416,10 +465,10 @@ impl Core {
             eagle_shard::call::DbId(0),
             eagle_resp::Protocol::Resp2,
         );
-        let plan = FanOutKind::BackgroundJob(|_, _| {});
-        let fan_out = FanOut::new(NOBODY, context.terms, OwnedArgs::default(), plan);
+        let kind = FanOutKind::BackgroundJob(|_, _| {});
+        let fan_out = FanOut::new(NO_CLIENT, context.meta, OwnedArgs::default(), kind);
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.ongoing.jobs.push(BackgroundJob { fan_out, task: Task::StoreDefinitions });
+        self.ongoing.jobs.push(BackgroundJob { fan_out, task: JobTask::StoreDefinitions });
     }
 }
 
@@ -429,29 +478,36 @@ fn out_of_memory() -> Vec<u8> {
 }
 
 /// Decodes the response of each shard.
-fn answers_of<'p>(asked: &[ShardPlace], parts: &'p [Vec<u8>]) -> Vec<Answered<'p>> {
-    let mut answers = Vec::new();
-    for (question, (place, part)) in asked.iter().zip(parts).enumerate() {
-        if place.is_own() {
-            let answer = bulk(part).unwrap_or_default();
-            answers.push(Answered { question, place: *place, answer });
+fn decode_shard_responses<'p>(
+    targets: &[ShardAddress],
+    parts: &'p [Vec<u8>],
+) -> Vec<ReceivedResponse<'p>> {
+    let mut responses = Vec::new();
+    for (request_index, (target, part)) in targets.iter().zip(parts).enumerate() {
+        if target.is_local() {
+            let response = reply_bulk(part).unwrap_or_default();
+            responses.push(ReceivedResponse { request: request_index, shard: *target, response });
             continue;
         }
-        let mut cores = elements(part);
-        while let (Some(core), Some(answer)) = (cores.next(), cores.next()) {
-            let place = ShardPlace { node: place.node, core: integer(core) as u16 };
-            answers.push(Answered { question, place, answer: bulk(answer).unwrap_or_default() });
+        let mut cores = reply_elements(part);
+        while let (Some(core), Some(response)) = (cores.next(), cores.next()) {
+            let target = ShardAddress { node: target.node, core: reply_integer(core) as u16 };
+            responses.push(ReceivedResponse {
+                request: request_index,
+                shard: target,
+                response: reply_bulk(response).unwrap_or_default(),
+            });
         }
     }
-    answers
+    responses
 }
 
 /// Encodes this node's shard responses for another node, each preceded by its core's index.
-fn shared(asked: &[ShardPlace], parts: &[Vec<u8>]) -> Vec<u8> {
+fn encode_shard_responses(targets: &[ShardAddress], parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     Reply::new(&mut out, Protocol::Resp2).array(2 * parts.len());
-    for (place, part) in asked.iter().zip(parts) {
-        Reply::new(&mut out, Protocol::Resp2).integer(i64::from(place.core));
+    for (target, part) in targets.iter().zip(parts) {
+        Reply::new(&mut out, Protocol::Resp2).integer(i64::from(target.core));
         out.extend_from_slice(part);
     }
     out

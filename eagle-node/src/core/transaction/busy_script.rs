@@ -16,21 +16,21 @@ use ahash::AHashSet;
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
     error::Error,
-    spec::{Flags, Run as Runs},
+    spec::{CommandFlags, CommandRunner as Runs},
 };
 
 use crate::{
     core::{
         Core,
-        call::NodeRun,
+        call::NodeHandler,
         dispatch::context::RequestContext,
-        rpc::message::{self, Outcome, PeerRequest, RequestKind},
+        rpc::message::{self, PeerRequest, RequestKind, RequestOutcome},
         transaction::script_cache::{KillResult, RunningScript},
     },
-    origin::{ConnId, CoreId, Now},
-    script::Job,
-    shared::Shared,
-    table::{self, Row},
+    origin::{ConnId, CoreId, TurnTime},
+    script::ScriptJob,
+    shared::SharedState,
+    table::{self, CommandRow},
 };
 
 /// The reply to clients that need keys of a busy script.
@@ -42,21 +42,21 @@ pub(crate) const BUSY_FUNCTION: &str =
 
 /// A guard that counts a script as busy on all cores until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Busy {
-    shared: Arc<Shared>,
+pub(crate) struct BusyScriptGuard {
+    shared: Arc<SharedState>,
     locks_all: bool,
     is_function: bool,
 }
 
-impl Busy {
-    fn new(shared: &Arc<Shared>, locks_all: bool, is_function: bool) -> Self {
+impl BusyScriptGuard {
+    fn new(shared: &Arc<SharedState>, locks_all: bool, is_function: bool) -> Self {
         shared.busy_functions.fetch_add(usize::from(is_function), Ordering::Relaxed);
         shared.busy_scripts[usize::from(locks_all)].fetch_add(1, Ordering::Relaxed);
         Self { shared: Arc::clone(shared), locks_all, is_function }
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusyScriptGuard {
     fn drop(&mut self) {
         self.shared.busy_scripts[usize::from(self.locks_all)].fetch_sub(1, Ordering::Relaxed);
         self.shared.busy_functions.fetch_sub(usize::from(self.is_function), Ordering::Relaxed);
@@ -69,7 +69,7 @@ pub(crate) struct BusyKeys(Vec<BusyLock>);
 
 #[derive(Debug)]
 struct BusyLock {
-    by: (CoreId, ConnId),
+    client: (CoreId, ConnId),
     /// Whether the lock is exclusive.
     writes: bool,
     /// The key hashes. `None`: all keys.
@@ -78,29 +78,29 @@ struct BusyLock {
 
 impl BusyKeys {
     /// Whether a request would wait for a busy script.
-    pub(crate) fn stop(&self, kind: RequestKind, writes: bool, keys: &[u64]) -> bool {
-        let stops = |lock: &BusyLock| {
-            let is_shared = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
+    pub(crate) fn would_block(&self, kind: RequestKind, writes: bool, keys: &[u64]) -> bool {
+        let blocks = |lock: &BusyLock| {
+            let overlaps = |locked: &AHashSet<u64>| keys.iter().any(|key| locked.contains(key));
             (writes || lock.writes)
-                && (kind.needs_all() || lock.keys.as_ref().is_none_or(is_shared))
+                && (kind.needs_all_keys() || lock.keys.as_ref().is_none_or(overlaps))
         };
-        self.0.iter().any(stops)
+        self.0.iter().any(blocks)
     }
 
     /// Removes a client's entry when its keys are unlocked.
-    pub(crate) fn forget(&mut self, by: (CoreId, ConnId)) {
-        self.0.retain(|lock| lock.by != by);
+    pub(crate) fn remove_client(&mut self, client: (CoreId, ConnId)) {
+        self.0.retain(|lock| lock.client != client);
     }
 }
 
 impl Core {
     /// Whether a command is refused because a busy script has locked all keys. Only called while
     /// keys are locked. `EXEC` is refused when it locks its keys, which ends its transaction.
-    pub(crate) fn is_refused_as_busy(&self, row: &Row) -> bool {
+    pub(crate) fn is_refused_as_busy(&self, row: &CommandRow) -> bool {
         let needs_keys = matches!(row.spec.run, Runs::Shard(_))
-            || matches!(self.run_of(row), Some(NodeRun::Script { .. }));
+            || matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
         needs_keys
-            && !row.spec.flags.contains(Flags::ALLOW_BUSY)
+            && !row.spec.flags.contains(CommandFlags::ALLOW_BUSY)
             && self.shared.busy_scripts[1].load(Ordering::Relaxed) > 0
     }
 
@@ -114,8 +114,8 @@ impl Core {
     /// are busy, and otherwise `SCRIPT KILL`.
     pub(crate) fn busy_line(&self) -> &'static str {
         let functions = self.shared.busy_functions.load(Ordering::Relaxed);
-        let are_all = functions > 0 && functions >= self.shared.count_busy_scripts();
-        if are_all { BUSY_FUNCTION } else { BUSY_SCRIPT }
+        let only_functions = functions > 0 && functions >= self.shared.count_busy_scripts();
+        if only_functions { BUSY_FUNCTION } else { BUSY_SCRIPT }
     }
 
     /// [`Self::busy_line`] as an error value.
@@ -124,60 +124,60 @@ impl Core {
     }
 
     /// Whether a request that has to wait here would wait for a busy script.
-    pub(crate) fn is_stopped_by_busy(
+    pub(crate) fn is_blocked_by_busy_script(
         &self,
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) -> bool {
         // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts()
-            && self.ongoing.busy.stop(
+            && self.ongoing.busy.would_block(
                 kind,
-                context.terms.spec.writes(),
-                &self.hashes_of(kind, context),
+                context.meta.spec.writes(),
+                &self.request_key_hashes(kind, context),
             )
     }
 
     /// Refuses a request that would wait for a busy script.
     pub(crate) fn respond_busy(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
         let line = self.busy_line();
-        if let Some(row) = table::find_named(request.terms.spec.name.as_bytes())
-            && !request.kind.locks()
+        if let Some(row) = table::find_named(request.meta.spec.name.as_bytes())
+            && !request.kind.takes_locks()
         {
-            self.metrics.stats.rejected_call(row);
-            self.metrics.stats.error(Some(row), line);
+            self.metrics.stats.count_rejected(row);
+            self.metrics.stats.count_error(Some(row), line);
         }
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
         let start = bytes.len();
-        if request.kind.locks() {
-            bytes.push(message::BUSY);
+        if request.kind.takes_locks() {
+            bytes.push(message::BUSY_PREFIX);
         }
-        Reply::new(bytes, request.terms.protocol).error_line(line);
+        Reply::new(bytes, request.meta.protocol).error_line(line);
         let len = bytes.len() - start;
-        self.respond(from, request.request_id, args.bytes_len(), Outcome::Reply { len });
+        self.respond(from, request.request_id, args.bytes_len(), RequestOutcome::Reply { len });
     }
 
     /// Handles the notice that a script holding keys of this shard is busy: refuses the requests
     /// that wait for them.
-    pub(crate) fn hear_of_busy(
+    pub(crate) fn on_busy_notice(
         &mut self,
         from: CoreId,
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) {
-        let keys = self.hashes_of(request.kind, context).into_iter().collect();
-        let (by, writes) = ((from, request.conn), request.terms.spec.writes());
+        let keys = self.request_key_hashes(request.kind, context).into_iter().collect();
+        let (client, writes) = ((from, request.conn), request.meta.spec.writes());
         let keys = (request.kind == RequestKind::Busy).then_some(keys);
-        self.ongoing.busy.forget(by);
-        self.ongoing.busy.0.push(BusyLock { by, writes, keys });
-        for waiting in self.ongoing.locks.forget_stopped(&self.ongoing.busy) {
+        self.ongoing.busy.remove_client(client);
+        self.ongoing.busy.0.push(BusyLock { client, writes, keys });
+        for waiting in self.ongoing.locks.cancel_busy_waiters(&self.ongoing.busy) {
             self.respond_busy(waiting.from, &waiting.request, waiting.args.as_args());
         }
-        self.serve_waiting(context.now);
+        self.serve_lock_waiters(context.now);
     }
 
     /// Detects scripts that have become busy.
-    pub(crate) fn look_for_busy_scripts(&mut self, now: Now) {
+    pub(crate) fn detect_busy_scripts(&mut self, now: TurnTime) {
         let threshold_us = self.config.busy_reply_threshold_ms.saturating_mul(1000);
         let mut found: Vec<ConnId> = Vec::new();
         for conn in self.ongoing.scripts.running.clone() {
@@ -186,16 +186,17 @@ impl Core {
             else {
                 continue;
             };
-            let us = now.mono_us.saturating_sub(script.begun_us);
+            let us = now.mono_us.saturating_sub(script.start_us);
             if script.busy.is_some() || us < threshold_us {
                 continue;
             }
-            let is_function = matches!(script.job, Job::Function { .. });
-            script.busy = Some(Busy::new(&self.shared, script.keys.is_none(), is_function));
+            let is_function = matches!(script.job, ScriptJob::Function { .. });
+            script.busy =
+                Some(BusyScriptGuard::new(&self.shared, script.keys.is_none(), is_function));
             found.push(conn);
             let (command, name) = match &script.job {
-                Job::Script { name, .. } => ("SCRIPT KILL", name),
-                Job::Function { name, .. } => ("FUNCTION KILL", name),
+                ScriptJob::Script { name, .. } => ("SCRIPT KILL", name),
+                ScriptJob::Function { name, .. } => ("FUNCTION KILL", name),
             };
             tracing::warn!(
                 "Slow script detected: still in execution after {} milliseconds. You can try \
@@ -203,12 +204,12 @@ impl Core {
                 us / 1000
             );
         }
-        found.into_iter().for_each(|conn| self.tell_busy(conn, now));
+        found.into_iter().for_each(|conn| self.announce_busy_script(conn, now));
     }
 
     /// Kills the busy functions (or, without `of_functions`, scripts) that have not written. `None`
     /// if no script is busy.
-    pub(crate) fn end_busy_scripts(&mut self, of_functions: bool) -> Option<KillResult> {
+    pub(crate) fn kill_busy_scripts(&mut self, of_functions: bool) -> Option<KillResult> {
         let mut best: Option<KillResult> = None;
         for conn in self.ongoing.scripts.running.clone() {
             let Some(script) =
@@ -219,32 +220,32 @@ impl Core {
             if script.busy.is_none() {
                 continue;
             }
-            let is_function = matches!(script.job, Job::Function { .. });
-            let ended = match script.has_written {
-                true => KillResult::Wrote,
-                false if is_function != of_functions => KillResult::Other { is_function },
+            let is_function = matches!(script.job, ScriptJob::Function { .. });
+            let result = match script.has_written {
+                true => KillResult::Unkillable,
+                false if is_function != of_functions => KillResult::WrongKind { is_function },
                 false => KillResult::Killed,
             };
-            if ended == KillResult::Killed {
-                script.ends_with = Some(match is_function {
+            if result == KillResult::Killed {
+                script.stop_error = Some(match is_function {
                     true => "ERR Script killed by user with FUNCTION KILL.",
                     false => "ERR Script killed by user with SCRIPT KILL.",
                 });
             }
-            best = Some(best.map_or(ended, |best| best.min(ended)));
+            best = Some(best.map_or(result, |best| best.min(result)));
         }
         best
     }
 
     /// The longest-running script or function on this core.
-    pub(crate) fn longest_run(&self, now: Now) -> Option<RunningScript> {
+    pub(crate) fn longest_running_script(&self, now: TurnTime) -> Option<RunningScript> {
         let running = self.sessions().filter_map(|session| session.script.as_ref());
-        let script = running.min_by_key(|script| script.begun_us)?;
+        let script = running.min_by_key(|script| script.start_us)?;
         let (name, is_function) = match &script.job {
-            Job::Script { name, .. } => (name, false),
-            Job::Function { name, .. } => (name, true),
+            ScriptJob::Script { name, .. } => (name, false),
+            ScriptJob::Function { name, .. } => (name, true),
         };
-        let ms = now.mono_us.saturating_sub(script.begun_us) / 1000;
+        let ms = now.mono_us.saturating_sub(script.start_us) / 1000;
         Some(RunningScript {
             name: name.clone(),
             is_function,

@@ -29,31 +29,31 @@ use eagle_shard::{
     call::DbId,
     command::{CUT, DEL},
     error::{OUT_OF_MEMORY, POOL_FULL},
-    memory::free_space::PartBytes,
-    spec::Spec,
+    memory::free_space::WriteSize,
+    spec::CommandSpec,
 };
 
 use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{RequestContext, Terms},
-        durability::commit_gate::{DurablePosition, Level},
+        dispatch::context::{RequestContext, RequestMeta},
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::{
             events::ClientId,
             message::{PeerRequest, RequestId, RequestKind},
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
 };
 
 /// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
-const NO_ROOM: &str =
+const NO_SPACE_FOR_MARKERS: &str =
     "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
 
 /// A transaction that this core coordinates.
 #[derive(Debug)]
-struct Coordinated {
+struct CoordinatedTransaction {
     id: TransactionId,
     /// Shards that have written, or are about to.
     writers: ShardSet,
@@ -61,37 +61,37 @@ struct Coordinated {
 
 /// This shard's part of a transaction.
 #[derive(Debug)]
-struct Participant {
+struct ParticipantState {
     id: TransactionId,
     /// The durability level of the transaction when its keys are unlocked. `None` before its
     /// prepare record.
-    prepared: Option<Level>,
+    prepared: Option<DurabilityLevel>,
     /// Whether other shards have also written.
-    is_shared: bool,
+    is_multi_shard: bool,
 }
 
 /// The commit work that remains after an `EXEC` or a script has run.
-pub(crate) enum AfterRun {
+pub(crate) enum PrepareOutcome {
     /// Nothing was written.
     Nothing,
     /// Only this core has written. The end of the reply waits for this position.
-    Wait(DurablePosition),
+    WaitDurable(DurablePosition),
     /// Other shards have to prepare.
-    Others,
+    NeedsOtherShards,
 }
 
 /// The transactions in which a core takes part.
 #[derive(Debug, Default)]
-pub(crate) struct Transactions {
+pub(crate) struct TransactionTable {
     /// Those that this core coordinates, keyed by connection.
-    coordinated: AHashMap<ConnId, Coordinated>,
-    joined: AHashMap<(CoreId, ConnId), Participant>,
-    next: u32,
+    coordinated: AHashMap<ConnId, CoordinatedTransaction>,
+    joined: AHashMap<(CoreId, ConnId), ParticipantState>,
+    last_number: u32,
     /// Whether a slice is open.
-    is_slice: bool,
+    in_slice: bool,
 }
 
-impl Transactions {
+impl TransactionTable {
     /// Whether no transaction is in progress.
     pub(crate) fn is_empty(&self) -> bool {
         self.coordinated.is_empty() && self.joined.is_empty()
@@ -104,17 +104,17 @@ impl Transactions {
 
     /// Whether a slice is open.
     #[inline]
-    pub(crate) fn is_slice(&self) -> bool {
-        self.is_slice
+    pub(crate) fn in_slice(&self) -> bool {
+        self.in_slice
     }
 
     /// The lowest epoch of the transactions that this core coordinates.
-    pub(crate) fn oldest(&self) -> Option<u64> {
+    pub(crate) fn oldest_epoch(&self) -> Option<u64> {
         self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
     }
 
     /// Whether a connection has a transaction in progress.
-    pub(crate) fn has_begun(&self, conn: ConnId) -> bool {
+    pub(crate) fn has_transaction(&self, conn: ConnId) -> bool {
         self.coordinated.contains_key(&conn)
     }
 }
@@ -126,10 +126,12 @@ impl Core {
             return;
         }
         let transactions = &mut self.ongoing.transactions;
-        transactions.next = transactions.next.wrapping_add(1);
+        transactions.last_number = transactions.last_number.wrapping_add(1);
         let epoch = u32::try_from(self.shared.epochs.current()).unwrap_or(u32::MAX);
-        let id = TransactionId { epoch, home: self.id.0, number: transactions.next };
-        transactions.coordinated.insert(conn, Coordinated { id, writers: ShardSet::default() });
+        let id = TransactionId { epoch, home: self.id.0, number: transactions.last_number };
+        transactions
+            .coordinated
+            .insert(conn, CoordinatedTransaction { id, writers: ShardSet::default() });
     }
 
     /// Called before a connection's write is sent to a shard. If the write belongs to a
@@ -157,7 +159,7 @@ impl Core {
             self.ongoing
                 .transactions
                 .joined
-                .insert((to, conn), Participant { id, prepared: None, is_shared: false });
+                .insert((to, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
         } else {
             let args: OwnedArgs = [&id_to_bytes(id)[..]].into_iter().collect();
             self.send_request(
@@ -165,7 +167,7 @@ impl Core {
                 RequestId::Reply { conn, request: 0 },
                 conn,
                 RequestKind::Begin,
-                &context_of(args.as_args(), Level::Written),
+                &control_context(args.as_args(), DurabilityLevel::Written),
             );
         }
     }
@@ -174,102 +176,103 @@ impl Core {
     /// writes. The fan-out also awaits their responses.
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let (conn, level) = (fan_out.conn, fan_out.terms.level);
+        let (conn, level) = (fan_out.conn, fan_out.meta.level);
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else { return };
         let writers: Vec<u16> = coordinated.writers.iter().collect();
         let shards: Vec<u8> = writers.iter().flat_map(|shard| shard.to_le_bytes()).collect();
         let args: OwnedArgs = [&shards[..]].into_iter().collect();
-        fan_out.awaited += writers.len() as u32;
+        fan_out.pending_responses += writers.len() as u32;
         fan_out.parts = vec![Vec::new(); writers.len()];
         for (part, shard) in (0..).zip(writers) {
             let request_id = RequestId::FanOut { fan_out: index, part };
-            let context = context_of(args.as_args(), level);
+            let context = control_context(args.as_args(), level);
             self.send_request(CoreId(shard), request_id, conn, RequestKind::Prepare, &context);
         }
     }
 
     /// Like [`Self::prepare_transaction`], for a session that has run an `EXEC` or a script. No
     /// message is needed if no other shard has written.
-    pub(crate) fn prepare_here(&mut self, session: &Session) -> AfterRun {
+    pub(crate) fn prepare_locally(&mut self, session: &Session) -> PrepareOutcome {
         let conn = session.conn;
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else {
-            return AfterRun::Nothing;
+            return PrepareOutcome::Nothing;
         };
         let (id, writers) = (coordinated.id, coordinated.writers.clone());
         if writers.iter().any(|shard| shard != self.id.0) {
-            return AfterRun::Others;
+            return PrepareOutcome::NeedsOtherShards;
         }
         if writers.iter().next().is_none() {
-            return AfterRun::Nothing;
+            return PrepareOutcome::Nothing;
         }
-        let level = self.level_of(session);
-        AfterRun::Wait(self.write_prepare((self.id, conn), id, writers, level))
+        let level = self.durability_level(session);
+        PrepareOutcome::WaitDurable(self.write_prepare((self.id, conn), id, writers, level))
     }
 
     /// Reserves log space when a command write-locks keys of this shard, and returns the error if
     /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
     /// markers and its estimated writes. Otherwise one shard could refuse its part after others
     /// have done theirs.
-    pub(crate) fn why_no_transaction(
+    pub(crate) fn reserve_for_transaction(
         &mut self,
-        said: Option<(ClientId, PartBytes)>,
+        estimate: Option<(ClientId, WriteSize)>,
     ) -> Option<&'static str> {
-        let part = said.map_or_else(PartBytes::default, |(_, part)| part);
-        let kept = self.shard.reserve_marks(part);
-        if let Some((client, _)) = said {
-            self.ongoing.space.keep(client, kept.unwrap_or_default());
+        let part = estimate.map_or_else(WriteSize::default, |(_, part)| part);
+        let reserved = self.shard.reserve_transaction(part);
+        if let Some((client, _)) = estimate {
+            self.ongoing.write_stall.reserve(client, reserved.unwrap_or_default());
         }
-        let full = if part.grows { POOL_FULL } else { NO_ROOM };
-        let lacks_memory = part.bytes > 0 && self.ongoing.space.is_part_refused;
-        let lacks = lacks_memory.then_some(OUT_OF_MEMORY).or(kept.is_none().then_some(full));
-        self.why_nothing_is_written().or(lacks)
+        let full = if part.grows { POOL_FULL } else { NO_SPACE_FOR_MARKERS };
+        let lacks_memory = part.bytes > 0 && self.ongoing.write_stall.is_part_refused;
+        let shortage = lacks_memory.then_some(OUT_OF_MEMORY).or(reserved.is_none().then_some(full));
+        self.storage_error().or(shortage)
     }
 
     /// Releases the space that an exclusive lock had reserved.
-    pub(crate) fn free_marks(&mut self, from: CoreId, unlock: &PeerRequest) {
-        if unlock.terms.spec.writes() {
-            self.shard.free_marks();
-            let unused = self.ongoing.space.take_kept((from, unlock.conn), usize::MAX);
-            self.shard.free_part(unused);
+    pub(crate) fn release_reservation(&mut self, from: CoreId, unlock: &PeerRequest) {
+        if unlock.meta.spec.writes() {
+            self.shard.release_markers();
+            let unused = self.ongoing.write_stall.release_reserved((from, unlock.conn), usize::MAX);
+            self.shard.release_part(unused);
         }
     }
 
     /// Removes a connection's finished transaction, just before its keys are unlocked.
-    pub(crate) fn forget_transaction(&mut self, conn: ConnId) {
+    pub(crate) fn remove_transaction(&mut self, conn: ConnId) {
         self.ongoing.transactions.coordinated.remove(&conn);
     }
 
     /// Enlists this shard in another core's transaction.
-    pub(crate) fn begin_part(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
-        let id = id_of_bytes(&args[0]);
+    pub(crate) fn begin_participant(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
+        let id = id_from_bytes(&args[0]);
         self.ongoing
             .transactions
             .joined
-            .insert((from, conn), Participant { id, prepared: None, is_shared: false });
+            .insert((from, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
     }
 
     /// Handles `Prepare`: writes the prepare record, and responds when it is durable.
     pub(crate) fn respond_prepared(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
-        let by = (from, request.conn);
+        let client = (from, request.conn);
         let shards =
             args[0].as_chunks::<2>().0.iter().map(|bytes| u16::from_le_bytes(*bytes)).collect();
-        let id = self.ongoing.transactions.joined[&by].id;
-        let durable_position = self.write_prepare(by, id, shards, request.terms.level);
-        self.respond_durable(from, request.request_id, args.bytes_len(), durable_position);
+        let id = self.ongoing.transactions.joined[&client].id;
+        let durable_position = self.write_prepare(client, id, shards, request.meta.level);
+        self.acknowledge_when_durable(from, request.request_id, args.bytes_len(), durable_position);
     }
 
     /// Writes a transaction's prepare record, and returns the position after it.
     fn write_prepare(
         &mut self,
-        by: (CoreId, ConnId),
+        client: (CoreId, ConnId),
         id: TransactionId,
         shards: ShardSet,
-        level: Level,
+        level: DurabilityLevel,
     ) -> DurablePosition {
-        let part = self.ongoing.transactions.joined.get_mut(&by).expect("a writer was enlisted");
-        part.is_shared = shards.iter().any(|shard| shard != self.id.0);
+        let part =
+            self.ongoing.transactions.joined.get_mut(&client).expect("a writer was enlisted");
+        part.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
         if part.prepared.replace(level).is_none() {
-            self.write_mark(&TransactionMark { id, step: TransactionStep::Prepare(shards) });
+            self.write_marker(&TransactionMark { id, step: TransactionStep::Prepare(shards) });
         }
         let durable_position = DurablePosition::new(self.shard.position(), level);
         if self.durability.gate.is_reported() {
@@ -280,7 +283,7 @@ impl Core {
 
     /// Commits this shard's part when a connection unlocks some or all keys. From now on, others
     /// can see the transaction's writes.
-    pub(crate) fn commit_part(
+    pub(crate) fn commit_participant(
         &mut self,
         (from, conn): (CoreId, ConnId),
         keys: &[u64],
@@ -290,23 +293,28 @@ impl Core {
             return;
         }
         let Some(part) = self.ongoing.transactions.joined.remove(&(from, conn)) else { return };
-        if self.durability.gate.failed() {
+        if self.durability.gate.has_failed() {
             // The transaction may be incomplete, so no reply may expose its writes any more.
             if is_everything {
-                self.durability.gate.wrote_all();
+                self.durability.gate.mark_all_dirty();
             }
-            return keys.iter().for_each(|hash| self.durability.gate.wrote(*hash));
+            return keys.iter().for_each(|hash| self.durability.gate.mark_dirty(*hash));
         }
         match part.prepared {
-            Some(level) if part.is_shared => {
-                self.durability.gate.unlocked(self.shard.position(), level, keys, is_everything);
+            Some(level) if part.is_multi_shard => {
+                self.durability.gate.record_unlock(
+                    self.shard.position(),
+                    level,
+                    keys,
+                    is_everything,
+                );
                 self.shard.append_commit(part.id);
             }
             Some(_) => {}
             // Its client disconnected before the end. Its writes so far remain.
             None => {
                 let step = TransactionStep::Prepare([self.id.0].into_iter().collect());
-                self.write_mark(&TransactionMark { id: part.id, step });
+                self.write_marker(&TransactionMark { id: part.id, step });
             }
         }
     }
@@ -324,12 +332,12 @@ impl Core {
                 request_id,
                 conn,
                 RequestKind::Abort,
-                &context_of(args.as_args(), Level::Written),
+                &control_context(args.as_args(), DurabilityLevel::Written),
             );
         }
     }
 
-    fn write_mark(&mut self, mark: &TransactionMark) {
+    fn write_marker(&mut self, mark: &TransactionMark) {
         self.shard.begin_group();
         self.shard.end_group(Some(mark));
     }
@@ -339,19 +347,24 @@ impl Core {
     #[inline]
     pub(crate) fn begin_command(
         &mut self,
-        by: Option<(CoreId, ConnId)>,
-        spec: &Spec,
+        client: Option<(CoreId, ConnId)>,
+        spec: &CommandSpec,
     ) -> Option<TransactionId> {
-        let by = by?;
+        let client = client?;
         // A snapshot is taken between two groups of records, and writes nothing.
         if self.ongoing.transactions.joined.is_empty()
-            || self.ongoing.transactions.is_slice
+            || self.ongoing.transactions.in_slice
             || spec.name == CUT.name
         {
             return None;
         }
-        let id =
-            self.ongoing.transactions.joined.get(&by).filter(|part| part.prepared.is_none())?.id;
+        let id = self
+            .ongoing
+            .transactions
+            .joined
+            .get(&client)
+            .filter(|part| part.prepared.is_none())?
+            .id;
         self.shard.begin_group();
         Some(id)
     }
@@ -368,19 +381,19 @@ impl Core {
     /// group. Blocked clients see it atomically, even without a pool. Returns false if one is
     /// already open.
     pub(crate) fn begin_slice(&mut self) -> bool {
-        let begins = !std::mem::replace(&mut self.ongoing.transactions.is_slice, true);
-        if begins && !self.shard.config().in_place {
+        let is_new = !std::mem::replace(&mut self.ongoing.transactions.in_slice, true);
+        if is_new && !self.shard.config().in_place {
             self.shard.begin_group();
         }
-        begins
+        is_new
     }
 
     /// Ends a slice. If the client's command, `EXEC` or script continues, or other shards take
     /// part, the slice becomes part of a transaction.
-    pub(crate) fn end_slice(&mut self, conn: ConnId, is_over: bool, now: Now) {
-        self.ongoing.transactions.is_slice = false;
+    pub(crate) fn end_slice(&mut self, conn: ConnId, is_finished: bool, now: TurnTime) {
+        self.ongoing.transactions.in_slice = false;
         if self.shard.config().in_place {
-            return self.serve_ready(now);
+            return self.serve_ready_keys(now);
         }
         let has_written = self.shard.has_written_group();
         let is_alone = self
@@ -389,7 +402,7 @@ impl Core {
             .coordinated
             .get(&conn)
             .is_none_or(|coordinated| coordinated.writers.iter().next().is_none());
-        if !has_written || is_over && is_alone {
+        if !has_written || is_finished && is_alone {
             self.shard.end_group(None);
         } else {
             if !self.ongoing.transactions.coordinated.contains_key(&conn) {
@@ -399,24 +412,25 @@ impl Core {
             let id = self.ongoing.transactions.coordinated[&conn].id;
             self.shard.end_group(Some(&TransactionMark { id, step: TransactionStep::Write }));
         }
-        self.serve_ready(now);
+        self.serve_ready_keys(now);
     }
 
     /// Makes active expiry and eviction skip locked keys: a key that a script has seen must stay
     /// until it ends, and a crash may roll back its writes.
-    pub(crate) fn guard_locked(&mut self) {
+    pub(crate) fn protect_locked_keys(&mut self) {
         if self.ongoing.locks.is_empty() {
-            self.shard.unguard();
+            self.shard.unprotect_keys();
         } else {
-            let (is_everything, keys) = self.ongoing.locks.locked(self.ongoing.space.locks());
-            self.shard.guard(is_everything, keys);
+            let (is_everything, keys) =
+                self.ongoing.locks.locked(self.ongoing.write_stall.lock_count());
+            self.shard.protect_keys(is_everything, keys);
         }
     }
 }
 
-fn context_of(args: Args<'_>, level: Level) -> RequestContext<'_> {
-    let terms = Terms { level, ..Terms::plain(DEL, DbId(0), Protocol::Resp2) };
-    RequestContext { terms, args, room: usize::MAX, now: Now::default() }
+fn control_context(args: Args<'_>, level: DurabilityLevel) -> RequestContext<'_> {
+    let meta = RequestMeta { level, ..RequestMeta::plain(DEL, DbId(0), Protocol::Resp2) };
+    RequestContext { meta, args, reply_max: usize::MAX, now: TurnTime::default() }
 }
 
 fn id_to_bytes(id: TransactionId) -> [u8; 10] {
@@ -427,7 +441,7 @@ fn id_to_bytes(id: TransactionId) -> [u8; 10] {
     bytes
 }
 
-fn id_of_bytes(bytes: &[u8]) -> TransactionId {
+fn id_from_bytes(bytes: &[u8]) -> TransactionId {
     let bytes: &[u8; 10] = bytes.try_into().expect("a transaction ID has ten bytes");
     TransactionId {
         epoch: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),

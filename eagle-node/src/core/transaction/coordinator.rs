@@ -9,7 +9,7 @@
 //!
 //! | work | what runs | where |
 //! | --- | --- | --- |
-//! | a multi-step command | one command as an async function: `RENAME`, `SMOVE`, `FLUSHALL` | `function` |
+//! | a multi-step command | one command as an async function: `RENAME`, `SMOVE`, `FLUSHALL` | `multi_step` |
 //! | parts | pipelined commands of which each shard does a part: `MSET`, `MGET` | `per_shard` |
 //! | requests | a session's commands for an `EXEC` or a script | `multi` |
 //!
@@ -21,39 +21,39 @@
 //! Parts are not an async function because they take a single step. Their prepare travels in the
 //! same message as the writes, and a function would cost each `MSET` an extra round trip.
 
+pub(crate) mod all_shards;
+mod blocking;
 mod commands;
-pub(crate) mod everywhere;
-pub(crate) mod function;
+mod driver;
+pub(crate) mod multi_step;
 mod reservation;
-mod running;
-mod waiting;
 
 use ahash::AHashSet;
 use eagle_resp::OwnedArgs;
 
-use self::function::Function;
+use self::multi_step::MultiStepCommand;
 use crate::{
     core::{
         Core,
         locks::acquire::LockedKeys,
         transaction::{
-            fan_out::{Failure, FanOut, FanOutKind},
-            per_shard::PerShard,
+            fan_out::{FanOut, FanOutFailure, FanOutKind},
+            per_shard::ShardedBatch,
         },
     },
-    origin::{CoreId, Now},
+    origin::{CoreId, TurnTime},
 };
 
 /// A transaction that this core coordinates.
 #[derive(Debug)]
-pub(crate) struct Coordination {
+pub(crate) struct TransactionState {
     pub(super) locks: LockedKeys,
     /// It is nested in an `EXEC` or a script, which locks, commits and unlocks for it.
-    pub(crate) is_within: bool,
+    pub(crate) is_nested: bool,
     /// It may write on several shards, so its writes need two-phase commit.
     pub(super) is_two_phase: bool,
     pub(super) stage: TransactionStage,
-    pub(super) work: Work,
+    pub(super) work: TransactionWork,
 }
 
 /// The stage of a transaction.
@@ -64,113 +64,122 @@ pub(super) enum TransactionStage {
     /// The work awaits responses.
     Running,
     /// The keys are unlocked, and the client is blocked until one of them has data.
-    Waiting,
+    Blocked,
     /// The shards perform the last writes and prepare.
     Preparing,
 }
 
 /// The work that a transaction does while its keys are locked.
 #[derive(Debug)]
-pub(super) enum Work {
-    Function(Function),
-    Parts(PerShard),
+pub(super) enum TransactionWork {
+    MultiStep(MultiStepCommand),
+    Parts(ShardedBatch),
     /// The session holds the requests.
     Requests,
 }
 
-impl Coordination {
+impl TransactionState {
     /// A transaction that has locked nothing yet.
-    pub(super) fn new(locks: LockedKeys, is_two_phase: bool, work: Work) -> Box<Self> {
+    pub(super) fn new(locks: LockedKeys, is_two_phase: bool, work: TransactionWork) -> Box<Self> {
         let stage = TransactionStage::Locking;
-        Box::new(Self { locks, is_within: false, is_two_phase, stage, work })
+        Box::new(Self { locks, is_nested: false, is_two_phase, stage, work })
     }
 
     /// Whether the next step is another slice of work on one shard, which only starts at the end of
     /// the turn.
     pub(crate) fn is_slicing(&self) -> bool {
-        matches!(&self.work, Work::Function(function) if function.is_slicing())
+        matches!(&self.work, TransactionWork::MultiStep(function) if function.is_slicing())
     }
 }
 
 impl Core {
     /// Advances a transaction, once all the responses that it awaits have arrived.
-    pub(super) fn coordinate(&mut self, index: u32, now: Now) {
-        let mut this = self.take_coordination(index);
+    pub(super) fn advance_transaction(&mut self, index: u32, now: TurnTime) {
+        let mut state = self.take_transaction(index);
         let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].parts);
-        match (this.stage, &this.work) {
+        match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
-                if this.is_within || self.lock(index, &mut this.locks, &responses, now) {
-                    self.begin_work(index, this, now);
+                if state.is_nested || self.acquire_locks(index, &mut state.locks, &responses, now) {
+                    self.begin_work(index, state, now);
                 } else {
-                    self.await_responses(index, this);
+                    self.store_transaction(index, state);
                 }
             }
-            (TransactionStage::Running, Work::Function(_)) => {
-                self.run_function(index, this, responses, now);
+            (TransactionStage::Running, TransactionWork::MultiStep(_)) => {
+                self.poll_multi_step(index, state, responses, now);
             }
-            (TransactionStage::Running, _) => self.has_read(index, this, now),
-            (TransactionStage::Waiting, _) => self.try_again(index, this, responses, now),
-            (TransactionStage::Preparing, _) => self.conclude(index, *this, now),
+            (TransactionStage::Running, _) => self.on_batch_read(index, state, now),
+            (TransactionStage::Blocked, _) => {
+                self.retry_blocked_command(index, state, responses, now)
+            }
+            (TransactionStage::Preparing, _) => self.conclude_transaction(index, *state, now),
         }
     }
 
     /// Starts the work once the keys are locked, or locking has returned an error.
-    fn begin_work(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        this.stage = TransactionStage::Running;
-        if this.is_two_phase && !this.is_within {
+    fn begin_work(&mut self, index: u32, mut state: Box<TransactionState>, now: TurnTime) {
+        state.stage = TransactionStage::Running;
+        if state.is_two_phase && !state.is_nested {
             self.begin_transaction(self.ongoing.fan_outs[index as usize].conn);
         }
-        match this.work {
-            Work::Function(_) => self.begin_function(index, this, now),
-            Work::Parts(_) => self.send_parts(index, this, now),
-            Work::Requests => self.begin_requests(index, this.locks, now),
+        match state.work {
+            TransactionWork::MultiStep(_) => self.begin_multi_step(index, state, now),
+            TransactionWork::Parts(_) => self.send_parts(index, state, now),
+            TransactionWork::Requests => self.begin_requests(index, state.locks, now),
         }
     }
 
     /// Prepares the shards that have written, once the work is done or its last requests are sent.
-    pub(super) fn commit_transaction(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        if !this.is_within {
+    pub(super) fn commit_transaction(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        now: TurnTime,
+    ) {
+        if !state.is_nested {
             self.prepare_transaction(index);
         }
-        if self.ongoing.fan_outs[index as usize].awaited == 0 {
-            return self.conclude(index, *this, now);
+        if self.ongoing.fan_outs[index as usize].pending_responses == 0 {
+            return self.conclude_transaction(index, *state, now);
         }
-        this.stage = TransactionStage::Preparing;
-        self.await_responses(index, this);
+        state.stage = TransactionStage::Preparing;
+        self.store_transaction(index, state);
     }
 
     /// Unlocks the keys and replies, once all shards have prepared or some have failed.
-    fn conclude(&mut self, index: u32, this: Coordination, now: Now) {
+    fn conclude_transaction(&mut self, index: u32, state: TransactionState, now: TurnTime) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
-        let FanOut { conn, failed, .. } = fan_out;
-        if !this.is_within {
-            if failed == Some(Failure::NotDurable) {
+        let FanOut { conn, failure, .. } = fan_out;
+        if !state.is_nested {
+            if failure == Some(FanOutFailure::NotDurable) {
                 self.abort_transaction(conn);
             }
-            self.unlock(&this.locks, conn, now);
+            self.release_locks(&state.locks, conn, now);
         }
-        match this.work {
-            Work::Function(function) => self.reply_to_function(fan_out, function, now),
-            Work::Parts(batch) => self.reply_to_parts(&fan_out, &batch, now),
-            Work::Requests => self.reply_to_requests(&fan_out, now),
+        match state.work {
+            TransactionWork::MultiStep(function) => {
+                self.reply_to_multi_step(fan_out, function, now)
+            }
+            TransactionWork::Parts(batch) => self.reply_to_parts(&fan_out, &batch, now),
+            TransactionWork::Requests => self.reply_to_requests(&fan_out, now),
         }
     }
 
     /// Stores a transaction in its fan-out until it resumes.
-    pub(super) fn await_responses(&mut self, index: u32, this: Box<Coordination>) {
-        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Coordinated(this);
+    pub(super) fn store_transaction(&mut self, index: u32, state: Box<TransactionState>) {
+        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Coordinated(state);
     }
 
-    fn take_coordination(&mut self, index: u32) -> Box<Coordination> {
+    fn take_transaction(&mut self, index: u32) -> Box<TransactionState> {
         let kind = &mut self.ongoing.fan_outs[index as usize].kind;
         match std::mem::replace(kind, FanOutKind::Reports) {
-            FanOutKind::Coordinated(this) => this,
+            FanOutKind::Coordinated(state) => state,
             other => unreachable!("it is a transaction: {other:?}"),
         }
     }
 
     /// Groups keys by shard, in ascending shard order and without duplicates.
-    pub(crate) fn by_shard<'k>(
+    pub(crate) fn group_by_shard<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Vec<(CoreId, OwnedArgs)> {
@@ -178,11 +187,11 @@ impl Core {
         let mut seen: AHashSet<&[u8]> = AHashSet::new();
         for key in keys.filter(|key| seen.insert(key)) {
             let owner = self.owner(&self.key(key));
-            let place = shards.iter().position(|(core, _)| *core == owner).unwrap_or_else(|| {
+            let index = shards.iter().position(|(core, _)| *core == owner).unwrap_or_else(|| {
                 shards.push((owner, OwnedArgs::default()));
                 shards.len() - 1
             });
-            shards[place].1.push(key);
+            shards[index].1.push(key);
         }
         shards.sort_by_key(|(core, _)| *core);
         shards

@@ -5,15 +5,15 @@
 //! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
 //! something waits for one. With `sync no`, it only starts one if something waits.
 
-use eagle_pmem::Position;
+use eagle_pmem::LogPosition;
 
 use crate::{
     config::SyncMode,
     core::{
         Core,
-        durability::commit_gate::{DurablePosition, Level},
+        durability::commit_gate::{DurabilityLevel, DurablePosition},
     },
-    origin::Now,
+    origin::TurnTime,
 };
 
 /// The interval between epochs if nothing waits, in microseconds.
@@ -24,30 +24,30 @@ const EPOCH_EVERY_US: u64 = 1_000_000;
 enum EpochStage {
     /// The core knows which transactions the last epoch has made stable.
     #[default]
-    Over,
+    Finished,
     /// This core's new transactions use the new epoch.
     Seen,
     /// All cores have seen the epoch, and the shard's writes up to then are being synced.
-    Syncs(Position),
+    Syncing(LogPosition),
     /// Those writes are synced.
     Synced,
 }
 
 /// A core's epoch state.
 #[derive(Debug, Default)]
-pub(crate) struct Epoch {
+pub(crate) struct EpochState {
     number: u64,
     stage: EpochStage,
     /// When core 0 started the last epoch, in monotonic microseconds.
-    begun_us: u64,
+    start_us: u64,
 }
 
 impl Core {
     /// Advances the current epoch as far as possible.
-    pub(crate) fn advance_epoch(&mut self, now: Now) {
+    pub(crate) fn advance_epoch(&mut self, now: TurnTime) {
         if self.shard.config().in_place
             || self.durability.is_recovering()
-            || self.durability.gate.failed()
+            || self.durability.gate.has_failed()
         {
             return;
         }
@@ -60,34 +60,37 @@ impl Core {
         if number > epoch.number {
             // The transactions unlocked so far are stable when this epoch ends.
             self.durability.gate.begin_epoch();
-            let oldest =
-                self.ongoing.transactions.oldest().map_or(number, |oldest| oldest.min(number));
-            self.shared.epochs.see(id, number, oldest);
+            let oldest = self
+                .ongoing
+                .transactions
+                .oldest_epoch()
+                .map_or(number, |oldest| oldest.min(number));
+            self.shared.epochs.mark_seen(id, number, oldest);
             (epoch.number, epoch.stage) = (number, EpochStage::Seen);
         }
         if epoch.stage == EpochStage::Seen && self.shared.epochs.is_seen(number) {
             let position = self.shard.position();
-            epoch.stage = EpochStage::Syncs(position);
+            epoch.stage = EpochStage::Syncing(position);
             if self.durability.gate.is_reported() {
-                let durable_position = DurablePosition::new(position, Level::Synced);
+                let durable_position = DurablePosition::new(position, DurabilityLevel::Synced);
                 self.durability.storage.wait_for(durable_position, self.durability.gate.reached());
             }
         }
-        if let EpochStage::Syncs(position) = epoch.stage
+        if let EpochStage::Syncing(position) = epoch.stage
             && self.durability.gate.synced_to() >= position
         {
-            self.shared.epochs.synced(id, number);
+            self.shared.epochs.mark_synced(id, number);
             epoch.stage = EpochStage::Synced;
         }
         if epoch.stage == EpochStage::Synced
             && let Some(below) = self.shared.epochs.stable_below(number)
         {
-            epoch.stage = EpochStage::Over;
+            epoch.stage = EpochStage::Finished;
             self.durability.gate.end_epoch();
             if self.shard.has_unstable_transactions() {
-                self.shard.note_stable(below);
+                self.shard.set_stable_epoch(below);
             }
-            self.shared.epochs.end(id, number);
+            self.shared.epochs.mark_ended(id, number);
         }
     }
 
@@ -98,37 +101,37 @@ impl Core {
         }
         let is_awaited = self.draining
             || self.durability.awaits_epoch()
-            || self.shard.lacks_room_for_transactions();
+            || self.shard.needs_stable_transactions();
         if is_awaited {
-            self.shared.epochs.hurry();
+            self.shared.epochs.request_urgent();
         } else if self.durability.sync != SyncMode::No || self.shard.waits_for_transactions() {
-            self.shared.epochs.want();
+            self.shared.epochs.request();
         }
     }
 
-    fn begin_epoch(&mut self, now: Now) {
+    fn begin_epoch(&mut self, now: TurnTime) {
         let (epochs, epoch) = (&self.shared.epochs, &mut self.ongoing.epoch);
         let number = epochs.current();
-        let is_due = now.mono_us.saturating_sub(epoch.begun_us) >= EPOCH_EVERY_US;
-        if epochs.is_over(number) && epochs.take_request(is_due) {
-            epoch.begun_us = now.mono_us;
+        let is_due = now.mono_us.saturating_sub(epoch.start_us) >= EPOCH_EVERY_US;
+        if epochs.is_finished(number) && epochs.take_request(is_due) {
+            epoch.start_us = now.mono_us;
             epochs.raise(number + 1);
         }
     }
 
     /// Whether all transactions on this core's shard are stable, or no core can ever find out.
-    pub(crate) fn is_stable(&self) -> bool {
+    pub(crate) fn are_transactions_stable(&self) -> bool {
         !self.shard.has_unstable_transactions()
-            || self.durability.gate.failed()
+            || self.durability.gate.has_failed()
             || self.shared.epochs.has_failed()
     }
 
     /// Withdraws the core from all further epochs, at shutdown.
     pub fn leave_epochs(&self) {
-        if self.durability.gate.failed() {
+        if self.durability.gate.has_failed() {
             self.shared.epochs.fail();
         } else {
-            self.shared.epochs.leave(self.id);
+            self.shared.epochs.mark_exited(self.id);
         }
     }
 }

@@ -12,63 +12,63 @@ use eagle_resp::{
 };
 use eagle_shard::{
     call::DbId,
-    memory::reservation::Reservation,
-    spec::{Flags, Merge, Spec},
+    memory::reservation::MemoryReservation,
+    spec::{CommandFlags, CommandSpec, ReplyMerge},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::{table::Until, timers::Delay},
-        call::{CoreReport, MergeCall, NodeRun},
-        cluster::key_migration::MovedKeys,
-        connection::{Ending, Halt, Session, table::session_in},
-        dispatch::context::{Flow, RequestContext, Terms},
+        blocked::{table::WakeOn, timers::ReplyDelay},
+        call::{CoreReport, MergeCall, NodeHandler},
+        cluster::key_migration::MigratedKeys,
+        connection::{CloseState, Session, StopReason, table::find_session},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
         durability::commit_gate::DurablePosition,
         jobs::LogJob,
-        offload::Offload,
-        rpc::message::{Outcome, RequestId, RequestKind},
-        search::SearchPlan,
+        offload::OffloadState,
+        rpc::message::{RequestId, RequestKind, RequestOutcome},
+        search::SearchFanOut,
         transaction::{
-            coordinator::{Coordination, everywhere::join_scans},
-            snapshot::Saving,
+            coordinator::{TransactionState, all_shards::merge_scan_parts},
+            snapshot::PendingSnapshot,
         },
     },
-    origin::{ConnId, CoreId, Now},
-    table::{self, Row},
+    origin::{ConnId, CoreId, TurnTime},
+    table::{self, CommandRow},
 };
 
 /// How the responses become a reply.
 #[derive(Debug)]
 pub(crate) enum FanOutKind {
-    /// They are merged by the command's merge policy. `places` holds, for each key, the index of
+    /// They are merged by the command's merge policy. `key_parts` holds, for each key, the index of
     /// the part that has its element.
-    Merge { merge: Merge, places: Vec<u16> },
+    Merge { merge: ReplyMerge, key_parts: Vec<u16> },
     /// The first shard's part of a SCAN, which may belong to a transaction
-    /// ([`crate::core::transaction::coordinator::everywhere`]).
-    Scan { is_within: bool },
+    /// ([`crate::core::transaction::coordinator::all_shards`]).
+    Scan { is_nested: bool },
     /// Each core reports, and the node command merges the reports.
     Reports,
     /// The process runs a background job. Then this function logs it, and all cores report.
     BackgroundJob(LogJob),
     /// The process sends keys to another server. Then their shards delete them.
-    Migrate(MovedKeys),
+    Migrate(MigratedKeys),
     /// The client may block until its keys have data ([`crate::core::blocked::serving`]).
-    Await {
+    Blocking {
         /// When the command started, in monotonic microseconds.
         since_us: u64,
     },
     /// The coordinator drives it through its stages ([`crate::core::transaction::coordinator`]).
-    Coordinated(Box<Coordination>),
+    Coordinated(Box<TransactionState>),
     /// The client waits for its snapshot to finish.
-    Saving(Saving),
+    AwaitSnapshot(PendingSnapshot),
     /// The shards respond to the queries of a search.
-    Search(Box<SearchPlan>),
+    Search(Box<SearchFanOut>),
     /// All cores delete documents of an index for this client
     /// ([`crate::core::search::drop_index`]).
     DropDocuments(ConnId),
     /// The command runs on a separate thread ([`crate::core::offload`]).
-    Offload(Box<Offload>),
+    Offload(Box<OffloadState>),
 }
 
 /// A command in progress that involves several cores.
@@ -76,25 +76,25 @@ pub(crate) enum FanOutKind {
 pub(crate) struct FanOut {
     pub conn: ConnId,
     pub request: u32,
-    pub terms: Terms,
+    pub meta: RequestMeta,
     pub args: OwnedArgs,
     pub kind: FanOutKind,
     /// The number of responses still pending.
-    pub awaited: u32,
+    pub pending_responses: u32,
     /// Responses, by part.
     pub parts: Vec<Vec<u8>>,
     /// Bytes of all responses so far, and their reservation once they are large.
     pub received_bytes: usize,
-    pub memory: Option<Reservation>,
+    pub memory: Option<MemoryReservation>,
     pub reports: Vec<CoreReport>,
     /// Why the reply must never be sent.
-    pub failed: Option<Failure>,
+    pub failure: Option<FanOutFailure>,
     /// The connection runs no further command until this one has finished.
     pub barrier: bool,
     /// The value that a node command passes to its merge step.
-    pub note: i64,
+    pub merge_arg: i64,
     /// A reply that replaces the merged one, if any.
-    pub instead: Option<Vec<u8>>,
+    pub reply_override: Option<Vec<u8>>,
     /// The client was unblocked, so the reply is sent as soon as it is built.
     pub is_unblocked: bool,
     /// The total nanoseconds of its slow parts, if it has any.
@@ -107,22 +107,22 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     /// A fan-out without a reserved reply slot.
-    pub(crate) fn new(conn: ConnId, terms: Terms, args: OwnedArgs, kind: FanOutKind) -> Self {
+    pub(crate) fn new(conn: ConnId, meta: RequestMeta, args: OwnedArgs, kind: FanOutKind) -> Self {
         Self {
             conn,
             request: 0,
-            terms,
+            meta,
             args,
             kind,
-            awaited: 0,
+            pending_responses: 0,
             parts: Vec::new(),
             received_bytes: 0,
             memory: None,
             reports: Vec::new(),
-            failed: None,
+            failure: None,
             barrier: false,
-            note: 0,
-            instead: None,
+            merge_arg: 0,
+            reply_override: None,
             is_unblocked: false,
             slow_ns: None,
             call_ns: None,
@@ -145,20 +145,20 @@ impl FanOut {
 
 /// Why a reply must never be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum FanOutFailure {
     /// A shard cannot make a write durable on which the reply depends.
     NotDurable,
     /// The reply exceeds the client's output limit.
-    Length,
+    TooLong,
 }
 
 /// A finished fan-out and its reply.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedFanOut {
     pub(crate) conn: ConnId,
     request: u32,
     pub(crate) reply: Vec<u8>,
-    failed: Option<Failure>,
+    failure: Option<FanOutFailure>,
     barrier: bool,
     writes: bool,
     /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
@@ -166,15 +166,16 @@ pub(crate) struct Finished {
     lists_slot: bool,
 }
 
-impl Finished {
-    fn of(fan_out: &FanOut, reply: Vec<u8>) -> Self {
-        let FanOut { conn, request, failed, barrier, .. } = *fan_out;
+impl FinishedFanOut {
+    fn new(fan_out: &FanOut, reply: Vec<u8>) -> Self {
+        let FanOut { conn, request, failure, barrier, .. } = *fan_out;
         // A blocking command that got no data has written nothing.
-        let is_nothing = [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
-        let is_blocking = fan_out.terms.spec.flags.contains(Flags::BLOCKING);
-        let writes = fan_out.terms.spec.writes() && !(is_blocking && is_nothing);
-        let lists_slot = fan_out.terms.spec.name.ends_with("keysinslot");
-        Self { conn, request, reply, failed, barrier, writes, lists_slot }
+        let is_empty_reply =
+            [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
+        let is_blocking = fan_out.meta.spec.flags.contains(CommandFlags::BLOCKING);
+        let writes = fan_out.meta.spec.writes() && !(is_blocking && is_empty_reply);
+        let lists_slot = fan_out.meta.spec.name.ends_with("keysinslot");
+        Self { conn, request, reply, failure, barrier, writes, lists_slot }
     }
 }
 
@@ -184,47 +185,47 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: &RequestContext<'_>,
-        plan: FanOutKind,
+        kind: FanOutKind,
         parts: usize,
         barrier: bool,
     ) -> u32 {
         if barrier {
-            session.halt = Halt::Barrier;
+            session.stop_reason = StopReason::Barrier;
             session.barrier_bytes = barrier_bytes(context);
             // For blocking commands with keys, the shards decide whether the client blocks.
-            session.is_waiting = matches!(plan, FanOutKind::Reports)
-                && context.terms.spec.flags.contains(Flags::BLOCKING);
+            session.is_waiting = matches!(kind, FanOutKind::Reports)
+                && context.meta.spec.flags.contains(CommandFlags::BLOCKING);
             self.sessions.blocked += usize::from(session.is_waiting);
         }
         // Each further step hashes its own keys.
-        let terms = Terms { key: None, ..context.terms };
+        let meta = RequestMeta { key: None, ..context.meta };
         let fan_out = FanOut {
-            request: session.replies.later(),
-            awaited: parts as u32,
+            request: session.replies.reserve_slot(),
+            pending_responses: parts as u32,
             parts: vec![Vec::new(); parts],
             barrier,
             // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
-            ..FanOut::new(session.conn, terms, Self::own(context.args), plan)
+            ..FanOut::new(session.conn, meta, Self::copy_args(context.args), kind)
         };
-        if context.terms.spec.writes() {
-            session.replies.last_writes();
+        if context.meta.spec.writes() {
+            session.replies.mark_last_write();
         }
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.metrics.times.note_fan_out(index);
+        self.metrics.times.set_new_fan_out(index);
         index
     }
 
     /// Requests every core's report for a node command.
-    pub(crate) fn begin_reports(
+    pub(crate) fn start_reports(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         args: Args<'_>,
-        note: i64,
-    ) -> Flow {
+        merge_arg: i64,
+    ) -> DispatchFlow {
         let mut context = node_context(row.spec, args, session.db, session.protocol);
-        context.terms.in_transaction = session.keys_are_locked();
+        context.meta.in_transaction = session.keys_are_locked();
         let fan_out = self.begin_fan_out(
             session,
             &context,
@@ -232,9 +233,9 @@ impl Core {
             usize::from(self.cores),
             true,
         );
-        self.ongoing.fan_outs[fan_out as usize].note = note;
+        self.ongoing.fan_outs[fan_out as usize].merge_arg = merge_arg;
         self.request_reports(fan_out, session.conn, &context);
-        Flow::Stop
+        DispatchFlow::Stop
     }
 
     /// Requests the reports of some cores, for a node command that changes no data. The connection
@@ -242,28 +243,28 @@ impl Core {
     pub(crate) fn request_reports_from(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         args: Args<'_>,
         cores: &[CoreId],
-    ) -> Flow {
+    ) -> DispatchFlow {
         if !cores.iter().all(|core| self.has_credit(*core, session)) {
-            session.halt = Halt::Credit;
-            return Flow::Wait;
+            session.stop_reason = StopReason::Credit;
+            return DispatchFlow::Wait;
         }
         let context = node_context(row.spec, args, session.db, session.protocol);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Reports, cores.len(), false);
-        session.replies.last_has_no_effect();
+        session.replies.mark_last_no_effect();
         for (part, core) in cores.iter().enumerate() {
             self.send_request(
                 *core,
                 RequestId::FanOut { fan_out, part: part as u32 },
                 session.conn,
-                RequestKind::Node,
+                RequestKind::NodeCommand,
                 &context,
             );
         }
-        Flow::Next
+        DispatchFlow::Next
     }
 
     pub(crate) fn request_reports(
@@ -276,12 +277,12 @@ impl Core {
             // This core's part also goes by message: the session must be back in the table to be
             // counted.
             let request_id = RequestId::FanOut { fan_out, part: u32::from(core) };
-            self.send_request(CoreId(core), request_id, conn, RequestKind::Node, context);
+            self.send_request(CoreId(core), request_id, conn, RequestKind::NodeCommand, context);
         }
     }
 
     /// Requests one part. This core runs its own part immediately, to preserve the order of the
-    /// connection's commands. `is_within`: the command belongs to a transaction that holds its
+    /// connection's commands. `is_nested`: the command belongs to a transaction that holds its
     /// locks.
     pub(crate) fn request_part(
         &mut self,
@@ -289,21 +290,21 @@ impl Core {
         fan_out: u32,
         part: usize,
         conn: ConnId,
-        (kind, is_within): (RequestKind, bool),
+        (kind, is_nested): (RequestKind, bool),
         context: &RequestContext<'_>,
     ) {
         let request_id = RequestId::FanOut { fan_out, part: part as u32 };
-        let is_part = kind.runs() || kind == RequestKind::RunPart;
-        let kind = if is_part && is_within { RequestKind::RunLocked } else { kind };
+        let is_part = kind.is_standalone() || kind == RequestKind::RunPart;
+        let kind = if is_part && is_nested { RequestKind::RunLocked } else { kind };
         if to == self.id && is_part {
-            if context.terms.spec.writes() {
+            if context.meta.spec.writes() {
                 self.join_transaction(to, conn);
             }
-            let mut own = crate::core::rpc::message::Message::default();
+            let mut own = crate::core::rpc::message::PeerMessage::default();
             own.add_request(request_id, conn, kind, context);
             self.peers.links[to.index()].expect_response(context.args.bytes_len());
-            self.serve(to, &own.requests[0], context.args, context.now);
-            self.end_sample_of_fan_out(fan_out, context.terms.spec, context.args);
+            self.serve_request(to, &own.requests[0], context.args, context.now);
+            self.end_fan_out_sample(fan_out, context.meta.spec, context.args);
         } else {
             self.send_request(to, request_id, conn, kind, context);
         }
@@ -312,143 +313,149 @@ impl Core {
     pub(crate) fn has_credit_for_all(&mut self, session: &mut Session, cores: &[CoreId]) -> bool {
         // This core runs its own part immediately, unless it may have to wait for locks.
         let own = self.ongoing.locks.is_empty().then_some(self.id);
-        let may = cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
-        if !may {
-            session.halt = Halt::Credit;
+        let has_credit =
+            cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
+        if !has_credit {
+            session.stop_reason = StopReason::Credit;
         }
-        may
+        has_credit
     }
 
     /// Handles one response to a fan-out.
-    pub(crate) fn take_part(
+    pub(crate) fn on_fan_out_response(
         &mut self,
         index: u32,
         part: u32,
-        outcome: Outcome,
+        outcome: RequestOutcome,
         bytes: &[u8],
-        now: Now,
+        now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         match outcome {
-            Outcome::Reply { .. } | Outcome::Uncopied { .. } => {
+            RequestOutcome::Reply { .. } | RequestOutcome::Unreplicated { .. } => {
                 fan_out.parts[part as usize] = bytes.to_vec();
             }
-            Outcome::Pieces(pieces) => fan_out.parts[part as usize] = pieces.concat(),
-            Outcome::Failed => fan_out.failed = Some(Failure::NotDurable),
-            Outcome::Cut => fan_out.failed = Some(Failure::Length),
-            Outcome::Report(report) => fan_out.reports.push(*report),
-            Outcome::Offloaded => unreachable!("its reply comes later"),
+            RequestOutcome::Pieces(pieces) => fan_out.parts[part as usize] = pieces.concat(),
+            RequestOutcome::Failed => fan_out.failure = Some(FanOutFailure::NotDurable),
+            RequestOutcome::Truncated => fan_out.failure = Some(FanOutFailure::TooLong),
+            RequestOutcome::Report(report) => fan_out.reports.push(*report),
+            RequestOutcome::Offloaded => unreachable!("its reply comes later"),
         }
         self.count_part_memory(index, bytes.len());
         self.count_response(index, now);
     }
 
     /// Sets the number of responses that a fan-out waits for.
-    pub(crate) fn expect(&mut self, index: u32, responses: usize) {
+    pub(crate) fn expect_responses(&mut self, index: u32, responses: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        fan_out.awaited = responses as u32;
+        fan_out.pending_responses = responses as u32;
         fan_out.parts = vec![Vec::new(); responses];
     }
 
-    fn count_response(&mut self, index: u32, now: Now) {
-        let awaited = &mut self.ongoing.fan_outs[index as usize].awaited;
-        *awaited -= 1;
-        if *awaited == 0 {
-            self.complete(index, now);
+    fn count_response(&mut self, index: u32, now: TurnTime) {
+        let pending_responses = &mut self.ongoing.fan_outs[index as usize].pending_responses;
+        *pending_responses -= 1;
+        if *pending_responses == 0 {
+            self.complete_fan_out(index, now);
         }
     }
 
     /// Advances a command that has several steps.
-    pub(crate) fn advance(&mut self, index: u32, now: Now) {
+    pub(crate) fn advance_fan_out(&mut self, index: u32, now: TurnTime) {
         self.time_step(index, |core| match &core.ongoing.fan_outs[index as usize].kind {
-            FanOutKind::Coordinated(_) => core.coordinate(index, now),
-            FanOutKind::Search(_) => core.search_on(index, now),
-            FanOutKind::DropDocuments(_) => core.drop_on(index, now),
-            FanOutKind::Offload(_) => core.go_on_offloaded(index, now),
-            FanOutKind::Saving(saving) => core.end_save(index, *saving),
+            FanOutKind::Coordinated(_) => core.advance_transaction(index, now),
+            FanOutKind::Search(_) => core.advance_search(index, now),
+            FanOutKind::DropDocuments(_) => core.advance_index_drop(index, now),
+            FanOutKind::Offload(_) => core.advance_offload(index, now),
+            FanOutKind::AwaitSnapshot(saving) => core.finish_save(index, *saving),
             other => unreachable!("it has a single step: {other:?}"),
         });
     }
 
     /// Starts the next step or builds the reply, once all responses have arrived.
-    pub(crate) fn complete(&mut self, index: u32, now: Now) {
+    pub(crate) fn complete_fan_out(&mut self, index: u32, now: TurnTime) {
         if let Some(locked_by) = self.ongoing.fan_outs[index as usize].locked_by {
             return self.count_response(locked_by, now);
         }
         let is_slicing = match &self.ongoing.fan_outs[index as usize].kind {
-            FanOutKind::Coordinated(this) => Some(this.is_slicing()),
-            FanOutKind::Search(plan) => Some(plan.is_long()),
+            FanOutKind::Coordinated(state) => Some(state.is_slicing()),
+            FanOutKind::Search(search_plan) => Some(search_plan.is_long()),
             FanOutKind::DropDocuments(_) => Some(true),
             _ => None,
         };
         match is_slicing {
-            Some(true) => return self.ongoing.parked.add_command(Until::NextTurn, index),
-            Some(false) => return self.advance(index, now),
+            Some(true) => return self.ongoing.parked.add_command(WakeOn::NextTurn, index),
+            Some(false) => return self.advance_fan_out(index, now),
             None => {}
         }
-        if self.scans_on(index) {
-            return self.scan_rest(index, now);
+        if self.scan_needs_more_shards(index) {
+            return self.scan_remaining_shards(index, now);
         }
         let fan_out = &self.ongoing.fan_outs[index as usize];
-        if matches!(fan_out.kind, FanOutKind::Await { .. })
-            && fan_out.failed.is_none()
+        if matches!(fan_out.kind, FanOutKind::Blocking { .. })
+            && fan_out.failure.is_none()
             && fan_out.parts[0].is_empty()
         {
             // The shard sends the reply once a key has data.
-            return self.begins_to_wait(fan_out.conn);
+            return self.mark_blocked(fan_out.conn);
         }
         self.time_step(index, |core| core.merge_responses(index, now));
     }
 
     /// Builds the reply of a fan-out from its responses.
-    fn merge_responses(&mut self, index: u32, now: Now) {
+    fn merge_responses(&mut self, index: u32, now: TurnTime) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (mut reply, mut delay) = (Vec::new(), None);
-        self.metrics.samples.begin(1);
+        self.metrics.samples.start_batch(1);
         if fan_out.parts.iter().map(Vec::len).sum::<usize>() > self.sessions.output_limit.bytes() {
-            fan_out.failed = fan_out.failed.or(Some(Failure::Length));
+            fan_out.failure = fan_out.failure.or(Some(FanOutFailure::TooLong));
         }
         match &fan_out.kind {
-            _ if fan_out.failed.is_some() => {}
-            FanOutKind::Merge { merge, places } => {
-                merge_parts(*merge, places, &fan_out.parts, fan_out.terms.protocol, &mut reply);
+            _ if fan_out.failure.is_some() => {}
+            FanOutKind::Merge { merge, key_parts } => {
+                merge_parts(*merge, key_parts, &fan_out.parts, fan_out.meta.protocol, &mut reply);
             }
             FanOutKind::Scan { .. } => {
-                let (args, protocol) = (fan_out.args.as_args(), fan_out.terms.protocol);
-                join_scans(args, self.cores, &fan_out.parts, protocol, &mut reply);
+                let (args, protocol) = (fan_out.args.as_args(), fan_out.meta.protocol);
+                merge_scan_parts(args, self.cores, &fan_out.parts, protocol, &mut reply);
             }
             FanOutKind::Reports => delay = self.merge_reports(&mut fan_out, now, &mut reply),
-            FanOutKind::Await { .. } => reply = std::mem::take(&mut fan_out.parts[0]),
-            FanOutKind::Migrate(moved) => self.reply_to_migrate(&fan_out, moved, &mut reply),
+            FanOutKind::Blocking { .. } => reply = std::mem::take(&mut fan_out.parts[0]),
+            FanOutKind::Migrate(migrated) => self.reply_to_migrate(&fan_out, migrated, &mut reply),
             FanOutKind::BackgroundJob(_) => {
                 unreachable!("a background job has no responses to merge")
             }
             _ => unreachable!("handled above"),
         }
-        let slept_us = delay.as_ref().and_then(Delay::slept_us);
+        let slept_us = delay.as_ref().and_then(ReplyDelay::slept_us);
         if fan_out.is_unblocked
             && let Some(delay) = delay.take()
         {
-            delay.end(&mut reply);
+            delay.complete_reply(&mut reply);
         }
-        if let Some(instead) = fan_out.instead.take() {
-            reply = instead;
+        if let Some(reply_override) = fan_out.reply_override.take() {
+            reply = reply_override;
         }
         fan_out.add_slow(slept_us.map(|us| us * 1000));
         fan_out.call_ns = fan_out.call_ns.map(|ns| ns + slept_us.unwrap_or(0) * 1000);
-        fan_out.add_slow(self.metrics.samples.sample(0));
-        self.note_fan_out(&fan_out, reply.len(), now);
+        fan_out.add_slow(self.metrics.samples.take_sample(0));
+        self.log_costly_fan_out(&fan_out, reply.len(), now);
         self.end_fan_out_later(&fan_out, reply, delay);
     }
 
     /// Queues a fan-out's reply for its session once its delay has ended.
-    fn end_fan_out_later(&mut self, fan_out: &FanOut, mut reply: Vec<u8>, delay: Option<Delay>) {
+    fn end_fan_out_later(
+        &mut self,
+        fan_out: &FanOut,
+        mut reply: Vec<u8>,
+        delay: Option<ReplyDelay>,
+    ) {
         match delay {
-            Some(delay) if !delay.has_enough() => {
+            Some(delay) if !delay.has_enough_acks() => {
                 self.record_fan_out_time(fan_out);
-                return self.ongoing.delayed.add(delay, Finished::of(fan_out, reply));
+                return self.ongoing.delayed.add(delay, FinishedFanOut::new(fan_out, reply));
             }
-            Some(delay) => delay.end(&mut reply),
+            Some(delay) => delay.complete_reply(&mut reply),
             None => {}
         }
         self.end_fan_out(fan_out, reply);
@@ -457,78 +464,80 @@ impl Core {
     /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
     pub(crate) fn end_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
         self.record_fan_out_time(fan_out);
-        self.ongoing.finished.push(Finished::of(fan_out, reply));
+        self.ongoing.finished.push(FinishedFanOut::new(fan_out, reply));
     }
 
     /// Passes a fan-out's reply to its session.
-    pub(crate) fn finish(&mut self, finished: &Finished, now: Now) {
-        let copied = match finished {
-            Finished { writes: true, .. } => self.durability.gate.copies.promise(),
-            Finished { lists_slot: true, .. } => self.part_with_deletions(),
+    pub(crate) fn deliver_fan_out_reply(&mut self, finished: &FinishedFanOut, now: TurnTime) {
+        let replicated = match finished {
+            FinishedFanOut { writes: true, .. } => self.durability.gate.replicas.require_batch(),
+            FinishedFanOut { lists_slot: true, .. } => self.batch_with_deletions(),
             _ => 0,
         };
-        let is_void = finished.writes && self.is_demoted();
-        let Some(session) = session_in(&mut self.sessions.all, finished.conn) else {
+        let is_demoted = finished.writes && self.is_demoted();
+        let Some(session) = find_session(&mut self.sessions.all, finished.conn) else {
             return;
         };
-        if is_void && session.ending != Ending::Closed && !session.is_of_node() {
-            session.ending = Ending::Now;
+        if is_demoted && session.close_state != CloseState::Closed && !session.is_internal() {
+            session.close_state = CloseState::Immediate;
         }
         let is_in_transaction = session.is_in_transaction();
-        if finished.failed.is_none() || is_in_transaction {
-            let end = (copied > 0).then(|| DurablePosition::copied(copied));
+        if finished.failure.is_none() || is_in_transaction {
+            let end = (replicated > 0).then(|| DurablePosition::replicated(replicated));
             session.replies.fill(finished.request, &finished.reply, end);
         }
-        let goes_on = session.replies.has_places();
-        match finished.failed {
+        let can_resume = session.replies.has_free_slots();
+        match finished.failure {
             None => {}
-            Some(Failure::NotDurable) => self.kill(finished.conn, false),
-            Some(Failure::Length) => {
+            Some(FanOutFailure::NotDurable) => self.kill(finished.conn, false),
+            Some(FanOutFailure::TooLong) => {
                 self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
             }
         }
-        if finished.failed.is_none() || is_in_transaction {
+        if finished.failure.is_none() || is_in_transaction {
             if finished.barrier {
-                self.resume(finished.conn, Halt::Barrier);
-            } else if goes_on {
-                self.resume(finished.conn, Halt::Replies);
+                self.resume_session(finished.conn, StopReason::Barrier);
+            } else if can_resume {
+                self.resume_session(finished.conn, StopReason::Replies);
             }
         }
         if is_in_transaction {
-            self.may_end_transaction(finished.conn, now);
+            self.try_end_transaction(finished.conn, now);
         }
-        self.sessions.list(finished.conn);
-        self.note_client_growth(finished.conn, finished.reply.len());
+        self.sessions.touch(finished.conn);
+        self.check_client_growth(finished.conn, finished.reply.len());
     }
 
     fn merge_reports(
         &mut self,
         fan_out: &mut FanOut,
-        now: Now,
+        now: TurnTime,
         out: &mut Vec<u8>,
-    ) -> Option<Delay> {
+    ) -> Option<ReplyDelay> {
         let call = MergeCall {
-            spec: fan_out.terms.spec,
+            spec: fan_out.meta.spec,
             args: fan_out.args.as_args(),
             conn: fan_out.conn,
-            protocol: fan_out.terms.protocol,
+            protocol: fan_out.meta.protocol,
             now,
-            note: fan_out.note,
+            merge_arg: fan_out.merge_arg,
         };
         let mut reports = std::mem::take(&mut fan_out.reports);
         reports.sort_unstable_by_key(|report| report.core);
         let mut reply =
-            Reply::within(out, fan_out.terms.protocol, self.sessions.output_limit.bytes());
-        let delay = match self.run_of(table::row(fan_out.terms.spec)) {
-            Some(NodeRun::Every { merge, .. }) => {
+            Reply::with_limit(out, fan_out.meta.protocol, self.sessions.output_limit.bytes());
+        let delay = match self.handler_of(table::row(fan_out.meta.spec)) {
+            Some(NodeHandler::AllCores { merge, .. }) => {
                 merge(self, &call, reports, &mut reply);
                 None
             }
-            Some(NodeRun::EveryLater { merge, .. }) => merge(self, &call, reports, &mut reply),
-            _ => unreachable!("{} gathers no reports", fan_out.terms.spec.name),
+            Some(NodeHandler::AllCoresDelayed { merge, .. }) => {
+                merge(self, &call, reports, &mut reply)
+            }
+            _ => unreachable!("{} gathers no reports", fan_out.meta.spec.name),
         };
-        if reply.is_cut() {
-            fan_out.failed = Some(Failure::Length);
+        if reply.is_truncated() {
+            fan_out.failure = Some(FanOutFailure::TooLong);
         }
         delay
     }
@@ -538,7 +547,7 @@ impl Core {
 /// shard holds another copy, plus a table entry per key.
 fn barrier_bytes(context: &RequestContext<'_>) -> usize {
     const KEY_OVERHEAD: usize = 256;
-    match context.terms.spec.flags.contains(Flags::BLOCKING) {
+    match context.meta.spec.flags.contains(CommandFlags::BLOCKING) {
         true => 3 * context.args.bytes_len() + KEY_OVERHEAD * context.args.len(),
         false => context.args.bytes_len(),
     }
@@ -547,23 +556,23 @@ fn barrier_bytes(context: &RequestContext<'_>) -> usize {
 /// The request context of a node command. Its parts carry no timestamp, and wait for no durable
 /// position.
 pub(crate) fn node_context<'a>(
-    spec: &'static Spec,
+    spec: &'static CommandSpec,
     args: Args<'a>,
     db: DbId,
     protocol: Protocol,
 ) -> RequestContext<'a> {
     RequestContext {
-        terms: Terms::plain(spec, db, protocol),
+        meta: RequestMeta::plain(spec, db, protocol),
         args,
-        room: usize::MAX,
-        now: Now::default(),
+        reply_max: usize::MAX,
+        now: TurnTime::default(),
     }
 }
 
 /// Merges the replies of several shards. The first error wins.
 fn merge_parts(
-    merge: Merge,
-    places: &[u16],
+    merge: ReplyMerge,
+    key_parts: &[u16],
     parts: &[Vec<u8>],
     protocol: Protocol,
     out: &mut Vec<u8>,
@@ -574,22 +583,22 @@ fn merge_parts(
     }
     let mut reply = Reply::new(out, protocol);
     match merge {
-        Merge::Ok => reply.ok(),
-        Merge::Sum => reply.integer(parts.iter().map(|part| integer(part)).sum()),
-        Merge::PerKey => {
+        ReplyMerge::Ok => reply.ok(),
+        ReplyMerge::Sum => reply.integer(parts.iter().map(|part| reply_integer(part)).sum()),
+        ReplyMerge::PerKey => {
             let mut rest: Vec<&[u8]> =
-                parts.iter().map(|part| &part[header(part).expect("an array").1..]).collect();
-            reply.array(places.len());
-            for part in places {
+                parts.iter().map(|part| &part[reply_header(part).expect("an array").1..]).collect();
+            reply.array(key_parts.len());
+            for part in key_parts {
                 let part = &mut rest[usize::from(*part)];
-                let (first, others) = part.split_at(element(part));
+                let (first, others) = part.split_at(element_len(part));
                 out.extend_from_slice(first);
                 *part = others;
             }
         }
-        Merge::Concat => {
+        ReplyMerge::Concat => {
             let heads: Vec<(usize, usize)> =
-                parts.iter().map(|part| header(part).expect("an array")).collect();
+                parts.iter().map(|part| reply_header(part).expect("an array")).collect();
             reply.array(heads.iter().map(|(count, _)| count).sum());
             for (part, (_, start)) in parts.iter().zip(heads) {
                 out.extend_from_slice(&part[start..]);
@@ -601,39 +610,39 @@ fn merge_parts(
 // Replies from our own shards are complete and well-formed. Anything else is a bug.
 
 /// The length of an array, and the offset of its first element. `None` for other replies.
-pub(crate) fn header(reply: &[u8]) -> Option<(usize, usize)> {
+pub(crate) fn reply_header(reply: &[u8]) -> Option<(usize, usize)> {
     array_header(reply).expect("a shard's reply is well-formed")
 }
 
 /// The length in bytes of the first of several replies.
-pub(crate) fn element(replies: &[u8]) -> usize {
+pub(crate) fn element_len(replies: &[u8]) -> usize {
     skip(replies).expect("a shard's reply is well-formed").expect("a shard's reply is whole")
 }
 
 /// The encoded elements of an array.
-pub(crate) fn elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (count, start) = header(reply).expect("an array");
+pub(crate) fn reply_elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let (count, start) = reply_header(reply).expect("an array");
     let mut rest = &reply[start..];
     (0..count).map(move |_| {
-        let (first, others) = rest.split_at(element(rest));
+        let (first, others) = rest.split_at(element_len(rest));
         rest = others;
         first
     })
 }
 
 /// The number in `:n\r\n`.
-pub(crate) fn integer(reply: &[u8]) -> i64 {
+pub(crate) fn reply_integer(reply: &[u8]) -> i64 {
     let digits = reply.strip_prefix(b":").and_then(|rest| rest.strip_suffix(b"\r\n"));
     digits.and_then(eagle_resp::number::parse_i64).expect("a shard's reply is an integer")
 }
 
 /// The number in `$len\r\nn\r\n`.
 pub(crate) fn bulk_number(reply: &[u8]) -> u64 {
-    bulk(reply).and_then(eagle_resp::number::parse_u64).expect("a shard's cursor is a number")
+    reply_bulk(reply).and_then(eagle_resp::number::parse_u64).expect("a shard's cursor is a number")
 }
 
 /// The contents of a bulk string; `None` for null.
-pub(crate) fn bulk(reply: &[u8]) -> Option<&[u8]> {
+pub(crate) fn reply_bulk(reply: &[u8]) -> Option<&[u8]> {
     let (kind, rest) = reply.split_first()?;
     if *kind != b'$' {
         return None;
@@ -648,30 +657,34 @@ pub(crate) fn bulk(reply: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn merged(merge: Merge, places: &[u16], parts: &[&[u8]]) -> Vec<u8> {
+    fn merged(merge: ReplyMerge, key_parts: &[u16], parts: &[&[u8]]) -> Vec<u8> {
         let parts: Vec<Vec<u8>> = parts.iter().map(|part| part.to_vec()).collect();
         let mut out = Vec::new();
-        merge_parts(merge, places, &parts, Protocol::Resp2, &mut out);
+        merge_parts(merge, key_parts, &parts, Protocol::Resp2, &mut out);
         out
     }
 
     #[test]
     fn parts_become_one_reply() {
         // Covers each policy, and an error, which takes precedence.
-        assert_eq!(merged(Merge::Ok, &[], &[b"+OK\r\n", b"+OK\r\n"]), b"+OK\r\n");
-        assert_eq!(merged(Merge::Sum, &[], &[b":2\r\n", b":40\r\n"]), b":42\r\n");
+        assert_eq!(merged(ReplyMerge::Ok, &[], &[b"+OK\r\n", b"+OK\r\n"]), b"+OK\r\n");
+        assert_eq!(merged(ReplyMerge::Sum, &[], &[b":2\r\n", b":40\r\n"]), b":42\r\n");
         assert_eq!(
-            merged(Merge::PerKey, &[1, 0, 1], &[b"*1\r\n$1\r\nb\r\n", b"*2\r\n$1\r\na\r\n$-1\r\n"]),
+            merged(
+                ReplyMerge::PerKey,
+                &[1, 0, 1],
+                &[b"*1\r\n$1\r\nb\r\n", b"*2\r\n$1\r\na\r\n$-1\r\n"]
+            ),
             b"*3\r\n$1\r\na\r\n$1\r\nb\r\n$-1\r\n"
         );
-        assert_eq!(merged(Merge::Concat, &[], &[b"*1\r\n+a\r\n", b"*0\r\n"]), b"*1\r\n+a\r\n");
-        assert_eq!(merged(Merge::Sum, &[], &[b":2\r\n", b"-ERR no\r\n"]), b"-ERR no\r\n");
+        assert_eq!(merged(ReplyMerge::Concat, &[], &[b"*1\r\n+a\r\n", b"*0\r\n"]), b"*1\r\n+a\r\n");
+        assert_eq!(merged(ReplyMerge::Sum, &[], &[b":2\r\n", b"-ERR no\r\n"]), b"-ERR no\r\n");
     }
 
     #[test]
     fn bulks_are_read() {
-        assert_eq!(bulk(b"$3\r\nabc\r\n"), Some(&b"abc"[..]));
-        assert_eq!(bulk(b"$-1\r\n"), None);
+        assert_eq!(reply_bulk(b"$3\r\nabc\r\n"), Some(&b"abc"[..]));
+        assert_eq!(reply_bulk(b"$-1\r\n"), None);
         assert_eq!(bulk_number(b"$2\r\n17\r\n"), 17);
     }
 }

@@ -1,6 +1,6 @@
 //! Static key analysis: determines whether a script only uses the keys that it declares. Such a
 //! script locks no other keys, so scripts with different keys run concurrently. Any other script
-//! locks all keys, or with `script-keys-share-tag` those of one shard ([`Reach`]).
+//! locks all keys, or with `script-keys-share-tag` those of one shard ([`KeyScope`]).
 //!
 //! The analysis reads the script's source. Each call must name its command literally. Its keys must
 //! be `KEYS[...]`, all of `KEYS`, or variables that never hold another value. Each call is checked
@@ -13,30 +13,34 @@ use ahash::{AHashMap, AHashSet};
 use eagle_resp::{Args, OwnedArgs};
 use eagle_shard::{
     slot::SlotId,
-    spec::{KeySpec, Route, Run, Spec},
+    spec::{CommandRoute, CommandRunner, CommandSpec, KeySpec},
 };
 
 use crate::{
     script::{
-        outline::{Given, Outline},
-        tokens::{Token, WORDS_MAX},
+        outline::{BindingKind, LuaOutline},
+        tokens::{LuaToken, TOKENS_MAX},
     },
-    shared::together::Together,
-    table::{self, Found},
+    shared::colocation::KeyColocation,
+    table::{self, FoundCommand},
 };
 
 /// The number of copies of the last argument that model a list of unknown length.
-const MANY: usize = 4;
+const LIST_COPIES: usize = 4;
 /// Names that can reach any key: functions that compile code or access metatables, and the global
 /// table.
-const HIDING: [&str; 5] = ["load", "loadstring", "setmetatable", "getmetatable", "_G"];
+const UNSAFE_NAMES: [&str; 5] = ["load", "loadstring", "setmetatable", "getmetatable", "_G"];
 /// Names that Lua itself assigns.
-const OF_LUA: [&str; 3] = ["self", "arg", "_VERSION"];
+const IMPLICIT_NAMES: [&str; 3] = ["self", "arg", "_VERSION"];
 /// The placeholder for an argument that is not a literal.
 const UNKNOWN: &[u8] = b"1";
 
 /// Whether a command only uses declared keys.
-pub(crate) fn is_within(spec: &Spec, args: Args<'_>, is_declared: impl Fn(&[u8]) -> bool) -> bool {
+pub(crate) fn uses_only_keys(
+    spec: &CommandSpec,
+    args: Args<'_>,
+    is_declared: impl Fn(&[u8]) -> bool,
+) -> bool {
     let mut used = spec.key_indices(args).peekable();
     if used.peek().is_none() {
         return uses_no_key(spec);
@@ -46,7 +50,7 @@ pub(crate) fn is_within(spec: &Spec, args: Args<'_>, is_declared: impl Fn(&[u8])
 
 /// The keys that a script may use, and therefore locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum KeyScope {
     /// The keys that it declares.
     Declared,
     /// The keys whose hash tag maps to this slot. It locks all keys of their shard.
@@ -55,11 +59,14 @@ pub(crate) enum Reach {
     All,
 }
 
-impl Reach {
+impl KeyScope {
     /// The scope of a script that may use keys besides these: their hash tag, if they all share
     /// one.
-    pub(crate) fn by_tag<'k>(keys: impl Iterator<Item = &'k [u8]>, together: &Together) -> Self {
-        let mut tags = keys.map(|key| together.tag_of(key));
+    pub(crate) fn by_tag<'k>(
+        keys: impl Iterator<Item = &'k [u8]>,
+        colocation: &KeyColocation,
+    ) -> Self {
+        let mut tags = keys.map(|key| colocation.tag_of(key));
         let first = tags.next().flatten().filter(|first| tags.all(|tag| tag == Some(*first)));
         first.map_or(Self::All, Self::Tag)
     }
@@ -78,179 +85,182 @@ impl AllowedKeys {
     const FEW_MAX: usize = 32;
 
     /// The keys for a script that declares its first `count` arguments as keys.
-    pub(crate) fn of(reach: Reach, words: Args<'_>, count: usize) -> Option<Self> {
-        Some(match reach {
-            Reach::All => return None,
-            Reach::Tag(slot) => Self::Tag(slot),
-            Reach::Declared if count <= Self::FEW_MAX => Self::Few(count),
-            Reach::Declared => Self::Many(words.iter().take(count).map(<[u8]>::to_vec).collect()),
+    pub(crate) fn new(scope: KeyScope, args: Args<'_>, count: usize) -> Option<Self> {
+        Some(match scope {
+            KeyScope::All => return None,
+            KeyScope::Tag(slot) => Self::Tag(slot),
+            KeyScope::Declared if count <= Self::FEW_MAX => Self::Few(count),
+            KeyScope::Declared => Self::Many(args.iter().take(count).map(<[u8]>::to_vec).collect()),
         })
     }
 
-    /// Whether a key is allowed. `words` must be the same as for [`Self::of`].
-    pub(crate) fn contains(&self, words: Args<'_>, key: &[u8], together: &Together) -> bool {
+    /// Whether a key is allowed. `args` must be the same as for [`Self::new`].
+    pub(crate) fn contains(&self, args: Args<'_>, key: &[u8], colocation: &KeyColocation) -> bool {
         match self {
-            Self::Few(count) => words.iter().take(*count).any(|declared| declared == key),
+            Self::Few(count) => args.iter().take(*count).any(|declared| declared == key),
             Self::Many(keys) => keys.contains(key),
-            Self::Tag(slot) => together.tag_of(key) == Some(*slot),
+            Self::Tag(slot) => colocation.tag_of(key) == Some(*slot),
         }
     }
 }
 
 /// Whether a command without key arguments really uses no key. `KEYS`, for example, uses all.
-fn uses_no_key(spec: &Spec) -> bool {
-    !matches!(spec.run, Run::Shard(_)) || spec.route == Route::Home
+fn uses_no_key(spec: &CommandSpec) -> bool {
+    !matches!(spec.run, CommandRunner::Shard(_)) || spec.route == CommandRoute::Local
 }
 
 /// Whether a script's source shows that it only uses the keys in the table named `keys`.
-pub(crate) fn stays_within(source: &[u8], keys: &str) -> bool {
-    let outline = Outline::new(source);
-    outline.tokens().len() < WORDS_MAX && Text::new(&outline, keys, &[]).stays_within()
+pub(crate) fn uses_only_declared_keys(source: &[u8], keys: &str) -> bool {
+    let outline = LuaOutline::new(source);
+    outline.tokens().len() < TOKENS_MAX
+        && KeyAnalyzer::new(&outline, keys, &[]).uses_only_declared_keys()
 }
 
-/// Like [`stays_within`], for a library. Its functions get their keys as the first argument.
-pub(crate) fn library_stays_within(source: &[u8]) -> bool {
-    let outline = Outline::new(source);
-    if outline.tokens().len() >= WORDS_MAX || has_nested_functions(&outline) {
+/// Like [`uses_only_declared_keys`], for a library. Its functions get their keys as the first
+/// argument.
+pub(crate) fn library_uses_only_declared_keys(source: &[u8]) -> bool {
+    let outline = LuaOutline::new(source);
+    if outline.tokens().len() >= TOKENS_MAX || has_nested_functions(&outline) {
         return false;
     }
-    let places = 0..outline.tokens().len();
-    let registers = places.filter(|at| outline.name(*at) == Some("register_function"));
-    let Some(lists) = registers.map(|at| parameters(&outline, at)).collect::<Option<Vec<_>>>()
+    let positions = 0..outline.tokens().len();
+    let registers = positions.filter(|at| outline.name(*at) == Some("register_function"));
+    let Some(lists) = registers.map(|at| parameter_list(&outline, at)).collect::<Option<Vec<_>>>()
     else {
         return false;
     };
     // A function without parameters has no keys.
-    let firsts: Vec<usize> =
+    let first_params: Vec<usize> =
         lists.into_iter().map(|open| open + 1).filter(|at| outline.name(*at).is_some()).collect();
-    let keys = firsts.first().and_then(|at| outline.name(*at)).unwrap_or("KEYS");
-    Text::new(&outline, keys, &firsts).stays_within()
+    let keys = first_params.first().and_then(|at| outline.name(*at)).unwrap_or("KEYS");
+    KeyAnalyzer::new(&outline, keys, &first_params).uses_only_declared_keys()
 }
 
 /// Whether a function defines other functions. Those could be called later, when other keys are
 /// declared.
-fn has_nested_functions(outline: &Outline<'_>) -> bool {
-    let mut is_within = vec![false; outline.tokens().len()];
-    (0..is_within.len()).any(|at| {
+fn has_nested_functions(outline: &LuaOutline<'_>) -> bool {
+    let mut is_nested = vec![false; outline.tokens().len()];
+    (0..is_nested.len()).any(|at| {
         let is_function = |at: usize| outline.name(at) == Some("function");
-        is_within[at] = outline.around(at).is_some_and(|open| is_within[open] || is_function(open));
-        is_within[at] && is_function(at)
+        is_nested[at] =
+            outline.enclosing(at).is_some_and(|open| is_nested[open] || is_function(open));
+        is_nested[at] && is_function(at)
     })
 }
 
 /// The position of the parameter list of the function that is registered here, if no other code can
 /// call it.
-fn parameters(outline: &Outline<'_>, register: usize) -> Option<usize> {
+fn parameter_list(outline: &LuaOutline<'_>, register: usize) -> Option<usize> {
     let callback = match outline.tokens().get(register + 1..)? {
-        [Token::Sign(b'('), Token::Text(_), Token::Sign(b','), ..] => register + 4,
-        [Token::Sign(b'{'), ..] => callback_in(outline, register + 1)?,
-        [Token::Sign(b'('), Token::Sign(b'{'), ..] => callback_in(outline, register + 2)?,
+        [LuaToken::Punct(b'('), LuaToken::Str(_), LuaToken::Punct(b','), ..] => register + 4,
+        [LuaToken::Punct(b'{'), ..] => callback_in(outline, register + 1)?,
+        [LuaToken::Punct(b'('), LuaToken::Punct(b'{'), ..] => callback_in(outline, register + 2)?,
         _ => return None,
     };
     let name = outline.name(callback)?;
     if name == "function" {
         return Some(callback + 1);
     }
-    let mut made = None;
+    let mut definition = None;
     for at in (0..outline.tokens().len()).filter(|at| outline.name(*at) == Some(name)) {
-        if outline.name_before(at, 1) == Some("function") && made.is_none() {
-            made = Some(at + 1);
+        if outline.name_before(at, 1) == Some("function") && definition.is_none() {
+            definition = Some(at + 1);
         } else if at != callback {
             return None;
         }
     }
-    made.filter(|_| matches!(outline.sign(callback + 1), Some(b')' | b',' | b'}')))
+    definition.filter(|_| matches!(outline.punct(callback + 1), Some(b')' | b',' | b'}')))
 }
 
 /// The position of the value of `callback` in a table constructor.
-fn callback_in(outline: &Outline<'_>, open: usize) -> Option<usize> {
+fn callback_in(outline: &LuaOutline<'_>, open: usize) -> Option<usize> {
     let mut fields = (open..outline.end_of(open)?).filter(|at| {
-        outline.around(*at) == Some(open)
+        outline.enclosing(*at) == Some(open)
             && outline.name(*at) == Some("callback")
-            && outline.sign(*at + 1) == Some(b'=')
+            && outline.punct(*at + 1) == Some(b'=')
     });
     fields.next().filter(|_| fields.next().is_none()).map(|at| at + 2)
 }
 
-struct Text<'o, 't> {
-    outline: &'o Outline<'t>,
+struct KeyAnalyzer<'o, 't> {
+    outline: &'o LuaOutline<'t>,
     /// The name of the keys table.
     keys: &'t str,
     /// The positions at which functions receive this table as a parameter.
-    parameters: &'o [usize],
+    key_params: &'o [usize],
     /// Every name that is assigned, and whether its values are always keys.
     variables: AHashMap<&'t str, bool>,
 }
 
-impl<'o, 't> Text<'o, 't> {
-    fn new(outline: &'o Outline<'t>, keys: &'t str, parameters: &'o [usize]) -> Self {
-        let mut text = Self { outline, keys, parameters, variables: AHashMap::new() };
+impl<'o, 't> KeyAnalyzer<'o, 't> {
+    fn new(outline: &'o LuaOutline<'t>, keys: &'t str, key_params: &'o [usize]) -> Self {
+        let mut analyzer = Self { outline, keys, key_params, variables: AHashMap::new() };
         for at in 0..outline.tokens().len() {
-            if let (Some(name), Some(given)) = (outline.name(at), outline.given(at)) {
-                let is_key = text.is_given_key(given);
-                *text.variables.entry(name).or_insert(true) &= is_key;
+            if let (Some(name), Some(assigned)) = (outline.name(at), outline.binding(at)) {
+                let is_key = analyzer.is_assigned_key(assigned);
+                *analyzer.variables.entry(name).or_insert(true) &= is_key;
             }
         }
-        for name in OF_LUA {
-            text.variables.insert(name, false);
+        for name in IMPLICIT_NAMES {
+            analyzer.variables.insert(name, false);
         }
-        text
+        analyzer
     }
 
-    fn stays_within(&self) -> bool {
-        let callers = self.callers();
+    fn uses_only_declared_keys(&self) -> bool {
+        let call_aliases = self.call_aliases();
         (0..self.outline.tokens().len()).all(|at| {
             let Some(name) = self.outline.name(at) else { return true };
-            let is_call = callers.contains(&name) && !self.outline.is_field(at)
+            let is_call = call_aliases.contains(&name) && !self.outline.is_field(at)
                 || matches!(name, "call" | "pcall")
-                    && self.outline.sign_before(at, 1) == Some(b'.');
+                    && self.outline.punct_before(at, 1) == Some(b'.');
             match name {
-                _ if HIDING.contains(&name) => false,
-                "redis" | "server" => self.is_plain(at),
-                name if name == self.keys => self.leaves_keys(at),
-                _ if is_call && self.outline.sign(at + 1) == Some(b'(') => {
-                    self.call_stays_within(at + 1)
+                _ if UNSAFE_NAMES.contains(&name) => false,
+                "redis" | "server" => self.is_safe_redis_use(at),
+                name if name == self.keys => self.preserves_keys_table(at),
+                _ if is_call && self.outline.punct(at + 1) == Some(b'(') => {
+                    self.is_safe_call(at + 1)
                 }
                 // Either the definition of the alias, or a call without parentheses.
-                _ if is_call => self.is_caller(at) || self.is_caller(at + 4),
+                _ if is_call => self.is_call_alias(at) || self.is_call_alias(at + 4),
                 _ => true,
             }
         })
     }
 
     /// Whether `redis` is followed by a field that is harmless, called directly, or aliased.
-    fn is_plain(&self, at: usize) -> bool {
+    fn is_safe_redis_use(&self, at: usize) -> bool {
         let is_call = matches!(self.outline.name(at + 2), Some("call" | "pcall"));
-        self.outline.sign(at + 1) == Some(b'.')
-            && (!is_call || self.outline.sign(at + 3) == Some(b'(') || self.is_caller(at + 2))
+        self.outline.punct(at + 1) == Some(b'.')
+            && (!is_call || self.outline.punct(at + 3) == Some(b'(') || self.is_call_alias(at + 2))
     }
 
     /// Whether `at` is the `call` in `local NAME = redis.call`.
-    fn is_caller(&self, at: usize) -> bool {
+    fn is_call_alias(&self, at: usize) -> bool {
         matches!(self.outline.name(at), Some("call" | "pcall"))
-            && self.outline.sign_before(at, 1) == Some(b'.')
+            && self.outline.punct_before(at, 1) == Some(b'.')
             && matches!(self.outline.name_before(at, 2), Some("redis" | "server"))
-            && self.outline.sign_before(at, 3) == Some(b'=')
+            && self.outline.punct_before(at, 3) == Some(b'=')
             && self.outline.name_before(at, 5) == Some("local")
-            && self.outline.ends_before(at + 1)
+            && self.outline.statement_ends_before(at + 1)
     }
 
     /// The aliases of `redis.call`.
-    fn callers(&self) -> AHashSet<&'t str> {
-        let places = (0..self.outline.tokens().len()).filter(|at| self.is_caller(*at));
-        places.filter_map(|at| self.outline.name_before(at, 4)).collect()
+    fn call_aliases(&self) -> AHashSet<&'t str> {
+        let positions = (0..self.outline.tokens().len()).filter(|at| self.is_call_alias(*at));
+        positions.filter_map(|at| self.outline.name_before(at, 4)).collect()
     }
 
     /// Whether this use of the keys table neither modifies nor aliases it.
-    fn leaves_keys(&self, at: usize) -> bool {
-        match self.outline.sign(at + 1) {
+    fn preserves_keys_table(&self, at: usize) -> bool {
+        match self.outline.punct(at + 1) {
             Some(b'[') => {
                 let end = self.outline.end_of(at + 1);
                 end.is_some_and(|end| !self.outline.is_assigned(at, end + 1))
             }
-            _ if self.outline.sign_before(at, 1) == Some(b'#') => true,
-            _ if self.parameters.contains(&at) => true,
-            _ => at >= 2 && (self.is_all_keys(at - 2) || self.lists_keys(at - 2)),
+            _ if self.outline.punct_before(at, 1) == Some(b'#') => true,
+            _ if self.key_params.contains(&at) => true,
+            _ => at >= 2 && (self.is_all_keys(at - 2) || self.iterates_keys(at - 2)),
         }
     }
 
@@ -260,7 +270,7 @@ impl<'o, 't> Text<'o, 't> {
     }
 
     /// `in ipairs(KEYS) do`
-    fn lists_keys(&self, at: usize) -> bool {
+    fn iterates_keys(&self, at: usize) -> bool {
         matches!(self.outline.name(at), Some("ipairs" | "pairs"))
             && self.is_called_with_keys(at)
             && self.outline.name_before(at, 1) == Some("in")
@@ -269,32 +279,32 @@ impl<'o, 't> Text<'o, 't> {
 
     /// Whether the Lua built-in named here is called with the keys table as its only argument.
     fn is_called_with_keys(&self, at: usize) -> bool {
-        self.outline.sign(at + 1) == Some(b'(')
+        self.outline.punct(at + 1) == Some(b'(')
             && self.outline.name(at + 2) == Some(self.keys)
-            && self.outline.sign(at + 3) == Some(b')')
+            && self.outline.punct(at + 3) == Some(b')')
             && !self.outline.is_field(at)
             && !self.outline.name(at).is_some_and(|name| self.variables.contains_key(name))
     }
 
     /// Whether the value assigned to a variable is a key.
-    fn is_given_key(&self, given: Given) -> bool {
-        match given {
-            Given::Value(at) => {
+    fn is_assigned_key(&self, assigned: BindingKind) -> bool {
+        match assigned {
+            BindingKind::Value(at) => {
                 let end = self.outline.end_of(at + 1);
                 self.outline.name(at) == Some(self.keys)
-                    && self.outline.sign(at + 1) == Some(b'[')
-                    && end.is_some_and(|end| self.outline.ends_before(end + 1))
+                    && self.outline.punct(at + 1) == Some(b'[')
+                    && end.is_some_and(|end| self.outline.statement_ends_before(end + 1))
             }
-            Given::Each(at) => self.lists_keys(at),
-            Given::Other => false,
+            BindingKind::LoopVariable(at) => self.iterates_keys(at),
+            BindingKind::Other => false,
         }
     }
 
     /// Whether the call whose argument list opens here only uses keys from the table.
-    fn call_stays_within(&self, open: usize) -> bool {
+    fn is_safe_call(&self, open: usize) -> bool {
         let Some(end) = self.outline.end_of(open) else { return false };
         let commas = (open + 1..end).filter(|at| {
-            self.outline.sign(*at) == Some(b',') && self.outline.around(*at) == Some(open)
+            self.outline.punct(*at) == Some(b',') && self.outline.enclosing(*at) == Some(open)
         });
         let (mut arguments, mut begin) = (Vec::new(), open + 1);
         for comma in commas {
@@ -302,48 +312,51 @@ impl<'o, 't> Text<'o, 't> {
             begin = comma + 1;
         }
         arguments.push(begin..end);
-        let known: Vec<Option<Vec<u8>>> =
-            arguments.iter().map(|argument| self.word(argument.clone())).collect();
-        if known[0].is_none() {
+        let literals: Vec<Option<Vec<u8>>> =
+            arguments.iter().map(|argument| self.literal_argument(argument.clone())).collect();
+        if literals[0].is_none() {
             return false;
         }
         // The last argument may expand to a list of any length.
         let is_list = match &self.outline.tokens()[arguments[arguments.len() - 1].clone()] {
-            [one] => *one == Token::Sign(b'@'),
-            [.., _, Token::Sign(b')' | b'}')] => true,
+            [one] => *one == LuaToken::Punct(b'@'),
+            [.., _, LuaToken::Punct(b')' | b'}')] => true,
             // A call without parentheses, `f'x'`.
-            [.., before, Token::Text(_)] => {
-                matches!(before, Token::Name(_) | Token::Text(_) | Token::Sign(b')' | b']' | b'}'))
+            [.., before, LuaToken::Str(_)] => {
+                matches!(
+                    before,
+                    LuaToken::Name(_) | LuaToken::Str(_) | LuaToken::Punct(b')' | b']' | b'}')
+                )
             }
             _ => false,
         };
-        let copies = if is_list { MANY } else { 1 };
-        let words: OwnedArgs = (0..arguments.len() - 1 + copies)
-            .map(|at| known[at.min(known.len() - 1)].as_deref().unwrap_or(UNKNOWN))
+        let copies = if is_list { LIST_COPIES } else { 1 };
+        let args: OwnedArgs = (0..arguments.len() - 1 + copies)
+            .map(|at| literals[at.min(literals.len() - 1)].as_deref().unwrap_or(UNKNOWN))
             .collect();
-        let words = words.as_args();
-        let Found::Row(row) = table::find(words) else { return false };
+        let args = args.as_args();
+        let FoundCommand::Command(row) = table::find(args) else { return false };
         let spec = row.spec;
-        if spec.key_indices(words).next().is_none() {
+        if spec.key_indices(args).next().is_none() {
             return uses_no_key(spec) && spec.keys.is_empty();
         }
-        spec.deriving_option(words).is_none()
-            && spec.keys.iter().all(|range| has_known_places(range, words, &known, is_list))
+        spec.deriving_option(args).is_none()
+            && spec.keys.iter().all(|range| has_known_positions(range, args, &literals, is_list))
             && spec
-                .key_indices(words)
+                .key_indices(args)
                 .all(|index| self.is_key(arguments[index.min(arguments.len() - 1)].clone()))
     }
 
     /// The value of a literal argument.
-    fn word(&self, argument: Range<usize>) -> Option<Vec<u8>> {
+    fn literal_argument(&self, argument: Range<usize>) -> Option<Vec<u8>> {
         match &self.outline.tokens()[argument] {
             // A string with escapes or line breaks may differ from its source text.
-            [Token::Text(text)] => {
-                let is_plain =
+            [LuaToken::Str(text)] => {
+                let is_literal =
                     text.iter().all(|byte| (b' '..=b'~').contains(byte) && *byte != b'\\');
-                is_plain.then(|| text.to_vec())
+                is_literal.then(|| text.to_vec())
             }
-            [Token::Number(text)] => Some(text.parse::<u32>().ok()?.to_string().into_bytes()),
+            [LuaToken::Number(text)] => Some(text.parse::<u32>().ok()?.to_string().into_bytes()),
             _ => None,
         }
     }
@@ -366,25 +379,26 @@ impl<'o, 't> Text<'o, 't> {
 }
 
 /// Whether the literal arguments determine the positions of these keys of a command.
-fn has_known_places(
+fn has_known_positions(
     range: &KeySpec,
-    words: Args<'_>,
-    known: &[Option<Vec<u8>>],
+    args: Args<'_>,
+    literals: &[Option<Vec<u8>>],
     is_list: bool,
 ) -> bool {
     let first = usize::from(range.first);
-    let is_known =
-        |mut places: Range<usize>| places.all(|at| known.get(at).is_some_and(Option::is_some));
+    let is_known = |mut positions: Range<usize>| {
+        positions.all(|at| literals.get(at).is_some_and(Option::is_some))
+    };
     match range.last {
         KeySpec::COUNTED => {
-            is_known(first - 1..first) && (!is_list || range.indices(words).next().is_some())
+            is_known(first - 1..first) && (!is_list || range.indices(args).next().is_some())
         }
         KeySpec::STREAMS => {
-            let keys = range.indices(words).next();
+            let keys = range.indices(args).next();
             !is_list && is_known(1..2) && keys.is_some_and(|keys| is_known(first..keys))
         }
         // Any of them may be the option.
-        KeySpec::OPTION | KeySpec::MOVED => is_known(first..known.len().max(first)),
+        KeySpec::OPTION | KeySpec::MIGRATE => is_known(first..literals.len().max(first)),
         _ => true,
     }
 }
@@ -392,13 +406,13 @@ fn has_known_places(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::script::{Engine, Job, ScriptStep};
+    use crate::script::{ScriptEngine, ScriptJob, ScriptStep};
 
     #[test]
-    fn the_text_of_a_script_says_which_keys_it_uses() {
+    fn analysis_detects_which_keys_a_script_uses() {
         // Lock and rate limiter scripts only use their declared keys. Scripts that build key names
         // do not.
-        for (stays, source) in [
+        for (is_safe, source) in [
             (true, "return 1"),
             (
                 true,
@@ -439,12 +453,12 @@ mod tests {
             (true, "redis.call('georadius', KEYS[1], ARGV[1], ARGV[2], 1, 'm', 'ASC')"),
             (true, "redis.call('xreadgroup', 'GROUP', ARGV[1], 'c', 'STREAMS', KEYS[1], '>')"),
         ] {
-            assert_eq!(stays_within(source.as_bytes(), "KEYS"), stays, "{source}");
+            assert_eq!(uses_only_declared_keys(source.as_bytes(), "KEYS"), is_safe, "{source}");
         }
     }
 
     #[test]
-    fn texts_that_change_or_pass_on_keys_use_others() {
+    fn scripts_that_modify_or_alias_keys_are_not_trusted() {
         // In each script, a key variable is reassigned, or a call is made indirectly.
         let local = "local key = KEYS[1] ";
         for source in [
@@ -497,7 +511,7 @@ mod tests {
             "redis.call('mget', KEYS[1], tostring'x')",
         ] {
             let source = [local, source].concat();
-            assert!(!stays_within(source.as_bytes(), "KEYS"), "{source:?}");
+            assert!(!uses_only_declared_keys(source.as_bytes(), "KEYS"), "{source:?}");
         }
     }
 
@@ -505,7 +519,7 @@ mod tests {
     fn the_functions_of_a_library_use_their_first_argument() {
         // Regardless of how they are registered, unless other code can call them or they outlive
         // their call.
-        for (stays, body) in [
+        for (is_safe, body) in [
             (true, "redis.register_function('f', function(keys, args) @(keys[1]) end)"),
             (false, "redis.register_function('f', function(keys, args) @(args[1]) end)"),
             (true, "redis.register_function{function_name='f', callback=function(k) @(k[1]) end}"),
@@ -531,28 +545,28 @@ mod tests {
         ] {
             let source =
                 format!("#!lua name=a\n{}", body.replace("@(", "return redis.call('get', "));
-            assert_eq!(library_stays_within(source.as_bytes()), stays, "{source}");
+            assert_eq!(library_uses_only_declared_keys(source.as_bytes()), is_safe, "{source}");
         }
     }
 
     /// Generates small scripts that assign variables in many ways.
-    struct Author(fastrand::Rng);
+    struct ScriptGenerator(fastrand::Rng);
 
-    impl Author {
-        fn one(&mut self, of: &[&str]) -> String {
+    impl ScriptGenerator {
+        fn pick(&mut self, of: &[&str]) -> String {
             of[self.0.usize(..of.len())].to_owned()
         }
 
         fn variable(&mut self) -> String {
-            self.one(&["a", "b", "a", "b", "KEYS[1]"])
+            self.pick(&["a", "b", "a", "b", "KEYS[1]"])
         }
 
         fn value(&mut self) -> String {
             let usual = ["KEYS[1]", "KEYS[2]", "a", "b"];
             if self.0.u8(..5) > 0 {
-                return self.one(&usual);
+                return self.pick(&usual);
             }
-            self.one(&[
+            self.pick(&[
                 "'x'",
                 "ARGV[1]",
                 "KEYS[1] .. 'x'",
@@ -586,7 +600,7 @@ mod tests {
         }
 
         fn statement(&mut self, depth: usize) -> String {
-            let (name, value, other) = (self.one(&["a", "b"]), self.value(), self.value());
+            let (name, value, other) = (self.pick(&["a", "b"]), self.value(), self.value());
             if depth > 2 || self.0.bool() {
                 return self.call();
             }
@@ -613,32 +627,34 @@ mod tests {
     }
 
     #[test]
-    fn no_random_script_leaves_the_keys_that_its_text_names() {
+    fn trusted_random_scripts_use_only_declared_keys() {
         // Runs random scripts, and checks every call of those that the analysis trusts.
-        let words: OwnedArgs = [&b"k1"[..], b"k2", b"x", b"STORE"].into_iter().collect();
-        let keys = AllowedKeys::of(Reach::Declared, words.as_args(), 2).expect("not all keys");
-        let together = Together::new(&[], eagle_pmem::SlotMap::Modulo, 1);
-        let (mut author, mut engine) = (Author(fastrand::Rng::with_seed(1)), Engine::default());
+        let script_args: OwnedArgs = [&b"k1"[..], b"k2", b"x", b"STORE"].into_iter().collect();
+        let keys =
+            AllowedKeys::new(KeyScope::Declared, script_args.as_args(), 2).expect("not all keys");
+        let colocation = KeyColocation::new(&[], eagle_pmem::SlotMap::Modulo, 1);
+        let (mut generator, mut engine) =
+            (ScriptGenerator(fastrand::Rng::with_seed(1)), ScriptEngine::default());
         let (mut calls, mut others) = (0, 0);
         for _ in 0..10_000 {
             let begin = "local call = redis.call local a = KEYS[1] local b = KEYS[2]";
-            let source = format!("{begin} {}", author.statements(0));
-            let stays = stays_within(source.as_bytes(), "KEYS");
-            let job = Job::Script { source: source.as_bytes().into(), name: source.clone() };
-            if engine.begin(&job, words.as_args(), 2).is_err() {
+            let source = format!("{begin} {}", generator.statements(0));
+            let is_safe = uses_only_declared_keys(source.as_bytes(), "KEYS");
+            let job = ScriptJob::Script { source: source.as_bytes().into(), name: source.clone() };
+            if engine.begin(&job, script_args.as_args(), 2).is_err() {
                 continue;
             }
             let mut reply = None;
-            while let ScriptStep::Call { words: args, .. } = engine.go_on(reply.take()) {
+            while let ScriptStep::Call { args, .. } = engine.resume_script(reply.take()) {
                 reply = Some(b"$1\r\nx\r\n".to_vec());
                 let Ok(args) = args else { continue };
-                let Found::Row(row) = table::find(args.as_args()) else { continue };
-                let is_within = is_within(row.spec, args.as_args(), |key| {
-                    keys.contains(words.as_args(), key, &together)
+                let FoundCommand::Command(row) = table::find(args.as_args()) else { continue };
+                let is_declared = uses_only_keys(row.spec, args.as_args(), |key| {
+                    keys.contains(script_args.as_args(), key, &colocation)
                 });
-                assert!(is_within || !stays, "{source}\ncalls {args:?}");
-                calls += usize::from(stays);
-                others += usize::from(!is_within);
+                assert!(is_declared || !is_safe, "{source}\ncalls {args:?}");
+                calls += usize::from(is_safe);
+                others += usize::from(!is_declared);
             }
         }
         assert!(calls > 1000 && others > 1000, "{calls} {others}");

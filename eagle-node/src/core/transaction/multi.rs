@@ -20,30 +20,30 @@ use eagle_shard::{
     call::UnixMs,
     command::DEL,
     error::Error,
-    memory::free_space::PartBytes,
+    memory::free_space::WriteSize,
     slot::SlotId,
-    spec::{Flags, Group, Route, Run, Spec, Traits},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits},
 };
 
 use crate::{
-    acl::log::Context,
+    acl::log::DenialContext,
     core::{
         Core,
         blocked::pause::may_replicate,
-        connection::{Ending, Halt, Session, replies::Mute},
-        dispatch::context::{Flow, Terms},
+        connection::{CloseState, Session, StopReason, replies::MuteMode},
+        dispatch::context::{DispatchFlow, RequestMeta},
         durability::commit_gate::DurablePosition,
         locks::acquire::{LockedKeys, sum_by_shard},
         metrics::call_times::CallTimer,
         transaction::{
-            commit::AfterRun,
-            coordinator::{Coordination, Work},
+            commit::PrepareOutcome,
+            coordinator::{TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind, node_context},
-            key_analysis::Reach,
+            key_analysis::KeyScope,
         },
     },
-    origin::{ConnId, CoreId, Now},
-    table::Row,
+    origin::{ConnId, CoreId, TurnTime},
+    table::CommandRow,
 };
 
 /// The stage of a transaction.
@@ -51,49 +51,49 @@ use crate::{
 enum ExecStage {
     /// Requests are being queued for `EXEC`.
     #[default]
-    Queues,
+    Queueing,
     /// Its keys are being locked.
     Locking,
     /// Its requests are running.
-    Runs,
+    Running,
     /// All requests have started, and some have no reply yet.
-    Ends,
+    Finishing,
     /// All shards are preparing the transaction's writes.
     Preparing,
 }
 
 /// The transaction of a session.
 #[derive(Debug, Default)]
-pub(crate) struct Transaction {
+pub(crate) struct MultiState {
     stage: ExecStage,
     /// The queued requests, encoded in RESP.
     requests: Vec<u8>,
     /// How many of those bytes have been executed.
-    done: usize,
+    consumed: usize,
     decoder: Decoder,
     count: usize,
     /// A request was refused, so `EXEC` runs nothing.
-    is_spoilt: bool,
+    is_dirty: bool,
     /// The transaction is a single command. The client gets its reply without an array.
-    is_alone: bool,
+    is_single_command: bool,
     /// The keys of its requests.
     keys: OwnedArgs,
     /// The estimated write for each key, by its index in `keys`.
-    written: Vec<(usize, PartBytes)>,
+    write_estimates: Vec<(usize, WriteSize)>,
     /// The estimated writes of its scripts.
-    written_by_scripts: PartBytes,
+    script_write_estimate: WriteSize,
     /// Whether a request may touch any key.
     locks_all: bool,
     /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
     tag: Option<SlotId>,
     /// One of its commands that writes.
-    writes: Option<&'static Spec>,
+    write_command: Option<&'static CommandSpec>,
     /// One of its commands that writes nothing, but is paused with the writes (`PUBLISH`).
-    replicates: Option<&'static Spec>,
+    replicating_command: Option<&'static CommandSpec>,
     /// A request is certain to write, unlike a script that only may.
     is_write: bool,
     /// One of its commands that may need memory.
-    grows: Option<&'static Spec>,
+    allocating_command: Option<&'static CommandSpec>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
     /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
@@ -101,82 +101,95 @@ pub(crate) struct Transaction {
     /// The client sent `ASKING` before it.
     is_asking: bool,
     /// The flags that at least one request lacks.
-    lacks: Flags,
+    missing_flags: CommandFlags,
     /// When it started running, if it has.
     as_of: Option<UnixMs>,
     /// Measures `EXEC`, starting when the keys are locked.
     timer: Option<CallTimer>,
     /// The server was a primary when it started running.
-    is_of_primary: bool,
+    started_on_primary: bool,
     /// At that time there were too few replicas for its scripts to write.
     lacks_replicas: bool,
     /// The next reply is suppressed (`CLIENT REPLY SKIP`).
     skips_next: bool,
     /// Its `EXEC`, if `MONITOR` must show that at the end.
-    shown_last: OwnedArgs,
+    exec_for_monitor: OwnedArgs,
     /// The `MONITOR` lines of this run, and of the previous run, which was restarted before it
     /// changed anything.
-    lines: usize,
-    lines_before: usize,
+    monitor_lines: usize,
+    monitor_lines_before: usize,
 }
 
-impl Transaction {
-    /// A transaction of a single script or node command, which may use the keys within `reach`.
-    fn of_one(spec: &'static Spec, args: Args<'_>, reach: Reach) -> Box<Self> {
-        let tag = if let Reach::Tag(slot) = reach { Some(slot) } else { None };
-        let mut transaction = Box::new(Self { is_alone: true, tag, ..Self::default() });
+impl MultiState {
+    /// A transaction of a single script or node command, which may use the keys within `scope`.
+    fn for_single_command(
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        scope: KeyScope,
+    ) -> Box<Self> {
+        let tag = if let KeyScope::Tag(slot) = scope { Some(slot) } else { None };
+        let mut transaction = Box::new(Self { is_single_command: true, tag, ..Self::default() });
         transaction.push(spec, args);
-        transaction.locks_all |= reach == Reach::All;
+        transaction.locks_all |= scope == KeyScope::All;
         transaction
     }
 
     /// Adds a request.
-    fn push(&mut self, spec: &'static Spec, args: Args<'_>) {
+    fn push(&mut self, spec: &'static CommandSpec, args: Args<'_>) {
         encode_into(&mut self.requests, args);
         self.count += 1;
         let mut keys = spec.key_indices(args).peekable();
-        let is_open =
-            matches!(spec.run, Run::Shard(_)) && spec.route != Route::Home && keys.peek().is_none();
+        let uses_any_key = matches!(spec.run, CommandRunner::Shard(_))
+            && spec.route != CommandRoute::Local
+            && keys.peek().is_none();
         // A script within `MULTI` may use any key.
-        let is_script = spec.group == Group::Scripting;
-        self.locks_all |=
-            is_open || is_script && !self.is_alone || spec.deriving_option(args).is_some();
+        let is_script = spec.group == CommandGroup::Scripting;
+        self.locks_all |= uses_any_key
+            || is_script && !self.is_single_command
+            || spec.deriving_option(args).is_some();
         let first = self.keys.as_args().len();
         keys.for_each(|index| self.keys.push(&args[index]));
-        let may_write = spec.writes() || is_script && !spec.flags.contains(Flags::READONLY);
+        let may_write = spec.writes() || is_script && !spec.flags.contains(CommandFlags::READONLY);
         if may_write && is_script {
-            self.written_by_scripts.add(PartBytes::guess(args));
+            self.script_write_estimate.add(WriteSize::estimate(args));
         } else if may_write {
-            self.written.extend((first..).zip(PartBytes::by_key(spec, args)));
+            self.write_estimates.extend((first..).zip(WriteSize::by_key(spec, args)));
         }
         self.is_write |= spec.writes();
-        self.lacks |= !spec.flags;
-        self.writes = self.writes.or(may_write.then_some(if is_script { DEL } else { spec }));
-        self.grows = self.grows.or_else(|| spec.flags.contains(Flags::DENYOOM).then_some(spec));
+        self.missing_flags |= !spec.flags;
+        self.write_command =
+            self.write_command.or(may_write.then_some(if is_script { DEL } else { spec }));
+        self.allocating_command = self
+            .allocating_command
+            .or_else(|| spec.flags.contains(CommandFlags::DENYOOM).then_some(spec));
     }
 
     /// The flags that all its requests share, plus `WRITE` if any of them writes.
-    fn flags(&self) -> Flags {
-        let writes = if self.is_write { Flags::WRITE } else { Flags::empty() };
-        (!self.lacks - Flags::WRITE) | writes
+    fn flags(&self) -> CommandFlags {
+        let writes = if self.is_write { CommandFlags::WRITE } else { CommandFlags::empty() };
+        (!self.missing_flags - CommandFlags::WRITE) | writes
     }
 
     /// The keys that its scripts may use.
-    pub(crate) fn reach(&self) -> Reach {
-        if self.locks_all { Reach::All } else { self.tag.map_or(Reach::Declared, Reach::Tag) }
+    pub(crate) fn key_scope(&self) -> KeyScope {
+        if self.locks_all {
+            KeyScope::All
+        } else {
+            self.tag.map_or(KeyScope::Declared, KeyScope::Tag)
+        }
     }
 
     /// Whether `MONITOR` should show the next line. It does not repeat the lines from before a
     /// restart.
-    pub(crate) fn shows_next(&mut self) -> bool {
-        let runs = self.is_alone || self.stage == ExecStage::Runs;
-        self.lines += usize::from(runs);
-        !runs || self.lines > self.lines_before
+    pub(crate) fn should_show_next(&mut self) -> bool {
+        let is_running = self.is_single_command || self.stage == ExecStage::Running;
+        self.monitor_lines += usize::from(is_running);
+        !is_running || self.monitor_lines > self.monitor_lines_before
     }
 
     /// Its memory, in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let written = self.written.capacity() * size_of::<(usize, PartBytes)>();
+        let written = self.write_estimates.capacity() * size_of::<(usize, WriteSize)>();
         size_of::<Self>() + self.requests.capacity() + self.keys.memory() + written
     }
 }
@@ -184,23 +197,25 @@ impl Transaction {
 impl Session {
     /// Whether requests are being queued for `EXEC`.
     #[inline]
-    pub(crate) fn queues(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Queues)
+    pub(crate) fn is_queueing(&self) -> bool {
+        self.transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.stage == ExecStage::Queueing)
     }
 
     /// Whether any queued request writes.
-    pub(crate) fn queues_writes(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.writes.is_some())
+    pub(crate) fn has_queued_writes(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.write_command.is_some())
     }
 
     /// Whether queued requests may remove all keys.
     pub(crate) fn may_flush(&self) -> bool {
         let transaction = self.transaction.as_ref();
-        transaction.is_some_and(|queued| queued.locks_all && queued.writes.is_some())
+        transaction.is_some_and(|queued| queued.locks_all && queued.write_command.is_some())
     }
 
     /// The number of queued requests, if there is a transaction.
-    pub(crate) fn queued(&self) -> Option<usize> {
+    pub(crate) fn queued_count(&self) -> Option<usize> {
         self.transaction.as_ref().map(|transaction| transaction.count)
     }
 
@@ -210,16 +225,16 @@ impl Session {
     }
 
     /// Whether its transaction may use keys of a slot that is being imported.
-    pub(crate) fn asks_in_transaction(&self) -> bool {
+    pub(crate) fn is_asking_in_transaction(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.is_asking)
     }
 
     /// The context of its command in the ACL log.
-    pub(crate) fn context(&self) -> Context {
+    pub(crate) fn acl_context(&self) -> DenialContext {
         match &self.transaction {
-            _ if self.script.is_some() => Context::Script,
-            Some(transaction) if !transaction.is_alone => Context::Transaction,
-            _ => Context::TopLevel,
+            _ if self.script.is_some() => DenialContext::Script,
+            Some(transaction) if !transaction.is_single_command => DenialContext::Transaction,
+            _ => DenialContext::TopLevel,
         }
     }
 
@@ -230,7 +245,7 @@ impl Session {
             || self.transaction.as_ref().is_some_and(|transaction| {
                 matches!(
                     transaction.stage,
-                    ExecStage::Runs | ExecStage::Ends | ExecStage::Preparing
+                    ExecStage::Running | ExecStage::Finishing | ExecStage::Preparing
                 )
             })
     }
@@ -243,10 +258,10 @@ impl Session {
     }
 
     /// When its running transaction or script started.
-    pub(crate) fn as_of(&mut self, now: Now) -> UnixMs {
+    pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
         let script = self.script.as_ref().map(|script| script.as_of);
         match &mut self.transaction {
-            Some(transaction) if script.is_none() || !transaction.is_alone => {
+            Some(transaction) if script.is_none() || !transaction.is_single_command => {
                 *transaction.as_of.get_or_insert(now.unix)
             }
             _ => script.unwrap_or(UnixMs(0)),
@@ -254,20 +269,20 @@ impl Session {
     }
 
     /// Suppresses the reply after that of `EXEC`, if a transaction is running.
-    pub(crate) fn skips_reply_behind_transaction(&mut self) -> bool {
-        let runs = self.is_in_transaction();
+    pub(crate) fn skip_reply_after_exec(&mut self) -> bool {
+        let is_running = self.is_in_transaction();
         self.transaction
             .as_mut()
-            .filter(|_| runs)
+            .filter(|_| is_running)
             .map(|transaction| transaction.skips_next = true)
             .is_some()
     }
 
     /// Whether it has started a transaction or script that may write.
-    pub(crate) fn has_begun_to_write(&self) -> bool {
+    pub(crate) fn has_started_writing(&self) -> bool {
         match (&self.transaction, &self.script) {
             (Some(transaction), _) => {
-                transaction.stage != ExecStage::Queues && transaction.writes.is_some()
+                transaction.stage != ExecStage::Queueing && transaction.write_command.is_some()
             }
             (None, Some(script)) => !script.is_read_only(),
             (None, None) => false,
@@ -277,21 +292,21 @@ impl Session {
     /// Whether its transaction has locked keys, for which others may wait.
     pub(crate) fn has_locked_keys(&self) -> bool {
         let locks = self.transaction.as_ref().and_then(|transaction| transaction.locks.as_ref());
-        locks.is_some_and(LockedKeys::are_any)
+        locks.is_some_and(LockedKeys::has_keys)
     }
 
     /// Whether it is running a transaction or script that started on a primary. That runs to
     /// completion if the server becomes a replica, so that nothing is left half done.
-    pub(crate) fn runs_as_of_primary(&self) -> bool {
-        self.script.as_ref().is_some_and(|script| script.is_of_primary)
+    pub(crate) fn started_on_primary(&self) -> bool {
+        self.script.as_ref().is_some_and(|script| script.started_on_primary)
             || self.transaction.as_ref().is_some_and(|transaction| {
-                transaction.stage == ExecStage::Runs && transaction.is_of_primary
+                transaction.stage == ExecStage::Running && transaction.started_on_primary
             })
     }
 
     /// Whether its running transaction started with too few replicas. `None` if it has none.
     pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
-        let transaction = self.transaction.as_ref().filter(|_| self.runs_transaction());
+        let transaction = self.transaction.as_ref().filter(|_| self.is_running_transaction());
         transaction.map(|transaction| transaction.lacks_replicas)
     }
 
@@ -302,16 +317,16 @@ impl Session {
 
     /// Whether its next requests come from a running transaction.
     #[inline]
-    pub(crate) fn runs_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Runs)
+    pub(crate) fn is_running_transaction(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Running)
     }
 
     /// Whether `MONITOR` shows this request only when its transaction ends. As in Redis, `EXEC`
     /// follows the commands that it runs.
-    pub(crate) fn shows_later(&mut self, spec: &Spec, args: Args<'_>) -> bool {
+    pub(crate) fn defer_monitor_line(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
         match &mut self.transaction {
-            Some(transaction) if spec.traits.contains(Traits::SHOWN_LAST) => {
-                args.iter().for_each(|word| transaction.shown_last.push(word));
+            Some(transaction) if spec.traits.contains(CommandTraits::MONITOR_LAST) => {
+                args.iter().for_each(|arg| transaction.exec_for_monitor.push(arg));
                 true
             }
             _ => false,
@@ -320,18 +335,18 @@ impl Session {
 
     /// Whether replies are pending, besides the one that the transaction withholds until all shards
     /// have prepared.
-    pub(crate) fn awaits_others(&self) -> bool {
+    pub(crate) fn has_other_pending_replies(&self) -> bool {
         let withheld =
             self.transaction.as_ref().is_some_and(|transaction| transaction.withheld.is_some());
-        self.replies.awaited() > usize::from(withheld)
+        self.replies.pending_count() > usize::from(withheld)
     }
 
     /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
-    pub(crate) fn spoil_transaction(&mut self) {
+    pub(crate) fn flag_transaction_dirty(&mut self) {
         if let Some(transaction) = &mut self.transaction
-            && transaction.stage == ExecStage::Queues
+            && transaction.stage == ExecStage::Queueing
         {
-            transaction.is_spoilt = true;
+            transaction.is_dirty = true;
         }
     }
 }
@@ -340,173 +355,191 @@ impl Core {
     /// `MULTI`: starts queueing requests.
     pub(crate) fn begin_multi(&mut self, session: &mut Session) {
         let is_asking = session.next_slot_check().is_asking();
-        session.transaction = Some(Box::new(Transaction { is_asking, ..Transaction::default() }));
+        session.transaction = Some(Box::new(MultiState { is_asking, ..MultiState::default() }));
     }
 
     /// Queues a request for `EXEC`.
     pub(crate) fn queue_request(
         &mut self,
         session: &mut Session,
-        spec: &'static Spec,
+        spec: &'static CommandSpec,
         args: Args<'_>,
-    ) -> Flow {
+    ) -> DispatchFlow {
         let never_writes = self.is_script_without_writes(spec, args);
         if let Some(transaction) = &mut session.transaction {
-            let writes = transaction.writes;
+            let writes = transaction.write_command;
             transaction.push(spec, args);
-            transaction.writes = if never_writes { writes } else { transaction.writes };
-            transaction.replicates = transaction.replicates.or(may_replicate(spec).then_some(spec));
+            transaction.write_command =
+                if never_writes { writes } else { transaction.write_command };
+            transaction.replicating_command =
+                transaction.replicating_command.or(may_replicate(spec).then_some(spec));
         }
         let protocol = session.protocol;
-        session.replies.now(|out| {
+        session.replies.write_ready(|out| {
             Reply::new(out, protocol).simple("QUEUED");
             None
         });
-        Flow::Next
+        DispatchFlow::Next
     }
 
     /// Drops the queued requests and the watched keys. Returns false if there was no transaction.
     pub(crate) fn discard_transaction(&mut self, session: &mut Session) -> bool {
-        let was = session.transaction.take().is_some();
-        self.forget_watched_keys(session);
-        was
+        let existed = session.transaction.take().is_some();
+        self.unwatch_all(session);
+        existed
     }
 
     /// `EXEC` with too many arguments: nothing runs, as in Redis.
-    pub(crate) fn refuse_end(&mut self, session: &mut Session, row: &'static Row) -> Flow {
+    pub(crate) fn reject_exec_arity(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+    ) -> DispatchFlow {
         self.discard_transaction(session);
         let name = row.spec.name;
         let line = format!(
             "EXECABORT Transaction discarded because of: wrong number of arguments for '{name}' \
              command"
         );
-        self.metrics.stats.rejected_call(row);
-        self.refuse_bytes(session, Some(row), line.as_bytes())
+        self.metrics.stats.count_rejected(row);
+        self.reply_with_error_line(session, Some(row), line.as_bytes())
     }
 
     /// `EXEC`: locks the keys, then runs the queued requests.
     pub(crate) fn execute_transaction(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
-        now: Now,
-    ) -> Flow {
+        row: &'static CommandRow,
+        now: TurnTime,
+    ) -> DispatchFlow {
         let Some(transaction) = &session.transaction else {
-            return self.fail(session, row, Error::Line("ERR EXEC without MULTI"));
+            return self.fail_command(session, row, Error::Line("ERR EXEC without MULTI"));
         };
-        if session.replies.awaits() {
+        if session.replies.has_pending() {
             // A transaction ends when no reply is pending. A reply that is pending now may depend
             // on another transaction that needs this one's keys, which would deadlock.
-            session.halt = Halt::Replies;
-            return Flow::Wait;
+            session.stop_reason = StopReason::Replies;
+            return DispatchFlow::Wait;
         }
-        if self.ongoing.pause.now().is_some()
-            && let Some(spec) = transaction.writes.or(transaction.replicates)
+        if self.ongoing.pause.mode().is_some()
+            && let Some(spec) = transaction.write_command.or(transaction.replicating_command)
             && self.waits_for_pause(session, spec)
         {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
         let transaction = session.transaction.take().expect("checked above");
-        if transaction.is_spoilt {
-            self.forget_watched_keys(session);
+        if transaction.is_dirty {
+            self.unwatch_all(session);
             let line = "EXECABORT Transaction discarded because of previous errors.";
-            return self.fail(session, row, Error::Line(line));
+            return self.fail_command(session, row, Error::Line(line));
         }
         let flags = transaction.flags();
-        let is_asked = !session.is_of_node();
-        let obstacle = is_asked.then(|| self.why_not_with(flags)).flatten().map(Error::Line);
-        let mut has_room = || transaction.grows.map_or(Ok(()), |spec| self.admit_whole(spec));
-        if let Some(error) = obstacle.or_else(|| has_room().err()) {
-            self.forget_watched_keys(session);
+        let is_client = !session.is_internal();
+        let error_reply =
+            is_client.then(|| self.server_state_error_for(flags)).flatten().map(Error::Line);
+        let mut check_memory =
+            || transaction.allocating_command.map_or(Ok(()), |spec| self.admit_command(spec));
+        if let Some(error) = error_reply.or_else(|| check_memory().err()) {
+            self.unwatch_all(session);
             let mut line = "EXECABORT Transaction discarded because of: ".to_owned();
             error.write(&mut line);
-            self.metrics.stats.rejected_call(row);
-            return self.refuse_bytes(session, Some(row), line.as_bytes());
+            self.metrics.stats.count_rejected(row);
+            return self.reply_with_error_line(session, Some(row), line.as_bytes());
         }
         self.lock_keys(session, row, transaction, now)
     }
 
     /// Runs a script or a node command as its own transaction. `writes` is false if it has declared
     /// that it writes nothing.
-    pub(crate) fn transact_alone(
+    pub(crate) fn run_as_transaction(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         args: Args<'_>,
-        (reach, writes): (Reach, bool),
-        now: Now,
-    ) -> Flow {
-        let mut transaction = Transaction::of_one(row.spec, args, reach);
-        transaction.writes = transaction.writes.filter(|_| writes);
-        if self.ongoing.pause.now().is_some()
-            && let Some(spec) = transaction.writes
+        (scope, writes): (KeyScope, bool),
+        now: TurnTime,
+    ) -> DispatchFlow {
+        let mut transaction = MultiState::for_single_command(row.spec, args, scope);
+        transaction.write_command = transaction.write_command.filter(|_| writes);
+        if self.ongoing.pause.mode().is_some()
+            && let Some(spec) = transaction.write_command
             && self.waits_for_pause(session, spec)
         {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
         self.lock_keys(session, row, transaction, now);
-        Flow::Again
+        DispatchFlow::Restart
     }
 
     /// Locks the keys of a script that started on this core without locks, while no key is locked.
-    pub(crate) fn lock_here(
+    pub(crate) fn lock_running_script(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         args: Args<'_>,
-        reach: Reach,
+        scope: KeyScope,
     ) {
-        let mut transaction = Transaction::of_one(row.spec, args, reach);
-        (transaction.stage, transaction.done) = (ExecStage::Ends, transaction.requests.len());
-        let locks = self.locks_of(row, &transaction, transaction.keys.as_args().iter());
-        transaction.locks = Some(self.lock_at_once(locks));
-        if transaction.writes.is_some() {
+        let mut transaction = MultiState::for_single_command(row.spec, args, scope);
+        (transaction.stage, transaction.consumed) =
+            (ExecStage::Finishing, transaction.requests.len());
+        let locks = self.transaction_locks(row, &transaction, transaction.keys.as_args().iter());
+        transaction.locks = Some(self.lock_locally(locks));
+        if transaction.write_command.is_some() {
             self.begin_transaction(session.conn);
         }
         session.transaction = Some(transaction);
     }
 
     /// Restarts a script that has changed nothing, with all keys locked.
-    pub(crate) fn transact_again(&mut self, session: &mut Session, row: &'static Row, now: Now) {
+    pub(crate) fn restart_with_all_locks(
+        &mut self,
+        session: &mut Session,
+        row: &'static CommandRow,
+        now: TurnTime,
+    ) {
         let Some(mut transaction) = session.transaction.take() else { return };
         let locks = transaction.locks.take();
-        locks.iter().for_each(|locks| self.unlock(locks, session.conn, now));
+        locks.iter().for_each(|locks| self.release_locks(locks, session.conn, now));
         if let Some((request, reply)) = transaction.withheld.take() {
             session.replies.fill(request, &reply, None);
         }
-        (transaction.done, transaction.decoder, transaction.locks_all) = (0, Decoder::new(), true);
-        transaction.lines_before = std::mem::take(&mut transaction.lines);
+        (transaction.consumed, transaction.decoder, transaction.locks_all) =
+            (0, Decoder::new(), true);
+        transaction.monitor_lines_before = std::mem::take(&mut transaction.monitor_lines);
         self.lock_keys(session, row, transaction, now);
     }
 
     /// The lock set of a transaction that uses these keys.
-    fn locks_of<'k>(
+    fn transaction_locks<'k>(
         &self,
-        row: &Row,
-        transaction: &Transaction,
+        row: &CommandRow,
+        transaction: &MultiState,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> LockedKeys {
-        let spec = transaction.writes.unwrap_or(row.spec);
-        match transaction.reach() {
-            Reach::All => LockedKeys::everything(spec, self.cores),
-            Reach::Tag(slot) => LockedKeys::whole_shards(spec, [self.together.shard_of_slot(slot)]),
-            Reach::Declared => LockedKeys::of(spec, self.by_shard(keys)),
+        let spec = transaction.write_command.unwrap_or(row.spec);
+        match transaction.key_scope() {
+            KeyScope::All => LockedKeys::everything(spec, self.cores),
+            KeyScope::Tag(slot) => {
+                LockedKeys::whole_shards(spec, [self.colocation.shard_of_slot(slot)])
+            }
+            KeyScope::Declared => LockedKeys::new(spec, self.group_by_shard(keys)),
         }
     }
 
     /// Estimates what a transaction writes on each shard.
-    fn written_on_shards(
+    fn estimate_transaction_writes(
         &self,
-        transaction: &Transaction,
+        transaction: &MultiState,
         locks: &LockedKeys,
-    ) -> Vec<(CoreId, PartBytes)> {
-        if !self.admits_parts() || transaction.writes.is_none() {
+    ) -> Vec<(CoreId, WriteSize)> {
+        if !self.needs_write_estimates() || transaction.write_command.is_none() {
             return Vec::new();
         }
         let keys = transaction.keys.as_args();
         let owner = |key| if self.cores == 1 { self.id } else { self.owner(&self.key(key)) };
-        let by_keys = transaction.written.iter().map(|(key, part)| (owner(&keys[*key]), *part));
-        let by_scripts = Some(transaction.written_by_scripts).filter(|part| part.bytes > 0);
+        let by_keys =
+            transaction.write_estimates.iter().map(|(key, part)| (owner(&keys[*key]), *part));
+        let by_scripts = Some(transaction.script_write_estimate).filter(|part| part.bytes > 0);
         let shards = locks.shards.iter().map(|(core, _)| *core);
         sum_by_shard(by_keys.chain(shards.flat_map(|core| Some(core).zip(by_scripts))))
     }
@@ -515,95 +548,103 @@ impl Core {
     fn lock_keys(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
-        mut transaction: Box<Transaction>,
-        now: Now,
-    ) -> Flow {
-        let watched = session.watched.names().filter(|_| !transaction.is_alone);
+        row: &'static CommandRow,
+        mut transaction: Box<MultiState>,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        let watched = session.watched.names().filter(|_| !transaction.is_single_command);
         let keys = transaction.keys.as_args();
-        let mut locks = self.locks_of(row, &transaction, keys.iter().chain(watched));
-        locks.to_write = self.written_on_shards(&transaction, &locks);
+        let mut locks = self.transaction_locks(row, &transaction, keys.iter().chain(watched));
+        locks.write_estimates = self.estimate_transaction_writes(&transaction, &locks);
         self.metrics.stats.locked_all += u64::from(transaction.locks_all && self.cores > 1);
-        self.check_when_locked(&mut locks, keys, session.slot_check);
+        self.check_slot_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
             // It must still be started by a message, because the session is in use now.
             locks.shards.push((self.id, OwnedArgs::default()));
         }
-        let this = Coordination::new(locks, transaction.writes.is_some(), Work::Requests);
+        let state = TransactionState::new(
+            locks,
+            transaction.write_command.is_some(),
+            TransactionWork::Requests,
+        );
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
-        session.last = Some(row.spec);
+        session.last_command = Some(row.spec);
         let context = node_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
-        let fan_out = self.begin_fan_out(session, &context, FanOutKind::Coordinated(this), 0, true);
-        self.coordinate(fan_out, now);
-        Flow::Stop
+        let fan_out =
+            self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
+        self.advance_transaction(fan_out, now);
+        DispatchFlow::Stop
     }
 
     /// Passes the acquired locks to the session, and runs its requests.
-    pub(super) fn begin_requests(&mut self, index: u32, mut locks: LockedKeys, now: Now) {
+    pub(super) fn begin_requests(&mut self, index: u32, mut locks: LockedKeys, now: TurnTime) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
         let Some(mut session) = self.sessions.take(conn) else {
-            return self.unlock(&locks, conn, now);
+            return self.release_locks(&locks, conn, now);
         };
         let mut reply = Vec::new();
         let transaction = session.transaction.as_ref();
-        let is_alone = transaction.is_some_and(|transaction| transaction.is_alone);
+        let is_single_command =
+            transaction.is_some_and(|transaction| transaction.is_single_command);
         let is_refused = locks.is_redirect || locks.is_busy;
-        let is_plain = locks.is_redirect || is_alone;
-        let obstacle = locks.obstacle.take();
-        let obstacle = obstacle
+        let is_plain = locks.is_redirect || is_single_command;
+        let error_reply = locks.error_reply.take();
+        let error_reply = error_reply
             .filter(|_| is_refused || transaction.is_some_and(|transaction| transaction.is_write));
-        let is_late = locks.is_late && !is_alone || fan_out.failed.is_some() || !is_open;
+        let is_aborted =
+            locks.is_watch_dirty && !is_single_command || fan_out.failure.is_some() || !is_open;
         // `ASK` is only sent once the replicas know that the keys are gone.
-        let copied = if locks.is_redirect { self.part_with_deletions() } else { 0 };
+        let replicated = if locks.is_redirect { self.batch_with_deletions() } else { 0 };
         let mut is_withheld = false;
-        let timer = (!is_alone).then(|| self.metrics.times.start());
+        let timer = (!is_single_command).then(|| self.metrics.times.start());
         session.transaction.iter_mut().for_each(|transaction| transaction.timer = timer);
         match &mut session.transaction {
-            Some(transaction) if !is_late && obstacle.is_none() => {
-                if !is_alone {
+            Some(transaction) if !is_aborted && error_reply.is_none() => {
+                if !is_single_command {
                     Reply::new(&mut reply, Protocol::Resp2).array(transaction.count);
                 }
-                transaction.stage = ExecStage::Runs;
-                transaction.is_of_primary = self.config.replica.of.is_empty();
+                transaction.stage = ExecStage::Running;
+                transaction.started_on_primary = self.config.replica.primary.is_empty();
                 // A transaction that is certain to write was already admitted as a whole by `EXEC`.
                 transaction.lacks_replicas = !transaction.is_write && self.lacks_replicas();
-                let is_here = locks.shards.iter().all(|(core, _)| *core == self.id);
-                is_withheld = !is_here && self.ongoing.transactions.has_begun(conn);
+                let is_local = locks.shards.iter().all(|(core, _)| *core == self.id);
+                is_withheld = !is_local && self.ongoing.transactions.has_transaction(conn);
                 if is_withheld {
                     transaction.withheld = Some((fan_out.request, std::mem::take(&mut reply)));
                 }
                 transaction.locks = Some(locks);
             }
             _ => {
-                match obstacle {
+                match error_reply {
                     Some(line) => {
-                        self.refuse_transaction(fan_out.terms.spec, &line, is_plain, &mut reply);
+                        self.refuse_transaction(fan_out.meta.spec, &line, is_plain, &mut reply);
                     }
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
-                self.show_end(&mut session, now);
-                self.unlock(&locks, conn, now);
+                self.remove_multi_state(&mut session, now);
+                self.release_locks(&locks, conn, now);
             }
         }
         if !is_withheld {
-            let durable_position = (copied > 0).then(|| DurablePosition::copied(copied));
+            let durable_position =
+                (replicated > 0).then(|| DurablePosition::replicated(replicated));
             session.replies.fill(fan_out.request, &reply, durable_position);
         }
-        session.halt = Halt::None;
-        if !is_alone {
-            self.forget_watched_keys(&mut session);
+        session.stop_reason = StopReason::None;
+        if !is_single_command {
+            self.unwatch_all(&mut session);
         }
-        if session.runs_transaction() {
+        if session.is_running_transaction() {
             self.run_transaction(&mut session, now);
         } else {
-            self.go_on(&mut session);
+            self.continue_session(&mut session);
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
-        self.note_client_growth(conn, unsent);
+        self.check_client_growth(conn, unsent);
     }
 
     /// Replies that a transaction does not run, because a shard cannot write, another node has its
@@ -611,96 +652,98 @@ impl Core {
     /// Redis.
     fn refuse_transaction(
         &mut self,
-        spec: &'static Spec,
+        spec: &'static CommandSpec,
         line: &[u8],
         is_plain: bool,
         reply: &mut Vec<u8>,
     ) {
-        let why = String::from_utf8_lossy(line);
-        let why = why.trim_start_matches('-').trim_end();
+        let reason = String::from_utf8_lossy(line);
+        let reason = reason.trim_start_matches('-').trim_end();
         let line = if is_plain {
-            why.to_owned()
+            reason.to_owned()
         } else {
-            format!("EXECABORT Transaction discarded because of: {why}")
+            format!("EXECABORT Transaction discarded because of: {reason}")
         };
         let row = crate::table::row(spec);
-        self.metrics.stats.rejected_call(row);
-        self.metrics.stats.error(Some(row), &line);
+        self.metrics.stats.count_rejected(row);
+        self.metrics.stats.count_error(Some(row), &line);
         Reply::new(reply, Protocol::Resp2).error_line(&line);
     }
 
     /// Runs as many of a transaction's requests as possible now.
-    pub(crate) fn run_transaction(&mut self, session: &mut Session, now: Now) {
+    pub(crate) fn run_transaction(&mut self, session: &mut Session, now: TurnTime) {
         let Some(transaction) = &mut session.transaction else { return };
-        let (mut requests, done) = (std::mem::take(&mut transaction.requests), transaction.done);
+        let (mut requests, consumed) =
+            (std::mem::take(&mut transaction.requests), transaction.consumed);
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
-        let is_slice = self.ongoing.transactions.has_begun(session.conn) && self.begin_slice();
-        let ran = self.run(session, &mut requests, done, now);
-        if is_slice {
-            let is_over = ran.done == requests.len()
+        let opened_slice =
+            self.ongoing.transactions.has_transaction(session.conn) && self.begin_slice();
+        let progress = self.run_requests(session, &mut requests, consumed, now);
+        if opened_slice {
+            let is_finished = progress.consumed == requests.len()
                 && session.script.is_none()
-                && session.replies.awaited() == 0;
-            self.end_slice(session.conn, is_over, now);
+                && session.replies.pending_count() == 0;
+            self.end_slice(session.conn, is_finished, now);
         }
         let Some(transaction) = &mut session.transaction else {
             unreachable!("a transaction is only removed at its end")
         };
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
-        (transaction.requests, transaction.done) = (requests, ran.done);
-        if transaction.done == transaction.requests.len() {
-            transaction.stage = ExecStage::Ends;
+        (transaction.requests, transaction.consumed) = (requests, progress.consumed);
+        if transaction.consumed == transaction.requests.len() {
+            transaction.stage = ExecStage::Finishing;
             self.end_transaction(session, now);
         } else {
-            self.more(session, ran.more);
+            self.add_to_backlog_if(session, progress.has_more);
         }
     }
 
     /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
-    fn show_end(&mut self, session: &mut Session, now: Now) {
+    fn remove_multi_state(&mut self, session: &mut Session, now: TurnTime) {
         let ended = session.transaction.take();
         if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
-            self.record_elapsed(crate::table::row(crate::table::named("exec")), Some(timer));
+            self.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
         }
         if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
-            session.replies.mute(Mute::Next);
+            session.replies.mute(MuteMode::Next);
         }
-        let shown = ended.map(|transaction| transaction.shown_last).unwrap_or_default();
-        if !shown.as_args().is_empty() && self.metrics.monitor.is_watched() {
-            self.show(session, crate::table::named("exec"), shown.as_args(), now);
+        let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();
+        if !shown.as_args().is_empty() && self.metrics.monitor.has_monitors() {
+            self.feed_monitors(session, crate::table::spec_by_name("exec"), shown.as_args(), now);
         }
     }
 
     /// Ends a transaction if all its requests have replies.
-    pub(crate) fn end_transaction(&mut self, session: &mut Session, now: Now) {
-        let goes_on = session.script.is_some() || session.awaits_others();
+    pub(crate) fn end_transaction(&mut self, session: &mut Session, now: TurnTime) {
+        let is_pending = session.script.is_some() || session.has_other_pending_replies();
         let Some(transaction) = &mut session.transaction else { return };
-        if transaction.stage != ExecStage::Ends || goes_on {
+        if transaction.stage != ExecStage::Finishing || is_pending {
             return;
         }
         let (locks, conn) = (transaction.locks.take().expect("it has run"), session.conn);
-        let durable_position = match self.prepare_here(session) {
-            AfterRun::Nothing => None,
-            AfterRun::Wait(durable_position) => Some(durable_position),
-            AfterRun::Others => {
+        let durable_position = match self.prepare_locally(session) {
+            PrepareOutcome::Nothing => None,
+            PrepareOutcome::WaitDurable(durable_position) => Some(durable_position),
+            PrepareOutcome::NeedsOtherShards => {
                 session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
-                let terms = Terms::plain(DEL, session.db, session.protocol);
-                let terms = Terms { level: self.level_of(session), ..terms };
-                let fan_out = FanOut::new(conn, terms, OwnedArgs::default(), FanOutKind::Reports);
+                let meta = RequestMeta::plain(DEL, session.db, session.protocol);
+                let meta = RequestMeta { level: self.durability_level(session), ..meta };
+                let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
                 let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-                let this = Coordination::new(locks, true, Work::Requests);
-                return self.commit_transaction(index, this, now);
+                let state = TransactionState::new(locks, true, TransactionWork::Requests);
+                return self.commit_transaction(index, state, now);
             }
         };
-        self.unlock(&locks, conn, now);
+        self.release_locks(&locks, conn, now);
         self.finish_transaction(session, durable_position, now);
     }
 
     /// Finishes a transaction once all shards have prepared its writes, or some have failed.
-    pub(super) fn reply_to_requests(&mut self, fan_out: &FanOut, now: Now) {
-        if fan_out.failed.is_some() {
+    pub(super) fn reply_to_requests(&mut self, fan_out: &FanOut, now: TurnTime) {
+        if fan_out.failure.is_some() {
             self.kill(fan_out.conn, false);
         }
-        self.change_session(fan_out.conn, |core, session| {
+        self.update_session(fan_out.conn, |core, session| {
             core.finish_transaction(session, None, now);
         });
     }
@@ -711,37 +754,38 @@ impl Core {
         &mut self,
         session: &mut Session,
         durable_position: Option<DurablePosition>,
-        now: Now,
+        now: TurnTime,
     ) {
         let Some(transaction) = &mut session.transaction else { return };
-        let writes = transaction.writes.is_some();
+        let writes = transaction.write_command.is_some();
         if let Some((request, reply)) = transaction.withheld.take() {
             session.replies.fill(request, &reply, None);
-            self.sessions.list(session.conn);
+            self.sessions.touch(session.conn);
         }
-        let is_open = session.ending != Ending::Closed && !session.is_of_node();
+        let is_open = session.close_state != CloseState::Closed && !session.is_internal();
         if writes && is_open && self.is_demoted() {
-            session.ending = Ending::Now;
-            self.sessions.list(session.conn);
+            session.close_state = CloseState::Immediate;
+            self.sessions.touch(session.conn);
         }
         // Its end enters the replication stream in this turn.
-        let copied = if writes { self.durability.gate.copies.promise() } else { 0 };
-        let end = (copied > 0).then(|| DurablePosition::copied(copied));
+        let replicated = if writes { self.durability.gate.replicas.require_batch() } else { 0 };
+        let end = (replicated > 0).then(|| DurablePosition::replicated(replicated));
         let durable_position = durable_position.filter(|_| self.durability.gate.is_reported());
-        let all = durable_position.map(|position| DurablePosition { copied, ..position }).or(end);
+        let all =
+            durable_position.map(|position| DurablePosition { replicated, ..position }).or(end);
         if let Some(durable_position) = all {
             session.replies.delay_until_durable(durable_position);
         }
-        self.show_end(session, now);
-        session.forget_caching(None);
-        self.go_on(session);
+        self.remove_multi_state(session, now);
+        session.clear_caching_flag(None);
+        self.continue_session(session);
     }
 
     /// Resumes or ends a transaction after a reply has arrived, which may be its last.
-    pub(crate) fn may_end_transaction(&mut self, conn: ConnId, now: Now) {
+    pub(crate) fn try_end_transaction(&mut self, conn: ConnId, now: TurnTime) {
         if let Some(mut session) = self.sessions.take(conn) {
             if session.script.is_some() {
-                self.go_on_with_script(&mut session, now);
+                self.resume_script(&mut session, now);
             }
             self.end_transaction(&mut session, now);
             self.sessions.put_back(session);
@@ -749,11 +793,11 @@ impl Core {
     }
 
     /// Notifies the shards on which a connection's script holds locks that it is busy.
-    pub(crate) fn tell_busy(&mut self, conn: ConnId, now: Now) {
+    pub(crate) fn announce_busy_script(&mut self, conn: ConnId, now: TurnTime) {
         let session = self.sessions.get_mut(conn);
         let locks = session.and_then(|session| session.transaction.as_mut()?.locks.take());
         if let Some(locks) = locks {
-            self.tell_shards_of_busy(&locks, conn, now);
+            self.notify_shards_of_busy_script(&locks, conn, now);
             let session = self.sessions.get_mut(conn);
             let transaction = session.and_then(|session| session.transaction.as_mut());
             transaction.expect("checked above").locks = Some(locks);
@@ -763,7 +807,7 @@ impl Core {
     /// Whether a closed connection is still needed: its transaction must run to completion, or
     /// `CLIENT KILL` waits for its writes.
     #[must_use]
-    pub fn needs(&self, conn: ConnId) -> bool {
+    pub fn needs_connection(&self, conn: ConnId) -> bool {
         let session = self.sessions.all.get(conn.index as usize).and_then(Option::as_deref);
         session.is_some_and(|session| session.conn == conn && session.is_in_transaction())
             || self.ongoing.kills.awaits(conn)
@@ -772,7 +816,7 @@ impl Core {
     /// Unlocks the keys of a transaction that cannot continue because its client has disconnected.
     pub(crate) fn abandon_transaction(&mut self, session: &mut Session) {
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
-            self.unlock(&locks, session.conn, Now::default());
+            self.release_locks(&locks, session.conn, TurnTime::default());
         }
     }
 }

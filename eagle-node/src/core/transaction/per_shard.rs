@@ -16,31 +16,31 @@
 
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{
-    memory::free_space::PartBytes,
-    spec::{Flags, Merge, Route, Spec},
+    memory::free_space::WriteSize,
+    spec::{CommandFlags, CommandRoute, CommandSpec, ReplyMerge},
 };
 
 use crate::{
     core::{
         Core,
-        connection::{Halt, Session},
-        dispatch::context::{Flow, RequestContext, Terms},
+        connection::{Session, StopReason},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
         locks::acquire::{LockedKeys, sum_by_shard},
-        rpc::message::{REFUSED, RequestKind},
+        rpc::message::{RequestKind, WOULD_BLOCK},
         transaction::{
-            coordinator::{Coordination, TransactionStage, Work},
+            coordinator::{TransactionStage, TransactionState, TransactionWork},
             fan_out::{FanOut, FanOutKind},
         },
     },
-    origin::{ConnId, CoreId, Now},
+    origin::{ConnId, CoreId, TurnTime},
     table,
 };
 
 /// A batch of commands that lock their keys together.
 #[derive(Debug)]
-pub(crate) struct PerShard {
+pub(crate) struct ShardedBatch {
     /// The spec of the first command.
-    spec: &'static Spec,
+    spec: &'static CommandSpec,
     /// Their fan-outs, in request order. At the end, only those that wait for the unlock.
     commands: Vec<u32>,
     parts: Vec<ShardPart>,
@@ -53,15 +53,15 @@ struct ShardPart {
     number: usize,
     to: CoreId,
     /// Its arguments, as ranges of the command's arguments.
-    words: Vec<ArgRange>,
+    arg_ranges: Vec<ArgRange>,
 }
 
-impl PerShard {
+impl ShardedBatch {
     /// Whether another command can join this batch.
-    pub(crate) fn takes(&self, spec: &Spec) -> bool {
-        let is_per_shard = |spec: &Spec| matches!(spec.route, Route::Split(_));
+    pub(crate) fn accepts(&self, spec: &CommandSpec) -> bool {
+        let is_per_shard = |spec: &CommandSpec| matches!(spec.route, CommandRoute::Split(_));
         // They are refused together, and a delete must not be refused for lack of memory.
-        let class = |spec: &Spec| spec.flags & Flags::GROW;
+        let class = |spec: &CommandSpec| spec.flags & CommandFlags::GROW;
         is_per_shard(self.spec) && is_per_shard(spec) && class(spec) == class(self.spec)
     }
 
@@ -76,64 +76,66 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
-        merge: Merge,
-    ) -> Flow {
+        merge: ReplyMerge,
+    ) -> DispatchFlow {
         let mut cores: Vec<CoreId> = Vec::new();
-        let mut places = Vec::new();
-        for index in context.terms.spec.key_indices(context.args) {
+        let mut key_parts = Vec::new();
+        for index in context.meta.spec.key_indices(context.args) {
             let owner = self.owner(&self.key_at(context.args, index));
             let part = cores.iter().position(|core| *core == owner).unwrap_or_else(|| {
                 cores.push(owner);
                 cores.len() - 1
             });
-            places.push(part as u16);
+            key_parts.push(part as u16);
         }
         if !self.has_credit_for_all(session, &cores) {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
-        if let Err(error) = self.admit_whole(context.terms.spec) {
-            return self.refuse_begun(session, table::row(context.terms.spec), error);
+        if let Err(error) = self.admit_command(context.meta.spec) {
+            return self.reject_started_command(session, table::row(context.meta.spec), error);
         }
-        let step = usize::from(context.terms.spec.keys[0].step);
-        let plan = FanOutKind::Merge { merge, places: places.clone() };
-        let fan_out = self.begin_fan_out(session, &context, plan, cores.len(), false);
-        let words = self.ongoing.fan_outs[fan_out as usize].args.as_args();
-        let begin = |(number, to)| ShardPart { fan_out, number, to, words: vec![words.range(0)] };
-        let mut parts: Vec<ShardPart> = cores.into_iter().enumerate().map(begin).collect();
-        for (index, place) in context.terms.spec.key_indices(context.args).zip(places) {
-            parts[usize::from(place)]
-                .words
-                .extend((index..index + step).map(|index| words.range(index)));
+        let step = usize::from(context.meta.spec.keys[0].step);
+        let fan_out_kind = FanOutKind::Merge { merge, key_parts: key_parts.clone() };
+        let fan_out = self.begin_fan_out(session, &context, fan_out_kind, cores.len(), false);
+        let part_args = self.ongoing.fan_outs[fan_out as usize].args.as_args();
+        let new_part =
+            |(number, to)| ShardPart { fan_out, number, to, arg_ranges: vec![part_args.range(0)] };
+        let mut parts: Vec<ShardPart> = cores.into_iter().enumerate().map(new_part).collect();
+        for (index, part_index) in context.meta.spec.key_indices(context.args).zip(key_parts) {
+            parts[usize::from(part_index)]
+                .arg_ranges
+                .extend((index..index + step).map(|index| part_args.range(index)));
         }
         // Arguments after the last key go to every shard, such as the path of JSON.MGET.
-        let shared = context.terms.spec.keys[0].shared(words.len());
+        let shared = context.meta.spec.keys[0].trailing_args(part_args.len());
         for part in &mut parts {
-            part.words.extend(shared.clone().map(|index| words.range(index)));
+            part.arg_ranges.extend(shared.clone().map(|index| part_args.range(index)));
         }
         self.join_per_shard(session, context, fan_out, parts)
     }
 
     /// Starts a command that reads every shard.
-    pub(crate) fn begin_every(
+    pub(crate) fn start_read_all_shards(
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
-        merge: Merge,
-    ) -> Flow {
+        merge: ReplyMerge,
+    ) -> DispatchFlow {
         let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
         if !self.has_credit_for_all(session, &cores) {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
         let fan_out = self.begin_fan_out(
             session,
             &context,
-            FanOutKind::Merge { merge, places: Vec::new() },
+            FanOutKind::Merge { merge, key_parts: Vec::new() },
             cores.len(),
             false,
         );
-        let words = self.ongoing.fan_outs[fan_out as usize].args.as_args();
-        let words: Vec<ArgRange> = (0..words.len()).map(|index| words.range(index)).collect();
-        let part = |(number, to)| ShardPart { fan_out, number, to, words: words.clone() };
+        let part_args = self.ongoing.fan_outs[fan_out as usize].args.as_args();
+        let part_args: Vec<ArgRange> =
+            (0..part_args.len()).map(|index| part_args.range(index)).collect();
+        let part = |(number, to)| ShardPart { fan_out, number, to, arg_ranges: part_args.clone() };
         let parts = cores.into_iter().enumerate().map(part).collect();
         self.join_per_shard(session, context, fan_out, parts)
     }
@@ -145,57 +147,60 @@ impl Core {
         context: RequestContext<'_>,
         fan_out: u32,
         parts: Vec<ShardPart>,
-    ) -> Flow {
+    ) -> DispatchFlow {
         if session.keys_are_locked() {
             parts.iter().for_each(|part| {
                 let kind = (RequestKind::RunPart, true);
-                self.request_part_of(part, session.conn, kind, context.now);
+                self.request_shard_part(part, session.conn, kind, context.now);
             });
-            return Flow::Next;
+            return DispatchFlow::Next;
         }
-        let (spec, per_shard) = (context.terms.spec, &mut self.ongoing.per_shard);
+        let (spec, per_shard) = (context.meta.spec, &mut self.ongoing.per_shard);
         let batch =
-            per_shard.get_or_insert(PerShard { spec, commands: Vec::new(), parts: Vec::new() });
+            per_shard.get_or_insert(ShardedBatch { spec, commands: Vec::new(), parts: Vec::new() });
         batch.commands.push(fan_out);
         batch.parts.extend(parts);
-        Flow::Next
+        DispatchFlow::Next
     }
 
     /// Starts the commands that were collected from a batch of requests.
-    pub(crate) fn send_per_shard(&mut self, session: &mut Session, now: Now) {
+    pub(crate) fn send_per_shard(&mut self, session: &mut Session, now: TurnTime) {
         let Some(batch) = self.ongoing.per_shard.take() else { return };
-        session.halt = Halt::Barrier;
+        session.stop_reason = StopReason::Barrier;
         let (spec, conn) = (batch.spec, session.conn);
-        let terms = self.ongoing.fan_outs[batch.commands[0] as usize].terms;
-        let common = FanOut::new(conn, terms, OwnedArgs::default(), FanOutKind::Reports);
+        let meta = self.ongoing.fan_outs[batch.commands[0] as usize].meta;
+        let common = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
         let index = self.ongoing.fan_outs.insert(common) as u32;
         if spec.writes() {
             let mut locks = self.locks_of_batch(&batch);
-            locks.to_write = self.written_by_batch(&batch);
-            self.await_responses(index, Coordination::new(locks, true, Work::Parts(batch)));
-            return self.coordinate(index, now);
+            locks.write_estimates = self.estimate_batch_writes(&batch);
+            self.store_transaction(
+                index,
+                TransactionState::new(locks, true, TransactionWork::Parts(batch)),
+            );
+            return self.advance_transaction(index, now);
         }
         // Reads try-lock as they execute. Their responses show which shards hold locks.
         let (kind, locks) = match batch.reads_everything() {
             true => (RequestKind::ReadAll, LockedKeys::whole_shards(spec, [])),
-            false => (RequestKind::Read, LockedKeys::of(spec, Vec::new())),
+            false => (RequestKind::Read, LockedKeys::new(spec, Vec::new())),
         };
         self.await_commands(index, &batch);
-        batch.parts.iter().for_each(|part| self.request_part_of(part, conn, (kind, false), now));
-        let mut this = Coordination::new(locks, false, Work::Parts(batch));
-        this.stage = TransactionStage::Running;
-        self.await_responses(index, this);
+        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
+        let mut state = TransactionState::new(locks, false, TransactionWork::Parts(batch));
+        state.stage = TransactionStage::Running;
+        self.store_transaction(index, state);
     }
 
     /// Makes a batch's transaction wait until all shards have responded to each command.
-    fn await_commands(&mut self, index: u32, batch: &PerShard) {
+    fn await_commands(&mut self, index: u32, batch: &ShardedBatch) {
         let fan_outs = &mut self.ongoing.fan_outs;
-        fan_outs[index as usize].awaited = batch.commands.len() as u32;
+        fan_outs[index as usize].pending_responses = batch.commands.len() as u32;
         batch.commands.iter().for_each(|own| fan_outs[*own as usize].locked_by = Some(index));
     }
 
     /// The locks for the keys of all commands.
-    fn locks_of_batch(&self, batch: &PerShard) -> LockedKeys {
+    fn locks_of_batch(&self, batch: &ShardedBatch) -> LockedKeys {
         if batch.reads_everything() {
             return LockedKeys::everything(batch.spec, self.cores);
         }
@@ -203,76 +208,93 @@ impl Core {
             batch.commands.iter().map(|command| &self.ongoing.fan_outs[*command as usize]);
         let keys = fan_outs.flat_map(|fan_out| {
             let args = fan_out.args.as_args();
-            fan_out.terms.spec.key_indices(args).filter_map(move |index| args.get(index))
+            fan_out.meta.spec.key_indices(args).filter_map(move |index| args.get(index))
         });
-        LockedKeys::of(batch.spec, self.by_shard(keys))
+        LockedKeys::new(batch.spec, self.group_by_shard(keys))
     }
 
     /// Estimates what the commands write on each shard.
-    fn written_by_batch(&self, batch: &PerShard) -> Vec<(CoreId, PartBytes)> {
+    fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
         sum_by_shard(batch.parts.iter().map(|part| {
             let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
-            let words = fan_out.args.as_args().with(&part.words);
-            (part.to, PartBytes::of(fan_out.terms.spec, words))
+            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
+            (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
         }))
     }
 
-    fn request_part_of(
+    fn request_shard_part(
         &mut self,
         part: &ShardPart,
         conn: ConnId,
         kind: (RequestKind, bool),
-        now: Now,
+        now: TurnTime,
     ) {
         let fan_out = &mut self.ongoing.fan_outs[part.fan_out as usize];
-        let (args, terms) = (std::mem::take(&mut fan_out.args), fan_out.terms);
-        let words = args.as_args().with(&part.words);
-        let key = terms.spec.first_key(words).map(|index| self.key_at(words, index).hashed);
-        let context =
-            RequestContext { terms: Terms { key, ..terms }, args: words, room: usize::MAX, now };
+        let (args, meta) = (std::mem::take(&mut fan_out.args), fan_out.meta);
+        let part_args = args.as_args().with(&part.arg_ranges);
+        let key = meta.spec.first_key(part_args).map(|index| self.key_at(part_args, index).hashed);
+        let context = RequestContext {
+            meta: RequestMeta { key, ..meta },
+            args: part_args,
+            reply_max: usize::MAX,
+            now,
+        };
         self.request_part(part.to, part.fan_out, part.number, conn, kind, &context);
         self.ongoing.fan_outs[part.fan_out as usize].args = args;
     }
 
     /// Handles the responses to the reads, in which each shard has locked its keys or refused.
-    pub(super) fn has_read(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        let Work::Parts(batch) = &this.work else { unreachable!("the work is a sharded batch") };
-        let (locked, mut is_whole) = (&mut this.locks.shards, true);
+    pub(super) fn on_batch_read(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        now: TurnTime,
+    ) {
+        let TransactionWork::Parts(batch) = &state.work else {
+            unreachable!("the work is a sharded batch")
+        };
+        let (locked, mut is_fully_locked) = (&mut state.locks.shards, true);
         for part in &batch.parts {
             let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
-            if fan_out.parts[part.number] == REFUSED {
-                is_whole = false;
+            if fan_out.parts[part.number] == WOULD_BLOCK {
+                is_fully_locked = false;
                 continue;
             }
-            let words = fan_out.args.as_args().with(&part.words);
-            let keys = fan_out.terms.spec.key_indices(words).filter_map(|index| words.get(index));
+            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
+            let keys =
+                fan_out.meta.spec.key_indices(part_args).filter_map(|index| part_args.get(index));
             match locked.iter_mut().find(|(core, _)| *core == part.to) {
                 Some((_, locked)) => locked.extend(keys),
                 None => locked.push((part.to, keys.collect())),
             }
         }
-        if is_whole {
-            return self.commit_transaction(index, this, now);
+        if is_fully_locked {
+            return self.commit_transaction(index, state, now);
         }
-        self.unlock(&this.locks, self.ongoing.fan_outs[index as usize].conn, now);
+        self.release_locks(&state.locks, self.ongoing.fan_outs[index as usize].conn, now);
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
             fan_out.locked_by = None;
             let parts = fan_out.parts.len();
-            self.expect(*command, parts);
+            self.expect_responses(*command, parts);
         }
-        (this.locks, this.stage) = (self.locks_of_batch(batch), TransactionStage::Locking);
-        this.locks.begin_in_order();
-        self.await_responses(index, this);
-        self.coordinate(index, now);
+        (state.locks, state.stage) = (self.locks_of_batch(batch), TransactionStage::Locking);
+        state.locks.restart_in_order();
+        self.store_transaction(index, state);
+        self.advance_transaction(index, now);
     }
 
     /// Sends the shards their parts, once the keys are locked.
-    pub(super) fn send_parts(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        let Work::Parts(batch) = &mut this.work else { unreachable!("it has parts") };
-        if let Some(line) = this.locks.obstacle.take() {
+    pub(super) fn send_parts(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        now: TurnTime,
+    ) {
+        let TransactionWork::Parts(batch) = &mut state.work else { unreachable!("it has parts") };
+        if let Some(line) = state.locks.error_reply.take() {
             batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, &line));
-            return self.commit_transaction(index, this, now);
+            return self.commit_transaction(index, state, now);
         }
         // Pools and replicas get all parts of a write atomically, so the keys stay locked until
         // each part has run. Otherwise the unlock immediately follows the parts.
@@ -281,32 +303,32 @@ impl Core {
         } else {
             batch.commands.clear();
         }
-        self.metrics.samples.begin(batch.parts.len());
+        self.metrics.samples.start_batch(batch.parts.len());
         let (conn, kind) = (self.ongoing.fan_outs[index as usize].conn, RequestKind::RunPart);
-        batch.parts.iter().for_each(|part| self.request_part_of(part, conn, (kind, false), now));
-        self.commit_transaction(index, this, now);
+        batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
+        self.commit_transaction(index, state, now);
     }
 
     /// Replies to the commands that waited for the unlock.
-    pub(super) fn reply_to_parts(&mut self, common: &FanOut, batch: &PerShard, now: Now) {
+    pub(super) fn reply_to_parts(&mut self, common: &FanOut, batch: &ShardedBatch, now: TurnTime) {
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
-            (fan_out.locked_by, fan_out.failed) = (None, fan_out.failed.or(common.failed));
-            self.complete(*command, now);
+            (fan_out.locked_by, fan_out.failure) = (None, fan_out.failure.or(common.failure));
+            self.complete_fan_out(*command, now);
         }
-        self.resume(common.conn, Halt::Barrier);
+        self.resume_session(common.conn, StopReason::Barrier);
     }
 
     /// Fails a command with an error before any of its parts has started.
     fn refuse_fan_out(&mut self, index: u32, line: &[u8]) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
-        let row = table::row(fan_out.terms.spec);
+        let row = table::row(fan_out.meta.spec);
         let text = String::from_utf8_lossy(line);
         let text = text.trim_start_matches('-').trim_end();
-        self.metrics.stats.rejected_begun_call(row);
-        self.metrics.stats.error(Some(row), text);
+        self.metrics.stats.count_rejected_after_start(row);
+        self.metrics.stats.count_error(Some(row), text);
         let mut reply = Vec::new();
-        Reply::new(&mut reply, fan_out.terms.protocol).error_line(text);
+        Reply::new(&mut reply, fan_out.meta.protocol).error_line(text);
         self.end_fan_out(&fan_out, reply);
     }
 }

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A call runs like any other command. Meanwhile the session has a separate reply queue for the
-//! script, and the client's queue is set aside (`ScriptRun::outer`). The core does other work while
-//! the script awaits a reply.
+//! script, and the client's queue is set aside (`ScriptRun::client_replies`). The core does other
+//! work while the script awaits a reply.
 
 use std::sync::Arc;
 
@@ -17,38 +17,44 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
     error::Error,
-    memory::{free_space::PartBytes, reservation::Reservation},
-    search::Catalog,
+    memory::{free_space::WriteSize, reservation::MemoryReservation},
+    search::IndexCatalog,
     slot::SlotId,
-    spec::{ChannelArgs, Flags, Group, Spec},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandSpec},
 };
 
 use crate::{
     core::{
         Core,
         blocked::pause,
-        call::NodeRun,
-        cluster::redirect::{self, Redirect},
-        connection::{Ending, Halt, Session, command_memory::LARGE_BYTES, replies::Replies},
-        dispatch::context::{DecodedRequest, Flow},
+        call::NodeHandler,
+        cluster::redirect::{self, SlotRedirect},
+        connection::{
+            CloseState, Session, StopReason, command_memory::LARGE_BYTES, replies::ReplyQueue,
+        },
+        dispatch::context::{DecodedRequest, DispatchFlow},
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
         rpc::message::{RequestId, RequestKind},
         transaction::{
-            busy_script::Busy,
+            busy_script::BusyScriptGuard,
             fan_out::node_context,
-            key_analysis::{self, AllowedKeys, Reach},
-            multi::Transaction,
-            script_cache::Scripts,
+            key_analysis::{self, AllowedKeys, KeyScope},
+            multi::MultiState,
+            script_cache::ScriptCache,
         },
     },
-    origin::{ConnId, CoreId, Now},
-    script::{CHECK, CallWords, Declared, Engine, Job, ScriptStep, declared_by, sha1_hex, write},
-    table::{self, Found, Row},
+    origin::{ConnId, CoreId, TurnTime},
+    script::{
+        ACL_CHECK_COMMAND, CallArgs, ScriptEngine, ScriptFlags, ScriptJob, ScriptStep,
+        parse_shebang_flags, sha1_hex, write,
+    },
+    table::{self, CommandRow, FoundCommand},
 };
 
 /// A stand-in for a command that needs memory, to admit scripts that may need it.
-const SET: Spec = Spec { flags: Flags::DENYOOM, ..Spec::BLANK };
+const ALLOCATING_SPEC: CommandSpec =
+    CommandSpec { flags: CommandFlags::DENYOOM, ..CommandSpec::BLANK };
 const NO_SCRIPT: Error = Error::Line("NOSCRIPT No matching script. Please use EVAL.");
 
 /// How a command identifies the script that it runs.
@@ -57,7 +63,7 @@ pub enum ScriptSource {
     /// The first argument is the script's source.
     Text,
     /// The first argument is the script's SHA-1.
-    Name,
+    Sha1,
     /// The first argument is a function name.
     Function,
 }
@@ -65,36 +71,36 @@ pub enum ScriptSource {
 /// The state of a script that a session is running.
 #[derive(Debug)]
 pub(crate) struct ScriptRun {
-    engine: Engine,
+    engine: ScriptEngine,
     /// The interpreter's memory before the script started.
     engine_bytes_before: usize,
     /// Accounts for the memory that it has added, if that was large when the script last had to
     /// wait.
-    values_memory: Option<Reservation>,
-    pub(crate) job: Job,
+    values_memory: Option<MemoryReservation>,
+    pub(crate) job: ScriptJob,
     /// The client's command.
     pub(crate) command: OwnedArgs,
     /// When it started, in monotonic microseconds.
-    pub(crate) begun_us: u64,
+    pub(crate) start_us: u64,
     /// When it started, by the wall clock.
     pub(crate) as_of: UnixMs,
     /// The server was a primary when it started.
-    pub(crate) is_of_primary: bool,
+    pub(crate) started_on_primary: bool,
     /// There were too few replicas for writes when it started.
     pub(super) lacks_replicas: bool,
     /// It has run for longer than `busy-reply-threshold`.
-    pub(crate) busy: Option<Busy>,
+    pub(crate) busy: Option<BusyScriptGuard>,
     /// The keys that it may use, unless all are locked for it.
     pub(crate) keys: Option<AllowedKeys>,
     /// It must restart with all keys locked.
-    begins_again: bool,
+    needs_restart: bool,
     /// Others may have seen its effects, so it cannot restart.
-    is_seen: bool,
+    has_visible_effects: bool,
     /// It must stop with this error line.
-    pub(crate) ends_with: Option<&'static str>,
-    row: &'static Row,
+    pub(crate) stop_error: Option<&'static str>,
+    row: &'static CommandRow,
     /// The client's reply queue, and the slot reserved for the script's reply.
-    pub(crate) outer: Replies,
+    pub(crate) client_replies: ReplyQueue,
     request: u32,
     /// The client's protocol and database. The script's commands may use others.
     protocol: Protocol,
@@ -108,7 +114,7 @@ pub(crate) struct ScriptRun {
     /// The durable position that the script's reply inherits from the replies to its calls.
     durable_position: Option<DurablePosition>,
     /// A call that could not start yet.
-    pending: Option<OwnedArgs>,
+    pending_call: Option<OwnedArgs>,
     /// Its timer, if it did not finish in the turn in which it started.
     pub(crate) timer: Option<CallTimer>,
 }
@@ -121,7 +127,7 @@ impl ScriptRun {
 
     /// Its memory in bytes: Lua values, its command, and its client's earlier replies.
     pub(crate) fn memory(&self) -> usize {
-        self.values_bytes() + self.command.memory() + self.outer.memory()
+        self.values_bytes() + self.command.memory() + self.client_replies.memory()
     }
 
     fn values_bytes(&self) -> usize {
@@ -132,63 +138,67 @@ impl ScriptRun {
 impl Session {
     /// Stops its script with an error, unless that would leave its writes incomplete.
     pub(crate) fn stop_script_without_writes(&mut self, line: &'static str) {
-        let is_alone = self.queued().is_none_or(|requests| requests == 1);
+        let is_single_command = self.queued_count().is_none_or(|requests| requests == 1);
         if let Some(script) = &mut self.script
-            && (script.is_read_only || is_alone && !script.has_written)
+            && (script.is_read_only || is_single_command && !script.has_written)
         {
-            script.ends_with = Some(line);
+            script.stop_error = Some(line);
         }
     }
 
     /// The client's reply queue.
-    pub(crate) fn outlet(&mut self) -> &mut Replies {
+    pub(crate) fn client_replies(&mut self) -> &mut ReplyQueue {
         match &mut self.script {
-            Some(script) => &mut script.outer,
+            Some(script) => &mut script.client_replies,
             None => &mut self.replies,
         }
     }
 
     /// Sends a push message. A blocked client receives it immediately.
-    pub(crate) fn tell(&mut self, bytes: &[u8]) {
-        if self.ending != Ending::Closed {
+    pub(crate) fn send_push(&mut self, bytes: &[u8]) {
+        if self.close_state != CloseState::Closed {
             let is_waiting = self.is_waiting;
-            self.outlet().push(bytes, is_waiting);
+            self.client_replies().push_message(bytes, is_waiting);
         }
     }
 
     /// The client's protocol, even while a script's commands use another.
-    pub(crate) fn protocol_of_client(&self) -> Protocol {
+    pub(crate) fn client_protocol(&self) -> Protocol {
         self.script.as_ref().map_or(self.protocol, |script| script.protocol)
     }
 
     /// Whether a script has a call that could not start yet.
     pub(crate) fn has_pending_call(&self) -> bool {
-        self.script.as_ref().is_some_and(|script| script.pending.is_some())
+        self.script.as_ref().is_some_and(|script| script.pending_call.is_some())
     }
 }
 
 impl Core {
     /// This core's script cache.
-    pub(crate) fn scripts(&mut self) -> &mut Scripts {
+    pub(crate) fn scripts(&mut self) -> &mut ScriptCache {
         &mut self.ongoing.scripts
     }
 
     /// Loads the currently published function libraries.
-    pub(crate) fn follow_libraries(&mut self) {
+    pub(crate) fn refresh_libraries(&mut self) {
         let libraries = self.shared.libraries.load().clone();
-        self.ongoing.scripts.follow(libraries);
+        self.ongoing.scripts.set_libraries(libraries);
     }
 
     /// Caches a script, and sends it to the other cores if it is new.
-    pub(crate) fn teach(&mut self, source: &[u8]) {
-        if self.ongoing.scripts.knows(&sha1_hex(source)) {
+    pub(crate) fn cache_script_on_all_cores(&mut self, source: &[u8]) {
+        if self.ongoing.scripts.contains(&sha1_hex(source)) {
             return;
         }
-        self.ongoing.scripts.learn(source, false);
+        self.ongoing.scripts.insert(source, false);
         let mut args = OwnedArgs::default();
         args.push(source);
-        let context =
-            node_context(table::named("script|load"), args.as_args(), DbId(0), Protocol::Resp2);
+        let context = node_context(
+            table::spec_by_name("script|load"),
+            args.as_args(),
+            DbId(0),
+            Protocol::Resp2,
+        );
         let own = self.id;
         for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
             let conn = ConnId { index: 0, generation: 0 };
@@ -203,78 +213,79 @@ impl Core {
     }
 
     /// `EVAL`, `FCALL` and their variants: locks the keys, then runs the script.
-    pub(crate) fn script(
+    pub(crate) fn dispatch_script(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
+        row: &'static CommandRow,
         (source, is_read_only): (ScriptSource, bool),
         args: Args<'_>,
-        now: Now,
-    ) -> Flow {
-        if session.awaits_others() {
+        now: TurnTime,
+    ) -> DispatchFlow {
+        if session.has_other_pending_replies() {
             // The pending replies belong in the client's queue, which a script sets aside.
-            session.halt = Halt::Replies;
-            return Flow::Wait;
+            session.stop_reason = StopReason::Replies;
+            return DispatchFlow::Wait;
         }
         if self.waits_for_script_memory(session, now) {
-            return Flow::Wait;
+            return DispatchFlow::Wait;
         }
         let (job, declared, count) = match self.prepare_script(source, is_read_only, args) {
             Ok(prepared) => prepared,
             Err(line) => {
                 // As in Redis, `MONITOR` still shows it.
-                if self.metrics.monitor.is_watched() {
-                    self.show_script(session, args, now);
+                if self.metrics.monitor.has_monitors() {
+                    self.feed_monitors_script(session, args, now);
                 }
                 return self.refuse_script(session, row, &line);
             }
         };
-        if let Some(line) = self.why_script_is_refused(session, declared) {
-            return self.refuse(session, row, Error::Line(line));
+        if let Some(line) = self.script_start_error(session, declared) {
+            return self.reject_command(session, row, Error::Line(line));
         }
         if !session.keys_are_locked() {
-            let reach = self.reach_of(&job, args, count);
-            let writes = !is_read_only && !declared.is_some_and(Declared::never_writes);
-            if !self.is_free_here(session, &args, count, reach)
-                || writes && self.waits_for_admission(PartBytes::guess(args), now)
+            let scope = self.script_key_scope(&job, args, count);
+            let writes = !is_read_only && !declared.is_some_and(ScriptFlags::never_writes);
+            if !self.can_run_without_locks(session, &args, count, scope)
+                || writes && self.waits_for_admission(WriteSize::estimate(args), now)
             {
-                let writes = !declared.is_some_and(Declared::never_writes);
-                return self.transact_alone(session, row, args, (reach, writes), now);
+                let writes = !declared.is_some_and(ScriptFlags::never_writes);
+                return self.run_as_transaction(session, row, args, (scope, writes), now);
             }
             // No other command runs between the calls of a script that never waits, so it needs no
             // locks.
-            let is_slice = !is_read_only && self.begin_slice();
+            let opened_slice = !is_read_only && self.begin_slice();
             let flow = self.begin_script(
                 session,
                 row,
                 (job, declared, is_read_only),
                 args,
-                (count, reach),
+                (count, scope),
                 now,
             );
             if session.script.is_some() {
                 // It has to wait after all, so it needs locks.
-                self.lock_here(session, row, args, reach);
+                self.lock_running_script(session, row, args, scope);
             } else {
-                self.propagate_end(session.conn);
+                self.propagate_transaction_end(session.conn);
             }
-            if is_slice {
+            if opened_slice {
                 self.end_slice(session.conn, session.script.is_none(), now);
             }
             return flow;
         }
-        let reach = session.transaction.as_deref().map_or(Reach::All, Transaction::reach);
-        self.begin_script(session, row, (job, declared, is_read_only), args, (count, reach), now)
+        let scope = session.transaction.as_deref().map_or(KeyScope::All, MultiState::key_scope);
+        self.begin_script(session, row, (job, declared, is_read_only), args, (count, scope), now)
     }
 
     /// The keys that a script may use, given that it declares `count` keys.
-    fn reach_of(&self, job: &Job, args: Args<'_>, count: usize) -> Reach {
-        if !self.config.script_undeclared_keys || self.ongoing.scripts.stays(job) {
-            Reach::Declared
+    fn script_key_scope(&self, job: &ScriptJob, args: Args<'_>, count: usize) -> KeyScope {
+        if !self.config.script_undeclared_keys || self.ongoing.scripts.uses_only_declared_keys(job)
+        {
+            KeyScope::Declared
         } else if self.config.script_keys_share_tag && self.cores > 1 {
-            Reach::by_tag(args.from(3).iter().take(count), &self.together)
+            KeyScope::by_tag(args.from(3).iter().take(count), &self.colocation)
         } else {
-            Reach::All
+            KeyScope::All
         }
     }
 
@@ -285,7 +296,7 @@ impl Core {
         source: ScriptSource,
         is_read_only: bool,
         args: Args<'_>,
-    ) -> Result<(Job, Option<Declared>, usize), String> {
+    ) -> Result<(ScriptJob, Option<ScriptFlags>, usize), String> {
         if source == ScriptSource::Function
             && self.ongoing.scripts.libraries.find(&args[1]).is_none()
         {
@@ -300,136 +311,149 @@ impl Core {
             Ok(..0) => Err("ERR Number of keys can't be negative"),
             Ok(count) => Ok(count as usize),
         }?;
-        let (job, declared) = self.job(source, args)?;
-        declared.map_or(Ok(()), |declared| self.may_begin(declared, is_read_only))?;
+        let (job, declared) = self.resolve_script(source, args)?;
+        declared.map_or(Ok(()), |declared| self.check_script_flags(declared, is_read_only))?;
         Ok((job, declared, count))
     }
 
     /// Whether a script can run on this core alone, and no key is locked.
-    fn is_free_here(&self, session: &Session, args: &Args<'_>, count: usize, reach: Reach) -> bool {
-        let is_here = match reach {
+    fn can_run_without_locks(
+        &self,
+        session: &Session,
+        args: &Args<'_>,
+        count: usize,
+        scope: KeyScope,
+    ) -> bool {
+        let is_local = match scope {
             _ if self.cores == 1 => true,
-            Reach::Declared => args.from(3).iter().take(count).all(|key| self.owns(key)),
-            Reach::Tag(slot) => self.together.shard_of_slot(slot) == self.id,
-            Reach::All => false,
+            KeyScope::Declared => args.from(3).iter().take(count).all(|key| self.owns(key)),
+            KeyScope::Tag(slot) => self.colocation.shard_of_slot(slot) == self.id,
+            KeyScope::All => false,
         };
-        is_here
+        is_local
             && self.ongoing.locks.is_empty()
-            && self.ongoing.pause.now().is_none()
-            && !session.replies.awaits()
+            && self.ongoing.pause.mode().is_none()
+            && !session.replies.has_pending()
     }
 
     /// Starts a script that declares `count` keys.
     fn begin_script(
         &mut self,
         session: &mut Session,
-        row: &'static Row,
-        (job, declared, is_read_only): (Job, Option<Declared>, bool),
+        row: &'static CommandRow,
+        (job, declared, is_read_only): (ScriptJob, Option<ScriptFlags>, bool),
         args: Args<'_>,
-        (count, reach): (usize, Reach),
-        now: Now,
-    ) -> Flow {
-        if self.metrics.monitor.is_watched() {
-            self.show_script(session, args, now);
+        (count, scope): (usize, KeyScope),
+        now: TurnTime,
+    ) -> DispatchFlow {
+        if self.metrics.monitor.has_monitors() {
+            self.feed_monitors_script(session, args, now);
         }
-        let words = args.from(3);
-        let mut engine = self.ongoing.scripts.engine();
+        let script_args = args.from(3);
+        let mut engine = self.ongoing.scripts.acquire_engine();
         let engine_bytes_before = engine.memory();
-        if let Err(error) = engine.begin(&job, words, count) {
-            self.ongoing.scripts.give_back(engine);
+        if let Err(error) = engine.begin(&job, script_args, count) {
+            self.ongoing.scripts.release_engine(engine);
             return self.refuse_script(session, row, &format!("ERR {error}"));
         }
-        let request = session.replies.later();
+        let request = session.replies.reserve_slot();
         session.script = Some(Box::new(ScriptRun {
             engine,
             engine_bytes_before,
             values_memory: None,
             job,
-            command: Self::own(args),
-            begun_us: now.mono_us,
+            command: Self::copy_args(args),
+            start_us: now.mono_us,
             as_of: now.unix,
-            is_of_primary: self.config.replica.of.is_empty(),
+            started_on_primary: self.config.replica.primary.is_empty(),
             lacks_replicas: self.script_lacks_replicas(session),
             busy: None,
-            keys: AllowedKeys::of(reach, words, count),
-            begins_again: false,
-            is_seen: false,
-            ends_with: None,
+            keys: AllowedKeys::new(scope, script_args, count),
+            needs_restart: false,
+            has_visible_effects: false,
+            stop_error: None,
             row,
-            outer: std::mem::take(&mut session.replies),
+            client_replies: std::mem::take(&mut session.replies),
             request,
             protocol: session.protocol,
             db: session.db,
-            is_read_only: is_read_only || declared.is_some_and(Declared::never_writes),
-            allows_oom: declared.is_some_and(Declared::allows_oom),
+            is_read_only: is_read_only || declared.is_some_and(ScriptFlags::never_writes),
+            allows_oom: declared.is_some_and(ScriptFlags::allows_oom),
             has_written: false,
-            slot: words.get(0).filter(|_| count > 0).map(SlotId::of),
-            crosses_slots: declared.is_none_or(Declared::crosses_slots),
+            slot: script_args.get(0).filter(|_| count > 0).map(SlotId::of),
+            crosses_slots: declared.is_none_or(ScriptFlags::allows_cross_slot),
             durable_position: None,
-            pending: None,
+            pending_call: None,
             timer: None,
         }));
         self.ongoing.scripts.running.push(session.conn);
         self.run_script(session, None, now);
-        if session.script.is_some() { Flow::Stop } else { Flow::Next }
+        if session.script.is_some() { DispatchFlow::Stop } else { DispatchFlow::Next }
     }
 
     /// Resolves a command's script and its declared flags.
-    fn job(
+    fn resolve_script(
         &mut self,
         source: ScriptSource,
         args: Args<'_>,
-    ) -> Result<(Job, Option<Declared>), String> {
+    ) -> Result<(ScriptJob, Option<ScriptFlags>), String> {
         if source == ScriptSource::Function {
             let libraries = &self.ongoing.scripts.libraries;
             let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
-            let job = Job::Function { library: Arc::clone(library), name: member.name.clone() };
+            let job =
+                ScriptJob::Function { library: Arc::clone(library), name: member.name.clone() };
             return Ok((job, Some(member.declared)));
         }
         let name = match source {
-            ScriptSource::Name => String::from_utf8_lossy(&args[1]).to_lowercase(),
+            ScriptSource::Sha1 => String::from_utf8_lossy(&args[1]).to_lowercase(),
             _ => sha1_hex(&args[1]),
         };
-        if source == ScriptSource::Text && !self.ongoing.scripts.knows(&name) {
-            self.ongoing.scripts.check(&args[1]).map_err(|error| format!("ERR {error}"))?;
-            self.teach(&args[1]);
+        if source == ScriptSource::Text && !self.ongoing.scripts.contains(&name) {
+            self.ongoing.scripts.check_syntax(&args[1]).map_err(|error| format!("ERR {error}"))?;
+            self.cache_script_on_all_cores(&args[1]);
         }
         let mut line = String::new();
         NO_SCRIPT.write(&mut line);
         let (declared, source) = self.ongoing.scripts.use_script(&name).ok_or(line)?;
-        Ok((Job::Script { source, name }, declared))
+        Ok((ScriptJob::Script { source, name }, declared))
     }
 
     /// Whether a command's script declares flags, and by those may need memory.
-    pub(crate) fn declares_growth(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
-        matches!(self.job(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
+    pub(crate) fn script_needs_memory(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
+        matches!(self.resolve_script(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
     }
 
     /// Whether a request runs a script that has declared `no-writes`. A function does not count,
     /// because it can be replaced before `EXEC`.
-    pub(crate) fn is_script_without_writes(&mut self, spec: &Spec, args: Args<'_>) -> bool {
-        if spec.group != Group::Scripting {
+    pub(crate) fn is_script_without_writes(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
+        if spec.group != CommandGroup::Scripting {
             return false;
         }
-        let declared = match self.run_of(table::row(spec)) {
-            Some(NodeRun::Script { source: ScriptSource::Text, .. }) => declared_by(&args[1]).ok(),
-            Some(NodeRun::Script { source: ScriptSource::Name, .. }) => {
-                self.job(ScriptSource::Name, args).ok().map(|(_, declared)| declared)
+        let declared = match self.handler_of(table::row(spec)) {
+            Some(NodeHandler::Script { source: ScriptSource::Text, .. }) => {
+                parse_shebang_flags(&args[1]).ok()
+            }
+            Some(NodeHandler::Script { source: ScriptSource::Sha1, .. }) => {
+                self.resolve_script(ScriptSource::Sha1, args).ok().map(|(_, declared)| declared)
             }
             _ => None,
         };
-        declared.flatten().is_some_and(Declared::never_writes)
+        declared.flatten().is_some_and(ScriptFlags::never_writes)
     }
 
     /// Checks whether a script with these flags may start.
-    fn may_begin(&mut self, declared: Declared, is_read_only: bool) -> Result<(), &'static str> {
-        if declared.shuns_clusters() && self.config.cluster.is_enabled {
+    fn check_script_flags(
+        &mut self,
+        declared: ScriptFlags,
+        is_read_only: bool,
+    ) -> Result<(), &'static str> {
+        if declared.forbids_cluster() && self.config.cluster.is_enabled {
             return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.");
         }
         if is_read_only && !declared.never_writes() {
             return Err("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if !declared.allows_oom() && self.admit_whole(&SET).is_err() {
+        if !declared.allows_oom() && self.admit_command(&ALLOCATING_SPEC).is_err() {
             return Err(
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > \
                  'maxmemory'",
@@ -438,13 +462,18 @@ impl Core {
         Ok(())
     }
 
-    fn refuse_script(&mut self, session: &mut Session, row: &Row, error: &str) -> Flow {
-        self.metrics.stats.failed_call(row);
-        self.refuse_bytes(session, Some(row), error.as_bytes())
+    fn refuse_script(
+        &mut self,
+        session: &mut Session,
+        row: &CommandRow,
+        error: &str,
+    ) -> DispatchFlow {
+        self.metrics.stats.count_failed(row);
+        self.reply_with_error_line(session, Some(row), error.as_bytes())
     }
 
     /// Runs a script until it finishes, waits for the reply to a call, or yields.
-    fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: Now) {
+    fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: TurnTime) {
         self.run_script_steps(session, reply, now);
         if let Some(script) = &mut session.script {
             let bytes = script.values_bytes();
@@ -453,59 +482,65 @@ impl Core {
         }
     }
 
-    fn run_script_steps(&mut self, session: &mut Session, mut reply: Option<Vec<u8>>, now: Now) {
+    fn run_script_steps(
+        &mut self,
+        session: &mut Session,
+        mut reply: Option<Vec<u8>>,
+        now: TurnTime,
+    ) {
         assert!(!self.is_lent, "an interpreter stays on its thread");
         if let Some(script) = &session.script {
             script.engine.begin_slice();
         }
         while let Some(script) = &mut session.script {
-            let step = match script.ends_with {
+            let step = match script.stop_error {
                 Some(line) => script.engine.stop(line).expect("it runs"),
-                None => script.engine.go_on(reply.take()),
+                None => script.engine.resume_script(reply.take()),
             };
             reply = match step {
-                ScriptStep::Call { words, is_resp3 } => {
+                ScriptStep::Call { args: script_args, is_resp3 } => {
                     session.protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-                    self.call(session, words, now)
+                    self.execute_script_call(session, script_args, now)
                 }
-                ScriptStep::Paused => return self.ongoing.scripts.paused.push(session.conn),
+                ScriptStep::Yielded => return self.ongoing.scripts.yielded.push(session.conn),
                 ScriptStep::Done { value, is_resp3 } => {
                     let mut out = Vec::new();
-                    let mut to_client = Reply::within(
+                    let mut to_client = Reply::with_limit(
                         &mut out,
                         script.protocol,
                         self.sessions.output_limit.bytes(),
                     );
                     let errors = write(&value, is_resp3, &mut to_client);
-                    let is_cut = to_client.is_cut();
+                    let is_truncated = to_client.is_truncated();
                     let row = script.row;
                     // Each error counts as a failed call, as in Redis.
-                    (0..errors.count).for_each(|_| self.metrics.stats.failed_call(row));
+                    (0..errors.count).for_each(|_| self.metrics.stats.count_failed(row));
                     for line in &errors.uncounted {
-                        self.metrics.stats.error(Some(row), line);
+                        self.metrics.stats.count_error(Some(row), line);
                     }
                     self.end_script(session, &out);
-                    if is_cut {
+                    if is_truncated {
                         self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
                     }
                     return;
                 }
-                ScriptStep::Failed { line, at, is_counted } => {
-                    let place = match &script.job {
-                        Job::Script { name, .. } => {
-                            format!(" script: {name}, on @user_script:{at}.")
+                ScriptStep::Failed { line, line_number, is_counted } => {
+                    let location = match &script.job {
+                        ScriptJob::Script { name, .. } => {
+                            format!(" script: {name}, on @user_script:{line_number}.")
                         }
-                        Job::Function { name, .. } => {
-                            format!(" script: {name}, on @user_function:{at}.")
+                        ScriptJob::Function { name, .. } => {
+                            format!(" script: {name}, on @user_function:{line_number}.")
                         }
                     };
                     let (row, protocol) = (script.row, script.protocol);
-                    self.metrics.stats.failed_call(row);
+                    self.metrics.stats.count_failed(row);
                     if !is_counted {
-                        self.metrics.stats.error(Some(row), &line);
+                        self.metrics.stats.count_error(Some(row), &line);
                     }
                     let mut out = Vec::new();
-                    Reply::new(&mut out, protocol).error_bytes(&[&line, place.as_bytes()].concat());
+                    Reply::new(&mut out, protocol)
+                        .error_bytes(&[&line, location.as_bytes()].concat());
                     return self.end_script(session, &out);
                 }
             };
@@ -516,8 +551,13 @@ impl Core {
     }
 
     /// Executes a script's call. `None` if the reply arrives later.
-    fn call(&mut self, session: &mut Session, words: CallWords, now: Now) -> Option<Vec<u8>> {
-        let args = match words {
+    fn execute_script_call(
+        &mut self,
+        session: &mut Session,
+        script_args: CallArgs,
+        now: TurnTime,
+    ) -> Option<Vec<u8>> {
+        let args = match script_args {
             Ok(args) => args,
             Err(line) => return error_reply(line),
         };
@@ -527,40 +567,42 @@ impl Core {
                     "ERR Please specify at least one argument for this redis lib call",
                 );
             }
-            Some(CHECK) => return may_call(session, args.as_args().from(1), self.shard.catalog()),
+            Some(ACL_CHECK_COMMAND) => {
+                return acl_check_cmd(session, args.as_args().from(1), self.shard.catalog());
+            }
             Some(_) => {}
         }
-        let plan = self.plan(args.as_args());
-        let Found::Row(row) = plan.found else {
+        let resolved = self.resolve_request(args.as_args());
+        let FoundCommand::Command(row) = resolved.lookup else {
             return self.refuse_call(None, "ERR Unknown Redis command called from script");
         };
-        if !row.spec.takes(args.as_args().len()) {
+        if !row.spec.accepts_argc(args.as_args().len()) {
             return self.refuse_call(
                 Some(row),
                 "ERR Wrong number of args calling Redis command from script",
             );
         }
-        if row.spec.flags.contains(Flags::NOSCRIPT) {
+        if row.spec.flags.contains(CommandFlags::NOSCRIPT) {
             return self
                 .refuse_call(Some(row), "ERR This Redis command is not allowed from script");
         }
-        if let Some(line) = self.why_call_is_refused(session, row.spec) {
+        if let Some(line) = self.script_call_error(session, row.spec) {
             return self.refuse_call(Some(row), line);
         }
         if self.slots.is_some()
-            && let Some(line) = self.why_script_strays(session, row.spec, args.as_args())
+            && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
         {
             return self.refuse_call(Some(row), line);
         }
         let script = session.script.as_mut()?;
         if let Some(keys) = &script.keys
-            && !key_analysis::is_within(row.spec, args.as_args(), |key| {
-                keys.contains(script.command.as_args().from(3), key, &self.together)
+            && !key_analysis::uses_only_keys(row.spec, args.as_args(), |key| {
+                keys.contains(script.command.as_args().from(3), key, &self.colocation)
             })
         {
-            return self.use_undeclared_key(session, row);
+            return self.on_undeclared_key(session, row);
         }
-        script.is_seen |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
+        script.has_visible_effects |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
         if script.is_read_only && (row.spec.writes() || pause::may_replicate(row.spec)) {
             return self.refuse_call(
                 Some(row),
@@ -570,19 +612,19 @@ impl Core {
         if row.spec.writes()
             && !std::mem::replace(&mut script.has_written, true)
             && !script.allows_oom
-            && let Err(error) = self.admit_whole(row.spec)
+            && let Err(error) = self.admit_command(row.spec)
         {
             let mut line = String::new();
             error.write(&mut line);
             script.has_written = false;
             return self.refuse_call(Some(row), &line);
         }
-        self.begin_call(session, plan, args, now)
+        self.begin_call(session, resolved, args, now)
     }
 
     /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is
     /// allowed and none of its effects can have been seen.
-    fn use_undeclared_key(&mut self, session: &mut Session, row: &Row) -> Option<Vec<u8>> {
+    fn on_undeclared_key(&mut self, session: &mut Session, row: &CommandRow) -> Option<Vec<u8>> {
         let script = session.script.as_mut()?;
         if !self.config.script_undeclared_keys {
             return self.refuse_call(
@@ -590,68 +632,68 @@ impl Core {
                 "ERR Script attempted to access a key that it did not declare",
             );
         }
-        self.ongoing.scripts.has_strayed(&script.job);
-        if script.is_seen && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
+        self.ongoing.scripts.mark_key_unsafe(&script.job);
+        if script.has_visible_effects && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
             return self.refuse_call(
                 Some(row),
                 "ERR Script attempted to access a key without the tag of its keys, after it had \
                  written. See 'script-keys-share-tag'",
             );
         }
-        if script.is_seen {
+        if script.has_visible_effects {
             return self.refuse_call(
                 Some(row),
                 "ERR Script attempted to access a key that it did not declare, after it had \
                  written",
             );
         }
-        script.begins_again = true;
-        self.ongoing.scripts.paused.push(session.conn);
+        script.needs_restart = true;
+        self.ongoing.scripts.yielded.push(session.conn);
         None
     }
 
     /// Replies to a script's call with a rejection.
-    fn refuse_call(&mut self, row: Option<&Row>, line: &str) -> Option<Vec<u8>> {
+    fn refuse_call(&mut self, row: Option<&CommandRow>, line: &str) -> Option<Vec<u8>> {
         if let Some(row) = row {
-            self.metrics.stats.rejected_call(row);
+            self.metrics.stats.count_rejected(row);
         }
-        self.metrics.stats.error(row, line);
+        self.metrics.stats.count_error(row, line);
         error_reply(line)
     }
 
     /// The error if a script may not use a call's keys on this cluster node. Declared keys were
     /// checked before it started.
-    fn why_script_strays(
+    fn script_slot_error(
         &self,
         session: &mut Session,
-        spec: &Spec,
+        spec: &CommandSpec,
         args: Args<'_>,
     ) -> Option<&'static str> {
-        const CROSSES: &str =
+        const CROSS_SLOT: &str =
             "ERR Script attempted to access keys that do not hash to the same slot";
         let slot_check = session.slot_check;
         let script = session.script.as_mut()?;
-        let keys = redirect::keys_of(spec, args);
+        let keys = redirect::command_keys(spec, args);
         let slot = SlotId::of(keys.first()?);
         let declared = script.command.as_args();
         if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
-            match self.why_redirected(spec, &keys, slot_check) {
-                None if self.has_settled(slot, slot_check) && !self.holds_slot(slot) => {}
+            match self.redirect_for_keys(spec, &keys, slot_check) {
+                None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
                 // A lease that expires in the middle of a script must not leave it half done.
-                Some(Redirect::Down | Redirect::ReadOnly)
+                Some(SlotRedirect::Down | SlotRedirect::ReadOnly)
                     if script.has_written && script.slot == Some(slot) && self.owns_slot(slot) => {}
-                Some(Redirect::Down) => {
+                Some(SlotRedirect::Down) => {
                     return Some(
                         "ERR Script attempted to execute a command while the cluster is down",
                     );
                 }
-                Some(Redirect::ReadOnly) => {
+                Some(SlotRedirect::ReadOnly) => {
                     return Some(
                         "ERR Script attempted to execute a write command while the cluster is down \
                          and readonly",
                     );
                 }
-                Some(Redirect::CrossSlot) => return Some(CROSSES),
+                Some(SlotRedirect::CrossSlot) => return Some(CROSS_SLOT),
                 _ => {
                     return Some(
                         "ERR Script attempted to access a non local key in a cluster node",
@@ -660,72 +702,74 @@ impl Core {
             }
         }
         let is_other = *script.slot.get_or_insert(slot) != slot;
-        (is_other && !script.crosses_slots).then_some(CROSSES)
+        (is_other && !script.crosses_slots).then_some(CROSS_SLOT)
     }
 
     fn begin_call(
         &mut self,
         session: &mut Session,
-        plan: DecodedRequest,
+        resolved: DecodedRequest,
         args: OwnedArgs,
-        now: Now,
+        now: TurnTime,
     ) -> Option<Vec<u8>> {
         let engine = &session.script.as_ref()?.engine;
-        session.replies.lend(|| engine.reply_buffer());
-        let flow = self.dispatch(session, plan, args.as_args(), now);
-        if flow == Flow::Wait {
-            session.script.as_mut()?.pending = Some(args);
+        session.replies.supply_buffer(|| engine.reply_buffer());
+        let flow = self.dispatch(session, resolved, args.as_args(), now);
+        if flow == DispatchFlow::Wait {
+            session.script.as_mut()?.pending_call = Some(args);
             return None;
         }
-        if self.metrics.monitor.is_watched()
-            && let Found::Row(row) = plan.found
+        if self.metrics.monitor.has_monitors()
+            && let FoundCommand::Command(row) = resolved.lookup
         {
-            self.show(session, row.spec, args.as_args(), now);
+            self.feed_monitors(session, row.spec, args.as_args(), now);
         }
-        session.script.as_ref()?.engine.give_back(args);
+        session.script.as_ref()?.engine.recycle_args(args);
         take_reply(session)
     }
 
     /// Resumes a script whose call may now start, or may have its reply.
-    pub(crate) fn go_on_with_script(&mut self, session: &mut Session, now: Now) {
-        let is_slice = self.ongoing.transactions.has_begun(session.conn) && self.begin_slice();
-        self.go_on_in_slice(session, now);
-        if is_slice {
+    pub(crate) fn resume_script(&mut self, session: &mut Session, now: TurnTime) {
+        let opened_slice =
+            self.ongoing.transactions.has_transaction(session.conn) && self.begin_slice();
+        self.resume_script_in_slice(session, now);
+        if opened_slice {
             self.end_slice(session.conn, false, now);
         }
     }
 
-    fn go_on_in_slice(&mut self, session: &mut Session, now: Now) {
-        let pending = session.script.as_mut().and_then(|script| script.pending.take());
+    fn resume_script_in_slice(&mut self, session: &mut Session, now: TurnTime) {
+        let pending = session.script.as_mut().and_then(|script| script.pending_call.take());
         let reply = match pending {
-            Some(args) => self.begin_call(session, self.plan(args.as_args()), args, now),
+            Some(args) => self.begin_call(session, self.resolve_request(args.as_args()), args, now),
             None => take_reply(session),
         };
         if reply.is_some() {
             self.run_script(session, reply, now);
             if session.script.is_none() {
-                self.go_on(session);
+                self.continue_session(session);
             }
         }
     }
 
     /// Resumes the scripts that have yielded.
-    pub(crate) fn go_on_with_paused(&mut self, now: Now) {
-        for conn in std::mem::take(&mut self.ongoing.scripts.paused) {
+    pub(crate) fn resume_yielded_scripts(&mut self, now: TurnTime) {
+        for conn in std::mem::take(&mut self.ongoing.scripts.yielded) {
             let Some(mut session) = self.sessions.take(conn) else { continue };
-            if session.script.as_ref().is_some_and(|script| script.begins_again) {
-                self.begin_script_again(&mut session, now);
+            if session.script.as_ref().is_some_and(|script| script.needs_restart) {
+                self.restart_script(&mut session, now);
             } else if let Some(script) = &mut session.script {
                 if self.draining && !script.has_written {
-                    script.ends_with = Some("ERR the server is shutting down");
+                    script.stop_error = Some("ERR the server is shutting down");
                 }
-                let is_slice = self.ongoing.transactions.has_begun(conn) && self.begin_slice();
+                let opened_slice =
+                    self.ongoing.transactions.has_transaction(conn) && self.begin_slice();
                 self.run_script(&mut session, None, now);
-                if is_slice {
+                if opened_slice {
                     self.end_slice(conn, false, now);
                 }
                 if session.script.is_none() {
-                    self.go_on(&mut session);
+                    self.continue_session(&mut session);
                 }
                 self.end_transaction(&mut session, now);
             }
@@ -734,32 +778,32 @@ impl Core {
     }
 
     /// Restarts a script with all keys locked. It needs undeclared keys, and has changed nothing.
-    fn begin_script_again(&mut self, session: &mut Session, now: Now) {
+    fn restart_script(&mut self, session: &mut Session, now: TurnTime) {
         let Some(mut script) = session.script.take() else { return };
         script.engine.stop("ERR the script begins again");
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
-        self.ongoing.scripts.give_back(script.engine);
+        self.ongoing.scripts.release_engine(script.engine);
         (session.replies, session.protocol, session.db) =
-            (script.outer, script.protocol, script.db);
+            (script.client_replies, script.protocol, script.db);
         session.replies.fill(script.request, &[], None);
-        self.transact_again(session, script.row, now);
+        self.restart_with_all_locks(session, script.row, now);
     }
 
     fn end_script(&mut self, session: &mut Session, reply: &[u8]) {
         let Some(script) = session.script.take() else { return };
         self.ongoing.scripts.running.retain(|conn| *conn != session.conn);
-        self.ongoing.scripts.give_back(script.engine);
+        self.ongoing.scripts.release_engine(script.engine);
         (session.replies, session.protocol, session.db) =
-            (script.outer, script.protocol, script.db);
+            (script.client_replies, script.protocol, script.db);
         session.replies.fill(script.request, reply, script.durable_position);
         self.record_elapsed(script.row, script.timer);
-        self.sessions.list(session.conn);
+        self.sessions.touch(session.conn);
     }
 }
 
 /// Takes the reply to a script's call, if it has arrived.
 fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
-    if session.replies.awaits() {
+    if session.replies.has_pending() {
         return None;
     }
     let (bytes, durable_position) = session.replies.take_all();
@@ -767,8 +811,8 @@ fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     if let Some(mut durable_position) = durable_position
         && script.durable_position.is_none_or(|before| !before.covers(durable_position))
     {
-        let copied = script.durable_position.map_or(0, |before| before.copied);
-        durable_position.copied = durable_position.copied.max(copied);
+        let replicated = script.durable_position.map_or(0, |before| before.replicated);
+        durable_position.replicated = durable_position.replicated.max(replicated);
         script.durable_position = Some(durable_position);
     }
     Some(bytes)
@@ -782,10 +826,10 @@ fn error_reply(line: &str) -> Option<Vec<u8>> {
 }
 
 /// Whether the script's user may call a command (`redis.acl_check_cmd`).
-fn may_call(session: &Session, args: Args<'_>, indexes: &Catalog) -> Option<Vec<u8>> {
-    let Found::Row(row) = table::find(args) else {
+fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> Option<Vec<u8>> {
+    let FoundCommand::Command(row) = table::find(args) else {
         return error_reply("ERR Invalid command passed to redis.acl_check_cmd()");
     };
-    let may = session.user.check(row, args, session.db, indexes).is_ok();
-    Some(if may { b":1\r\n" } else { b":0\r\n" }.to_vec())
+    let is_allowed = session.user.check(row, args, session.db, indexes).is_ok();
+    Some(if is_allowed { b":1\r\n" } else { b":0\r\n" }.to_vec())
 }

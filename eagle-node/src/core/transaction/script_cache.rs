@@ -16,11 +16,13 @@ use crate::{
         key_analysis,
     },
     origin::{ConnId, monotonic_ns},
-    script::{Declared, Engine, Job, declared_by, library::Libraries, sha1_hex},
+    script::{
+        ScriptEngine, ScriptFlags, ScriptJob, library::LibrarySet, parse_shebang_flags, sha1_hex,
+    },
 };
 
 /// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
-const EVALUATED_MAX: usize = 500;
+const EVAL_SCRIPTS_MAX: usize = 500;
 /// The maximum idle interpreters in the pool.
 const IDLE_MAX: usize = 32;
 /// An interpreter below the first size is always pooled. The second limits their total memory,
@@ -30,23 +32,23 @@ const IDLE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
 const SCRIPT_OVERHEAD: usize = 200;
 
 #[derive(Debug)]
-struct Known {
+struct CachedScript {
     source: Arc<[u8]>,
-    declared: Option<Declared>,
+    declared: Option<ScriptFlags>,
     /// It only uses the keys that it declares.
-    stays: bool,
+    is_key_safe: bool,
     /// Its LRU sequence number, if it only came from `EVAL`.
-    used: Option<u64>,
+    last_used: Option<u64>,
 }
 
 /// A core's cached scripts, keyed by SHA-1.
 #[derive(Debug)]
-pub(crate) struct Scripts {
+pub(crate) struct ScriptCache {
     /// The nanosecond clock that makes scripts yield.
     clock: fn() -> u64,
-    known: AHashMap<String, Known>,
+    cached: AHashMap<String, CachedScript>,
     /// The `EVAL` scripts, in LRU order.
-    evaluated: BTreeMap<u64, String>,
+    eval_lru: BTreeMap<u64, String>,
     uses: u64,
     source_bytes: usize,
     /// The memory of the `SCRIPT LOAD` scripts.
@@ -55,16 +57,16 @@ pub(crate) struct Scripts {
     pub(crate) bytes_max: usize,
     /// The number of scripts evicted from the cache.
     pub(crate) evicted: u64,
-    pub(crate) libraries: Arc<Libraries>,
+    pub(crate) libraries: Arc<LibrarySet>,
     /// The libraries whose functions only use the keys that they declare.
-    that_stay: AHashSet<String>,
-    idle: Vec<Engine>,
+    key_safe_libraries: AHashSet<String>,
+    idle: Vec<ScriptEngine>,
     /// How many interpreters are running a script.
     engines_in_use: usize,
     /// The clients whose scripts are running.
     pub(crate) running: Vec<ConnId>,
     /// The clients whose scripts have yielded, and resume at the end of the next turn.
-    pub(crate) paused: Vec<ConnId>,
+    pub(crate) yielded: Vec<ConnId>,
 }
 
 /// The result of `SCRIPT KILL` or `FUNCTION KILL` for a busy script, ordered from best to worst.
@@ -73,23 +75,23 @@ pub enum KillResult {
     /// The script is stopped.
     Killed,
     /// It is a script and the client wants to kill functions, or vice versa.
-    Other {
+    WrongKind {
         /// It is a function.
         is_function: bool,
     },
     /// It has written, so it cannot be killed.
-    Wrote,
+    Unkillable,
 }
 
 impl KillResult {
     /// The error line, unless it was killed.
     #[must_use]
-    pub fn line(self) -> Option<&'static str> {
+    pub fn error_line(self) -> Option<&'static str> {
         match self {
             Self::Killed => None,
-            Self::Other { is_function: false } => Some(BUSY_SCRIPT),
-            Self::Other { is_function: true } => Some(BUSY_FUNCTION),
-            Self::Wrote => Some(
+            Self::WrongKind { is_function: false } => Some(BUSY_SCRIPT),
+            Self::WrongKind { is_function: true } => Some(BUSY_FUNCTION),
+            Self::Unkillable => Some(
                 "UNKILLABLE Sorry the script already executed write commands against the dataset. \
                  You can either wait the script termination or kill the server in a hard way using \
                  the SHUTDOWN NOSAVE command.",
@@ -115,7 +117,7 @@ pub struct RunningScript {
 
 /// The script stats for `INFO`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ScriptFigures {
+pub struct ScriptStats {
     /// The number of cached scripts.
     pub scripts: u64,
     /// The size of their sources, in bytes.
@@ -132,7 +134,7 @@ pub struct ScriptFigures {
     pub library_bytes: u64,
 }
 
-impl ScriptFigures {
+impl ScriptStats {
     /// Adds another core's stats. All cores cache the same scripts and libraries, and share the
     /// library sources.
     pub(crate) fn add(&mut self, other: &Self) {
@@ -143,137 +145,140 @@ impl ScriptFigures {
     }
 }
 
-impl Default for Scripts {
+impl Default for ScriptCache {
     fn default() -> Self {
         Self::new(monotonic_ns)
     }
 }
 
-impl Scripts {
+impl ScriptCache {
     /// An empty cache. Scripts yield according to this clock.
     pub(crate) fn new(clock: fn() -> u64) -> Self {
         Self {
             clock,
-            known: AHashMap::new(),
-            evaluated: BTreeMap::new(),
+            cached: AHashMap::new(),
+            eval_lru: BTreeMap::new(),
             uses: 0,
             source_bytes: 0,
             loaded_bytes: 0,
             bytes_max: usize::MAX,
             evicted: 0,
             libraries: Arc::default(),
-            that_stay: AHashSet::new(),
+            key_safe_libraries: AHashSet::new(),
             idle: Vec::new(),
             engines_in_use: 0,
             running: Vec::new(),
-            paused: Vec::new(),
+            yielded: Vec::new(),
         }
     }
 
     /// Whether a script is cached.
-    pub(crate) fn knows(&self, name: &str) -> bool {
-        self.known.contains_key(name)
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.cached.contains_key(name)
     }
 
     /// The source of a cached script.
     pub(crate) fn source(&self, name: &str) -> Option<&[u8]> {
-        self.known.get(name).map(|known| &*known.source)
+        self.cached.get(name).map(|cached| &*cached.source)
     }
 
     /// Whether there is capacity for `SCRIPT LOAD` to cache this script.
     pub(crate) fn can_load(&self, source: &[u8]) -> bool {
         self.loaded_bytes + source.len() + SCRIPT_OVERHEAD <= self.bytes_max
-            || self.known.get(&sha1_hex(source)).is_some_and(|known| known.used.is_none())
+            || self.cached.get(&sha1_hex(source)).is_some_and(|cached| cached.last_used.is_none())
     }
 
-    /// Caches a script. If it `is_kept`, it stays until `SCRIPT FLUSH`.
-    pub(crate) fn learn(&mut self, source: &[u8], is_kept: bool) {
+    /// Caches a script. If it `is_pinned`, it stays until `SCRIPT FLUSH`.
+    pub(crate) fn insert(&mut self, source: &[u8], is_pinned: bool) {
         let name = sha1_hex(source);
-        if !self.known.contains_key(&name) {
-            let declared = declared_by(source).unwrap_or_default();
-            let stays = key_analysis::stays_within(source, "KEYS");
-            let known = Known { source: source.into(), declared, stays, used: None };
-            self.known.insert(name.clone(), known);
+        if !self.cached.contains_key(&name) {
+            let declared = parse_shebang_flags(source).unwrap_or_default();
+            let is_key_safe = key_analysis::uses_only_declared_keys(source, "KEYS");
+            let cached =
+                CachedScript { source: source.into(), declared, is_key_safe, last_used: None };
+            self.cached.insert(name.clone(), cached);
             self.source_bytes += source.len();
-            if is_kept {
+            if is_pinned {
                 self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
             } else {
-                self.evaluated.insert(self.uses, name.clone());
-                self.known.get_mut(&name).expect("just inserted").used = Some(self.uses);
+                self.eval_lru.insert(self.uses, name.clone());
+                self.cached.get_mut(&name).expect("just inserted").last_used = Some(self.uses);
                 self.uses += 1;
             }
-        } else if is_kept
-            && let Some(used) = self.known.get_mut(&name).and_then(|known| known.used.take())
+        } else if is_pinned
+            && let Some(last_used) =
+                self.cached.get_mut(&name).and_then(|cached| cached.last_used.take())
         {
-            self.evaluated.remove(&used);
+            self.eval_lru.remove(&last_used);
             self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
         }
-        while self.has_too_many_evaluated()
-            && let Some((_, oldest)) = self.evaluated.pop_first()
+        while self.has_too_many_eval_scripts()
+            && let Some((_, oldest)) = self.eval_lru.pop_first()
         {
-            let forgotten = self.known.remove(&oldest);
-            self.source_bytes -= forgotten.map_or(0, |known| known.source.len());
+            let removed = self.cached.remove(&oldest);
+            self.source_bytes -= removed.map_or(0, |cached| cached.source.len());
             self.evicted += 1;
         }
     }
 
     /// Whether the oldest `EVAL` script must be evicted. The newest stays, because it is about to
     /// run.
-    fn has_too_many_evaluated(&self) -> bool {
-        let bytes = self.source_bytes + self.known.len() * SCRIPT_OVERHEAD;
-        self.evaluated.len() > if bytes > self.bytes_max { 1 } else { EVALUATED_MAX }
+    fn has_too_many_eval_scripts(&self) -> bool {
+        let bytes = self.source_bytes + self.cached.len() * SCRIPT_OVERHEAD;
+        self.eval_lru.len() > if bytes > self.bytes_max { 1 } else { EVAL_SCRIPTS_MAX }
     }
 
     /// Returns a script's declared flags and source, and marks it as recently used.
-    pub(crate) fn use_script(&mut self, name: &str) -> Option<(Option<Declared>, Arc<[u8]>)> {
-        let known = self.known.get_mut(name)?;
-        if let Some(used) = &mut known.used {
-            let entry = self.evaluated.remove(used).expect("listed by its last use");
-            *used = self.uses;
-            self.evaluated.insert(self.uses, entry);
+    pub(crate) fn use_script(&mut self, name: &str) -> Option<(Option<ScriptFlags>, Arc<[u8]>)> {
+        let cached = self.cached.get_mut(name)?;
+        if let Some(last_used) = &mut cached.last_used {
+            let entry = self.eval_lru.remove(last_used).expect("listed by its last use");
+            *last_used = self.uses;
+            self.eval_lru.insert(self.uses, entry);
             self.uses += 1;
         }
-        Some((known.declared, known.source.clone()))
+        Some((cached.declared, cached.source.clone()))
     }
 
     /// Removes all scripts. Running ones continue.
     pub(crate) fn clear(&mut self) {
-        self.known.clear();
-        self.evaluated.clear();
+        self.cached.clear();
+        self.eval_lru.clear();
         (self.source_bytes, self.loaded_bytes) = (0, 0);
         self.idle.clear();
     }
 
     /// Installs the current libraries.
-    pub(crate) fn follow(&mut self, libraries: Arc<Libraries>) {
-        let stays =
-            libraries.iter().filter(|library| key_analysis::library_stays_within(&library.source));
-        self.that_stay = stays.map(|library| library.name.clone()).collect();
+    pub(crate) fn set_libraries(&mut self, libraries: Arc<LibrarySet>) {
+        let is_key_safe = libraries
+            .iter()
+            .filter(|library| key_analysis::library_uses_only_declared_keys(&library.source));
+        self.key_safe_libraries = is_key_safe.map(|library| library.name.clone()).collect();
         self.libraries = libraries;
         self.idle.clear();
     }
 
     /// Compiles a script, and returns the compile error, if any.
-    pub(crate) fn check(&mut self, source: &[u8]) -> Result<(), String> {
-        declared_by(source)?;
-        let engine = self.engine();
+    pub(crate) fn check_syntax(&mut self, source: &[u8]) -> Result<(), String> {
+        parse_shebang_flags(source)?;
+        let engine = self.acquire_engine();
         let checked = engine.compile(source).map(drop);
-        self.give_back(engine);
+        self.release_engine(engine);
         checked.map_err(|error| format!("Error compiling script (new function): {error}"))
     }
 
     /// Takes an idle interpreter from the pool, or creates one.
-    pub(crate) fn engine(&mut self) -> Engine {
+    pub(crate) fn acquire_engine(&mut self) -> ScriptEngine {
         self.engines_in_use += 1;
-        self.idle.pop().unwrap_or_else(|| Engine::new(self.clock))
+        self.idle.pop().unwrap_or_else(|| ScriptEngine::new(self.clock))
     }
 
     /// Returns an interpreter to the pool after its script has finished.
-    pub(crate) fn give_back(&mut self, engine: Engine) {
+    pub(crate) fn release_engine(&mut self, engine: ScriptEngine) {
         self.engines_in_use -= 1;
         let fits = engine.memory() < IDLE_BYTES.start
             || self.idle.is_empty()
-            || self.idle.iter().chain([&engine]).map(Engine::memory).sum::<usize>()
+            || self.idle.iter().chain([&engine]).map(ScriptEngine::memory).sum::<usize>()
                 < IDLE_BYTES.end.min(self.bytes_max);
         if self.idle.len() < IDLE_MAX && !engine.is_large() && fits {
             self.idle.push(engine);
@@ -281,36 +286,40 @@ impl Scripts {
     }
 
     /// Whether a script or function only uses the keys that it declares.
-    pub(crate) fn stays(&self, job: &Job) -> bool {
+    pub(crate) fn uses_only_declared_keys(&self, job: &ScriptJob) -> bool {
         match job {
-            Job::Script { name, .. } => self.known.get(name).is_some_and(|known| known.stays),
-            Job::Function { library, .. } => self.that_stay.contains(&library.name),
+            ScriptJob::Script { name, .. } => {
+                self.cached.get(name).is_some_and(|cached| cached.is_key_safe)
+            }
+            ScriptJob::Function { library, .. } => self.key_safe_libraries.contains(&library.name),
         }
     }
 
     /// Records that a script or function has used an undeclared key, contrary to the static
     /// analysis.
-    pub(crate) fn has_strayed(&mut self, job: &Job) {
+    pub(crate) fn mark_key_unsafe(&mut self, job: &ScriptJob) {
         match job {
-            Job::Script { name, .. } => {
-                if let Some(known) = self.known.get_mut(name) {
-                    known.stays = false;
+            ScriptJob::Script { name, .. } => {
+                if let Some(cached) = self.cached.get_mut(name) {
+                    cached.is_key_safe = false;
                 }
             }
-            Job::Function { library, .. } => drop(self.that_stay.remove(&library.name)),
+            ScriptJob::Function { library, .. } => {
+                self.key_safe_libraries.remove(&library.name);
+            }
         }
     }
 
     /// The current stats.
-    pub(crate) fn figures(&self) -> ScriptFigures {
-        let idle: usize = self.idle.iter().map(Engine::memory).sum();
+    pub(crate) fn stats(&self) -> ScriptStats {
+        let idle: usize = self.idle.iter().map(ScriptEngine::memory).sum();
         let mean = idle / self.idle.len().max(1);
-        ScriptFigures {
-            scripts: self.known.len() as u64,
+        ScriptStats {
+            scripts: self.cached.len() as u64,
             source_bytes: self.source_bytes as u64,
             engine_bytes: (idle + mean * self.engines_in_use) as u64,
             evicted: self.evicted,
-            functions: self.libraries.iter().map(|library| library.members.len() as u64).sum(),
+            functions: self.libraries.iter().map(|library| library.functions.len() as u64).sum(),
             libraries: self.libraries.iter().len() as u64,
             library_bytes: self.libraries.iter().map(|library| library.source.len() as u64).sum(),
         }

@@ -8,57 +8,57 @@
 //! Based on `scriptPrepareForRun` and `scriptCall` of Redis 7.2.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{Flags, Spec};
+use eagle_shard::spec::{CommandFlags, CommandSpec};
 
 use super::script::ScriptSource;
 use crate::{
     core::{Core, connection::Session, dispatch::checks::NO_REPLICAS},
-    script::{Declared, declared_by},
+    script::{ScriptFlags, parse_shebang_flags},
 };
 
 /// The command flags that correspond to a script's declared flags.
-fn command_flags(declared: Declared) -> Flags {
-    let mut flags = Flags::empty();
-    flags.set(Flags::WRITE, !declared.never_writes());
-    flags.set(Flags::STALE, declared.allows_stale());
+fn command_flags(declared: ScriptFlags) -> CommandFlags {
+    let mut flags = CommandFlags::empty();
+    flags.set(CommandFlags::WRITE, !declared.never_writes());
+    flags.set(CommandFlags::STALE, declared.allows_stale());
     flags
 }
 
 impl Core {
     /// Whether a script that this session starts now has too few replicas to write.
     pub(super) fn script_lacks_replicas(&self, session: &Session) -> bool {
-        !session.is_of_node()
+        !session.is_internal()
             && session.transaction_lacks_replicas().unwrap_or_else(|| self.lacks_replicas())
     }
 
     /// The error if a script with these declared flags, or none, may not start.
-    pub(super) fn why_script_is_refused(
+    pub(super) fn script_start_error(
         &self,
         session: &Session,
-        declared: Option<Declared>,
+        declared: Option<ScriptFlags>,
     ) -> Option<&'static str> {
-        let flags = declared.map_or(Flags::empty(), command_flags);
-        if session.is_of_node() || session.runs_as_of_primary() {
-            let writes = flags.contains(Flags::WRITE);
+        let flags = declared.map_or(CommandFlags::empty(), command_flags);
+        if session.is_internal() || session.started_on_primary() {
+            let writes = flags.contains(CommandFlags::WRITE);
             return (writes && self.script_lacks_replicas(session)).then_some(NO_REPLICAS);
         }
-        self.why_not_with(flags)
+        self.server_state_error_for(flags)
     }
 
     /// The error if this session's script may not call a command.
-    pub(super) fn why_call_is_refused(
+    pub(super) fn script_call_error(
         &self,
         session: &Session,
-        spec: &Spec,
+        spec: &CommandSpec,
     ) -> Option<&'static str> {
         let script = session.script.as_ref()?;
         if spec.writes() && script.lacks_replicas && !script.is_read_only() {
             return Some(NO_REPLICAS);
         }
         let is_stale = self.refuses_stale_data()
-            && !spec.flags.contains(Flags::STALE)
-            && !session.is_of_node()
-            && !session.runs_as_of_primary();
+            && !spec.flags.contains(CommandFlags::STALE)
+            && !session.is_internal()
+            && !session.started_on_primary();
         is_stale.then_some("ERR Can not execute the command on a stale replica")
     }
 
@@ -75,17 +75,17 @@ impl Core {
     ) -> Result<(), &'static str> {
         let scripts = &self.ongoing.scripts;
         let declared = match source {
-            ScriptSource::Text => declared_by(&args[1]).ok().flatten(),
-            ScriptSource::Name => {
+            ScriptSource::Text => parse_shebang_flags(&args[1]).ok().flatten(),
+            ScriptSource::Sha1 => {
                 let text = scripts.source(&String::from_utf8_lossy(&args[1]).to_lowercase());
-                text.and_then(|text| declared_by(text).ok().flatten())
+                text.and_then(|text| parse_shebang_flags(text).ok().flatten())
             }
             ScriptSource::Function => {
                 scripts.libraries.find(&args[1]).map(|(_, function)| function.declared)
             }
         };
         let Some(declared) = declared else { return Ok(()) };
-        self.why_script_is_refused(session, Some(declared)).map_or(Ok(()), Err)?;
+        self.script_start_error(session, Some(declared)).map_or(Ok(()), Err)?;
         if !declared.never_writes() {
             session.queue_declared_write();
         }

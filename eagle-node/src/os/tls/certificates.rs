@@ -33,9 +33,9 @@ const CA_DIR: &str = "tls-ca-cert-dir";
 const PROTOCOLS: &str = "tls-protocols";
 
 /// The index of `no` among the values of `tls-auth-clients`.
-const NO: u8 = 0;
+const AUTH_CLIENTS_NO: u8 = 0;
 /// The index of `optional`.
-const OPTIONAL: u8 = 2;
+const AUTH_CLIENTS_OPTIONAL: u8 = 2;
 
 /// A TLS configuration error.
 #[derive(Debug)]
@@ -43,26 +43,26 @@ pub struct TlsError {
     /// The directive to correct.
     pub directive: &'static str,
     /// The problem and its remedy.
-    pub sentence: String,
+    pub message: String,
 }
 
 impl fmt::Display for TlsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.directive, self.sentence)
+        write!(f, "{}: {}", self.directive, self.message)
     }
 }
 
 /// An error about a directive.
-fn wrong(directive: &'static str, sentence: impl Into<String>) -> TlsError {
-    TlsError { directive, sentence: sentence.into() }
+fn tls_error(directive: &'static str, message: impl Into<String>) -> TlsError {
+    TlsError { directive, message: message.into() }
 }
 
 /// The server configuration for `tls-port`, or `None` without such a port.
 ///
 /// # Errors
 /// A directive is missing, or its file is unusable.
-pub(crate) fn read(config: &Config) -> Result<Option<Arc<ServerConfig>>, TlsError> {
-    if config.tls.port == 0 { Ok(None) } else { accepting(&config.tls, "tls-port").map(Some) }
+pub(crate) fn tls_port_config(config: &Config) -> Result<Option<Arc<ServerConfig>>, TlsError> {
+    if config.tls.port == 0 { Ok(None) } else { server_config(&config.tls, "tls-port").map(Some) }
 }
 
 /// The directive that enables TLS between cluster nodes and for `MIGRATE`.
@@ -73,43 +73,43 @@ pub(crate) const REPLICATION: &str = "tls-replication";
 /// The server and client configurations for connections between cluster nodes.
 ///
 /// # Errors
-/// As with [`read`].
-pub(crate) fn for_nodes(
+/// As with [`tls_port_config`].
+pub(crate) fn cluster_configs(
     tls: &TlsSettings,
 ) -> Result<(Arc<ServerConfig>, Arc<ClientConfig>), TlsError> {
-    Ok((accepting(tls, CLUSTER)?, opening(tls, CLUSTER)?))
+    Ok((server_config(tls, CLUSTER)?, client_config(tls, CLUSTER)?))
 }
 
 /// Validates the client configuration, if TLS to other servers is enabled.
 ///
 /// # Errors
-/// As with [`read`].
-pub(crate) fn check_out(config: &Config) -> Result<(), TlsError> {
-    for (is_wanted, wants) in
-        [(config.cluster.speaks_tls, CLUSTER), (config.replica.speaks_tls, REPLICATION)]
+/// As with [`tls_port_config`].
+pub(crate) fn validate_outgoing(config: &Config) -> Result<(), TlsError> {
+    for (is_wanted, enabled_by) in
+        [(config.cluster.uses_tls, CLUSTER), (config.replica.uses_tls, REPLICATION)]
     {
         if is_wanted {
-            opening(&config.tls, wants)?;
+            client_config(&config.tls, enabled_by)?;
         }
     }
     Ok(())
 }
 
-/// The client configuration for connections to other servers. `wants` is the directive that enables
-/// TLS.
+/// The client configuration for connections to other servers. `enabled_by` is the directive that
+/// enables TLS.
 ///
 /// # Errors
-/// As with [`read`].
-pub(crate) fn opening(
+/// As with [`tls_port_config`].
+pub(crate) fn client_config(
     tls: &TlsSettings,
-    wants: &'static str,
+    enabled_by: &'static str,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    need_certificate(tls, wants)?;
-    let (files, roots, known) = roots(tls)?;
+    require_certificate(tls, enabled_by)?;
+    let (files, roots, trusted) = roots(tls)?;
     if files.is_empty() {
-        let sentence = "Servers check each other's certificates: set tls-ca-cert-file or \
+        let message = "Servers check each other's certificates: set tls-ca-cert-file or \
                         tls-ca-cert-dir as well.";
-        return Err(wrong(wants, sentence));
+        return Err(tls_error(enabled_by, message));
     }
     let [cert, key] = if tls.client_cert_file.is_empty() {
         [(CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file)]
@@ -118,27 +118,28 @@ pub(crate) fn opening(
     };
     let provider = Arc::new(ring::default_provider());
     let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
-    let inner = inner.map_err(|error| wrong(files[0].0, format!("It cannot be used: {error}.")))?;
-    let opens = ClientConfig::builder_with_provider(provider)
+    let inner =
+        inner.map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
+    let built = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
-        .map_err(|error| wrong(PROTOCOLS, format!("It cannot be used: {error}.")))?
+        .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyName { inner, known }))
+        .with_custom_certificate_verifier(Arc::new(AnyHostVerifier { inner, trusted }))
         .with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
-    Ok(Arc::new(opens.map_err(|error| unusable(cert, key, &error))?))
+    Ok(Arc::new(built.map_err(|error| key_pair_error(cert, key, &error))?))
 }
 
 /// The CA certificates. A peer that presents one of them directly is trusted too: a certificate
 /// from `openssl req -x509` is its own CA, and webpki accepts no CA certificate as a peer's.
 #[derive(Debug)]
-struct Known(Vec<CertificateDer<'static>>);
+struct TrustedCerts(Vec<CertificateDer<'static>>);
 
-impl Known {
+impl TrustedCerts {
     /// Whether a certificate that was rejected for this reason is trusted anyway.
-    fn has(&self, certificate: &CertificateDer<'_>, why: &rustls::Error) -> bool {
+    fn trusts(&self, certificate: &CertificateDer<'_>, error: &rustls::Error) -> bool {
         // An expired certificate is rejected for that before anything else.
         let is_about_its_issuer = matches!(
-            why,
+            error,
             rustls::Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::Other(_)
             )
@@ -150,12 +151,12 @@ impl Known {
 /// Accepts a certificate that is trusted or signed by a trusted CA, for any host name. Servers
 /// change their addresses, and Redis does the same.
 #[derive(Debug)]
-struct AnyName {
+struct AnyHostVerifier {
     inner: Arc<WebPkiServerVerifier>,
-    known: Known,
+    trusted: TrustedCerts,
 }
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for AnyHostVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -169,7 +170,9 @@ impl ServerCertVerifier for AnyName {
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
-            Err(why) if self.known.has(certificate, &why) => Ok(ServerCertVerified::assertion()),
+            Err(error) if self.trusted.trusts(certificate, &error) => {
+                Ok(ServerCertVerified::assertion())
+            }
             result => result,
         }
     }
@@ -199,12 +202,12 @@ impl ServerCertVerifier for AnyName {
 
 /// Accepts a client certificate that is trusted or signed by a trusted CA.
 #[derive(Debug)]
-struct AnyClient {
+struct TrustedClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
-    known: Known,
+    trusted: TrustedCerts,
 }
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for TrustedClientVerifier {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }
@@ -224,7 +227,9 @@ impl ClientCertVerifier for AnyClient {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         match self.inner.verify_client_cert(certificate, chain, now) {
-            Err(why) if self.known.has(certificate, &why) => Ok(ClientCertVerified::assertion()),
+            Err(error) if self.trusted.trusts(certificate, &error) => {
+                Ok(ClientCertVerified::assertion())
+            }
             result => result,
         }
     }
@@ -252,9 +257,12 @@ impl ClientCertVerifier for AnyClient {
     }
 }
 
-/// The server configuration. `wants` is the directive that enables TLS.
-fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>, TlsError> {
-    need_certificate(tls, wants)?;
+/// The server configuration. `enabled_by` is the directive that enables TLS.
+fn server_config(
+    tls: &TlsSettings,
+    enabled_by: &'static str,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    require_certificate(tls, enabled_by)?;
     let (cert_file, key_file) = ((CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file));
     let (chain, key) =
         (certificates(cert_file.0, cert_file.1)?, private_key(key_file.0, key_file.1)?);
@@ -262,34 +270,34 @@ fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>
     let verifier = verifier(tls, &provider)?;
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&tls.protocols)?)
-        .map_err(|error| wrong(PROTOCOLS, format!("It cannot be used: {error}.")))?;
+        .map_err(|error| tls_error(PROTOCOLS, format!("It cannot be used: {error}.")))?;
     let builder = match verifier {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    let made = builder.with_single_cert(chain, key);
-    let mut made = made.map_err(|error| unusable(cert_file, key_file, &error))?;
-    made.ignore_client_order = tls.prefers_server_ciphers;
+    let built = builder.with_single_cert(chain, key);
+    let mut built = built.map_err(|error| key_pair_error(cert_file, key_file, &error))?;
+    built.ignore_client_order = tls.prefers_server_ciphers;
     // Sessions are resumed with tickets, which need no cache shared between cores.
-    made.session_storage = Arc::new(NoServerSessionStorage {});
+    built.session_storage = Arc::new(NoServerSessionStorage {});
     if tls.session_caching {
-        made.ticketer = ring::Ticketer::new().map_err(|error| {
-            wrong("tls-session-caching", format!("No key can be made for tickets: {error}."))
+        built.ticketer = ring::Ticketer::new().map_err(|error| {
+            tls_error("tls-session-caching", format!("No key can be made for tickets: {error}."))
         })?;
     } else {
-        made.send_tls13_tickets = 0;
+        built.send_tls13_tickets = 0;
     }
-    Ok(Arc::new(made))
+    Ok(Arc::new(built))
 }
 
 /// Checks that this node has a certificate, which all TLS needs.
-fn need_certificate(tls: &TlsSettings, wants: &'static str) -> Result<(), TlsError> {
+fn require_certificate(tls: &TlsSettings, enabled_by: &'static str) -> Result<(), TlsError> {
     for (path, name) in [(&tls.cert_file, CERT_FILE), (&tls.key_file, KEY_FILE)] {
         if path.is_empty() {
-            let off = if wants == "tls-port" { "0" } else { "no" };
-            return Err(wrong(
-                wants,
-                format!("It needs {name} as well: name the file, or set {wants} to {off}."),
+            let off = if enabled_by == "tls-port" { "0" } else { "no" };
+            return Err(tls_error(
+                enabled_by,
+                format!("It needs {name} as well: name the file, or set {enabled_by} to {off}."),
             ));
         }
     }
@@ -297,16 +305,16 @@ fn need_certificate(tls: &TlsSettings, wants: &'static str) -> Result<(), TlsErr
 }
 
 /// A directive and its file.
-type Named<'a> = (&'static str, &'a String);
+type DirectiveFile<'a> = (&'static str, &'a String);
 
 /// The error for an unusable certificate and key, with a remedy.
-fn unusable(
-    (cert_file, certificate): Named<'_>,
-    (key_file, key): Named<'_>,
+fn key_pair_error(
+    (cert_file, certificate): DirectiveFile<'_>,
+    (key_file, key): DirectiveFile<'_>,
     error: &rustls::Error,
 ) -> TlsError {
     match error {
-        rustls::Error::InconsistentKeys(_) => wrong(
+        rustls::Error::InconsistentKeys(_) => tls_error(
             key_file,
             format!(
                 "The key of '{key}' is not that of the certificate of '{certificate}': name the \
@@ -314,7 +322,7 @@ fn unusable(
             ),
         ),
         // rustls has no dedicated error for an unsupported certificate version.
-        error if format!("{error:?}").contains("UnsupportedCertVersion") => wrong(
+        error if format!("{error:?}").contains("UnsupportedCertVersion") => tls_error(
             cert_file,
             format!(
                 "The certificate of '{certificate}' is not one of X.509 version 3: make it anew \
@@ -322,7 +330,7 @@ fn unusable(
                  -extfile."
             ),
         ),
-        error => wrong(
+        error => tls_error(
             cert_file,
             format!(
                 "The certificate of '{certificate}' and the key of '{key}' cannot be used: {error}."
@@ -331,19 +339,19 @@ fn unusable(
     }
 }
 
-fn versions(words: &str) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
-    if words.trim().is_empty() {
+fn versions(protocols: &str) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
+    if protocols.trim().is_empty() {
         return Ok(vec![&TLS12, &TLS13]);
     }
-    let version = |word: &str| match word {
-        word if word.eq_ignore_ascii_case("TLSv1.2") => Ok(&TLS12),
-        word if word.eq_ignore_ascii_case("TLSv1.3") => Ok(&TLS13),
-        word => Err(wrong(
+    let version = |name: &str| match name {
+        name if name.eq_ignore_ascii_case("TLSv1.2") => Ok(&TLS12),
+        name if name.eq_ignore_ascii_case("TLSv1.3") => Ok(&TLS13),
+        name => Err(tls_error(
             PROTOCOLS,
-            format!("There are TLSv1.2 and TLSv1.3, and not '{word}': name one of them, or both."),
+            format!("There are TLSv1.2 and TLSv1.3, and not '{name}': name one of them, or both."),
         )),
     };
-    words.split_whitespace().map(version).collect()
+    protocols.split_whitespace().map(version).collect()
 }
 
 /// The verifier for client certificates, if clients are asked for one.
@@ -351,61 +359,65 @@ fn verifier(
     tls: &TlsSettings,
     provider: &Arc<rustls::crypto::CryptoProvider>,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-    if tls.auth_clients == NO {
+    if tls.auth_clients == AUTH_CLIENTS_NO {
         return Ok(None);
     }
-    let (files, roots, known) = roots(tls)?;
+    let (files, roots, trusted) = roots(tls)?;
     if files.is_empty() {
-        return Err(wrong(
+        return Err(tls_error(
             "tls-auth-clients",
             "Clients are to show certificates, and nobody is named who vouches for them: set \
              tls-ca-cert-file or tls-ca-cert-dir, or 'tls-auth-clients no'.",
         ));
     }
     let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-    let builder =
-        if tls.auth_clients == OPTIONAL { builder.allow_unauthenticated() } else { builder };
+    let builder = if tls.auth_clients == AUTH_CLIENTS_OPTIONAL {
+        builder.allow_unauthenticated()
+    } else {
+        builder
+    };
     let inner = builder
         .build()
-        .map_err(|error| wrong(files[0].0, format!("It cannot be used: {error}.")))?;
-    Ok(Some(Arc::new(AnyClient { inner, known })))
+        .map_err(|error| tls_error(files[0].0, format!("It cannot be used: {error}.")))?;
+    Ok(Some(Arc::new(TrustedClientVerifier { inner, trusted })))
 }
 
 /// Files, each with the directive that names it.
-type Files = Vec<(&'static str, String)>;
+type DirectiveFiles = Vec<(&'static str, String)>;
 
 /// Loads the CAs. Returns their files, the root store and their certificates.
-fn roots(tls: &TlsSettings) -> Result<(Files, RootCertStore, Known), TlsError> {
-    let mut files = Files::new();
+fn roots(tls: &TlsSettings) -> Result<(DirectiveFiles, RootCertStore, TrustedCerts), TlsError> {
+    let mut files = DirectiveFiles::new();
     if !tls.ca_cert_file.is_empty() {
         files.push((CA_FILE, tls.ca_cert_file.clone()));
     }
     if !tls.ca_cert_dir.is_empty() {
-        files.extend(files_of(&tls.ca_cert_dir)?.into_iter().map(|file| (CA_DIR, file)));
+        files
+            .extend(certificate_files_in(&tls.ca_cert_dir)?.into_iter().map(|file| (CA_DIR, file)));
     }
-    let (mut roots, mut known) = (RootCertStore::empty(), Vec::new());
+    let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
     for (directive, file) in &files {
         for certificate in certificates(directive, file)? {
-            known.push(certificate.clone());
+            trusted.push(certificate.clone());
             roots.add(certificate).map_err(|error| {
-                wrong(directive, format!("A certificate of '{file}' is no authority: {error}."))
+                tls_error(directive, format!("A certificate of '{file}' is no authority: {error}."))
             })?;
         }
     }
-    Ok((files, roots, Known(known)))
+    Ok((files, roots, TrustedCerts(trusted)))
 }
 
 /// The certificate files in a directory, by their extensions.
-fn files_of(folder: &str) -> Result<Vec<String>, TlsError> {
-    let unreadable = |error| unreadable(CA_DIR, folder, &error);
+fn certificate_files_in(directory: &str) -> Result<Vec<String>, TlsError> {
+    let unreadable = |error| unreadable(CA_DIR, directory, &error);
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).map_err(unreadable)? {
+    for entry in fs::read_dir(directory).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         let extension = path.extension().unwrap_or_default();
         // `openssl rehash` adds name hashes with a numeric extension next to the files.
         let is_hash = extension.to_str().is_some_and(|text| text.parse::<u8>().is_ok());
         if is_hash
-            || ["pem", "crt", "cer"].iter().any(|known| extension.eq_ignore_ascii_case(known))
+            || ["pem", "crt", "cer"].iter().any(|suffix| extension.eq_ignore_ascii_case(suffix))
         {
             files.push(path.to_string_lossy().into_owned());
         }
@@ -421,13 +433,14 @@ fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(wrong(
+        Ok(_) => Err(tls_error(
             directive,
             format!("There is no certificate in '{path}': name a file in PEM form that has one."),
         )),
-        Err(error) => {
-            Err(wrong(directive, format!("The certificate of '{path}' cannot be read: {error}.")))
-        }
+        Err(error) => Err(tls_error(
+            directive,
+            format!("The certificate of '{path}' cannot be read: {error}."),
+        )),
     }
 }
 
@@ -437,7 +450,7 @@ fn private_key(directive: &'static str, path: &str) -> Result<PrivateKeyDer<'sta
         line.starts_with(b"Proc-Type: 4,ENCRYPTED") || line.ends_with(b"ENCRYPTED PRIVATE KEY-----")
     };
     if text.split(|byte| *byte == b'\n').any(|line| is_encrypted(line.trim_ascii())) {
-        return Err(wrong(
+        return Err(tls_error(
             directive,
             format!(
                 "The key of '{path}' has a passphrase, which is not supported: write it without \
@@ -445,8 +458,9 @@ fn private_key(directive: &'static str, path: &str) -> Result<PrivateKeyDer<'sta
             ),
         ));
     }
-    PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|error| wrong(directive, format!("There is no private key in '{path}': {error}.")))
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
+        tls_error(directive, format!("There is no private key in '{path}': {error}."))
+    })
 }
 
 fn text(directive: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
@@ -454,7 +468,7 @@ fn text(directive: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
 }
 
 fn unreadable(directive: &'static str, path: &str, error: &io::Error) -> TlsError {
-    wrong(
+    tls_error(
         directive,
         format!(
             "'{path}' cannot be read: {error}: name one that is there and that this user may read."

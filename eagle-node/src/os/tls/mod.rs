@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A handshake costs as much as thousands of requests, so its bytes wait in a queue from which each
-//! turn takes a few (`CoreLoop::shake_hands`). Invariants: none of the core's output is encrypted
-//! before the handshake is done, and output is reported as sent only when all of its ciphertext
-//! was.
+//! turn takes a few (`CoreLoop::advance_handshakes`). Invariants: none of the core's output is
+//! encrypted before the handshake is done, and output is reported as sent only when all of its
+//! ciphertext was.
 
 pub(crate) mod certificates;
 
@@ -18,29 +18,29 @@ use std::io::{self, Read, Write};
 use rustls::{ServerConfig, ServerConnection};
 
 /// Bytes of plaintext encrypted for one send.
-const SLICE: usize = 64 << 10;
+const ENCRYPT_BYTES_MAX: usize = 64 << 10;
 /// Maximum bytes queued during a handshake: more than any handshake needs.
-const WAITING_MAX: usize = 64 << 10;
+const QUEUED_BYTES_MAX: usize = 64 << 10;
 
 /// One connection's TLS session.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct TlsSession {
     connection: ServerConnection,
     /// Bytes received during the handshake.
-    waiting: Vec<u8>,
+    queued: Vec<u8>,
     /// It is in the handshake queue.
     pub(crate) is_queued: bool,
     /// The client has closed its side. That is reported after the queued bytes.
-    pub(crate) has_ended: bool,
+    pub(crate) has_eof: bool,
     /// Output taken from the core.
     plain: Vec<u8>,
     /// How much of it is encrypted.
     encrypted: usize,
     /// How much of it is in the current send.
-    flying: usize,
+    in_flight: usize,
 }
 
-impl Tls {
+impl TlsSession {
     /// Creates the session for a new connection.
     ///
     /// # Errors
@@ -49,20 +49,20 @@ impl Tls {
         let mut connection = ServerConnection::new(config)?;
         // It gets one slice at a time, and is drained at once.
         connection.set_buffer_limit(None);
-        let (waiting, plain) = (Vec::new(), Vec::new());
+        let (queued, plain) = (Vec::new(), Vec::new());
         Ok(Self {
             connection,
-            waiting,
+            queued,
             is_queued: false,
-            has_ended: false,
+            has_eof: false,
             plain,
             encrypted: 0,
-            flying: 0,
+            in_flight: 0,
         })
     }
 
     /// Whether its input must go through the handshake queue.
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn must_queue_input(&self) -> bool {
         self.is_queued || self.connection.is_handshaking()
     }
 
@@ -73,20 +73,20 @@ impl Tls {
 
     /// Queues received bytes. Returns false if they exceed any valid handshake.
     #[must_use]
-    pub(crate) fn wait(&mut self, bytes: &[u8]) -> bool {
-        self.waiting.extend_from_slice(bytes);
-        self.waiting.len() <= WAITING_MAX
+    pub(crate) fn queue_input(&mut self, bytes: &[u8]) -> bool {
+        self.queued.extend_from_slice(bytes);
+        self.queued.len() <= QUEUED_BYTES_MAX
     }
 
     /// Records the end of the stream. Returns true if it must be reported after the queued bytes.
-    pub(crate) fn ends_later(&mut self) -> bool {
-        self.has_ended = true;
+    pub(crate) fn defer_eof(&mut self) -> bool {
+        self.has_eof = true;
         self.is_queued
     }
 
     /// Takes the queued bytes.
-    pub(crate) fn take_waiting(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.waiting)
+    pub(crate) fn take_queued(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.queued)
     }
 
     /// Decrypts received bytes and appends them to `plain`. Returns true if the client has sent
@@ -95,16 +95,16 @@ impl Tls {
     /// # Errors
     /// The input is not valid TLS. [`Self::fill`] then produces the alert.
     pub(crate) fn decrypt(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
-        let mut has_ended = false;
-        while !bytes.is_empty() && !has_ended {
+        let mut has_eof = false;
+        while !bytes.is_empty() && !has_eof {
             self.connection.read_tls(&mut bytes)?;
             let state = self.connection.process_new_packets().map_err(io::Error::other)?;
             let from = plain.len();
             plain.resize(from + state.plaintext_bytes_to_read(), 0);
             self.connection.reader().read_exact(&mut plain[from..])?;
-            has_ended = state.peer_has_closed();
+            has_eof = state.peer_has_closed();
         }
-        Ok(has_ended)
+        Ok(has_eof)
     }
 
     /// Returns the rustls connection for use elsewhere. None of the core's output may be pending.
@@ -113,7 +113,7 @@ impl Tls {
     }
 
     /// Whether it accepts more of the core's output.
-    pub(crate) fn takes_output(&self) -> bool {
+    pub(crate) fn accepts_output(&self) -> bool {
         self.plain.is_empty() && !self.connection.is_handshaking()
     }
 
@@ -126,24 +126,24 @@ impl Tls {
     ///
     /// # Errors
     /// rustls has failed to encrypt.
-    pub(crate) fn fill(&mut self, flight: &mut Vec<u8>) -> io::Result<()> {
+    pub(crate) fn fill(&mut self, send_buffer: &mut Vec<u8>) -> io::Result<()> {
         if !self.connection.is_handshaking() && self.encrypted < self.plain.len() {
             let slice = &self.plain[self.encrypted..];
-            let slice = &slice[..slice.len().min(SLICE)];
+            let slice = &slice[..slice.len().min(ENCRYPT_BYTES_MAX)];
             self.connection.writer().write_all(slice)?;
-            self.flying = slice.len();
+            self.in_flight = slice.len();
             self.encrypted += slice.len();
         }
         while self.connection.wants_write() {
-            self.connection.write_tls(flight)?;
+            self.connection.write_tls(send_buffer)?;
         }
         Ok(())
     }
 
     /// Called when a send has completed. Returns how many bytes of the core's output it carried,
     /// and the buffer if they were the last.
-    pub(crate) fn flown(&mut self) -> (usize, Option<Vec<u8>>) {
-        let sent = std::mem::take(&mut self.flying);
+    pub(crate) fn on_sent(&mut self) -> (usize, Option<Vec<u8>>) {
+        let sent = std::mem::take(&mut self.in_flight);
         if sent == 0 || self.encrypted < self.plain.len() {
             return (sent, None);
         }
@@ -152,12 +152,12 @@ impl Tls {
     }
 
     /// Returns the close_notify record.
-    pub(crate) fn farewell(&mut self) -> Vec<u8> {
-        let mut words = Vec::new();
+    pub(crate) fn close_notify(&mut self) -> Vec<u8> {
+        let mut record = Vec::new();
         self.connection.send_close_notify();
         while self.connection.wants_write() {
-            self.connection.write_tls(&mut words).expect("a vector takes all");
+            self.connection.write_tls(&mut record).expect("a vector takes all");
         }
-        words
+        record
     }
 }

@@ -15,28 +15,28 @@
 use std::collections::VecDeque;
 
 /// The size of a block.
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// The tail of the replication stream.
 #[derive(Debug, Default)]
 pub struct Backlog {
     blocks: VecDeque<Vec<u8>>,
     /// The offset of the first block.
-    begin: u64,
+    start: u64,
     end: u64,
 }
 
 impl Backlog {
     /// An empty backlog that starts at this offset.
     #[must_use]
-    pub fn at(begin: u64) -> Self {
-        Self { blocks: VecDeque::new(), begin, end: begin }
+    pub fn starting_at(start: u64) -> Self {
+        Self { blocks: VecDeque::new(), start, end: start }
     }
 
     /// The offset of the first stored byte.
     #[must_use]
-    pub fn begin(&self) -> u64 {
-        self.begin
+    pub fn start(&self) -> u64 {
+        self.start
     }
 
     /// The offset after the last byte.
@@ -49,33 +49,36 @@ impl Backlog {
     pub fn append(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;
         while !bytes.is_empty() {
-            if self.blocks.back().is_none_or(|block| block.len() == BLOCK) {
-                self.blocks.push_back(Vec::with_capacity(BLOCK));
+            if self.blocks.back().is_none_or(|block| block.len() == BLOCK_BYTES) {
+                self.blocks.push_back(Vec::with_capacity(BLOCK_BYTES));
             }
             let Some(block) = self.blocks.back_mut() else { return };
-            let (now, later) = bytes.split_at(bytes.len().min(BLOCK - block.len()));
-            block.extend_from_slice(now);
-            bytes = later;
+            let (head, tail) = bytes.split_at(bytes.len().min(BLOCK_BYTES - block.len()));
+            block.extend_from_slice(head);
+            bytes = tail;
         }
     }
 
     /// The contiguous bytes from an offset. Empty at the end.
     #[must_use]
-    pub fn from(&self, place: u64) -> &[u8] {
-        let Some(at) = place.checked_sub(self.begin) else { return &[] };
+    pub fn bytes_from(&self, offset: u64) -> &[u8] {
+        let Some(at) = offset.checked_sub(self.start) else { return &[] };
         let at = usize::try_from(at).unwrap_or(usize::MAX);
-        self.blocks.get(at / BLOCK).and_then(|block| block.get(at % BLOCK..)).unwrap_or_default()
+        self.blocks
+            .get(at / BLOCK_BYTES)
+            .and_then(|block| block.get(at % BLOCK_BYTES..))
+            .unwrap_or_default()
     }
 
     /// Whether the stream can be read from this offset.
     #[must_use]
-    pub fn has(&self, place: u64) -> bool {
-        (self.begin..=self.end).contains(&place)
+    pub fn contains(&self, offset: u64) -> bool {
+        (self.start..=self.end).contains(&offset)
     }
 
     /// Drops everything from this offset on. The offset must be within the backlog or at its end.
-    pub fn cut(&mut self, end: u64) {
-        let mut left = usize::try_from(end - self.begin).unwrap_or(usize::MAX);
+    pub fn truncate(&mut self, end: u64) {
+        let mut left = usize::try_from(end - self.start).unwrap_or(usize::MAX);
         self.blocks.retain_mut(|block| {
             block.truncate(left);
             left -= block.len();
@@ -88,11 +91,11 @@ impl Backlog {
     /// replica still needs.
     pub fn trim(&mut self, bytes: u64, needed: u64) {
         while let Some(first) = self.blocks.front() {
-            let behind = self.begin + first.len() as u64;
-            if behind > needed || self.end - behind < bytes {
+            let block_end = self.start + first.len() as u64;
+            if block_end > needed || self.end - block_end < bytes {
                 return;
             }
-            self.begin = behind;
+            self.start = block_end;
             self.blocks.pop_front();
         }
     }
@@ -103,19 +106,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stream_is_read_from_any_place_that_is_kept() {
+    fn the_stream_is_readable_from_any_stored_offset() {
         // Chunks of all sizes. Only data that is neither needed nor within the size limit is
         // dropped.
-        let (mut backlog, mut all) = (Backlog::at(1000), Vec::new());
-        for piece in 0..400_u32 {
-            let bytes = vec![piece as u8; (piece * 7 % 1500) as usize];
+        let (mut backlog, mut all) = (Backlog::starting_at(1000), Vec::new());
+        for chunk in 0..400_u32 {
+            let bytes = vec![chunk as u8; (chunk * 7 % 1500) as usize];
             backlog.append(&bytes);
             all.extend_from_slice(&bytes);
         }
         assert_eq!(backlog.end(), 1000 + all.len() as u64);
         let read = |backlog: &Backlog, from: u64| {
             let mut read = Vec::new();
-            while let bytes @ [_, ..] = backlog.from(from + read.len() as u64) {
+            while let bytes @ [_, ..] = backlog.bytes_from(from + read.len() as u64) {
                 read.extend_from_slice(bytes);
             }
             read
@@ -125,26 +128,26 @@ mod tests {
         }
         backlog.trim(100_000, u64::MAX);
         assert!(
-            backlog.end() - backlog.begin() >= 100_000
-                && !backlog.has(1000)
-                && backlog.from(1000).is_empty()
+            backlog.end() - backlog.start() >= 100_000
+                && !backlog.contains(1000)
+                && backlog.bytes_from(1000).is_empty()
         );
-        let begin = backlog.begin();
-        assert!(read(&backlog, begin) == all[(begin - 1000) as usize..]);
-        backlog.trim(0, begin + 1);
-        assert!(backlog.has(begin + 1), "a replica needs it");
+        let start = backlog.start();
+        assert!(read(&backlog, start) == all[(start - 1000) as usize..]);
+        backlog.trim(0, start + 1);
+        assert!(backlog.contains(start + 1), "a replica needs it");
         for less in [0, 1, 70_000] {
             let end = backlog.end() - less;
-            backlog.cut(end);
+            backlog.truncate(end);
             backlog.append(b"other");
-            assert_eq!((backlog.end(), backlog.from(end)), (end + 5, &b"other"[..]));
+            assert_eq!((backlog.end(), backlog.bytes_from(end)), (end + 5, &b"other"[..]));
             assert!(
-                read(&backlog, begin)[..(end - begin) as usize]
-                    == all[(begin - 1000) as usize..(end - 1000) as usize]
+                read(&backlog, start)[..(end - start) as usize]
+                    == all[(start - 1000) as usize..(end - 1000) as usize]
             );
-            backlog.cut(end);
+            backlog.truncate(end);
         }
         backlog.trim(0, u64::MAX);
-        assert_eq!((backlog.begin(), backlog.from(begin)), (backlog.end(), &[][..]));
+        assert_eq!((backlog.start(), backlog.bytes_from(start)), (backlog.end(), &[][..]));
     }
 }

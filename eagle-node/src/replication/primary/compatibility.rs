@@ -23,9 +23,9 @@ use eagle_shard::rdb::module_type;
 
 use super::{
     backlog::Backlog,
-    probe::{Modules, ReplicaFeatures, probe_replica},
+    probe::{ModuleSet, ReplicaFeatures, probe_replica},
 };
-use crate::{client::Secure, core::replication::session::Joining, shared::Shared};
+use crate::{client::TlsConnectFn, core::replication::session::SyncRequest, shared::SharedState};
 
 /// The number of databases assumed without a probe: the default of Redis.
 const DEFAULT_DATABASES: u64 = 16;
@@ -34,7 +34,7 @@ const PREFIX_BYTES: usize = 24;
 
 /// Whether a replica can load some data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum CompatibilityVerdict {
     Compatible,
     /// The replica is being probed.
     Pending,
@@ -43,7 +43,7 @@ pub(super) enum Verdict {
 }
 
 #[derive(Debug)]
-enum Probe {
+enum ProbeState {
     NotStarted,
     Running(Receiver<Result<ReplicaFeatures, String>>),
     Done(Result<ReplicaFeatures, String>),
@@ -52,81 +52,89 @@ enum Probe {
 /// The compatibility check for a replica that may lack modules.
 #[derive(Debug)]
 pub(super) struct CompatibilityCheck {
-    shared: Arc<Shared>,
-    secure: Secure,
+    shared: Arc<SharedState>,
+    tls_connect: TlsConnectFn,
     /// Its host and port, separated by a space.
     address: String,
     /// The user as which it is logged in.
     user: Vec<u8>,
-    probe: Probe,
+    probe: ProbeState,
     /// The offset up to which the stream is compatible.
     checked: u64,
 }
 
 impl CompatibilityCheck {
     /// Returns `None` if the replica supports everything.
-    pub(super) fn of(joining: &Joining, shared: &Arc<Shared>, secure: Secure) -> Option<Self> {
-        let introduced = &joining.introduced;
-        introduced.may_lack_modules().then(|| Self {
+    pub(super) fn for_replica(
+        handshake: &SyncRequest,
+        shared: &Arc<SharedState>,
+        tls_connect: TlsConnectFn,
+    ) -> Option<Self> {
+        let announced = &handshake.handshake;
+        announced.may_lack_modules().then(|| Self {
             shared: shared.clone(),
-            secure,
+            tls_connect,
             // Not the announced address: a replica must not direct this server elsewhere.
-            address: format!("{} {}", introduced.peer_ip, introduced.port),
-            user: introduced.user.clone(),
-            probe: Probe::NotStarted,
+            address: format!("{} {}", announced.peer_ip, announced.port),
+            user: announced.user.clone(),
+            probe: ProbeState::NotStarted,
             checked: 0,
         })
     }
 
     /// Checks whether the replica has the features that some data needs.
-    pub(super) fn judge(&mut self, mut needs: ReplicaFeatures) -> Verdict {
+    pub(super) fn check_features(&mut self, mut needs: ReplicaFeatures) -> CompatibilityVerdict {
         if !needs.modules.is_empty() && self.shared.config().1.replica.have_modules {
-            needs.modules = Modules::empty();
+            needs.modules = ModuleSet::empty();
         }
         if needs.modules.is_empty() && needs.databases <= DEFAULT_DATABASES {
-            return Verdict::Compatible;
+            return CompatibilityVerdict::Compatible;
         }
         self.poll_probe();
-        let why = match &self.probe {
-            Probe::NotStarted | Probe::Running(_) => return Verdict::Pending,
-            Probe::Done(Ok(has)) if !has.modules.contains(needs.modules) => {
+        let reason = match &self.probe {
+            ProbeState::NotStarted | ProbeState::Running(_) => {
+                return CompatibilityVerdict::Pending;
+            }
+            ProbeState::Done(Ok(features)) if !features.modules.contains(needs.modules) => {
                 format!(
                     "The replica lacks the module for {}",
-                    describe(needs.modules - has.modules)
+                    describe(needs.modules - features.modules)
                 )
             }
-            Probe::Done(Ok(has)) if has.databases < needs.databases => {
+            ProbeState::Done(Ok(features)) if features.databases < needs.databases => {
                 format!("The replica needs 'databases {}' or more", needs.databases)
             }
-            Probe::Done(Err(why)) if !needs.modules.is_empty() => format!(
-                "The replica needs the module for {}, and could not be asked for it ({why}). If it \
+            ProbeState::Done(Err(reason)) if !needs.modules.is_empty() => format!(
+                "The replica needs the module for {}, and could not be asked for it ({reason}). If it \
                  has the module, set 'replicas-have-modules yes' on the primary",
                 describe(needs.modules)
             ),
-            Probe::Done(_) => return Verdict::Compatible,
+            ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
         };
-        Verdict::Incompatible(why)
+        CompatibilityVerdict::Incompatible(reason)
     }
 
     /// Starts the probe, or collects its result.
     fn poll_probe(&mut self) {
         self.probe = match &self.probe {
-            Probe::NotStarted => {
+            ProbeState::NotStarted => {
                 let (sender, result) = mpsc::channel();
                 let (address, user) = (self.address.clone(), self.user.clone());
-                let (config, secure) = (self.shared.config().1, self.secure);
+                let (config, tls_connect) = (self.shared.config().1, self.tls_connect);
                 let work =
-                    move || drop(sender.send(probe_replica(&address, &user, &config, secure)));
+                    move || drop(sender.send(probe_replica(&address, &user, &config, tls_connect)));
                 // Without a thread the sender is dropped, which ends the probe.
                 let _ = thread::Builder::new().name("probe".to_owned()).spawn(work);
-                Probe::Running(result)
+                ProbeState::Running(result)
             }
-            Probe::Running(result) => match result.try_recv() {
-                Ok(result) => Probe::Done(result),
+            ProbeState::Running(result) => match result.try_recv() {
+                Ok(result) => ProbeState::Done(result),
                 Err(TryRecvError::Empty) => return,
-                Err(TryRecvError::Disconnected) => Probe::Done(Err("no thread for it".to_owned())),
+                Err(TryRecvError::Disconnected) => {
+                    ProbeState::Done(Err("no thread for it".to_owned()))
+                }
             },
-            Probe::Done(_) => return,
+            ProbeState::Done(_) => return,
         };
     }
 
@@ -134,7 +142,7 @@ impl CompatibilityCheck {
     ///
     /// # Errors
     /// The reason why the replica cannot apply the command at `offset`.
-    pub(super) fn sendable(
+    pub(super) fn sendable_len(
         &mut self,
         stream: &Backlog,
         offset: u64,
@@ -144,24 +152,28 @@ impl CompatibilityCheck {
         while self.checked < offset + len as u64 {
             let mut reader = StreamReader { stream, offset: self.checked };
             let verdict = match reader.read_transaction() {
-                Some(needs) => self.judge(needs),
-                None => Verdict::Incompatible("No command begins at its offset".to_owned()),
+                Some(needs) => self.check_features(needs),
+                None => {
+                    CompatibilityVerdict::Incompatible("No command begins at its offset".to_owned())
+                }
             };
             match verdict {
-                Verdict::Compatible => self.checked = reader.offset,
-                Verdict::Incompatible(why) if self.checked == offset => return Err(why),
-                Verdict::Pending | Verdict::Incompatible(_) => break,
+                CompatibilityVerdict::Compatible => self.checked = reader.offset,
+                CompatibilityVerdict::Incompatible(reason) if self.checked == offset => {
+                    return Err(reason);
+                }
+                CompatibilityVerdict::Pending | CompatibilityVerdict::Incompatible(_) => break,
             }
         }
         Ok(usize::try_from(self.checked - offset).map_or(len, |checked| checked.min(len)))
     }
 }
 
-fn describe(modules: Modules) -> String {
+fn describe(modules: ModuleSet) -> String {
     let names = [
-        (Modules::JSON, "JSON documents"),
-        (Modules::BLOOM | Modules::BLOOM_FORMAT, "Bloom filters of Redis"),
-        (Modules::SEARCH, "search"),
+        (ModuleSet::JSON, "JSON documents"),
+        (ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT, "Bloom filters of Redis"),
+        (ModuleSet::SEARCH, "search"),
     ];
     let named = names.into_iter().filter(|(module, _)| modules.intersects(*module));
     named.map(|(_, name)| name).collect::<Vec<_>>().join(" and ")
@@ -169,12 +181,12 @@ fn describe(modules: Modules) -> String {
 
 /// The first bytes of an item in the stream.
 #[derive(Clone, Copy, Debug, Default)]
-struct Prefix {
+struct ArgPrefix {
     bytes: [u8; PREFIX_BYTES],
     len: usize,
 }
 
-impl Prefix {
+impl ArgPrefix {
     fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -191,23 +203,23 @@ impl StreamReader<'_> {
     fn read_transaction(&mut self) -> Option<ReplicaFeatures> {
         let (mut needs, mut is_in_multi) = (ReplicaFeatures::default(), false);
         loop {
-            let mut words = self.read_command()?;
-            words[0].bytes.make_ascii_lowercase();
-            match words[0].as_slice() {
+            let mut argv = self.read_command()?;
+            argv[0].bytes.make_ascii_lowercase();
+            match argv[0].as_slice() {
                 b"multi" => is_in_multi = true,
                 b"exec" => is_in_multi = false,
                 b"select" => {
-                    let db = number::parse_u64(words[1].as_slice())?;
+                    let db = number::parse_u64(argv[1].as_slice())?;
                     needs.databases = needs.databases.max(db.saturating_add(1));
                 }
                 b"restore" | b"restore-asking" => {
-                    needs.modules.extend(module_type(words[3].as_slice()).map(Modules::from));
+                    needs.modules.extend(module_type(argv[3].as_slice()).map(ModuleSet::from));
                 }
-                b"bf.loadchunk" => needs.modules |= Modules::BLOOM | Modules::BLOOM_FORMAT,
-                [b'b', b'f', b'.', ..] => needs.modules |= Modules::BLOOM,
-                [b'j', b's', b'o', b'n', b'.', ..] => needs.modules |= Modules::JSON,
+                b"bf.loadchunk" => needs.modules |= ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT,
+                [b'b', b'f', b'.', ..] => needs.modules |= ModuleSet::BLOOM,
+                [b'j', b's', b'o', b'n', b'.', ..] => needs.modules |= ModuleSet::JSON,
                 // On its own it changes no key, and the replica works without the index.
-                [b'f', b't', b'.', ..] if is_in_multi => needs.modules |= Modules::SEARCH,
+                [b'f', b't', b'.', ..] if is_in_multi => needs.modules |= ModuleSet::SEARCH,
                 _ => {}
             }
             if !is_in_multi {
@@ -217,17 +229,17 @@ impl StreamReader<'_> {
     }
 
     /// Reads a command. Returns the prefixes of its first four arguments.
-    fn read_command(&mut self) -> Option<[Prefix; 4]> {
-        let mut words = [Prefix::default(); 4];
+    fn read_command(&mut self) -> Option<[ArgPrefix; 4]> {
+        let mut argv = [ArgPrefix::default(); 4];
         for at in 0..usize::try_from(self.read_header(b'*')?).ok()? {
             let len = self.read_header(b'$')?;
-            if let Some(word) = words.get_mut(at) {
-                *word = self.peek();
-                word.len = usize::try_from(len).map_or(word.len, |len| len.min(word.len));
+            if let Some(arg) = argv.get_mut(at) {
+                *arg = self.peek();
+                arg.len = usize::try_from(len).map_or(arg.len, |len| len.min(arg.len));
             }
             self.offset = self.offset.checked_add(len)?.checked_add(2)?;
         }
-        (self.offset <= self.stream.end()).then_some(words)
+        (self.offset <= self.stream.end()).then_some(argv)
     }
 
     /// Reads a header line with this type byte, and returns its number.
@@ -240,13 +252,13 @@ impl StreamReader<'_> {
     }
 
     /// The next bytes. They may span two blocks of the backlog.
-    fn peek(&self) -> Prefix {
-        let mut prefix = Prefix::default();
+    fn peek(&self) -> ArgPrefix {
+        let mut prefix = ArgPrefix::default();
         while prefix.len < PREFIX_BYTES
-            && let piece @ [_, ..] = self.stream.from(self.offset + prefix.len as u64)
+            && let chunk @ [_, ..] = self.stream.bytes_from(self.offset + prefix.len as u64)
         {
-            let len = piece.len().min(PREFIX_BYTES - prefix.len);
-            prefix.bytes[prefix.len..prefix.len + len].copy_from_slice(&piece[..len]);
+            let len = chunk.len().min(PREFIX_BYTES - prefix.len);
+            prefix.bytes[prefix.len..prefix.len + len].copy_from_slice(&chunk[..len]);
             prefix.len += len;
         }
         prefix

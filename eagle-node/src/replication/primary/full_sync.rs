@@ -9,51 +9,51 @@ use std::{
 use eagle_shard::slot::SlotBits;
 
 use super::{
-    Replicas, Written,
-    compatibility::Verdict,
-    link::{Copy, FIELD_EXPIRY_REFUSAL, Phase, ReplicaLink},
+    ReplicationSource, WrittenRdb,
+    compatibility::CompatibilityVerdict,
+    link::{FIELD_EXPIRY_ERROR, ReplicaLink, ReplicaState, SyncRdb},
     probe::ReplicaFeatures,
 };
-use crate::{shared::replication::replicas::Copies, topology::SlotSet};
+use crate::{shared::replication::replicas::SyncFormats, topology::SlotSet};
 
 /// After a useless snapshot, none is taken for this many times its duration. Replicas retry every
 /// second.
-const REFUSED_TIMES: u32 = 10;
+const PAUSE_FACTOR: u32 = 10;
 /// The longest such pause if the RDB was not written because hash fields expire.
-const REFUSED_MAX: Duration = Duration::from_secs(30);
+const FIELD_EXPIRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The longest such pause if it was written, and the replica lacks a module.
-const INCOMPATIBLE_MAX: Duration = Duration::from_secs(600);
+const INCOMPATIBLE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The back-off after the second consecutive failed snapshot, and the longest back-off.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(16);
 
 /// The snapshot that replicas are waiting for or reading.
 #[derive(Debug, Default)]
-pub(super) struct Copying {
+pub(super) struct FullSyncState {
     /// A snapshot was requested and has not finished.
-    pub(super) is_under_way: bool,
+    pub(super) is_in_progress: bool,
     /// The snapshot's number, once the first shard was cut.
     pub(super) number: u64,
     /// The stream's offset at the cut. `None` if no replica can start there any more.
-    pub(super) place: Option<u64>,
-    /// The formats being produced. Each one that was written is in `copies`.
-    pub(super) kinds: Copies,
+    pub(super) offset: Option<u64>,
+    /// The formats being produced. Each one that was written is in `files`.
+    pub(super) formats: SyncFormats,
     /// The slots of a partial snapshot.
     pub(super) slots: SlotSet,
-    pub(super) copies: Vec<(Copies, Copy)>,
+    pub(super) files: Vec<(SyncFormats, SyncRdb)>,
     pub(super) is_written: bool,
 }
 
-impl Copying {
+impl FullSyncState {
     /// The RDB in the format that a replica needs, if it is written.
-    fn copy_for(&self, link: &ReplicaLink) -> Option<Copy> {
-        let good = self.copies.iter().find(|(good_as, _)| good_as.contains(link.wants));
-        good.filter(|_| self.is_for(link)).map(|(_, copy)| copy.clone())
+    fn rdb_for(&self, link: &ReplicaLink) -> Option<SyncRdb> {
+        let matching = self.files.iter().find(|(formats, _)| formats.contains(link.rdb_format));
+        matching.filter(|_| self.has_slots_for(link)).map(|(_, rdb)| rdb.clone())
     }
 
     /// Whether the snapshot has the slots that the replica wants.
-    fn is_for(&self, link: &ReplicaLink) -> bool {
-        link.is_replica() || link.joining.introduced.slots == self.slots
+    fn has_slots_for(&self, link: &ReplicaLink) -> bool {
+        link.is_replica() || link.handshake.handshake.slots == self.slots
     }
 }
 
@@ -61,9 +61,9 @@ impl Copying {
 #[derive(Debug)]
 pub(super) struct FullSyncLimits {
     /// When the last snapshot was requested.
-    asked: Instant,
+    requested_at: Instant,
     /// Until then no snapshot is taken for replicas that may not support expiring hash fields.
-    refused_until: Instant,
+    field_expiry_until: Instant,
     /// Until then none is taken for replicas that lack what the last one needed.
     incompatible_until: Instant,
     last_needs: ReplicaFeatures,
@@ -76,10 +76,10 @@ pub(super) struct FullSyncLimits {
 }
 
 impl FullSyncLimits {
-    pub(super) fn at(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
-            asked: now,
-            refused_until: now,
+            requested_at: now,
+            field_expiry_until: now,
             incompatible_until: now,
             last_needs: ReplicaFeatures::default(),
             failed_until: now,
@@ -90,126 +90,137 @@ impl FullSyncLimits {
 
     /// The end of the pause after a useless snapshot.
     fn pause_end(&self, now: Instant, max: Duration) -> Instant {
-        now + (REFUSED_TIMES * (now - self.asked)).min(max)
+        now + (PAUSE_FACTOR * (now - self.requested_at)).min(max)
     }
 
     /// Whether a snapshot may be taken for this replica now. Rejects the replica if that would be
     /// useless.
     fn admit(&mut self, link: &mut ReplicaLink, now: Instant) -> bool {
-        let verdict = if link.wants == Copies::PLAIN && now < self.refused_until {
-            Verdict::Incompatible(FIELD_EXPIRY_REFUSAL.to_owned())
+        let verdict = if link.rdb_format == SyncFormats::PLAIN && now < self.field_expiry_until {
+            CompatibilityVerdict::Incompatible(FIELD_EXPIRY_ERROR.to_owned())
         } else if now < self.incompatible_until {
-            link.judge(self.last_needs)
+            link.check_features(self.last_needs)
         } else {
-            Verdict::Compatible
+            CompatibilityVerdict::Compatible
         };
         match verdict {
-            Verdict::Compatible if now >= self.failed_until => return true,
-            Verdict::Compatible | Verdict::Pending => self.has_deferred = true,
-            Verdict::Incompatible(why) => link.refuse(&why),
+            CompatibilityVerdict::Compatible if now >= self.failed_until => return true,
+            CompatibilityVerdict::Compatible | CompatibilityVerdict::Pending => {
+                self.has_deferred = true
+            }
+            CompatibilityVerdict::Incompatible(reason) => link.reject(&reason),
         }
         false
     }
 
     /// Whether this replica can load an RDB. Rejects the replica if it cannot.
-    fn may_load(&mut self, link: &mut ReplicaLink, copy: &Copy, now: Instant) -> bool {
-        match link.judge(copy.needs) {
-            Verdict::Compatible => return true,
-            Verdict::Pending => self.has_deferred = true,
-            Verdict::Incompatible(why) => {
+    fn may_load(&mut self, link: &mut ReplicaLink, rdb: &SyncRdb, now: Instant) -> bool {
+        match link.check_features(rdb.needs) {
+            CompatibilityVerdict::Compatible => return true,
+            CompatibilityVerdict::Pending => self.has_deferred = true,
+            CompatibilityVerdict::Incompatible(reason) => {
                 // Others may read the RDB for a long time, which does not prolong the pause.
                 if now >= self.incompatible_until {
-                    self.incompatible_until = self.pause_end(now, INCOMPATIBLE_MAX);
+                    self.incompatible_until = self.pause_end(now, INCOMPATIBLE_PAUSE_MAX);
                 }
-                self.last_needs = copy.needs;
-                link.refuse(&why);
+                self.last_needs = rdb.needs;
+                link.reject(&reason);
             }
         }
         false
     }
 }
 
-impl Replicas {
+impl ReplicationSource {
     /// Called when the snapshot thread has finished the RDB files.
-    pub(super) fn copied(&mut self, number: u64, copies: Option<Vec<Written>>) {
-        self.copying.is_under_way = false;
-        let Some(copies) = copies else {
+    pub(super) fn on_snapshot_written(&mut self, number: u64, files: Option<Vec<WrittenRdb>>) {
+        self.full_sync.is_in_progress = false;
+        let Some(files) = files else {
             tracing::warn!(
                 "The snapshot for replicas failed. They are disconnected and may try again"
             );
             self.limits.failed_until = self.now + self.limits.backoff;
             self.limits.backoff = (2 * self.limits.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
-            self.copying.place = None;
-            return self.links.retain(|link| !matches!(link.phase, Phase::Waits | Phase::Cut));
+            self.full_sync.offset = None;
+            return self.links.retain(|link| {
+                !matches!(
+                    link.phase,
+                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
+                )
+            });
         };
         self.limits.backoff = Duration::ZERO;
-        if self.copying.number == number && self.copying.place.is_some() {
-            self.copying.is_written = true;
-            let copies = copies.into_iter().map(|Written { good_as, file, len, needs }| {
-                (good_as, Copy::new(file, len, needs))
+        if self.full_sync.number == number && self.full_sync.offset.is_some() {
+            self.full_sync.is_written = true;
+            let files = files.into_iter().map(|WrittenRdb { formats, file, len, needs }| {
+                (formats, SyncRdb::new(file, len, needs))
             });
-            self.copying.copies = copies.collect();
+            self.full_sync.files = files.collect();
         }
-        self.supply();
+        self.schedule_full_syncs();
     }
 
     /// Assigns RDB files to waiting replicas. A file that others are reading is usable as long as
     /// the backlog has the stream after it. Requests a new snapshot for the remaining replicas.
-    pub(super) fn supply(&mut self) {
-        let (id, now) = (self.shared.history.get().id, self.now);
-        let place = self.copying.place.filter(|place| self.is_on && self.stream.has(*place));
-        let (mut wanted, mut slots) = (Copies::empty(), SlotSet::default());
-        let waits = |link: &&mut ReplicaLink| matches!(link.phase, Phase::Waits | Phase::Cut);
-        let (in_sync, limits) = (&self.members.in_sync, &mut self.limits);
+    pub(super) fn schedule_full_syncs(&mut self) {
+        let (id, now) = (self.shared.replication_id.get().id, self.now);
+        let offset =
+            self.full_sync.offset.filter(|offset| self.is_active && self.backlog.contains(*offset));
+        let (mut wanted, mut slots) = (SyncFormats::empty(), SlotSet::default());
+        let is_waiting = |link: &&mut ReplicaLink| {
+            matches!(link.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+        };
+        let (in_sync, limits) = (&self.group_state.in_sync, &mut self.limits);
         limits.has_deferred = false;
-        for link in self.links.iter_mut().filter(waits) {
-            if link.joining.introduced.node.is_some_and(|node| !in_sync.may_copy(node)) {
+        for link in self.links.iter_mut().filter(is_waiting) {
+            if link.handshake.handshake.node.is_some_and(|node| !in_sync.may_full_sync(node)) {
                 // It keeps its data until it has left the in-sync set.
                 continue;
             }
-            let copying = &self.copying;
-            let is_usable =
-                |at: &u64| link.wants != Copies::PLAIN || self.merge.suits_old_replica(*at);
-            match (copying.copy_for(link), place.filter(is_usable)) {
-                (Some(copy), Some(place)) => {
-                    link.cut(place);
-                    if limits.may_load(link, &copy, now) {
-                        self.shared.replicas.copies.fetch_add(1, Ordering::Relaxed);
-                        self.may_return |= link.may_return();
-                        link.copy(&id, copy, now);
-                        self.refused.remove(&link.name());
+            let state = &self.full_sync;
+            let is_usable = |at: &u64| {
+                link.rdb_format != SyncFormats::PLAIN || self.merge.is_safe_for_old_replica(*at)
+            };
+            match (state.rdb_for(link), offset.filter(is_usable)) {
+                (Some(rdb), Some(offset)) => {
+                    link.start_snapshot(offset);
+                    if limits.may_load(link, &rdb, now) {
+                        self.shared.replicas.full_syncs.fetch_add(1, Ordering::Relaxed);
+                        self.may_resync |= link.can_resync();
+                        link.start_rdb_transfer(&id, rdb, now);
+                        self.rejections.remove(&link.name());
                     }
                 }
-                (None, Some(place))
-                    if !copying.is_written
-                        && copying.kinds.contains(link.wants)
-                        && copying.is_for(link) =>
+                (None, Some(offset))
+                    if !state.is_written
+                        && state.formats.contains(link.rdb_format)
+                        && state.has_slots_for(link) =>
                 {
-                    link.cut(place);
+                    link.start_snapshot(offset);
                 }
                 // A hash field expires, or did so recently.
-                _ if matches!(link.phase, Phase::Cut) => {
-                    limits.refused_until = limits.pause_end(now, REFUSED_MAX);
-                    link.refuse(FIELD_EXPIRY_REFUSAL);
+                _ if matches!(link.phase, ReplicaState::WaitSnapshotEnd) => {
+                    limits.field_expiry_until = limits.pause_end(now, FIELD_EXPIRY_PAUSE_MAX);
+                    link.reject(FIELD_EXPIRY_ERROR);
                 }
                 _ => {
                     if !limits.admit(link, now) {
                         continue;
                     }
-                    wanted |= link.wants;
+                    wanted |= link.rdb_format;
                     if !link.is_replica() {
-                        slots.clone_from(&link.joining.introduced.slots);
+                        slots.clone_from(&link.handshake.handshake.slots);
                     }
                 }
             }
         }
-        if !wanted.is_empty() && !std::mem::replace(&mut self.copying.is_under_way, true) {
-            self.limits.asked = now;
-            let others =
-                (!slots.is_empty()).then(|| Arc::new(slots.iter().collect::<SlotBits>().others()));
+        if !wanted.is_empty() && !std::mem::replace(&mut self.full_sync.is_in_progress, true) {
+            self.limits.requested_at = now;
+            let others = (!slots.is_empty())
+                .then(|| Arc::new(slots.iter().collect::<SlotBits>().complement()));
             self.wanted_slots = slots;
-            self.shared.replicas.want(wanted, others.as_ref());
-            self.shared.replicas.ask_for_copy();
+            self.shared.replicas.set_sync_formats(wanted, others.as_ref());
+            self.shared.replicas.request_full_sync();
         }
     }
 }

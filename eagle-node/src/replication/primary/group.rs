@@ -12,172 +12,181 @@ use std::{
     time::Instant,
 };
 
-use super::{Phase, ReplicaLink, Replicas, in_sync::InSync};
+use super::{ReplicaLink, ReplicaState, ReplicationSource, in_sync::InSyncSet};
 use crate::{
-    core::replication::PartMark, origin::CoreId, shared::cluster::PoolState, topology::NodeId,
+    core::replication::StreamBatchId, origin::CoreId, shared::cluster::PoolState, topology::NodeId,
 };
 
 /// The replication thread's view of this node's group.
 #[derive(Debug)]
-pub(super) struct Members {
-    pub(super) in_sync: InSync,
+pub(super) struct GroupState {
+    pub(super) in_sync: InSyncSet,
     /// The version of the cluster view that it has loaded.
     version: u64,
     /// Parts of the stream that cores wait for, and the offset after each.
-    marks: VecDeque<(u64, PartMark)>,
+    markers: VecDeque<(u64, StreamBatchId)>,
     /// The last announcement that replies must wait, and the cores that have seen it.
     generation: u64,
-    gated: BTreeSet<CoreId>,
-    begun: Instant,
+    gated_cores: BTreeSet<CoreId>,
+    started: Instant,
 }
 
-impl Members {
-    pub(super) fn at(begun: Instant) -> Self {
+impl GroupState {
+    pub(super) fn new(started: Instant) -> Self {
         Self {
-            in_sync: InSync::default(),
+            in_sync: InSyncSet::default(),
             version: u64::MAX,
-            marks: VecDeque::new(),
+            markers: VecDeque::new(),
             generation: 0,
-            gated: BTreeSet::new(),
-            begun,
+            gated_cores: BTreeSet::new(),
+            started,
         }
     }
 
-    fn ms(&self, at: Instant) -> u64 {
-        at.saturating_duration_since(self.begun).as_millis() as u64
+    fn elapsed_ms(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.started).as_millis() as u64
     }
 }
 
 /// The offset that a replica has acknowledged on this link.
-fn acknowledged(link: &ReplicaLink) -> Option<u64> {
-    link.acked[0].filter(|_| matches!(link.phase, Phase::Streams))
+fn acked_offset(link: &ReplicaLink) -> Option<u64> {
+    link.acked[0].filter(|_| matches!(link.phase, ReplicaState::Online))
 }
 
-impl Replicas {
+impl ReplicationSource {
     /// Records that a core waits until the replicas have reached the current end of the stream.
-    pub(super) fn mark(&mut self, mark: PartMark) {
-        let (end, marks) = (self.stream.end(), &mut self.members.marks);
-        let here = marks.iter_mut().rev().take_while(|(place, _)| *place == end);
-        match here.map(|(_, known)| known).find(|known| known.core == mark.core) {
-            Some(known) => *known = mark,
-            None => marks.push_back((end, mark)),
+    pub(super) fn add_marker(&mut self, marker: StreamBatchId) {
+        let (end, markers) = (self.backlog.end(), &mut self.group_state.markers);
+        let at_end = markers.iter_mut().rev().take_while(|(offset, _)| *offset == end);
+        match at_end.map(|(_, known)| known).find(|known| known.core == marker.core) {
+            Some(known) => *known = marker,
+            None => markers.push_back((end, marker)),
         }
-        if mark.generation == self.members.generation {
-            self.members.gated.insert(mark.core);
+        if marker.generation == self.group_state.generation {
+            self.group_state.gated_cores.insert(marker.core);
         }
     }
 
     /// Loads the topology, if it has changed.
-    pub(super) fn learn_group(&mut self) {
+    pub(super) fn refresh_group(&mut self) {
         let version = self.shared.cluster.version();
-        if version == self.members.version {
+        if version == self.group_state.version {
             return;
         }
-        self.members.version = version;
+        self.group_state.version = version;
         let Some(view) = self.shared.cluster.view() else { return };
-        let now_ms = self.members.ms(self.now);
-        let leads = self.shared.config().1.replica.of.is_empty();
-        let begins = leads.then(|| self.stream.end());
-        let members = &mut self.members;
+        let now_ms = self.group_state.elapsed_ms(self.now);
+        let is_primary = self.shared.config().1.replica.primary.is_empty();
+        let initial_offset = is_primary.then(|| self.backlog.end());
+        let group_state = &mut self.group_state;
         // A node with a new incarnation has lost what it acknowledged on a link from before its
         // restart. After a power loss nothing else ends that link in time.
         self.links.retain(|link| {
-            let is_anew = |node| members.in_sync.is_anew(&view.topology, node);
-            let has_nothing = matches!(link.phase, Phase::Waits | Phase::Cut);
-            has_nothing || !link.joining.introduced.node.is_some_and(is_anew)
+            let is_reincarnated = |node| group_state.in_sync.is_reincarnated(&view.topology, node);
+            let has_nothing = matches!(
+                link.phase,
+                ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
+            );
+            has_nothing || !link.handshake.handshake.node.is_some_and(is_reincarnated)
         });
-        let before = members.in_sync.since();
-        members.in_sync.learn(&view.topology, view.me, begins, now_ms);
-        members.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
-        let since = members.in_sync.since();
-        if since != before {
+        let before = group_state.in_sync.elected_epoch();
+        group_state.in_sync.load_topology(&view.topology, view.me, initial_offset, now_ms);
+        group_state.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
+        let epoch = group_state.in_sync.elected_epoch();
+        if epoch != before {
             // The cores will send newer markers.
-            members.marks.clear();
+            group_state.markers.clear();
         }
         let announced = self.shared.replicas.generation();
-        if since.is_some() && members.in_sync.has_replicas() {
-            if announced == 0 || since != before {
-                members.generation += 1;
-                members.gated.clear();
-                self.shared.replicas.announce(members.generation);
+        if epoch.is_some() && group_state.in_sync.has_replicas() {
+            if announced == 0 || epoch != before {
+                group_state.generation += 1;
+                group_state.gated_cores.clear();
+                self.shared.replicas.set_generation(group_state.generation);
             }
-        } else if since.is_some() && announced > 0 {
-            self.shared.replicas.announce(0);
+        } else if epoch.is_some() && announced > 0 {
+            self.shared.replicas.set_generation(0);
         }
         // Closes links that started under another primary.
-        self.links.retain(|link| match link.joining.introduced.node {
-            Some(_) => Some(link.joining.introduced.since) == since,
+        self.links.retain(|link| match link.handshake.handshake.node {
+            Some(_) => Some(link.handshake.handshake.primary_epoch) == epoch,
             None => true,
         });
         // Some replicas may get their full sync now.
-        self.supply();
+        self.schedule_full_syncs();
     }
 
     /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.
-    pub(super) fn tend_group(&mut self) {
-        self.learn_group();
-        let since = self.members.in_sync.since();
-        let is_new = since.is_some_and(|since| since != self.shared.cluster.confirmed());
-        if !self.members.in_sync.has_replicas() && self.members.marks.is_empty() && !is_new {
+    pub(super) fn update_in_sync_set(&mut self) {
+        self.refresh_group();
+        let epoch = self.group_state.in_sync.elected_epoch();
+        let is_new = epoch.is_some_and(|epoch| epoch != self.shared.cluster.confirmed_epoch());
+        if !self.group_state.in_sync.has_replicas()
+            && self.group_state.markers.is_empty()
+            && !is_new
+        {
             return;
         }
-        let (now, end) = (self.now, self.stream.end());
-        let now_ms = self.members.ms(now);
-        for node in self.members.in_sync.replicas() {
-            let link = self.links.iter().rev().find(|link| link.is_of(node));
-            let place = link.and_then(acknowledged);
+        let (now, end) = (self.now, self.backlog.end());
+        let now_ms = self.group_state.elapsed_ms(now);
+        for node in self.group_state.in_sync.replicas() {
+            let link = self.links.iter().rev().find(|link| link.is_node(node));
+            let offset = link.and_then(acked_offset);
             // A replica must stay in sync while a core of this node hangs, so that it can take
             // over.
-            let heard = link.filter(|_| !self.shared.pulse.is_stalled());
-            let heard_ms = heard.map_or(now_ms, |link| self.members.ms(link.acked_at));
-            self.members.in_sync.hear(node, place, heard_ms);
+            let live_link = link.filter(|_| !self.shared.heartbeat.is_stalled());
+            let last_ack_ms =
+                live_link.map_or(now_ms, |link| self.group_state.elapsed_ms(link.acked_at));
+            self.group_state.in_sync.record_ack(node, offset, last_ack_ms);
             if link.is_some() {
-                self.members.in_sync.meet(node);
+                self.group_state.in_sync.mark_connected(node);
             }
         }
         let (_, config) = self.shared.config();
-        let (members, mut has_begun) = (&mut self.members, false);
-        let least = config.replica.least as usize;
-        members.in_sync.set_lease(config.failover_ms() / 2);
+        let (group_state, mut is_confirmed) = (&mut self.group_state, false);
+        let min_replicas = config.replica.min_replicas as usize;
+        group_state.in_sync.set_lease(config.failover_ms() / 2);
         // A client that gets its reply without a replica must not see that replica as in sync in
         // INFO.
-        self.shared.replicas.set_in_sync(members.in_sync.count());
-        if let Some(kept) = members.in_sync.kept(end, least) {
-            if let Some(since) = since.filter(|_| is_new)
-                && members.in_sync.is_alone(now_ms)
+        self.shared.replicas.set_in_sync(group_state.in_sync.count());
+        if let Some(committed) = group_state.in_sync.committed_offset(end, min_replicas) {
+            if let Some(epoch) = epoch.filter(|_| is_new)
+                && group_state.in_sync.is_sole_primary(now_ms)
             {
-                self.shared.cluster.confirm(since);
-                has_begun = true;
+                self.shared.cluster.confirm(epoch);
+                is_confirmed = true;
             }
-            let mut has_news = false;
-            while members.marks.front().is_some_and(|(place, _)| *place <= kept)
-                && let Some((_, mark)) = members.marks.pop_front()
+            let mut has_released = false;
+            while group_state.markers.front().is_some_and(|(offset, _)| *offset <= committed)
+                && let Some((_, marker)) = group_state.markers.pop_front()
             {
-                self.shared.replicas.keep(mark.core, mark.number);
-                has_news = true;
+                self.shared.replicas.set_acked_batch(marker.core, marker.number);
+                has_released = true;
             }
-            if has_news || has_begun {
-                (self.bell)();
+            if has_released || is_confirmed {
+                (self.wake_cores)();
             }
         }
-        let is_gated = members.gated.len() >= self.shared.replicas.cores()
+        let is_gated = group_state.gated_cores.len() >= self.shared.replicas.cores()
             || !config.cluster.waits_for_replicas;
-        let wish = members.in_sync.next_wish(end, is_gated, now_ms);
-        let asked = self.shared.cluster.wish();
-        if asked.as_ref().map(|asked| asked.request) != wish.map(|wish| wish.request) {
-            self.shared.cluster.ask(wish);
+        let proposal = group_state.in_sync.next_proposal(end, is_gated, now_ms);
+        let pending = self.shared.cluster.proposal();
+        if pending.as_ref().map(|pending| pending.request)
+            != proposal.map(|proposal| proposal.request)
+        {
+            self.shared.cluster.propose(proposal);
         }
-        if has_begun && self.is_on && !self.is_relayed {
+        if is_confirmed && self.is_active && !self.is_relayed {
             // The previous primary releases its clients when it receives this.
-            self.stream.append(b"*1\r\n$4\r\nPING\r\n");
-            self.unqueue(0);
+            self.backlog.append(b"*1\r\n$4\r\nPING\r\n");
+            self.publish_offset(0);
         }
     }
 }
 
 impl ReplicaLink {
     /// Whether the replica is this cluster node.
-    pub(super) fn is_of(&self, node: NodeId) -> bool {
-        self.joining.introduced.node == Some(node)
+    pub(super) fn is_node(&self, node: NodeId) -> bool {
+        self.handshake.handshake.node == Some(node)
     }
 }

@@ -20,42 +20,42 @@
 
 use std::collections::BTreeMap;
 
-use crate::topology::{Entry, Group, GroupId, NodeId, Proposal, Topology};
+use crate::topology::{GroupId, NodeId, ReplicaGroup, Topology, TopologyEntry, TopologyProposal};
 
 /// Milliseconds without a link after which a replica is removed.
-const NO_LINK_MS: u64 = 200;
+const DISCONNECTED_MS: u64 = 200;
 /// Milliseconds that replicas have to find a new primary.
-const FIND_MS: u64 = 800;
+const RECONNECT_GRACE_MS: u64 = 800;
 /// Milliseconds of silence after which a connected replica is removed.
 const SILENT_MS: u64 = 2_000;
 /// The maximum lag in bytes at which replies start to wait for a joining replica.
-const NEAR: u64 = 256 << 10;
+const JOIN_LAG_BYTES: u64 = 256 << 10;
 /// Milliseconds in which it must catch up.
-const JOIN_MS: u64 = 1_000;
+const JOIN_TIMEOUT_MS: u64 = 1_000;
 /// Milliseconds until it may try again.
-const AGAIN_MS: u64 = 5_000;
+const JOIN_RETRY_MS: u64 = 5_000;
 
 /// The state of a replica's current link.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct ReplicaProgress {
     /// Its acknowledged offset. `None` if it has acknowledged nothing on this link.
-    place: Option<u64>,
+    offset: Option<u64>,
     /// When it was last heard or, without a link, when the link ended.
-    at_ms: u64,
+    last_heard_ms: u64,
     /// The earliest time at which it may join.
-    joins_ms: u64,
+    may_join_at_ms: u64,
     /// It is about to shut down.
-    leaves: bool,
+    is_leaving: bool,
     /// It has connected since the election, so it knows of the election and is not a primary.
-    has_come: bool,
+    has_connected: bool,
 }
 
 /// A change of the in-sync set that this node has proposed.
 #[derive(Clone, Debug)]
-struct Wish {
+struct InSyncProposal {
     node: NodeId,
     is_in: bool,
-    proposal: Proposal,
+    proposal: TopologyProposal,
 }
 
 /// The last election in this node's group, whichever node won it.
@@ -71,18 +71,18 @@ struct LastElection {
 
 /// The primary's view of the in-sync set. See the [module](self).
 #[derive(Debug, Default)]
-pub(super) struct InSync {
+pub(super) struct InSyncSet {
     /// The group of which this node is the primary.
-    group: Option<(NodeId, Group)>,
+    group: Option<(NodeId, ReplicaGroup)>,
     incarnations: BTreeMap<NodeId, u64>,
-    replicas: BTreeMap<NodeId, Heard>,
+    replicas: BTreeMap<NodeId, ReplicaProgress>,
     /// Replies already wait for this replica. It is proposed once it has caught up.
     joining: Option<(NodeId, u64)>,
-    wish: Option<Wish>,
+    proposed_change: Option<InSyncProposal>,
     /// Everything up to this offset may have been acknowledged.
-    shown: u64,
+    exposed_offset: u64,
     /// This node's offset when it was elected. `None` if it is not yet acting as the primary.
-    begins: Option<u64>,
+    initial_offset: Option<u64>,
     /// When it learned that it was elected.
     elected_ms: u64,
     /// How long an earlier primary may serve after that.
@@ -93,18 +93,18 @@ pub(super) struct InSync {
     is_in_doubt: bool,
 }
 
-impl InSync {
-    /// Loads the applied topology. If this node is already the primary, `begins` is the end of its
-    /// stream.
-    pub(super) fn learn(
+impl InSyncSet {
+    /// Loads the applied topology. If this node is already the primary, `initial_offset` is the end
+    /// of its stream.
+    pub(super) fn load_topology(
         &mut self,
         topology: &Topology,
         me: NodeId,
-        begins: Option<u64>,
+        initial_offset: Option<u64>,
         now_ms: u64,
     ) {
         let group = topology.group_of(me).filter(|group| group.primary == me);
-        let since = |group: &Group| (group.id, group.since);
+        let since = |group: &ReplicaGroup| (group.id, group.since);
         let is_new = self.group.as_ref().map(|(_, group)| since(group)) != group.map(since);
         if is_new {
             // Each election raises the epoch, so there is none between these two.
@@ -112,7 +112,7 @@ impl InSync {
                 |last: &LastElection| group.map(since) == Some((last.group, last.epoch + 1));
             let replaced_ms = self.last.filter(is_next).map_or(now_ms, |last| last.learned_ms);
             *self = Self {
-                begins,
+                initial_offset,
                 elected_ms: now_ms,
                 replaced_ms,
                 last: self.last,
@@ -126,14 +126,15 @@ impl InSync {
         });
         self.group = group.map(|group| (me, group.clone()));
         self.set_lease(group.map_or(0, |group| topology.longest_lease_ms(group)));
-        self.wish.take_if(|wish| topology.has_decided(wish.proposal.request));
+        self.proposed_change.take_if(|pending| topology.has_decided(pending.proposal.request));
         let known = group.into_iter().flat_map(|group| group.replicas.keys().copied());
         let known: Vec<NodeId> = known.collect();
         self.replicas.retain(|node, _| known.contains(node));
         for node in &known {
             // After an election the replicas first have to find this node.
-            let pause_ms = if is_new { FIND_MS } else { 0 };
-            let new = Heard { at_ms: now_ms + pause_ms, ..Heard::default() };
+            let pause_ms = if is_new { RECONNECT_GRACE_MS } else { 0 };
+            let new =
+                ReplicaProgress { last_heard_ms: now_ms + pause_ms, ..ReplicaProgress::default() };
             self.replicas.entry(*node).or_insert(new);
         }
         self.incarnations = topology.nodes().map(|node| (node.id, node.incarnation)).collect();
@@ -142,24 +143,25 @@ impl InSync {
 
     /// Records the offset that a replica has acknowledged on its current link. `None` if it has no
     /// link or has acknowledged nothing on it.
-    pub(super) fn hear(&mut self, node: NodeId, place: Option<u64>, at_ms: u64) {
-        if let Some(heard) = self.replicas.get_mut(&node) {
-            let has_ended = place.is_none() && heard.place.is_none();
-            (heard.place, heard.at_ms) = (place, if has_ended { heard.at_ms } else { at_ms });
+    pub(super) fn record_ack(&mut self, node: NodeId, offset: Option<u64>, last_heard_ms: u64) {
+        if let Some(progress) = self.replicas.get_mut(&node) {
+            let has_ended = offset.is_none() && progress.offset.is_none();
+            (progress.offset, progress.last_heard_ms) =
+                (offset, if has_ended { progress.last_heard_ms } else { last_heard_ms });
         }
     }
 
     /// Records that a replica is about to shut down, or is back. It is removed before its link
     /// ends, so that no reply waits for that.
-    pub(super) fn set_leaving(&mut self, node: NodeId, leaves: bool) {
-        if let Some(heard) = self.replicas.get_mut(&node) {
-            heard.leaves = leaves;
+    pub(super) fn set_leaving(&mut self, node: NodeId, is_leaving: bool) {
+        if let Some(progress) = self.replicas.get_mut(&node) {
+            progress.is_leaving = is_leaving;
         }
     }
 
     /// This node is the primary from now on, with the stream up to this offset.
-    pub(super) fn begin(&mut self, end: u64) {
-        self.begins = Some(end);
+    pub(super) fn become_primary(&mut self, end: u64) {
+        self.initial_offset = Some(end);
     }
 
     /// Sets how long an earlier primary may serve after its last lease request. The longest value
@@ -177,42 +179,45 @@ impl InSync {
     /// Whether this node may serve a replica that knows of the election at this epoch. A replica of
     /// an earlier node at this address must not lose its data to this one.
     pub(super) fn accepts(&self, node: NodeId, since: u64) -> bool {
-        self.since() == Some(since) && self.replicas.contains_key(&node) && !self.is_in_doubt
+        self.elected_epoch() == Some(since)
+            && self.replicas.contains_key(&node)
+            && !self.is_in_doubt
     }
 
     /// Records that a replica has connected.
-    pub(super) fn meet(&mut self, node: NodeId) {
-        if let Some(heard) = self.replicas.get_mut(&node) {
-            heard.has_come = true;
+    pub(super) fn mark_connected(&mut self, node: NodeId) {
+        if let Some(progress) = self.replicas.get_mut(&node) {
+            progress.has_connected = true;
         }
     }
 
     /// Whether the previous primary has stopped serving reads.
-    pub(super) fn is_alone(&self, now_ms: u64) -> bool {
-        self.before().is_none_or(|before| !self.may_serve(before, now_ms))
+    pub(super) fn is_sole_primary(&self, now_ms: u64) -> bool {
+        self.previous_primary().is_none_or(|previous| !self.may_serve(previous, now_ms))
     }
 
-    fn before(&self) -> Option<NodeId> {
+    fn previous_primary(&self) -> Option<NodeId> {
         self.group.as_ref().and_then(|(_, group)| group.before)
     }
 
     /// Whether a node may still consider itself the primary, and hold a lease.
     fn may_serve(&self, node: NodeId, now_ms: u64) -> bool {
         let is_me = self.group.as_ref().is_some_and(|(me, _)| *me == node);
-        let has_come = is_me || self.replicas.get(&node).is_some_and(|heard| heard.has_come);
-        let Some(before) = self.before() else { return false };
-        let replaced_ms = if node == before { self.elected_ms } else { self.replaced_ms };
-        !has_come && now_ms < replaced_ms + self.lease_ms
+        let has_connected =
+            is_me || self.replicas.get(&node).is_some_and(|progress| progress.has_connected);
+        let Some(previous) = self.previous_primary() else { return false };
+        let replaced_ms = if node == previous { self.elected_ms } else { self.replaced_ms };
+        !has_connected && now_ms < replaced_ms + self.lease_ms
     }
 
     /// Whether a node's incarnation in this topology differs from the last one loaded.
-    pub(super) fn is_anew(&self, topology: &Topology, node: NodeId) -> bool {
+    pub(super) fn is_reincarnated(&self, topology: &Topology, node: NodeId) -> bool {
         let known = self.incarnations.get(&node).zip(topology.node(node));
         known.is_some_and(|(known, node)| *known != node.incarnation)
     }
 
     /// The epoch at which this node was elected. `None` if it is not a primary.
-    pub(super) fn since(&self) -> Option<u64> {
+    pub(super) fn elected_epoch(&self) -> Option<u64> {
         self.group.as_ref().map(|(_, group)| group.since)
     }
 
@@ -238,122 +243,142 @@ impl InSync {
 
     /// The replicas for which replies wait.
     fn awaited(&self) -> impl Iterator<Item = NodeId> {
-        let joins = self.wish.iter().filter(|wish| wish.is_in).map(|wish| wish.node);
+        let joins =
+            self.proposed_change.iter().filter(|pending| pending.is_in).map(|pending| pending.node);
         self.members().chain(joins).chain(self.joining.map(|(node, _)| node))
     }
 
     /// The offset up to which replies may be sent, for a stream that ends at `end`. `None` if none
-    /// may be sent now, as with fewer than `least` replicas in sync.
-    pub(super) fn kept(&mut self, end: u64, least: usize) -> Option<u64> {
-        if self.group.is_none() || self.count() < least {
+    /// may be sent now, as with fewer than `min_replicas` replicas in sync.
+    pub(super) fn committed_offset(&mut self, end: u64, min_replicas: usize) -> Option<u64> {
+        if self.group.is_none() || self.count() < min_replicas {
             return None;
         }
-        let place = |node: NodeId| self.replicas.get(&node).and_then(|heard| heard.place);
-        let all = self.awaited().try_fold(end, |all, node| Some(all.min(place(node)?)))?;
-        if all < self.begins? {
+        let offset = |node: NodeId| self.replicas.get(&node).and_then(|progress| progress.offset);
+        let all = self.awaited().try_fold(end, |all, node| Some(all.min(offset(node)?)))?;
+        if all < self.initial_offset? {
             return None;
         }
-        self.shown = self.shown.max(all);
+        self.exposed_offset = self.exposed_offset.max(all);
         Some(all)
     }
 
     /// Whether a full sync may replace a replica's data.
-    pub(super) fn may_copy(&self, node: NodeId) -> bool {
-        let is_named = self.wish.as_ref().is_some_and(|wish| wish.node == node);
-        self.begins.is_some() && !is_named && !self.awaited().any(|other| other == node)
+    pub(super) fn may_full_sync(&self, node: NodeId) -> bool {
+        let is_named = self.proposed_change.as_ref().is_some_and(|pending| pending.node == node);
+        self.initial_offset.is_some() && !is_named && !self.awaited().any(|other| other == node)
     }
 
     /// The change to propose to the control plane, until it is decided. `is_gated` means that no
     /// core sends a reply before this module allows it. A restarted node proposes nothing until it
     /// is elected, because it may have lost writes that the others have.
-    pub(super) fn next_wish(&mut self, end: u64, is_gated: bool, now_ms: u64) -> Option<&Proposal> {
-        if self.wish.is_none() && self.begins.is_some() && !self.is_in_doubt {
-            self.wish = self.leaving(now_ms).or_else(|| self.coming(end, is_gated, now_ms));
+    pub(super) fn next_proposal(
+        &mut self,
+        end: u64,
+        is_gated: bool,
+        now_ms: u64,
+    ) -> Option<&TopologyProposal> {
+        if self.proposed_change.is_none() && self.initial_offset.is_some() && !self.is_in_doubt {
+            self.proposed_change = self
+                .propose_removal(now_ms)
+                .or_else(|| self.propose_addition(end, is_gated, now_ms));
         }
-        self.wish.as_ref().map(|wish| &wish.proposal)
+        self.proposed_change.as_ref().map(|pending| &pending.proposal)
     }
 
-    fn leaving(&mut self, now_ms: u64) -> Option<Wish> {
+    fn propose_removal(&mut self, now_ms: u64) -> Option<InSyncProposal> {
         let is_gone = |node: &NodeId| {
-            self.replicas.get(node).is_none_or(|heard| {
-                let silent_ms = now_ms.saturating_sub(heard.at_ms);
-                heard.leaves
-                    || silent_ms >= if heard.place.is_none() { NO_LINK_MS } else { SILENT_MS }
+            self.replicas.get(node).is_none_or(|progress| {
+                let silent_ms = now_ms.saturating_sub(progress.last_heard_ms);
+                progress.is_leaving
+                    || silent_ms
+                        >= if progress.offset.is_none() { DISCONNECTED_MS } else { SILENT_MS }
             })
         };
         let node = self.members().filter(|node| !self.may_serve(*node, now_ms)).find(is_gone)?;
-        if let Some(heard) = self.replicas.get_mut(&node) {
-            (heard.place, heard.joins_ms) = (None, now_ms);
+        if let Some(progress) = self.replicas.get_mut(&node) {
+            (progress.offset, progress.may_join_at_ms) = (None, now_ms);
         }
-        self.wish(node, false)
+        self.proposed_change(node, false)
     }
 
-    fn coming(&mut self, end: u64, is_gated: bool, now_ms: u64) -> Option<Wish> {
+    fn propose_addition(
+        &mut self,
+        end: u64,
+        is_gated: bool,
+        now_ms: u64,
+    ) -> Option<InSyncProposal> {
         if let Some((node, until_ms)) = self.joining {
-            let heard = self.replicas.get_mut(&node)?;
-            if heard
-                .place
-                .is_some_and(|place| place >= self.shown.max(self.begins.unwrap_or(u64::MAX)))
-            {
+            let progress = self.replicas.get_mut(&node)?;
+            if progress.offset.is_some_and(|offset| {
+                offset >= self.exposed_offset.max(self.initial_offset.unwrap_or(u64::MAX))
+            }) {
                 self.joining = None;
-                return self.wish(node, true);
+                return self.proposed_change(node, true);
             }
-            if heard.place.is_none() || now_ms >= until_ms {
-                (self.joining, heard.joins_ms) = (None, now_ms + AGAIN_MS);
+            if progress.offset.is_none() || now_ms >= until_ms {
+                (self.joining, progress.may_join_at_ms) = (None, now_ms + JOIN_RETRY_MS);
             }
             return None;
         }
         let in_sync: Vec<NodeId> = self.members().collect();
-        let is_near = |(node, heard): &(&NodeId, &Heard)| {
+        let is_near = |(node, progress): &(&NodeId, &ReplicaProgress)| {
             !in_sync.contains(node)
-                && !heard.leaves
-                && heard.joins_ms <= now_ms
-                && now_ms.saturating_sub(heard.at_ms) < SILENT_MS
-                && heard.place.is_some_and(|place| place + NEAR >= end)
+                && !progress.is_leaving
+                && progress.may_join_at_ms <= now_ms
+                && now_ms.saturating_sub(progress.last_heard_ms) < SILENT_MS
+                && progress.offset.is_some_and(|offset| offset + JOIN_LAG_BYTES >= end)
         };
         let next = self.replicas.iter().find(is_near).filter(|_| is_gated);
         if let Some((node, _)) = next {
             // Until now replies were sent as soon as their writes were in the stream.
-            self.joining = Some((*node, now_ms + JOIN_MS));
-            self.shown = self.shown.max(if in_sync.is_empty() { end } else { 0 });
+            self.joining = Some((*node, now_ms + JOIN_TIMEOUT_MS));
+            self.exposed_offset = self.exposed_offset.max(if in_sync.is_empty() { end } else { 0 });
         }
         None
     }
 
-    fn wish(&self, node: NodeId, is_in: bool) -> Option<Wish> {
+    fn proposed_change(&self, node: NodeId, is_in: bool) -> Option<InSyncProposal> {
         let (_, group) = self.group.as_ref()?;
         let (member, since) = (*group.replicas.get(&node)?, group.since);
         let incarnation = *self.incarnations.get(&node)?;
-        let entry = Entry::InSync { node, member, incarnation, since, is_in };
-        let proposal = Proposal { request: fastrand::u128(..), entry };
-        Some(Wish { node, is_in, proposal })
+        let entry = TopologyEntry::InSync { node, member, incarnation, since, is_in };
+        let proposal = TopologyProposal { request: fastrand::u128(..), entry };
+        Some(InSyncProposal { node, is_in, proposal })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::{Addresses, Node, SlotSet};
+    use crate::topology::{NodeEndpoints, SlotSet, TopologyNode};
 
     fn id(number: u8) -> NodeId {
         NodeId::new([number; 20])
     }
 
-    fn apply(topology: &mut Topology, entry: Entry) {
+    fn apply(topology: &mut Topology, entry: TopologyEntry) {
         let request = u128::from(topology.version()) + 1;
-        topology.apply(&Proposal { request, entry }).expect("it fits");
+        topology.apply(&TopologyProposal { request, entry }).expect("it fits");
     }
 
     /// A group with the first node as the primary, and two replicas.
-    fn three() -> Topology {
+    fn group_of_three() -> Topology {
         let mut topology = Topology::default();
         for number in 1..=3 {
-            let node = Node { id: id(number), incarnation: 1, addresses: Addresses::default() };
+            let node = TopologyNode {
+                id: id(number),
+                incarnation: 1,
+                addresses: NodeEndpoints::default(),
+            };
             let group = GroupId::new([number; 20]);
-            apply(&mut topology, Entry::NodeJoin { node, group, slots: SlotSet::default() });
+            apply(
+                &mut topology,
+                TopologyEntry::NodeJoin { node, group, slots: SlotSet::default() },
+            );
         }
         for number in 2..=3 {
-            apply(&mut topology, Entry::Replicate { node: id(number), of: id(1) });
+            apply(&mut topology, TopologyEntry::Replicate { node: id(number), of: id(1) });
         }
         topology
     }
@@ -363,110 +388,118 @@ mod tests {
         // The first node hands over to the second and replicates it. The third does not connect. It
         // may have been the primary if the last election is recent, or if this node has missed one.
         const LEASE_MS: u64 = 7_500;
-        for (elected_ms, heirs, is_awaited) in
+        for (elected_ms, successors, is_awaited) in
             [(60_000, &[2][..], false), (100, &[2], true), (60_000, &[3, 1, 2], true)]
         {
-            let mut topology = three();
+            let mut topology = group_of_three();
             for node in [2, 3].map(id) {
                 let member = topology.group_of(node).expect("a group").replicas[&node];
-                let entry = Entry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
+                let entry =
+                    TopologyEntry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
                 apply(&mut topology, entry);
             }
-            let mut in_sync = InSync::default();
-            in_sync.learn(&topology, id(2), None, 0);
-            for node in heirs.iter().copied().map(id) {
+            let mut in_sync = InSyncSet::default();
+            in_sync.load_topology(&topology, id(2), None, 0);
+            for node in successors.iter().copied().map(id) {
                 let since = topology.group_of(node).expect("a group").since;
                 apply(
                     &mut topology,
-                    Entry::Lead { node, since, is_forced: false, has_ended: false },
+                    TopologyEntry::Lead { node, since, is_forced: false, has_ended: false },
                 );
             }
-            in_sync.learn(&topology, id(2), Some(0), elected_ms);
+            in_sync.load_topology(&topology, id(2), Some(0), elected_ms);
             in_sync.set_lease(LEASE_MS);
-            let now_ms = elected_ms + FIND_MS + NO_LINK_MS;
-            in_sync.meet(id(1));
-            in_sync.hear(id(1), Some(0), now_ms);
-            assert!(in_sync.is_alone(now_ms));
-            assert_eq!(in_sync.next_wish(0, true, now_ms).is_none(), is_awaited, "{heirs:?}");
+            let now_ms = elected_ms + RECONNECT_GRACE_MS + DISCONNECTED_MS;
+            in_sync.mark_connected(id(1));
+            in_sync.record_ack(id(1), Some(0), now_ms);
+            assert!(in_sync.is_sole_primary(now_ms));
+            assert_eq!(
+                in_sync.next_proposal(0, true, now_ms).is_none(),
+                is_awaited,
+                "{successors:?}"
+            );
         }
     }
 
     #[test]
-    fn a_node_that_waits_for_an_election_takes_nobody_out() {
+    fn a_node_that_awaits_election_removes_no_replica() {
         // It has lost its disk, and no replica has found it yet. If they were removed, it would be
         // the last node in sync.
-        let mut topology = three();
+        let mut topology = group_of_three();
         for node in [2, 3] {
             let (incarnation, since, is_in) = (1, 0, true);
             let member = topology.group_of(id(1)).expect("a group").replicas[&id(node)];
             let node = id(node);
-            apply(&mut topology, Entry::InSync { node, member, incarnation, since, is_in });
+            apply(&mut topology, TopologyEntry::InSync { node, member, incarnation, since, is_in });
         }
-        let mut in_sync = InSync::default();
-        in_sync.learn(&topology, id(1), None, 0);
-        assert_eq!(in_sync.next_wish(0, true, 60_000), None);
-        assert!(!in_sync.may_copy(id(2)));
-        in_sync.begin(0);
+        let mut in_sync = InSyncSet::default();
+        in_sync.load_topology(&topology, id(1), None, 0);
+        assert_eq!(in_sync.next_proposal(0, true, 60_000), None);
+        assert!(!in_sync.may_full_sync(id(2)));
+        in_sync.become_primary(0);
         assert!(
-            in_sync.next_wish(0, true, 60_000).is_some(),
+            in_sync.next_proposal(0, true, 60_000).is_some(),
             "it is the primary, and they are gone"
         );
     }
 
     #[test]
-    fn no_reply_leaves_before_all_in_sync_have_it() {
+    fn no_reply_is_sent_before_all_in_sync_replicas_have_the_write() {
         // Random steps: replicas acknowledge late, links break, decisions come late, and this node
         // learns of them later still. At all times each in-sync node has the acknowledged writes,
         // as does each node that a pending proposal would add.
         let mut whole = 0;
         for seed in 0..300 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let (mut topology, mut in_sync) = (three(), InSync::default());
+            let (mut topology, mut in_sync) = (group_of_three(), InSyncSet::default());
             let (mut end, mut now_ms, mut acknowledged, mut joined) = (10_u64, 0, 0, 0);
             // For each replica: its offset, whether it has a link, and what it has acknowledged on
             // it.
             let mut nodes = [(0_u64, true, None); 2];
-            let mut asked: Option<Proposal> = None;
-            in_sync.learn(&topology, id(1), Some(end), now_ms);
+            let mut proposed: Option<TopologyProposal> = None;
+            in_sync.load_topology(&topology, id(1), Some(end), now_ms);
             for _ in 0..2000 {
                 now_ms += rng.u64(..60);
                 match rng.u8(..9) {
                     0 => end += rng.u64(..5),
-                    1 => in_sync.learn(&topology, id(1), Some(end), now_ms),
+                    1 => in_sync.load_topology(&topology, id(1), Some(end), now_ms),
                     2 | 3 => {
-                        asked = in_sync.next_wish(end, true, now_ms).cloned().or(asked);
+                        proposed = in_sync.next_proposal(end, true, now_ms).cloned().or(proposed);
                     }
                     4 => {
-                        if let Some(proposal) = asked.take() {
+                        if let Some(proposal) = proposed.take() {
                             let _ = topology.apply(&proposal);
                         }
                     }
                     number @ 5..=6 => {
                         let at = usize::from(number) - 5;
-                        let (has, linked, said) = &mut nodes[at];
+                        let (has, linked, acked) = &mut nodes[at];
                         if *linked {
                             *has += rng.u64(..=end - *has);
-                            *said = Some(*has);
+                            *acked = Some(*has);
                         }
-                        in_sync.hear(id(number - 3), *said, now_ms);
+                        in_sync.record_ack(id(number - 3), *acked, now_ms);
                     }
                     7 => {
                         let at = rng.usize(..2);
-                        let (has, linked, said) = &mut nodes[at];
+                        let (has, linked, acked) = &mut nodes[at];
                         *linked = rng.u8(..4) > 0;
-                        *said = None;
+                        *acked = None;
                         let node = id(at as u8 + 2);
-                        in_sync.hear(node, None, now_ms);
-                        if *linked && in_sync.may_copy(node) && rng.bool() {
+                        in_sync.record_ack(node, None, now_ms);
+                        if *linked && in_sync.may_full_sync(node) && rng.bool() {
                             *has = 0;
                         }
                     }
-                    _ => acknowledged = in_sync.kept(end, 0).unwrap_or(0).max(acknowledged),
+                    _ => {
+                        acknowledged =
+                            in_sync.committed_offset(end, 0).unwrap_or(0).max(acknowledged)
+                    }
                 }
                 let group = topology.group_of(id(1)).expect("a group");
                 joined = joined.max(group.in_sync.len());
-                let will_join = asked.iter().filter_map(|proposal| match proposal.entry {
-                    Entry::InSync { node, is_in: true, .. } => Some(node),
+                let will_join = proposed.iter().filter_map(|proposal| match proposal.entry {
+                    TopologyEntry::InSync { node, is_in: true, .. } => Some(node),
                     _ => None,
                 });
                 for node in group.in_sync.iter().copied().chain(will_join) {
@@ -481,37 +514,51 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_hangs_is_taken_out() {
+    fn a_hung_replica_is_removed_from_the_set() {
         // After 2 s of silence, or 200 ms without a link. Replies wait until the removal is
         // decided. With min-replicas-to-write they wait for the next replica.
-        let (mut topology, mut in_sync) = (three(), InSync::default());
-        in_sync.learn(&topology, id(1), Some(0), 0);
-        in_sync.hear(id(2), Some(10), 1);
-        assert!(in_sync.next_wish(10, false, 1).is_none() && in_sync.kept(10, 0) == Some(10));
-        assert!(in_sync.next_wish(10, true, 1).is_none());
-        assert_eq!(in_sync.kept(20, 0), Some(10), "replies wait before it is asked for");
-        let joins = in_sync.next_wish(20, true, 2).cloned().expect("it has all");
+        let (mut topology, mut in_sync) = (group_of_three(), InSyncSet::default());
+        in_sync.load_topology(&topology, id(1), Some(0), 0);
+        in_sync.record_ack(id(2), Some(10), 1);
+        assert!(
+            in_sync.next_proposal(10, false, 1).is_none()
+                && in_sync.committed_offset(10, 0) == Some(10)
+        );
+        assert!(in_sync.next_proposal(10, true, 1).is_none());
+        assert_eq!(
+            in_sync.committed_offset(20, 0),
+            Some(10),
+            "replies wait before it is asked for"
+        );
+        let joins = in_sync.next_proposal(20, true, 2).cloned().expect("it has all");
         assert!(topology.apply(&joins).is_ok());
-        in_sync.learn(&topology, id(1), Some(20), 3);
-        assert_eq!((in_sync.count(), in_sync.kept(20, 1)), (1, Some(10)));
-        assert!(in_sync.next_wish(20, true, 2000).is_none() && !in_sync.may_copy(id(2)));
-        let leaves = in_sync.next_wish(20, true, 2001).cloned().expect("it is silent");
-        assert_eq!(in_sync.kept(20, 0), None);
+        in_sync.load_topology(&topology, id(1), Some(20), 3);
+        assert_eq!((in_sync.count(), in_sync.committed_offset(20, 1)), (1, Some(10)));
+        assert!(in_sync.next_proposal(20, true, 2000).is_none() && !in_sync.may_full_sync(id(2)));
+        let leaves = in_sync.next_proposal(20, true, 2001).cloned().expect("it is silent");
+        assert_eq!(in_sync.committed_offset(20, 0), None);
         assert!(topology.apply(&leaves).is_ok());
-        in_sync.learn(&topology, id(1), Some(20), 2002);
-        in_sync.hear(id(3), Some(20), 2002);
-        assert!(in_sync.next_wish(20, true, 2002).is_none());
-        let joins = in_sync.next_wish(20, true, 2002).cloned().expect("it has all");
+        in_sync.load_topology(&topology, id(1), Some(20), 2002);
+        in_sync.record_ack(id(3), Some(20), 2002);
+        assert!(in_sync.next_proposal(20, true, 2002).is_none());
+        let joins = in_sync.next_proposal(20, true, 2002).cloned().expect("it has all");
         assert!(topology.apply(&joins).is_ok());
-        in_sync.learn(&topology, id(1), Some(20), 2003);
+        in_sync.load_topology(&topology, id(1), Some(20), 2003);
         assert_eq!(in_sync.count(), 1);
         in_sync.set_leaving(id(3), true);
-        let leaves = in_sync.next_wish(20, true, 2003).cloned().expect("it is about to end");
-        in_sync.hear(id(3), Some(20), 2003);
-        assert_eq!(in_sync.kept(20, 0), Some(20), "it still acknowledges, and no reply waits");
+        let leaves = in_sync.next_proposal(20, true, 2003).cloned().expect("it is about to end");
+        in_sync.record_ack(id(3), Some(20), 2003);
+        assert_eq!(
+            in_sync.committed_offset(20, 0),
+            Some(20),
+            "it still acknowledges, and no reply waits"
+        );
         assert!(topology.apply(&leaves).is_ok());
-        in_sync.learn(&topology, id(1), Some(20), 2004);
-        assert_eq!((in_sync.kept(20, 0), in_sync.kept(20, 1)), (Some(20), None));
-        assert!(in_sync.may_copy(id(2)));
+        in_sync.load_topology(&topology, id(1), Some(20), 2004);
+        assert_eq!(
+            (in_sync.committed_offset(20, 0), in_sync.committed_offset(20, 1)),
+            (Some(20), None)
+        );
+        assert!(in_sync.may_full_sync(id(2)));
     }
 }

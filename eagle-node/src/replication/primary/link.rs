@@ -21,30 +21,31 @@ use socket2::SockRef;
 
 use super::{
     backlog::Backlog,
-    compatibility::{CompatibilityCheck, Verdict},
+    compatibility::{CompatibilityCheck, CompatibilityVerdict},
     probe::ReplicaFeatures,
 };
 use crate::{
-    config::OutputLimit, core::replication::session::Joining, shared::replication::replicas::Copies,
+    config::OutputLimit, core::replication::session::SyncRequest,
+    shared::replication::replicas::SyncFormats,
 };
 
 /// Bytes read from an RDB file at once.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes sent to one replica before the others are served.
-const TURN: usize = 4 << 20;
+const SEND_QUOTA_BYTES: usize = 4 << 20;
 
 /// An RDB snapshot for a full sync.
 #[derive(Clone, Debug)]
-pub(super) struct Copy {
-    file: Arc<CopyFile>,
+pub(super) struct SyncRdb {
+    file: Arc<SyncRdbFile>,
     len: u64,
     /// The features that a replica needs to load it.
     pub(super) needs: ReplicaFeatures,
 }
 
-impl Copy {
+impl SyncRdb {
     pub(super) fn new(file: File, len: u64, needs: ReplicaFeatures) -> Self {
-        Self { file: Arc::new(CopyFile { file: Some(file), len }), len, needs }
+        Self { file: Arc::new(SyncRdbFile { file: Some(file), len }), len, needs }
     }
 
     fn file(&self) -> &File {
@@ -55,14 +56,14 @@ impl Copy {
 /// The unnamed file of an RDB. Closing it frees its pages and blocks, which takes long for
 /// gigabytes. A group's replies wait for this thread, so another thread closes it.
 #[derive(Debug)]
-struct CopyFile {
+struct SyncRdbFile {
     file: Option<File>,
     len: u64,
 }
 
-impl Drop for CopyFile {
+impl Drop for SyncRdbFile {
     fn drop(&mut self) {
-        if let Some(file) = self.file.take().filter(|_| self.len > TURN as u64) {
+        if let Some(file) = self.file.take().filter(|_| self.len > SEND_QUOTA_BYTES as u64) {
             // If no thread can be spawned, the file is closed here.
             let _ = thread::Builder::new().name("closing".to_owned()).spawn(move || drop(file));
         }
@@ -71,21 +72,21 @@ impl Drop for CopyFile {
 
 /// The state of a replica.
 #[derive(Debug)]
-pub(super) enum Phase {
+pub(super) enum ReplicaState {
     /// It needs a snapshot that has not started.
-    Waits,
+    WaitSnapshotStart,
     /// Its snapshot is being written.
-    Cut,
+    WaitSnapshotEnd,
     /// Its RDB is being sent, with the number of bytes sent so far.
-    Copies(Copy, u64),
+    SendRdb(SyncRdb, u64),
     /// It receives the stream.
-    Streams,
+    Online,
     /// It cannot load the data, and is being closed.
-    Refused,
+    Rejected,
 }
 
 /// The error for a replica that may not support expiring hash fields.
-pub(super) const FIELD_EXPIRY_REFUSAL: &str = "There are hashes with fields that expire. Only \
+pub(super) const FIELD_EXPIRY_ERROR: &str = "There are hashes with fields that expire. Only \
                                                Redis 7.4, Valkey 9 and later versions know them \
                                                (replicas-know-field-expiry)";
 
@@ -93,144 +94,155 @@ pub(super) const FIELD_EXPIRY_REFUSAL: &str = "There are hashes with fields that
 #[derive(Debug)]
 pub(super) struct ReplicaLink {
     socket: OwnedFd,
-    pub(super) joining: Joining,
+    pub(super) handshake: SyncRequest,
     /// The RDB format that it needs for a full sync.
-    pub(super) wants: Copies,
-    pub(super) phase: Phase,
+    pub(super) rdb_format: SyncFormats,
+    pub(super) phase: ReplicaState,
     /// The offset of the next byte to send.
-    pub(super) place: u64,
+    pub(super) offset: u64,
     /// Its reported applied offset, or at first its starting offset.
-    pub(super) done: u64,
+    pub(super) applied: u64,
     /// The offset at which its full sync or its stream started.
-    begun: u64,
+    start_offset: u64,
     /// The last offsets that it acknowledged: applied, and synced to disk.
     pub(super) acked: [Option<u64>; 2],
     /// When it was last heard.
-    pub(super) heard: Instant,
+    pub(super) last_heard: Instant,
     /// When it last acknowledged something.
     pub(super) acked_at: Instant,
-    pub(super) heard_ms: u64,
+    pub(super) last_heard_ms: u64,
     /// When its socket last accepted data.
-    pub(super) moved: Instant,
+    pub(super) last_sent: Instant,
     /// Its socket is full.
     pub(super) is_full: bool,
     /// Since when it has been above the soft limit.
-    above_since: Option<Instant>,
+    over_soft_limit_since: Option<Instant>,
     /// Bytes to send before anything else.
-    ahead: Vec<u8>,
+    preamble: Vec<u8>,
     /// The RDB that a thread of this node is about to fetch.
-    unfetched: Option<Copy>,
+    unfetched: Option<SyncRdb>,
     /// `None` if it supports all data.
     pub(super) compatibility: Option<CompatibilityCheck>,
     /// The reason why it is rejected.
-    refusal: String,
+    rejection: String,
 }
 
 impl ReplicaLink {
-    pub(super) fn new(socket: OwnedFd, joining: Joining, wants: Copies, now: Instant) -> Self {
+    pub(super) fn new(
+        socket: OwnedFd,
+        handshake: SyncRequest,
+        rdb_format: SyncFormats,
+        now: Instant,
+    ) -> Self {
         Self {
             socket,
-            joining,
-            wants,
-            phase: Phase::Waits,
-            place: u64::MAX,
-            done: 0,
-            begun: 0,
+            handshake,
+            rdb_format,
+            phase: ReplicaState::WaitSnapshotStart,
+            offset: u64::MAX,
+            applied: 0,
+            start_offset: 0,
             acked: [None; 2],
-            heard: now,
+            last_heard: now,
             acked_at: now,
-            heard_ms: 0,
-            moved: now,
+            last_heard_ms: 0,
+            last_sent: now,
             is_full: false,
-            above_since: None,
-            ahead: Vec::new(),
+            over_soft_limit_since: None,
+            preamble: Vec::new(),
             unfetched: None,
             compatibility: None,
-            refusal: String::new(),
+            rejection: String::new(),
         }
     }
 
     /// Its address, with its announced listening port.
     pub(super) fn name(&self) -> String {
-        format!("{}:{}", self.joining.ip, self.joining.introduced.port)
+        format!("{}:{}", self.handshake.ip, self.handshake.handshake.port)
     }
 
     /// Whether it may reconnect for a partial resync.
-    pub(super) fn may_return(&self) -> bool {
-        let is_replica = self.is_replica() && !self.joining.introduced.wants_copy_only;
-        self.joining.place.is_some() && is_replica
+    pub(super) fn can_resync(&self) -> bool {
+        let is_replica = self.is_replica() && !self.handshake.handshake.wants_snapshot_only;
+        self.handshake.psync_position.is_some() && is_replica
     }
 
     /// Whether it is a real replica, not a slot migration.
     pub(super) fn is_replica(&self) -> bool {
-        self.joining.introduced.slots.is_empty()
+        self.handshake.handshake.slots.is_empty()
     }
 
     /// Records an acknowledgement. While the replica loads its RDB, it reports its earlier offset.
-    pub(super) fn hear(&mut self, done: u64, synced: Option<u64>, now: Instant) {
-        if done >= self.begun {
-            self.done = self.done.max(done);
-            self.acked = [Some(done), synced];
+    pub(super) fn record_ack(&mut self, applied: u64, synced: Option<u64>, now: Instant) {
+        if applied >= self.start_offset {
+            self.applied = self.applied.max(applied);
+            self.acked = [Some(applied), synced];
             self.acked_at = now;
         }
     }
 
-    /// Whether it has acknowledged this offset as applied or, with `in_logs`, as synced to disk.
-    pub(super) fn has(&self, place: u64, in_logs: bool) -> bool {
-        let acked = self.acked[usize::from(in_logs)];
-        matches!(self.phase, Phase::Streams) && acked.is_some_and(|acked| acked >= place)
+    /// Whether it has acknowledged this offset as applied or, with `is_synced`, as synced to disk.
+    pub(super) fn has_acked(&self, offset: u64, is_synced: bool) -> bool {
+        let acked = self.acked[usize::from(is_synced)];
+        matches!(self.phase, ReplicaState::Online) && acked.is_some_and(|acked| acked >= offset)
     }
 
     /// Queues a line to be sent before anything else.
-    pub(super) fn say(&mut self, line: &str) {
-        self.ahead.extend_from_slice(line.as_bytes());
+    pub(super) fn queue_line(&mut self, line: &str) {
+        self.preamble.extend_from_slice(line.as_bytes());
     }
 
     /// The shards were cut for its snapshot, at this offset.
-    pub(super) fn cut(&mut self, place: u64) {
-        (self.phase, self.place, self.done, self.begun) = (Phase::Cut, place, place, place);
+    pub(super) fn start_snapshot(&mut self, offset: u64) {
+        (self.phase, self.offset, self.applied, self.start_offset) =
+            (ReplicaState::WaitSnapshotEnd, offset, offset, offset);
     }
 
     /// Starts sending its RDB. Only now is it certain that there is one for it.
-    pub(super) fn copy(&mut self, id: &str, copy: Copy, now: Instant) {
-        if self.joining.place.is_some() {
-            self.say(&format!("+FULLRESYNC {id} {}\r\n", self.place));
+    pub(super) fn start_rdb_transfer(&mut self, id: &str, rdb: SyncRdb, now: Instant) {
+        if self.handshake.psync_position.is_some() {
+            self.queue_line(&format!("+FULLRESYNC {id} {}\r\n", self.offset));
         }
-        self.moved = now;
-        if self.joining.introduced.fetches_copy {
-            (self.phase, self.heard, self.unfetched) = (Phase::Streams, now, Some(copy));
+        self.last_sent = now;
+        if self.handshake.handshake.reads_snapshot_file {
+            (self.phase, self.last_heard, self.unfetched) = (ReplicaState::Online, now, Some(rdb));
             return;
         }
-        self.say(&format!("${}\r\n", copy.len));
-        self.phase = Phase::Copies(copy, 0);
+        self.queue_line(&format!("${}\r\n", rdb.len));
+        self.phase = ReplicaState::SendRdb(rdb, 0);
     }
 
     /// Takes its RDB file, if that is fetched rather than sent.
-    pub(super) fn fetch_copy(&mut self) -> Option<File> {
+    pub(super) fn take_rdb_file(&mut self) -> Option<File> {
         self.unfetched.take()?.file().try_clone().ok()
     }
 
     /// Sends an error in place of an RDB that it cannot load, so that it keeps its data.
-    pub(super) fn refuse(&mut self, why: &str) {
+    pub(super) fn reject(&mut self, reason: &str) {
         // After an error with this code, Redis waits for a second before it retries.
-        self.say(&format!("-NOMASTERLINK {}\r\n", why.replace(['\r', '\n'], " ")));
-        (self.phase, self.refusal) = (Phase::Refused, why.to_owned());
+        self.queue_line(&format!("-NOMASTERLINK {}\r\n", reason.replace(['\r', '\n'], " ")));
+        (self.phase, self.rejection) = (ReplicaState::Rejected, reason.to_owned());
     }
 
     /// Checks whether it has the features that some data needs.
-    pub(super) fn judge(&mut self, needs: ReplicaFeatures) -> Verdict {
-        self.compatibility.as_mut().map_or(Verdict::Compatible, |check| check.judge(needs))
+    pub(super) fn check_features(&mut self, needs: ReplicaFeatures) -> CompatibilityVerdict {
+        self.compatibility
+            .as_mut()
+            .map_or(CompatibilityVerdict::Compatible, |check| check.check_features(needs))
     }
 
     /// Continues the stream from an offset.
-    pub(super) fn go_on(&mut self, place: u64) {
-        (self.phase, self.place, self.done, self.begun) = (Phase::Streams, place, place, place);
+    pub(super) fn resume_at(&mut self, offset: u64) {
+        (self.phase, self.offset, self.applied, self.start_offset) =
+            (ReplicaState::Online, offset, offset, offset);
     }
 
     /// Sends a keepalive to a replica that waits for its snapshot.
-    pub(super) fn encourage(&mut self) {
-        if matches!(self.phase, Phase::Waits | Phase::Cut) && self.ahead.is_empty() {
-            self.say("\n");
+    pub(super) fn send_keepalive(&mut self) {
+        if matches!(self.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+            && self.preamble.is_empty()
+        {
+            self.queue_line("\n");
         }
     }
 
@@ -240,51 +252,54 @@ impl ReplicaLink {
     /// The connection has ended.
     pub(super) fn send(
         &mut self,
-        stream: &Backlog,
+        backlog: &Backlog,
         buffer: &mut Vec<u8>,
         now: Instant,
     ) -> io::Result<()> {
-        let mut left = TURN;
+        let mut left = SEND_QUOTA_BYTES;
         self.is_full = false;
         while left > 0 {
             let sent = match &mut self.phase {
-                _ if !self.ahead.is_empty() => {
-                    let sent = send(&self.socket, &self.ahead)?;
-                    self.ahead.drain(..sent);
+                _ if !self.preamble.is_empty() => {
+                    let sent = send(&self.socket, &self.preamble)?;
+                    self.preamble.drain(..sent);
                     sent
                 }
-                Phase::Waits | Phase::Cut => return Ok(()),
-                Phase::Refused => return Err(io::Error::other(self.refusal.clone())),
-                Phase::Copies(copy, at) if *at == copy.len => {
-                    self.heard = now;
-                    self.phase = Phase::Streams;
+                ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd => return Ok(()),
+                ReplicaState::Rejected => return Err(io::Error::other(self.rejection.clone())),
+                ReplicaState::SendRdb(rdb, at) if *at == rdb.len => {
+                    self.last_heard = now;
+                    self.phase = ReplicaState::Online;
                     continue;
                 }
-                Phase::Copies(copy, at) => {
-                    buffer.resize(PIECE.min(usize::try_from(copy.len - *at).unwrap_or(PIECE)), 0);
-                    copy.file().read_exact_at(buffer, *at)?;
+                ReplicaState::SendRdb(rdb, at) => {
+                    buffer.resize(
+                        CHUNK_BYTES.min(usize::try_from(rdb.len - *at).unwrap_or(CHUNK_BYTES)),
+                        0,
+                    );
+                    rdb.file().read_exact_at(buffer, *at)?;
                     let sent = send(&self.socket, buffer)?;
                     *at += sent as u64;
                     sent
                 }
-                Phase::Streams => {
-                    let bytes = stream.from(self.place);
-                    if bytes.is_empty() || self.joining.introduced.wants_copy_only {
-                        self.place = stream.end();
+                ReplicaState::Online => {
+                    let bytes = backlog.bytes_from(self.offset);
+                    if bytes.is_empty() || self.handshake.handshake.wants_snapshot_only {
+                        self.offset = backlog.end();
                         return Ok(());
                     }
                     let len = self.compatibility.as_mut().map_or(Ok(bytes.len()), |check| {
-                        check.sendable(stream, self.place, bytes.len())
+                        check.sendable_len(backlog, self.offset, bytes.len())
                     });
                     let sent = match len {
                         Ok(0) => return Ok(()),
                         Ok(len) => send(&self.socket, &bytes[..len])?,
-                        Err(why) => {
-                            (self.phase, self.refusal) = (Phase::Refused, why);
+                        Err(reason) => {
+                            (self.phase, self.rejection) = (ReplicaState::Rejected, reason);
                             continue;
                         }
                     };
-                    self.place += sent as u64;
+                    self.offset += sent as u64;
                     sent
                 }
             };
@@ -292,7 +307,7 @@ impl ReplicaLink {
                 self.is_full = true;
                 return Ok(());
             }
-            self.moved = now;
+            self.last_sent = now;
             left = left.saturating_sub(sent);
         }
         // More is pending, and the socket would accept it.
@@ -301,24 +316,26 @@ impl ReplicaLink {
     }
 
     /// Whether this many unsent bytes exceed the output buffer limit.
-    pub(super) fn is_beyond(&mut self, unsent: u64, limit: OutputLimit, now: Instant) -> bool {
+    pub(super) fn exceeds_limit(&mut self, unsent: u64, limit: OutputLimit, now: Instant) -> bool {
         if limit.hard_bytes > 0 && unsent > limit.hard_bytes {
             return true;
         }
         if limit.soft_bytes == 0 || unsent <= limit.soft_bytes {
-            self.above_since = None;
+            self.over_soft_limit_since = None;
             return false;
         }
-        let since = *self.above_since.get_or_insert(now);
+        let since = *self.over_soft_limit_since.get_or_insert(now);
         (now - since).as_secs() > u64::from(limit.soft_seconds)
     }
 
     /// Its state as `INFO` names it.
-    pub(super) fn state(&self) -> &'static str {
+    pub(super) fn state_name(&self) -> &'static str {
         match self.phase {
-            Phase::Waits | Phase::Cut | Phase::Refused => "wait_bgsave",
-            Phase::Copies(..) => "send_bulk",
-            Phase::Streams => "online",
+            ReplicaState::WaitSnapshotStart
+            | ReplicaState::WaitSnapshotEnd
+            | ReplicaState::Rejected => "wait_bgsave",
+            ReplicaState::SendRdb(..) => "send_bulk",
+            ReplicaState::Online => "online",
         }
     }
 }

@@ -23,12 +23,12 @@ use eagle_shard::{call::DbId, command::args::is};
 
 use super::backlog::Backlog;
 use crate::{
-    client::request_parser::{SPLIT_BEGIN, SPLIT_END, words},
+    client::request_parser::{SPLIT_BEGIN, SPLIT_END, split_args},
     origin::{ConnId, CoreId},
 };
 
 /// The connection that runs a transaction.
-type Coordinator = (CoreId, ConnId);
+type TransactionOwner = (CoreId, ConnId);
 
 /// Commands for one database.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct DatabaseCommands {
 struct SplitTransaction {
     parts: Vec<DatabaseCommands>,
     /// The keys of the trailing commands that are sent outside a transaction.
-    apart: HashSet<Vec<u8>>,
+    standalone_keys: HashSet<Vec<u8>>,
     /// One of these commands changes an index, which may cover any key.
     changes_index: bool,
 }
@@ -53,11 +53,14 @@ impl SplitTransaction {
     fn add(&mut self, db: DbId, count: u32, bytes: &[u8]) {
         let mut at = self.parts.len();
         if count == 0 {
-            self.apart.extend(requests(bytes).filter_map(|words| Some(words.get(1)?.to_vec())));
-            self.changes_index |= requests(bytes).any(|words| words[0].starts_with(b"ft."));
-        } else if !self.apart.is_empty() {
-            if self.changes_index || requests(bytes).flatten().any(|word| self.concerns(word)) {
-                self.apart.clear();
+            self.standalone_keys
+                .extend(parse_requests(bytes).filter_map(|argv| Some(argv.get(1)?.to_vec())));
+            self.changes_index |= parse_requests(bytes).any(|argv| argv[0].starts_with(b"ft."));
+        } else if !self.standalone_keys.is_empty() {
+            if self.changes_index
+                || parse_requests(bytes).flatten().any(|arg| self.may_conflict(arg))
+            {
+                self.standalone_keys.clear();
                 self.changes_index = false;
             } else {
                 // It belongs to the transaction before them.
@@ -75,31 +78,31 @@ impl SplitTransaction {
     }
 
     /// Whether a command with this argument may touch a key of the trailing commands.
-    fn concerns(&self, word: &[u8]) -> bool {
-        self.apart.contains(word)
-            || ["swapdb", "flushdb", "flushall"].iter().any(|all| is(word, all))
+    fn may_conflict(&self, arg: &[u8]) -> bool {
+        self.standalone_keys.contains(arg)
+            || ["swapdb", "flushdb", "flushall"].iter().any(|all| is(arg, all))
     }
 }
 
 /// The arguments of each request in these bytes.
-fn requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
+fn parse_requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     std::iter::from_fn(move || {
         let len = skip(bytes).ok().flatten().filter(|len| *len > 0)?;
         let (request, rest) = bytes.split_at(len);
         bytes = rest;
-        Some(words(request))
+        Some(split_args(request))
     })
 }
 
 /// Merges the cores' writes into the stream.
 #[derive(Debug, Default)]
-pub struct Merge {
+pub struct StreamMerger {
     /// The selected database, if a replica that starts here would know it.
     db: Option<DbId>,
     selected: DbId,
-    transactions: HashMap<Coordinator, Vec<DatabaseCommands>>,
+    transactions: HashMap<TransactionOwner, Vec<DatabaseCommands>>,
     /// Bytes buffered for unfinished transactions.
-    kept: u64,
+    buffered_bytes: u64,
     /// The offset of the last replica that may not know `HPEXPIREAT`, while it may resync from
     /// there.
     old_replica_offset: Option<u64>,
@@ -107,11 +110,11 @@ pub struct Merge {
     field_expiry_offset: u64,
 }
 
-impl Merge {
+impl StreamMerger {
     /// Bytes buffered for unfinished transactions.
     #[must_use]
-    pub fn kept(&self) -> u64 {
-        self.kept
+    pub fn buffered_bytes(&self) -> u64 {
+        self.buffered_bytes
     }
 
     /// The database that the stream has selected.
@@ -121,33 +124,33 @@ impl Merge {
     }
 
     /// Forces a `SELECT` before the next command, because a replica may start here.
-    pub fn forget_database(&mut self) {
+    pub fn reset_selected_db(&mut self) {
         self.db = None;
     }
 
     /// A replica that may not know `HPEXPIREAT` is at this offset, or will be after its full sync.
     /// Transactions are split for it as long as the backlog has the offset.
-    pub fn note_old_replica(&mut self, offset: u64) {
+    pub fn record_old_replica(&mut self, offset: u64) {
         self.old_replica_offset = Some(offset);
     }
 
     /// Whether such a replica can read the stream from this offset without losing a transaction.
     #[must_use]
-    pub fn suits_old_replica(&self, offset: u64) -> bool {
+    pub fn is_safe_for_old_replica(&self, offset: u64) -> bool {
         offset >= self.field_expiry_offset
     }
 
     /// Adds `count` commands. With 0, each is sent outside a transaction.
-    pub fn take(
+    pub fn add_commands(
         &mut self,
         (db, count): (DbId, u32),
-        transaction: Option<Coordinator>,
+        transaction: Option<TransactionOwner>,
         bytes: &[u8],
-        stream: &mut Backlog,
+        backlog: &mut Backlog,
     ) {
         match transaction {
             Some(transaction) => {
-                self.kept += bytes.len() as u64;
+                self.buffered_bytes += bytes.len() as u64;
                 let parts = self.transactions.entry(transaction).or_default();
                 match parts.last_mut().filter(|last| last.db == db && last.count > 0 && count > 0) {
                     Some(last) => {
@@ -157,62 +160,62 @@ impl Merge {
                     None => parts.push(DatabaseCommands { db, count, bytes: bytes.to_vec() }),
                 }
             }
-            None => self.write(&[(db, bytes)], count, stream),
+            None => self.write(&[(db, bytes)], count, backlog),
         }
     }
 
     /// Writes out a transaction that has ended.
-    pub fn end(&mut self, transaction: Coordinator, stream: &mut Backlog) {
+    pub fn end_transaction(&mut self, transaction: TransactionOwner, backlog: &mut Backlog) {
         let mut parts = self.transactions.remove(&transaction).unwrap_or_default();
-        self.kept -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
+        self.buffered_bytes -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
         let mut has_field_expiry = false;
-        if !self.old_replica_offset.is_some_and(|offset| stream.has(offset)) {
+        if !self.old_replica_offset.is_some_and(|offset| backlog.contains(offset)) {
             for part in parts.iter_mut().filter(|part| part.count == 0) {
-                if requests(&part.bytes).all(|words| is(words[0], "HPEXPIREAT")) {
-                    part.count = requests(&part.bytes).count() as u32;
+                if parse_requests(&part.bytes).all(|argv| is(argv[0], "HPEXPIREAT")) {
+                    part.count = parse_requests(&part.bytes).count() as u32;
                     has_field_expiry = true;
                 }
             }
         }
-        let is_single = |part: &DatabaseCommands| requests(&part.bytes).nth(1).is_none();
+        let is_single = |part: &DatabaseCommands| parse_requests(&part.bytes).nth(1).is_none();
         if parts.iter().all(|part| part.count > 0) || parts.len() == 1 && is_single(&parts[0]) {
-            self.write_parts(&parts, stream);
+            self.write_parts(&parts, backlog);
         } else {
             let mut split = SplitTransaction::default();
             parts.iter().for_each(|part| split.add(part.db, part.count, &part.bytes));
-            stream.append(SPLIT_BEGIN);
-            self.write_parts(&split.parts, stream);
-            stream.append(SPLIT_END);
+            backlog.append(SPLIT_BEGIN);
+            self.write_parts(&split.parts, backlog);
+            backlog.append(SPLIT_END);
         }
         if has_field_expiry {
-            self.field_expiry_offset = stream.end();
+            self.field_expiry_offset = backlog.end();
         }
     }
 
     /// Writes each run of commands that all replicas know as one transaction.
-    fn write_parts(&mut self, parts: &[DatabaseCommands], stream: &mut Backlog) {
+    fn write_parts(&mut self, parts: &[DatabaseCommands], backlog: &mut Backlog) {
         for run in parts.chunk_by(|one, next| (one.count > 0) == (next.count > 0)) {
             let count = run.iter().map(|part| part.count).sum();
             let run: Vec<(DbId, &[u8])> =
                 run.iter().map(|part| (part.db, &part.bytes[..])).collect();
-            self.write(&run, count, stream);
+            self.write(&run, count, backlog);
         }
     }
 
     /// Writes commands that belong together.
-    fn write(&mut self, parts: &[(DbId, &[u8])], count: u32, stream: &mut Backlog) {
+    fn write(&mut self, parts: &[(DbId, &[u8])], count: u32, backlog: &mut Backlog) {
         if count > 1 {
-            stream.append(&encode(&[b"MULTI"]));
+            backlog.append(&encode(&[b"MULTI"]));
         }
         for (db, bytes) in parts {
             if self.db.replace(*db) != Some(*db) {
                 self.selected = *db;
-                stream.append(&encode(&[b"SELECT", db.0.to_string().as_bytes()]));
+                backlog.append(&encode(&[b"SELECT", db.0.to_string().as_bytes()]));
             }
-            stream.append(bytes);
+            backlog.append(bytes);
         }
         if count > 1 {
-            stream.append(&encode(&[b"EXEC"]));
+            backlog.append(&encode(&[b"EXEC"]));
         }
     }
 }
@@ -225,70 +228,75 @@ mod tests {
     fn transactions_are_propagated_whole_when_they_have_ended() {
         // Concurrent commands come first, a single command needs no MULTI, and SELECT is sent when
         // the database changes.
-        let (mut merge, mut stream) = (Merge::default(), Backlog::default());
+        let (mut merger, mut backlog) = (StreamMerger::default(), Backlog::default());
         let transaction = |index| Some((CoreId(0), ConnId { index, generation: 1 }));
-        merge.take((DbId(0), 1), None, b"a ", &mut stream);
-        merge.take((DbId(0), 1), transaction(1), b"b ", &mut stream);
-        merge.take((DbId(0), 1), transaction(2), b"c ", &mut stream);
-        merge.take((DbId(3), 2), transaction(1), b"d e ", &mut stream);
-        merge.take((DbId(0), 1), None, b"f ", &mut stream);
-        assert_eq!(merge.kept(), 8);
-        merge.end(transaction(2).unwrap(), &mut stream);
-        merge.end(transaction(1).unwrap(), &mut stream);
-        merge.end(transaction(1).unwrap(), &mut stream);
-        merge.forget_database();
-        merge.take((DbId(3), 1), None, b"g ", &mut stream);
-        let text = String::from_utf8_lossy(stream.from(0)).replace("\r\n", " ");
+        merger.add_commands((DbId(0), 1), None, b"a ", &mut backlog);
+        merger.add_commands((DbId(0), 1), transaction(1), b"b ", &mut backlog);
+        merger.add_commands((DbId(0), 1), transaction(2), b"c ", &mut backlog);
+        merger.add_commands((DbId(3), 2), transaction(1), b"d e ", &mut backlog);
+        merger.add_commands((DbId(0), 1), None, b"f ", &mut backlog);
+        assert_eq!(merger.buffered_bytes(), 8);
+        merger.end_transaction(transaction(2).unwrap(), &mut backlog);
+        merger.end_transaction(transaction(1).unwrap(), &mut backlog);
+        merger.end_transaction(transaction(1).unwrap(), &mut backlog);
+        merger.reset_selected_db();
+        merger.add_commands((DbId(3), 1), None, b"g ", &mut backlog);
+        let text = String::from_utf8_lossy(backlog.bytes_from(0)).replace("\r\n", " ");
         let select = |db| format!("*2 $6 SELECT $1 {db} ");
         let (zero, three) = (select(0), select(3));
         assert_eq!(text, format!("{zero}a f c *1 $5 MULTI b {three}d e *1 $4 EXEC {three}g "));
-        assert_eq!(merge.kept(), 0);
+        assert_eq!(merger.buffered_bytes(), 0);
     }
 
     #[test]
-    fn commands_that_not_all_servers_know_stand_outside_of_transactions() {
+    fn commands_unknown_to_some_servers_are_sent_outside_transactions() {
         // They follow the whole transaction, unless a later command may touch the same key.
         let transaction = (CoreId(0), ConnId { index: 1, generation: 1 });
-        let told_with = |has_old_replica: bool, commands: &[(u32, &str)]| {
-            let (mut merge, mut stream) = (Merge::default(), Backlog::default());
+        let propagate_with = |has_old_replica: bool, commands: &[(u32, &str)]| {
+            let (mut merger, mut backlog) = (StreamMerger::default(), Backlog::default());
             if has_old_replica {
-                merge.note_old_replica(0);
+                merger.record_old_replica(0);
             }
             for (count, line) in commands {
-                let words: Vec<&str> = line.split(' ').collect();
-                let mut bytes = format!("*{}\r\n", words.len());
-                words.iter().for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
-                merge.take((DbId(0), *count), Some(transaction), bytes.as_bytes(), &mut stream);
+                let argv: Vec<&str> = line.split(' ').collect();
+                let mut bytes = format!("*{}\r\n", argv.len());
+                argv.iter().for_each(|arg| bytes += &format!("${}\r\n{arg}\r\n", arg.len()));
+                merger.add_commands(
+                    (DbId(0), *count),
+                    Some(transaction),
+                    bytes.as_bytes(),
+                    &mut backlog,
+                );
             }
-            merge.end(transaction, &mut stream);
-            assert_eq!(merge.suits_old_replica(0), has_old_replica);
-            let all = requests(stream.from(0)).filter(|words| words[0] != b"SELECT");
-            let words = all.map(|words| words.join(&b' '));
-            let words: Vec<String> =
-                words.map(|line| String::from_utf8(line).expect("text")).collect();
-            words.join(", ")
+            merger.end_transaction(transaction, &mut backlog);
+            assert_eq!(merger.is_safe_for_old_replica(0), has_old_replica);
+            let all = parse_requests(backlog.bytes_from(0)).filter(|argv| argv[0] != b"SELECT");
+            let argv = all.map(|argv| argv.join(&b' '));
+            let argv: Vec<String> =
+                argv.map(|line| String::from_utf8(line).expect("text")).collect();
+            argv.join(", ")
         };
         let (set, times) = ((1, "HSET h f v"), (0, "HPEXPIREAT h 9 FIELDS 1 f"));
         assert_eq!(
-            told_with(false, &[set, times, (1, "RENAME h i")]),
+            propagate_with(false, &[set, times, (1, "RENAME h i")]),
             "MULTI, HSET h f v, HPEXPIREAT h 9 FIELDS 1 f, RENAME h i, EXEC"
         );
-        let told = |commands: &[(u32, &str)]| {
-            let all = told_with(true, commands);
+        let propagate = |commands: &[(u32, &str)]| {
+            let all = propagate_with(true, commands);
             let parts = all.strip_prefix("PING eagle-multi, ").expect("a mark before the parts");
             parts.strip_suffix(", PING").expect("a mark after the parts").to_owned()
         };
         assert_eq!(
-            told(&[(0, "ft.create i"), (1, "SET a 1"), times, (1, "flushall")]),
+            propagate(&[(0, "ft.create i"), (1, "SET a 1"), times, (1, "flushall")]),
             "ft.create i, SET a 1, HPEXPIREAT h 9 FIELDS 1 f, flushall"
         );
-        assert_eq!(told(&[set, times]), "HSET h f v, HPEXPIREAT h 9 FIELDS 1 f");
+        assert_eq!(propagate(&[set, times]), "HSET h f v, HPEXPIREAT h 9 FIELDS 1 f");
         assert_eq!(
-            told(&[set, times, (1, "SET a 1"), (1, "SET b 1")]),
+            propagate(&[set, times, (1, "SET a 1"), (1, "SET b 1")]),
             "MULTI, HSET h f v, SET a 1, SET b 1, EXEC, HPEXPIREAT h 9 FIELDS 1 f"
         );
         assert_eq!(
-            told(&[(1, "SET a 1"), set, times, (1, "RENAME h i"), (1, "SET b 1")]),
+            propagate(&[(1, "SET a 1"), set, times, (1, "RENAME h i"), (1, "SET b 1")]),
             "MULTI, SET a 1, HSET h f v, EXEC, HPEXPIREAT h 9 FIELDS 1 f, \
              MULTI, RENAME h i, SET b 1, EXEC"
         );

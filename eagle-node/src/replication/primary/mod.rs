@@ -49,28 +49,28 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use self::saved_backlog::Rest;
+pub use self::saved_backlog::SavedBacklog;
 use self::{
     backlog::Backlog,
     compatibility::CompatibilityCheck,
-    full_sync::{Copying, FullSyncLimits},
-    group::Members,
-    link::{Phase, ReplicaLink},
-    merge::Merge,
+    full_sync::{FullSyncLimits, FullSyncState},
+    group::GroupState,
+    link::{ReplicaLink, ReplicaState},
+    merge::StreamMerger,
     probe::ReplicaFeatures,
-    wait_requests::Questions,
+    wait_requests::WaitRequests,
 };
-use super::replica::relay::Relayed;
+use super::replica::relay::RelayMessage;
 use crate::{
-    client::Secure,
+    client::TlsConnectFn,
     config::{Config, OutputLimit},
-    core::replication::{StreamEvent, StreamPart, session::Joining},
+    core::replication::{StreamBatch, StreamEvent, session::SyncRequest},
     import::files::unix_ms,
     shared::{
-        Shared,
+        SharedState,
         replication::{
-            acks::Acks,
-            replicas::{Copies, QUEUED_MAX, Replica, Stream},
+            acks::AckCounter,
+            replicas::{QUEUED_MAX, ReplicaStatus, StreamStatus, SyncFormats},
         },
     },
     topology::SlotSet,
@@ -78,39 +78,39 @@ use crate::{
 use eagle_resp::encode;
 
 /// How often limits and timeouts are checked.
-const LOOK: Duration = Duration::from_millis(100);
+const CRON_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the thread sleeps while a socket is full.
-const NAP: Duration = Duration::from_millis(1);
+const FULL_SOCKET_SLEEP: Duration = Duration::from_millis(1);
 /// How often a keepalive is sent to a replica that waits for its full sync.
-const BEAT: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a repeatedly rejected replica is logged.
-const REFUSED_LOGGED: Duration = Duration::from_secs(600);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The prefix of a Pub/Sub message, which changes no data.
-const MESSAGE: &[u8] = b"*3\r\n$7\r\npublish\r\n";
+const PUBLISH_PREFIX: &[u8] = b"*3\r\n$7\r\npublish\r\n";
 
 /// A message to the replication thread.
 #[derive(Debug)]
-pub enum Told {
+pub enum ReplEvent {
     /// A batch of events from a core.
-    StreamPart(StreamPart),
+    StreamPart(StreamBatch),
     /// Count the replicas that have all effects before this message.
-    Acks(Arc<Acks>),
+    WaitRequest(Arc<AckCounter>),
     /// A replica connects on this socket.
-    Joins(Joining, OwnedFd),
+    ReplicaConnected(SyncRequest, OwnedFd),
     /// A message from the link to this node's primary.
-    Relayed(Relayed),
+    Relayed(RelayMessage),
     /// All cores have stopped. Responds with the backlog to save.
-    Ends(Sender<Option<Rest>>),
+    Shutdown(Sender<Option<SavedBacklog>>),
     /// The RDB files of the snapshot with this number were written, or failed.
-    Copied(u64, Option<Vec<Written>>),
+    SnapshotWritten(u64, Option<Vec<WrittenRdb>>),
 }
 
 /// An RDB file written for full syncs.
 #[derive(Debug)]
-pub struct Written {
+pub struct WrittenRdb {
     /// The kinds of full sync that it can serve.
-    pub good_as: Copies,
+    pub formats: SyncFormats,
     /// The unnamed file.
     pub file: File,
     /// Its length.
@@ -120,419 +120,449 @@ pub struct Written {
 }
 
 /// Sends messages to the replication thread.
-pub type Sink = Sender<Told>;
+pub type ReplSender = Sender<ReplEvent>;
 
 /// Wakes all cores.
-type Bell = Box<dyn Fn() + Send>;
+type WakeCoresFn = Box<dyn Fn() + Send>;
 
-/// Starts the replication thread. It calls `bell` when clients have enough replicas. `rest` is the
-/// backlog saved by the last process, if the data is unchanged since. `secure` is for
+/// Starts the replication thread. It calls `wake_cores` when clients have enough replicas. `saved`
+/// is the backlog saved by the last process, if the data is unchanged since. `tls_connect` is for
 /// `tls-replication`.
 ///
 /// # Errors
 /// The thread cannot be spawned.
 pub fn start(
-    shared: Arc<Shared>,
-    bell: Bell,
-    rest: Option<Rest>,
-    secure: Secure,
-) -> io::Result<Sink> {
-    let (sink, told) = mpsc::channel();
-    let mut replicas = Replicas::new(shared, bell, rest, Instant::now());
-    replicas.secure = Some(secure);
-    thread::Builder::new().name("replicas".to_owned()).spawn(move || replicas.run(&told))?;
-    Ok(sink)
+    shared: Arc<SharedState>,
+    wake_cores: WakeCoresFn,
+    saved: Option<SavedBacklog>,
+    tls_connect: TlsConnectFn,
+) -> io::Result<ReplSender> {
+    let (sender, receiver) = mpsc::channel();
+    let mut source = ReplicationSource::new(shared, wake_cores, saved, Instant::now());
+    source.tls_connect = Some(tls_connect);
+    thread::Builder::new().name("replicas".to_owned()).spawn(move || source.run(&receiver))?;
+    Ok(sender)
 }
 
 /// The state machine of the replication thread. It writes to sockets and never blocks on them.
-pub struct Replicas {
+pub struct ReplicationSource {
     /// The current time.
     now: Instant,
-    shared: Arc<Shared>,
-    bell: Bell,
-    merge: Merge,
-    stream: Backlog,
+    shared: Arc<SharedState>,
+    wake_cores: WakeCoresFn,
+    merge: StreamMerger,
+    backlog: Backlog,
     /// The offset after the last command in the stream.
-    written: u64,
+    last_command: u64,
     /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
-    changed: u64,
+    last_write: u64,
     /// The database selected at the end of a relayed stream.
     db: u64,
-    questions: Questions,
+    wait_requests: WaitRequests,
     /// The stream is active.
-    is_on: bool,
+    is_active: bool,
     /// The stream is relayed from this node's primary, not propagated by the cores.
     is_relayed: bool,
     links: Vec<ReplicaLink>,
-    copying: Copying,
+    full_sync: FullSyncState,
     limits: FullSyncLimits,
     /// Starts TLS when probing replicas for their modules. `None` if there is no network.
-    secure: Option<Secure>,
+    tls_connect: Option<TlsConnectFn>,
     /// When each rejected replica was last logged, by name.
-    refused: HashMap<String, Instant>,
-    looked: Instant,
-    beat: Instant,
-    pinged: Instant,
+    rejections: HashMap<String, Instant>,
+    last_cron: Instant,
+    last_keepalive: Instant,
+    last_ping: Instant,
     /// When the last replica disconnected.
-    left: Instant,
+    last_replica_seen: Instant,
     /// A replica may reconnect for a partial resync.
-    may_return: bool,
+    may_resync: bool,
     buffer: Vec<u8>,
     /// The replicas of this node's group, in a cluster.
-    members: Members,
+    group_state: GroupState,
     /// The slots of the next partial snapshot.
     wanted_slots: SlotSet,
 }
 
-impl std::fmt::Debug for Replicas {
+impl std::fmt::Debug for ReplicationSource {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let members = &self.members;
-        out.debug_struct("Replicas").field("members", members).finish_non_exhaustive()
+        let group_state = &self.group_state;
+        out.debug_struct("Replicas").field("members", group_state).finish_non_exhaustive()
     }
 }
 
-impl Replicas {
-    /// Starts without replicas. `bell` wakes all cores when clients have enough replicas. `rest` is
-    /// the backlog saved by the last process, if the data is unchanged since.
+impl ReplicationSource {
+    /// Starts without replicas. `wake_cores` wakes all cores when clients have enough replicas.
+    /// `saved` is the backlog saved by the last process, if the data is unchanged since.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, bell: Bell, rest: Option<Rest>, now: Instant) -> Self {
-        let mut replicas = Self {
+    pub fn new(
+        shared: Arc<SharedState>,
+        wake_cores: WakeCoresFn,
+        saved: Option<SavedBacklog>,
+        now: Instant,
+    ) -> Self {
+        let mut source = Self {
             now,
             shared,
-            bell,
-            merge: Merge::default(),
-            stream: Backlog::default(),
-            written: 0,
-            changed: 0,
+            wake_cores,
+            merge: StreamMerger::default(),
+            backlog: Backlog::default(),
+            last_command: 0,
+            last_write: 0,
             db: 0,
-            questions: Questions::default(),
-            is_on: false,
+            wait_requests: WaitRequests::default(),
+            is_active: false,
             is_relayed: false,
             links: Vec::new(),
-            copying: Copying::default(),
-            limits: FullSyncLimits::at(now),
-            secure: None,
-            refused: HashMap::new(),
-            looked: now,
-            beat: now,
-            pinged: now,
-            left: now,
-            may_return: false,
+            full_sync: FullSyncState::default(),
+            limits: FullSyncLimits::new(now),
+            tls_connect: None,
+            rejections: HashMap::new(),
+            last_cron: now,
+            last_keepalive: now,
+            last_ping: now,
+            last_replica_seen: now,
+            may_resync: false,
             buffer: Vec::new(),
-            members: Members::at(now),
+            group_state: GroupState::new(now),
             wanted_slots: SlotSet::default(),
         };
-        if let Some(rest) = rest {
-            replicas.resume(rest);
+        if let Some(saved) = saved {
+            source.restore_backlog(saved);
         }
-        replicas
+        source
     }
 
     /// Serves until the cores are gone.
-    fn run(mut self, told: &Receiver<Told>) {
+    fn run(mut self, events: &Receiver<ReplEvent>) {
         loop {
-            let wait = if self.links.iter().any(|link| link.is_full) { NAP } else { LOOK };
-            match told.recv_timeout(if self.is_idle() { BEAT } else { wait }) {
-                Ok(told) => self.hear(told, Instant::now()),
+            let wait = if self.links.iter().any(|link| link.is_full) {
+                FULL_SOCKET_SLEEP
+            } else {
+                CRON_INTERVAL
+            };
+            match events.recv_timeout(if self.is_idle() { KEEPALIVE_INTERVAL } else { wait }) {
+                Ok(events) => self.handle_event(events, Instant::now()),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             // Handles queued messages as well, so that their output is sent together.
             let now = Instant::now();
             for _ in 0..1024 {
-                let Ok(told) = told.try_recv() else { break };
-                self.hear(told, now);
+                let Ok(events) = events.try_recv() else { break };
+                self.handle_event(events, now);
             }
-            self.turn(Instant::now());
+            self.poll(Instant::now());
         }
     }
 
     /// Releases replies whose writes the replicas have, and sends pending data.
-    pub fn turn(&mut self, now: Instant) {
+    pub fn poll(&mut self, now: Instant) {
         self.now = now;
-        if self.shared.replicas.take_overflow() || self.merge.kept() > QUEUED_MAX {
-            self.stop("writes outpaced their propagation");
+        if self.shared.replicas.take_overflow() || self.merge.buffered_bytes() > QUEUED_MAX {
+            self.free_backlog("writes outpaced their propagation");
         }
-        self.answer();
-        self.tend_group();
-        self.serve();
-        if now - self.looked >= LOOK {
-            self.looked = now;
-            self.look();
+        self.resolve_wait_requests();
+        self.update_in_sync_set();
+        self.send_to_replicas();
+        if now - self.last_cron >= CRON_INTERVAL {
+            self.last_cron = now;
+            self.run_cron();
         }
     }
 
     fn is_idle(&self) -> bool {
         self.links.is_empty()
-            && !self.is_on
-            && !self.copying.is_under_way
-            && !self.members.in_sync.has_replicas()
+            && !self.is_active
+            && !self.full_sync.is_in_progress
+            && !self.group_state.in_sync.has_replicas()
     }
 
     /// Handles a message.
-    pub fn hear(&mut self, told: Told, now: Instant) {
+    pub fn handle_event(&mut self, event: ReplEvent, now: Instant) {
         self.now = now;
-        match told {
-            Told::StreamPart(stream) => self.take(&stream),
-            Told::Acks(acks) => self.questions.add(acks, self.written),
-            Told::Joins(joining, socket) => self.welcome(joining, socket),
-            Told::Relayed(relayed) => self.hear_link(relayed),
+        match event {
+            ReplEvent::StreamPart(stream) => self.append_part(&stream),
+            ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command),
+            ReplEvent::ReplicaConnected(handshake, socket) => {
+                self.accept_replica(handshake, socket)
+            }
+            ReplEvent::Relayed(relayed) => self.handle_relay_message(relayed),
             // The receiver is only gone if the shutdown has timed out.
-            Told::Ends(answer) => drop(answer.send(self.rest())),
-            Told::Copied(number, copy) => self.copied(number, copy),
+            ReplEvent::Shutdown(reply_to) => drop(reply_to.send(self.save_backlog())),
+            ReplEvent::SnapshotWritten(number, files) => self.on_snapshot_written(number, files),
         }
     }
 
     /// Adds a core's events to the stream.
-    fn take(&mut self, stream: &StreamPart) {
-        let (mut start, before) = (0, self.stream.end());
-        let has_old_replica = self.links.iter().any(|link| link.wants == Copies::PLAIN);
-        for (what, end) in &stream.list {
+    fn append_part(&mut self, part: &StreamBatch) {
+        let (mut start, before) = (0, self.backlog.end());
+        let has_old_replica = self.links.iter().any(|link| link.rdb_format == SyncFormats::PLAIN);
+        for (event, end) in &part.events {
             // A cut starts the stream, and commands may follow it in the same part.
-            let tells = self.is_on && !self.is_relayed;
-            let bytes = &stream.bytes[start..*end];
+            let propagates = self.is_active && !self.is_relayed;
+            let bytes = &part.bytes[start..*end];
             start = *end;
-            let place = self.stream.end();
-            match what {
-                StreamEvent::Commands { db, count, transaction } if tells => {
-                    self.merge.take((*db, *count), *transaction, bytes, &mut self.stream);
+            let offset = self.backlog.end();
+            match event {
+                StreamEvent::Commands { db, count, transaction } if propagates => {
+                    self.merge.add_commands((*db, *count), *transaction, bytes, &mut self.backlog);
                 }
-                StreamEvent::End(transaction) if tells => {
+                StreamEvent::TransactionEnd(transaction) if propagates => {
                     if has_old_replica {
-                        self.merge.note_old_replica(place);
+                        self.merge.record_old_replica(offset);
                     }
-                    self.merge.end(*transaction, &mut self.stream);
+                    self.merge.end_transaction(*transaction, &mut self.backlog);
                 }
-                StreamEvent::Commands { .. } | StreamEvent::End(_) => continue,
-                StreamEvent::Cut(number) => self.cut(*number),
-                StreamEvent::ReplicaAck { client, done, synced } => {
+                StreamEvent::Commands { .. } | StreamEvent::TransactionEnd(_) => continue,
+                StreamEvent::SnapshotCut(number) => self.on_snapshot_cut(*number),
+                StreamEvent::ReplicaAck { client, applied, synced } => {
                     let now = self.now;
                     if let Some(link) = self.link_of(*client) {
-                        (link.heard, link.heard_ms) = (now, unix_ms());
-                        link.hear(*done, *synced, now);
-                        self.questions.are_due = true;
+                        (link.last_heard, link.last_heard_ms) = (now, unix_ms());
+                        link.record_ack(*applied, *synced, now);
+                        self.wait_requests.needs_recount = true;
                     }
                 }
                 StreamEvent::ReplicaAlive(client) => {
                     let now = self.now;
                     if let Some(link) = self.link_of(*client) {
-                        link.heard = now;
+                        link.last_heard = now;
                     }
                 }
-                StreamEvent::ReplicaGone(client) => self.forget_link(*client),
-                StreamEvent::ReplicaLeaves(client) => {
+                StreamEvent::ReplicaDisconnected(client) => self.remove_link(*client),
+                StreamEvent::ReplicaShuttingDown(client) => {
                     let link = self.link_of(*client);
-                    if let Some(node) = link.and_then(|link| link.joining.introduced.node) {
-                        self.members.in_sync.set_leaving(node, true);
+                    if let Some(node) = link.and_then(|link| link.handshake.handshake.node) {
+                        self.group_state.in_sync.set_leaving(node, true);
                     }
                 }
             }
-            if tells && self.stream.end() > place && !bytes.starts_with(MESSAGE) {
-                self.changed = self.stream.end();
+            if propagates && self.backlog.end() > offset && !bytes.starts_with(PUBLISH_PREFIX) {
+                self.last_write = self.backlog.end();
             }
         }
         if !self.links.is_empty() {
-            self.shared.replicas.set_behind(true);
+            self.shared.replicas.set_has_unsent(true);
         }
-        if self.stream.end() > before {
-            self.written = self.stream.end();
-            self.tell_followers();
+        if self.backlog.end() > before {
+            self.last_command = self.backlog.end();
+            self.publish_caught_up();
         }
-        self.unqueue(stream.bytes.len());
-        if let Some(mark) = stream.mark {
-            self.mark(mark);
+        self.publish_offset(part.bytes.len());
+        if let Some(marker) = part.batch_id {
+            self.add_marker(marker);
         }
     }
 
-    fn forget_link(&mut self, client: u64) {
-        self.links.retain(|link| link.joining.client != client);
+    fn remove_link(&mut self, client: u64) {
+        self.links.retain(|link| link.handshake.client != client);
     }
 
     fn link_of(&mut self, client: u64) -> Option<&mut ReplicaLink> {
-        self.links.iter_mut().find(|link| link.joining.client == client)
+        self.links.iter_mut().find(|link| link.handshake.client == client)
     }
 
     /// Publishes the stream's offset to the cores, after consuming this many bytes of effects.
-    fn unqueue(&self, bytes: usize) {
-        self.shared.replicas.unqueue(bytes as u64, self.stream.end(), self.written);
+    fn publish_offset(&self, bytes: usize) {
+        self.shared.replicas.unqueue(bytes as u64, self.backlog.end(), self.last_command);
     }
 
     /// Publishes how many replicas are caught up, for shutdown.
-    fn tell_followers(&self) {
-        let (mut count, mut in_step) = (0, 0);
-        for link in self.links.iter().filter(|link| link.may_return()) {
+    fn publish_caught_up(&self) {
+        let (mut count, mut caught_up) = (0, 0);
+        for link in self.links.iter().filter(|link| link.can_resync()) {
             count += 1;
-            in_step += usize::from(link.has(self.written, false));
+            caught_up += usize::from(link.has_acked(self.last_command, false));
         }
-        self.shared.replicas.set_followers(count, in_step);
+        self.shared.replicas.set_acking_replicas(count, caught_up);
     }
 
     /// Counts replicas for waiting clients, and requests the replicas' offsets.
-    fn answer(&mut self) {
-        if !std::mem::take(&mut self.questions.are_due) {
+    fn resolve_wait_requests(&mut self) {
+        if !std::mem::take(&mut self.wait_requests.needs_recount) {
             return;
         }
-        self.tell_followers();
-        if self.questions.count(&self.links) {
+        self.publish_caught_up();
+        if self.wait_requests.recount(&self.links) {
             // A transaction after the reply reads this.
-            self.publish();
-            self.shared.replicas.note_enough();
-            (self.bell)();
+            self.publish_info();
+            self.shared.replicas.signal_satisfied_waits();
+            (self.wake_cores)();
         }
-        if self.questions.take_new() {
+        if self.wait_requests.take_needs_getack() {
             self.request_acks();
         }
     }
 
     /// Asks the replicas for their offsets.
     fn request_acks(&mut self) {
-        if self.is_on && !self.is_relayed && !self.links.is_empty() {
-            self.stream.append(&encode(&[b"REPLCONF", b"GETACK", b"*"]));
-            self.unqueue(0);
+        if self.is_active && !self.is_relayed && !self.links.is_empty() {
+            self.backlog.append(&encode(&[b"REPLCONF", b"GETACK", b"*"]));
+            self.publish_offset(0);
         }
     }
 
     /// Called when a shard was cut for a full sync. The first cut fixes the snapshot's offset in
     /// the stream, because no shard is written until the last one is cut.
-    fn cut(&mut self, number: u64) {
-        if self.copying.number == number {
+    fn on_snapshot_cut(&mut self, number: u64) {
+        if self.full_sync.number == number {
             return;
         }
-        if !self.is_on || self.is_relayed {
-            self.shared.history.begin();
-            self.links.retain(|link| matches!(link.phase, Phase::Waits | Phase::Cut));
-            (self.is_on, self.is_relayed, self.merge) = (true, false, Merge::default());
+        if !self.is_active || self.is_relayed {
+            self.shared.replication_id.reset();
+            self.links.retain(|link| {
+                matches!(
+                    link.phase,
+                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
+                )
+            });
+            (self.is_active, self.is_relayed, self.merge) = (true, false, StreamMerger::default());
             // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
-            self.stream = Backlog::at(self.stream.end().max(1));
-            self.changed = self.stream.end();
+            self.backlog = Backlog::starting_at(self.backlog.end().max(1));
+            self.last_write = self.backlog.end();
         }
-        self.merge.forget_database();
-        self.copying = Copying {
-            is_under_way: true,
+        self.merge.reset_selected_db();
+        self.full_sync = FullSyncState {
+            is_in_progress: true,
             number,
-            place: Some(self.stream.end()),
-            kinds: self.shared.replicas.wanted(),
+            offset: Some(self.backlog.end()),
+            formats: self.shared.replicas.sync_formats(),
             slots: self.wanted_slots.clone(),
-            ..Copying::default()
+            ..FullSyncState::default()
         };
-        self.supply();
+        self.schedule_full_syncs();
     }
 
     /// Accepts a replica.
-    fn welcome(&mut self, joining: Joining, socket: OwnedFd) {
-        let (shared, history) = (self.shared.clone(), self.shared.history.get());
-        let facts = &shared.replicas;
-        let trusts = shared.config().1.replica.know_field_expiry;
-        let wants = joining.copy(trusts);
-        if let Some(node) = joining.introduced.node {
+    fn accept_replica(&mut self, handshake: SyncRequest, socket: OwnedFd) {
+        let (shared, repl_id) = (self.shared.clone(), self.shared.replication_id.get());
+        let stats = &shared.replicas;
+        let knows_field_expiry = shared.config().1.replica.know_field_expiry;
+        let rdb_format = handshake.snapshot_format(knows_field_expiry);
+        if let Some(node) = handshake.handshake.node {
             // Acknowledgements on its old link no longer count.
-            self.learn_group();
-            self.links.retain(|link| !link.is_of(node));
-            self.members.in_sync.set_leaving(node, false);
-            if !self.members.in_sync.accepts(node, joining.introduced.since) {
+            self.refresh_group();
+            self.links.retain(|link| !link.is_node(node));
+            self.group_state.in_sync.set_leaving(node, false);
+            if !self.group_state.in_sync.accepts(node, handshake.handshake.primary_epoch) {
                 return;
             }
         }
-        let mut link = ReplicaLink::new(socket, joining, wants, self.now);
-        link.compatibility =
-            self.secure.and_then(|secure| CompatibilityCheck::of(&link.joining, &shared, secure));
-        let known = link.joining.place.as_ref().filter(|(_, first)| *first > 0);
-        let place = known.map(|(id, first)| (id, first.unsigned_abs() - 1));
-        let place = place.filter(|(id, place)| history.covers(id, *place)).map(|(_, place)| place);
-        let place = place.filter(|at| wants != Copies::PLAIN || self.merge.suits_old_replica(*at));
+        let mut link = ReplicaLink::new(socket, handshake, rdb_format, self.now);
+        link.compatibility = self.tls_connect.and_then(|tls_connect| {
+            CompatibilityCheck::for_replica(&link.handshake, &shared, tls_connect)
+        });
+        let known = link.handshake.psync_position.as_ref().filter(|(_, first)| *first > 0);
+        let offset = known.map(|(id, first)| (id, first.unsigned_abs() - 1));
+        let offset =
+            offset.filter(|(id, offset)| repl_id.covers(id, *offset)).map(|(_, offset)| offset);
+        let offset = offset.filter(|at| {
+            rdb_format != SyncFormats::PLAIN || self.merge.is_safe_for_old_replica(*at)
+        });
         let name = link.name();
         // A rejected replica retries every second.
-        let told = self.refused.get(&name);
-        let is_refused = told.is_some_and(|told| self.now - *told < REFUSED_LOGGED);
-        let is_quiet = is_refused || !link.is_replica();
-        facts.is_refusing.store(is_refused, Ordering::Relaxed);
+        let logged_at = self.rejections.get(&name);
+        let was_rejected =
+            logged_at.is_some_and(|logged_at| self.now - *logged_at < REJECTION_LOG_INTERVAL);
+        let is_quiet = was_rejected || !link.is_replica();
+        stats.is_refusing.store(was_rejected, Ordering::Relaxed);
         if !is_quiet {
             tracing::info!("Replica {name} asks for synchronization");
         }
         // It would be disconnected at the same command again.
-        let is_stuck = is_refused && link.compatibility.is_some();
-        if let Some(place) =
-            place.filter(|place| self.is_on && !is_stuck && self.stream.has(*place))
+        let is_stuck = was_rejected && link.compatibility.is_some();
+        if let Some(offset) =
+            offset.filter(|offset| self.is_active && !is_stuck && self.backlog.contains(*offset))
         {
             tracing::info!("Partial resynchronization request from {name} accepted");
-            facts.resumptions.fetch_add(1, Ordering::Relaxed);
-            let name = if link.joining.introduced.knows_names { &*history.id } else { "" };
-            link.say(&format!("{}\r\n", format!("+CONTINUE {name}").trim_end()));
-            link.go_on(place);
+            stats.partial_resyncs.fetch_add(1, Ordering::Relaxed);
+            let name = if link.handshake.handshake.supports_psync2 { &*repl_id.id } else { "" };
+            link.queue_line(&format!("{}\r\n", format!("+CONTINUE {name}").trim_end()));
+            link.resume_at(offset);
         } else {
-            facts.refusals.fetch_add(u64::from(known.is_some()), Ordering::Relaxed);
+            stats.refused_resyncs.fetch_add(u64::from(known.is_some()), Ordering::Relaxed);
             if !is_quiet {
                 tracing::info!("Full resync requested by replica {name}");
             }
         }
         self.links.push(link);
-        self.supply();
-        self.publish();
+        self.schedule_full_syncs();
+        self.publish_info();
     }
 
     /// Sends each replica as much as its socket accepts.
-    fn serve(&mut self) {
-        let (stream, buffer, refused) = (&self.stream, &mut self.buffer, &mut self.refused);
+    fn send_to_replicas(&mut self) {
+        let (stream, buffer, rejections) = (&self.backlog, &mut self.buffer, &mut self.rejections);
         let now = self.now;
         self.links.retain_mut(|link| match link.send(stream, buffer, now) {
             Ok(()) => true,
             Err(error) => {
-                if !matches!(link.phase, Phase::Refused) || is_news(refused, link.name(), now) {
-                    tracing::warn!("Connection with replica {} lost: {error}", link.joining.ip);
+                if !matches!(link.phase, ReplicaState::Rejected)
+                    || should_log_rejection(rejections, link.name(), now)
+                {
+                    tracing::warn!("Connection with replica {} lost: {error}", link.handshake.ip);
                 }
                 false
             }
         });
-        let ends = |link: &ReplicaLink| {
-            !matches!(link.phase, Phase::Streams) || link.place == self.stream.end()
+        let is_drained = |link: &ReplicaLink| {
+            !matches!(link.phase, ReplicaState::Online) || link.offset == self.backlog.end()
         };
-        self.shared.replicas.set_behind(!self.links.iter().all(ends));
+        self.shared.replicas.set_has_unsent(!self.links.iter().all(is_drained));
     }
 
     /// Checks limits and timeouts.
-    fn look(&mut self) {
+    fn run_cron(&mut self) {
         let (_, config) = self.shared.config();
         let now = self.now;
-        if now - self.beat >= BEAT {
-            self.beat = now;
-            self.links.iter_mut().for_each(ReplicaLink::encourage);
+        if now - self.last_keepalive >= KEEPALIVE_INTERVAL {
+            self.last_keepalive = now;
+            self.links.iter_mut().for_each(ReplicaLink::send_keepalive);
         }
         let period = Duration::from_secs(u64::from(config.replica.ping_period_s));
-        if self.is_on && !self.is_relayed && !self.links.is_empty() && now - self.pinged >= period {
-            self.pinged = now;
-            self.stream.append(&encode(&[b"PING"]));
-            self.unqueue(0);
+        if self.is_active
+            && !self.is_relayed
+            && !self.links.is_empty()
+            && now - self.last_ping >= period
+        {
+            self.last_ping = now;
+            self.backlog.append(&encode(&[b"PING"]));
+            self.publish_offset(0);
         }
         // A replica may have left.
-        self.questions.are_due = true;
-        self.close_the_slow(&config);
+        self.wait_requests.needs_recount = true;
+        self.close_slow_replicas(&config);
         if self.limits.has_deferred {
-            self.supply();
+            self.schedule_full_syncs();
         }
-        if self.links.iter().any(|link| link.wants == Copies::PLAIN) {
-            self.merge.note_old_replica(self.stream.end());
+        if self.links.iter().any(|link| link.rdb_format == SyncFormats::PLAIN) {
+            self.merge.record_old_replica(self.backlog.end());
         }
-        if !self.links.iter().any(|link| matches!(link.phase, Phase::Cut | Phase::Copies(..))) {
+        if !self.links.iter().any(|link| {
+            matches!(link.phase, ReplicaState::WaitSnapshotEnd | ReplicaState::SendRdb(..))
+        }) {
             // No replica needs the file any more.
-            (self.copying.place, self.copying.copies) = (None, Vec::new());
+            (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
         }
-        let places = self.links.iter().map(|link| link.place).chain(self.copying.place);
-        let needed = places.chain(self.first_unacknowledged(&config)).min().unwrap_or(u64::MAX);
-        self.stream.trim(self.backlog_bytes(&config), needed);
+        let offsets = self.links.iter().map(|link| link.offset).chain(self.full_sync.offset);
+        let needed = offsets.chain(self.first_unacknowledged(&config)).min().unwrap_or(u64::MAX);
+        self.backlog.trim(self.backlog_bytes(&config), needed);
         if !self.links.is_empty() {
-            self.left = now;
+            self.last_replica_seen = now;
         }
         let ttl_s = config.replica.backlog_ttl_s;
-        let is_late = !self.may_return || ttl_s > 0 && (now - self.left).as_secs() >= ttl_s;
-        let is_needed = self.is_relayed || !self.links.is_empty() || self.copying.is_under_way;
-        if self.is_on && !is_needed && is_late {
-            self.stop("no replica comes back");
+        let is_late =
+            !self.may_resync || ttl_s > 0 && (now - self.last_replica_seen).as_secs() >= ttl_s;
+        let is_needed = self.is_relayed || !self.links.is_empty() || self.full_sync.is_in_progress;
+        if self.is_active && !is_needed && is_late {
+            self.free_backlog("no replica comes back");
         }
-        self.publish();
+        self.publish_info();
     }
 
     /// Closes replicas that do not read or have timed out.
-    fn close_the_slow(&mut self, config: &Config) {
+    fn close_slow_replicas(&mut self, config: &Config) {
         let backlog = self.backlog_bytes(config);
         let at_least = |bytes: u64| if bytes == 0 { 0 } else { bytes.max(backlog) };
         let limit = &config.client_output_buffer_limit.replica;
@@ -542,68 +572,77 @@ impl Replicas {
             soft_bytes: at_least(limit.soft_bytes),
             soft_seconds: limit.soft_seconds,
         };
-        let (end, now) = (self.stream.end(), self.now);
+        let (end, now) = (self.backlog.end(), self.now);
         let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
         self.links.retain_mut(|link| {
-            let unsent = end.saturating_sub(link.place);
+            let unsent = end.saturating_sub(link.offset);
             let is_silent = match link.phase {
-                Phase::Waits | Phase::Cut | Phase::Refused => false,
-                Phase::Copies(..) => now - link.moved.max(link.heard) > timeout,
+                ReplicaState::WaitSnapshotStart
+                | ReplicaState::WaitSnapshotEnd
+                | ReplicaState::Rejected => false,
+                ReplicaState::SendRdb(..) => now - link.last_sent.max(link.last_heard) > timeout,
                 // A client that sent SYNC never acknowledges.
-                Phase::Streams => link.joining.place.is_some() && now - link.heard > timeout,
+                ReplicaState::Online => {
+                    link.handshake.psync_position.is_some() && now - link.last_heard > timeout
+                }
             };
-            let why = match (link.is_beyond(unsent, limit, now), is_silent) {
+            let reason = match (link.exceeds_limit(unsent, limit, now), is_silent) {
                 (false, false) => return true,
                 (true, _) => format!("it has not read {unsent} bytes (client-output-buffer-limit)"),
                 (_, true) => "it says nothing (repl-timeout)".to_owned(),
             };
             tracing::warn!(
-                "Closed replica {}:{}: {why}",
-                link.joining.ip,
-                link.joining.introduced.port
+                "Closed replica {}:{}: {reason}",
+                link.handshake.ip,
+                link.handshake.handshake.port
             );
             false
         });
     }
 
     /// Ends the stream. Replicas that reconnect need a full sync.
-    fn stop(&mut self, why: &str) {
+    fn free_backlog(&mut self, reason: &str) {
         if !self.shared.replicas.is_refusing.load(Ordering::Relaxed) {
-            tracing::info!("The replication backlog is freed: {why}");
+            tracing::info!("The replication backlog is freed: {reason}");
         }
-        self.links.retain(|link| matches!(link.phase, Phase::Waits));
-        if self.links.is_empty() && !self.copying.is_under_way {
-            self.shared.replicas.turn(false);
+        self.links.retain(|link| matches!(link.phase, ReplicaState::WaitSnapshotStart));
+        if self.links.is_empty() && !self.full_sync.is_in_progress {
+            self.shared.replicas.set_streaming(false);
         }
-        self.shared.replicas.begin_at_once(false);
-        self.shared.history.begin();
-        (self.is_on, self.is_relayed, self.merge, self.stream) =
-            (false, false, Merge::default(), Backlog::at(self.stream.end()));
-        (self.copying.place, self.copying.copies, self.may_return) = (None, Vec::new(), false);
+        self.shared.replicas.set_streams_without_cut(false);
+        self.shared.replication_id.reset();
+        (self.is_active, self.is_relayed, self.merge, self.backlog) =
+            (false, false, StreamMerger::default(), Backlog::starting_at(self.backlog.end()));
+        (self.full_sync.offset, self.full_sync.files, self.may_resync) = (None, Vec::new(), false);
     }
 
-    fn publish(&self) {
-        let kept = self.stream.end() - self.stream.begin();
-        let is_own = self.is_on && !self.is_relayed;
-        let stream = Stream { offset: self.stream.end(), kept, is_on: self.is_on, is_own };
-        let replica = |link: &ReplicaLink| Replica {
-            client: link.joining.client,
-            ip: link.joining.ip.clone(),
-            port: link.joining.introduced.port,
-            state: link.state(),
-            offset: link.done,
-            done: link.acked[0],
-            synced: link.acked[1],
-            heard_ms: link.heard_ms,
+    fn publish_info(&self) {
+        let backlog_len = self.backlog.end() - self.backlog.start();
+        let is_own = self.is_active && !self.is_relayed;
+        let stream = StreamStatus {
+            offset: self.backlog.end(),
+            backlog_bytes: backlog_len,
+            is_on: self.is_active,
+            is_own,
+        };
+        let replica = |link: &ReplicaLink| ReplicaStatus {
+            client: link.handshake.client,
+            ip: link.handshake.ip.clone(),
+            port: link.handshake.handshake.port,
+            state: link.state_name(),
+            offset: link.applied,
+            acked_offset: link.acked[0],
+            synced_offset: link.acked[1],
+            last_ack_ms: link.last_heard_ms,
         };
         let lag_max = u64::from(self.shared.config().1.replica.lag_max_s);
         let is_good = |link: &&ReplicaLink| {
-            matches!(link.phase, Phase::Streams)
+            matches!(link.phase, ReplicaState::Online)
                 && link.is_replica()
-                && (lag_max == 0 || (self.now - link.heard).as_secs() <= lag_max)
+                && (lag_max == 0 || (self.now - link.last_heard).as_secs() <= lag_max)
         };
-        let in_sync = self.members.in_sync.count();
-        let is_member = self.members.in_sync.has_replicas();
+        let in_sync = self.group_state.in_sync.count();
+        let is_member = self.group_state.in_sync.has_replicas();
         let good = self.links.iter().filter(is_good).count();
         self.shared.replicas.set_good(if is_member { in_sync } else { good });
         self.shared.replicas.set_in_sync(in_sync);
@@ -613,11 +652,15 @@ impl Replicas {
 }
 
 /// Whether this replica's rejection has not been logged recently. Records it as logged.
-fn is_news(refused: &mut HashMap<String, Instant>, name: String, now: Instant) -> bool {
-    refused.retain(|_, told| now - *told < REFUSED_LOGGED);
-    let is_news = !refused.contains_key(&name);
-    refused.entry(name).or_insert(now);
-    is_news
+fn should_log_rejection(
+    rejections: &mut HashMap<String, Instant>,
+    name: String,
+    now: Instant,
+) -> bool {
+    rejections.retain(|_, logged_at| now - *logged_at < REJECTION_LOG_INTERVAL);
+    let is_first = !rejections.contains_key(&name);
+    rejections.entry(name).or_insert(now);
+    is_first
 }
 
 #[cfg(test)]
@@ -625,11 +668,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_is_refused_again_and_again_is_logged_once() {
+    fn a_repeatedly_rejected_replica_is_logged_once() {
         // Other replicas are logged independently.
-        let (mut refused, now) = (HashMap::new(), Instant::now());
-        let told = ["a:1", "a:1", "a:2", "a:1", "a:2"]
-            .map(|name| is_news(&mut refused, name.to_owned(), now));
-        assert_eq!(told, [true, false, true, false, false]);
+        let (mut rejections, now) = (HashMap::new(), Instant::now());
+        let results = ["a:1", "a:1", "a:2", "a:1", "a:2"]
+            .map(|name| should_log_rejection(&mut rejections, name.to_owned(), now));
+        assert_eq!(results, [true, false, true, false, false]);
     }
 }

@@ -7,8 +7,8 @@ use eagle_shard::rdb::ModuleType;
 
 use crate::{
     client::{
-        Secure,
-        connection::{Broken, InfoReply, Wire},
+        TlsConnectFn,
+        connection::{InfoReply, LinkError, ServerConnection},
     },
     config::Config,
 };
@@ -19,7 +19,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 bitflags::bitflags! {
     /// Features that other servers provide as modules.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Modules: u8 {
+    pub struct ModuleSet: u8 {
         /// JSON commands and values.
         const JSON = 1;
         /// Bloom filter commands.
@@ -31,7 +31,7 @@ bitflags::bitflags! {
     }
 }
 
-impl From<ModuleType> for Modules {
+impl From<ModuleType> for ModuleSet {
     fn from(module_type: ModuleType) -> Self {
         match module_type {
             ModuleType::Json => Self::JSON,
@@ -44,7 +44,7 @@ impl From<ModuleType> for Modules {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaFeatures {
     /// Its modules.
-    pub modules: Modules,
+    pub modules: ModuleSet,
     /// Its number of databases.
     pub databases: u64,
 }
@@ -57,34 +57,38 @@ pub(crate) fn probe_replica(
     address: &str,
     user: &[u8],
     config: &Config,
-    secure: Secure,
+    tls_connect: TlsConnectFn,
 ) -> Result<ReplicaFeatures, String> {
-    request_features(address, user, config, secure).map_err(Broken::into_reason)
+    request_features(address, user, config, tls_connect).map_err(LinkError::into_reason)
 }
 
 fn request_features(
     address: &str,
     user: &[u8],
     config: &Config,
-    secure: Secure,
-) -> Result<ReplicaFeatures, Broken> {
-    let mut wire = Wire::connect(address, config, secure, Arc::default())?;
-    wire.silence_max = REPLY_TIMEOUT;
-    let mut reply = wire.ask(&[b"PING"])?;
+    tls_connect: TlsConnectFn,
+) -> Result<ReplicaFeatures, LinkError> {
+    let mut connection = ServerConnection::connect(address, config, tls_connect, Arc::default())?;
+    connection.timeout = REPLY_TIMEOUT;
+    let mut reply = connection.call(&[b"PING"])?;
     if reply.starts_with("-NOAUTH")
         && let Some(password) = password_of(user, config)
     {
-        reply = wire.ask(&[b"AUTH", user, password])?;
+        reply = connection.call(&[b"AUTH", user, password])?;
     }
-    let info = wire.request_info("default")?;
+    let info = connection.request_info("default")?;
     match info.value("role") {
         Some("slave") => {}
         // Behind NAT the address may lead to another server, even to this one.
-        Some(_) => return Err(Broken::Again("the server at its address is no replica".to_owned())),
-        None if reply.starts_with('-') => return Err(Broken::Again(format!("it says '{reply}'"))),
-        None => return Err(Broken::Again("it refuses INFO".to_owned())),
+        Some(_) => {
+            return Err(LinkError::Transient("the server at its address is no replica".to_owned()));
+        }
+        None if reply.starts_with('-') => {
+            return Err(LinkError::Transient(format!("it says '{reply}'")));
+        }
+        None => return Err(LinkError::Transient("it refuses INFO".to_owned())),
     }
-    let databases = request_databases(&mut wire)?.unwrap_or(config.databases.into());
+    let databases = request_databases(&mut connection)?.unwrap_or(config.databases.into());
     Ok(ReplicaFeatures { modules: modules_in(&info), databases })
 }
 
@@ -93,31 +97,33 @@ fn request_features(
 fn password_of<'c>(user: &[u8], config: &'c Config) -> Option<&'c [u8]> {
     let user = config.acl.user(user).filter(|user| !user.needs_no_password())?;
     let known = [&config.requirepass.0[..], config.replica.password.as_bytes()];
-    known.into_iter().find(|password| user.passwords().len() == 1 && user.admits(password))
+    known
+        .into_iter()
+        .find(|password| user.passwords().len() == 1 && user.accepts_password(password))
 }
 
-fn modules_in(info: &InfoReply) -> Modules {
+fn modules_in(info: &InfoReply) -> ModuleSet {
     let is_valkey = info.value("valkey_version").is_some();
     let names =
         info.values("module").filter_map(|line| line.strip_prefix("name=")?.split(',').next());
     let modules = names.map(|name| match name {
-        "ReJSON" | "json" => Modules::JSON,
-        "bf" if is_valkey => Modules::BLOOM,
-        "bf" => Modules::BLOOM | Modules::BLOOM_FORMAT,
-        "search" => Modules::SEARCH,
-        _ => Modules::empty(),
+        "ReJSON" | "json" => ModuleSet::JSON,
+        "bf" if is_valkey => ModuleSet::BLOOM,
+        "bf" => ModuleSet::BLOOM | ModuleSet::BLOOM_FORMAT,
+        "search" => ModuleSet::SEARCH,
+        _ => ModuleSet::empty(),
     });
     modules.collect()
 }
 
 /// `None` if the server refuses `CONFIG GET`.
-fn request_databases(wire: &mut Wire) -> Result<Option<u64>, Broken> {
-    if wire.ask(&[b"CONFIG", b"GET", b"databases"])? != "*2" {
+fn request_databases(connection: &mut ServerConnection) -> Result<Option<u64>, LinkError> {
+    if connection.call(&[b"CONFIG", b"GET", b"databases"])? != "*2" {
         return Ok(None);
     }
     // The length of the name, the name, and the length of the value.
     for _ in 0..3 {
-        wire.line()?;
+        connection.read_line()?;
     }
-    Ok(wire.line()?.parse().ok())
+    Ok(connection.read_line()?.parse().ok())
 }

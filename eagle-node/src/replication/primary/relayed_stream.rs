@@ -12,124 +12,141 @@
 //! needs a full sync, the stream switches to the writes of this node's own cores, with a new
 //! replication ID.
 
-use super::{Backlog, Merge, Phase, ReplicaLink, Replicas};
+use super::{Backlog, ReplicaLink, ReplicaState, ReplicationSource, StreamMerger};
 use crate::{
-    replication::replica::relay::{Place, Relayed, StreamPiece},
-    shared::replication::replication_id::History,
+    replication::replica::relay::{RelayMessage, ReplPosition, StreamChunk},
+    shared::replication::replication_id::ReplicationId,
 };
 
-impl Replicas {
+impl ReplicationSource {
     /// Handles a message from the link to this node's primary.
-    pub(super) fn hear_link(&mut self, relayed: Relayed) {
-        match relayed {
-            Relayed::Piece(piece) => self.relay(&piece),
-            Relayed::Forget if self.is_relayed => self.stop("the data no longer matches it"),
-            Relayed::Forget => {}
+    pub(super) fn handle_relay_message(&mut self, message: RelayMessage) {
+        match message {
+            RelayMessage::Chunk(chunk) => self.append_relayed(&chunk),
+            RelayMessage::Invalidate if self.is_relayed => {
+                self.free_backlog("the data no longer matches it")
+            }
+            RelayMessage::Invalidate => {}
             // The receivers are only gone at shutdown.
-            Relayed::Follow(answer) => {
-                let _ = answer.send(self.follow());
+            RelayMessage::BecomeReplica(reply_to) => {
+                let _ = reply_to.send(self.become_replica());
             }
-            Relayed::Lead(answer) => {
-                self.learn_group();
-                self.lead();
-                self.members.in_sync.begin(self.stream.end());
-                let _ = answer.send(());
+            RelayMessage::BecomePrimary(reply_to) => {
+                self.refresh_group();
+                self.become_primary();
+                self.group_state.in_sync.become_primary(self.backlog.end());
+                let _ = reply_to.send(());
             }
-            Relayed::End(answer) => {
-                let _ = answer.send(self.stream.end());
+            RelayMessage::EndOffset(reply_to) => {
+                let _ = reply_to.send(self.backlog.end());
             }
-            Relayed::SyncedReplicas(answer) => {
-                let _ = answer.send(self.synced_replicas());
+            RelayMessage::SyncedReplicas(reply_to) => {
+                let _ = reply_to.send(self.synced_replicas());
             }
-            Relayed::RequestAcks => self.request_acks(),
-            Relayed::Copy(client, answer) => {
-                let _ = answer.send(self.link_of(client).and_then(ReplicaLink::fetch_copy));
+            RelayMessage::RequestAcks => self.request_acks(),
+            RelayMessage::SnapshotFile(client, reply_to) => {
+                let _ = reply_to.send(self.link_of(client).and_then(ReplicaLink::take_rdb_file));
             }
         }
-        self.unqueue(0);
-        self.publish();
+        self.publish_offset(0);
+        self.publish_info();
     }
 
     /// The addresses of the replicas that have acknowledged all writes, and could be promoted.
     fn synced_replicas(&self) -> Vec<(String, u16)> {
-        let is_whole = self.merge.kept() == 0 && !self.shared.replicas.has_overflowed();
-        let is_synced =
-            |link: &&ReplicaLink| is_whole && link.may_return() && link.has(self.written, false);
-        let address = |link: &ReplicaLink| (link.joining.ip.clone(), link.joining.introduced.port);
+        let is_complete =
+            self.merge.buffered_bytes() == 0 && !self.shared.replicas.has_overflowed();
+        let is_synced = |link: &&ReplicaLink| {
+            is_complete && link.can_resync() && link.has_acked(self.last_command, false)
+        };
+        let address =
+            |link: &ReplicaLink| (link.handshake.ip.clone(), link.handshake.handshake.port);
         self.links.iter().filter(is_synced).map(address).filter(|(_, port)| *port > 0).collect()
     }
 
     /// Appends a chunk of the primary's stream.
-    fn relay(&mut self, piece: &StreamPiece) {
-        if self.is_on && !self.is_relayed {
+    fn append_relayed(&mut self, chunk: &StreamChunk) {
+        if self.is_active && !self.is_relayed {
             // This node's replicas get the writes of its own cores.
             return;
         }
-        let history = self.shared.history.get();
-        if !self.is_on || !self.stream.has(piece.at) {
-            self.links.retain(|link| matches!(link.phase, Phase::Waits | Phase::Cut));
-            (self.is_on, self.is_relayed) = (true, true);
-            self.stream = Backlog::at(piece.at);
-            self.shared.history.set(&History { id: piece.place.id.clone(), before: None });
-        } else if history.id != piece.place.id {
+        let repl_id = self.shared.replication_id.get();
+        if !self.is_active || !self.backlog.contains(chunk.at) {
+            self.links.retain(|link| {
+                matches!(
+                    link.phase,
+                    ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd
+                )
+            });
+            (self.is_active, self.is_relayed) = (true, true);
+            self.backlog = Backlog::starting_at(chunk.at);
+            self.shared
+                .replication_id
+                .set(&ReplicationId { id: chunk.position.id.clone(), previous: None });
+        } else if repl_id.id != chunk.position.id {
             // The primary has changed. Replicas learn the new replication ID when they reconnect.
             self.disconnect(|_| true);
-            let before = Some((history.id, piece.at));
-            self.shared.history.set(&History { id: piece.place.id.clone(), before });
+            let previous = Some((repl_id.id, chunk.at));
+            self.shared
+                .replication_id
+                .set(&ReplicationId { id: chunk.position.id.clone(), previous });
         }
-        if piece.at < self.stream.end() {
-            self.disconnect(|link| link.place > piece.at);
-            self.stream.cut(piece.at);
+        if chunk.at < self.backlog.end() {
+            self.disconnect(|link| link.offset > chunk.at);
+            self.backlog.truncate(chunk.at);
         }
-        self.stream.append(&piece.bytes);
-        self.written = piece.place.changed;
-        (self.changed, self.db) = (piece.place.changed, piece.place.db);
+        self.backlog.append(&chunk.bytes);
+        self.last_command = chunk.position.last_write;
+        (self.last_write, self.db) = (chunk.position.last_write, chunk.position.db);
     }
 
-    fn disconnect(&mut self, which: impl Fn(&ReplicaLink) -> bool) {
-        let waits = |link: &ReplicaLink| matches!(link.phase, Phase::Waits | Phase::Cut);
-        self.links.retain(|link| waits(link) || !which(link));
+    fn disconnect(&mut self, predicate: impl Fn(&ReplicaLink) -> bool) {
+        let is_waiting = |link: &ReplicaLink| {
+            matches!(link.phase, ReplicaState::WaitSnapshotStart | ReplicaState::WaitSnapshotEnd)
+        };
+        self.links.retain(|link| is_waiting(link) || !predicate(link));
     }
 
     /// Makes this node a replica. Returns the position of its data.
-    fn follow(&mut self) -> Option<Place> {
-        let is_whole = self.merge.kept() == 0 && !self.shared.replicas.take_overflow();
-        if !self.is_on {
+    fn become_replica(&mut self) -> Option<ReplPosition> {
+        let is_complete = self.merge.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
+        if !self.is_active {
             return None;
         }
-        if !is_whole {
-            self.stop("this server has become a replica in the middle of a write");
+        if !is_complete {
+            self.free_backlog("this server has become a replica in the middle of a write");
             return None;
         }
-        let place = self.place();
+        let position = self.position();
         if !self.is_relayed {
-            self.db = place.db;
+            self.db = position.db;
             self.is_relayed = true;
-            self.shared.replicas.begin_at_once(false);
-            self.shared.replicas.turn(false);
+            self.shared.replicas.set_streams_without_cut(false);
+            self.shared.replicas.set_streaming(false);
         }
         self.disconnect(|_| true);
-        (self.copying.place, self.copying.copies) = (None, Vec::new());
-        Some(place)
+        (self.full_sync.offset, self.full_sync.files) = (None, Vec::new());
+        Some(position)
     }
 
     /// The data's replication ID and offset, according to the stream.
-    pub(super) fn place(&self) -> Place {
-        let id = self.shared.history.get().id;
+    pub(super) fn position(&self) -> ReplPosition {
+        let id = self.shared.replication_id.get().id;
         let db = if self.is_relayed { self.db } else { self.merge.selected() };
-        Place { id, changed: self.changed, end: self.stream.end(), db }
+        ReplPosition { id, last_write: self.last_write, end: self.backlog.end(), db }
     }
 
     /// Makes this node a primary: its cores propagate their writes.
-    pub(super) fn lead(&mut self) {
-        if !(self.is_on && self.is_relayed) {
+    pub(super) fn become_primary(&mut self) {
+        if !(self.is_active && self.is_relayed) {
             return;
         }
-        self.shared.history.go_on(self.stream.end());
+        self.shared.replication_id.shift(self.backlog.end());
         self.disconnect(|_| true);
-        (self.is_relayed, self.merge, self.written) = (false, Merge::default(), self.stream.end());
-        self.changed = self.written;
-        (self.may_return, self.left) = (true, self.now);
-        self.shared.replicas.begin_at_once(true);
+        (self.is_relayed, self.merge, self.last_command) =
+            (false, StreamMerger::default(), self.backlog.end());
+        self.last_write = self.last_command;
+        (self.may_resync, self.last_replica_seen) = (true, self.now);
+        self.shared.replicas.set_streams_without_cut(true);
     }
 }

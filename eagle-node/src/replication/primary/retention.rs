@@ -5,7 +5,7 @@
 //! backlog grows while a member of its group is out of sync, and shrinks when all are back.
 //! Replicas do the same, because one of them may be the primary by then.
 
-use super::{Phase, Replicas};
+use super::{ReplicaState, ReplicationSource};
 use crate::config::Config;
 
 /// The default `repl-backlog-size`. Any other size is used unchanged.
@@ -15,7 +15,7 @@ const EXTENDED_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
 const MEMORY_FRACTION: u64 = 10;
 
-impl Replicas {
+impl ReplicationSource {
     /// The current backlog size limit.
     pub(super) fn backlog_bytes(&self, config: &Config) -> u64 {
         let is_member_absent = self.shared.cluster.view().is_some_and(|view| {
@@ -29,10 +29,10 @@ impl Replicas {
     /// is lost if the replica closes its link.
     pub(super) fn first_unacknowledged(&self, config: &Config) -> Option<u64> {
         let members = self.links.iter().filter(|link| {
-            link.joining.introduced.node.is_some() && matches!(link.phase, Phase::Streams)
+            link.handshake.handshake.node.is_some() && matches!(link.phase, ReplicaState::Online)
         });
         let first = members.filter_map(|link| link.acked[0]).min()?;
-        Some(first.max(self.stream.end().saturating_sub(self.extended_bytes(config))))
+        Some(first.max(self.backlog.end().saturating_sub(self.extended_bytes(config))))
     }
 
     fn extended_bytes(&self, config: &Config) -> u64 {

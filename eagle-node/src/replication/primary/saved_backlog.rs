@@ -7,83 +7,87 @@
 
 use std::sync::Arc;
 
-use super::{Backlog, Replicas};
-use crate::{replication::replica::relay::Place, shared::replication::replication_id::History};
+use super::{Backlog, ReplicationSource};
+use crate::{
+    replication::replica::relay::ReplPosition, shared::replication::replication_id::ReplicationId,
+};
 
 /// Maximum number of backlog bytes saved.
-const KEPT_MAX: u64 = 16 << 20;
+const SAVED_BYTES_MAX: u64 = 16 << 20;
 /// The prefix of the file.
 const MAGIC: &str = "eagledb 1";
 
 /// The data's position in the replication stream, and the backlog before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rest {
+pub struct SavedBacklog {
     /// The position of the data.
-    pub place: Place,
+    pub position: ReplPosition,
     /// The previous replication ID, and the offset at which it ended.
-    pub before: Option<(Arc<str>, u64)>,
+    pub previous: Option<(Arc<str>, u64)>,
     /// The offset of the first byte.
-    pub begin: u64,
+    pub start: u64,
     /// The last bytes of the stream.
     pub bytes: Vec<u8>,
 }
 
-impl Rest {
+impl SavedBacklog {
     /// Encodes it for a file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Place { id, changed, db, .. } = &self.place;
-        let (before, end) = self.before.clone().unwrap_or_else(|| ("-".into(), 0));
-        let head = format!("{MAGIC} {id} {changed} {db} {} {before} {end}\n", self.begin);
-        [head.as_bytes(), &self.bytes].concat()
+        let ReplPosition { id, last_write, db, .. } = &self.position;
+        let (previous, end) = self.previous.clone().unwrap_or_else(|| ("-".into(), 0));
+        let header = format!("{MAGIC} {id} {last_write} {db} {} {previous} {end}\n", self.start);
+        [header.as_bytes(), &self.bytes].concat()
     }
 
     /// Decodes a file. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(text: &[u8]) -> Option<Self> {
         let end = text.iter().position(|byte| *byte == b'\n')?;
-        let (head, bytes) = (std::str::from_utf8(&text[..end]).ok()?, text[end + 1..].to_vec());
-        let words: Vec<&str> = head.strip_prefix(MAGIC)?.split(' ').skip(1).collect();
-        let [id, changed, db, begin, before, ended] = words[..] else { return None };
-        let (changed, db, ended) = (changed.parse().ok()?, db.parse().ok()?, ended.parse().ok()?);
-        let begin: u64 = begin.parse().ok()?;
-        let end = begin + bytes.len() as u64;
-        let before = (before != "-").then(|| (before.into(), ended));
-        let place = Place { id: id.into(), changed, end, db };
-        (changed <= end).then_some(Self { place, before, begin, bytes })
+        let (header, bytes) = (std::str::from_utf8(&text[..end]).ok()?, text[end + 1..].to_vec());
+        let fields: Vec<&str> = header.strip_prefix(MAGIC)?.split(' ').skip(1).collect();
+        let [id, last_write, db, start, previous, previous_end] = fields[..] else { return None };
+        let (last_write, db, previous_end) =
+            (last_write.parse().ok()?, db.parse().ok()?, previous_end.parse().ok()?);
+        let start: u64 = start.parse().ok()?;
+        let end = start + bytes.len() as u64;
+        let previous = (previous != "-").then(|| (previous.into(), previous_end));
+        let position = ReplPosition { id: id.into(), last_write, end, db };
+        (last_write <= end).then_some(Self { position, previous, start, bytes })
     }
 }
 
-impl Replicas {
+impl ReplicationSource {
     /// The state to save, if the stream matches the data.
-    pub(super) fn rest(&mut self) -> Option<Rest> {
-        let is_whole = self.merge.kept() == 0 && !self.shared.replicas.take_overflow();
-        if !self.is_on || !is_whole {
+    pub(super) fn save_backlog(&mut self) -> Option<SavedBacklog> {
+        let is_complete = self.merge.buffered_bytes() == 0 && !self.shared.replicas.take_overflow();
+        if !self.is_active || !is_complete {
             return None;
         }
-        let History { before, .. } = self.shared.history.get();
-        let begin = self.stream.begin().max(self.stream.end().saturating_sub(KEPT_MAX));
+        let ReplicationId { previous, .. } = self.shared.replication_id.get();
+        let start = self.backlog.start().max(self.backlog.end().saturating_sub(SAVED_BYTES_MAX));
         let mut bytes = Vec::new();
-        while let piece @ [_, ..] = self.stream.from(begin + bytes.len() as u64) {
-            bytes.extend_from_slice(piece);
+        while let chunk @ [_, ..] = self.backlog.bytes_from(start + bytes.len() as u64) {
+            bytes.extend_from_slice(chunk);
         }
-        Some(Rest { place: self.place(), before, begin, bytes })
+        Some(SavedBacklog { position: self.position(), previous, start, bytes })
     }
 
     /// Resumes from the state saved by the last process. If this node is a primary, its replicas
     /// resync with the old replication ID.
-    pub(super) fn resume(&mut self, rest: Rest) {
-        let Rest { place, before, begin, bytes } = rest;
-        self.shared.history.set(&History { id: place.id, before });
-        self.stream = Backlog::at(begin);
-        self.stream.append(&bytes);
-        (self.is_on, self.is_relayed) = (true, true);
-        (self.written, self.changed, self.db) = (place.changed, place.changed, place.db);
-        if self.shared.config().1.replica.of.is_empty() {
-            self.lead();
+    pub(super) fn restore_backlog(&mut self, saved: SavedBacklog) {
+        let SavedBacklog { position, previous, start, bytes } = saved;
+        self.shared.replication_id.set(&ReplicationId { id: position.id, previous });
+        self.backlog = Backlog::starting_at(start);
+        self.backlog.append(&bytes);
+        (self.is_active, self.is_relayed) = (true, true);
+        (self.last_command, self.last_write, self.db) =
+            (position.last_write, position.last_write, position.db);
+        if self.shared.config().1.replica.primary.is_empty() {
+            self.become_primary();
         }
-        self.unqueue(0);
-        self.publish();
+        self.publish_offset(0);
+        self.publish_info();
     }
 }
 
@@ -92,15 +96,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_read_as_it_was_written() {
+    fn a_saved_backlog_survives_a_round_trip() {
         // With and without a previous replication ID. Invalid input is rejected.
-        let place = Place { id: "a1".into(), changed: 12, end: 13, db: 3 };
-        for before in [None, Some(("b2".into(), 7))] {
-            let rest = Rest { place: place.clone(), before, begin: 10, bytes: b"a\nb".to_vec() };
-            assert_eq!(Rest::decode(&rest.encode()), Some(rest.clone()));
-            assert_eq!(Rest::decode(&Rest { bytes: vec![b'a'], ..rest }.encode()), None);
+        let position = ReplPosition { id: "a1".into(), last_write: 12, end: 13, db: 3 };
+        for previous in [None, Some(("b2".into(), 7))] {
+            let saved = SavedBacklog {
+                position: position.clone(),
+                previous,
+                start: 10,
+                bytes: b"a\nb".to_vec(),
+            };
+            assert_eq!(SavedBacklog::decode(&saved.encode()), Some(saved.clone()));
+            assert_eq!(
+                SavedBacklog::decode(&SavedBacklog { bytes: vec![b'a'], ..saved }.encode()),
+                None
+            );
         }
-        assert_eq!(Rest::decode(b"eagledb 2 a 1 0 0 - 0\n"), None);
-        assert_eq!(Rest::decode(b""), None);
+        assert_eq!(SavedBacklog::decode(b"eagledb 2 a 1 0 0 - 0\n"), None);
+        assert_eq!(SavedBacklog::decode(b""), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Applies the primary's replication stream through a single [pipeline](Lane).
+//! Applies the primary's replication stream through a single [pipeline](CommandPipeline).
 //!
 //! ```text
 //!   bytes ─▶ requests ─┬─ a command ───────────────────────────┬─▶ pipeline ─▶ cores
@@ -15,24 +15,24 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use eagle_resp::{encode, number};
 
 use super::{
-    fsync_ack::ReplicaLog,
-    relay::{Place, Relay, Relayed, StreamPiece},
+    fsync_ack::FsyncTracker,
+    relay::{RelayFn, RelayMessage, ReplPosition, StreamChunk},
 };
 use crate::client::{
-    Doors,
-    pipeline::Lane,
-    request_parser::{Requests, SPLIT_BEGIN, words},
+    LoopbackListeners,
+    pipeline::CommandPipeline,
+    request_parser::{RequestParser, SPLIT_BEGIN, split_args},
 };
 
 /// The lag in bytes above which several transactions are applied as one. Locking each one's keys on
 /// all cores takes longer than a busy primary takes to produce them.
-const BEHIND: u64 = 64 << 10;
+const BATCHING_LAG_BYTES: u64 = 64 << 10;
 /// Bytes of commands between two offset markers.
-const STEP: u64 = 8 << 10;
+const MARKER_BYTES: u64 = 8 << 10;
 
 /// A partially received transaction.
 #[derive(Debug, Default)]
-struct UnendedTransaction {
+struct PartialTransaction {
     bytes: Vec<u8>,
     /// The ranges of its commands, without `MULTI` and `EXEC`.
     commands: Vec<Range<usize>>,
@@ -45,227 +45,245 @@ struct UnendedTransaction {
 /// The primary's stream, and how much of it has been applied.
 pub(super) struct PrimaryStream {
     /// The position after the complete commands and transactions received.
-    place: Place,
+    position: ReplPosition,
     /// Applies the commands, and remembers the selected database.
-    lane: Lane,
+    pipeline: CommandPipeline,
     /// Request numbers in the pipeline, each with the stream offset after that request.
-    marks: VecDeque<(u64, u64)>,
+    markers: VecDeque<(u64, u64)>,
     /// The applied offset.
-    done: u64,
-    transaction: Option<UnendedTransaction>,
+    applied: u64,
+    transaction: Option<PartialTransaction>,
     /// The pipeline was sent a `MULTI` and not yet its `EXEC`. Never true between calls.
     is_batch_open: bool,
     /// Tracks the synced offset, if there are pools.
-    pub(super) log: Option<ReplicaLog>,
+    pub(super) fsync_tracker: Option<FsyncTracker>,
     /// The primary waits until commands have been applied. Transactions are not batched.
-    pub(super) settles: bool,
-    relay: Relay,
+    pub(super) is_synchronous: bool,
+    relay: RelayFn,
     /// The bytes to be relayed, and their starting offset.
-    news: Vec<u8>,
-    news_at: u64,
+    to_relay: Vec<u8>,
+    relay_offset: u64,
 }
 
 impl PrimaryStream {
     /// Opens the stream at the local data's position. If there are pools, everything before
     /// `synced` is synced.
-    pub(super) fn begin(
-        place: Place,
-        doors: &Doors,
+    pub(super) fn open(
+        position: ReplPosition,
+        listeners: &LoopbackListeners,
         (skips_unknown, synced): (bool, Option<u64>),
-        relay: Relay,
+        relay: RelayFn,
     ) -> Result<Self, String> {
-        let mut lane = Lane::open(doors, 0, skips_unknown)?;
-        if place.db > 0 {
-            lane.replay(&encode(&[b"SELECT", place.db.to_string().as_bytes()]))?;
+        let mut pipeline = CommandPipeline::open(listeners, 0, skips_unknown)?;
+        if position.db > 0 {
+            pipeline.replay(&encode(&[b"SELECT", position.db.to_string().as_bytes()]))?;
         }
-        let at = place.end;
+        let at = position.end;
         Ok(Self {
-            place,
-            lane,
-            marks: VecDeque::new(),
-            done: at,
+            position,
+            pipeline,
+            markers: VecDeque::new(),
+            applied: at,
             transaction: None,
             is_batch_open: false,
-            log: synced.map(|synced| ReplicaLog::open(doors, synced)).transpose()?,
-            settles: false,
+            fsync_tracker: synced
+                .map(|synced| FsyncTracker::open(listeners, synced))
+                .transpose()?,
+            is_synchronous: false,
             relay,
-            news: Vec::new(),
-            news_at: at,
+            to_relay: Vec::new(),
+            relay_offset: at,
         })
     }
 
     /// The received offset.
-    pub(super) fn taken(&self) -> u64 {
-        let partly = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes.len());
-        self.place.end + partly as u64
+    pub(super) fn received(&self) -> u64 {
+        let partial = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes.len());
+        self.position.end + partial as u64
     }
 
     /// The replication ID.
     pub(super) fn id(&self) -> Arc<str> {
-        self.place.id.clone()
+        self.position.id.clone()
     }
 
     /// The offset at which the stream should continue. If the primary's history branched from this
     /// one before the end, with no writes since, that is the branch point.
-    pub(super) fn continues_at(&self, parted: Option<u64>) -> u64 {
-        parted.map_or(self.place.end, |parted| parted.clamp(self.place.changed, self.place.end))
+    pub(super) fn resume_offset(&self, branch_offset: Option<u64>) -> u64 {
+        branch_offset.map_or(self.position.end, |branch_offset| {
+            branch_offset.clamp(self.position.last_write, self.position.end)
+        })
     }
 
     /// Continues at this offset, with the primary's new replication ID if it has one.
-    pub(super) fn go_on(&mut self, at: u64, id: Option<&str>) {
+    pub(super) fn resume_at(&mut self, at: u64, id: Option<&str>) {
         if let Some(id) = id {
-            self.place.id = id.into();
+            self.position.id = id.into();
         }
-        (self.place.end, self.transaction) = (at, None);
-        self.marks.iter_mut().for_each(|(_, place)| *place = at.min(*place));
-        self.done = self.done.min(at);
-        if let Some(log) = &mut self.log {
-            log.go_back(at);
+        (self.position.end, self.transaction) = (at, None);
+        self.markers.iter_mut().for_each(|(_, offset)| *offset = at.min(*offset));
+        self.applied = self.applied.min(at);
+        if let Some(fsync_tracker) = &mut self.fsync_tracker {
+            fsync_tracker.rewind(at);
         }
-        self.news_at = at;
-        self.tell();
+        self.relay_offset = at;
+        self.relay_received();
     }
 
     /// The offset up to which everything has been applied.
-    pub(super) fn done(&mut self) -> u64 {
-        let answered = self.lane.check().unwrap_or(0);
-        while let Some((_, taken)) = self.marks.front().filter(|(number, _)| *number <= answered) {
-            self.done = *taken;
-            self.marks.pop_front();
+    pub(super) fn applied(&mut self) -> u64 {
+        let completed = self.pipeline.poll_completed().unwrap_or(0);
+        while let Some((_, offset)) =
+            self.markers.front().filter(|(number, _)| *number <= completed)
+        {
+            self.applied = *offset;
+            self.markers.pop_front();
         }
-        self.done
+        self.applied
     }
 
     /// Waits until everything has been applied.
-    pub(super) fn settle(&mut self) -> Result<(), String> {
-        self.lane.settle()
+    pub(super) fn wait_until_applied(&mut self) -> Result<(), String> {
+        self.pipeline.wait_for_replies()
     }
 
     /// Sends the commands in these bytes to the cores. Returns true if the primary requested an
     /// acknowledgement, in which case all of them have been applied.
-    pub(super) fn take(&mut self, bytes: &[u8], requests: &mut Requests) -> Result<bool, Fault> {
-        let (mut is_asked, mut done) = (false, self.done());
+    pub(super) fn apply_bytes(
+        &mut self,
+        bytes: &[u8],
+        requests: &mut RequestParser,
+    ) -> Result<bool, ApplyError> {
+        let (mut is_ack_requested, mut applied) = (false, self.applied());
         requests.extend(bytes);
-        let foreign = loop {
+        let protocol_error = loop {
             let request = match requests.next() {
                 Ok(Some(request)) => request,
                 end => break end.err(),
             };
-            is_asked |= self.take_request(request, done).map_err(Fault::Refused)?;
+            is_ack_requested |=
+                self.apply_request(request, applied).map_err(ApplyError::Rejected)?;
             if self.transaction.is_none()
-                && self.marks.back().is_none_or(|(_, taken)| self.place.end > taken + STEP)
+                && self
+                    .markers
+                    .back()
+                    .is_none_or(|(_, offset)| self.position.end > offset + MARKER_BYTES)
             {
-                self.end_batch().map_err(Fault::Refused)?;
-                self.marks.push_back((self.lane.sent(), self.place.end));
-                done = self.done();
+                self.end_batch().map_err(ApplyError::Rejected)?;
+                self.markers.push_back((self.pipeline.sent(), self.position.end));
+                applied = self.applied();
             }
         };
-        self.end_batch().map_err(Fault::Refused)?;
-        self.tell();
-        let sent = if is_asked || self.settles { self.lane.settle() } else { self.lane.flush() };
-        sent.map_err(Fault::Refused)?;
-        self.marks.push_back((self.lane.sent(), self.place.end));
-        self.lane.check().map_err(Fault::Refused)?;
-        foreign.map_or(Ok(is_asked), |why| Err(Fault::Foreign(why)))
+        self.end_batch().map_err(ApplyError::Rejected)?;
+        self.relay_received();
+        let sent = if is_ack_requested || self.is_synchronous {
+            self.pipeline.wait_for_replies()
+        } else {
+            self.pipeline.flush()
+        };
+        sent.map_err(ApplyError::Rejected)?;
+        self.markers.push_back((self.pipeline.sent(), self.position.end));
+        self.pipeline.poll_completed().map_err(ApplyError::Rejected)?;
+        protocol_error.map_or(Ok(is_ack_requested), |reason| Err(ApplyError::Protocol(reason)))
     }
 
     /// Returns true if the primary requested an acknowledgement.
-    fn take_request(&mut self, request: &[u8], done: u64) -> Result<bool, String> {
-        let words = words(request);
-        let name = words.first().copied().unwrap_or_default();
+    fn apply_request(&mut self, request: &[u8], applied: u64) -> Result<bool, String> {
+        let argv = split_args(request);
+        let name = argv.first().copied().unwrap_or_default();
         let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
         let is_message = is(b"PUBLISH") || is(b"SPUBLISH");
-        let is_sign = words.is_empty() || is(b"PING") || is(b"REPLCONF");
+        let is_control = argv.is_empty() || is(b"PING") || is(b"REPLCONF");
         if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_BEGIN) {
-            let (bytes, is_split) = (request.to_vec(), is_sign);
+            let (bytes, is_split) = (request.to_vec(), is_control);
             let (commands, is_in_multi) = (Vec::new(), !is_split);
-            self.transaction = Some(UnendedTransaction { bytes, commands, is_split, is_in_multi });
+            self.transaction = Some(PartialTransaction { bytes, commands, is_split, is_in_multi });
             return Ok(false);
         }
         if let Some(transaction) = &mut self.transaction {
-            let begin = transaction.bytes.len();
+            let start = transaction.bytes.len();
             transaction.bytes.extend_from_slice(request);
             if is(b"MULTI") || is(b"EXEC") {
                 transaction.is_in_multi = is(b"MULTI");
-            } else if !is_sign {
-                transaction.commands.push(begin..transaction.bytes.len());
+            } else if !is_control {
+                transaction.commands.push(start..transaction.bytes.len());
             }
-            let may_end = !transaction.is_split || is_sign && !words.is_empty();
+            let may_end = !transaction.is_split || is_control && !argv.is_empty();
             if may_end && !transaction.is_in_multi {
-                self.take_transaction(done)?;
+                self.apply_transaction(applied)?;
             }
             return Ok(is(b"REPLCONF"));
         }
-        self.news.extend_from_slice(request);
-        self.place.end += request.len() as u64;
-        if !is_sign {
-            let selects = self.note_database(request);
+        self.to_relay.extend_from_slice(request);
+        self.position.end += request.len() as u64;
+        if !is_control {
+            let selects = self.track_select(request);
             if !selects && !is_message {
-                self.place.changed = self.place.end;
+                self.position.last_write = self.position.end;
             }
-            self.lane.replay(request)?;
+            self.pipeline.replay(request)?;
         }
         Ok(is(b"REPLCONF"))
     }
 
     /// Applies a transaction that is now complete.
-    fn take_transaction(&mut self, done: u64) -> Result<(), String> {
-        let Some(UnendedTransaction { bytes, commands, .. }) = self.transaction.take() else {
+    fn apply_transaction(&mut self, applied: u64) -> Result<(), String> {
+        let Some(PartialTransaction { bytes, commands, .. }) = self.transaction.take() else {
             return Ok(());
         };
         if !std::mem::replace(&mut self.is_batch_open, true) {
-            self.lane.replay(&encode(&[b"MULTI"]))?;
+            self.pipeline.replay(&encode(&[b"MULTI"]))?;
         }
         for command in commands {
-            self.note_database(&bytes[command.clone()]);
-            self.lane.replay(&bytes[command])?;
+            self.track_select(&bytes[command.clone()]);
+            self.pipeline.replay(&bytes[command])?;
         }
-        if self.settles || self.place.end <= done + BEHIND {
+        if self.is_synchronous || self.position.end <= applied + BATCHING_LAG_BYTES {
             self.end_batch()?;
         }
-        self.place.end += bytes.len() as u64;
-        self.place.changed = self.place.end;
-        self.news.extend_from_slice(&bytes);
+        self.position.end += bytes.len() as u64;
+        self.position.last_write = self.position.end;
+        self.to_relay.extend_from_slice(&bytes);
         Ok(())
     }
 
     /// Executes the transactions sent since the last `MULTI`.
     fn end_batch(&mut self) -> Result<(), String> {
         match std::mem::take(&mut self.is_batch_open) {
-            true => self.lane.replay(&encode(&[b"EXEC"])),
+            true => self.pipeline.replay(&encode(&[b"EXEC"])),
             false => Ok(()),
         }
     }
 
     /// Tracks `SELECT`. Returns true if the request is one.
-    fn note_database(&mut self, request: &[u8]) -> bool {
+    fn track_select(&mut self, request: &[u8]) -> bool {
         const LONGEST: usize = 64;
         if request.len() < LONGEST
-            && let [name, db] = words(request)[..]
+            && let [name, db] = split_args(request)[..]
             && name.eq_ignore_ascii_case(b"SELECT")
         {
-            self.place.db = number::parse_u64(db).unwrap_or(0);
+            self.position.db = number::parse_u64(db).unwrap_or(0);
             return true;
         }
         false
     }
 
     /// Relays the received commands.
-    fn tell(&mut self) {
-        let bytes = std::mem::take(&mut self.news);
-        let piece = StreamPiece { at: self.news_at, bytes, place: self.place.clone() };
-        self.news_at = self.place.end;
-        (self.relay)(Relayed::Piece(piece));
+    fn relay_received(&mut self) {
+        let bytes = std::mem::take(&mut self.to_relay);
+        let chunk = StreamChunk { at: self.relay_offset, bytes, position: self.position.clone() };
+        self.relay_offset = self.position.end;
+        (self.relay)(RelayMessage::Chunk(chunk));
     }
 }
 
 /// Why the stream cannot be applied.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum ApplyError {
     /// It contains something other than commands.
-    Foreign(&'static str),
+    Protocol(&'static str),
     /// A command failed here.
-    Refused(String),
+    Rejected(String),
 }
 
 #[cfg(test)]
@@ -275,38 +293,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_has_one_place_at_each_moment() {
+    fn the_data_always_has_a_single_offset() {
         // A transaction counts once it is complete. PINGs and Pub/Sub messages change nothing, so
         // another server may continue from any offset among them.
-        let (doors, cores) = Doors::new(1, Box::new(|| ()));
-        let (teller, told) = mpsc::channel();
-        let relay: Relay = Arc::new(move |relayed| teller.send(relayed).expect("it is read"));
-        let place = Place { id: "one".into(), changed: 100, end: 100, db: 0 };
+        let (listeners, cores) = LoopbackListeners::new(1, Box::new(|| ()));
+        let (sender, receiver) = mpsc::channel();
+        let relay: RelayFn = Arc::new(move |relayed| sender.send(relayed).expect("it is read"));
+        let position = ReplPosition { id: "one".into(), last_write: 100, end: 100, db: 0 };
         let mut stream =
-            PrimaryStream::begin(place, &doors, (false, None), relay).expect("a pipeline");
+            PrimaryStream::open(position, &listeners, (false, None), relay).expect("a pipeline");
         let _core = cores[0].recv().expect("a connection arrives");
-        let mut requests = Requests::default();
-        let mut take = |stream: &mut PrimaryStream, lines: &[&str]| {
-            let words =
+        let mut requests = RequestParser::default();
+        let mut apply = |stream: &mut PrimaryStream, lines: &[&str]| {
+            let argv =
                 |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-            let bytes: Vec<u8> = lines.iter().flat_map(words).collect();
-            assert!(!stream.take(&bytes, &mut requests).expect("commands"));
-            let Ok(Relayed::Piece(piece)) = told.recv() else { panic!("it is relayed") };
-            assert_eq!(piece.at + piece.bytes.len() as u64, piece.place.end);
-            (piece.place.changed - 100, piece.place.end - 100, piece.place.db)
+            let bytes: Vec<u8> = lines.iter().flat_map(argv).collect();
+            assert!(!stream.apply_bytes(&bytes, &mut requests).expect("commands"));
+            let Ok(RelayMessage::Chunk(chunk)) = receiver.recv() else { panic!("it is relayed") };
+            assert_eq!(chunk.at + chunk.bytes.len() as u64, chunk.position.end);
+            (chunk.position.last_write - 100, chunk.position.end - 100, chunk.position.db)
         };
-        let first = take(&mut stream, &["SELECT 3", "SET a 1"]);
+        let first = apply(&mut stream, &["SELECT 3", "SET a 1"]);
         assert_eq!(first, (50, 50, 3));
-        let second = take(&mut stream, &["PING", "PUBLISH a b", "MULTI", "SET b 1", "SELECT 4"]);
+        let second = apply(&mut stream, &["PING", "PUBLISH a b", "MULTI", "SET b 1", "SELECT 4"]);
         assert_eq!((second.0, second.2), (50, 3));
-        assert_eq!(stream.lane.sent(), 3, "two commands, and the message");
-        assert!(stream.taken() > 100 + second.1);
-        let places = [None, Some(0), Some(160), Some(900)].map(|at| stream.continues_at(at));
-        assert_eq!(places, [100 + second.1, 150, 160, 100 + second.1]);
-        let third = take(&mut stream, &["EXEC"]);
+        assert_eq!(stream.pipeline.sent(), 3, "two commands, and the message");
+        assert!(stream.received() > 100 + second.1);
+        let offsets = [None, Some(0), Some(160), Some(900)].map(|at| stream.resume_offset(at));
+        assert_eq!(offsets, [100 + second.1, 150, 160, 100 + second.1]);
+        let third = apply(&mut stream, &["EXEC"]);
         assert!(third.0 == third.1 && third.0 > second.1 && third.2 == 4, "{third:?}");
-        assert_eq!(stream.lane.sent(), 7);
-        stream.go_on(150, Some("two"));
-        assert_eq!((&*stream.id(), stream.taken()), ("two", 150));
+        assert_eq!(stream.pipeline.sent(), 7);
+        stream.resume_at(150, Some("two"));
+        assert_eq!((&*stream.id(), stream.received()), ("two", 150));
     }
 }

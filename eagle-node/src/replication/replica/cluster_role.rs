@@ -8,30 +8,30 @@ use std::convert::Infallible;
 
 use crate::{
     config::Config,
-    shared::{Shared, cluster::View},
+    shared::{SharedState, cluster::ClusterView},
     topology::GroupId,
 };
 
 /// The node's role in its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Role {
+pub struct GroupRole {
     /// Its group.
     pub group: GroupId,
     /// The primary's host and port, separated by a space. Empty if the node is the primary.
     pub of: String,
 }
 
-impl Role {
+impl GroupRole {
     /// The role given by a topology. `None` if the node is not a member or does not know its
     /// primary's address.
-    fn of(view: &View, config: &Config) -> Option<Self> {
+    fn of(view: &ClusterView, config: &Config) -> Option<Self> {
         let group = view.topology.group_of(view.me)?;
         if group.primary == view.me {
             return Some(Self { group: group.id, of: String::new() });
         }
         let addresses = &view.topology.node(group.primary)?.addresses;
-        let speaks_tls = config.replica.speaks_tls || addresses.port == 0;
-        let port = if speaks_tls { addresses.tls_port } else { addresses.port };
+        let uses_tls = config.replica.uses_tls || addresses.port == 0;
+        let port = if uses_tls { addresses.tls_port } else { addresses.port };
         let is_known = !addresses.host.is_empty() && port > 0;
         is_known.then(|| Self { group: group.id, of: format!("{} {port}", addresses.host) })
     }
@@ -39,80 +39,85 @@ impl Role {
 
 /// Tracks the node's role and detects changes.
 #[derive(Debug, Default)]
-pub struct Roles {
+pub struct RoleTracker {
     /// The last role.
-    last: Option<Role>,
+    last: Option<GroupRole>,
     /// The host has been notified of it.
-    is_told: bool,
+    is_notified: bool,
     /// The group and election epoch that the node found at startup. Replicas may be further ahead
     /// in that stream than its log, so it serves as the primary only after another election.
-    found: Option<(GroupId, u64)>,
-    waits: bool,
+    initial_election: Option<(GroupId, u64)>,
+    awaits_election: bool,
 }
 
 /// A placeholder for the primary's address until the node knows the current topology.
-const UNKNOWN: &str = "? 0";
+const UNKNOWN_PRIMARY: &str = "? 0";
 
-impl Roles {
+impl RoleTracker {
     /// The state at startup. Another node of the group may have become the primary meanwhile, so
     /// the node neither serves, replicates nor changes data until its topology is current.
     ///
     /// A replica holds a copy of a group's data. If it `has_left` that group or replicates another
     /// one, that data must still be deleted.
-    pub fn at_start(shared: &Shared, copied: Option<GroupId>, has_left: bool) -> Self {
+    pub fn at_start(shared: &SharedState, synced_group: Option<GroupId>, has_left: bool) -> Self {
         let Some(view) = shared.cluster.view() else { return Self::default() };
-        let mut last = Role::of(&view, &shared.config().1);
+        let mut last = GroupRole::of(&view, &shared.config().1);
         let group = view.topology.group_of(view.me);
         let mut is_alone = group.is_none_or(|of| of.replicas.is_empty() && of.since == 0);
-        if let (Some(group), Some(copied)) = (group, copied)
-            && copied != group.id
+        if let (Some(group), Some(synced_group)) = (group, synced_group)
+            && synced_group != group.id
             && (has_left || group.primary != view.me)
         {
-            (last, is_alone) = (Some(Role { group: copied, of: UNKNOWN.to_owned() }), false);
+            (last, is_alone) =
+                (Some(GroupRole { group: synced_group, of: UNKNOWN_PRIMARY.to_owned() }), false);
         }
         if !is_alone {
             let of = last.as_ref().map(|role| &*role.of).filter(|of| !of.is_empty());
             let change = |config: &Config| {
                 let mut config = config.clone();
-                of.unwrap_or(UNKNOWN).clone_into(&mut config.replica.of);
+                of.unwrap_or(UNKNOWN_PRIMARY).clone_into(&mut config.replica.primary);
                 Ok::<_, Infallible>(config)
             };
             let Ok(()) = shared.change_config(change);
         }
-        Self { last, is_told: is_alone, ..Self::default() }
+        Self { last, is_notified: is_alone, ..Self::default() }
     }
 
     /// Whether the node is waiting to be re-elected.
     #[must_use]
-    pub fn waits(&self) -> bool {
-        self.waits
+    pub fn awaits_election(&self) -> bool {
+        self.awaits_election
     }
 
     /// Returns the new role, if it has changed. The flag is true if the node's data belongs to
     /// another group and must be deleted first.
-    pub fn tend(&mut self, view: &View, config: &Config) -> Option<(Role, bool)> {
-        let role = Role::of(view, config).filter(|_| view.raft.leader.is_some())?;
+    pub fn poll_change(
+        &mut self,
+        view: &ClusterView,
+        config: &Config,
+    ) -> Option<(GroupRole, bool)> {
+        let role = GroupRole::of(view, config).filter(|_| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me);
-        let present = group.map(|group| (group.id, group.since));
-        if !self.is_told && self.found.is_none() {
-            self.found = present;
+        let current = group.map(|group| (group.id, group.since));
+        if !self.is_notified && self.initial_election.is_none() {
+            self.initial_election = current;
         }
-        self.waits = role.of.is_empty()
-            && self.found.is_some()
-            && self.found == present
+        self.awaits_election = role.of.is_empty()
+            && self.initial_election.is_some()
+            && self.initial_election == current
             && group.is_some_and(|group| !group.replicas.is_empty());
-        if self.waits || self.is_told && self.last.as_ref() == Some(&role) {
+        if self.awaits_election || self.is_notified && self.last.as_ref() == Some(&role) {
             return None;
         }
         // A primary only leaves its group when it has no keys.
-        let is_elsewhere = self.last.as_ref().is_some_and(|last| {
+        let has_foreign_data = self.last.as_ref().is_some_and(|last| {
             last.group != role.group && !(last.of.is_empty() && role.of.is_empty())
         });
         match &*role.of {
             "" => tracing::info!("This node is the primary of its group"),
             of => tracing::info!("This node is a replica of {of}"),
         }
-        (self.last, self.is_told) = (Some(role.clone()), true);
-        Some((role, is_elsewhere))
+        (self.last, self.is_notified) = (Some(role.clone()), true);
+        Some((role, has_foreign_data))
     }
 }

@@ -16,11 +16,11 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    relay::{Relayed, ask},
-    role::Roles,
+    relay::{RelayMessage, query_relay},
+    role::RoleSwitcher,
 };
 use crate::{
-    client::{connection::Broken, sharded_loader::Feed},
+    client::{connection::LinkError, sharded_loader::ShardedLoader},
     shared::replication::failover::{
         FailoverRequest,
         FailoverState::{Aborting, Idle, InProgress, WaitingForSync},
@@ -46,31 +46,31 @@ pub trait WritePause: Send {
 #[derive(Debug)]
 pub(crate) struct ActiveFailover {
     request: FailoverRequest,
-    begun: Instant,
+    started: Instant,
     is_pausing: bool,
     acks_requested: Option<Instant>,
 }
 
-impl Roles {
+impl RoleSwitcher {
     /// Starts a failover.
-    pub(crate) fn begin_failover(&mut self, request: FailoverRequest) -> Result<(), String> {
+    pub(crate) fn start_failover(&mut self, request: FailoverRequest) -> Result<(), String> {
         if self.failover.is_some() {
             return Err("ERR FAILOVER already in progress.".to_owned());
         }
-        if !self.shared.config().1.replica.of.is_empty() {
+        if !self.shared.config().1.replica.primary.is_empty() {
             return Err("ERR FAILOVER is not valid when server is a replica.".to_owned());
         }
-        self.shared.following.failover.transition(Idle, WaitingForSync);
-        let begun = Instant::now();
+        self.shared.primary_link.failover.transition(Idle, WaitingForSync);
+        let started = Instant::now();
         self.failover =
-            Some(ActiveFailover { request, begun, is_pausing: false, acks_requested: None });
+            Some(ActiveFailover { request, started, is_pausing: false, acks_requested: None });
         self.advance_failover();
         Ok(())
     }
 
     /// `FAILOVER ABORT`: this server is the primary again when it returns.
     pub(crate) fn abort_failover(&mut self) -> Result<(), String> {
-        let status = &self.shared.following.failover;
+        let status = &self.shared.primary_link.failover;
         if !status.transition(WaitingForSync, Aborting) && !status.transition(InProgress, Aborting)
         {
             return Err("ERR No failover in progress.".to_owned());
@@ -82,7 +82,7 @@ impl Roles {
 
     /// Called at shutdown. The server keeps its current role, because the target may be a primary.
     pub(crate) fn abandon_failover(&mut self) {
-        if self.failover.take().is_some() && !self.shared.config().1.replica.of.is_empty() {
+        if self.failover.take().is_some() && !self.shared.config().1.replica.primary.is_empty() {
             // The link must be able to apply what it has received.
             self.pause_writes(false);
         }
@@ -91,7 +91,7 @@ impl Roles {
     /// Takes the next step of a failover, if there is one.
     pub(crate) fn advance_failover(&mut self) {
         let Some(mut failover) = self.failover.take() else { return };
-        match self.shared.following.failover.get() {
+        match self.shared.primary_link.failover.get() {
             WaitingForSync => self.wait_for_sync(&mut failover),
             InProgress => {}
             Aborting => return self.resume_as_primary(),
@@ -106,12 +106,12 @@ impl Roles {
             failover.is_pausing = true;
             self.pause_writes(true);
         }
-        let is_paused = failover.is_pausing && self.pause.has_paused(self.doors.cores());
+        let is_paused = failover.is_pausing && self.pause.has_paused(self.listeners.cores());
         if is_paused && let Some(target) = self.find_synced_target(failover) {
             return self.hand_over(&target);
         }
         let FailoverRequest { target, timeout, is_forced } = &failover.request;
-        if timeout.is_none_or(|timeout| failover.begun.elapsed() < timeout) {
+        if timeout.is_none_or(|timeout| failover.started.elapsed() < timeout) {
             return;
         }
         match target {
@@ -121,7 +121,7 @@ impl Roles {
             }
             _ => {
                 tracing::warn!("FAILOVER aborted: no replica caught up before the timeout");
-                self.shared.following.failover.transition(WaitingForSync, Aborting);
+                self.shared.primary_link.failover.transition(WaitingForSync, Aborting);
             }
         }
     }
@@ -132,42 +132,45 @@ impl Roles {
         let is_wanted = |(ip, port): &(String, u16)| {
             wanted.is_none_or(|wanted| wanted.0.eq_ignore_ascii_case(ip) && wanted.1 == *port)
         };
-        let found = ask(&self.relay, Relayed::SyncedReplicas)?.into_iter().find(is_wanted);
+        let found =
+            query_relay(&self.relay, RelayMessage::SyncedReplicas)?.into_iter().find(is_wanted);
         if found.is_none() && failover.acks_requested.is_none_or(|at| at.elapsed() >= ACK_PERIOD) {
             failover.acks_requested = Some(Instant::now());
-            (self.relay)(Relayed::RequestAcks);
+            (self.relay)(RelayMessage::RequestAcks);
         }
         found
     }
 
     fn hand_over(&mut self, (host, port): &(String, u16)) {
         tracing::info!("FAILOVER: this server becomes a replica of {host} {port}");
-        self.shared.following.failover.transition(WaitingForSync, InProgress);
-        if let Err(why) = self.follow(&format!("{host} {port}")) {
-            tracing::warn!("FAILOVER aborted: {why}");
-            self.shared.following.failover.transition(InProgress, Aborting);
+        self.shared.primary_link.failover.transition(WaitingForSync, InProgress);
+        if let Err(reason) = self.replicate_from(&format!("{host} {port}")) {
+            tracing::warn!("FAILOVER aborted: {reason}");
+            self.shared.primary_link.failover.transition(InProgress, Aborting);
         }
     }
 
     fn resume_as_primary(&mut self) {
         // A core that resumed writes before it knows its role would reject them.
-        let resumed = self.follow("").and_then(|()| Feed::open(&self.doors, false)?.meet());
-        if let Err(why) = resumed {
-            tracing::warn!("Writes that FAILOVER has paused may be refused: {why}");
+        let resumed = self
+            .replicate_from("")
+            .and_then(|()| ShardedLoader::open(&self.listeners, false)?.ping_all_cores());
+        if let Err(reason) = resumed {
+            tracing::warn!("Writes that FAILOVER has paused may be refused: {reason}");
         }
         self.pause_writes(false);
-        self.shared.following.failover.transition(Aborting, Idle);
+        self.shared.primary_link.failover.transition(Aborting, Idle);
     }
 
     fn pause_writes(&self, is_paused: bool) {
         self.pause.set_paused(is_paused);
-        self.doors.wake();
+        self.listeners.wake();
     }
 }
 
 /// The state of a former primary's request to promote the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Promotion {
+pub(crate) enum PromotionState {
     /// No request is needed.
     NotNeeded,
     /// The target has not been promoted.
@@ -176,7 +179,7 @@ pub(crate) enum Promotion {
     Uncertain,
 }
 
-impl Promotion {
+impl PromotionState {
     /// Interprets the reply to `PSYNC id offset FAILOVER`. `self` is the state before that request.
     /// Returns the new state.
     pub(crate) fn after_reply(self, reply: &str, id: &str) -> Self {
@@ -195,17 +198,17 @@ impl Promotion {
 }
 
 /// Completes the failover: the target is the primary. Fails if a client has aborted it first.
-pub(crate) fn complete(status: &FailoverStatus) -> Result<(), Broken> {
+pub(crate) fn complete(status: &FailoverStatus) -> Result<(), LinkError> {
     if !status.transition(InProgress, Idle) {
-        return Err(Broken::Stopped);
+        return Err(LinkError::Stopped);
     }
     tracing::info!("FAILOVER is complete: the target is the primary");
     Ok(())
 }
 
 /// The target was not promoted, so this server can be the primary again.
-pub(crate) fn fail(status: &FailoverStatus, why: &str) {
+pub(crate) fn fail(status: &FailoverStatus, reason: &str) {
     if status.transition(InProgress, Aborting) {
-        tracing::warn!("FAILOVER aborted, because the target was not promoted: {why}");
+        tracing::warn!("FAILOVER aborted, because the target was not promoted: {reason}");
     }
 }

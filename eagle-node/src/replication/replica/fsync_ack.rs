@@ -6,32 +6,32 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    client::{Doors, pipeline::Lane},
+    client::{LoopbackListeners, pipeline::CommandPipeline},
     config::SyncMode,
 };
 use eagle_resp::encode;
 
 /// The sync interval, unless every commit is synced.
-const BEAT: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The synced offset, as reported by the cores.
 #[derive(Debug)]
-pub(super) struct ReplicaLog {
-    lane: Lane,
+pub(super) struct FsyncTracker {
+    pipeline: CommandPipeline,
     /// Everything before this offset is synced.
     synced: u64,
     /// The number of the outstanding `WAITAOF` request, and the offset that it covers.
-    asked: Option<(u64, u64)>,
-    asked_at: Instant,
+    pending: Option<(u64, u64)>,
+    requested_at: Instant,
     /// A sync is wanted.
     is_wanted: bool,
 }
 
-impl ReplicaLog {
+impl FsyncTracker {
     /// Everything before `synced` is already synced.
-    pub(super) fn open(doors: &Doors, synced: u64) -> Result<Self, String> {
-        let lane = Lane::open(doors, 0, false)?;
-        Ok(Self { lane, synced, asked: None, asked_at: Instant::now(), is_wanted: false })
+    pub(super) fn open(listeners: &LoopbackListeners, synced: u64) -> Result<Self, String> {
+        let pipeline = CommandPipeline::open(listeners, 0, false)?;
+        Ok(Self { pipeline, synced, pending: None, requested_at: Instant::now(), is_wanted: false })
     }
 
     /// The offset before which everything is synced.
@@ -40,30 +40,31 @@ impl ReplicaLog {
     }
 
     /// Rewinds to an earlier offset, at which the stream continues.
-    pub(super) fn go_back(&mut self, place: u64) {
-        self.synced = self.synced.min(place);
-        self.asked = self.asked.map(|(number, asked)| (number, asked.min(place)));
+    pub(super) fn rewind(&mut self, offset: u64) {
+        self.synced = self.synced.min(offset);
+        self.pending = self.pending.map(|(number, pending)| (number, pending.min(offset)));
     }
 
-    /// Syncs up to the applied offset `done`, as often as configured or when the primary asks.
+    /// Syncs up to the applied offset `applied`, as often as configured or when the primary asks.
     /// Returns true if the synced offset has advanced.
-    pub(super) fn look(
+    pub(super) fn poll(
         &mut self,
-        done: u64,
-        is_asked: bool,
+        applied: u64,
+        is_requested: bool,
         sync: SyncMode,
     ) -> Result<bool, String> {
         let before = self.synced;
-        let answered = self.lane.check()?;
-        if let Some((_, place)) = self.asked.take_if(|(number, _)| *number <= answered) {
-            self.synced = place;
+        let completed = self.pipeline.poll_completed()?;
+        if let Some((_, offset)) = self.pending.take_if(|(number, _)| *number <= completed) {
+            self.synced = offset;
         }
-        self.is_wanted |= is_asked || sync != SyncMode::No;
-        let is_due = sync == SyncMode::Always || self.asked_at.elapsed() >= BEAT;
-        if self.is_wanted && is_due && self.asked.is_none() && done > self.synced {
-            self.lane.send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
-            self.lane.flush()?;
-            (self.asked, self.asked_at) = (Some((self.lane.sent(), done)), Instant::now());
+        self.is_wanted |= is_requested || sync != SyncMode::No;
+        let is_due = sync == SyncMode::Always || self.requested_at.elapsed() >= SYNC_INTERVAL;
+        if self.is_wanted && is_due && self.pending.is_none() && applied > self.synced {
+            self.pipeline.send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
+            self.pipeline.flush()?;
+            (self.pending, self.requested_at) =
+                (Some((self.pipeline.sent(), applied)), Instant::now());
             self.is_wanted = false;
         }
         Ok(self.synced > before)

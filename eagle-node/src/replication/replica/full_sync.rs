@@ -7,103 +7,114 @@
 
 use std::{fs::File, io::Write, path::Path};
 
-use eagle_shard::rdb::snapshot::{Damage, Item, Snapshot, Value, Why};
+use eagle_shard::rdb::snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser};
 
-use super::{link::PrimaryLink, spool::Spool};
+use super::{link::PrimaryLink, spool::StreamSpool};
 use crate::{
     client::{
-        connection::{Broken, Wire},
-        sharded_loader::Feed,
+        connection::{LinkError, ServerConnection},
+        sharded_loader::ShardedLoader,
     },
     import::{
-        MARK,
-        files::{mark, unix_ms, unmark},
+        FULL_SYNC_MARKER,
+        files::{remove_marker, unix_ms, write_marker},
         rdb::{self, LoadOptions},
-        rdb_reader::{self, Piece, Taker},
+        rdb_reader::{self, FileRange, RdbItemSink},
     },
 };
 
 /// Receives and loads a full sync. Returns the spool that buffers the following commands, which
 /// start at `offset`.
-pub(super) fn copy(link: &mut PrimaryLink, wire: &mut Wire, offset: u64) -> Result<Spool, Broken> {
+pub(super) fn full_sync(
+    link: &mut PrimaryLink,
+    connection: &mut ServerConnection,
+    offset: u64,
+) -> Result<StreamSpool, LinkError> {
     let (config, shared) = (link.shared.config().1, link.shared.clone());
-    tracing::info!("Copying the data of {}", link.of);
-    let (file, bytes) = receive(link, wire, &config.dir)?;
+    tracing::info!("Copying the data of {}", link.primary);
+    let (file, bytes) = receive(link, connection, &config.dir)?;
     // Nothing has been applied yet.
-    let spool = Spool::begin(wire, &shared, (0, offset))?;
+    let spool = StreamSpool::start(connection, &shared, (0, offset))?;
     let (databases, skips_unknown) = (config.databases, config.import.skips_unknown);
-    let checker = Checker { databases, skips_unknown };
-    check(&file, link.doors.cores(), checker, !config.rdbchecksum)?;
+    let verifier = RdbVerifier { databases, skips_unknown };
+    verify_rdb(&file, link.listeners.cores(), verifier, !config.rdbchecksum)?;
     // In-flight commands must not be applied after the snapshot.
-    link.forget();
-    let keeps = config.pool != crate::config::PoolMode::None;
+    link.discard_stream();
+    let has_persistence = config.pool != crate::config::PoolMode::None;
     let dir = Path::new(&config.dir);
-    let text = format!("{MARK}{}", link.of);
-    if keeps {
-        mark(dir, &text).map_err(Broken::Again)?;
+    let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
+    if has_persistence {
+        write_marker(dir, &text).map_err(LinkError::Transient)?;
     }
-    shared.loading.begin_feed(bytes, unix_ms());
-    let loaded = load(link, &file, &text, keeps);
-    if let Err(why) = &loaded {
+    shared.loading.begin_import(bytes, unix_ms());
+    let loaded = load(link, &file, &text, has_persistence);
+    if let Err(reason) = &loaded {
         // A partial snapshot must not pass as complete.
         tracing::error!(
-            "The data of {} could not be loaded, and this server is empty: {why}",
-            link.of
+            "The data of {} could not be loaded, and this server is empty: {reason}",
+            link.primary
         );
-        let removed = Feed::open(&link.doors, false).and_then(|mut feed| {
-            feed.clear()?;
-            if keeps { feed.keep() } else { feed.settle() }
+        let removed = ShardedLoader::open(&link.listeners, false).and_then(|mut loader| {
+            loader.clear()?;
+            if has_persistence { loader.wait_until_durable() } else { loader.wait_for_replies() }
         });
-        removed.map_err(Broken::Again)?;
+        removed.map_err(LinkError::Transient)?;
     }
-    if keeps {
-        unmark(dir).map_err(Broken::Again)?;
+    if has_persistence {
+        remove_marker(dir).map_err(LinkError::Transient)?;
     }
-    shared.loading.end_feed(*loaded.as_ref().unwrap_or(&0), unix_ms());
-    let keys = loaded.map_err(Broken::ForGood)?;
+    shared.loading.end_import(*loaded.as_ref().unwrap_or(&0), unix_ms());
+    let keys = loaded.map_err(LinkError::Permanent)?;
     // The primary is notified only once clients can read the data on each core.
-    Feed::open(&link.doors, false).and_then(|mut feed| feed.meet()).map_err(Broken::Again)?;
-    tracing::info!("Copied {keys} keys of {}", link.of);
+    ShardedLoader::open(&link.listeners, false)
+        .and_then(|mut loader| loader.ping_all_cores())
+        .map_err(LinkError::Transient)?;
+    tracing::info!("Copied {keys} keys of {}", link.primary);
     Ok(spool)
 }
 
-fn load(link: &PrimaryLink, file: &File, name: &str, keeps: bool) -> Result<u64, String> {
+fn load(link: &PrimaryLink, file: &File, name: &str, has_persistence: bool) -> Result<u64, String> {
     let config = link.shared.config().1;
-    let mut feed = Feed::open(&link.doors, config.import.skips_unknown)?;
+    let mut loader = ShardedLoader::open(&link.listeners, config.import.skips_unknown)?;
     // From here on no core serves clients.
-    feed.meet()?;
-    link.shared.following.set_own_writes(false);
-    link.shared.following.lose_data();
-    feed.clear()?;
-    let terms = LoadOptions {
+    loader.ping_all_cores()?;
+    link.shared.primary_link.set_local_writes(false);
+    link.shared.primary_link.mark_no_data();
+    loader.clear()?;
+    let options = LoadOptions {
         skips_unknown: config.import.skips_unknown,
         is_trusted: !config.rdbchecksum,
         // The primary decides when keys expire.
         expires_before: 0,
         loading: &link.shared.loading,
-        before: 0,
+        base_offset: 0,
     };
-    let loaded = rdb::load(file, Path::new(name), &mut feed, terms)?;
+    let loaded = rdb::load(file, Path::new(name), &mut loader, options)?;
     if !loaded.unknown.is_empty() {
         tracing::warn!("Left out (skip-unknown): {}", loaded.unknown_list());
     }
-    if keeps {
-        feed.keep()?;
+    if has_persistence {
+        loader.wait_until_durable()?;
     }
     Ok(loaded.keys)
 }
 
 /// Receives the RDB into an unnamed file.
-fn receive(link: &PrimaryLink, wire: &mut Wire, dir: &str) -> Result<(File, u64), Broken> {
-    let head = wire.line()?;
+fn receive(
+    link: &PrimaryLink,
+    connection: &mut ServerConnection,
+    dir: &str,
+) -> Result<(File, u64), LinkError> {
+    let header = connection.read_line()?;
     let mut file = tempfile::tempfile_in(dir)?;
     let (mut chunk, mut bytes) = (vec![0; 256 << 10], 0);
-    let closed = || Broken::Again("it closed the connection in the midst of the copy".to_owned());
-    if let Some(end) = head.strip_prefix("$EOF:") {
+    let closed =
+        || LinkError::Transient("it closed the connection in the midst of the copy".to_owned());
+    if let Some(end) = header.strip_prefix("$EOF:") {
         let end = end.as_bytes();
         let mut last = Vec::new();
         loop {
-            let read = wire.read(&mut chunk)?;
+            let read = connection.read(&mut chunk)?;
             if read == 0 {
                 return Err(closed());
             }
@@ -111,7 +122,7 @@ fn receive(link: &PrimaryLink, wire: &mut Wire, dir: &str) -> Result<(File, u64)
             bytes += read as u64;
             last.extend_from_slice(&chunk[read.saturating_sub(end.len())..read]);
             last.drain(..last.len().saturating_sub(end.len()));
-            link.shared.following.copies(bytes, 0);
+            link.shared.primary_link.record_sync_progress(bytes, 0);
             if last == end {
                 bytes -= end.len() as u64;
                 file.set_len(bytes)?;
@@ -119,72 +130,88 @@ fn receive(link: &PrimaryLink, wire: &mut Wire, dir: &str) -> Result<(File, u64)
             }
         }
     } else {
-        let total = head.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
-        let total =
-            total.ok_or_else(|| Broken::Again(format!("it says '{head}' in place of a copy")))?;
+        let total = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
+        let total = total.ok_or_else(|| {
+            LinkError::Transient(format!("it says '{header}' in place of a copy"))
+        })?;
         while bytes < total {
-            let most = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
-            let read = wire.read(&mut chunk[..most])?;
+            let limit = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
+            let read = connection.read(&mut chunk[..limit])?;
             if read == 0 {
                 return Err(closed());
             }
             file.write_all(&chunk[..read])?;
             bytes += read as u64;
-            link.shared.following.copies(bytes, total);
+            link.shared.primary_link.record_sync_progress(bytes, total);
         }
     }
     Ok((file, bytes))
 }
 
 /// Verifies the RDB before any local data is changed.
-fn check(file: &File, cores: usize, checker: Checker, is_trusted: bool) -> Result<(), Broken> {
-    let mut checkers = vec![checker; rdb_reader::readers(cores)];
-    rdb_reader::read(file, is_trusted, &mut checkers, &|_| ()).map(drop)
+fn verify_rdb(
+    file: &File,
+    cores: usize,
+    verifier: RdbVerifier,
+    is_trusted: bool,
+) -> Result<(), LinkError> {
+    let mut verifiers = vec![verifier; rdb_reader::reader_count(cores)];
+    rdb_reader::read(file, is_trusted, &mut verifiers, &|_| ()).map(drop)
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Checker {
+struct RdbVerifier {
     databases: u16,
     skips_unknown: bool,
 }
 
-impl From<Damage> for Broken {
-    fn from(damage: Damage) -> Self {
-        let why = format!("its copy is refused: {damage}");
-        match damage.why {
-            Why::Unreadable(_) | Why::Ends | Why::Checksum | Why::Block(_) => Self::Again(why),
+impl From<RdbError> for LinkError {
+    fn from(error: RdbError) -> Self {
+        let reason = format!("its copy is refused: {error}");
+        match error.reason {
+            RdbErrorKind::Unreadable(_)
+            | RdbErrorKind::Truncated
+            | RdbErrorKind::Checksum
+            | RdbErrorKind::BlockChecksum(_) => Self::Transient(reason),
             // The next full sync would fail the same way, and the primary would produce one in vain
             // every second.
-            Why::Foreign | Why::Version(_) | Why::Format | Why::Unknown(_) => Self::ForGood(why),
+            RdbErrorKind::NotRdb
+            | RdbErrorKind::Version(_)
+            | RdbErrorKind::Malformed
+            | RdbErrorKind::UnknownType(_) => Self::Permanent(reason),
         }
     }
 }
 
-impl Taker for Checker {
-    type Error = Broken;
+impl RdbItemSink for RdbVerifier {
+    type Error = LinkError;
 
-    fn take(&mut self, item: Item, snapshot: &mut Snapshot<Piece<'_>>) -> Result<(), Broken> {
+    fn consume(
+        &mut self,
+        item: RdbItem,
+        snapshot: &mut RdbParser<FileRange<'_>>,
+    ) -> Result<(), LinkError> {
         let unknown = match item {
-            Item::Database(number) if number >= u64::from(self.databases) => {
-                let why = format!(
+            RdbItem::Database(number) if number >= u64::from(self.databases) => {
+                let reason = format!(
                     "it has keys in database {number}: start this node with '--databases {}'",
                     number + 1
                 );
-                return Err(Broken::ForGood(why));
+                return Err(LinkError::Permanent(reason));
             }
-            Item::Module(name) => format!("module {name}"),
-            Item::Key(key) => match key.value {
-                Value::Large => return snapshot.requests(&mut |_| Ok(())),
-                Value::Foreign(what) => what,
-                Value::Payload(_) | Value::Empty => return Ok(()),
+            RdbItem::Module(name) => format!("module {name}"),
+            RdbItem::Key(key) => match key.value {
+                KeyContent::Large => return snapshot.emit_commands(&mut |_| Ok(())),
+                KeyContent::Unsupported(type_name) => type_name,
+                KeyContent::Payload(_) | KeyContent::Empty => return Ok(()),
             },
             _ => return Ok(()),
         };
         if self.skips_unknown {
             return Ok(());
         }
-        let why =
+        let reason =
             format!("EagleDB has no type for its {unknown}: 'skip-unknown yes' leaves that out");
-        Err(Broken::ForGood(why))
+        Err(LinkError::Permanent(reason))
     }
 }

@@ -3,26 +3,26 @@
 
 use std::{fs, io, path::Path};
 
-use crate::{config::rewrite::replace, topology::GroupId};
+use crate::{config::rewrite::replace_file, topology::GroupId};
 
-const NAME: &str = "eagle.group";
+const FILE_NAME: &str = "eagle.group";
 
 /// The group whose data the last process replicated into this directory. `None` if the data is the
 /// node's own.
 #[must_use]
-pub fn copied_group(dir: &Path) -> Option<GroupId> {
-    fs::read_to_string(dir.join(NAME)).ok()?.trim_end().parse().ok()
+pub fn read_synced_group(dir: &Path) -> Option<GroupId> {
+    fs::read_to_string(dir.join(FILE_NAME)).ok()?.trim_end().parse().ok()
 }
 
 /// Durably records the group.
-pub(crate) fn note_group(dir: &Path, group: Option<GroupId>) -> io::Result<()> {
-    if copied_group(dir) == group {
+pub(crate) fn write_synced_group(dir: &Path, group: Option<GroupId>) -> io::Result<()> {
+    if read_synced_group(dir) == group {
         return Ok(());
     }
     match group {
-        Some(group) => replace(&dir.join(NAME), format!("{group}\n").as_bytes()),
+        Some(group) => replace_file(&dir.join(FILE_NAME), format!("{group}\n").as_bytes()),
         None => {
-            fs::remove_file(dir.join(NAME))?;
+            fs::remove_file(dir.join(FILE_NAME))?;
             fs::File::open(dir)?.sync_all()
         }
     }

@@ -22,31 +22,31 @@ use std::{
 use socket2::Socket;
 
 use super::{
-    apply::{Fault, PrimaryStream},
-    failover::{self, Promotion},
+    apply::{ApplyError, PrimaryStream},
+    failover::{self, PromotionState},
     full_sync,
-    relay::{Place, Relay, Relayed, ask},
-    spool::Spool,
+    relay::{RelayFn, RelayMessage, ReplPosition, query_relay},
+    spool::StreamSpool,
 };
 use crate::{
     client::{
-        Doors, Secure,
-        connection::{Broken, InfoReply, LOOK, Wire, is_silence},
-        request_parser::Requests,
-        sharded_loader::Feed,
+        LoopbackListeners, TlsConnectFn,
+        connection::{InfoReply, LinkError, STOP_POLL_INTERVAL, ServerConnection, is_timeout},
+        request_parser::RequestParser,
+        sharded_loader::ShardedLoader,
     },
     config::{Config, PoolMode},
     import::files::unix_ms,
-    shared::{Shared, replication::primary_link::PrimaryConnection},
+    shared::{SharedState, replication::primary_link::PrimaryConnection},
 };
 use eagle_resp::encode;
 
 /// The delay before reconnecting, and the interval between acknowledgements.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cluster replica's initial delay before reconnecting: its new primary needs a moment to learn
-/// of its promotion. The delay then doubles, up to [`LOOK`].
-const AGAIN: Duration = Duration::from_millis(5);
+/// of its promotion. The delay then doubles, up to [`STOP_POLL_INTERVAL`].
+const MEMBER_RETRY_MIN: Duration = Duration::from_millis(5);
 
 /// The first and the longest back-off.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -57,11 +57,11 @@ const MEMBER_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const STABLE_AFTER: Duration = Duration::from_secs(300);
 
 /// A spool up to this size is applied without starting another one.
-const NEAR: u64 = 1 << 20;
+const LAST_SPOOL_BYTES: u64 = 1 << 20;
 
 /// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
 /// sends expiring hash fields to replicas that report 9 or later.
-const VERSION: &[u8] = b"9.0.0";
+const REPORTED_VERSION: &[u8] = b"9.0.0";
 
 /// The socket of a link while it is open.
 pub(super) type OpenSocket = Arc<Mutex<Option<Socket>>>;
@@ -77,17 +77,17 @@ enum SyncFailure {
 
 /// The link to the primary.
 pub(super) struct PrimaryLink {
-    pub(super) of: String,
-    pub(super) doors: Arc<Doors>,
-    pub(super) shared: Arc<Shared>,
-    secure: Secure,
-    stops: Arc<AtomicBool>,
-    relay: Relay,
+    pub(super) primary: String,
+    pub(super) listeners: Arc<LoopbackListeners>,
+    pub(super) shared: Arc<SharedState>,
+    tls_connect: TlsConnectFn,
+    stop_flag: Arc<AtomicBool>,
+    relay: RelayFn,
     /// Lets another thread end the link at once.
-    pub(super) open: OpenSocket,
+    pub(super) socket: OpenSocket,
     /// The replication stream that the local data belongs to. `None` if a full sync is needed.
     stream: Option<PrimaryStream>,
-    promotion: Promotion,
+    promotion: PromotionState,
     /// The kind of failure that the end of the current connection would count as.
     failure: Option<SyncFailure>,
     /// The next back-off.
@@ -96,245 +96,281 @@ pub(super) struct PrimaryLink {
 
 impl PrimaryLink {
     pub(super) fn new(
-        of: String,
-        doors: Arc<Doors>,
-        shared: Arc<Shared>,
-        secure: Secure,
-        stops: Arc<AtomicBool>,
-        relay: Relay,
+        primary: String,
+        listeners: Arc<LoopbackListeners>,
+        shared: Arc<SharedState>,
+        tls_connect: TlsConnectFn,
+        stop_flag: Arc<AtomicBool>,
+        relay: RelayFn,
     ) -> Self {
-        let open = OpenSocket::default();
-        let is_failover = shared.following.failover.is_active();
-        let promotion = if is_failover { Promotion::Pending } else { Promotion::NotNeeded };
+        let socket = OpenSocket::default();
+        let is_failover = shared.primary_link.failover.is_active();
+        let promotion =
+            if is_failover { PromotionState::Pending } else { PromotionState::NotNeeded };
         let (stream, failure, backoff) = (None, None, BACKOFF_MIN);
-        Self { of, doors, shared, secure, stops, relay, open, stream, promotion, failure, backoff }
+        Self {
+            primary,
+            listeners,
+            shared,
+            tls_connect,
+            stop_flag,
+            relay,
+            socket,
+            stream,
+            promotion,
+            failure,
+            backoff,
+        }
     }
 
     /// Whether the primary is that of this node's cluster group, and so waits for acknowledgements.
-    fn is_member(&self) -> bool {
+    fn is_cluster_member(&self) -> bool {
         self.shared.cluster.view().is_some()
     }
 
-    fn is_over(&self) -> bool {
-        self.stops.load(Ordering::Acquire) || self.doors.are_shut()
+    fn is_stopped(&self) -> bool {
+        self.stop_flag.load(Ordering::Acquire) || self.listeners.is_closed()
     }
 
     pub(super) fn run(&mut self) {
-        let (mut said, mut again) = (String::new(), AGAIN);
-        while self.shared.loading.is_on() && !self.is_over() {
-            thread::sleep(LOOK);
+        let (mut last_logged, mut retry_delay) = (String::new(), MEMBER_RETRY_MIN);
+        while self.shared.loading.is_loading() && !self.is_stopped() {
+            thread::sleep(STOP_POLL_INTERVAL);
         }
-        if !self.is_over()
-            && let Err(why) = self.find_place()
+        if !self.is_stopped()
+            && let Err(reason) = self.restore_position()
         {
-            tracing::warn!("A full sync from {} is needed: {why}", self.of);
+            tracing::warn!("A full sync from {} is needed: {reason}", self.primary);
         }
-        while !self.is_over() {
-            let why = self.hold().err().unwrap_or(Broken::Stopped).into_reason();
-            self.set_open(None);
-            self.shared.following.set_connection(None);
-            if self.promotion == Promotion::Pending {
-                failover::fail(&self.shared.following.failover, &why);
+        while !self.is_stopped() {
+            let reason = self.run_connection().err().unwrap_or(LinkError::Stopped).into_reason();
+            self.set_socket(None);
+            self.shared.primary_link.set_connection(None);
+            if self.promotion == PromotionState::Pending {
+                failover::fail(&self.shared.primary_link.failover, &reason);
                 break;
             }
-            if self.is_over() {
+            if self.is_stopped() {
                 break;
             }
-            again = if self.shared.following.is_up() { AGAIN } else { (2 * again).min(LOOK) };
-            self.shared.following.goes_down(&why, unix_ms());
+            retry_delay = if self.shared.primary_link.is_up() {
+                MEMBER_RETRY_MIN
+            } else {
+                (2 * retry_delay).min(STOP_POLL_INTERVAL)
+            };
+            self.shared.primary_link.mark_down(&reason, unix_ms());
             if let Some(failure) = self.failure.take() {
-                self.back_off(failure, &why);
+                self.back_off(failure, &reason);
                 continue;
             }
-            if said != why {
+            if last_logged != reason {
                 tracing::warn!(
-                    "No link to {}: {why}. The server tries again every second",
-                    self.of
+                    "No link to {}: {reason}. The server tries again every second",
+                    self.primary
                 );
-                said = why;
+                last_logged = reason;
             }
-            self.sleep(if self.is_member() { again } else { BEAT });
+            self.sleep(if self.is_cluster_member() { retry_delay } else { HEARTBEAT_INTERVAL });
         }
-        if let Some(Err(why)) = self.stream.as_mut().map(PrimaryStream::settle) {
-            if !self.doors.are_shut() {
-                tracing::error!("A change of {} could not be applied: {why}", self.of);
+        if let Some(Err(reason)) = self.stream.as_mut().map(PrimaryStream::wait_until_applied) {
+            if !self.listeners.is_closed() {
+                tracing::error!("A change of {} could not be applied: {reason}", self.primary);
             }
-            self.forget();
+            self.discard_stream();
         }
-        self.shared.following.set_primary_id(None);
-        self.shared.following.goes_down("", unix_ms());
+        self.shared.primary_link.set_primary_id(None);
+        self.shared.primary_link.mark_down("", unix_ms());
     }
 
     /// Counts a failure, and waits before the next full sync.
-    fn back_off(&mut self, failure: SyncFailure, why: &str) {
-        let (following, pause) = (&self.shared.following, self.backoff);
-        let what = match failure {
+    fn back_off(&mut self, failure: SyncFailure, reason: &str) {
+        let (state, pause) = (&self.shared.primary_link, self.backoff);
+        let description = match failure {
             SyncFailure::FullSync => {
-                following.count_failed_full_sync();
+                state.count_failed_full_sync();
                 "The full sync failed"
             }
             SyncFailure::Divergence => {
-                following.count_divergence();
+                state.count_divergence();
                 "The data here has diverged"
             }
         };
-        let (of, seconds) = (&self.of, pause.as_secs());
-        tracing::error!("{what} from {of}: {why}. The server syncs again in {seconds} s");
-        following.back_off_until(unix_ms() + 1000 * seconds);
+        let (primary, seconds) = (&self.primary, pause.as_secs());
+        tracing::error!(
+            "{description} from {primary}: {reason}. The server syncs again in {seconds} s"
+        );
+        state.back_off_until(unix_ms() + 1000 * seconds);
         self.sleep(pause);
-        following.back_off_until(0);
-        let max = if self.is_member() { MEMBER_BACKOFF_MAX } else { BACKOFF_MAX };
+        state.back_off_until(0);
+        let max = if self.is_cluster_member() { MEMBER_BACKOFF_MAX } else { BACKOFF_MAX };
         self.backoff = (2 * pause).min(max);
     }
 
     /// Sleeps, unless the link is stopped.
     fn sleep(&self, pause: Duration) {
-        let until = Instant::now() + pause;
-        while Instant::now() < until && !self.is_over() {
-            thread::park_timeout(LOOK.min(pause));
+        let deadline = Instant::now() + pause;
+        while Instant::now() < deadline && !self.is_stopped() {
+            thread::park_timeout(STOP_POLL_INTERVAL.min(pause));
         }
     }
 
     /// Determines the replication ID and offset of the local data, after client writes from before
     /// the demotion have finished.
-    fn find_place(&mut self) -> Result<(), String> {
-        let mut feed = Feed::open(&self.doors, false)?;
-        feed.meet()?;
-        feed.pass_all()?;
-        if let Some(Some(place)) = ask(&self.relay, Relayed::Follow) {
-            self.stream = Some(self.begin(place, 0)?);
-            self.shared.following.keep_data();
+    fn restore_position(&mut self) -> Result<(), String> {
+        let mut loader = ShardedLoader::open(&self.listeners, false)?;
+        loader.ping_all_cores()?;
+        loader.write_barrier()?;
+        if let Some(Some(position)) = query_relay(&self.relay, RelayMessage::BecomeReplica) {
+            self.stream = Some(self.open_stream(position, 0)?);
+            self.shared.primary_link.mark_has_data();
         }
         Ok(())
     }
 
     /// Opens the stream at the local data's position. Everything before `synced` is synced to disk.
-    fn begin(&self, place: Place, synced: u64) -> Result<PrimaryStream, String> {
+    fn open_stream(&self, position: ReplPosition, synced: u64) -> Result<PrimaryStream, String> {
         let config = self.shared.config().1;
         let synced = (config.pool != PoolMode::None).then_some(synced);
-        let terms = (config.import.skips_unknown, synced);
-        let mut stream = PrimaryStream::begin(place, &self.doors, terms, self.relay.clone())?;
-        stream.settles = self.is_member();
+        let options = (config.import.skips_unknown, synced);
+        let mut stream =
+            PrimaryStream::open(position, &self.listeners, options, self.relay.clone())?;
+        stream.is_synchronous = self.is_cluster_member();
         Ok(stream)
     }
 
     /// Detaches the local data from the stream. Errors of in-flight commands no longer matter.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn discard_stream(&mut self) {
         if let Some(mut stream) = self.stream.take() {
-            let _ = stream.settle();
+            let _ = stream.wait_until_applied();
         }
-        self.shared.following.set_primary_id(None);
-        (self.relay)(Relayed::Forget);
+        self.shared.primary_link.set_primary_id(None);
+        (self.relay)(RelayMessage::Invalidate);
     }
 
     /// The stream cannot be applied here. Only a full sync can repair the data.
-    fn diverge(&mut self, why: String) -> Broken {
-        self.forget();
+    fn mark_diverged(&mut self, reason: String) -> LinkError {
+        self.discard_stream();
         self.failure = Some(SyncFailure::Divergence);
-        Broken::ForGood(why)
+        LinkError::Permanent(reason)
     }
 
-    fn set_open(&self, socket: Option<Socket>) {
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = socket;
+    fn set_socket(&self, new_socket: Option<Socket>) {
+        *self.socket.lock().unwrap_or_else(PoisonError::into_inner) = new_socket;
     }
 
     /// Connects, syncs and applies commands until the link breaks.
-    fn hold(&mut self) -> Result<(), Broken> {
+    fn run_connection(&mut self) -> Result<(), LinkError> {
         let config = self.shared.config().1;
-        let mut wire = Wire::connect(&self.of, &config, self.secure, self.stops.clone())?;
-        self.set_open(Some(wire.stream.try_clone()?));
-        self.introduce(&mut wire, &config)?;
+        let mut connection = ServerConnection::connect(
+            &self.primary,
+            &config,
+            self.tls_connect,
+            self.stop_flag.clone(),
+        )?;
+        self.set_socket(Some(connection.stream.try_clone()?));
+        self.handshake(&mut connection, &config)?;
         let created_unix_ms = unix_ms();
-        let (reply, at) = self.request_sync(&mut wire)?;
-        let (mut told, mut requests) = (reply.split(' '), Requests::default());
-        match (told.next(), told.next(), told.next(), &mut self.stream) {
+        let (reply, at) = self.request_sync(&mut connection)?;
+        let (mut reply_parts, mut requests) = (reply.split(' '), RequestParser::default());
+        match (reply_parts.next(), reply_parts.next(), reply_parts.next(), &mut self.stream) {
             (Some("+CONTINUE"), id, _, Some(stream)) => {
-                stream.go_on(at, id);
-                tracing::info!("Replication from {} continues where it was", self.of);
-                self.report_link(&wire, created_unix_ms, false);
+                stream.resume_at(at, id);
+                tracing::info!("Replication from {} continues where it was", self.primary);
+                self.report_link(&connection, created_unix_ms, false);
             }
             (Some("+FULLRESYNC"), Some(id), Some(offset), _) => {
-                let offset =
-                    offset.parse().map_err(|_| Broken::Again(format!("it says '{reply}'")))?;
+                let offset = offset
+                    .parse()
+                    .map_err(|_| LinkError::Transient(format!("it says '{reply}'")))?;
                 self.failure = Some(SyncFailure::FullSync);
-                let spool = full_sync::copy(self, &mut wire, offset)?;
+                let spool = full_sync::full_sync(self, &mut connection, offset)?;
                 // The snapshot is synced to disk.
-                let place = Place { id: id.into(), changed: offset, end: offset, db: 0 };
-                let mut stream = self.begin(place, offset).map_err(Broken::Again)?;
-                stream.go_on(offset, None);
+                let position =
+                    ReplPosition { id: id.into(), last_write: offset, end: offset, db: 0 };
+                let mut stream =
+                    self.open_stream(position, offset).map_err(LinkError::Transient)?;
+                stream.resume_at(offset, None);
                 self.stream = Some(stream);
-                self.report_link(&wire, created_unix_ms, true);
-                self.catch_up(&wire, spool, &mut requests)?;
+                self.report_link(&connection, created_unix_ms, true);
+                self.catch_up(&connection, spool, &mut requests)?;
                 self.failure = None;
             }
-            _ => return Err(Broken::Again(format!("it says '{reply}' to PSYNC"))),
+            _ => return Err(LinkError::Transient(format!("it says '{reply}' to PSYNC"))),
         }
-        let begun = Instant::now();
-        let ended = self.listen(&wire, &mut requests);
-        if begun.elapsed() >= STABLE_AFTER {
+        let started = Instant::now();
+        let ended = self.apply_stream(&connection, &mut requests);
+        if started.elapsed() >= STABLE_AFTER {
             self.backoff = BACKOFF_MIN;
         }
         ended
     }
 
     /// Sends `PSYNC`. Returns the reply, and the offset at which a partial resync continues.
-    fn request_sync(&mut self, wire: &mut Wire) -> Result<(String, u64), Broken> {
+    fn request_sync(
+        &mut self,
+        connection: &mut ServerConnection,
+    ) -> Result<(String, u64), LinkError> {
         let (mut id, mut at, mut next) = ("?".into(), 0, "-1".to_owned());
         let before = self.promotion;
         if let Some(stream) = &self.stream {
-            let info = wire.request_info("replication")?;
+            let info = connection.request_info("replication")?;
             id = stream.id();
             // The target's history will branch at its current offset. It may lack the last PINGs.
-            let target_offset = (before != Promotion::NotNeeded)
+            let target_offset = (before != PromotionState::NotNeeded)
                 .then(|| info.number("slave_repl_offset").unwrap_or(0));
-            at = stream.continues_at(parted(&info, &id).or(target_offset));
+            at = stream.resume_offset(branch_offset(&info, &id).or(target_offset));
             next = (at + 1).to_string();
         }
-        if before == Promotion::NotNeeded {
-            return Ok((wire.ask(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?, at));
+        if before == PromotionState::NotNeeded {
+            return Ok((connection.call(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?, at));
         }
-        self.promotion = Promotion::Uncertain;
-        let reply = wire.ask(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
+        self.promotion = PromotionState::Uncertain;
+        let reply = connection.call(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
         let known = before.after_reply(&reply, &id);
-        if known != Promotion::NotNeeded {
+        if known != PromotionState::NotNeeded {
             self.promotion = known;
-            return Err(Broken::Again(format!("it says '{reply}' to PSYNC FAILOVER")));
+            return Err(LinkError::Transient(format!("it says '{reply}' to PSYNC FAILOVER")));
         }
-        failover::complete(&self.shared.following.failover)?;
+        failover::complete(&self.shared.primary_link.failover)?;
         self.promotion = known;
         Ok((reply, at))
     }
 
     /// Publishes the link's connection and state for clients.
-    fn report_link(&self, wire: &Wire, created_unix_ms: u64, was_copied: bool) {
-        let following = &self.shared.following;
-        let (id, fd) = (self.shared.next_client_id(), wire.stream.as_raw_fd());
-        let peer = wire.peer.clone();
-        following.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
-        following.set_primary_id(self.stream.as_ref().map(PrimaryStream::id).as_ref());
-        following.goes_up(was_copied);
+    fn report_link(
+        &self,
+        connection: &ServerConnection,
+        created_unix_ms: u64,
+        was_full_sync: bool,
+    ) {
+        let state = &self.shared.primary_link;
+        let (id, fd) = (self.shared.next_client_id(), connection.stream.as_raw_fd());
+        let peer = connection.peer.clone();
+        state.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
+        state.set_primary_id(self.stream.as_ref().map(PrimaryStream::id).as_ref());
+        state.mark_up(was_full_sync);
     }
 
     /// Applies the commands spooled during the full sync, and those that arrive meanwhile.
     fn catch_up(
         &mut self,
-        wire: &Wire,
-        mut spool: Spool,
-        requests: &mut Requests,
-    ) -> Result<(), Broken> {
+        connection: &ServerConnection,
+        mut spool: StreamSpool,
+        requests: &mut RequestParser,
+    ) -> Result<(), LinkError> {
         let mut chunk = vec![0; 256 << 10];
         loop {
-            let (mut file, bytes) = spool.end()?;
-            let done = self.done();
-            let next = if bytes > NEAR {
-                Some(Spool::begin(wire, &self.shared, (done, done))?)
+            let (mut file, bytes) = spool.finish()?;
+            let applied = self.applied_offset();
+            let next = if bytes > LAST_SPOOL_BYTES {
+                Some(StreamSpool::start(connection, &self.shared, (applied, applied))?)
             } else {
                 None
             };
             while let read @ 1.. = file.read(&mut chunk)? {
-                self.take(&chunk[..read], requests)?;
-                if self.is_over() {
-                    return Err(Broken::Stopped);
+                self.apply_bytes(&chunk[..read], requests)?;
+                if self.is_stopped() {
+                    return Err(LinkError::Stopped);
                 }
             }
             match next {
@@ -345,125 +381,154 @@ impl PrimaryLink {
     }
 
     /// Applies the primary's commands until the link breaks.
-    fn listen(&mut self, wire: &Wire, requests: &mut Requests) -> Result<(), Broken> {
-        let (mut chunk, mut heard) = (vec![0; 256 << 10], Instant::now());
-        let mut told = Instant::now() - BEAT;
-        let mut said = self.done();
-        if self.is_member() {
+    fn apply_stream(
+        &mut self,
+        connection: &ServerConnection,
+        requests: &mut RequestParser,
+    ) -> Result<(), LinkError> {
+        let (mut chunk, mut last_received) = (vec![0; 256 << 10], Instant::now());
+        let mut last_ack = Instant::now() - HEARTBEAT_INTERVAL;
+        let mut acknowledged = self.applied_offset();
+        if self.is_cluster_member() {
             // The primary may wait for it.
-            self.acknowledge(wire, said)?;
+            self.acknowledge(connection, acknowledged)?;
         }
         loop {
-            let is_over = self.is_over();
-            if is_over {
+            let is_stopped = self.is_stopped();
+            if is_stopped {
                 // Commands already received are still applied.
-                wire.stream.set_nonblocking(true)?;
+                connection.stream.set_nonblocking(true)?;
             }
-            if !is_over && !self.shared.following.has_connection() {
-                return Err(Broken::Again("a client killed the connection".to_owned()));
+            if !is_stopped && !self.shared.primary_link.has_connection() {
+                return Err(LinkError::Transient("a client killed the connection".to_owned()));
             }
-            let mut is_asked = false;
-            match (&wire.stream).read(&mut chunk) {
-                Ok(0) if is_over => return Err(Broken::Stopped),
+            let mut is_ack_requested = false;
+            match (&connection.stream).read(&mut chunk) {
+                Ok(0) if is_stopped => return Err(LinkError::Stopped),
                 // This node is closing the link.
-                Ok(0) if self.is_over() => continue,
-                Ok(0) => return Err(Broken::Again("it closed the connection".to_owned())),
+                Ok(0) if self.is_stopped() => continue,
+                Ok(0) => return Err(LinkError::Transient("it closed the connection".to_owned())),
                 Ok(read) => {
-                    heard = Instant::now();
-                    is_asked = self.take(&chunk[..read], requests)?;
+                    last_received = Instant::now();
+                    is_ack_requested = self.apply_bytes(&chunk[..read], requests)?;
                 }
-                Err(_) if is_over => return Err(Broken::Stopped),
-                Err(error) if is_silence(&error) && heard.elapsed() < wire.silence_max => {
+                Err(_) if is_stopped => return Err(LinkError::Stopped),
+                Err(error)
+                    if is_timeout(&error) && last_received.elapsed() < connection.timeout =>
+                {
                     // The last command may have failed after it was sent to the cores.
-                    if self.done() < self.stream.as_ref().map_or(0, PrimaryStream::taken) {
-                        self.take(&[], requests)?;
+                    if self.applied_offset()
+                        < self.stream.as_ref().map_or(0, PrimaryStream::received)
+                    {
+                        self.apply_bytes(&[], requests)?;
                     }
                 }
-                Err(error) if is_silence(&error) => {
-                    return Err(Broken::Again("it says nothing".to_owned()));
+                Err(error) if is_timeout(&error) => {
+                    return Err(LinkError::Transient("it says nothing".to_owned()));
                 }
                 Err(error) => return Err(error.into()),
             }
-            let done = self.done();
-            let is_news = self.is_member() && std::mem::replace(&mut said, done) != done;
-            let is_due = is_asked || is_news || told.elapsed() >= BEAT;
-            if self.look_at_log(done, is_asked)? || is_due {
-                told = Instant::now();
-                self.acknowledge(wire, done)?;
+            let applied = self.applied_offset();
+            let has_advanced = self.is_cluster_member()
+                && std::mem::replace(&mut acknowledged, applied) != applied;
+            let is_due =
+                is_ack_requested || has_advanced || last_ack.elapsed() >= HEARTBEAT_INTERVAL;
+            if self.poll_log_sync(applied, is_ack_requested)? || is_due {
+                last_ack = Instant::now();
+                self.acknowledge(connection, applied)?;
             }
-            let taken = self.stream.as_ref().map_or(0, PrimaryStream::taken);
-            let heard_ms = unix_ms().saturating_sub(heard.elapsed().as_millis() as u64);
-            self.shared.following.hears(taken, done, heard_ms);
+            let received = self.stream.as_ref().map_or(0, PrimaryStream::received);
+            let last_received_ms =
+                unix_ms().saturating_sub(last_received.elapsed().as_millis() as u64);
+            self.shared.primary_link.record_progress(received, applied, last_received_ms);
         }
     }
 
     /// Sends the commands in these bytes to the cores. Returns true if the primary requested an
     /// acknowledgement, in which case all of them have been applied.
-    fn take(&mut self, bytes: &[u8], requests: &mut Requests) -> Result<bool, Broken> {
+    fn apply_bytes(
+        &mut self,
+        bytes: &[u8],
+        requests: &mut RequestParser,
+    ) -> Result<bool, LinkError> {
         let stream = self.stream.as_mut().expect("a synced link has a stream");
-        stream.take(bytes, requests).map_err(|fault| match fault {
-            Fault::Foreign(why) => Broken::Again(why.to_owned()),
-            Fault::Refused(why) => self.diverge(why),
+        stream.apply_bytes(bytes, requests).map_err(|error| match error {
+            ApplyError::Protocol(reason) => LinkError::Transient(reason.to_owned()),
+            ApplyError::Rejected(reason) => self.mark_diverged(reason),
         })
     }
 
     /// Syncs the log as often as configured. Returns true if the synced offset has advanced.
-    fn look_at_log(&mut self, done: u64, is_asked: bool) -> Result<bool, Broken> {
-        let Some(log) = self.stream.as_mut().and_then(|stream| stream.log.as_mut()) else {
+    fn poll_log_sync(&mut self, applied: u64, is_ack_requested: bool) -> Result<bool, LinkError> {
+        let Some(log) = self.stream.as_mut().and_then(|stream| stream.fsync_tracker.as_mut())
+        else {
             return Ok(false);
         };
-        log.look(done, is_asked, self.shared.config().1.sync()).map_err(|why| self.diverge(why))
+        log.poll(applied, is_ack_requested, self.shared.config().1.sync())
+            .map_err(|reason| self.mark_diverged(reason))
     }
 
     /// Sends the applied and the synced offset to the primary.
-    fn acknowledge(&self, wire: &Wire, done: u64) -> Result<(), Broken> {
-        let done = done.to_string();
-        let log = self.stream.as_ref().and_then(|stream| stream.log.as_ref());
+    fn acknowledge(&self, connection: &ServerConnection, applied: u64) -> Result<(), LinkError> {
+        let applied = applied.to_string();
+        let log = self.stream.as_ref().and_then(|stream| stream.fsync_tracker.as_ref());
         let synced = log.map(|log| log.synced().to_string());
-        let mut words = vec![&b"REPLCONF"[..], b"ACK", done.as_bytes()];
+        let mut argv = vec![&b"REPLCONF"[..], b"ACK", applied.as_bytes()];
         if let Some(synced) = &synced {
-            words.extend([b"FACK", synced.as_bytes()]);
+            argv.extend([b"FACK", synced.as_bytes()]);
         }
-        Ok((&wire.stream).write_all(&encode(&words))?)
+        Ok((&connection.stream).write_all(&encode(&argv))?)
     }
 
     /// The offset up to which everything has been applied.
-    fn done(&mut self) -> u64 {
-        self.stream.as_mut().map_or(0, PrimaryStream::done)
+    fn applied_offset(&mut self) -> u64 {
+        self.stream.as_mut().map_or(0, PrimaryStream::applied)
     }
 
     /// Authenticates and announces this replica's capabilities.
-    fn introduce(&self, wire: &mut Wire, config: &Config) -> Result<(), Broken> {
-        wire.log_in(config)?;
-        let speaks_tls = config.replica.speaks_tls && config.tls.port != 0;
+    fn handshake(
+        &self,
+        connection: &mut ServerConnection,
+        config: &Config,
+    ) -> Result<(), LinkError> {
+        connection.authenticate(config)?;
+        let uses_tls = config.replica.uses_tls && config.tls.port != 0;
         let port = match config.replica.announced_port {
-            0 if speaks_tls => config.tls.port,
+            0 if uses_tls => config.tls.port,
             0 => config.port,
             announced => announced,
         };
         // Errors are ignored, because servers may not know these options.
-        wire.ask(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
+        connection.call(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
         if !config.replica.announced_ip.is_empty() {
             let ip = config.replica.announced_ip.as_bytes();
-            let reply = wire.ask(&[b"REPLCONF", b"ip-address", ip])?;
+            let reply = connection.call(&[b"REPLCONF", b"ip-address", ip])?;
             if !reply.starts_with('+') {
-                tracing::warn!("{} replied '{reply}' to replica-announce-ip", self.of);
+                tracing::warn!("{} replied '{reply}' to replica-announce-ip", self.primary);
             }
         }
-        wire.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2", b"capa", b"eagledb"])?;
-        wire.ask(&[b"REPLCONF", b"version", VERSION])?;
+        connection.call(&[
+            b"REPLCONF",
+            b"capa",
+            b"eof",
+            b"capa",
+            b"psync2",
+            b"capa",
+            b"eagledb",
+        ])?;
+        connection.call(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
         if let Some(view) = self.shared.cluster.view()
             && let Some(group) = view.topology.group_of(view.me)
         {
             let member = format!("{} {}", view.me, group.since);
-            wire.ask(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
+            connection.call(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
         }
         Ok(())
     }
 }
 
 /// The offset at which the primary's history branched from this replication ID, if it did.
-fn parted(info: &InfoReply, id: &str) -> Option<u64> {
+fn branch_offset(info: &InfoReply, id: &str) -> Option<u64> {
     let next =
         info.number("second_repl_offset").filter(|_| info.value("master_replid2") == Some(id));
     next?.checked_sub(1)

@@ -38,52 +38,61 @@ use std::{
     thread,
 };
 
-use self::{cluster_role::Role, relay::Relay, role::Roles};
-pub use self::{failover::WritePause, group_file::copied_group};
+use self::{cluster_role::GroupRole, relay::RelayFn, role::RoleSwitcher};
+pub use self::{failover::WritePause, group_file::read_synced_group};
 use crate::{
-    client::{Doors, Secure},
+    client::{LoopbackListeners, TlsConnectFn},
     config::Config,
-    shared::{Shared, replication::failover::FailoverRequest},
+    shared::{SharedState, replication::failover::FailoverRequest},
     topology::GroupId,
 };
 
 /// The handle that changes the node's replication role. It replicates at most one server.
-pub struct Follower {
-    shared: Arc<Shared>,
+pub struct ReplicaController {
+    shared: Arc<SharedState>,
     /// The queue of requests for the role thread.
-    wishes: Mutex<Sender<Wish>>,
+    requests: Mutex<Sender<RoleRequest>>,
 }
 
-enum Wish {
+enum RoleRequest {
     /// Replicate this server, or none. Responds once that is in effect.
-    Follow(String, Sender<Result<(), String>>),
-    /// The node replicates this group from now on, or has its own data. With `is_elsewhere`, the
-    /// local data belongs to another group and is deleted.
-    Join { copied: Option<GroupId>, is_elsewhere: bool },
+    ReplicaOf(String, Sender<Result<(), String>>),
+    /// The node replicates this group from now on, or has its own data. With `has_foreign_data`,
+    /// the local data belongs to another group and is deleted.
+    SetGroup { synced_group: Option<GroupId>, has_foreign_data: bool },
     /// Start a failover, or abort it with `None`. Responds once that is done.
     Failover(Option<FailoverRequest>, Sender<Result<(), String>>),
     /// The node is shutting down. Responds once everything received has been applied.
-    Leave(Sender<()>),
+    Shutdown(Sender<()>),
 }
 
-impl Follower {
-    /// Starts the role thread, without replicating yet. `secure` is for `tls-replication`.
+impl ReplicaController {
+    /// Starts the role thread, without replicating yet. `tls_connect` is for `tls-replication`.
     ///
     /// # Errors
     /// The thread cannot be spawned.
     pub fn start(
-        doors: Arc<Doors>,
-        shared: Arc<Shared>,
-        secure: Secure,
-        relay: Relay,
+        listeners: Arc<LoopbackListeners>,
+        shared: Arc<SharedState>,
+        tls_connect: TlsConnectFn,
+        relay: RelayFn,
         pause: Box<dyn WritePause>,
     ) -> io::Result<Self> {
-        let (wishes, wished) = mpsc::channel::<Wish>();
-        let (running, failover) = (None, None);
-        let roles =
-            Roles { doors, shared: shared.clone(), secure, relay, pause, running, failover };
-        thread::Builder::new().name("role".to_owned()).spawn(move || serve(roles, &wished))?;
-        Ok(Self { shared, wishes: Mutex::new(wishes) })
+        let (requests, receiver) = mpsc::channel::<RoleRequest>();
+        let (link, failover) = (None, None);
+        let roles = RoleSwitcher {
+            listeners,
+            shared: shared.clone(),
+            tls_connect,
+            relay,
+            pause,
+            link,
+            failover,
+        };
+        thread::Builder::new()
+            .name("role".to_owned())
+            .spawn(move || run_role_thread(roles, &receiver))?;
+        Ok(Self { shared, requests: Mutex::new(requests) })
     }
 
     /// Replicates the server at this host and port, separated by a space. An empty string ends the
@@ -91,23 +100,25 @@ impl Follower {
     ///
     /// # Errors
     /// The link thread cannot be spawned.
-    pub fn follow(&self, of: &str) -> Result<(), String> {
-        self.wish(of).recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
+    pub fn replicate_from(&self, primary: &str) -> Result<(), String> {
+        self.send_replicaof(primary)
+            .recv()
+            .unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
     }
 
     /// The same without waiting, for a transaction that has locked keys, because received commands
     /// may be waiting for those keys. `CONFIG REWRITE` writes the new role at once.
-    pub fn follow_soon(&self, of: &str) {
+    pub fn replicate_from_async(&self, primary: &str) {
         let change = |config: &Config| {
             let mut config = config.clone();
-            config.replica.next = Some(of.to_owned());
+            config.replica.pending_primary = Some(primary.to_owned());
             Ok::<_, Infallible>(config)
         };
         let Ok(()) = self.shared.change_config(change);
-        drop(self.wish(of));
+        drop(self.send_replicaof(primary));
     }
 
-    /// Starts a failover, or aborts it with `None`. With `is_later` it does not wait, because the
+    /// Starts a failover, or aborts it with `None`. With `is_async` it does not wait, because the
     /// client's transaction has locked keys.
     ///
     /// # Errors
@@ -115,75 +126,79 @@ impl Follower {
     pub fn fail_over(
         &self,
         request: Option<FailoverRequest>,
-        is_later: bool,
+        is_async: bool,
     ) -> Result<(), String> {
         let (done, result) = mpsc::channel();
-        let wish = Wish::Failover(request, done);
-        let _ = self.wishes.lock().unwrap_or_else(PoisonError::into_inner).send(wish);
-        if is_later {
+        let role_request = RoleRequest::Failover(request, done);
+        let _ = self.requests.lock().unwrap_or_else(PoisonError::into_inner).send(role_request);
+        if is_async {
             return Ok(());
         }
         result.recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
     }
 
-    /// Applies the node's cluster role without waiting. With `is_elsewhere`, its data belongs to
-    /// another group and is deleted first.
-    pub fn follow_cluster(&self, role: &Role, is_elsewhere: bool) {
-        let join = |copied, is_elsewhere| {
-            let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
-            let _ = wishes.send(Wish::Join { copied, is_elsewhere });
+    /// Applies the node's cluster role without waiting. With `has_foreign_data`, its data belongs
+    /// to another group and is deleted first.
+    pub fn apply_cluster_role(&self, role: &GroupRole, has_foreign_data: bool) {
+        let set_group = |synced_group, has_foreign_data| {
+            let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+            let _ = requests.send(RoleRequest::SetGroup { synced_group, has_foreign_data });
         };
-        let copied = (!role.of.is_empty()).then_some(role.group);
-        if is_elsewhere {
-            self.shared.following.lose_data();
+        let synced_group = (!role.of.is_empty()).then_some(role.group);
+        if has_foreign_data {
+            self.shared.primary_link.mark_no_data();
         }
-        if is_elsewhere || copied.is_some() {
-            join(copied, is_elsewhere);
+        if has_foreign_data || synced_group.is_some() {
+            set_group(synced_group, has_foreign_data);
         }
-        drop(self.wish(&role.of));
-        if copied.is_none() {
+        drop(self.send_replicaof(&role.of));
+        if synced_group.is_none() {
             // Clients of a promoted node do not wait for this.
-            join(None, false);
+            set_group(None, false);
         }
     }
 
-    fn wish(&self, of: &str) -> Receiver<Result<(), String>> {
-        let (done, told) = mpsc::channel();
-        let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
+    fn send_replicaof(&self, primary: &str) -> Receiver<Result<(), String>> {
+        let (done, result) = mpsc::channel();
+        let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         // The thread only exits when the node shuts down.
-        let _ = wishes.send(Wish::Follow(of.to_owned(), done));
-        told
+        let _ = requests.send(RoleRequest::ReplicaOf(primary.to_owned(), done));
+        result
     }
 
     /// Ends the link for shutdown. The receiver is notified once everything received has been
     /// applied.
-    pub fn leave(&self) -> Receiver<()> {
-        let (done, told) = mpsc::channel();
-        let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = wishes.send(Wish::Leave(done));
-        told
+    pub fn shut_down(&self) -> Receiver<()> {
+        let (done, result) = mpsc::channel();
+        let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = requests.send(RoleRequest::Shutdown(done));
+        result
     }
 }
 
 /// Processes role requests one at a time, until the node shuts down.
-fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
+fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
     loop {
-        let wish = match roles.failover {
-            Some(_) => wishes.recv_timeout(failover::POLL_PERIOD),
-            None => wishes.recv().map_err(RecvTimeoutError::from),
+        let role_request = match roles.failover {
+            Some(_) => requests.recv_timeout(failover::POLL_PERIOD),
+            None => requests.recv().map_err(RecvTimeoutError::from),
         };
         roles.advance_failover();
         // A requester that has stopped waiting needs no response.
-        match wish {
-            Ok(Wish::Follow(of, done)) => drop(done.send(roles.follow_unless_failing_over(&of))),
-            Ok(Wish::Join { copied, is_elsewhere }) => roles.join(copied, is_elsewhere),
-            Ok(Wish::Failover(Some(request), done)) => {
-                drop(done.send(roles.begin_failover(request)));
+        match role_request {
+            Ok(RoleRequest::ReplicaOf(primary, done)) => {
+                drop(done.send(roles.handle_replicaof(&primary)))
             }
-            Ok(Wish::Failover(None, done)) => drop(done.send(roles.abort_failover())),
-            Ok(Wish::Leave(done)) => {
+            Ok(RoleRequest::SetGroup { synced_group, has_foreign_data }) => {
+                roles.set_group(synced_group, has_foreign_data)
+            }
+            Ok(RoleRequest::Failover(Some(request), done)) => {
+                drop(done.send(roles.start_failover(request)));
+            }
+            Ok(RoleRequest::Failover(None, done)) => drop(done.send(roles.abort_failover())),
+            Ok(RoleRequest::Shutdown(done)) => {
                 roles.abandon_failover();
-                roles.take_leave();
+                roles.leave_in_sync_set();
                 roles.end_link();
                 let _ = done.send(());
                 return;
@@ -194,7 +209,7 @@ fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
     }
 }
 
-impl std::fmt::Debug for Follower {
+impl std::fmt::Debug for ReplicaController {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Follower").finish_non_exhaustive()
     }

@@ -10,14 +10,14 @@ use std::{
     },
 };
 
-/// A position in a replication stream. The data is the same at every offset from `changed` to
+/// A position in a replication stream. The data is the same at every offset from `last_write` to
 /// `end`, because only PINGs and Pub/Sub messages lie between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ReplPosition {
     /// The replication ID.
     pub id: Arc<str>,
     /// The offset after the last write.
-    pub changed: u64,
+    pub last_write: u64,
     /// The applied offset.
     pub end: u64,
     /// The database selected at the end.
@@ -26,45 +26,48 @@ pub struct Place {
 
 /// A chunk of the stream, with complete commands and transactions only.
 #[derive(Clone, Debug)]
-pub struct StreamPiece {
+pub struct StreamChunk {
     /// The offset at which it starts.
     pub at: u64,
     /// The raw stream.
     pub bytes: Vec<u8>,
     /// The position after it.
-    pub place: Place,
+    pub position: ReplPosition,
 }
 
 /// A message to the replication thread.
 #[derive(Debug)]
-pub enum Relayed {
+pub enum RelayMessage {
     /// This chunk is being applied here.
-    Piece(StreamPiece),
+    Chunk(StreamChunk),
     /// The data no longer matches the stream.
-    Forget,
+    Invalidate,
     /// This node replicates another server from now on, and clients have written nothing since.
     /// Responds with the data's position, if it is known.
-    Follow(Sender<Option<Place>>),
+    BecomeReplica(Sender<Option<ReplPosition>>),
     /// The old primary's stream has ended, and this node's clients are about to write. Responds
     /// when the cores should start propagating writes.
-    Lead(Sender<()>),
+    BecomePrimary(Sender<()>),
     /// Responds with the offset after everything that the cores have propagated so far.
-    End(Sender<u64>),
+    EndOffset(Sender<u64>),
     /// Responds with the addresses of the replicas that have acknowledged all writes so far.
     SyncedReplicas(Sender<Vec<(String, u16)>>),
     /// Asks the replicas to acknowledge their offsets now.
     RequestAcks,
     /// Responds with the snapshot file that was written for this client.
-    Copy(u64, Sender<Option<File>>),
+    SnapshotFile(u64, Sender<Option<File>>),
 }
 
 /// Sends a message to the replication thread.
-pub type Relay = Arc<dyn Fn(Relayed) + Send + Sync>;
+pub type RelayFn = Arc<dyn Fn(RelayMessage) + Send + Sync>;
 
 /// Sends a request to the replication thread and waits for the response. `None` if the node is
 /// shutting down.
-pub(crate) fn ask<T>(relay: &Relay, question: impl FnOnce(Sender<T>) -> Relayed) -> Option<T> {
-    let (answer, told) = mpsc::channel();
-    relay(question(answer));
-    told.recv().ok()
+pub(crate) fn query_relay<T>(
+    relay: &RelayFn,
+    make_request: impl FnOnce(Sender<T>) -> RelayMessage,
+) -> Option<T> {
+    let (sender, receiver) = mpsc::channel();
+    relay(make_request(sender));
+    receiver.recv().ok()
 }

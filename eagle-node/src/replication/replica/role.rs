@@ -28,198 +28,208 @@ use socket2::Socket;
 
 use super::{
     failover::{ActiveFailover, WritePause},
-    group_file::note_group,
+    group_file::write_synced_group,
     link::{OpenSocket, PrimaryLink},
-    relay::{Relay, Relayed, ask},
+    relay::{RelayFn, RelayMessage, query_relay},
     role_file::save_role,
 };
 use crate::{
-    client::{Doors, Secure, connection::LOOK, sharded_loader::Feed},
+    client::{
+        LoopbackListeners, TlsConnectFn, connection::STOP_POLL_INTERVAL,
+        sharded_loader::ShardedLoader,
+    },
     config::{Config, PoolMode},
     import::{
-        MARK,
-        files::{mark, unmark},
+        FULL_SYNC_MARKER,
+        files::{remove_marker, write_marker},
     },
-    shared::Shared,
+    shared::SharedState,
     topology::GroupId,
 };
 
 /// How long a node that is shutting down waits to leave the in-sync set, and how often it checks.
-const LEAVE_MAX: Duration = Duration::from_millis(500);
-const NAP: Duration = Duration::from_millis(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The state of the role thread.
-pub(super) struct Roles {
-    pub(super) doors: Arc<Doors>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) secure: Secure,
-    pub(super) relay: Relay,
+pub(super) struct RoleSwitcher {
+    pub(super) listeners: Arc<LoopbackListeners>,
+    pub(super) shared: Arc<SharedState>,
+    pub(super) tls_connect: TlsConnectFn,
+    pub(super) relay: RelayFn,
     pub(super) pause: Box<dyn WritePause>,
-    pub(super) running: Option<Running>,
+    pub(super) link: Option<LinkThread>,
     pub(super) failover: Option<ActiveFailover>,
 }
 
 /// A handle to the link thread.
-pub(super) struct Running {
-    stops: Arc<AtomicBool>,
-    open: OpenSocket,
+pub(super) struct LinkThread {
+    stop_flag: Arc<AtomicBool>,
+    socket: OpenSocket,
     thread: JoinHandle<()>,
 }
 
-impl Roles {
-    /// The same as [`Self::follow`], for a client.
-    pub(super) fn follow_unless_failing_over(&mut self, of: &str) -> Result<(), String> {
+impl RoleSwitcher {
+    /// The same as [`Self::replicate_from`], for a client.
+    pub(super) fn handle_replicaof(&mut self, primary: &str) -> Result<(), String> {
         if self.failover.is_none() {
-            return self.follow(of);
+            return self.replicate_from(primary);
         }
-        self.configure(|config| config.replica.next = None);
+        self.configure(|config| config.replica.pending_primary = None);
         Err("ERR REPLICAOF not allowed while failing over.".to_owned())
     }
 
     /// Replicates the server at this host and port, or none.
-    pub(super) fn follow(&mut self, of: &str) -> Result<(), String> {
+    pub(super) fn replicate_from(&mut self, primary: &str) -> Result<(), String> {
         let config = self.shared.config().1;
-        let is_same = config.replica.of == of && self.running.is_some() != of.is_empty();
+        let is_same =
+            config.replica.primary == primary && self.link.is_some() != primary.is_empty();
         // A client can cut a back-off short. A cluster repeats the role without intending that.
-        let retries = !config.cluster.is_enabled && self.shared.following.is_backing_off();
-        let goes_on = is_same && !retries;
-        if config.replica.of != of && !config.cluster.is_enabled {
+        let retries = !config.cluster.is_enabled && self.shared.primary_link.is_backing_off();
+        let keeps_link = is_same && !retries;
+        if config.replica.primary != primary && !config.cluster.is_enabled {
             // Save the role first, so that a restart cannot make a replica of a server that has
             // accepted writes.
             self.configure(|config| {
-                config.replica.next.get_or_insert_with(|| of.to_owned());
+                config.replica.pending_primary.get_or_insert_with(|| primary.to_owned());
             });
             save_role(&self.shared);
         }
-        if !goes_on {
+        if !keeps_link {
             self.end_link();
-            if of.is_empty() {
-                self.lead();
+            if primary.is_empty() {
+                self.promote();
             }
         }
         self.configure(|config| {
-            of.clone_into(&mut config.replica.of);
-            config.replica.next.take_if(|next| next == of);
+            primary.clone_into(&mut config.replica.primary);
+            config.replica.pending_primary.take_if(|next| next == primary);
         });
-        if goes_on {
+        if keeps_link {
             return Ok(());
         }
-        if of.is_empty() {
+        if primary.is_empty() {
             // Clients may wait for this.
-            self.doors.wake();
+            self.listeners.wake();
             tracing::warn!("This server follows no other one now, and accepts writes");
             return Ok(());
         }
-        let started = self.start(of).map_err(|error| format!("ERR no thread for it: {error}"))?;
-        self.running = Some(started);
+        let started =
+            self.spawn_link(primary).map_err(|error| format!("ERR no thread for it: {error}"))?;
+        self.link = Some(started);
         Ok(())
     }
 
     /// Before shutdown, asks the primary to remove this node from the in-sync set, so that no write
     /// waits for it.
-    pub(super) fn take_leave(&self) {
-        let Some(running) = &self.running else { return };
+    pub(super) fn leave_in_sync_set(&self) {
+        let Some(link_thread) = &self.link else { return };
         let is_awaited = || {
             let view = self.shared.cluster.view();
             let group =
                 view.as_ref().and_then(|view| Some((view.topology.group_of(view.me)?, view.me)));
             group.is_some_and(|(group, me)| group.in_sync.contains(&me) && group.in_sync.len() > 1)
         };
-        let said = encode(&[b"REPLCONF", b"eagle-leaves", b"1"]);
-        let socket = running.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_told = socket.as_ref().is_some_and(|socket| {
+        let request = encode(&[b"REPLCONF", b"eagle-leaves", b"1"]);
+        let socket = link_thread.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_sent = socket.as_ref().is_some_and(|socket| {
             let mut socket: &Socket = socket;
-            is_awaited() && socket.write_all(&said).is_ok()
+            is_awaited() && socket.write_all(&request).is_ok()
         });
         drop(socket);
-        let until = Instant::now() + LEAVE_MAX;
-        while is_told && is_awaited() && Instant::now() < until {
-            thread::sleep(NAP);
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while is_sent && is_awaited() && Instant::now() < deadline {
+            thread::sleep(LEAVE_POLL_INTERVAL);
         }
     }
 
     /// Ends the link, after applying everything received.
     pub(super) fn end_link(&mut self) {
-        if let Some(before) = self.running.take() {
-            before.stops.store(true, Ordering::Release);
+        if let Some(old_link) = self.link.take() {
+            old_link.stop_flag.store(true, Ordering::Release);
             // The thread may be waiting for its primary or for a retry. Received data can still be
             // read.
-            if let Some(socket) = &*before.open.lock().unwrap_or_else(PoisonError::into_inner) {
+            if let Some(socket) = &*old_link.socket.lock().unwrap_or_else(PoisonError::into_inner) {
                 let _ = socket.shutdown(Shutdown::Read);
             }
-            before.thread.thread().unpark();
-            let _ = before.thread.join();
+            old_link.thread.thread().unpark();
+            let _ = old_link.thread.join();
         }
     }
 
     /// Records that the node replicates this group from now on, or has its own data.
-    pub(super) fn join(&mut self, copied: Option<GroupId>, is_elsewhere: bool) {
-        if is_elsewhere {
-            self.clear();
+    pub(super) fn set_group(&mut self, synced_group: Option<GroupId>, has_foreign_data: bool) {
+        if has_foreign_data {
+            self.delete_all_data();
         }
         let config = self.shared.config().1;
         if config.pool != PoolMode::None
-            && let Err(error) = note_group(Path::new(&config.dir), copied)
+            && let Err(error) = write_synced_group(Path::new(&config.dir), synced_group)
         {
             tracing::error!("'eagle.group' cannot be written in '{}': {error}", config.dir);
         }
     }
 
     /// Ends the link and deletes all data.
-    fn clear(&mut self) {
+    fn delete_all_data(&mut self) {
         self.end_link();
-        (self.relay)(Relayed::Forget);
-        self.shared.following.lose_data();
-        while self.shared.loading.is_on() && !self.doors.are_shut() {
-            thread::sleep(LOOK);
+        (self.relay)(RelayMessage::Invalidate);
+        self.shared.primary_link.mark_no_data();
+        while self.shared.loading.is_loading() && !self.listeners.is_closed() {
+            thread::sleep(STOP_POLL_INTERVAL);
         }
         let config = self.shared.config().1;
-        let (keeps, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
+        let (has_persistence, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
         // After a crash the next start deletes the rest.
-        let marked = if keeps { mark(dir, &format!("{MARK}another group")) } else { Ok(()) };
+        let marked = if has_persistence {
+            write_marker(dir, &format!("{FULL_SYNC_MARKER}another group"))
+        } else {
+            Ok(())
+        };
         let cleared = marked.and_then(|()| {
-            let mut feed = Feed::open(&self.doors, false)?;
-            feed.clear()?;
-            if keeps { feed.keep() } else { Ok(()) }
+            let mut loader = ShardedLoader::open(&self.listeners, false)?;
+            loader.clear()?;
+            if has_persistence { loader.wait_until_durable() } else { Ok(()) }
         });
         // Clients may only write after this, because a start that finds the marker deletes their
         // writes too.
-        while keeps
-            && !self.doors.are_shut()
-            && let Err(why) = unmark(dir)
+        while has_persistence
+            && !self.listeners.is_closed()
+            && let Err(reason) = remove_marker(dir)
         {
-            tracing::error!("{why}");
-            thread::sleep(LOOK);
+            tracing::error!("{reason}");
+            thread::sleep(STOP_POLL_INTERVAL);
         }
         match cleared {
             Ok(()) => tracing::info!("The keys of the old group were removed"),
-            Err(why) => tracing::error!("The keys of the old group are still here: {why}"),
+            Err(reason) => tracing::error!("The keys of the old group are still here: {reason}"),
         }
     }
 
     /// Lets replicas partially resync from this server, if its data matches the old primary's
     /// stream.
-    fn lead(&self) {
+    fn promote(&self) {
         let config = self.shared.config().1;
-        if config.replica.of.is_empty() {
+        if config.replica.primary.is_empty() {
             return;
         }
         // Clients have written here, or may have. With its own memory limit the server may have
         // evicted keys.
         let is_exact = config.replica.is_read_only
-            && !self.shared.following.has_own_writes()
+            && !self.shared.primary_link.has_local_writes()
             && config.memory_limit() == 0;
         if !is_exact {
-            (self.relay)(Relayed::Forget);
+            (self.relay)(RelayMessage::Invalidate);
         }
-        if ask(&self.relay, Relayed::Lead).is_some() {
+        if query_relay(&self.relay, RelayMessage::BecomePrimary).is_some() {
             // Makes each core reload the configuration and check whether it should propagate
             // writes.
             self.configure(|_| ());
-            let met = Feed::open(&self.doors, false).and_then(|mut feed| feed.meet());
-            if let Err(why) = met {
-                tracing::warn!("Replicas cannot continue from this server: {why}");
-                (self.relay)(Relayed::Forget);
+            let pinged = ShardedLoader::open(&self.listeners, false)
+                .and_then(|mut loader| loader.ping_all_cores());
+            if let Err(reason) = pinged {
+                tracing::warn!("Replicas cannot continue from this server: {reason}");
+                (self.relay)(RelayMessage::Invalidate);
             }
         }
     }
@@ -233,15 +243,21 @@ impl Roles {
         let Ok(()) = self.shared.change_config(changed);
     }
 
-    fn start(&self, of: &str) -> io::Result<Running> {
-        let stops = Arc::new(AtomicBool::new(false));
-        let (doors, shared) = (self.doors.clone(), self.shared.clone());
+    fn spawn_link(&self, primary: &str) -> io::Result<LinkThread> {
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (listeners, shared) = (self.listeners.clone(), self.shared.clone());
         let relay = self.relay.clone();
-        let mut link =
-            PrimaryLink::new(of.to_owned(), doors, shared, self.secure, stops.clone(), relay);
-        let open = Arc::clone(&link.open);
+        let mut link = PrimaryLink::new(
+            primary.to_owned(),
+            listeners,
+            shared,
+            self.tls_connect,
+            stop_flag.clone(),
+            relay,
+        );
+        let socket = Arc::clone(&link.socket);
         let thread =
             thread::Builder::new().name("follower".to_owned()).spawn(move || link.run())?;
-        Ok(Running { stops, open, thread })
+        Ok(LinkThread { stop_flag, socket, thread })
     }
 }

@@ -15,11 +15,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{Config, PoolMode, rewrite::replace},
-    shared::Shared,
+    config::{Config, PoolMode, rewrite::replace_file},
+    shared::SharedState,
 };
 
-const NAME: &str = "eagle.role";
+const FILE_NAME: &str = "eagle.role";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedRole {
@@ -33,7 +33,7 @@ struct SavedRole {
 }
 
 fn path_in(config: &Config) -> PathBuf {
-    Path::new(&config.dir).join(NAME)
+    Path::new(&config.dir).join(FILE_NAME)
 }
 
 fn describe(replicaof: &str) -> String {
@@ -45,7 +45,7 @@ fn describe(replicaof: &str) -> String {
 /// # Errors
 /// The file cannot be read. Guessing the role could overwrite a primary's data.
 pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
-    config.replica.configured.clone_from(&config.replica.of);
+    config.replica.configured_primary.clone_from(&config.replica.primary);
     let path = path_in(config);
     let failed = |error: io::Error| {
         format!(
@@ -54,8 +54,8 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
         )
     };
     let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
-    if config.cluster.is_enabled || saved.configured != config.replica.of {
-        tracing::info!("The configuration has changed, and replaces the role in {NAME}");
+    if config.cluster.is_enabled || saved.configured != config.replica.primary {
+        tracing::info!("The configuration has changed, and replaces the role in {FILE_NAME}");
         return remove(&path).map_err(failed);
     }
     tracing::warn!(
@@ -65,7 +65,7 @@ pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
         describe(&saved.configured),
         path.display()
     );
-    config.replica.of = saved.replicaof;
+    config.replica.primary = saved.replicaof;
     Ok(())
 }
 
@@ -84,7 +84,7 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Saves the server's current or upcoming role. A failover continues even if this fails.
-pub(crate) fn save_role(shared: &Shared) {
+pub(crate) fn save_role(shared: &SharedState) {
     /// `CONFIG REWRITE` and a role change may run concurrently.
     static WRITER: Mutex<()> = Mutex::new(());
     let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,24 +99,25 @@ pub(crate) fn save_role(shared: &Shared) {
 
 fn write(config: &Config) -> io::Result<()> {
     let (replica, path) = (&config.replica, path_in(config));
-    let replicaof = replica.next.as_ref().unwrap_or(&replica.of).clone();
-    if replicaof == replica.configured {
+    let replicaof = replica.pending_primary.as_ref().unwrap_or(&replica.primary).clone();
+    if replicaof == replica.configured_primary {
         return if matches!(read(config), Ok(None)) { Ok(()) } else { remove(&path) };
     }
-    let saved = SavedRole { replicaof, configured: replica.configured.clone(), port: config.port };
-    replace(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
+    let saved =
+        SavedRole { replicaof, configured: replica.configured_primary.clone(), port: config.port };
+    replace_file(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
 }
 
 /// Called when `CONFIG REWRITE` has written this `replicaof`. The next start reads it, unless a
 /// flag or an environment variable overrides the file.
-pub(crate) fn note_rewritten_role(shared: &Shared, replicaof: &str) {
-    let present = shared.config().1;
-    if present.replica.overrides_file || present.replica.configured == replicaof {
+pub(crate) fn record_rewritten_role(shared: &SharedState, replicaof: &str) {
+    let current = shared.config().1;
+    if current.replica.overrides_file || current.replica.configured_primary == replicaof {
         return;
     }
     let change = |config: &Config| {
         let mut config = config.clone();
-        replicaof.clone_into(&mut config.replica.configured);
+        replicaof.clone_into(&mut config.replica.configured_primary);
         Ok::<_, Infallible>(config)
     };
     let Ok(()) = shared.change_config(change);

@@ -15,72 +15,74 @@ use std::{
 use socket2::Socket;
 
 use crate::{
-    client::connection::{Broken, Wire},
+    client::connection::{LinkError, ServerConnection},
     import::files::unix_ms,
-    shared::Shared,
+    shared::SharedState,
 };
 use eagle_resp::encode;
 
 /// How often an acknowledgement is sent to the primary.
-const BEAT: Duration = Duration::from_secs(1);
+const ACK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A thread that reads the link into a file.
-pub(super) struct Spool {
+pub(super) struct StreamSpool {
     thread: Option<JoinHandle<io::Result<(File, u64)>>>,
-    ends: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
 }
 
-impl Drop for Spool {
+impl Drop for StreamSpool {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Release);
+        self.stop_flag.store(true, Ordering::Release);
     }
 }
 
-impl Spool {
-    /// Starts reading at an offset of the stream. Everything before `done` has been applied.
-    pub(super) fn begin(
-        wire: &Wire,
-        shared: &Arc<Shared>,
-        (done, place): (u64, u64),
-    ) -> Result<Self, Broken> {
-        let ends = Arc::new(AtomicBool::new(false));
-        let (stream, flag, shared) = (wire.stream.try_clone()?, ends.clone(), shared.clone());
+impl StreamSpool {
+    /// Starts reading at an offset of the stream. Everything before `applied` has been applied.
+    pub(super) fn start(
+        connection: &ServerConnection,
+        shared: &Arc<SharedState>,
+        (applied, offset): (u64, u64),
+    ) -> Result<Self, LinkError> {
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (stream, flag, shared) =
+            (connection.stream.try_clone()?, stop_flag.clone(), shared.clone());
         // The file is unnamed, and disappears with the process.
         let file = tempfile::tempfile_in(&shared.config().1.dir)?;
-        let work = move || read(stream, file, &flag, &shared, (done, place));
+        let work = move || spool_to_file(stream, file, &flag, &shared, (applied, offset));
         let thread = thread::Builder::new().name("spool".to_owned()).spawn(work)?;
-        Ok(Self { thread: Some(thread), ends })
+        Ok(Self { thread: Some(thread), stop_flag })
     }
 
     /// Stops reading. Returns the rewound file and its length.
-    pub(super) fn end(mut self) -> Result<(File, u64), Broken> {
-        self.ends.store(true, Ordering::Release);
-        let read = self.thread.take().and_then(|thread| thread.join().ok());
-        Ok(read.ok_or_else(|| Broken::Again("its commands were not kept".to_owned()))??)
+    pub(super) fn finish(mut self) -> Result<(File, u64), LinkError> {
+        self.stop_flag.store(true, Ordering::Release);
+        let result = self.thread.take().and_then(|thread| thread.join().ok());
+        Ok(result
+            .ok_or_else(|| LinkError::Transient("its commands were not kept".to_owned()))??)
     }
 }
 
-fn read(
+fn spool_to_file(
     mut stream: Socket,
     mut file: File,
-    ends: &AtomicBool,
-    shared: &Shared,
-    (done, place): (u64, u64),
+    stop_flag: &AtomicBool,
+    shared: &SharedState,
+    (applied, offset): (u64, u64),
 ) -> io::Result<(File, u64)> {
     let (mut chunk, mut bytes) = (vec![0; 256 << 10], 0);
-    let mut told = Instant::now() - BEAT;
-    while !ends.load(Ordering::Acquire) {
-        if told.elapsed() >= BEAT {
-            told = Instant::now();
+    let mut last_ack = Instant::now() - ACK_INTERVAL;
+    while !stop_flag.load(Ordering::Acquire) {
+        if last_ack.elapsed() >= ACK_INTERVAL {
+            last_ack = Instant::now();
             // After a diskless sync, the primary only starts sending once it has read this.
-            stream.write_all(&encode(&[b"REPLCONF", b"ACK", done.to_string().as_bytes()]))?;
+            stream.write_all(&encode(&[b"REPLCONF", b"ACK", applied.to_string().as_bytes()]))?;
         }
         match stream.read(&mut chunk) {
             Ok(0) => break,
-            Ok(read) => {
-                file.write_all(&chunk[..read])?;
-                bytes += read as u64;
-                shared.following.hears(place + bytes, place, unix_ms());
+            Ok(len) => {
+                file.write_all(&chunk[..len])?;
+                bytes += len as u64;
+                shared.primary_link.record_progress(offset + bytes, offset, unix_ms());
             }
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}

@@ -1,7 +1,7 @@
 //! A ring's file operations, for a pool and its checkpoints.
 //!
-//! Each operation ends with a [`super::Completion::Storage`] that carries its number. The caller
-//! must keep its memory in place until then.
+//! Each operation ends with a [`super::RingCompletion::Storage`] that carries its number. The
+//! caller must keep its memory in place until then.
 
 use std::{ffi::CStr, ops::Range, os::fd::RawFd};
 
@@ -70,7 +70,7 @@ impl Ring {
     }
 
     /// Punches a hole in a file. The range reads as zeros, and the file's length is unchanged.
-    pub(in crate::runtime) fn punch(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
+    pub(in crate::runtime) fn punch_hole(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
         let entry = opcode::Fallocate::new(types::Fd(fd), range.end - range.start)
             .offset(range.start)
@@ -80,7 +80,7 @@ impl Ring {
     }
 
     /// Drops a file range's clean pages from the page cache.
-    pub(in crate::runtime) fn forget(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
+    pub(in crate::runtime) fn drop_cache(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let len = (range.end - range.start) as libc::off_t;
         let entry = opcode::Fadvise::new(types::Fd(fd), len, libc::POSIX_FADV_DONTNEED)
             .offset(range.start)
@@ -106,8 +106,8 @@ impl Ring {
     /// # Safety
     /// The paths must stay in place until the completion.
     pub(in crate::runtime) unsafe fn rename(&mut self, operation: u32, from: &CStr, to: &CStr) {
-        let here = types::Fd(libc::AT_FDCWD);
-        let entry = opcode::RenameAt::new(here, from.as_ptr(), here, to.as_ptr()).build();
+        let cwd = types::Fd(libc::AT_FDCWD);
+        let entry = opcode::RenameAt::new(cwd, from.as_ptr(), cwd, to.as_ptr()).build();
         self.push(entry.user_data(user_data(operation)));
     }
 
@@ -121,7 +121,7 @@ impl Ring {
     }
 
     /// Completes at once.
-    pub(in crate::runtime) fn nothing(&mut self, operation: u32) {
+    pub(in crate::runtime) fn nop(&mut self, operation: u32) {
         self.push(opcode::Nop::new().build().user_data(user_data(operation)));
     }
 

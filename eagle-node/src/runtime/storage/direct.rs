@@ -20,7 +20,7 @@ use std::{
     slice,
 };
 
-use super::super::ring::{Mapping, Ring};
+use super::super::ring::{AnonMapping, Ring};
 
 /// The alignment of direct writes, in the file and in memory. A commit's ranges are whole pages of
 /// this size.
@@ -29,22 +29,27 @@ pub(super) const ALIGN: usize = 4096;
 pub(super) const PIECES_MAX: usize = 4;
 
 /// The file opened with `O_DIRECT`, and the buffers of its writes in flight.
-pub(super) struct Direct {
+pub(super) struct DirectIoWriter {
     /// A write failed with EINVAL, so this file is no longer used.
-    pub(super) is_refused: bool,
+    pub(super) is_unsupported: bool,
     file: File,
     /// One page per piece.
-    tails: Mapping,
+    tails: AnonMapping,
     vectors: Box<[[libc::iovec; 2]; PIECES_MAX]>,
 }
 
-impl Direct {
+impl DirectIoWriter {
     /// Reopens the file. Returns `None` if its file system does not support page-sized direct I/O.
     pub(super) fn new(file: &OwnedFd) -> Option<Self> {
-        let file = open(file, File::options().write(true))?;
-        let tails = Mapping::new(PIECES_MAX * ALIGN).ok()?;
+        let file = reopen_direct(file, File::options().write(true))?;
+        let tails = AnonMapping::new(PIECES_MAX * ALIGN).ok()?;
         let none = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-        Some(Self { is_refused: false, file, tails, vectors: Box::new([[none; 2]; PIECES_MAX]) })
+        Some(Self {
+            is_unsupported: false,
+            file,
+            tails,
+            vectors: Box::new([[none; 2]; PIECES_MAX]),
+        })
     }
 
     /// Starts writing whole pages, with a copy of the last one as it is now. If `synced`, they are
@@ -87,7 +92,7 @@ impl Direct {
 
 /// Reopens an open file with `O_DIRECT`. Returns `None` if its file system does not support
 /// page-sized direct I/O.
-pub(super) fn open(file: &OwnedFd, options: &mut OpenOptions) -> Option<File> {
+pub(super) fn reopen_direct(file: &OwnedFd, options: &mut OpenOptions) -> Option<File> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let file = options.custom_flags(libc::O_DIRECT).open(path).ok()?;
     let align = align_of(&file)?;

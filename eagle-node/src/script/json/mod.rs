@@ -1,7 +1,8 @@
 //! The `cjson` library: JSON encoding and decoding, compatible with Redis scripts.
 //!
 //! Slashes are escaped, numbers have 14 digits, and an empty table is an object. A script can
-//! change some of these settings until it ends. The result of `cjson.new` has its own [`Settings`].
+//! change some of these settings until it ends. The result of `cjson.new` has its own
+//! [`CjsonSettings`].
 //!
 //! Follows the defaults and error messages of lua-cjson 2.1.
 
@@ -12,7 +13,7 @@ use std::{cell::Cell, rc::Rc};
 
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
-use super::{arguments::Arguments, engine::handing_over, output::Output};
+use super::{arguments::LuaArgs, engine::create_values, output::OutputBuffer};
 
 /// The hard cap on nesting, regardless of a script's settings, because each level uses stack.
 const DEPTH_MAX: i32 = 4000;
@@ -21,7 +22,7 @@ const QUOTED_BYTES_MAX: usize = 128;
 
 /// The settings that a script can change.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Settings {
+pub(super) struct CjsonSettings {
     /// Sparse arrays are encoded as objects instead of raising an error.
     converts_sparse: bool,
     /// An array is sparse if its length exceeds its value count times this. 0 disables the check.
@@ -32,19 +33,19 @@ pub(super) struct Settings {
     read_depth_max: i32,
     digits: i32,
     keeps_buffer: bool,
-    writes_invalid: Invalid,
+    writes_invalid: InvalidNumbers,
     reads_invalid: bool,
 }
 
 /// How to encode numbers that JSON cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Invalid {
+enum InvalidNumbers {
     Refused,
     Written,
     Null,
 }
 
-impl Default for Settings {
+impl Default for CjsonSettings {
     fn default() -> Self {
         Self {
             converts_sparse: false,
@@ -54,60 +55,65 @@ impl Default for Settings {
             read_depth_max: 1000,
             digits: 14,
             keeps_buffer: true,
-            writes_invalid: Invalid::Refused,
+            writes_invalid: InvalidNumbers::Refused,
             reads_invalid: true,
         }
     }
 }
 
 /// Updates settings from the arguments, and returns their new values.
-type Change = fn(&mut Settings, &Arguments<'_>) -> Result<MultiValue>;
+type SettingFn = fn(&mut CjsonSettings, &LuaArgs<'_>) -> Result<MultiValue>;
 
-const CHANGES: [(&str, usize, Change); 7] = [
+const SETTING_FUNCTIONS: [(&str, usize, SettingFn); 7] = [
     ("encode_sparse_array", 3, |settings, args| {
         let all = [
-            flag(&mut settings.converts_sparse, args)?,
-            integer(&mut settings.sparse_ratio, args, 2, (0, i32::MAX))?,
-            integer(&mut settings.sparse_safe, args, 3, (0, i32::MAX))?,
+            update_flag(&mut settings.converts_sparse, args)?,
+            update_integer(&mut settings.sparse_ratio, args, 2, (0, i32::MAX))?,
+            update_integer(&mut settings.sparse_safe, args, 3, (0, i32::MAX))?,
         ];
         Ok(all.into_iter().collect())
     }),
     ("encode_max_depth", 1, |settings, args| {
-        one(integer(&mut settings.write_depth_max, args, 1, (1, i32::MAX)))
+        single_result(update_integer(&mut settings.write_depth_max, args, 1, (1, i32::MAX)))
     }),
     ("decode_max_depth", 1, |settings, args| {
-        one(integer(&mut settings.read_depth_max, args, 1, (1, i32::MAX)))
+        single_result(update_integer(&mut settings.read_depth_max, args, 1, (1, i32::MAX)))
     }),
     ("encode_number_precision", 1, |settings, args| {
-        one(integer(&mut settings.digits, args, 1, (1, 14)))
+        single_result(update_integer(&mut settings.digits, args, 1, (1, 14)))
     }),
-    ("encode_keep_buffer", 1, |settings, args| one(flag(&mut settings.keeps_buffer, args))),
+    ("encode_keep_buffer", 1, |settings, args| {
+        single_result(update_flag(&mut settings.keeps_buffer, args))
+    }),
     ("encode_invalid_numbers", 1, |settings, args| {
         let is_null = matches!(args.value(1), Value::String(text) if &*text.as_bytes() == b"null");
-        let mut is_written = settings.writes_invalid == Invalid::Written;
+        let mut is_written = settings.writes_invalid == InvalidNumbers::Written;
         if is_null {
-            settings.writes_invalid = Invalid::Null;
+            settings.writes_invalid = InvalidNumbers::Null;
         } else if !args.is_none(1) {
-            flag(&mut is_written, args)?;
-            settings.writes_invalid = if is_written { Invalid::Written } else { Invalid::Refused };
+            update_flag(&mut is_written, args)?;
+            settings.writes_invalid =
+                if is_written { InvalidNumbers::Written } else { InvalidNumbers::Refused };
         }
-        one(match settings.writes_invalid {
-            Invalid::Null => args.text_of("null"),
-            other => Ok(Value::Boolean(other == Invalid::Written)),
+        single_result(match settings.writes_invalid {
+            InvalidNumbers::Null => args.create_string("null"),
+            other => Ok(Value::Boolean(other == InvalidNumbers::Written)),
         })
     }),
-    ("decode_invalid_numbers", 1, |settings, args| one(flag(&mut settings.reads_invalid, args))),
+    ("decode_invalid_numbers", 1, |settings, args| {
+        single_result(update_flag(&mut settings.reads_invalid, args))
+    }),
 ];
 
-fn one(value: Result<Value>) -> Result<MultiValue> {
+fn single_result(value: Result<Value>) -> Result<MultiValue> {
     Ok(MultiValue::from_iter([value?]))
 }
 
 /// Sets a boolean setting from the first argument, if present.
-fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
+fn update_flag(setting: &mut bool, args: &LuaArgs<'_>) -> Result<Value> {
     match args.value(1) {
         Value::Nil => {}
-        Value::Boolean(is) => *setting = *is,
+        Value::Boolean(is_on) => *setting = *is_on,
         _ => {
             let text = args.text(1)?;
             *setting = match &*text.as_bytes() {
@@ -116,7 +122,7 @@ fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
                 other => {
                     let other =
                         String::from_utf8_lossy(&other[..other.len().min(QUOTED_BYTES_MAX)]);
-                    return Err(args.bad(1, format_args!("invalid option '{other}'")));
+                    return Err(args.bad_argument(1, format_args!("invalid option '{other}'")));
                 }
             };
         }
@@ -125,9 +131,9 @@ fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
 }
 
 /// Sets an integer setting, which must be within these bounds.
-fn integer(
+fn update_integer(
     setting: &mut i32,
-    args: &Arguments<'_>,
+    args: &LuaArgs<'_>,
     at: usize,
     (min, max): (i32, i32),
 ) -> Result<Value> {
@@ -135,8 +141,8 @@ fn integer(
         let number = args.number(at)?.trunc();
         if !(f64::from(min)..=f64::from(max)).contains(&number) {
             // Redis always names the first argument.
-            let why = format!("expected integer between {min} and {max}");
-            return Err(args.bad(1, why));
+            let reason = format!("expected integer between {min} and {max}");
+            return Err(args.bad_argument(1, reason));
         }
         *setting = number as i32;
     }
@@ -144,36 +150,36 @@ fn integer(
 }
 
 /// Builds the library with these settings.
-pub(super) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> Result<Table> {
+pub(super) fn library(lua: &Lua, settings: &Rc<Cell<CjsonSettings>>) -> Result<Table> {
     let cjson = lua.create_table()?;
     let used = settings.clone();
     let encode = lua.create_function(move |lua, values: MultiValue| {
-        let args = Arguments::new(lua, "encode", values);
+        let args = LuaArgs::new(lua, "encode", values);
         if args.len() != 1 {
-            return Err(args.bad(1, "expected 1 argument"));
+            return Err(args.bad_argument(1, "expected 1 argument"));
         }
-        let mut out = Output::new(lua);
+        let mut out = OutputBuffer::new(lua);
         write::write(args.value(1), &used.get(), 0, &mut out)?;
         out.finish()
     })?;
     let used = settings.clone();
     let decode = lua.create_function(move |lua, values: MultiValue| {
-        let args = Arguments::new(lua, "decode", values);
+        let args = LuaArgs::new(lua, "decode", values);
         if args.len() != 1 {
-            return Err(args.bad(1, "expected 1 argument"));
+            return Err(args.bad_argument(1, "expected 1 argument"));
         }
         let text = args.text(1)?;
         let text = text.as_bytes();
-        handing_over(lua, text.len(), || read::value_of(lua, &text, &used.get()))
+        create_values(lua, text.len(), || read::decode(lua, &text, &used.get()))
     })?;
     cjson.set("encode", encode)?;
     cjson.set("decode", decode)?;
-    for (name, most, change) in CHANGES {
+    for (name, args_max, change) in SETTING_FUNCTIONS {
         let settings = settings.clone();
         let changes = move |lua: &Lua, values| {
-            let args = Arguments::new(lua, name, values);
-            if args.len() > most {
-                return Err(args.bad(most + 1, "found too many arguments"));
+            let args = LuaArgs::new(lua, name, values);
+            if args.len() > args_max {
+                return Err(args.bad_argument(args_max + 1, "found too many arguments"));
             }
             let mut changed = settings.get();
             let all = change(&mut changed, &args);

@@ -4,95 +4,95 @@
 
 use mlua::{Error, Lua, Result, Value};
 
-use super::{DEPTH_MAX, Settings};
+use super::{CjsonSettings, DEPTH_MAX};
 
 /// Decodes a JSON text to a Lua value.
-pub(super) fn value_of(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value> {
+pub(super) fn decode(lua: &Lua, text: &[u8], settings: &CjsonSettings) -> Result<Value> {
     if text.len() > 1 && text[..2].contains(&0) {
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = Reader { text, at: 0, depth: 0, settings };
+    let mut reader = CjsonReader { text, at: 0, depth: 0, settings };
     let first = reader.next();
     let value = reader.value(lua, first)?;
     match reader.next() {
-        (Token::End, _) => Ok(value),
-        other => Err(wrong("the end", &other)),
+        (CjsonToken::End, _) => Ok(value),
+        other => Err(unexpected_token("the end", &other)),
     }
 }
 
 /// A JSON token.
-enum Token {
+enum CjsonToken {
     /// One of `{}[]:,`.
-    Sign(u8),
+    Punct(u8),
     Text(Vec<u8>),
     Number(f64),
     Boolean(bool),
     Null,
     End,
     /// An invalid token, with the reason.
-    Wrong(&'static str),
+    Invalid(&'static str),
 }
 
 /// A token and its start offset.
-type Placed = (Token, usize);
+type LocatedToken = (CjsonToken, usize);
 
-fn wrong(expected: &str, (token, at): &Placed) -> Error {
+fn unexpected_token(expected: &str, (token, at): &LocatedToken) -> Error {
     let found = match token {
-        Token::Sign(b'{') => "T_OBJ_BEGIN",
-        Token::Sign(b'}') => "T_OBJ_END",
-        Token::Sign(b'[') => "T_ARR_BEGIN",
-        Token::Sign(b']') => "T_ARR_END",
-        Token::Sign(b':') => "T_COLON",
-        Token::Sign(_) => "T_COMMA",
-        Token::Text(_) => "T_STRING",
-        Token::Number(_) => "T_NUMBER",
-        Token::Boolean(_) => "T_BOOLEAN",
-        Token::Null => "T_NULL",
-        Token::End => "T_END",
-        Token::Wrong(why) => why,
+        CjsonToken::Punct(b'{') => "T_OBJ_BEGIN",
+        CjsonToken::Punct(b'}') => "T_OBJ_END",
+        CjsonToken::Punct(b'[') => "T_ARR_BEGIN",
+        CjsonToken::Punct(b']') => "T_ARR_END",
+        CjsonToken::Punct(b':') => "T_COLON",
+        CjsonToken::Punct(_) => "T_COMMA",
+        CjsonToken::Text(_) => "T_STRING",
+        CjsonToken::Number(_) => "T_NUMBER",
+        CjsonToken::Boolean(_) => "T_BOOLEAN",
+        CjsonToken::Null => "T_NULL",
+        CjsonToken::End => "T_END",
+        CjsonToken::Invalid(reason) => reason,
     };
     Error::runtime(format!("Expected {expected} but found {found} at character {}", at + 1))
 }
 
-struct Reader<'t> {
+struct CjsonReader<'t> {
     text: &'t [u8],
     at: usize,
     depth: i32,
-    settings: &'t Settings,
+    settings: &'t CjsonSettings,
 }
 
-impl Reader<'_> {
-    fn next(&mut self) -> Placed {
+impl CjsonReader<'_> {
+    fn next(&mut self) -> LocatedToken {
         while matches!(self.text.get(self.at), Some(b' ' | b'\t' | b'\n' | b'\r')) {
             self.at += 1;
         }
         let (begin, rest) = (self.at, &self.text[self.at..]);
         let word = |word: &[u8]| rest.starts_with(word);
         let (token, len) = match rest.first() {
-            None | Some(0) => (Token::End, 0),
-            Some(sign @ (b'{' | b'}' | b'[' | b']' | b':' | b',')) => (Token::Sign(*sign), 1),
+            None | Some(0) => (CjsonToken::End, 0),
+            Some(sign @ (b'{' | b'}' | b'[' | b']' | b':' | b',')) => (CjsonToken::Punct(*sign), 1),
             Some(b'"') => {
                 self.at += 1;
                 // An error is reported at the reader's position, not at the token's start.
                 return match self.string() {
-                    Ok(text) => (Token::Text(text), begin),
-                    Err(why) => (Token::Wrong(why), self.at),
+                    Ok(text) => (CjsonToken::Text(text), begin),
+                    Err(reason) => (CjsonToken::Invalid(reason), self.at),
                 };
             }
-            _ if word(b"true") => (Token::Boolean(true), 4),
-            _ if word(b"false") => (Token::Boolean(false), 5),
-            _ if word(b"null") => (Token::Null, 4),
+            _ if word(b"true") => (CjsonToken::Boolean(true), 4),
+            _ if word(b"false") => (CjsonToken::Boolean(false), 5),
+            _ if word(b"null") => (CjsonToken::Null, 4),
             Some(first) => {
                 let (is_plain, is_invalid) =
                     (matches!(first, b'-' | b'0'..=b'9'), is_invalid_number(rest));
                 match number(rest) {
                     _ if !(is_plain || is_invalid && self.settings.reads_invalid) => {
-                        (Token::Wrong("invalid token"), 0)
+                        (CjsonToken::Invalid("invalid token"), 0)
                     }
                     Some((number, len)) if !is_invalid || self.settings.reads_invalid => {
-                        (Token::Number(number), len)
+                        (CjsonToken::Number(number), len)
                     }
-                    _ => (Token::Wrong("invalid number"), 0),
+                    _ => (CjsonToken::Invalid("invalid number"), 0),
                 }
             }
         };
@@ -100,13 +100,13 @@ impl Reader<'_> {
         (token, begin)
     }
 
-    fn value(&mut self, lua: &Lua, first: Placed) -> Result<Value> {
+    fn value(&mut self, lua: &Lua, first: LocatedToken) -> Result<Value> {
         match first.0 {
-            Token::Text(text) => lua.create_string(text).map(Value::String),
-            Token::Number(number) => Ok(Value::Number(number)),
-            Token::Boolean(is) => Ok(Value::Boolean(is)),
-            Token::Null => Ok(Value::NULL),
-            Token::Sign(sign @ (b'{' | b'[')) => {
+            CjsonToken::Text(text) => lua.create_string(text).map(Value::String),
+            CjsonToken::Number(number) => Ok(Value::Number(number)),
+            CjsonToken::Boolean(is_true) => Ok(Value::Boolean(is_true)),
+            CjsonToken::Null => Ok(Value::NULL),
+            CjsonToken::Punct(sign @ (b'{' | b'[')) => {
                 self.depth += 1;
                 if self.depth > self.settings.read_depth_max.min(DEPTH_MAX) {
                     return Err(Error::runtime(format!(
@@ -118,23 +118,23 @@ impl Reader<'_> {
                 self.depth -= 1;
                 Ok(table)
             }
-            _ => Err(wrong("value", &first)),
+            _ => Err(unexpected_token("value", &first)),
         }
     }
 
     fn list(&mut self, lua: &Lua) -> Result<Value> {
         let table = lua.create_table()?;
         let mut next = self.next();
-        if matches!(next.0, Token::Sign(b']')) {
+        if matches!(next.0, CjsonToken::Punct(b']')) {
             return Ok(Value::Table(table));
         }
         for at in 1.. {
             table.raw_set(at, self.value(lua, next)?)?;
             next = self.next();
             match next.0 {
-                Token::Sign(b']') => break,
-                Token::Sign(b',') => next = self.next(),
-                _ => return Err(wrong("comma or array end", &next)),
+                CjsonToken::Punct(b']') => break,
+                CjsonToken::Punct(b',') => next = self.next(),
+                _ => return Err(unexpected_token("comma or array end", &next)),
             }
         }
         Ok(Value::Table(table))
@@ -143,22 +143,24 @@ impl Reader<'_> {
     fn object(&mut self, lua: &Lua) -> Result<Value> {
         let table = lua.create_table()?;
         let mut next = self.next();
-        if matches!(next.0, Token::Sign(b'}')) {
+        if matches!(next.0, CjsonToken::Punct(b'}')) {
             return Ok(Value::Table(table));
         }
         loop {
-            let Token::Text(key) = next.0 else { return Err(wrong("object key string", &next)) };
+            let CjsonToken::Text(key) = next.0 else {
+                return Err(unexpected_token("object key string", &next));
+            };
             let colon = self.next();
-            if !matches!(colon.0, Token::Sign(b':')) {
-                return Err(wrong("colon", &colon));
+            if !matches!(colon.0, CjsonToken::Punct(b':')) {
+                return Err(unexpected_token("colon", &colon));
             }
             let first = self.next();
             table.raw_set(lua.create_string(key)?, self.value(lua, first)?)?;
             next = self.next();
             match next.0 {
-                Token::Sign(b'}') => return Ok(Value::Table(table)),
-                Token::Sign(b',') => next = self.next(),
-                _ => return Err(wrong("comma or object end", &next)),
+                CjsonToken::Punct(b'}') => return Ok(Value::Table(table)),
+                CjsonToken::Punct(b',') => next = self.next(),
+                _ => return Err(unexpected_token("comma or object end", &next)),
             }
         }
     }
@@ -193,8 +195,9 @@ impl Reader<'_> {
             Some(b'f') => 12,
             Some(b'r') => 13,
             Some(b'u') => {
-                let (letter, len) = self.letter().ok_or("invalid unicode escape code")?;
-                out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                let (character, len) =
+                    self.unicode_escape().ok_or("invalid unicode escape code")?;
+                out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 self.at += len;
                 return Ok(());
             }
@@ -206,7 +209,7 @@ impl Reader<'_> {
 
     /// Decodes a `\uXXXX` escape or a surrogate pair. Returns the character and the escape's
     /// length.
-    fn letter(&self) -> Option<(char, usize)> {
+    fn unicode_escape(&self) -> Option<(char, usize)> {
         let unit = |at: usize| {
             let digits = self.text.get(at..at + 6)?.strip_prefix(b"\\u")?;
             let is_hex = digits.iter().all(u8::is_ascii_hexdigit);
@@ -247,7 +250,7 @@ fn number(text: &[u8]) -> Option<(f64, usize)> {
     }
     let is_hex = matches!(text.get(begin..), Some([b'0', b'x' | b'X', digit, ..])
         if digit.is_ascii_hexdigit());
-    let (first, is_digit, letter): (usize, fn(&u8) -> bool, u8) = if is_hex {
+    let (first, is_digit, exponent_char): (usize, fn(&u8) -> bool, u8) = if is_hex {
         (begin + 2, u8::is_ascii_hexdigit, b'p')
     } else {
         (begin, u8::is_ascii_digit, b'e')
@@ -263,7 +266,7 @@ fn number(text: &[u8]) -> Option<(f64, usize)> {
         return None;
     }
     let (digits_end, mut exponent) = (end, 0_i32);
-    if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&letter)) {
+    if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&exponent_char)) {
         let signed = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
         let digits = len_of(signed, u8::is_ascii_digit);
         if digits > 0 {

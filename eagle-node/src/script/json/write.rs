@@ -2,13 +2,13 @@
 
 use mlua::{Error, Result, Table, Value};
 
-use super::{DEPTH_MAX, Invalid, Settings};
-use crate::script::{arguments::type_name, output::Output};
+use super::{CjsonSettings, DEPTH_MAX, InvalidNumbers};
+use crate::script::{arguments::type_name, output::OutputBuffer};
 
 /// Formats a number like C's `%.*g`.
 fn number_text(number: f64, digits: i32) -> String {
-    let places = |count: i32| usize::try_from(count).unwrap_or(0);
-    let scientific = format!("{number:.*e}", places(digits - 1));
+    let precision = |count: i32| usize::try_from(count).unwrap_or(0);
+    let scientific = format!("{number:.*e}", precision(digits - 1));
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let trim = |text: &str| match text.contains('.') {
@@ -16,27 +16,27 @@ fn number_text(number: f64, digits: i32) -> String {
         false => text.to_owned(),
     };
     if (-4..digits).contains(&exponent) {
-        return trim(&format!("{number:.*}", places(digits - 1 - exponent)));
+        return trim(&format!("{number:.*}", precision(digits - 1 - exponent)));
     }
     let sign = if exponent < 0 { '-' } else { '+' };
     format!("{}e{sign}{:02}", trim(mantissa), exponent.abs())
 }
 
-fn refuse(value: &Value, why: &str) -> Error {
-    Error::runtime(format!("Cannot serialise {}: {why}", type_name(value)))
+fn serialise_error(value: &Value, reason: &str) -> Error {
+    Error::runtime(format!("Cannot serialise {}: {reason}", type_name(value)))
 }
 
 /// Encodes a value that is nested in `depth` tables.
 pub(super) fn write(
     value: &Value,
-    settings: &Settings,
+    settings: &CjsonSettings,
     depth: i32,
-    out: &mut Output<'_>,
+    out: &mut OutputBuffer<'_>,
 ) -> Result<()> {
     match value {
         Value::Nil => out.put(b"null"),
         value if *value == Value::NULL => out.put(b"null"),
-        Value::Boolean(is) => out.put(if *is { b"true" } else { b"false" }),
+        Value::Boolean(is_true) => out.put(if *is_true { b"true" } else { b"false" }),
         // Such an integer is printed in full, without an exponent.
         Value::Integer(integer) if integer.unsigned_abs() < 10_u64.pow(settings.digits as u32) => {
             out.put(itoa::Buffer::new().format(*integer).as_bytes())
@@ -48,11 +48,11 @@ pub(super) fn write(
             out.put(number_text(*number, settings.digits).as_bytes())
         }
         Value::Number(number) => match settings.writes_invalid {
-            Invalid::Refused => Err(refuse(value, "must not be NaN or Inf")),
-            Invalid::Null => out.put(b"null"),
-            Invalid::Written if number.is_nan() => out.put(b"nan"),
-            Invalid::Written if *number < 0.0 => out.put(b"-inf"),
-            Invalid::Written => out.put(b"inf"),
+            InvalidNumbers::Refused => Err(serialise_error(value, "must not be NaN or Inf")),
+            InvalidNumbers::Null => out.put(b"null"),
+            InvalidNumbers::Written if number.is_nan() => out.put(b"nan"),
+            InvalidNumbers::Written if *number < 0.0 => out.put(b"-inf"),
+            InvalidNumbers::Written => out.put(b"inf"),
         },
         Value::String(text) => write_text(&text.as_bytes(), out),
         Value::Table(table) => {
@@ -63,11 +63,11 @@ pub(super) fn write(
             }
             write_table(table, settings, depth, out)
         }
-        other => Err(refuse(other, "type not supported")),
+        other => Err(serialise_error(other, "type not supported")),
     }
 }
 
-fn write_text(mut text: &[u8], out: &mut Output<'_>) -> Result<()> {
+fn write_text(mut text: &[u8], out: &mut OutputBuffer<'_>) -> Result<()> {
     let needs_escape = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..32 | 127);
     out.put(b"\"")?;
     while let Some(at) = text.iter().position(needs_escape) {
@@ -89,7 +89,7 @@ fn write_text(mut text: &[u8], out: &mut Output<'_>) -> Result<()> {
 
 /// The length of a table as an array. `None` if it is an object: it has other keys, is empty, or is
 /// sparse.
-fn list_len(table: &Table, settings: &Settings) -> Result<Option<usize>> {
+fn array_len(table: &Table, settings: &CjsonSettings) -> Result<Option<usize>> {
     let index = |key: Value| match key {
         Value::Integer(at) => usize::try_from(at).ok(),
         Value::Number(at) if at.fract() == 0.0 && at > 0.0 => Some(at as usize),
@@ -111,8 +111,13 @@ fn list_len(table: &Table, settings: &Settings) -> Result<Option<usize>> {
     Ok((len > 0 && !is_sparse).then_some(len))
 }
 
-fn write_table(table: &Table, settings: &Settings, depth: i32, out: &mut Output<'_>) -> Result<()> {
-    if let Some(len) = list_len(table, settings)? {
+fn write_table(
+    table: &Table,
+    settings: &CjsonSettings,
+    depth: i32,
+    out: &mut OutputBuffer<'_>,
+) -> Result<()> {
+    if let Some(len) = array_len(table, settings)? {
         out.put(b"[")?;
         for at in 1..=len {
             if at > 1 {
@@ -135,7 +140,7 @@ fn write_table(table: &Table, settings: &Settings, depth: i32, out: &mut Output<
                 write(&key, settings, depth, out)?;
                 out.put(b"\"")?;
             }
-            _ => return Err(refuse(&key, "table key must be a number or string")),
+            _ => return Err(serialise_error(&key, "table key must be a number or string")),
         }
         out.put(b":")?;
         write(&value, settings, depth, out)?;

@@ -20,20 +20,20 @@ use std::{
 use eagle_shard::slot::SlotBits;
 
 use self::keys::KeyMigrations;
-use super::View;
+use super::ClusterView;
 use crate::{
-    shared::published::Published,
-    topology::{MoveId, NodeId, SlotSet},
+    shared::published::RcuCell,
+    topology::{MigrationId, NodeId, SlotSet},
 };
 
 /// The number of finished migrations that are still listed.
-const SHOWN_MAX: usize = 1000;
+const FINISHED_LOG_MAX: usize = 1000;
 
 /// A migration of slots from another node to this one.
 #[derive(Debug)]
-pub struct Take {
+pub struct IncomingMigration {
     /// The migration's ID.
-    pub id: MoveId,
+    pub id: MigrationId,
     /// The attempt number.
     pub attempt: u64,
     /// The slots.
@@ -41,58 +41,59 @@ pub struct Take {
     state: AtomicU8,
 }
 
-const FED: u8 = 0;
+const RECEIVING: u8 = 0;
 const READY: u8 = 1;
 const FLUSHED: u8 = 2;
 
-impl Take {
+impl IncomingMigration {
     /// A migration that accepts keys.
     #[must_use]
-    pub fn new(id: MoveId, attempt: u64, slots: SlotBits) -> Self {
-        Self { id, attempt, slots, state: AtomicU8::new(FED) }
+    pub fn new(id: MigrationId, attempt: u64, slots: SlotBits) -> Self {
+        Self { id, attempt, slots, state: AtomicU8::new(RECEIVING) }
     }
 
     /// Whether it still accepts keys.
     #[must_use]
-    pub fn is_fed(&self) -> bool {
-        self.state.load(Ordering::Acquire) == FED
+    pub fn is_receiving(&self) -> bool {
+        self.state.load(Ordering::Acquire) == RECEIVING
     }
 
-    fn turn(&self, state: u8) -> bool {
-        let turned = self.state.compare_exchange(FED, state, Ordering::AcqRel, Ordering::Acquire);
-        turned.is_ok() || turned == Err(state)
+    fn transition(&self, state: u8) -> bool {
+        let result =
+            self.state.compare_exchange(RECEIVING, state, Ordering::AcqRel, Ordering::Acquire);
+        result.is_ok() || result == Err(state)
     }
 
     /// Marks the node as having all keys. Returns false if a client has flushed some.
-    pub fn is_ready(&self) -> bool {
-        self.turn(READY)
+    pub fn try_mark_ready(&self) -> bool {
+        self.transition(READY)
     }
 
     /// Marks the keys as flushed by a client. Returns false if that is not allowed, because the
     /// node may already own them.
-    pub fn flush(&self) -> bool {
-        self.turn(FLUSHED)
+    pub fn try_flush(&self) -> bool {
+        self.transition(FLUSHED)
     }
 
     /// Stops accepting keys.
-    pub fn end(&self) {
+    pub fn close(&self) {
         self.state.store(FLUSHED, Ordering::Release);
     }
 }
 
 /// The state of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MoveState {
+pub enum MigrationState {
     /// It has not started.
     Waiting,
     /// The source is connecting to the target.
     Connecting,
     /// The source is sending a snapshot.
-    Copying,
+    Snapshotting,
     /// The source is streaming the clients' changes.
     Streaming,
     /// The slots are frozen, and their clients wait.
-    Holding,
+    Frozen,
     /// The target owns the slots.
     Done,
     /// The source has given up.
@@ -101,7 +102,7 @@ pub enum MoveState {
     Cancelled,
 }
 
-impl MoveState {
+impl MigrationState {
     /// Whether the migration is still in progress.
     #[must_use]
     pub fn is_active(self) -> bool {
@@ -111,9 +112,9 @@ impl MoveState {
 
 /// This node's status of a migration.
 #[derive(Clone, Debug)]
-pub struct MoveStatus {
+pub struct MigrationStatus {
     /// Its ID.
-    pub id: MoveId,
+    pub id: MigrationId,
     /// The slots.
     pub slots: SlotSet,
     /// The source's primary.
@@ -121,7 +122,7 @@ pub struct MoveStatus {
     /// The target's primary.
     pub target: NodeId,
     /// Its state.
-    pub state: MoveState,
+    pub state: MigrationState,
     /// Why it is stalled or has failed.
     pub message: String,
     /// The number of failed attempts.
@@ -133,58 +134,62 @@ pub struct MoveStatus {
     /// When it ended; 0 if it has not.
     pub ended_ms: u64,
     /// How long the slots were frozen.
-    pub held_ms: u64,
+    pub frozen_ms: u64,
     /// Bytes of changes that the target does not have yet.
     pub unsent_bytes: u64,
 }
 
 /// The migration state of a node. See the [module](self).
 #[derive(Debug)]
-pub struct Moves {
-    held: Published<Option<Arc<SlotBits>>>,
-    takes: Published<Arc<[Arc<Take>]>>,
-    log: Published<Arc<Vec<MoveStatus>>>,
+pub struct SlotMigrations {
+    frozen: RcuCell<Option<Arc<SlotBits>>>,
+    incoming: RcuCell<Arc<[Arc<IncomingMigration>]>>,
+    log: RcuCell<Arc<Vec<MigrationStatus>>>,
     /// Slots that migrate key by key.
     pub keys: KeyMigrations,
 }
 
-impl Default for Moves {
+impl Default for SlotMigrations {
     fn default() -> Self {
-        let (held, log) = (Published::new(None), Published::new(Arc::default()));
-        Self { held, takes: Published::new(Arc::from([])), log, keys: KeyMigrations::default() }
+        let (frozen, log) = (RcuCell::new(None), RcuCell::new(Arc::default()));
+        Self { frozen, incoming: RcuCell::new(Arc::from([])), log, keys: KeyMigrations::default() }
     }
 }
 
-impl Moves {
+impl SlotMigrations {
     /// The frozen slots, whose clients wait.
     #[must_use]
-    pub fn held(&self) -> Option<Arc<SlotBits>> {
-        self.held.load().clone()
+    pub fn frozen(&self) -> Option<Arc<SlotBits>> {
+        self.frozen.load().clone()
     }
 
     /// The incoming migrations.
     #[must_use]
-    pub fn takes(&self) -> Arc<[Arc<Take>]> {
-        self.takes.load().clone()
+    pub fn incoming(&self) -> Arc<[Arc<IncomingMigration>]> {
+        self.incoming.load().clone()
     }
 
-    pub(crate) fn set_held(&self, held: Option<&Arc<SlotBits>>) {
-        let _: Result<(), Infallible> = self.held.update(|_| Ok(held.cloned()));
+    pub(crate) fn set_frozen(&self, frozen: Option<&Arc<SlotBits>>) {
+        let _: Result<(), Infallible> = self.frozen.update(|_| Ok(frozen.cloned()));
     }
 
-    pub(crate) fn set_takes(&self, change: impl Fn(&[Arc<Take>]) -> Vec<Arc<Take>>) {
-        let _: Result<(), Infallible> = self.takes.update(|takes| Ok(change(takes).into()));
+    pub(crate) fn update_incoming(
+        &self,
+        change: impl Fn(&[Arc<IncomingMigration>]) -> Vec<Arc<IncomingMigration>>,
+    ) {
+        let _: Result<(), Infallible> =
+            self.incoming.update(|incoming| Ok(change(incoming).into()));
     }
 
     /// The migrations of this node's group, newest first.
     #[must_use]
-    pub fn log(&self) -> Arc<Vec<MoveStatus>> {
+    pub fn log(&self) -> Arc<Vec<MigrationStatus>> {
         self.log.load().clone()
     }
 
     /// Updates the status of a migration.
-    pub fn note(&self, id: MoveId, change: impl Fn(&mut MoveStatus)) {
-        let changed = |log: &Arc<Vec<MoveStatus>>| {
+    pub fn update_status(&self, id: MigrationId, change: impl Fn(&mut MigrationStatus)) {
+        let changed = |log: &Arc<Vec<MigrationStatus>>| {
             let mut log = Vec::clone(log);
             log.iter_mut().filter(|status| status.id == id).for_each(&change);
             Ok(Arc::new(log))
@@ -193,67 +198,73 @@ impl Moves {
     }
 
     /// Brings the log up to date with the topology.
-    pub fn follow(&self, view: &View, unix_ms: u64) {
-        let is_new = |log: &[MoveStatus]| {
-            let has_begun = |id| log.iter().any(|known| known.id == id);
-            view.topology.moves().any(|of| !has_begun(of.id))
-                || log.iter().any(|known| {
-                    known.state.is_active() && !view.topology.moves().any(|of| of.id == known.id)
+    pub fn sync_with_topology(&self, view: &ClusterView, unix_ms: u64) {
+        let is_outdated = |log: &[MigrationStatus]| {
+            let is_logged = |id| log.iter().any(|status_entry| status_entry.id == id);
+            view.topology.migrations().any(|migration| !is_logged(migration.id))
+                || log.iter().any(|status_entry| {
+                    status_entry.state.is_active()
+                        && !view
+                            .topology
+                            .migrations()
+                            .any(|migration| migration.id == status_entry.id)
                 })
         };
-        if is_new(&self.log()) {
-            let changed = |log: &Arc<Vec<MoveStatus>>| Ok(Arc::new(followed(log, view, unix_ms)));
+        if is_outdated(&self.log()) {
+            let changed =
+                |log: &Arc<Vec<MigrationStatus>>| Ok(Arc::new(updated_log(log, view, unix_ms)));
             let _: Result<(), Infallible> = self.log.update(changed);
         }
     }
 }
 
 /// Returns the log with new migrations added, and finished ones marked as ended.
-fn followed(log: &[MoveStatus], view: &View, unix_ms: u64) -> Vec<MoveStatus> {
+fn updated_log(log: &[MigrationStatus], view: &ClusterView, unix_ms: u64) -> Vec<MigrationStatus> {
     let topology = &view.topology;
     let mut log = log.to_vec();
-    for known in log.iter_mut().filter(|known| known.state.is_active()) {
-        if topology.moves().any(|of| of.id == known.id) {
+    for status_entry in log.iter_mut().filter(|status_entry| status_entry.state.is_active()) {
+        if topology.migrations().any(|migration| migration.id == status_entry.id) {
             continue;
         }
-        let owner = known.slots.iter().next().and_then(|slot| topology.owner(slot));
+        let owner = status_entry.slots.iter().next().and_then(|slot| topology.owner(slot));
         let group = |node| topology.group_of(node).map(|group| group.id);
-        known.state = match owner.and_then(group) {
-            owner if owner.is_some() && owner == group(known.target) => MoveState::Done,
-            _ if known.message.is_empty() => MoveState::Cancelled,
-            _ => MoveState::Failed,
+        status_entry.state = match owner.and_then(group) {
+            owner if owner.is_some() && owner == group(status_entry.target) => MigrationState::Done,
+            _ if status_entry.message.is_empty() => MigrationState::Cancelled,
+            _ => MigrationState::Failed,
         };
-        if known.state == MoveState::Done {
-            known.message.clear();
+        if status_entry.state == MigrationState::Done {
+            status_entry.message.clear();
         }
-        (known.updated_ms, known.ended_ms, known.unsent_bytes) = (unix_ms, unix_ms, 0);
+        (status_entry.updated_ms, status_entry.ended_ms, status_entry.unsent_bytes) =
+            (unix_ms, unix_ms, 0);
     }
-    for new in topology.moves() {
-        let ends = topology.primary_of(new.from).zip(topology.primary_of(new.into));
-        let Some((source, target)) = ends else { continue };
-        if log.iter().any(|known| known.id == new.id) {
+    for new in topology.migrations() {
+        let endpoints = topology.primary_of(new.from).zip(topology.primary_of(new.into));
+        let Some((source, target)) = endpoints else { continue };
+        if log.iter().any(|status_entry| status_entry.id == new.id) {
             continue;
         }
-        let status = MoveStatus {
+        let status = MigrationStatus {
             id: new.id,
             slots: new.slots.clone(),
             source,
             target,
-            state: MoveState::Waiting,
+            state: MigrationState::Waiting,
             message: String::new(),
             retries: 0,
             created_ms: unix_ms,
             updated_ms: unix_ms,
             ended_ms: 0,
-            held_ms: 0,
+            frozen_ms: 0,
             unsent_bytes: 0,
         };
         log.insert(0, status);
     }
     let mut ended = 0;
-    log.retain(|known| {
-        ended += usize::from(!known.state.is_active());
-        known.state.is_active() || ended <= SHOWN_MAX
+    log.retain(|status_entry| {
+        ended += usize::from(!status_entry.state.is_active());
+        status_entry.state.is_active() || ended <= FINISHED_LOG_MAX
     });
     log
 }
@@ -267,9 +278,26 @@ mod tests {
     #[test]
     fn keys_that_may_be_the_nodes_own_are_not_flushed() {
         // A migration that is still receiving can be flushed, and then never becomes ready.
-        let take = || Take::new(MoveId::new([1; 20]), 1, SlotId::new(5).into_iter().collect());
-        let (one, other) = (take(), take());
-        assert!(one.is_fed() && one.is_ready() && one.is_ready() && !one.flush() && !one.is_fed());
-        assert!(other.flush() && other.flush() && !other.is_ready() && !other.is_fed());
+        let migration = || {
+            IncomingMigration::new(
+                MigrationId::new([1; 20]),
+                1,
+                SlotId::new(5).into_iter().collect(),
+            )
+        };
+        let (one, other) = (migration(), migration());
+        assert!(
+            one.is_receiving()
+                && one.try_mark_ready()
+                && one.try_mark_ready()
+                && !one.try_flush()
+                && !one.is_receiving()
+        );
+        assert!(
+            other.try_flush()
+                && other.try_flush()
+                && !other.try_mark_ready()
+                && !other.is_receiving()
+        );
     }
 }

@@ -17,33 +17,33 @@ use std::{
 use eagle_shard::slot::SlotBits;
 
 use self::{
-    migration::{Moves, Take},
-    traffic::Traffic,
+    migration::{IncomingMigration, SlotMigrations},
+    traffic::BusTraffic,
 };
-use super::published::Published;
-use crate::topology::{NodeId, Proposal, Topology};
+use super::published::RcuCell;
+use crate::topology::{NodeId, Topology, TopologyProposal};
 
 /// The published cluster state. [`Default`]: the node is not in a cluster.
 #[derive(Debug)]
-pub struct Cluster {
-    view: Published<Option<Arc<View>>>,
+pub struct ClusterState {
+    view: RcuCell<Option<Arc<ClusterView>>>,
     version: AtomicU64,
     /// Counters of the messages between nodes.
-    pub traffic: Arc<Traffic>,
+    pub traffic: Arc<BusTraffic>,
     /// This node's pending proposal to the control plane, as its group's primary.
-    wish: Published<Option<Proposal>>,
-    wish_bell: OnceLock<WishBell>,
+    proposal: RcuCell<Option<TopologyProposal>>,
+    proposal_waker: OnceLock<ProposalWaker>,
     /// The epoch of the last election after which this node has confirmed that all its replicas are
     /// in sync.
-    confirmed: AtomicU64,
+    confirmed_epoch: AtomicU64,
     /// The state of atomic slot migrations.
-    pub moves: Moves,
+    pub migrations: SlotMigrations,
 }
 
 /// Wakes the control plane.
-struct WishBell(Box<dyn Fn() + Send + Sync>);
+struct ProposalWaker(Box<dyn Fn() + Send + Sync>);
 
-impl std::fmt::Debug for WishBell {
+impl std::fmt::Debug for ProposalWaker {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.write_str("ProposalWaker")
     }
@@ -51,20 +51,20 @@ impl std::fmt::Debug for WishBell {
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct ClusterView {
     /// This node.
     pub me: NodeId,
     /// All members and their slots, as of the log applied here.
     pub topology: Arc<Topology>,
     /// The Raft group.
-    pub raft: Raft,
+    pub raft: RaftStatus,
     /// Links to the other nodes.
     pub links: BTreeMap<NodeId, NodeLink>,
 }
 
 /// The Raft group as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Raft {
+pub struct RaftStatus {
     /// The current term.
     pub term: u64,
     /// The leader, if this node has heard from it recently and has applied all earlier decisions. A
@@ -103,7 +103,7 @@ pub struct NodeLink {
     /// Whether it is open.
     pub is_up: bool,
     /// When the other node was last heard from, in Unix milliseconds; 0 if never.
-    pub heard_unix_ms: u64,
+    pub last_seen_unix_ms: u64,
     /// When the link was created, in Unix milliseconds.
     pub since_unix_ms: u64,
     /// Bytes that wait to be sent.
@@ -116,31 +116,32 @@ pub struct NodeLink {
 
 impl NodeLink {
     /// A live node is heard from several times within this many milliseconds.
-    const SILENT_MS: u64 = 3_000;
+    const SILENCE_MS_MAX: u64 = 3_000;
 
     /// Whether the node was heard from recently. An open link is not enough, because another node
     /// may have taken over the address. A node that has just joined gets a grace period.
     #[must_use]
-    pub fn is_heard(&self, unix_ms: u64) -> bool {
-        let last_ms = if self.heard_unix_ms > 0 { self.heard_unix_ms } else { self.since_unix_ms };
-        unix_ms.saturating_sub(last_ms) < Self::SILENT_MS
+    pub fn is_alive(&self, unix_ms: u64) -> bool {
+        let last_ms =
+            if self.last_seen_unix_ms > 0 { self.last_seen_unix_ms } else { self.since_unix_ms };
+        unix_ms.saturating_sub(last_ms) < Self::SILENCE_MS_MAX
     }
 }
 
-impl Default for Cluster {
+impl Default for ClusterState {
     fn default() -> Self {
-        let (view, wish) = (Published::new(None), Published::new(None));
-        let (version, confirmed) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (traffic, moves) = (Arc::default(), Moves::default());
-        let wish_bell = OnceLock::new();
-        Self { view, version, traffic, wish, wish_bell, confirmed, moves }
+        let (view, proposal) = (RcuCell::new(None), RcuCell::new(None));
+        let (version, confirmed_epoch) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (traffic, migrations) = (Arc::default(), SlotMigrations::default());
+        let proposal_waker = OnceLock::new();
+        Self { view, version, traffic, proposal, proposal_waker, confirmed_epoch, migrations }
     }
 }
 
-impl Cluster {
+impl ClusterState {
     /// The current view. `None` if the node is not in a cluster.
     #[must_use]
-    pub fn view(&self) -> Option<Arc<View>> {
+    pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.view.load().clone()
     }
 
@@ -152,53 +153,56 @@ impl Cluster {
 
     /// The election epoch in which this node is confirmed to serve.
     #[must_use]
-    pub fn confirmed(&self) -> u64 {
-        self.confirmed.load(Ordering::Acquire)
+    pub fn confirmed_epoch(&self) -> u64 {
+        self.confirmed_epoch.load(Ordering::Acquire)
     }
 
     /// Confirms that all in-sync replicas have reached the offset that this node had when it was
     /// elected at this epoch.
-    pub fn confirm(&self, since: u64) {
-        if self.confirmed.swap(since, Ordering::AcqRel) != since {
+    pub fn confirm(&self, epoch: u64) {
+        if self.confirmed_epoch.swap(epoch, Ordering::AcqRel) != epoch {
             // Make the cores refresh.
             self.version.fetch_add(1, Ordering::AcqRel);
         }
     }
 
     /// Freezes these slots, so that their clients wait. `None` releases them.
-    pub fn hold(&self, slots: Option<&Arc<SlotBits>>) {
-        self.moves.set_held(slots);
+    pub fn freeze_slots(&self, slots: Option<&Arc<SlotBits>>) {
+        self.migrations.set_frozen(slots);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Updates the list of incoming migrations.
-    pub fn change_takes(&self, change: impl Fn(&[Arc<Take>]) -> Vec<Arc<Take>>) {
-        self.moves.set_takes(change);
+    pub fn update_incoming_migrations(
+        &self,
+        change: impl Fn(&[Arc<IncomingMigration>]) -> Vec<Arc<IncomingMigration>>,
+    ) {
+        self.migrations.update_incoming(change);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// This node's pending proposal to the control plane, until it is decided.
     #[must_use]
-    pub fn wish(&self) -> Option<Proposal> {
-        self.wish.load().clone()
+    pub fn proposal(&self) -> Option<TopologyProposal> {
+        self.proposal.load().clone()
     }
 
     /// Sets or clears the pending proposal.
-    pub fn ask(&self, wish: Option<&Proposal>) {
-        let _: Result<(), Infallible> = self.wish.update(|_| Ok(wish.cloned()));
-        if let Some(bell) = self.wish_bell.get().filter(|_| wish.is_some()) {
-            (bell.0)();
+    pub fn propose(&self, proposal: Option<&TopologyProposal>) {
+        let _: Result<(), Infallible> = self.proposal.update(|_| Ok(proposal.cloned()));
+        if let Some(waker) = self.proposal_waker.get().filter(|_| proposal.is_some()) {
+            (waker.0)();
         }
     }
 
     /// Registers the callback that is invoked when the node makes a proposal.
-    pub fn tell_of_wishes(&self, bell: impl Fn() + Send + Sync + 'static) {
+    pub fn set_proposal_waker(&self, waker: impl Fn() + Send + Sync + 'static) {
         // A node has one control plane.
-        let _ = self.wish_bell.set(WishBell(Box::new(bell)));
+        let _ = self.proposal_waker.set(ProposalWaker(Box::new(waker)));
     }
 
     /// Replaces the view. Only the control plane calls it.
-    pub fn publish(&self, view: View) {
+    pub fn publish(&self, view: ClusterView) {
         let view = Arc::new(view);
         let _: Result<(), Infallible> = self.view.update(|_| Ok(Some(view.clone())));
         self.version.fetch_add(1, Ordering::AcqRel);

@@ -25,34 +25,34 @@ pub struct PoolPosition {
 /// Padded to avoid false sharing, including with adjacent-line prefetch.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Slot(Mutex<Option<PoolPosition>>);
+struct PositionCell(Mutex<Option<PoolPosition>>);
 
 /// The positions of all pools. [`Default`]: they are not recorded.
 #[derive(Debug, Default)]
-pub struct PoolPositions(Box<[Slot]>);
+pub struct PoolPositions(Box<[PositionCell]>);
 
 impl PoolPositions {
     /// The positions for this many cores.
     #[must_use]
-    pub fn of(cores: u16) -> Self {
-        Self((0..cores).map(|_| Slot::default()).collect())
+    pub fn new(cores: u16) -> Self {
+        Self((0..cores).map(|_| PositionCell::default()).collect())
     }
 
     /// Whether cores should publish their positions.
     #[inline]
-    pub(crate) fn are_wanted(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.0.is_empty()
     }
 
     /// Publishes a position without blocking. Returns false if it is being read; the caller must
     /// retry.
     pub(crate) fn try_publish(&self, core: CoreId, position: PoolPosition) -> bool {
-        self.0[core.index()].0.try_lock().map(|mut slot| *slot = Some(position)).is_ok()
+        self.0[core.index()].0.try_lock().map(|mut cell| *cell = Some(position)).is_ok()
     }
 
     /// The positions by shard. `None` while any core is still recovering its pool.
     #[must_use]
     pub fn read(&self) -> Option<Vec<PoolPosition>> {
-        self.0.iter().map(|slot| *slot.0.lock().unwrap_or_else(PoisonError::into_inner)).collect()
+        self.0.iter().map(|cell| *cell.0.lock().unwrap_or_else(PoisonError::into_inner)).collect()
     }
 }

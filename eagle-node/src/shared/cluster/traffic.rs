@@ -14,15 +14,15 @@ pub enum TrafficKind {
     /// A heartbeat.
     Ping,
     /// A membership request.
-    Question,
+    MembershipRequest,
     /// The response to a membership request.
-    Answer,
+    MembershipResponse,
     /// A pub/sub message.
     Publish,
     /// A search request.
     Search,
     /// The response to a search request.
-    Found,
+    SearchResponse,
 }
 
 impl TrafficKind {
@@ -30,16 +30,16 @@ impl TrafficKind {
     pub const ALL: [Self; 7] = [
         Self::Raft,
         Self::Ping,
-        Self::Question,
-        Self::Answer,
+        Self::MembershipRequest,
+        Self::MembershipResponse,
         Self::Publish,
         Self::Search,
-        Self::Found,
+        Self::SearchResponse,
     ];
 
     /// The kind with this discriminant.
     #[must_use]
-    pub fn of(number: u8) -> Option<Self> {
+    pub fn from_u8(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number)).copied()
     }
 
@@ -49,20 +49,20 @@ impl TrafficKind {
         match self {
             Self::Raft => "raft",
             Self::Ping => "ping",
-            Self::Question => "question",
-            Self::Answer => "answer",
+            Self::MembershipRequest => "question",
+            Self::MembershipResponse => "answer",
             Self::Publish => "publish",
             Self::Search => "search",
-            Self::Found => "found",
+            Self::SearchResponse => "found",
         }
     }
 }
 
 /// Message counts by kind.
 #[derive(Debug, Default)]
-pub struct Counts([AtomicU64; TrafficKind::ALL.len()]);
+pub struct MessageCounts([AtomicU64; TrafficKind::ALL.len()]);
 
-impl Counts {
+impl MessageCounts {
     /// Counts a message.
     pub fn add(&self, kind: TrafficKind) {
         self.0[kind as usize].fetch_add(1, Ordering::Relaxed);
@@ -79,33 +79,33 @@ impl Counts {
 
 /// The message counters of a node. See the [module](self).
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub struct BusTraffic {
     /// Messages that this node has sent.
-    pub sent: Counts,
+    pub sent: MessageCounts,
     /// Messages that this node has received.
-    pub received: Counts,
+    pub received: MessageCounts,
     /// Messages that were dropped because the queue was full.
-    pub lost: AtomicU64,
+    pub dropped: AtomicU64,
     queued: AtomicU64,
 }
 
 /// Whether `bytes` may be queued after `before` bytes. An empty queue accepts a message of any
 /// size.
 #[must_use]
-pub fn may_wait(bytes: u64, before: u64) -> bool {
+pub fn can_enqueue(bytes: u64, before: u64) -> bool {
     before == 0 || before + bytes <= QUEUED_MAX
 }
 
-impl Traffic {
+impl BusTraffic {
     /// Accounts for bytes sent from a core to the cluster thread. Returns false if there are too
     /// many, in which case they must not be sent.
     pub fn queue(&self, bytes: u64) -> bool {
-        let may = may_wait(bytes, self.queued.fetch_add(bytes, Ordering::AcqRel));
-        if !may {
+        let fits = can_enqueue(bytes, self.queued.fetch_add(bytes, Ordering::AcqRel));
+        if !fits {
             self.unqueue(bytes);
-            self.lost.fetch_add(1, Ordering::Relaxed);
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
-        may
+        fits
     }
 
     /// Records that the thread has consumed this many bytes.
@@ -121,11 +121,11 @@ mod tests {
     #[test]
     fn a_queue_takes_one_long_message_or_many_short_ones() {
         // A rejected message leaves no bytes in the queue, and is counted.
-        let traffic = Traffic::default();
+        let traffic = BusTraffic::default();
         assert!(traffic.queue(QUEUED_MAX * 2));
         assert!(!traffic.queue(1));
         traffic.unqueue(QUEUED_MAX * 2);
         assert!(traffic.queue(QUEUED_MAX - 1) && traffic.queue(1) && !traffic.queue(1));
-        assert_eq!(traffic.lost.load(Ordering::Relaxed), 2);
+        assert_eq!(traffic.dropped.load(Ordering::Relaxed), 2);
     }
 }

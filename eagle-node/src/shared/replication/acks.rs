@@ -14,25 +14,25 @@ use std::sync::{
 
 /// The acknowledgement count for one client.
 #[derive(Debug)]
-pub struct Acks {
+pub struct AckCounter {
     /// The required number of replicas.
     wanted: usize,
     /// Only replicas that have synced the writes to their logs count (`WAITAOF`).
-    in_logs: bool,
+    in_aof: bool,
     count: AtomicUsize,
 }
 
-impl Acks {
+impl AckCounter {
     /// A counter without any acknowledgements yet.
     #[must_use]
-    pub fn new(wanted: usize, in_logs: bool) -> Arc<Self> {
-        Arc::new(Self { wanted, in_logs, count: AtomicUsize::new(0) })
+    pub fn new(wanted: usize, in_aof: bool) -> Arc<Self> {
+        Arc::new(Self { wanted, in_aof, count: AtomicUsize::new(0) })
     }
 
     /// Whether only replicas that have synced the writes to their logs count.
     #[must_use]
-    pub fn in_logs(&self) -> bool {
-        self.in_logs
+    pub fn in_aof(&self) -> bool {
+        self.in_aof
     }
 
     /// The number of replicas at the thread's last count.
@@ -43,12 +43,12 @@ impl Acks {
 
     /// Whether enough replicas have acknowledged.
     #[must_use]
-    pub fn are_enough(&self) -> bool {
+    pub fn is_satisfied(&self) -> bool {
         self.count() >= self.wanted
     }
 
     /// Updates the number of replicas.
-    pub fn note(&self, count: usize) {
+    pub fn set_count(&self, count: usize) {
         self.count.store(count, Ordering::Release);
     }
 }

@@ -7,45 +7,45 @@ use std::sync::{
 };
 
 use super::failover::FailoverStatus;
-use crate::{origin::Peer, shared::published::Published};
+use crate::{origin::PeerAddr, shared::published::RcuCell};
 
 /// The state of the link to the primary. [`Default`]: there is no link.
 #[derive(Debug)]
-pub struct Following {
+pub struct PrimaryLinkState {
     is_up: AtomicBool,
     /// When the link retries after a divergence or a failed full sync, in Unix milliseconds; 0 if
     /// it is not backing off.
     retry_unix_ms: AtomicU64,
     /// Clients have changed data here since the full sync.
-    has_own_writes: AtomicBool,
+    has_local_writes: AtomicBool,
     /// The link has been up since the data here was last removed.
     has_data: AtomicBool,
     /// The primary's snapshot is being transferred or loaded.
-    is_copying: AtomicBool,
+    is_syncing: AtomicBool,
     /// The replication offset that has been applied here.
     offset: AtomicU64,
     /// The replication offset that has been received.
     received: AtomicU64,
     /// When the primary was last heard from, in Unix milliseconds.
-    heard_unix_ms: AtomicU64,
+    last_io_unix_ms: AtomicU64,
     /// When the link went down, in Unix milliseconds.
     down_unix_ms: AtomicU64,
     /// The received and total bytes of the snapshot; the total is 0 if unknown.
-    copied: AtomicU64,
-    copy_total: AtomicU64,
+    sync_bytes: AtomicU64,
+    sync_total_bytes: AtomicU64,
     /// The number of full syncs and of partial resyncs so far.
-    copies: AtomicU64,
-    resumptions: AtomicU64,
+    full_syncs: AtomicU64,
+    partial_resyncs: AtomicU64,
     /// The reason why the link is down.
-    why: Published<Arc<str>>,
+    down_reason: RcuCell<Arc<str>>,
     /// How often a replicated command could not be applied.
     divergences: AtomicU64,
     /// The number of full syncs that started and failed.
     failed_full_syncs: AtomicU64,
     /// The replication ID of the stream that the data here belongs to.
-    primary_id: Published<Option<Arc<str>>>,
+    primary_id: RcuCell<Option<Arc<str>>>,
     /// The connection that carries the stream, until it closes or a client kills it.
-    connection: Published<Option<PrimaryConnection>>,
+    connection: RcuCell<Option<PrimaryConnection>>,
     /// The state of `FAILOVER`.
     pub failover: FailoverStatus,
 }
@@ -56,34 +56,34 @@ pub struct PrimaryConnection {
     /// Its client ID.
     pub id: u64,
     /// Its addresses.
-    pub peer: Peer,
+    pub peer: PeerAddr,
     /// Its file descriptor.
     pub fd: i32,
     /// When it was opened, in Unix milliseconds.
     pub created_unix_ms: u64,
 }
 
-impl Default for Following {
+impl Default for PrimaryLinkState {
     fn default() -> Self {
         Self {
             is_up: AtomicBool::default(),
             retry_unix_ms: AtomicU64::default(),
-            has_own_writes: AtomicBool::default(),
+            has_local_writes: AtomicBool::default(),
             has_data: AtomicBool::default(),
-            is_copying: AtomicBool::default(),
+            is_syncing: AtomicBool::default(),
             offset: AtomicU64::default(),
             received: AtomicU64::default(),
-            heard_unix_ms: AtomicU64::default(),
+            last_io_unix_ms: AtomicU64::default(),
             down_unix_ms: AtomicU64::default(),
-            copied: AtomicU64::default(),
-            copy_total: AtomicU64::default(),
-            copies: AtomicU64::default(),
-            resumptions: AtomicU64::default(),
-            why: Published::new("".into()),
+            sync_bytes: AtomicU64::default(),
+            sync_total_bytes: AtomicU64::default(),
+            full_syncs: AtomicU64::default(),
+            partial_resyncs: AtomicU64::default(),
+            down_reason: RcuCell::new("".into()),
             divergences: AtomicU64::default(),
             failed_full_syncs: AtomicU64::default(),
-            primary_id: Published::new(None),
-            connection: Published::new(None),
+            primary_id: RcuCell::new(None),
+            connection: RcuCell::new(None),
             failover: FailoverStatus::default(),
         }
     }
@@ -95,25 +95,25 @@ pub struct LinkStatus {
     /// The stream is being received.
     pub is_up: bool,
     /// A snapshot is being transferred or loaded.
-    pub is_copying: bool,
+    pub is_syncing: bool,
     /// The applied replication offset.
     pub offset: u64,
     /// The received replication offset.
     pub received: u64,
     /// When the primary was last heard from, in Unix milliseconds.
-    pub heard_unix_ms: u64,
+    pub last_io_unix_ms: u64,
     /// When the link went down, in Unix milliseconds.
     pub down_unix_ms: u64,
     /// The received bytes of the snapshot.
-    pub copied: u64,
+    pub sync_bytes: u64,
     /// The total bytes of the snapshot; 0 if unknown.
-    pub copy_total: u64,
+    pub sync_total_bytes: u64,
     /// The number of full syncs so far.
-    pub copies: u64,
+    pub full_syncs: u64,
     /// The number of partial resyncs so far.
-    pub resumptions: u64,
+    pub partial_resyncs: u64,
     /// The reason why the link is down.
-    pub why: Arc<str>,
+    pub down_reason: Arc<str>,
     /// How often a replicated command could not be applied.
     pub divergences: u64,
     /// The number of full syncs that started and failed.
@@ -122,7 +122,7 @@ pub struct LinkStatus {
     pub retry_unix_ms: u64,
 }
 
-impl Following {
+impl PrimaryLinkState {
     /// Whether the stream is being received.
     #[must_use]
     pub fn is_up(&self) -> bool {
@@ -180,7 +180,7 @@ impl Following {
 
     /// Kills the connection with this client ID. Returns false if it has already closed.
     pub(crate) fn kill_connection(&self, id: u64) -> bool {
-        let kill = |present: &Option<PrimaryConnection>| match present {
+        let kill = |current: &Option<PrimaryConnection>| match current {
             Some(connection) if connection.id == id => Ok(None),
             _ => Err(()),
         };
@@ -189,14 +189,14 @@ impl Following {
 
     /// Whether clients have changed data here since the full sync.
     #[must_use]
-    pub fn has_own_writes(&self) -> bool {
-        self.has_own_writes.load(Ordering::Acquire)
+    pub fn has_local_writes(&self) -> bool {
+        self.has_local_writes.load(Ordering::Acquire)
     }
 
     /// Set when clients change data here, and cleared when a full sync replaces it.
-    pub(crate) fn set_own_writes(&self, has: bool) {
-        if self.has_own_writes() != has {
-            self.has_own_writes.store(has, Ordering::Release);
+    pub(crate) fn set_local_writes(&self, has_writes: bool) {
+        if self.has_local_writes() != has_writes {
+            self.has_local_writes.store(has_writes, Ordering::Release);
         }
     }
 
@@ -207,31 +207,31 @@ impl Following {
     }
 
     /// Records that the data here has a known offset in the primary's stream.
-    pub(crate) fn keep_data(&self) {
+    pub(crate) fn mark_has_data(&self) {
         self.has_data.store(true, Ordering::Release);
     }
 
     /// Records that the data here was removed.
-    pub(crate) fn lose_data(&self) {
+    pub(crate) fn mark_no_data(&self) {
         self.has_data.store(false, Ordering::Release);
     }
 
     /// A snapshot of the link's state.
     #[must_use]
-    pub fn link(&self) -> LinkStatus {
-        let number = |of: &AtomicU64| of.load(Ordering::Relaxed);
+    pub fn status(&self) -> LinkStatus {
+        let number = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         LinkStatus {
             is_up: self.is_up(),
-            is_copying: self.is_copying.load(Ordering::Relaxed),
+            is_syncing: self.is_syncing.load(Ordering::Relaxed),
             offset: number(&self.offset),
             received: number(&self.received),
-            heard_unix_ms: number(&self.heard_unix_ms),
+            last_io_unix_ms: number(&self.last_io_unix_ms),
             down_unix_ms: number(&self.down_unix_ms),
-            copied: number(&self.copied),
-            copy_total: number(&self.copy_total),
-            copies: number(&self.copies),
-            resumptions: number(&self.resumptions),
-            why: (*self.why.load()).clone(),
+            sync_bytes: number(&self.sync_bytes),
+            sync_total_bytes: number(&self.sync_total_bytes),
+            full_syncs: number(&self.full_syncs),
+            partial_resyncs: number(&self.partial_resyncs),
+            down_reason: (*self.down_reason.load()).clone(),
             divergences: number(&self.divergences),
             failed_full_syncs: number(&self.failed_full_syncs),
             retry_unix_ms: number(&self.retry_unix_ms),
@@ -239,36 +239,38 @@ impl Following {
     }
 
     /// Marks the link as down, with the reason.
-    pub(crate) fn goes_down(&self, why: &str, unix_ms: u64) {
-        self.is_copying.store(false, Ordering::Relaxed);
+    pub(crate) fn mark_down(&self, down_reason: &str, unix_ms: u64) {
+        self.is_syncing.store(false, Ordering::Relaxed);
         if self.is_up.swap(false, Ordering::AcqRel)
             || self.down_unix_ms.load(Ordering::Relaxed) == 0
         {
             self.down_unix_ms.store(unix_ms, Ordering::Relaxed);
         }
-        let _: Result<(), std::convert::Infallible> = self.why.update(|_| Ok(why.into()));
+        let _: Result<(), std::convert::Infallible> =
+            self.down_reason.update(|_| Ok(down_reason.into()));
     }
 
     /// Marks the link as up, after a full sync or a partial resync.
-    pub(crate) fn goes_up(&self, was_copied: bool) {
-        (if was_copied { &self.copies } else { &self.resumptions }).fetch_add(1, Ordering::Relaxed);
-        self.is_copying.store(false, Ordering::Relaxed);
+    pub(crate) fn mark_up(&self, was_full_sync: bool) {
+        (if was_full_sync { &self.full_syncs } else { &self.partial_resyncs })
+            .fetch_add(1, Ordering::Relaxed);
+        self.is_syncing.store(false, Ordering::Relaxed);
         self.has_data.store(true, Ordering::Release);
         self.is_up.store(true, Ordering::Release);
-        let _: Result<(), std::convert::Infallible> = self.why.update(|_| Ok("".into()));
+        let _: Result<(), std::convert::Infallible> = self.down_reason.update(|_| Ok("".into()));
     }
 
     /// Records the progress of a snapshot transfer.
-    pub(crate) fn copies(&self, bytes: u64, total: u64) {
-        self.is_copying.store(true, Ordering::Relaxed);
-        self.copied.store(bytes, Ordering::Relaxed);
-        self.copy_total.store(total, Ordering::Relaxed);
+    pub(crate) fn record_sync_progress(&self, bytes: u64, total: u64) {
+        self.is_syncing.store(true, Ordering::Relaxed);
+        self.sync_bytes.store(bytes, Ordering::Relaxed);
+        self.sync_total_bytes.store(total, Ordering::Relaxed);
     }
 
     /// Records contact with the primary, and the received and applied offsets.
-    pub(crate) fn hears(&self, received: u64, offset: u64, unix_ms: u64) {
+    pub(crate) fn record_progress(&self, received: u64, offset: u64, unix_ms: u64) {
         self.received.store(received, Ordering::Relaxed);
         self.offset.store(offset, Ordering::Relaxed);
-        self.heard_unix_ms.store(unix_ms, Ordering::Relaxed);
+        self.last_io_unix_ms.store(unix_ms, Ordering::Relaxed);
     }
 }

@@ -13,12 +13,12 @@ use std::sync::{
 
 use eagle_shard::slot::SlotBits;
 
-use crate::{origin::CoreId, shared::published::Published};
+use crate::{origin::CoreId, shared::published::RcuCell};
 
 bitflags::bitflags! {
     /// The kinds of full sync snapshots: their contents and format.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Copies: u8 {
+    pub struct SyncFormats: u8 {
         /// All keys, for a server that may not support field expiry.
         const PLAIN = 1;
         /// All keys, for Redis 7.4 and later.
@@ -34,7 +34,7 @@ bitflags::bitflags! {
     }
 }
 
-impl Copies {
+impl SyncFormats {
     /// The kinds with all keys. They are identical as long as no field has an expiry.
     pub const WITH_KEYS: Self = Self::PLAIN.union(Self::REDIS).union(Self::VALKEY);
 }
@@ -45,7 +45,7 @@ pub const QUEUED_MAX: u64 = 256 << 20;
 
 /// A replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replica {
+pub struct ReplicaStatus {
     /// Its client ID.
     pub client: u64,
     /// Its address.
@@ -58,20 +58,20 @@ pub struct Replica {
     pub offset: u64,
     /// The same, as the replica itself has acknowledged it. `None` before its first
     /// acknowledgement.
-    pub done: Option<u64>,
+    pub acked_offset: Option<u64>,
     /// The replication offset that it has synced to its log, if it has one.
-    pub synced: Option<u64>,
+    pub synced_offset: Option<u64>,
     /// When it last acknowledged, in Unix milliseconds.
-    pub heard_ms: u64,
+    pub last_ack_ms: u64,
 }
 
 /// The state of this node's replication stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stream {
+pub struct StreamStatus {
     /// The current replication offset.
     pub offset: u64,
     /// The size of the backlog for replicas that reconnect, in bytes.
-    pub kept: u64,
+    pub backlog_bytes: u64,
     /// Whether there is a stream.
     pub is_on: bool,
     /// Whether it carries this node's own changes, rather than the stream of its primary.
@@ -80,81 +80,81 @@ pub struct Stream {
 
 /// The replica state that all threads share.
 #[derive(Debug)]
-pub struct Replicas {
+pub struct ReplicaRegistry {
     is_on: AtomicBool,
     /// Cores propagate their changes without waiting for a snapshot cut.
-    begins_at_once: AtomicBool,
-    wants_copy: AtomicBool,
+    streams_without_cut: AtomicBool,
+    is_full_sync_requested: AtomicBool,
     /// The kinds of snapshots to produce in the next full sync.
-    wanted: AtomicU8,
+    sync_formats: AtomicU8,
     /// The slots that a slot migration's snapshot excludes.
-    left_out: Published<Option<Arc<SlotBits>>>,
+    excluded_slots: RcuCell<Option<Arc<SlotBits>>>,
     /// The number of the snapshot for the full sync; 0 if there is none.
-    copy: AtomicU64,
+    sync_snapshot: AtomicU64,
     queued: AtomicU64,
     offset: AtomicU64,
     /// The offset after the last command of the stream. Only acknowledgement requests follow it.
     written: AtomicU64,
     /// How often waiting clients have got enough acknowledgements.
-    enough: AtomicU64,
+    satisfied_waits: AtomicU64,
     has_overflowed: AtomicBool,
     /// A full sync was refused recently and this was logged, so further ones are not.
     pub is_refusing: AtomicBool,
-    good: AtomicUsize,
-    is_behind: AtomicBool,
+    good_count: AtomicUsize,
+    has_unsent: AtomicBool,
     /// The replicas that send acknowledgements, and how many of them have all commands of the
     /// stream.
-    followers: AtomicUsize,
-    in_step: AtomicUsize,
+    acking_replicas: AtomicUsize,
+    caught_up: AtomicUsize,
     /// The generation in which cores started to hold replies back for replicas; 0 if they do not.
     generation: AtomicU64,
     /// For each core, the last replication batch that all in-sync replicas have.
-    kept: Box<[AtomicU64]>,
+    acked_batch: Box<[AtomicU64]>,
     in_sync: AtomicUsize,
-    list: Published<Arc<(Stream, Vec<Replica>)>>,
+    list: RcuCell<Arc<(StreamStatus, Vec<ReplicaStatus>)>>,
     /// The number of full syncs, of accepted partial resyncs, and of refused ones.
-    pub copies: AtomicU64,
-    /// See [`Self::copies`].
-    pub resumptions: AtomicU64,
-    /// See [`Self::copies`].
-    pub refusals: AtomicU64,
+    pub full_syncs: AtomicU64,
+    /// See [`Self::full_syncs`].
+    pub partial_resyncs: AtomicU64,
+    /// See [`Self::full_syncs`].
+    pub refused_resyncs: AtomicU64,
 }
 
-impl Default for Replicas {
+impl Default for ReplicaRegistry {
     fn default() -> Self {
         Self {
             is_on: AtomicBool::default(),
-            begins_at_once: AtomicBool::default(),
-            wants_copy: AtomicBool::default(),
-            wanted: AtomicU8::default(),
-            left_out: Published::new(None),
-            copy: AtomicU64::default(),
+            streams_without_cut: AtomicBool::default(),
+            is_full_sync_requested: AtomicBool::default(),
+            sync_formats: AtomicU8::default(),
+            excluded_slots: RcuCell::new(None),
+            sync_snapshot: AtomicU64::default(),
             queued: AtomicU64::default(),
             offset: AtomicU64::default(),
             written: AtomicU64::default(),
-            enough: AtomicU64::default(),
+            satisfied_waits: AtomicU64::default(),
             has_overflowed: AtomicBool::default(),
             is_refusing: AtomicBool::default(),
-            good: AtomicUsize::default(),
-            is_behind: AtomicBool::default(),
-            followers: AtomicUsize::default(),
-            in_step: AtomicUsize::default(),
+            good_count: AtomicUsize::default(),
+            has_unsent: AtomicBool::default(),
+            acking_replicas: AtomicUsize::default(),
+            caught_up: AtomicUsize::default(),
             generation: AtomicU64::default(),
-            kept: Box::default(),
+            acked_batch: Box::default(),
             in_sync: AtomicUsize::default(),
-            list: Published::new(Arc::default()),
-            copies: AtomicU64::default(),
-            resumptions: AtomicU64::default(),
-            refusals: AtomicU64::default(),
+            list: RcuCell::new(Arc::default()),
+            full_syncs: AtomicU64::default(),
+            partial_resyncs: AtomicU64::default(),
+            refused_resyncs: AtomicU64::default(),
         }
     }
 }
 
-impl Replicas {
+impl ReplicaRegistry {
     /// The state for a node with this many cores.
     #[must_use]
-    pub fn of(cores: u16) -> Self {
-        Self { kept: (0..cores).map(|_| AtomicU64::new(0)).collect(), ..Self::default() }
+    pub fn new(cores: u16) -> Self {
+        Self { acked_batch: (0..cores).map(|_| AtomicU64::new(0)).collect(), ..Self::default() }
     }
 
     /// The generation in which replies started to wait for in-sync replicas; 0 if they do not wait.
@@ -165,27 +165,29 @@ impl Replicas {
     }
 
     /// Makes replies wait from now on under this generation, or stops that with 0.
-    pub fn announce(&self, generation: u64) {
+    pub fn set_generation(&self, generation: u64) {
         self.generation.store(generation, Ordering::Release);
     }
 
     /// The last batch of a core's stream that all in-sync replicas have.
     #[must_use]
-    pub fn kept(&self, core: CoreId) -> u64 {
-        self.kept.get(core.index()).map_or(0, |kept| kept.load(Ordering::Acquire))
+    pub fn acked_batch(&self, core: CoreId) -> u64 {
+        self.acked_batch
+            .get(core.index())
+            .map_or(0, |acked_batch| acked_batch.load(Ordering::Acquire))
     }
 
     /// Records that all in-sync replicas have a core's stream up to this batch.
-    pub fn keep(&self, core: CoreId, part: u64) {
-        if let Some(kept) = self.kept.get(core.index()) {
-            kept.fetch_max(part, Ordering::AcqRel);
+    pub fn set_acked_batch(&self, core: CoreId, batch: u64) {
+        if let Some(acked_batch) = self.acked_batch.get(core.index()) {
+            acked_batch.fetch_max(batch, Ordering::AcqRel);
         }
     }
 
     /// How many cores there are.
     #[must_use]
     pub fn cores(&self) -> usize {
-        self.kept.len()
+        self.acked_batch.len()
     }
 
     /// How many replicas are in sync, if the node is the primary of a group.
@@ -206,67 +208,67 @@ impl Replicas {
     }
 
     /// Turns the propagation of changes on or off.
-    pub fn turn(&self, on: bool) {
+    pub fn set_streaming(&self, on: bool) {
         self.is_on.store(on, Ordering::Release);
     }
 
     /// Whether cores propagate their changes without waiting for a snapshot cut.
     #[must_use]
-    pub fn begins_at_once(&self) -> bool {
-        self.begins_at_once.load(Ordering::Acquire)
+    pub fn streams_without_cut(&self) -> bool {
+        self.streams_without_cut.load(Ordering::Acquire)
     }
 
     /// Makes cores propagate their changes from their next turn on, or only after the next cut.
     /// Data that does not change meanwhile needs no full sync.
-    pub fn begin_at_once(&self, at_once: bool) {
-        self.begins_at_once.store(at_once, Ordering::Release);
-        if at_once {
-            self.turn(true);
+    pub fn set_streams_without_cut(&self, without_cut: bool) {
+        self.streams_without_cut.store(without_cut, Ordering::Release);
+        if without_cut {
+            self.set_streaming(true);
         }
     }
 
     /// Sets the kinds of snapshots for the next full sync, and the slots that a migration's
     /// snapshot excludes.
-    pub fn want(&self, copies: Copies, left_out: Option<&Arc<SlotBits>>) {
+    pub fn set_sync_formats(&self, formats: SyncFormats, excluded_slots: Option<&Arc<SlotBits>>) {
         let _: Result<(), std::convert::Infallible> =
-            self.left_out.update(|_| Ok(left_out.cloned()));
-        self.wanted.store(copies.bits(), Ordering::Release);
+            self.excluded_slots.update(|_| Ok(excluded_slots.cloned()));
+        self.sync_formats.store(formats.bits(), Ordering::Release);
     }
 
-    /// See [`Self::want`].
+    /// See [`Self::set_sync_formats`].
     #[must_use]
-    pub fn wanted(&self) -> Copies {
-        Copies::from_bits_truncate(self.wanted.load(Ordering::Acquire))
+    pub fn sync_formats(&self) -> SyncFormats {
+        SyncFormats::from_bits_truncate(self.sync_formats.load(Ordering::Acquire))
     }
 
     /// The slots that a slot migration's snapshot excludes.
     #[must_use]
-    pub fn left_out(&self) -> Option<Arc<SlotBits>> {
-        self.left_out.load().clone()
+    pub fn excluded_slots(&self) -> Option<Arc<SlotBits>> {
+        self.excluded_slots.load().clone()
     }
 
     /// Requests a snapshot for a full sync.
-    pub fn ask_for_copy(&self) {
-        self.turn(true);
-        self.wants_copy.store(true, Ordering::Release);
+    pub fn request_full_sync(&self) {
+        self.set_streaming(true);
+        self.is_full_sync_requested.store(true, Ordering::Release);
     }
 
     /// Whether a snapshot for a full sync should start.
     #[must_use]
-    pub fn wants_copy(&self) -> bool {
-        self.wants_copy.load(Ordering::Acquire)
+    pub fn is_full_sync_requested(&self) -> bool {
+        self.is_full_sync_requested.load(Ordering::Acquire)
     }
 
     /// Records the number of the requested snapshot.
-    pub fn begin_copy(&self, number: u64) {
-        self.copy.store(number, Ordering::Release);
-        self.wants_copy.store(false, Ordering::Release);
+    pub fn begin_full_sync(&self, number: u64) {
+        self.sync_snapshot.store(number, Ordering::Release);
+        self.is_full_sync_requested.store(false, Ordering::Release);
     }
 
     /// Whether the snapshot with this number is for a full sync.
     #[must_use]
-    pub fn is_copy(&self, number: u64) -> bool {
-        number > 0 && self.copy.load(Ordering::Acquire) == number
+    pub fn is_full_sync_snapshot(&self, number: u64) -> bool {
+        number > 0 && self.sync_snapshot.load(Ordering::Acquire) == number
     }
 
     /// Accounts for stream bytes sent to the replication thread. Returns false if there are too
@@ -299,32 +301,36 @@ impl Replicas {
     /// How many replicas have acknowledged all commands of the stream. None has while bytes are
     /// queued.
     #[must_use]
-    pub fn acked(&self, in_logs: bool) -> usize {
+    pub fn acked_count(&self, in_aof: bool) -> usize {
         if self.queued.load(Ordering::Acquire) > 0 {
             return 0;
         }
         let written = self.written.load(Ordering::Acquire);
-        let place = |replica: &&Replica| if in_logs { replica.synced } else { replica.done };
-        let online = |replica: &&Replica| replica.state == "online";
-        let all = self.all();
+        let acked_at = |replica: &&ReplicaStatus| {
+            if in_aof { replica.synced_offset } else { replica.acked_offset }
+        };
+        let online = |replica: &&ReplicaStatus| replica.state == "online";
+        let all = self.status();
         let online = all.1.iter().filter(online);
-        online.filter(|replica| place(replica).is_some_and(|place| place >= written)).count()
+        online
+            .filter(|replica| acked_at(replica).is_some_and(|acked_at| acked_at >= written))
+            .count()
     }
 
     /// How often waiting clients have got enough acknowledgements. If this has not changed, a core
     /// need not check its waits.
     #[must_use]
-    pub fn enough(&self) -> u64 {
-        self.enough.load(Ordering::Acquire)
+    pub fn satisfied_waits(&self) -> u64 {
+        self.satisfied_waits.load(Ordering::Acquire)
     }
 
     /// Signals that some waiting clients now have enough acknowledgements.
-    pub fn note_enough(&self) {
-        self.enough.fetch_add(1, Ordering::AcqRel);
+    pub fn signal_satisfied_waits(&self) {
+        self.satisfied_waits.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Records a change that the stream cannot express, so that replicas need a full sync.
-    pub fn lose(&self) {
+    pub fn force_full_sync(&self) {
         if self.is_on() {
             self.has_overflowed.store(true, Ordering::Release);
         }
@@ -344,58 +350,58 @@ impl Replicas {
 
     /// Whether the whole stream has been written to the sockets of all streaming replicas.
     #[must_use]
-    pub fn have_all(&self) -> bool {
-        self.queued.load(Ordering::Acquire) == 0 && !self.is_behind.load(Ordering::Acquire)
+    pub fn is_stream_sent(&self) -> bool {
+        self.queued.load(Ordering::Acquire) == 0 && !self.has_unsent.load(Ordering::Acquire)
     }
 
     /// Records whether any replica's socket has not accepted the whole stream.
-    pub fn set_behind(&self, is_behind: bool) {
-        self.is_behind.store(is_behind, Ordering::Release);
+    pub fn set_has_unsent(&self, has_unsent: bool) {
+        self.has_unsent.store(has_unsent, Ordering::Release);
     }
 
     /// How many replicas send acknowledgements.
     #[must_use]
-    pub fn followers(&self) -> usize {
-        self.followers.load(Ordering::Acquire)
+    pub fn acking_replicas(&self) -> usize {
+        self.acking_replicas.load(Ordering::Acquire)
     }
 
     /// How many of them have acknowledged all commands of the stream.
     #[must_use]
-    pub fn in_step(&self) -> usize {
-        self.in_step.load(Ordering::Acquire)
+    pub fn caught_up(&self) -> usize {
+        self.caught_up.load(Ordering::Acquire)
     }
 
     /// Whether all of them have acknowledged everything that was written so far.
     #[must_use]
-    pub fn are_in_step(&self) -> bool {
-        self.queued.load(Ordering::Acquire) == 0 && self.in_step() >= self.followers()
+    pub fn are_all_caught_up(&self) -> bool {
+        self.queued.load(Ordering::Acquire) == 0 && self.caught_up() >= self.acking_replicas()
     }
 
     /// Sets how many replicas send acknowledgements, and how many of them have caught up.
-    pub fn set_followers(&self, count: usize, in_step: usize) {
-        self.in_step.store(in_step, Ordering::Release);
-        self.followers.store(count, Ordering::Release);
+    pub fn set_acking_replicas(&self, count: usize, caught_up: usize) {
+        self.caught_up.store(caught_up, Ordering::Release);
+        self.acking_replicas.store(count, Ordering::Release);
     }
 
     /// How many streaming replicas were heard from recently (`min-replicas-max-lag`).
     #[must_use]
-    pub fn good(&self) -> usize {
-        self.good.load(Ordering::Relaxed)
+    pub fn good_count(&self) -> usize {
+        self.good_count.load(Ordering::Relaxed)
     }
 
     /// Sets the number of good replicas.
     pub fn set_good(&self, count: usize) {
-        self.good.store(count, Ordering::Relaxed);
+        self.good_count.store(count, Ordering::Relaxed);
     }
 
     /// The stream's state, and the replicas in the order in which they attached.
     #[must_use]
-    pub fn all(&self) -> Arc<(Stream, Vec<Replica>)> {
+    pub fn status(&self) -> Arc<(StreamStatus, Vec<ReplicaStatus>)> {
         (*self.list.load()).clone()
     }
 
     /// Publishes the state of the stream and the replicas.
-    pub fn publish(&self, stream: Stream, replicas: Vec<Replica>) {
+    pub fn publish(&self, stream: StreamStatus, replicas: Vec<ReplicaStatus>) {
         let all = Arc::new((stream, replicas));
         let _: Result<(), std::convert::Infallible> = self.list.update(|_| Ok(all.clone()));
     }

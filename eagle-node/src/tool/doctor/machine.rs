@@ -2,36 +2,41 @@
 //! Each check reads `/proc` and `/sys` through a function, so that tests can fake a machine.
 
 use super::{
-    Finding,
+    DoctorFinding,
     preflight::{KERNEL_MIN, version},
 };
 
 /// Reads a file of `/proc` or `/sys`.
-pub(super) type Read<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(super) type ReadFileFn<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Clock sources that need a system call or a slow device to be read.
 const SLOW_CLOCKS: [&str; 5] = ["hpet", "acpi_pm", "xen", "jiffies", "pit"];
 
-fn line(read: Read<'_>, path: &str) -> String {
+fn line(read: ReadFileFn<'_>, path: &str) -> String {
     read(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
-pub(super) fn kernel(read: Read<'_>) -> Finding {
+pub(super) fn kernel(read: ReadFileFn<'_>) -> DoctorFinding {
     let release = line(read, "/proc/sys/kernel/osrelease");
     let (major, minor) = KERNEL_MIN;
     if version(&release) >= KERNEL_MIN {
-        Finding::good("kernel", format!("Linux {release}"))
+        DoctorFinding::good("kernel", format!("Linux {release}"))
     } else {
         let found = format!("Linux {release}: its io_uring lacks functions that the server needs");
-        Finding::failure("kernel", found, format!("use Linux {major}.{minor} or newer"))
+        DoctorFinding::failure("kernel", found, format!("use Linux {major}.{minor} or newer"))
     }
 }
 
-pub(super) fn cpus(shards: u16, count: usize, physical: usize, quota: Option<f64>) -> Finding {
+pub(super) fn cpus(
+    shards: u16,
+    count: usize,
+    physical: usize,
+    quota: Option<f64>,
+) -> DoctorFinding {
     let found = format!("{shards} shards, {count} CPUs on {physical} physical cores");
     let wanted = usize::from(shards);
     match quota {
-        Some(quota) if f64::from(shards) > quota.max(1.0) => Finding::advice(
+        Some(quota) if f64::from(shards) > quota.max(1.0) => DoctorFinding::advice(
             "cpus",
             format!(
                 "{found}, and the control group allows the time of {quota:.1} CPUs: a core that is \
@@ -39,35 +44,35 @@ pub(super) fn cpus(shards: u16, count: usize, physical: usize, quota: Option<f64
             ),
             "raise the CPU limit to whole CPUs, as many as shards, or lower --shards",
         ),
-        _ if wanted > count => Finding::advice(
+        _ if wanted > count => DoctorFinding::advice(
             "cpus",
             format!("{found}: shards share CPUs"),
             "lower --shards, or grant more CPUs",
         ),
-        _ if wanted > physical => Finding::advice(
+        _ if wanted > physical => DoctorFinding::advice(
             "cpus",
             format!("{found}: some shards share a physical core"),
             "lower --shards to the number of physical cores, unless measurements say otherwise",
         ),
-        _ => Finding::good("cpus", found),
+        _ => DoctorFinding::good("cpus", found),
     }
 }
 
 /// `limit` is the cgroup memory limit, in bytes.
-pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: Read<'_>) -> Finding {
+pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: ReadFileFn<'_>) -> DoctorFinding {
     const MIB: u64 = 1 << 20;
     let info = read("/proc/meminfo").unwrap_or_default();
     let total = info.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
     let total = total.map(|kib| kib * 1024);
-    let (room, whose) = match (limit, total) {
+    let (available, source) = match (limit, total) {
         (Some(limit), total) if total.is_none_or(|total| limit < total) => {
             (limit, "the control group's limit")
         }
         (_, Some(total)) => (total, "this machine's memory"),
         _ => {
-            return Finding::advice(
+            return DoctorFinding::advice(
                 "memory",
                 "not known: /proc/meminfo cannot be read",
                 "mount /proc",
@@ -75,14 +80,14 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: Read<'_>) -> Find
         }
     };
     // Connections, commits in flight and the program must fit alongside the data.
-    let most = room / 10 * 8;
+    let max = available / 10 * 8;
     let suggestion = format!(
         "set --maxmemory {}mb, which leaves a fifth for connections and commits",
-        most / MIB
+        max / MIB
     );
-    let found = format!("{} MiB ({whose})", room / MIB);
+    let found = format!("{} MiB ({source})", available / MIB);
     if line(read, "/proc/sys/vm/overcommit_memory") == "2" {
-        return Finding::advice(
+        return DoctorFinding::advice(
             "memory",
             format!(
                 "{found}; the kernel limits address space (vm.overcommit_memory = 2), and pools \
@@ -92,21 +97,24 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: Read<'_>) -> Find
         );
     }
     match maxmemory {
-        0 => Finding::advice(
+        0 => DoctorFinding::advice(
             "memory",
             format!("{found}, and maxmemory is not set: the kernel kills a server that takes more"),
             suggestion,
         ),
-        some if some > most => Finding::advice(
+        configured if configured > max => DoctorFinding::advice(
             "memory",
-            format!("{found}, and maxmemory is {} MiB", some / MIB),
+            format!("{found}, and maxmemory is {} MiB", configured / MIB),
             suggestion,
         ),
-        some => Finding::good("memory", format!("{found}, and maxmemory is {} MiB", some / MIB)),
+        configured => DoctorFinding::good(
+            "memory",
+            format!("{found}, and maxmemory is {} MiB", configured / MIB),
+        ),
     }
 }
 
-pub(super) fn huge_pages(disable_thp: bool, read: Read<'_>) -> Finding {
+pub(super) fn huge_pages(disable_thp: bool, read: ReadFileFn<'_>) -> DoctorFinding {
     let chosen = |path: &str| {
         let text = line(read, path);
         text.split_once('[')
@@ -119,19 +127,19 @@ pub(super) fn huge_pages(disable_thp: bool, read: Read<'_>) -> Finding {
     let shown = if enabled.is_empty() { "not in this kernel" } else { &enabled };
     let found = format!("transparent huge pages: {shown}");
     if disable_thp {
-        return Finding::good(
+        return DoctorFinding::good(
             "huge pages",
             format!("{found}; records are kept out of them (disable-thp yes)"),
         );
     }
     match (enabled.as_str(), defrag.as_str()) {
-        ("always" | "madvise", "always") => Finding::advice(
+        ("always" | "madvise", "always") => DoctorFinding::advice(
             "huge pages",
             format!("{found}, and writers wait for them (defrag: always): pauses of milliseconds"),
             "echo defer+madvise > /sys/kernel/mm/transparent_hugepage/defrag, or --disable-thp yes",
         ),
-        ("always" | "madvise", _) => Finding::good("huge pages", found),
-        _ => Finding::advice(
+        ("always" | "madvise", _) => DoctorFinding::good("huge pages", found),
+        _ => DoctorFinding::advice(
             "huge pages",
             format!("{found}, although disable-thp is 'no'"),
             "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled, or --disable-thp yes",
@@ -139,17 +147,17 @@ pub(super) fn huge_pages(disable_thp: bool, read: Read<'_>) -> Finding {
     }
 }
 
-pub(super) fn numa(read: Read<'_>) -> Finding {
+pub(super) fn numa(read: ReadFileFn<'_>) -> DoctorFinding {
     let online = line(read, "/sys/devices/system/node/online");
     if !online.contains(['-', ',']) {
-        return Finding::good("numa", "one node");
+        return DoctorFinding::good("numa", "one node");
     }
     let found = format!("nodes {online}");
     if line(read, "/proc/sys/kernel/numa_balancing")
         .parse::<u32>()
         .is_ok_and(|value| value & 1 == 1)
     {
-        return Finding::advice(
+        return DoctorFinding::advice(
             "numa",
             format!(
                 "{found}; the kernel moves memory to its threads (numa_balancing). Cores are \
@@ -159,7 +167,7 @@ pub(super) fn numa(read: Read<'_>) -> Finding {
         );
     }
     if line(read, "/proc/sys/vm/zone_reclaim_mode").parse::<u32>().is_ok_and(|value| value != 0) {
-        return Finding::advice(
+        return DoctorFinding::advice(
             "numa",
             format!(
                 "{found}; a full node frees its own pages before it takes another's \
@@ -168,41 +176,43 @@ pub(super) fn numa(read: Read<'_>) -> Finding {
             "sysctl vm.zone_reclaim_mode=0",
         );
     }
-    Finding::good("numa", found)
+    DoctorFinding::good("numa", found)
 }
 
-pub(super) fn clock(read: Read<'_>) -> Finding {
+pub(super) fn clock(read: ReadFileFn<'_>) -> DoctorFinding {
     let source = line(read, "/sys/devices/system/clocksource/clocksource0/current_clocksource");
     if SLOW_CLOCKS.contains(&source.as_str()) {
         let found = format!("{source}: reading the time is slow");
-        return Finding::advice(
+        return DoctorFinding::advice(
             "clock",
             found,
             "echo tsc > /sys/devices/system/clocksource/clocksource0/current_clocksource",
         );
     }
-    Finding::good("clock", if source.is_empty() { "not known".to_owned() } else { source })
+    DoctorFinding::good("clock", if source.is_empty() { "not known".to_owned() } else { source })
 }
 
-pub(super) fn backlog(wanted: u32, read: Read<'_>) -> Finding {
+pub(super) fn backlog(wanted: u32, read: ReadFileFn<'_>) -> DoctorFinding {
     let somaxconn = line(read, "/proc/sys/net/core/somaxconn");
     match somaxconn.parse::<u32>() {
-        Ok(most) if most < wanted => Finding::advice(
+        Ok(max) if max < wanted => DoctorFinding::advice(
             "backlog",
             format!(
-                "{most} connections may wait to be accepted (somaxconn), not the {wanted} of \
+                "{max} connections may wait to be accepted (somaxconn), not the {wanted} of \
                  tcp-backlog"
             ),
             format!("sysctl net.core.somaxconn={wanted}"),
         ),
-        _ => Finding::good("backlog", format!("{wanted} connections may wait to be accepted")),
+        _ => {
+            DoctorFinding::good("backlog", format!("{wanted} connections may wait to be accepted"))
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tool::doctor::Verdict;
+    use crate::tool::doctor::FindingSeverity;
 
     /// A fake machine with these files.
     fn machine<'a>(files: &'a [(&'a str, &'a str)]) -> impl Fn(&str) -> Option<String> + 'a {
@@ -210,12 +220,15 @@ mod tests {
     }
 
     #[test]
-    fn old_kernels_fail() {
+    fn old_kernels_fail_the_check() {
         // Versions are compared numerically. An unreadable version is too old.
         let verdict =
             |release| kernel(&machine(&[("/proc/sys/kernel/osrelease", release)])).verdict;
-        assert_eq!(["6.1.0-13-amd64\n", "6.18.44-x", "10.0"].map(verdict), [Verdict::Good; 3]);
-        assert_eq!(["6.0.19\n", "5.15.0", ""].map(verdict), [Verdict::Failure; 3]);
+        assert_eq!(
+            ["6.1.0-13-amd64\n", "6.18.44-x", "10.0"].map(verdict),
+            [FindingSeverity::Good; 3]
+        );
+        assert_eq!(["6.0.19\n", "5.15.0", ""].map(verdict), [FindingSeverity::Failure; 3]);
     }
 
     #[test]
@@ -224,27 +237,27 @@ mod tests {
         let verdict = |shards, quota| cpus(shards, 8, 4, quota).verdict;
         assert_eq!(
             [verdict(4, None), verdict(4, Some(4.0)), verdict(1, Some(0.5))],
-            [Verdict::Good; 3]
+            [FindingSeverity::Good; 3]
         );
         assert_eq!(
             [verdict(5, None), verdict(9, None), verdict(4, Some(3.5))],
-            [Verdict::Advice; 3]
+            [FindingSeverity::Advice; 3]
         );
     }
 
     #[test]
-    fn maxmemory_fits_what_there_is() {
+    fn maxmemory_is_checked_against_available_memory() {
         // Unset, too high and right, on a machine and in a smaller cgroup. Strict overcommit is
         // reported.
         let files = [("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")];
         let read = machine(&files);
         let found = |maxmemory: u64, limit| memory(maxmemory, limit, &read);
         assert!(found(0, None).remedy.unwrap().contains("--maxmemory 6553mb"));
-        assert_eq!(found(6 << 30, None).verdict, Verdict::Good);
-        assert_eq!(found(7 << 30, None).verdict, Verdict::Advice);
+        assert_eq!(found(6 << 30, None).verdict, FindingSeverity::Good);
+        assert_eq!(found(7 << 30, None).verdict, FindingSeverity::Advice);
         let bounded = found(6 << 30, Some(4 << 30));
         assert!(
-            bounded.verdict == Verdict::Advice
+            bounded.verdict == FindingSeverity::Advice
                 && bounded.found.contains("4096 MiB (the control group's limit)")
         );
         assert!(found(6 << 30, Some(64 << 30)).found.contains("this machine's"));
@@ -258,47 +271,55 @@ mod tests {
     }
 
     #[test]
-    fn huge_pages_are_as_the_directive_says() {
+    fn huge_pages_are_checked_against_the_directive() {
         // Disabled, enabled and available, enabled and unavailable, and enabled with pauses.
         let enabled = "/sys/kernel/mm/transparent_hugepage/enabled";
         let defrag = "/sys/kernel/mm/transparent_hugepage/defrag";
         let found = |disable, on, how| {
             huge_pages(disable, &machine(&[(enabled, on), (defrag, how)])).verdict
         };
-        assert_eq!(found(true, "[always] madvise never", "[always] never"), Verdict::Good);
-        assert_eq!(found(false, "always [madvise] never", "always [defer+madvise]"), Verdict::Good);
-        assert_eq!(found(false, "always madvise [never]", "[defer]"), Verdict::Advice);
-        assert_eq!(found(false, "[always] madvise never", "[always] defer"), Verdict::Advice);
+        assert_eq!(found(true, "[always] madvise never", "[always] never"), FindingSeverity::Good);
+        assert_eq!(
+            found(false, "always [madvise] never", "always [defer+madvise]"),
+            FindingSeverity::Good
+        );
+        assert_eq!(found(false, "always madvise [never]", "[defer]"), FindingSeverity::Advice);
+        assert_eq!(
+            found(false, "[always] madvise never", "[always] defer"),
+            FindingSeverity::Advice
+        );
     }
 
     #[test]
-    fn nodes_clocks_and_queues() {
+    fn numa_clock_and_backlog_are_checked() {
         // Several NUMA nodes with balancing or reclaim, slow clocks, a short listen backlog, and
         // the good case of each.
         let online = ("/sys/devices/system/node/online", "0-1\n");
         let balancing = "/proc/sys/kernel/numa_balancing";
         let reclaim = "/proc/sys/vm/zone_reclaim_mode";
-        assert_eq!(numa(&machine(&[(online.0, "0\n"), (balancing, "1")])).verdict, Verdict::Good);
-        assert_eq!(numa(&machine(&[online, (balancing, "1\n")])).verdict, Verdict::Advice);
+        assert_eq!(
+            numa(&machine(&[(online.0, "0\n"), (balancing, "1")])).verdict,
+            FindingSeverity::Good
+        );
+        assert_eq!(numa(&machine(&[online, (balancing, "1\n")])).verdict, FindingSeverity::Advice);
         assert_eq!(
             numa(&machine(&[online, (balancing, "0"), (reclaim, "1")])).verdict,
-            Verdict::Advice
+            FindingSeverity::Advice
         );
         assert_eq!(
             numa(&machine(&[online, (balancing, "0"), (reclaim, "0")])).verdict,
-            Verdict::Good
+            FindingSeverity::Good
         );
         let source = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
         let clock = |name| clock(&machine(&[(source, name)])).verdict;
         assert_eq!(
             [clock("tsc\n"), clock("kvm-clock"), clock("hpet\n")],
-            [Verdict::Good, Verdict::Good, Verdict::Advice]
+            [FindingSeverity::Good, FindingSeverity::Good, FindingSeverity::Advice]
         );
-        let queue =
-            |most| backlog(511, &machine(&[("/proc/sys/net/core/somaxconn", most)])).verdict;
+        let queue = |max| backlog(511, &machine(&[("/proc/sys/net/core/somaxconn", max)])).verdict;
         assert_eq!(
             [queue("4096\n"), queue("511"), queue("128\n")],
-            [Verdict::Good, Verdict::Good, Verdict::Advice]
+            [FindingSeverity::Good, FindingSeverity::Good, FindingSeverity::Advice]
         );
     }
 }

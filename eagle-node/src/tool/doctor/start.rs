@@ -3,12 +3,12 @@
 
 use std::{env, fs::OpenOptions, path::Path};
 
-use super::{Finding, preflight::is_writable};
+use super::{DoctorFinding, preflight::is_writable};
 use crate::{
     config::{Config, PoolMode},
     log,
     os::{
-        listen_addresses::Listening,
+        listen_addresses::ListenerSet,
         listener::{self, ListenConfig},
         start_error::StartError,
         tls::certificates,
@@ -16,35 +16,37 @@ use crate::{
 };
 
 /// One finding for each of these that is configured.
-pub(super) fn examine(config: &Config) -> Vec<Finding> {
-    let log =
-        log::path(config).ok().filter(|_| !config.logfile.is_empty()).map(|path| log_file(&path));
+pub(super) fn run_checks(config: &Config) -> Vec<DoctorFinding> {
+    let log = log::path(config)
+        .ok()
+        .filter(|_| !config.logfile.is_empty())
+        .map(|path| check_log_file(&path));
     // The other paths are relative to it. A problem with the directory is a separate finding.
     let entered = env::set_current_dir(&config.dir);
-    let is_there = entered.is_ok();
+    let has_directory = entered.is_ok();
     // With pools, their directories were already checked.
-    let folder = entered.err().filter(|_| config.pool == PoolMode::None).map(|error| {
-        Finding::refusal(
+    let directory = entered.err().filter(|_| config.pool == PoolMode::None).map(|error| {
+        DoctorFinding::from_start_error(
             "folder",
             &StartError::NoDirectory { dir: config.dir.clone().into(), error },
         )
     });
-    let users = (is_there && !config.aclfile.is_empty()).then(|| users(config));
-    let tls = (is_there && config.tls.port != 0).then(|| tls(config));
-    [folder, log, users, tls].into_iter().flatten().chain(addresses(config)).collect()
+    let users = (has_directory && !config.aclfile.is_empty()).then(|| users(config));
+    let tls = (has_directory && config.tls.port != 0).then(|| tls(config));
+    [directory, log, users, tls].into_iter().flatten().chain(addresses(config)).collect()
 }
 
-fn log_file(path: &Path) -> Finding {
-    let (folder, shown) = (path.parent().unwrap_or(Path::new("/")), path.display());
-    let can = if path.exists() {
+fn check_log_file(path: &Path) -> DoctorFinding {
+    let (directory, shown) = (path.parent().unwrap_or(Path::new("/")), path.display());
+    let can_write = if path.exists() {
         OpenOptions::new().append(true).open(path).is_ok()
     } else {
-        is_writable(folder)
+        is_writable(directory)
     };
-    if can {
-        Finding::good("log", format!("'{shown}' can be written"))
+    if can_write {
+        DoctorFinding::good("log", format!("'{shown}' can be written"))
     } else {
-        Finding::failure(
+        DoctorFinding::failure(
             "log",
             format!("'{shown}' cannot be written"),
             "create its directory, change the owner, or correct --logfile",
@@ -52,33 +54,33 @@ fn log_file(path: &Path) -> Finding {
     }
 }
 
-fn users(config: &Config) -> Finding {
+fn users(config: &Config) -> DoctorFinding {
     match crate::config::users::load(config) {
-        Ok(_) => Finding::good("users", format!("'{}' is as it should be", config.aclfile)),
-        Err(why) => Finding::failure("users", why, "correct the file, or --aclfile"),
+        Ok(_) => DoctorFinding::good("users", format!("'{}' is as it should be", config.aclfile)),
+        Err(reason) => DoctorFinding::failure("users", reason, "correct the file, or --aclfile"),
     }
 }
 
-fn tls(config: &Config) -> Finding {
-    match certificates::read(config) {
-        Ok(_) => Finding::good("certificates", "there, and they fit"),
-        Err(error) => Finding::refusal("certificates", &StartError::Tls(error)),
+fn tls(config: &Config) -> DoctorFinding {
+    match certificates::tls_port_config(config) {
+        Ok(_) => DoctorFinding::good("certificates", "there, and they fit"),
+        Err(error) => DoctorFinding::from_start_error("certificates", &StartError::Tls(error)),
     }
 }
 
-fn addresses(config: &Config) -> Vec<Finding> {
+fn addresses(config: &Config) -> Vec<DoctorFinding> {
     const CHECK: &str = "addresses";
     let wanted = ListenConfig::from(config);
     // Tries free ports, because the node itself may be using the configured ones.
     let free = |port: Option<u16>| port.map(|_| 0);
-    let trial = ListenConfig {
+    let probe_config = ListenConfig {
         port: free(wanted.port),
         tls_port: free(wanted.tls_port),
         unix: "",
         ..wanted.clone()
     };
-    if let Err(error) = Listening::new(&trial, None, 1) {
-        return vec![Finding::refusal(CHECK, &error)];
+    if let Err(error) = ListenerSet::new(&probe_config, None, 1) {
+        return vec![DoctorFinding::from_start_error(CHECK, &error)];
     }
     let admin = ListenConfig { bind: &config.admin_bind, ..wanted.clone() };
     let ports = [
@@ -89,16 +91,16 @@ fn addresses(config: &Config) -> Vec<Finding> {
     ];
     let tried = ports
         .into_iter()
-        .try_for_each(|(wanted, port)| listener::try_all(&wanted.addresses(port)?));
+        .try_for_each(|(wanted, port)| listener::check_bindable(&wanted.addresses(port)?));
     let of_ports = match tried {
-        Ok(()) => Finding::good(CHECK, "of this machine, and free"),
-        Err(StartError::PortTaken(address)) => Finding::advice(
+        Ok(()) => DoctorFinding::good(CHECK, "of this machine, and free"),
+        Err(StartError::PortTaken(address)) => DoctorFinding::advice(
             CHECK,
             format!("somebody listens on {address}"),
             "nothing, if that is this node; else stop that server, or choose another --port or \
              --admin-port",
         ),
-        Err(error) => Finding::refusal(CHECK, &error),
+        Err(error) => DoctorFinding::from_start_error(CHECK, &error),
     };
     [Some(of_ports), unix(wanted.unix)].into_iter().flatten().collect()
 }
@@ -106,31 +108,35 @@ fn addresses(config: &Config) -> Vec<Finding> {
 /// The admin port, if there is one. 0 if any free port will do.
 fn chosen_admin_port(config: &Config) -> Option<u16> {
     let port = Some(config.admin_port).filter(|port| *port != 0)?;
-    Some(if config.admin_port_is_chosen { port } else { 0 })
+    Some(if config.admin_port_is_explicit { port } else { 0 })
 }
 
 /// Checks the Unix socket's path and directory.
-fn unix(path: &str) -> Option<Finding> {
+fn unix(path: &str) -> Option<DoctorFinding> {
     const CHECK: &str = "unix socket";
-    if !path.is_empty() && listener::accepts(Path::new(path)) {
+    if !path.is_empty() && listener::accepts_connections(Path::new(path)) {
         let found = format!("somebody listens on '{path}'");
         let remedy =
             "nothing, if that is this node; else stop that server, or choose another --unixsocket";
-        return Some(Finding::advice(CHECK, found, remedy));
+        return Some(DoctorFinding::advice(CHECK, found, remedy));
     }
-    let folder = Path::new(path)
+    let directory = Path::new(path)
         .parent()
-        .filter(|folder| !folder.as_os_str().is_empty() && !is_writable(folder))?;
-    let found = format!("no socket can be made in '{}'", folder.display());
+        .filter(|directory| !directory.as_os_str().is_empty() && !is_writable(directory))?;
+    let found = format!("no socket can be made in '{}'", directory.display());
     // systemd creates it when the service starts, and removes it when it stops.
-    let is_made_at_start = folder.starts_with("/run") && !folder.exists();
+    let is_made_at_start = directory.starts_with("/run") && !directory.exists();
     Some(if is_made_at_start {
-        Finding::advice(
+        DoctorFinding::advice(
             CHECK,
             found,
             "nothing, if the unit makes it (RuntimeDirectory=); else make it",
         )
     } else {
-        Finding::failure(CHECK, found, "make the folder, change its owner, or correct --unixsocket")
+        DoctorFinding::failure(
+            CHECK,
+            found,
+            "make the folder, change its owner, or correct --unixsocket",
+        )
     })
 }

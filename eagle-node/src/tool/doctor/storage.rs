@@ -9,22 +9,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_pmem::write_back_in;
+use eagle_pmem::probe_write_back;
 
-use super::Finding;
+use super::DoctorFinding;
 use crate::{
     config::{Config, PoolMode},
-    datadir::folders,
-    os::{cpus::Cpus, device::Device, start_error::StartError},
+    datadir::pool_dirs,
+    os::{cpus::CpuPlacement, device::BlockDevice, start_error::StartError},
     server::preflight::is_writable,
 };
 
 const CHECK: &str = "folder";
 /// The free space below which a pool soon cannot grow.
-const FREE_MIN: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// File systems that are not durable or are slow to sync, by their magic number (`statfs(2)`).
-const UNFIT: [(i64, &str); 5] = [
+const UNSUITABLE: [(i64, &str); 5] = [
     (0x0102_1994, "tmpfs: it is gone with the machine's power"),
     (0x8584_58f6, "ramfs: it is gone with the machine's power"),
     (0x794c_7630, "an overlay, as of a container's own layer: it is gone with the container"),
@@ -33,92 +33,106 @@ const UNFIT: [(i64, &str); 5] = [
 ];
 
 /// One finding per directory.
-pub(super) fn folders(config: &Config, cpus: Option<&Cpus>, shards: u16) -> Vec<Finding> {
+pub(super) fn check_directories(
+    config: &Config,
+    cpus: Option<&CpuPlacement>,
+    shards: u16,
+) -> Vec<DoctorFinding> {
     let dir = Path::new(&config.dir);
     if !dir.is_dir() {
         let error = io::Error::from(io::ErrorKind::NotFound);
-        return vec![Finding::refusal(
+        return vec![DoctorFinding::from_start_error(
             CHECK,
             &StartError::NoDirectory { dir: dir.to_owned(), error },
         )];
     }
-    let folders: Vec<PathBuf> =
-        folders::configured(config).into_iter().map(|folder| folder.dir).collect();
-    let mut findings: Vec<Finding> =
-        folders.iter().map(|folder| look(config.pool, folder)).collect();
+    let dirs: Vec<PathBuf> =
+        pool_dirs::configured(config).into_iter().map(|directory| directory.dir).collect();
+    let mut findings: Vec<DoctorFinding> =
+        dirs.iter().map(|directory| check_directory(config.pool, directory)).collect();
     if let Some(cpus) = cpus.filter(|cpus| cpus.nodes_used() > 1) {
-        findings.extend(distance(&folders, cpus, shards));
+        findings.extend(check_numa_distance(&dirs, cpus, shards));
     }
     findings
 }
 
-fn look(mode: PoolMode, folder: &Path) -> Finding {
-    let shown = folder.display();
-    if !folder.is_dir() {
+fn check_directory(mode: PoolMode, directory: &Path) -> DoctorFinding {
+    let shown = directory.display();
+    if !directory.is_dir() {
         let error = io::Error::from(io::ErrorKind::NotFound);
-        return Finding::failure(
+        return DoctorFinding::failure(
             CHECK,
             format!("'{shown}': {error}"),
             "create it, or correct --pool-dirs",
         );
     }
-    if !is_writable(folder) {
-        return Finding::refusal(CHECK, &StartError::NotWritable { dir: folder.to_owned() });
+    if !is_writable(directory) {
+        return DoctorFinding::from_start_error(
+            CHECK,
+            &StartError::NotWritable { dir: directory.to_owned() },
+        );
     }
-    let device = Device::of(folder);
-    let (file_system, free) = match file_system(folder) {
+    let device = BlockDevice::of(directory);
+    let (file_system, free) = match file_system(directory) {
         Ok(known) => known,
         Err(error) => {
-            return Finding::failure(
+            return DoctorFinding::failure(
                 CHECK,
                 format!("'{shown}': {error}"),
                 "see the words of the system",
             );
         }
     };
-    if let Some(finding) = look_for_dax(mode, folder, &device, free) {
+    if let Some(finding) = check_dax(mode, directory, &device, free) {
         return finding;
     }
-    if let Some((_, why)) = UNFIT.iter().find(|(number, _)| *number == file_system) {
-        return Finding::advice(
+    if let Some((_, reason)) = UNSUITABLE.iter().find(|(number, _)| *number == file_system) {
+        return DoctorFinding::advice(
             CHECK,
-            format!("'{shown}': {why}"),
+            format!("'{shown}': {reason}"),
             "set --dir to a local file system (ext4, xfs), or --pool none",
         );
     }
-    if free < FREE_MIN {
+    if free < FREE_BYTES_MIN {
         let found = format!("'{shown}': {} MiB are free", free >> 20);
-        return Finding::advice(
+        return DoctorFinding::advice(
             CHECK,
             found,
             "free some space, or bound the pools with --pool-size-max",
         );
     }
     let name = if device.name.is_empty() { "no block device of its own" } else { &device.name };
-    Finding::good(CHECK, format!("'{shown}': on {name}, {} MiB free", free >> 20))
+    DoctorFinding::good(CHECK, format!("'{shown}': on {name}, {} MiB free", free >> 20))
 }
 
 /// The DAX finding for a directory with this much free space, if it is conclusive.
-fn look_for_dax(mode: PoolMode, folder: &Path, device: &Device, free: u64) -> Option<Finding> {
-    let shown = folder.display();
-    match (mode, write_back_in(folder)) {
-        (_, Err(error)) => Some(Finding::failure(
+fn check_dax(
+    mode: PoolMode,
+    directory: &Path,
+    device: &BlockDevice,
+    free: u64,
+) -> Option<DoctorFinding> {
+    let shown = directory.display();
+    match (mode, probe_write_back(directory)) {
+        (_, Err(error)) => Some(DoctorFinding::failure(
             CHECK,
             format!("'{shown}': no file can be made there: {error}"),
             "mount it for writing",
         )),
-        (PoolMode::Dax, Ok(None)) => Some(Finding::failure(
+        (PoolMode::Dax, Ok(None)) => Some(DoctorFinding::failure(
             CHECK,
             format!("'{shown}': no DAX there, which 'pool dax' insists on"),
             "mount a file system of a pmem device with -o dax=always, or set --pool auto",
         )),
-        (PoolMode::Auto, Ok(None)) if device.name.starts_with("pmem") => Some(Finding::advice(
-            CHECK,
-            format!("'{shown}': persistent memory ({}) that is used as a disk", device.name),
-            "mount it with -o dax=always (ext4, xfs) from a namespace of mode fsdax",
-        )),
-        (PoolMode::Auto | PoolMode::Dax, Ok(Some(write_back))) if free >= FREE_MIN => {
-            Some(Finding::good(
+        (PoolMode::Auto, Ok(None)) if device.name.starts_with("pmem") => {
+            Some(DoctorFinding::advice(
+                CHECK,
+                format!("'{shown}': persistent memory ({}) that is used as a disk", device.name),
+                "mount it with -o dax=always (ext4, xfs) from a namespace of mode fsdax",
+            ))
+        }
+        (PoolMode::Auto | PoolMode::Dax, Ok(Some(write_back))) if free >= FREE_BYTES_MIN => {
+            Some(DoctorFinding::good(
                 CHECK,
                 format!("'{shown}': DAX on {}, made durable by {}", device.name, write_back.name()),
             ))
@@ -128,14 +142,18 @@ fn look_for_dax(mode: PoolMode, folder: &Path, device: &Device, free: u64) -> Op
 }
 
 /// Checks that each shard has a directory on a device of its own NUMA node, if devices have nodes.
-fn distance(dirs: &[PathBuf], cpus: &Cpus, shards: u16) -> Option<Finding> {
-    let nodes: Vec<Option<usize>> = dirs.iter().map(|dir| Device::of(dir).node).collect();
+fn check_numa_distance(
+    dirs: &[PathBuf],
+    cpus: &CpuPlacement,
+    shards: u16,
+) -> Option<DoctorFinding> {
+    let nodes: Vec<Option<usize>> = dirs.iter().map(|dir| BlockDevice::of(dir).node).collect();
     let far = (0..shards).filter(|core| !nodes.contains(&cpus.node_of_core(*core))).count();
     let known = nodes.iter().any(Option::is_some);
     (known && far > 0).then(|| {
         let found =
             format!("{far} of {shards} shards have no folder on a device of their NUMA node");
-        Finding::advice(
+        DoctorFinding::advice(
             "distance",
             found,
             "name a folder on a device of each node in --pool-dirs; `eagle-node topology` shows \
@@ -145,39 +163,43 @@ fn distance(dirs: &[PathBuf], cpus: &Cpus, shards: u16) -> Option<Finding> {
 }
 
 /// The magic number of a directory's file system, and its free bytes.
-fn file_system(folder: &Path) -> io::Result<(i64, u64)> {
-    let path = CString::new(folder.as_os_str().as_bytes())?;
-    let mut about = MaybeUninit::<libc::statfs>::zeroed();
+fn file_system(directory: &Path) -> io::Result<(i64, u64)> {
+    let path = CString::new(directory.as_os_str().as_bytes())?;
+    let mut stats = MaybeUninit::<libc::statfs>::zeroed();
     // SAFETY: the path is NUL-terminated, and the output pointer is valid. The struct's fields are
     // integers, for which zero is valid.
-    let (code, about) =
-        unsafe { (libc::statfs(path.as_ptr(), about.as_mut_ptr()), about.assume_init()) };
+    let (code, stats) =
+        unsafe { (libc::statfs(path.as_ptr(), stats.as_mut_ptr()), stats.assume_init()) };
     if code != 0 {
         return Err(io::Error::last_os_error());
     }
-    let block = u64::try_from(about.f_bsize).unwrap_or(0);
-    Ok((about.f_type, about.f_bavail.saturating_mul(block)))
+    let block = u64::try_from(stats.f_bsize).unwrap_or(0);
+    Ok((stats.f_type, stats.f_bavail.saturating_mul(block)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tool::doctor::Verdict;
+    use crate::tool::doctor::FindingSeverity;
 
     #[test]
-    fn folders_that_are_not_there_fail_and_memory_is_advised_against() {
+    fn missing_directories_fail_and_tmpfs_is_discouraged() {
         // A missing directory of pool-dirs fails, /dev/shm is not durable, and `pool dax` fails
         // without DAX.
-        let missing = look(PoolMode::Auto, Path::new("/nowhere/at/all"));
+        let missing = check_directory(PoolMode::Auto, Path::new("/nowhere/at/all"));
         assert!(
-            missing.verdict == Verdict::Failure && missing.found.contains("/nowhere/at/all"),
+            missing.verdict == FindingSeverity::Failure
+                && missing.found.contains("/nowhere/at/all"),
             "{missing:?}"
         );
         let shm = Path::new("/dev/shm");
-        if file_system(shm).is_ok_and(|(number, _)| number == UNFIT[0].0) {
-            let found = look(PoolMode::File, shm);
-            assert!(found.verdict == Verdict::Advice && found.found.contains("tmpfs"), "{found:?}");
-            assert_eq!(look(PoolMode::Dax, shm).verdict, Verdict::Failure);
+        if file_system(shm).is_ok_and(|(number, _)| number == UNSUITABLE[0].0) {
+            let found = check_directory(PoolMode::File, shm);
+            assert!(
+                found.verdict == FindingSeverity::Advice && found.found.contains("tmpfs"),
+                "{found:?}"
+            );
+            assert_eq!(check_directory(PoolMode::Dax, shm).verdict, FindingSeverity::Failure);
         }
     }
 }

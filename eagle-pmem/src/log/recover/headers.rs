@@ -19,14 +19,14 @@
 //! [`crate::sync`]; on persistent memory, every header is). So the header position of a durable
 //! extent never shows the body of a torn run.
 
-use super::{Damage, DamageKind, Scan, marker_of};
+use super::{DamageKind, DamagedRange, RecoveryScan, parse_marker};
 use crate::checksum::ExtentSeed;
 use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{EXTENT_MAGIC, ExtentHeader, ExtentKind, RECORD_ALIGN, extent_header};
 use crate::log::Log;
 use crate::offset::PoolOffset;
 use crate::record::Record;
-use crate::sync::Synced;
+use crate::sync::SyncPoint;
 use std::ops::Range;
 
 /// How far a sequence may exceed the highest one in any header and still be plausible, for extents
@@ -43,53 +43,53 @@ const UNUSED_BYTES: u64 = 64 << 10;
 
 /// The headers of all extents of a pool.
 #[derive(Debug)]
-pub(super) struct Headers {
+pub(super) struct ExtentHeaders {
     /// The valid headers, highest sequence first.
-    pub(super) found: Vec<(ExtentId, ExtentHeader)>,
+    pub(super) valid: Vec<(ExtentId, ExtentHeader)>,
     /// The invalidated headers.
-    former: Vec<(ExtentId, ExtentHeader)>,
+    invalidated: Vec<(ExtentId, ExtentHeader)>,
     /// Extents without a header that are not part of a run.
-    headerless: Vec<Headerless>,
+    headerless: Vec<HeaderlessExtent>,
     /// Free extents that were bodies of runs and have no header of their own. Only the run's header
     /// shows that they were used.
     pub(super) bodies: Vec<ExtentId>,
     /// Which extents are covered by a valid header.
-    taken: Vec<bool>,
+    covered: Vec<bool>,
     /// For each extent, the highest sequence of any valid or invalidated header that covers it; 0
     /// for none.
     latest: Vec<u64>,
     /// Which extents have an invalidated header that does not parse. It may be the next header,
     /// only partly stored on persistent memory.
-    unnamed: Vec<bool>,
+    torn_invalid: Vec<bool>,
 }
 
 /// An extent without a header.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Headerless {
+pub(super) struct HeaderlessExtent {
     id: ExtentId,
     /// The sequence implied by its records, or that of a truncated run's header.
     sequence: Option<u64>,
-    looks: Looks,
+    trace: HeaderTrace,
 }
 
 /// The contents of an extent's header position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Looks {
+enum HeaderTrace {
     /// No trace of a header.
-    Unlike,
+    Absent,
     /// A damaged header.
-    Like,
+    Damaged,
     /// A valid header of a run that extends beyond the end of the medium.
-    Cut,
+    TruncatedRun,
 }
 
-impl Headerless {
+impl HeaderlessExtent {
     pub(super) const fn id(&self) -> ExtentId {
         self.id
     }
 }
 
-impl Headers {
+impl ExtentHeaders {
     /// The highest known sequence.
     pub(super) fn sequence_max(&self) -> u64 {
         let implied = self.headerless.iter().filter_map(|headerless| headerless.sequence);
@@ -97,18 +97,18 @@ impl Headers {
     }
 
     /// The number of extents that were used and are now free.
-    pub(super) fn freed(&self) -> u64 {
-        self.former.iter().filter(|(id, _)| !self.taken[id.index()]).count() as u64
+    pub(super) fn freed_count(&self) -> u64 {
+        self.invalidated.iter().filter(|(id, _)| !self.covered[id.index()]).count() as u64
     }
 
     /// Whether the log can continue from this predecessor, as far as is known: it was written, and
     /// an earlier recovery did not end the log at it. The successors of such an extent may reappear
     /// after a power loss.
-    pub(super) fn goes_on_from(&self, before: (u64, u32)) -> bool {
+    pub(super) fn continues_from(&self, previous: (u64, u32)) -> bool {
         let is_end = |(id, header): &(ExtentId, ExtentHeader)| {
-            header.kind == ExtentKind::Dropped && (header.sequence, id.raw()) == before
+            header.kind == ExtentKind::Dropped && (header.sequence, id.raw()) == previous
         };
-        self.was_written(before) && !self.former.iter().any(is_end)
+        self.was_written(previous) && !self.invalidated.iter().any(is_end)
     }
 
     /// Whether an extent with this sequence was ever written at this index: it still exists, or
@@ -119,7 +119,7 @@ impl Headers {
             || self
                 .latest
                 .get(index)
-                .is_some_and(|latest| *latest >= sequence || self.unnamed[index])
+                .is_some_and(|latest| *latest >= sequence || self.torn_invalid[index])
     }
 }
 
@@ -127,68 +127,75 @@ impl Log {
     /// Reads the header of every extent. An extent inside a run may still have the header of an
     /// earlier use, and a run may have become shorter than its header says. The higher sequence
     /// wins.
-    pub(super) fn find_headers(&self) -> Headers {
+    pub(super) fn find_headers(&self) -> ExtentHeaders {
         let (count, pool_id) = (self.extents.len() as u32, self.extents.pool_id());
-        let (mut found, mut former, mut bare) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut unnamed, mut cut) = (vec![false; count as usize], Vec::new());
+        let (mut valid, mut invalidated, mut blank) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut torn_invalid, mut truncated) = (vec![false; count as usize], Vec::new());
         for index in 0..count {
             let id = ExtentId::from_index(index);
             let bytes = self.header_bytes(id);
             let fits = |header: &ExtentHeader| {
                 u64::from(index) + u64::from(header.run) <= u64::from(count)
             };
-            match (ExtentHeader::parse(bytes), ExtentHeader::former(bytes)) {
+            match (ExtentHeader::parse(bytes), ExtentHeader::parse_invalidated(bytes)) {
                 (Ok(header), _) if header.pool_id != pool_id => {}
-                (Ok(header), _) if fits(&header) => found.push((id, header)),
+                (Ok(header), _) if fits(&header) => valid.push((id, header)),
                 (Ok(header), _) => {
-                    cut.push(Headerless { id, sequence: Some(header.sequence), looks: Looks::Cut });
+                    truncated.push(HeaderlessExtent {
+                        id,
+                        sequence: Some(header.sequence),
+                        trace: HeaderTrace::TruncatedRun,
+                    });
                 }
-                (_, Some(header)) if header.pool_id == pool_id => former.push((id, header)),
-                _ if was_made_invalid(bytes) => unnamed[index as usize] = true,
-                _ => bare.push(id),
+                (_, Some(header)) if header.pool_id == pool_id => invalidated.push((id, header)),
+                _ if is_invalidated(bytes) => torn_invalid[index as usize] = true,
+                _ => blank.push(id),
             }
         }
-        found.sort_unstable_by_key(|(_, header)| std::cmp::Reverse(header.sequence));
-        let mut taken = vec![false; count as usize];
-        let mut was = vec![0; count as usize];
-        former.iter().for_each(|(id, header)| was[id.index()] = header.sequence);
-        found.retain_mut(|(id, header)| {
+        valid.sort_unstable_by_key(|(_, header)| std::cmp::Reverse(header.sequence));
+        let mut covered = vec![false; count as usize];
+        let mut former_sequence = vec![0; count as usize];
+        invalidated.iter().for_each(|(id, header)| former_sequence[id.index()] = header.sequence);
+        valid.retain_mut(|(id, header)| {
             let run = id.index()..id.index() + header.run as usize;
             let free = run
                 .clone()
-                .take_while(|place| !taken[*place] && was[*place] < header.sequence)
+                .take_while(|index| !covered[*index] && former_sequence[*index] < header.sequence)
                 .count();
-            taken[run.start..run.start + free].fill(true);
+            covered[run.start..run.start + free].fill(true);
             header.run = free as u32;
             free > 0
         });
         let mut latest = vec![0; count as usize];
-        for (id, header) in found.iter().chain(&former) {
+        for (id, header) in valid.iter().chain(&invalidated) {
             let end = (id.index() + header.run as usize).min(latest.len());
             latest[id.index()..end]
                 .iter_mut()
                 .for_each(|latest: &mut u64| *latest = header.sequence.max(*latest));
         }
-        let bodies = former
+        let bodies = invalidated
             .iter()
             .flat_map(|(id, header)| id.raw() + 1..id.raw().saturating_add(header.run).min(count));
         let bodies = bodies
             .map(ExtentId::from_index)
-            .filter(|id| !taken[id.index()] && was[id.index()] == 0)
+            .filter(|id| !covered[id.index()] && former_sequence[id.index()] == 0)
             .collect();
-        let told = found.iter().chain(&former).map(|(_, header)| header.sequence);
-        let highest =
-            told.chain(cut.iter().filter_map(|headerless| headerless.sequence)).max().unwrap_or(0);
-        let headerless = bare.into_iter().filter(|id| !taken[id.index()]).map(|id| {
-            let is_like = looks_like_header(self.header_bytes(id), pool_id);
-            let looks = if is_like { Looks::Like } else { Looks::Unlike };
-            Headerless { id, sequence: self.sequence_by_records(id, highest), looks }
+        let sequences = valid.iter().chain(&invalidated).map(|(_, header)| header.sequence);
+        let highest = sequences
+            .chain(truncated.iter().filter_map(|headerless| headerless.sequence))
+            .max()
+            .unwrap_or(0);
+        let headerless = blank.into_iter().filter(|id| !covered[id.index()]).map(|id| {
+            let has_trace = looks_like_header(self.header_bytes(id), pool_id);
+            let trace = if has_trace { HeaderTrace::Damaged } else { HeaderTrace::Absent };
+            HeaderlessExtent { id, sequence: self.sequence_by_records(id, highest), trace }
         });
-        let headerless = headerless
-            .filter(|headerless| headerless.looks == Looks::Like || headerless.sequence.is_some());
-        cut.retain(|headerless| !taken[headerless.id.index()]);
-        let headerless = headerless.chain(cut).collect();
-        Headers { found, former, headerless, bodies, taken, latest, unnamed }
+        let headerless = headerless.filter(|headerless| {
+            headerless.trace == HeaderTrace::Damaged || headerless.sequence.is_some()
+        });
+        truncated.retain(|headerless| !covered[headerless.id.index()]);
+        let headerless = headerless.chain(truncated).collect();
+        ExtentHeaders { valid, invalidated, headerless, bodies, covered, latest, torn_invalid }
     }
 
     pub(in crate::log) fn header_bytes(&self, id: ExtentId) -> &[u8; extent_header::BYTES] {
@@ -206,12 +213,12 @@ impl Log {
         if beginning.iter().all(|byte| *byte == 0) {
             return None;
         }
-        let mut left = CHECKED_EXTENTS * self.extents.bytes();
+        let mut budget = CHECKED_EXTENTS * self.extents.bytes();
         while at < end {
-            let first = self.implied_sequence(at, highest, &mut left);
-            if let Some((sequence, behind)) = first
+            let first = self.implied_sequence(at, highest, &mut budget);
+            if let Some((sequence, next)) = first
                 && self
-                    .implied_sequence(behind, highest, &mut left)
+                    .implied_sequence(next, highest, &mut budget)
                     .is_some_and(|(other, _)| other == sequence)
             {
                 return Some(sequence);
@@ -222,104 +229,111 @@ impl Log {
     }
 
     /// The sequence under which the bytes at `at` would be a valid record, and that record's end.
-    fn implied_sequence(&self, at: u64, highest: u64, left: &mut u64) -> Option<(u64, u64)> {
+    fn implied_sequence(&self, at: u64, highest: u64, budget: &mut u64) -> Option<(u64, u64)> {
         let end = self.medium_bytes();
-        let record = Record::parse_shape(self.mapping.bytes(at.min(end)..end)).ok()?;
+        let record = Record::parse_unverified(self.mapping.bytes(at.min(end)..end)).ok()?;
         let len = record.bytes_on_medium() as u64;
-        *left = left.checked_sub(len)?;
-        let (seed, offset) = (record.implied_seed(&self.checksum), PoolOffset::from_byte(at));
+        *budget = budget.checked_sub(len)?;
+        let (seed, offset) = (record.implied_seed(&self.hasher), PoolOffset::from_byte(at));
         let sequence = ExtentSeed::sequence_of(self.extents.pool_id(), seed, offset, highest);
         (1..=highest + AHEAD_MAX).contains(&sequence).then_some((sequence, at + len))
     }
 
     /// Reports the headerless extents that are damage: those that were durable according to the
     /// newest extent, the newest marker or their own markers, or that another extent refers to.
-    pub(super) fn judge_headerless(
+    pub(super) fn check_headerless(
         &self,
-        headers: &Headers,
-        marker: Option<Synced>,
-        scan: &mut Scan,
+        headers: &ExtentHeaders,
+        marker: Option<SyncPoint>,
+        scan: &mut RecoveryScan,
     ) {
-        let newest = headers.found.first().map(|(_, header)| header);
-        let is_durable = |sequence: u64, marker: Option<Synced>| {
-            newest.is_some_and(|newest| sequence < newest.whole_before && sequence != newest.except)
-                || marker.is_some_and(|synced| synced.bytes_of(sequence) != Some(0))
+        let newest = headers.valid.first().map(|(_, header)| header);
+        let is_durable = |sequence: u64, marker: Option<SyncPoint>| {
+            newest.is_some_and(|newest| {
+                sequence < newest.durable_before && sequence != newest.durable_except
+            }) || marker.is_some_and(|synced| synced.bytes_of(sequence) != Some(0))
         };
         let mut lost = Vec::new();
         for headerless in &headers.headerless {
             let latest = headers.latest[headerless.id.index()];
-            let is_like = headerless.looks == Looks::Like;
+            let has_trace = headerless.trace == HeaderTrace::Damaged;
             let is_durable_by_any = |sequence| {
                 is_durable(sequence, marker)
                     || is_durable(sequence, self.marker_of_headerless(headerless.id, sequence))
             };
             let is_damaged = match headerless.sequence {
-                Some(sequence) if headerless.looks == Looks::Cut => is_durable_by_any(sequence),
+                Some(sequence) if headerless.trace == HeaderTrace::TruncatedRun => {
+                    is_durable_by_any(sequence)
+                }
                 // The body of a run whose head was invalidated; its own header was about to be
                 // written.
                 Some(sequence) if sequence <= latest => false,
                 None if latest > 0 => false,
-                Some(sequence) => is_like || is_durable_by_any(sequence),
-                None => is_like,
+                Some(sequence) => has_trace || is_durable_by_any(sequence),
+                None => has_trace,
             };
             scan.headerless.push(*headerless);
             lost.extend(is_damaged.then_some(headerless.id));
         }
-        let links = headers.found.iter().map(|(_, header)| (header, true));
-        let former = headers.former.iter().map(|(_, header)| (header, false));
-        for (header, holds) in
-            links.chain(former).filter(|(header, _)| header.kind != ExtentKind::Compacted)
+        let links = headers.valid.iter().map(|(_, header)| (header, true));
+        let invalidated = headers.invalidated.iter().map(|(_, header)| (header, false));
+        for (header, is_valid) in
+            links.chain(invalidated).filter(|(header, _)| header.kind != ExtentKind::Compacted)
         {
-            let (sequence, index) = header.before;
+            let (sequence, index) = header.previous;
             let is_damaged = is_durable(sequence, marker);
-            if headers.goes_on_from(header.before) || holds && !is_damaged {
+            if headers.continues_from(header.previous) || is_valid && !is_damaged {
                 continue;
             }
             let id = ExtentId::from_index(index);
             // These are records of a later use without a header, so the referenced extent was freed
             // before.
-            let is_followed = |headerless: &Headerless| {
+            let is_later_use = |headerless: &HeaderlessExtent| {
                 headerless.id == id && headerless.sequence > Some(sequence)
             };
-            if headers.headerless.iter().any(is_followed) {
+            if headers.headerless.iter().any(is_later_use) {
                 continue;
             }
             if (index as usize) < self.extents.len() && !lost.contains(&id) {
-                scan.headerless.push(Headerless { id, sequence: None, looks: Looks::Unlike });
+                scan.headerless.push(HeaderlessExtent {
+                    id,
+                    sequence: None,
+                    trace: HeaderTrace::Absent,
+                });
             }
             lost.extend(is_damaged.then_some(id));
         }
         lost.sort_unstable();
         lost.dedup();
-        let (what, len) = (DamageKind::Header, self.extents.bytes());
-        let damage = lost.into_iter().map(|id| Damage {
+        let (kind, len) = (DamageKind::Header, self.extents.bytes());
+        let damage = lost.into_iter().map(|id| DamagedRange {
             extent: id.raw(),
             byte: self.extents.start(id),
             len,
-            what,
+            kind,
         });
         scan.report.damage.extend(damage);
     }
 
     /// The last marker of an extent without a header.
-    fn marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<Synced> {
+    fn marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<SyncPoint> {
         let range = self.extents.records_start(id)..self.extents.start(id) + self.extents.bytes();
         self.last_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
     }
 
     /// The last marker in this byte range of an extent, even after invalid records.
-    pub(super) fn last_marker(&self, range: Range<u64>, seed: ExtentSeed) -> Option<Synced> {
+    pub(super) fn last_marker(&self, range: Range<u64>, seed: ExtentSeed) -> Option<SyncPoint> {
         let (mut at, mut marker) = (range.start, None);
-        let mut left = CHECKED_EXTENTS * self.extents.bytes();
+        let mut budget = CHECKED_EXTENTS * self.extents.bytes();
         while at < range.end {
-            let record = Record::parse_shape(self.mapping.bytes(at..range.end)).ok();
+            let record = Record::parse_unverified(self.mapping.bytes(at..range.end)).ok();
             let len = record.map_or(0, |record| record.bytes_on_medium() as u64);
-            let Some(rest) = left.checked_sub(len) else { break };
-            left = rest;
+            let Some(rest) = budget.checked_sub(len) else { break };
+            budget = rest;
             let offset = PoolOffset::from_byte(at);
-            match record.filter(|record| record.verify(&self.checksum, seed, offset).is_ok()) {
+            match record.filter(|record| record.verify(&self.hasher, seed, offset).is_ok()) {
                 Some(record) => {
-                    marker = marker_of(record).or(marker);
+                    marker = parse_marker(record).or(marker);
                     at += len;
                 }
                 None => at += RECORD_ALIGN as u64,
@@ -330,7 +344,7 @@ impl Log {
 
     /// Gives a headerless extent an invalid header that marks it as used, so that its leftovers are
     /// not found again. Its sequence may be handed out again.
-    pub(in crate::log) fn make_header_invalid(&mut self, id: ExtentId) {
+    pub(in crate::log) fn invalidate_if_free(&mut self, id: ExtentId) {
         if self.extents.get(id).state == ExtentState::Free {
             let sequence = self.extents.next_sequence() - 1;
             self.write_invalid_header(id, sequence);
@@ -340,7 +354,7 @@ impl Log {
 
 /// Whether a header was deliberately invalidated, and is possibly also damaged: its magic is zero,
 /// but not the rest.
-fn was_made_invalid(bytes: &[u8; extent_header::BYTES]) -> bool {
+fn is_invalidated(bytes: &[u8; extent_header::BYTES]) -> bool {
     let (magic, rest) = bytes.split_at(extent_header::POOL_ID);
     magic.iter().all(|byte| *byte == 0) && rest.iter().any(|byte| *byte != 0)
 }
@@ -349,25 +363,26 @@ fn was_made_invalid(bytes: &[u8; extent_header::BYTES]) -> bool {
 /// have the magic or the pool ID.
 fn looks_like_header(bytes: &[u8; extent_header::BYTES], pool_id: u64) -> bool {
     let magic = &bytes[extent_header::MAGIC..extent_header::POOL_ID];
-    let is_named = *magic == EXTENT_MAGIC.to_le_bytes();
-    let is_ours = bytes[extent_header::POOL_ID..extent_header::SEQUENCE] == pool_id.to_le_bytes();
-    is_named || is_ours && magic.iter().any(|byte| *byte != 0)
+    let has_magic = *magic == EXTENT_MAGIC.to_le_bytes();
+    let has_pool_id =
+        bytes[extent_header::POOL_ID..extent_header::SEQUENCE] == pool_id.to_le_bytes();
+    has_magic || has_pool_id && magic.iter().any(|byte| *byte != 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::Found;
-    use crate::{Kind, LogConfig, RecordParts, RecoveryReport};
+    use crate::log::WalkedRecord;
+    use crate::{LogConfig, RecordKind, RecordParts, RecoveryReport};
 
     const EXTENT: usize = 64 << 10;
 
     /// Opens the log of a file image, and marks every record live.
     fn open(file: &[u8]) -> (Log, RecoveryReport) {
         let config = LogConfig { extent_bytes: EXTENT, pool_id: 5, ..LogConfig::new(5, 4 << 20) };
-        let (mut log, mut scan) = Log::of_image(file, config, None).unwrap();
-        while let Some(Found { offset, version, .. }) = log.scan_next(&mut scan) {
-            log.found_live(offset, version);
+        let (mut log, mut scan) = Log::from_image(file, config, None).unwrap();
+        while let Some(WalkedRecord { offset, version, .. }) = log.scan_next(&mut scan) {
+            log.recovered_live(offset, version);
         }
         let (report, _) = log.end_scan(scan);
         (log, report)
@@ -381,7 +396,7 @@ mod tests {
             file.resize(file.len().max(range.end as usize), 0);
             file[range.start as usize..range.end as usize].copy_from_slice(bytes);
         }
-        log.written(position);
+        log.finish_write(position);
     }
 
     fn sync(log: &mut Log) {
@@ -390,14 +405,16 @@ mod tests {
     }
 
     fn append(log: &mut Log, len: usize) -> PoolOffset {
-        log.append_with(&RecordParts::new(Kind::String, b"key", &[]), len, |value| value.fill(7))
+        log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), len, |value| {
+            value.fill(7)
+        })
     }
 
     /// An empty log, and its file.
     fn empty() -> (Log, Vec<u8>) {
         let mut file = vec![0; crate::layout::SUPERBLOCKS_BYTES];
         let (mut log, _) = open(&file);
-        while !log.is_settled() {
+        while !log.is_recovered() {
             write(&mut log, &mut file);
             sync(&mut log);
         }
@@ -416,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn what_seems_free_is_not_written_to_before_a_sync() {
+    fn extents_that_look_free_are_not_written_before_a_sync() {
         // A run is freed, and the process dies after its header's invalidation is written but not
         // synced. The next process starts to recover, and power is lost: the header reappears,
         // along with recovery's writes. The run must be intact.
@@ -428,11 +445,11 @@ mod tests {
         sync(&mut log);
         run.iter().for_each(|offset| log.kill(*offset));
         let durable = loop {
-            let before = file.clone();
+            let earlier = file.clone();
             write(&mut log, &mut file);
-            while log.give_back() {}
+            while log.release_memory() {}
             if file[log.extents.start(head) as usize] == 0 {
-                break before;
+                break earlier;
             }
             sync(&mut log);
         };
@@ -446,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn the_place_of_a_body_tells_of_its_latest_use() {
+    fn a_freed_body_records_the_latest_sequence() {
         // A run is freed after other extents were opened, and its body's header gets a sequence at
         // least as high as theirs. The body might have been one of them, if a crash restored a run
         // that had been shortened.
@@ -458,11 +475,12 @@ mod tests {
         run.iter().for_each(|offset| log.kill(*offset));
         for _ in 0..8 {
             write(&mut log, &mut file);
-            while log.give_back() {}
+            while log.release_memory() {}
             sync(&mut log);
         }
-        let former = ExtentHeader::former(log.header_bytes(body)).expect("it was made invalid");
-        assert!(former.sequence >= latest, "{former:?} after {latest}");
+        let invalidated =
+            ExtentHeader::parse_invalidated(log.header_bytes(body)).expect("it was made invalid");
+        assert!(invalidated.sequence >= latest, "{invalidated:?} after {latest}");
     }
 
     #[test]
@@ -482,7 +500,7 @@ mod tests {
         let torn = file.clone();
         let (mut log, report) = open(&file);
         assert_eq!(
-            (report.damage.as_slice(), report.kinds[Kind::String as usize]),
+            (report.damage.as_slice(), report.kinds[RecordKind::String as usize]),
             ([].as_slice(), 1)
         );
         write(&mut log, &mut file);
@@ -491,7 +509,7 @@ mod tests {
         again[page.clone()].copy_from_slice(&file[page]);
         let (_, report) = open(&again);
         assert_eq!(
-            (report.damage.as_slice(), report.kinds[Kind::String as usize]),
+            (report.damage.as_slice(), report.kinds[RecordKind::String as usize]),
             ([].as_slice(), 1)
         );
     }
@@ -504,7 +522,7 @@ mod tests {
         append(&mut log, 1000);
         write(&mut log, &mut file);
         sync(&mut log);
-        let before = log.position();
+        let start = log.position();
         let run = append_run(&mut log);
         append(&mut log, 1000);
         let body = log.extents.start(log.extent_of(run[0])) + EXTENT as u64;
@@ -513,8 +531,8 @@ mod tests {
             (commit.position, commit.ranges.iter().any(|range| range.contains(&body)))
         };
         let (position, has_body) = is_of_body(&mut log);
-        assert!(!has_body && position > before && position < log.position() && !log.needs_sync());
-        log.written(position);
+        assert!(!has_body && position > start && position < log.position() && !log.needs_sync());
+        log.finish_write(position);
         assert!(log.needs_sync() && log.committable() == position);
         sync(&mut log);
         assert!(!log.needs_sync());

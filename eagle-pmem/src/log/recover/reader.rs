@@ -9,26 +9,26 @@ use crate::extent::ExtentId;
 use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, meta};
 use crate::log::Log;
 use crate::offset::PoolOffset;
-use crate::record::{Kind, Record};
+use crate::record::{Record, RecordKind};
 
 /// The next item that a reader finds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum ReadStep {
     /// A valid record.
     Record { offset: PoolOffset, version: u64 },
     /// Invalid bytes where records are expected, followed by valid records.
     Gap { byte: u64, len: u64, missing: u64 },
     /// The end of the extent.
-    End(End),
+    ExtentEnd(ExtentEnd),
 }
 
 /// How an extent ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum End {
+pub(super) enum ExtentEnd {
     /// With its seal.
     Sealed,
     /// At the read limit, or after the part that was promised to be durable.
-    Whole,
+    Complete,
     /// With invalid bytes up to the end of the durable part.
     Damaged { byte: u64, len: u64 },
     /// Without the expected seal.
@@ -37,7 +37,7 @@ pub(super) enum End {
 
 /// A verifying reader of one extent.
 #[derive(Clone, Debug)]
-pub(super) struct Reader {
+pub(super) struct ExtentReader {
     id: ExtentId,
     start: u64,
     next: u64,
@@ -52,7 +52,7 @@ pub(super) struct Reader {
     used: u64,
 }
 
-impl Reader {
+impl ExtentReader {
     /// Creates a reader at the start of an extent. `durable` bytes of records must be valid, and
     /// `until` bytes are read. `None` means all up to the seal.
     pub(super) fn new(log: &Log, id: ExtentId, durable: Option<u64>, until: Option<u64>) -> Self {
@@ -64,7 +64,7 @@ impl Reader {
     }
 
     /// Skips records that are already known, given their size and count.
-    pub(super) fn behind(self, used: u64, records: u64) -> Self {
+    pub(super) fn skip_known(self, used: u64, records: u64) -> Self {
         Self { next: self.start + used, used, ordinal: records, ..self }
     }
 
@@ -82,32 +82,32 @@ impl Reader {
         self.ordinal
     }
 
-    pub(super) fn step(&mut self, log: &Log) -> Step {
+    pub(super) fn read_next(&mut self, log: &Log) -> ReadStep {
         if self.until.is_some_and(|until| self.next >= until) {
-            return Step::End(End::Whole);
+            return ReadStep::ExtentEnd(ExtentEnd::Complete);
         }
         match self.record_at(log, self.next) {
-            Some(record) if is_seal(record) => Step::End(End::Sealed),
+            Some(record) if is_seal(record) => ReadStep::ExtentEnd(ExtentEnd::Sealed),
             Some(record) => {
                 let offset = PoolOffset::from_byte(self.next);
                 let version = record.version().unwrap_or(self.base + self.ordinal);
                 self.next += record.bytes_on_medium() as u64;
                 self.used = self.next - self.start;
                 self.ordinal += record.ordinals();
-                Step::Record { offset, version }
+                ReadStep::Record { offset, version }
             }
-            None if self.next >= self.durable => Step::End(self.end_of_durable()),
-            None => self.pass_over(log),
+            None if self.next >= self.durable => ReadStep::ExtentEnd(self.end_of_durable()),
+            None => self.skip_damage(log),
         }
     }
 
-    fn end_of_durable(&self) -> End {
+    fn end_of_durable(&self) -> ExtentEnd {
         let is_to_be_sealed = self.until.is_none() && self.durable == self.stop;
-        if is_to_be_sealed { End::Unsealed { byte: self.next } } else { End::Whole }
+        if is_to_be_sealed { ExtentEnd::Unsealed { byte: self.next } } else { ExtentEnd::Complete }
     }
 
     /// Skips invalid bytes.
-    fn pass_over(&mut self, log: &Log) -> Step {
+    fn skip_damage(&mut self, log: &Log) -> ReadStep {
         let byte = self.next;
         let limit = self.durable + SEAL_BYTES as u64;
         // No record is shorter than a seal, so a gap cannot be either.
@@ -116,19 +116,19 @@ impl Reader {
             .find(|at| *at < self.stop + SEAL_BYTES as u64 && self.record_at(log, *at).is_some());
         let Some(next) = next else {
             self.next = self.durable;
-            return Step::End(End::Damaged { byte, len: self.durable - byte });
+            return ReadStep::ExtentEnd(ExtentEnd::Damaged { byte, len: self.durable - byte });
         };
         // The filler that replaces the damaged records is a record too.
         (self.next, self.used) = (next, next - self.start);
-        let missing = self.missing(log, next - byte);
+        let missing = self.count_missing(log, next - byte);
         self.ordinal += missing;
-        Step::Gap { byte, len: next - byte, missing }
+        ReadStep::Gap { byte, len: next - byte, missing }
     }
 
     /// The number of records in the gap before the current position. The seal determines it, if
     /// there is one. Otherwise it is at least one, and small enough that the following versions
     /// stay below the next extent's.
-    fn missing(&self, log: &Log, gap: u64) -> u64 {
+    fn count_missing(&self, log: &Log, gap: u64) -> u64 {
         let mut ahead = 0;
         let mut at = self.next;
         while at < self.stop + SEAL_BYTES as u64 {
@@ -145,17 +145,17 @@ impl Reader {
                 None => at += RECORD_ALIGN as u64,
             }
         }
-        let room = log
+        let versions_left = log
             .version_base_after(self.base)
             .map_or(u64::MAX, |next| next.saturating_sub(self.base + self.ordinal + ahead));
-        (gap / SEAL_BYTES as u64).min(room).max(1)
+        (gap / SEAL_BYTES as u64).min(versions_left).max(1)
     }
 
     fn record_at<'l>(&self, log: &'l Log, byte: u64) -> Option<Record<'l>> {
         let end = self.stop + SEAL_BYTES as u64;
-        let record = Record::parse_shape(log.mapping.bytes(byte..end.max(byte))).ok()?;
+        let record = Record::parse_unverified(log.mapping.bytes(byte..end.max(byte))).ok()?;
         let seed = log.extents.get(self.id).seed;
-        record.verify(&log.checksum, seed, PoolOffset::from_byte(byte)).ok()?;
+        record.verify(&log.hasher, seed, PoolOffset::from_byte(byte)).ok()?;
         Some(record)
     }
 }
@@ -171,5 +171,5 @@ impl Log {
 
 /// Whether this record ends the extent: a seal, or a cut made by an earlier recovery.
 fn is_seal(record: Record<'_>) -> bool {
-    record.kind() == Kind::Meta && matches!(record.tag(), meta::SEAL | meta::CUT)
+    record.kind() == RecordKind::Meta && matches!(record.tag(), meta::SEAL | meta::CUT)
 }

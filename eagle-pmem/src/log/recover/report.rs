@@ -1,14 +1,14 @@
 //! The report of a recovery: what it found, and what was damaged.
 
 use crate::layout::{ExtentKind, SEAL_BYTES};
-use crate::record::Kind;
+use crate::record::RecordKind;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 
 /// A range of a pool that was durable but is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Damage {
+pub struct DamagedRange {
     /// The extent's index.
     pub extent: u32,
     /// The pool offset at which the damage starts, in bytes.
@@ -16,14 +16,14 @@ pub struct Damage {
     /// The length up to the next valid record, or to the end of the durable part.
     pub len: u64,
     /// The kind of damage.
-    pub what: DamageKind,
+    pub kind: DamageKind,
 }
 
-impl Damage {
+impl DamagedRange {
     /// The affected byte range, clamped to the pool's size. A missing seal has no length of its
     /// own.
     pub fn range(&self, pool_bytes: u64) -> Range<u64> {
-        let len = if self.what == DamageKind::Seal { SEAL_BYTES as u64 } else { self.len };
+        let len = if self.kind == DamageKind::Seal { SEAL_BYTES as u64 } else { self.len };
         self.byte.min(pool_bytes)..(self.byte + len).min(pool_bytes)
     }
 }
@@ -38,7 +38,7 @@ pub enum DamageKind {
     /// An extent's seal.
     Seal,
     /// Valid records that followed damaged ones at the end of the log.
-    Unreached,
+    Unreachable,
 }
 
 impl DamageKind {
@@ -48,15 +48,15 @@ impl DamageKind {
             Self::Header => "the header of an extent",
             Self::Records => "records",
             Self::Seal => "the seal of an extent",
-            Self::Unreached => "what follows damaged records",
+            Self::Unreachable => "what follows damaged records",
         }
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for DamagedRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = self.what.name();
-        write!(f, "{what} at byte {:#x} ({} bytes, extent {})", self.byte, self.len, self.extent)
+        let kind = self.kind.name();
+        write!(f, "{kind} at byte {:#x} ({} bytes, extent {})", self.byte, self.len, self.extent)
     }
 }
 
@@ -73,9 +73,9 @@ pub struct RecoveryReport {
     /// one or are part of an incomplete group.
     pub torn_bytes: u64,
     /// The ranges that were durable but are invalid.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<DamagedRange>,
     /// Valid records, indexed by kind.
-    pub kinds: [u64; KINDS],
+    pub kinds: [u64; RECORD_KINDS],
     /// Extents with records, indexed by kind.
     pub extent_kinds: [u64; EXTENT_KINDS],
     /// Extents with records but no seal; usually the one that was being filled.
@@ -90,6 +90,6 @@ pub struct RecoveryReport {
 }
 
 /// The number of record kind values, counting from 0.
-pub const KINDS: usize = Kind::Meta as usize + 1;
+pub const RECORD_KINDS: usize = RecordKind::Meta as usize + 1;
 /// The number of extent kind values, counting from 0.
 pub const EXTENT_KINDS: usize = ExtentKind::Dropped as usize + 1;

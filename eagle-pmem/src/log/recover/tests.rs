@@ -1,41 +1,43 @@
 //! Recovery tests of multi-extent groups and of transactions, torn at every point where a crash
 //! could tear them.
 
-use crate::log::Verdict;
+use crate::log::RecoveryVerdict;
 use crate::superblock::Superblock;
 use crate::{
-    Kind, Log, LogConfig, PoolOffset, RecordParts, Scan, ShardSet, TransactionId, TransactionMark,
-    TransactionStep,
+    Log, LogConfig, PoolOffset, RecordKind, RecordParts, RecoveryScan, ShardSet, TransactionId,
+    TransactionMark, TransactionStep,
 };
 
 const EXTENT: usize = 64 << 10;
 
 /// An empty pool.
-fn blank() -> Vec<u8> {
+fn empty_pool() -> Vec<u8> {
     let superblock = Superblock { pool_id: 5, ..Superblock::sample() };
     let other = Superblock { generation: 1, ..superblock };
     [superblock.to_bytes(), other.to_bytes()].concat()
 }
 
-fn begin(file: &[u8]) -> (Log, Scan) {
+fn start_recovery(file: &[u8]) -> (Log, RecoveryScan) {
     let config = LogConfig { extent_bytes: EXTENT, ..LogConfig::new(5, 4 << 20) };
-    Log::of_image(file, config, None).unwrap()
+    Log::from_image(file, config, None).unwrap()
 }
 
 /// Reads all valid records, and returns the first byte of each value.
-fn load(log: &mut Log, mut scan: Scan) -> Vec<u8> {
+fn load(log: &mut Log, mut scan: RecoveryScan) -> Vec<u8> {
     let mut values = Vec::new();
     while let Some(found) = log.scan_next(&mut scan) {
         let (offset, version) = (found.offset, found.version);
         values.push(found.record.value()[0]);
-        log.found_live(offset, version);
+        log.recovered_live(offset, version);
     }
     assert_eq!(log.end_scan(scan).0.damage, []);
     values
 }
 
 fn append(log: &mut Log, value: u8) -> PoolOffset {
-    log.append_with(&RecordParts::new(Kind::String, b"key", &[]), 15_000, |bytes| bytes.fill(value))
+    log.append_with(&RecordParts::new(RecordKind::String, b"key", &[]), 15_000, |bytes| {
+        bytes.fill(value)
+    })
 }
 
 fn write(log: &mut Log, file: &mut Vec<u8>) {
@@ -45,7 +47,7 @@ fn write(log: &mut Log, file: &mut Vec<u8>) {
         file.resize(file.len().max(range.end as usize), 0);
         file[range.start as usize..range.end as usize].copy_from_slice(log.bytes(range.clone()));
     }
-    log.written(position);
+    log.finish_write(position);
 }
 
 /// Commits and syncs until nothing is pending.
@@ -55,33 +57,33 @@ fn settle(log: &mut Log, file: &mut Vec<u8>) {
         let mark = log.begin_sync();
         log.end_sync(mark);
     }
-    assert!(log.is_settled());
+    assert!(log.is_recovered());
 }
 
 fn open(file: &mut Vec<u8>) -> (Log, Vec<u8>) {
-    let (mut log, scan) = begin(file);
+    let (mut log, scan) = start_recovery(file);
     let values = load(&mut log, scan);
     settle(&mut log, file);
     (log, values)
 }
 
 #[test]
-fn a_group_over_extents_is_there_whole_or_not_at_all() {
+fn a_group_across_extents_is_recovered_atomically() {
     // The group has 12 records in four extents. The file loses all sectors from one of those
     // records on, and the later extents. The log then ends before the group, and the next append
     // survives another restart.
-    let mut file = blank();
+    let mut file = empty_pool();
     let (mut log, _) = open(&mut file);
     append(&mut log, 1);
     write(&mut log, &mut file);
-    log.begin_group_of_any_size();
+    log.begin_unbounded_group();
     let group: Vec<PoolOffset> = (10..22).map(|value| append(&mut log, value)).collect();
     log.end_group();
     write(&mut log, &mut file);
     let extents: Vec<_> = group.iter().map(|offset| log.extent_of(*offset)).collect();
     assert!(extents.windows(2).filter(|pair| pair[0] != pair[1]).count() >= 3, "{extents:?}");
-    let whole: Vec<u8> = [1].into_iter().chain(10..22).collect();
-    assert_eq!(open(&mut file.clone()).1, whole);
+    let complete: Vec<u8> = [1].into_iter().chain(10..22).collect();
+    assert_eq!(open(&mut file.clone()).1, complete);
     file.resize(file.len().next_multiple_of(EXTENT) + EXTENT, 0);
     for (nth, lost) in group.iter().enumerate() {
         let mut torn = file.clone();
@@ -106,17 +108,17 @@ fn transaction(number: u32) -> TransactionId {
 }
 
 fn write_piece(log: &mut Log, values: std::ops::Range<u8>, number: u32, step: TransactionStep) {
-    log.begin_group_of_any_size();
+    log.begin_unbounded_group();
     values.for_each(|value| _ = append(log, value));
     log.end_group_with(&TransactionMark { id: transaction(number), step });
 }
 
 #[test]
-fn pieces_that_do_not_count_are_gone_for_good() {
+fn voided_transaction_pieces_stay_discarded() {
     // Two transactions are between other records, and one spans several extents. One is decided to
     // be incomplete. A value that it superseded is then valid again, even after another restart
     // that does not know the decision.
-    let mut file = blank();
+    let mut file = empty_pool();
     let (mut log, _) = open(&mut file);
     append(&mut log, 1);
     write_piece(&mut log, 10..18, 7, TransactionStep::Write);
@@ -125,54 +127,58 @@ fn pieces_that_do_not_count_are_gone_for_good() {
     write_piece(&mut log, 18..20, 7, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
     append(&mut log, 3);
     settle(&mut log, &mut file);
-    let (mut log, mut scan) = begin(&file);
+    let (mut log, mut scan) = start_recovery(&file);
     assert_eq!(scan.marks().iter().map(|mark| mark.id.number).collect::<Vec<_>>(), [7, 8, 7]);
-    log.decide(&mut scan, &Verdict { end: None, void: vec![0, 2] });
+    log.apply_verdict(&mut scan, &RecoveryVerdict { end: None, void: vec![0, 2] });
     assert_eq!(load(&mut log, scan), [1, 2, 20, 21, 3]);
     settle(&mut log, &mut file);
-    let (mut log, mut scan) = begin(&file);
-    log.decide(&mut scan, &Verdict::default());
+    let (mut log, mut scan) = start_recovery(&file);
+    log.apply_verdict(&mut scan, &RecoveryVerdict::default());
     assert_eq!(load(&mut log, scan), [1, 2, 20, 21, 3]);
 }
 
 #[test]
-fn a_log_ends_before_a_transaction_that_does_not_count() {
+fn a_log_ends_before_an_aborted_transaction() {
     // The transaction and much after it are durable. The log ends there, wherever the seal would
     // be, and this is not damage. Later writes are not confused with the old data.
     for before in 1..20 {
-        let mut file = blank();
+        let mut file = empty_pool();
         let (mut log, _) = open(&mut file);
         (0..before).for_each(|value| _ = append(&mut log, value));
-        log.append(&RecordParts::new(Kind::String, b"key", &[&vec![99; 8 * usize::from(before)]]));
+        log.append(&RecordParts::new(
+            RecordKind::String,
+            b"key",
+            &[&vec![99; 8 * usize::from(before)]],
+        ));
         write_piece(&mut log, 30..31, 7, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
         log.append_commit(transaction(7));
         (40..50).for_each(|value| _ = append(&mut log, value));
         settle(&mut log, &mut file);
         (50..60).for_each(|value| _ = append(&mut log, value));
         settle(&mut log, &mut file);
-        let (mut log, mut scan) = begin(&file);
-        log.decide(&mut scan, &Verdict { end: Some(1), void: vec![0] });
+        let (mut log, mut scan) = start_recovery(&file);
+        log.apply_verdict(&mut scan, &RecoveryVerdict { end: Some(1), void: vec![0] });
         let expected: Vec<u8> = (0..before).chain([99]).collect();
         assert_eq!(load(&mut log, scan), expected);
         settle(&mut log, &mut file);
         append(&mut log, 70);
         settle(&mut log, &mut file);
-        let (mut log, mut scan) = begin(&file);
+        let (mut log, mut scan) = start_recovery(&file);
         assert!(scan.marks().iter().all(|mark| mark.step != TransactionStep::Commit));
-        log.decide(&mut scan, &Verdict::default());
+        log.apply_verdict(&mut scan, &RecoveryVerdict::default());
         assert_eq!(load(&mut log, scan), [&expected[..], &[70]].concat());
     }
 }
 
 #[test]
-fn what_a_transaction_has_superseded_stays_until_the_transaction_is_stable() {
+fn superseded_records_stay_until_their_transaction_is_stable() {
     // The extents of the old records are all dead, but are freed only once the transaction that
     // killed them is recorded as stable.
-    let mut file = blank();
+    let mut file = empty_pool();
     let (mut log, _) = open(&mut file);
     let old: Vec<PoolOffset> = (0..20).map(|value| append(&mut log, value)).collect();
     settle(&mut log, &mut file);
-    log.begin_group_of_any_size();
+    log.begin_unbounded_group();
     append(&mut log, 50);
     old.iter().for_each(|offset| log.kill(*offset));
     log.end_group_with(&TransactionMark {
@@ -181,33 +187,33 @@ fn what_a_transaction_has_superseded_stays_until_the_transaction_is_stable() {
     });
     settle(&mut log, &mut file);
     settle(&mut log, &mut file);
-    let (_, mut scan) = begin(&file);
+    let (_, mut scan) = start_recovery(&file);
     assert_eq!(scan.marks().len(), 1);
     assert!(!log.is_stable(log.position()) && !log.wants_sync());
-    let (mut crashed, _) = begin(&file);
-    crashed.decide(&mut scan, &Verdict { end: None, void: vec![0] });
+    let (mut crashed, _) = start_recovery(&file);
+    crashed.apply_verdict(&mut scan, &RecoveryVerdict { end: None, void: vec![0] });
     assert_eq!(load(&mut crashed, scan), (0..20).collect::<Vec<_>>());
-    log.note_stable(2);
+    log.set_stable_epoch(2);
     settle(&mut log, &mut file);
     settle(&mut log, &mut file);
-    assert!(log.is_stable(log.position()) && log.noted_stable() == 2);
-    let (mut log, scan) = begin(&file);
+    assert!(log.is_stable(log.position()) && log.durable_stable_epoch() == 2);
+    let (mut log, scan) = start_recovery(&file);
     assert_eq!(scan.marks(), [], "a stable transaction needs no decision");
     assert_eq!(load(&mut log, scan), [50]);
 }
 
 #[test]
-fn compaction_passes_over_transactions_that_are_not_stable() {
+fn compaction_skips_unstable_transactions() {
     // Their extent and a later one are sealed and synced. Moved records have no mark, so a recovery
     // could not roll them back.
-    let mut file = blank();
+    let mut file = empty_pool();
     let (mut log, _) = open(&mut file);
     write_piece(&mut log, 0..1, 1, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));
     let all: Vec<PoolOffset> = (1..30).map(|value| append(&mut log, value)).collect();
     settle(&mut log, &mut file);
     let extents: Vec<_> = all[..20].iter().map(|offset| log.extent_of(*offset)).collect();
     assert!(extents.iter().all(|extent| !log.is_compactable(*extent)));
-    log.note_stable(2);
+    log.set_stable_epoch(2);
     settle(&mut log, &mut file);
     assert!(extents.iter().all(|extent| log.is_compactable(*extent)));
 }

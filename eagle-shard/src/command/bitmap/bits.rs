@@ -20,11 +20,11 @@ pub(super) fn count(string: StringRef<'_>, range: Range<usize>) -> u64 {
     let mut set = 0;
     string.slice(first, last + 1).for_each(|piece| {
         if !is_hole(piece) {
-            set += count_all(piece);
+            set += popcount(piece);
         }
     });
-    let before = byte_at(string, first) & !behind(range.start);
-    let after = byte_at(string, last) & !until(range.end);
+    let before = byte_at(string, first) & !mask_from(range.start);
+    let after = byte_at(string, last) & !mask_before(range.end);
     set - u64::from(before.count_ones()) - u64::from(after.count_ones())
 }
 
@@ -37,13 +37,13 @@ pub(super) fn find(string: StringRef<'_>, range: Range<usize>, wanted: bool) -> 
     let flip = if wanted { 0 } else { u8::MAX };
     let (first, last) = (range.start / 8, (range.end - 1) / 8);
     let position = |byte: usize, bits: u8| byte * 8 + bits.leading_zeros() as usize;
-    let begin = (byte_at(string, first) ^ flip) & behind(range.start);
-    let end = (byte_at(string, last) ^ flip) & until(range.end);
+    let first_bits = (byte_at(string, first) ^ flip) & mask_from(range.start);
+    let end = (byte_at(string, last) ^ flip) & mask_before(range.end);
     if first == last {
-        return (begin & end != 0).then(|| position(first, begin & end));
+        return (first_bits & end != 0).then(|| position(first, first_bits & end));
     }
-    if begin != 0 {
-        return Some(position(first, begin));
+    if first_bits != 0 {
+        return Some(position(first, first_bits));
     }
     let between = find_byte(string, first + 1..last, flip).map(|(at, bits)| position(at, bits));
     between.or((end != 0).then(|| position(last, end)))
@@ -59,24 +59,25 @@ pub(super) fn byte_at(string: StringRef<'_>, index: usize) -> u8 {
 }
 
 /// A mask of the bits of a byte from this position on.
-fn behind(position: usize) -> u8 {
+fn mask_from(position: usize) -> u8 {
     u8::MAX >> (position % 8)
 }
 
 /// A mask of the bits of a byte before this position. All bits, if it is on a byte boundary.
-fn until(position: usize) -> u8 {
+fn mask_before(position: usize) -> u8 {
     !(u8::MAX.checked_shr(((position + 7) % 8 + 1) as u32).unwrap_or(0))
 }
 
-/// The index of the first byte in the range that differs from `none`, and the differing bits.
-fn find_byte(string: StringRef<'_>, bytes: Range<usize>, none: u8) -> Option<(usize, u8)> {
+/// The index of the first byte in the range that differs from `filler`, and the differing bits.
+fn find_byte(string: StringRef<'_>, bytes: Range<usize>, filler: u8) -> Option<(usize, u8)> {
     let mut start = bytes.start;
     while start < bytes.end {
         let end = bytes.end.min(start + WINDOW_BYTES);
         let (mut at, mut found) = (start, None);
         string.slice(start, end).for_each(|piece| {
-            if found.is_none() && !(none == 0 && is_hole(piece)) {
-                found = first_other(piece, none).map(|index| (at + index, piece[index] ^ none));
+            if found.is_none() && !(filler == 0 && is_hole(piece)) {
+                found =
+                    first_mismatch(piece, filler).map(|index| (at + index, piece[index] ^ filler));
             }
             at += piece.len();
         });
@@ -88,22 +89,22 @@ fn find_byte(string: StringRef<'_>, bytes: Range<usize>, none: u8) -> Option<(us
     None
 }
 
-/// Index of the first byte that is not `none`.
-fn first_other(bytes: &[u8], none: u8) -> Option<usize> {
+/// Index of the first byte that is not `filler`.
+fn first_mismatch(bytes: &[u8], filler: u8) -> Option<usize> {
     let (words, rest) = bytes.as_chunks::<32>();
-    let skipped = words.iter().take_while(|word| **word == [none; 32]).count() * 32;
+    let skipped = words.iter().take_while(|word| **word == [filler; 32]).count() * 32;
     let rest = if skipped < words.len() * 32 { &bytes[skipped..] } else { rest };
-    rest.iter().position(|byte| *byte != none).map(|index| skipped + index)
+    rest.iter().position(|byte| *byte != filler).map(|index| skipped + index)
 }
 
 /// Counts the set bits in all bytes.
 ///
 /// Uses carry-save adders (Harley and Seal) on blocks of words, so that most words cost a few
 /// logical operations, which the compiler vectorizes. The CPU may lack a popcount instruction.
-fn count_all(bytes: &[u8]) -> u64 {
+fn popcount(bytes: &[u8]) -> u64 {
     const LANES: usize = 4;
-    type Words = [u64; LANES];
-    fn add(sum: &mut Words, a: Words, b: Words) -> Words {
+    type WordLanes = [u64; LANES];
+    fn add(sum: &mut WordLanes, a: WordLanes, b: WordLanes) -> WordLanes {
         let mut carry = [0; LANES];
         for lane in 0..LANES {
             let both = sum[lane] ^ a[lane];
@@ -112,11 +113,11 @@ fn count_all(bytes: &[u8]) -> u64 {
         }
         carry
     }
-    let set = |words: Words| words.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
+    let set = |words: WordLanes| words.iter().map(|word| u64::from(word.count_ones())).sum::<u64>();
     let (blocks, rest) = bytes.as_chunks::<{ 8 * LANES * 8 }>();
     let (mut ones, mut twos, mut fours, mut eights) = ([0; LANES], [0; LANES], [0; LANES], 0);
     for block in blocks {
-        let word = |index: usize| -> Words {
+        let word = |index: usize| -> WordLanes {
             std::array::from_fn(|lane| {
                 u64::from_ne_bytes(block.as_chunks::<8>().0[index * LANES + lane])
             })
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_counted_and_found_as_one_by_one() {
+    fn count_and_find_match_a_naive_scan() {
         // Random strings, mostly of equal bytes, and random ranges, from empty ones to the whole.
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..3000 {

@@ -1,7 +1,7 @@
 //! `BITFIELD`: integers of 1 to 64 bits anywhere in a string.
 //!
 //! All operations are parsed first, so an error in the last one changes nothing. They then run on
-//! a [`Draft`], which holds the changed bytes on top of the stored string. All changes are
+//! a [`StringOverlay`], which holds the changed bytes on top of the stored string. All changes are
 //! written at once, however far apart they are.
 
 use std::collections::BTreeMap;
@@ -11,43 +11,43 @@ use crate::{
     call::Call,
     command::{
         access,
-        args::{self, Options, is},
-        first_key, unsay,
+        args::{self, OptionParser, is},
+        discard_reply, first_key,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
     value::StringRef,
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "bitfield",
-        by_options: Some(access::of_bitfield),
+        variable_flags: Some(access::bitfield_key_flags),
         syntax: "key [operation: GET {get-block: encoding offset} | {write: [OVERFLOW \
                  {overflow-block: WRAP | SAT | FAIL}] {write-operation: SET {set-block: encoding \
                  offset value:integer} | INCRBY {incrby-block: encoding offset increment}}}]...",
         arity: -2,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN.union(KeyFlags::VARIABLE))
-            .noted("This command allows both access and modification of the key")],
+            .with_notes("This command allows both access and modification of the key")],
         since: "3.2.0",
         complexity: "O(1) for each subcommand specified",
         summary: "Performs arbitrary bitfield integer operations on strings.",
-        run: Run::Shard(bitfield),
+        run: CommandRunner::Shard(bitfield),
         ..BITMAP
     },
-    Spec {
+    CommandSpec {
         name: "bitfield_ro",
         syntax: "key [GET {get-block: encoding offset}]...",
         arity: -2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "6.0.0",
         complexity: "O(1) for each subcommand specified",
         summary: "Performs arbitrary read-only bitfield integer operations on strings.",
-        run: Run::Shard(bitfield_ro),
+        run: CommandRunner::Shard(bitfield_ro),
         ..BITMAP
     },
 ];
@@ -60,68 +60,68 @@ const BAD_OVERFLOW: Error = Error::Line("ERR Invalid OVERFLOW type specified");
 const ONLY_GET: Error = Error::Line("ERR BITFIELD_RO only supports the GET subcommand");
 
 fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let operations = parse(Options::new(call.args, 2), shard.config().string_len_max)?;
+    let operations = parse(OptionParser::new(call.args, 2), shard.config().string_len_max)?;
     if operations.iter().all(|operation| operation.change.is_none()) {
-        return read(shard, call, &operations);
+        return run_read_only(shard, call, &operations);
     }
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let string = old.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
-    let mut draft = Draft { string, changed: BTreeMap::new() };
+    let mut overlay = StringOverlay { string, changed: BTreeMap::new() };
     // The string grows to cover every write, even one that fails with an overflow.
     let changes = operations.iter().filter(|operation| operation.change.is_some());
     let last = changes.map(|operation| operation.last_byte()).max().unwrap_or(0);
-    draft.changed.insert(last, draft.byte(last));
-    let (begin, is_longer) = (call.reply.out.len(), last >= string.len());
+    overlay.changed.insert(last, overlay.byte(last));
+    let (reply_start, is_longer) = (call.reply.out.len(), last >= string.len());
     let mut changes = false;
     call.reply.array(operations.len());
     for operation in &operations {
-        let before = operation.field.value(&draft);
-        match operation.run(&mut draft) {
+        let before = operation.field.value(&overlay);
+        match operation.run(&mut overlay) {
             Some(value) => {
                 changes |= operation.change.is_some()
-                    && (is_longer || operation.field.value(&draft) != before);
+                    && (is_longer || operation.field.value(&overlay) != before);
                 call.reply.integer(value);
             }
             None => call.reply.null(),
         }
     }
-    let ranges = ranges_of(draft.changed);
+    let ranges = coalesce_ranges(overlay.changed);
     let ranges: Vec<(usize, &[u8])> = ranges.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
     let written = shard.set_ranges(call.db, key, old, &ranges);
-    written.map_err(|error| unsay(call, begin, error))?;
-    shard.changed(call.db, key, if changes { Event::SETBIT } else { Event::WITHIN });
+    written.map_err(|error| discard_reply(call, reply_start, error))?;
+    shard.notify(call.db, key, if changes { KeyEvent::SETBIT } else { KeyEvent::INTERNAL });
     Ok(())
 }
 
 fn bitfield_ro(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let operations = parse(Options::new(call.args, 2), shard.config().string_len_max)?;
+    let operations = parse(OptionParser::new(call.args, 2), shard.config().string_len_max)?;
     if operations.iter().any(|operation| operation.change.is_some()) {
         return Err(ONLY_GET);
     }
-    read(shard, call, &operations)
+    run_read_only(shard, call, &operations)
 }
 
 /// Runs read-only operations and writes the reply.
-fn read(
+fn run_read_only(
     shard: &mut Shard,
     call: &mut Call<'_>,
     operations: &[FieldOperation],
 ) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let found = shard.find_read(call.db, key, call.now);
+    let found = shard.find_for_read(call.db, key, call.now);
     let string = found.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
-    let draft = Draft { string, changed: BTreeMap::new() };
+    let overlay = StringOverlay { string, changed: BTreeMap::new() };
     call.reply.array(operations.len());
     for operation in operations {
-        call.reply.integer(operation.field.value(&draft));
+        call.reply.integer(operation.field.value(&overlay));
     }
     Ok(())
 }
 
 /// The position and type of an integer field.
 #[derive(Clone, Copy, Debug)]
-struct Field {
+struct BitField {
     is_signed: bool,
     bits: u32,
     offset: usize,
@@ -129,7 +129,7 @@ struct Field {
 
 /// How to handle a result that does not fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Overflow {
+enum OverflowPolicy {
     /// Its lowest bits are kept.
     #[default]
     Wrap,
@@ -140,28 +140,31 @@ enum Overflow {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Change {
+enum FieldWrite {
     Set(i64),
     Add(i64),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct FieldOperation {
-    field: Field,
-    change: Option<Change>,
-    overflow: Overflow,
+    field: BitField,
+    change: Option<FieldWrite>,
+    overflow: OverflowPolicy,
 }
 
-fn parse(mut options: Options<'_>, string_len_max: usize) -> Result<Vec<FieldOperation>, Error> {
+fn parse(
+    mut options: OptionParser<'_>,
+    string_len_max: usize,
+) -> Result<Vec<FieldOperation>, Error> {
     let mut operations = Vec::new();
-    let mut overflow = Overflow::default();
-    while let Some(word) = options.next() {
+    let mut overflow = OverflowPolicy::default();
+    while let Some(option) = options.next() {
         let rest = options.count();
-        let needed = match word {
-            _ if is(word, "GET") => 2,
-            _ if is(word, "SET") || is(word, "INCRBY") => 3,
-            _ if is(word, "OVERFLOW") && rest >= 1 => {
-                overflow = Overflow::parse(options.value()?)?;
+        let needed = match option {
+            _ if is(option, "GET") => 2,
+            _ if is(option, "SET") || is(option, "INCRBY") => 3,
+            _ if is(option, "OVERFLOW") && rest >= 1 => {
+                overflow = OverflowPolicy::parse(options.value()?)?;
                 continue;
             }
             _ => return Err(Error::Syntax),
@@ -169,12 +172,16 @@ fn parse(mut options: Options<'_>, string_len_max: usize) -> Result<Vec<FieldOpe
         if rest < needed {
             return Err(Error::Syntax);
         }
-        let field = Field::parse(options.value()?, options.value()?, string_len_max)?;
+        let field = BitField::parse(options.value()?, options.value()?, string_len_max)?;
         let change = match needed {
             2 => None,
             _ => {
                 let number = args::integer(options.value()?)?;
-                Some(if is(word, "SET") { Change::Set(number) } else { Change::Add(number) })
+                Some(if is(option, "SET") {
+                    FieldWrite::Set(number)
+                } else {
+                    FieldWrite::Add(number)
+                })
             }
         };
         operations.push(FieldOperation { field, change, overflow });
@@ -182,17 +189,17 @@ fn parse(mut options: Options<'_>, string_len_max: usize) -> Result<Vec<FieldOpe
     Ok(operations)
 }
 
-impl Overflow {
-    fn parse(word: &[u8]) -> Result<Self, Error> {
-        let words = [("WRAP", Self::Wrap), ("SAT", Self::Saturate), ("FAIL", Self::Fail)];
-        let found = words.into_iter().find(|(known, _)| is(word, known));
+impl OverflowPolicy {
+    fn parse(option: &[u8]) -> Result<Self, Error> {
+        let keywords = [("WRAP", Self::Wrap), ("SAT", Self::Saturate), ("FAIL", Self::Fail)];
+        let found = keywords.into_iter().find(|(known, _)| is(option, known));
         found.map(|(_, overflow)| overflow).ok_or(BAD_OVERFLOW)
     }
 }
 
-impl Field {
+impl BitField {
     /// Parses a type such as `i16` or `u8`, and an offset in bits or, after `#`, in fields.
-    fn parse(kind: &[u8], place: &[u8], string_len_max: usize) -> Result<Self, Error> {
+    fn parse(kind: &[u8], offset_arg: &[u8], string_len_max: usize) -> Result<Self, Error> {
         let (is_signed, digits) = match kind.split_first() {
             Some((b'i', digits)) => (true, digits),
             Some((b'u', digits)) => (false, digits),
@@ -203,9 +210,9 @@ impl Field {
             .ok()
             .filter(|bits| (1..=bits_max).contains(bits))
             .ok_or(BAD_TYPE)?;
-        let (number, scale) = match place.strip_prefix(b"#") {
+        let (number, scale) = match offset_arg.strip_prefix(b"#") {
             Some(number) => (number, bits),
-            None => (place, 1),
+            None => (offset_arg, 1),
         };
         let offset = args::integer(number)
             .ok()
@@ -219,13 +226,13 @@ impl Field {
     }
 
     /// The current value of the field.
-    fn value(self, draft: &Draft<'_>) -> i64 {
+    fn value(self, overlay: &StringOverlay<'_>) -> i64 {
         // The field spans at most nine bytes, less a few leading and trailing bits.
         let last = (self.offset + self.bits as usize - 1) / 8;
         let bytes = (self.offset / 8..=last)
-            .fold(0u128, |bytes, index| bytes << 8 | u128::from(draft.byte(index)));
-        let behind = (last + 1) * 8 - (self.offset + self.bits as usize);
-        let raw = (bytes >> behind) as u64;
+            .fold(0u128, |bytes, index| bytes << 8 | u128::from(overlay.byte(index)));
+        let trailing_bits = (last + 1) * 8 - (self.offset + self.bits as usize);
+        let raw = (bytes >> trailing_bits) as u64;
         let unused = u64::BITS - self.bits;
         if self.is_signed {
             (raw << unused) as i64 >> unused
@@ -236,27 +243,27 @@ impl Field {
 
     /// Whether Redis treats a negative number as too large: always for an unsigned field, and for a
     /// signed one if its distance from the maximum overflows 64 bits.
-    fn is_large(self, number: i64) -> bool {
+    fn is_too_large(self, number: i64) -> bool {
         let max = (u64::MAX >> (u64::BITS - self.bits) >> 1) as i64;
         !self.is_signed || self.bits < u64::BITS && max.checked_sub(number).is_none()
     }
 
     /// Writes the lowest bits of `value` to the field.
-    fn put(self, draft: &mut Draft<'_>, value: i64) {
+    fn put(self, overlay: &mut StringOverlay<'_>, value: i64) {
         let end = self.offset + self.bits as usize;
         let (first, last) = (self.offset / 8, (end - 1) / 8);
-        let behind = (last + 1) * 8 - end;
-        let mask = (u128::MAX >> (u128::BITS - self.bits)) << behind;
-        let value = (u128::from(value as u64) << behind) & mask;
+        let trailing_bits = (last + 1) * 8 - end;
+        let mask = (u128::MAX >> (u128::BITS - self.bits)) << trailing_bits;
+        let value = (u128::from(value as u64) << trailing_bits) & mask;
         for index in first..=last {
             let shift = (last - index) * 8;
             let (mask, value) = ((mask >> shift) as u8, (value >> shift) as u8);
-            draft.changed.insert(index, draft.byte(index) & !mask | value);
+            overlay.changed.insert(index, overlay.byte(index) & !mask | value);
         }
     }
 
     /// Applies the overflow policy to `wanted`. `None` if it does not fit and must not be written.
-    fn fit(self, wanted: i128, overflow: Overflow) -> Option<i64> {
+    fn fit(self, wanted: i128, overflow: OverflowPolicy) -> Option<i64> {
         let (min, max) = match self.is_signed {
             true => (-(1i128 << (self.bits - 1)), (1i128 << (self.bits - 1)) - 1),
             false => (0, (1i128 << self.bits) - 1),
@@ -266,10 +273,10 @@ impl Field {
         }
         let unused = u64::BITS - self.bits;
         match overflow {
-            Overflow::Wrap if self.is_signed => Some((wanted as i64) << unused >> unused),
-            Overflow::Wrap => Some(((wanted as u64) << unused >> unused) as i64),
-            Overflow::Saturate => Some(wanted.clamp(min, max) as i64),
-            Overflow::Fail => None,
+            OverflowPolicy::Wrap if self.is_signed => Some((wanted as i64) << unused >> unused),
+            OverflowPolicy::Wrap => Some(((wanted as u64) << unused >> unused) as i64),
+            OverflowPolicy::Saturate => Some(wanted.clamp(min, max) as i64),
+            OverflowPolicy::Fail => None,
         }
     }
 }
@@ -280,36 +287,36 @@ impl FieldOperation {
     }
 
     /// Runs the operation and returns its reply, which is the old value for `SET`.
-    fn run(&self, draft: &mut Draft<'_>) -> Option<i64> {
-        let old = self.field.value(draft);
+    fn run(&self, overlay: &mut StringOverlay<'_>) -> Option<i64> {
+        let old = self.field.value(overlay);
         let (wanted, is_set) = match self.change {
             None => return Some(old),
-            Some(Change::Set(number)) if self.field.is_large(number) => {
+            Some(FieldWrite::Set(number)) if self.field.is_too_large(number) => {
                 (i128::from(number as u64), true)
             }
-            Some(Change::Set(number)) => (i128::from(number), true),
-            Some(Change::Add(number)) => (i128::from(old) + i128::from(number), false),
+            Some(FieldWrite::Set(number)) => (i128::from(number), true),
+            Some(FieldWrite::Add(number)) => (i128::from(old) + i128::from(number), false),
         };
         let new = self.field.fit(wanted, self.overflow)?;
-        self.field.put(draft, new);
+        self.field.put(overlay, new);
         Some(if is_set { old } else { new })
     }
 }
 
 /// A string with an overlay of changed bytes.
-struct Draft<'a> {
+struct StringOverlay<'a> {
     string: StringRef<'a>,
     changed: BTreeMap<usize, u8>,
 }
 
-impl Draft<'_> {
+impl StringOverlay<'_> {
     fn byte(&self, index: usize) -> u8 {
         self.changed.get(&index).copied().unwrap_or_else(|| bits::byte_at(self.string, index))
     }
 }
 
 /// Groups consecutive bytes into ranges.
-fn ranges_of(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
+fn coalesce_ranges(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
     let mut ranges: Vec<(usize, Vec<u8>)> = Vec::new();
     for (index, byte) in changed {
         match ranges.last_mut() {
@@ -325,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_the_bits_that_were_put_there() {
+    fn a_field_round_trips_without_changing_other_bits() {
         // Random fields over random bytes: the value is truncated to the width, and no other bit
         // changes.
         let mut rng = fastrand::Rng::with_seed(3);
@@ -333,20 +340,21 @@ mod tests {
             let bytes: Vec<u8> = (0..20).map(|_| rng.u8(..)).collect();
             let is_signed = rng.bool();
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
-            let field = Field { is_signed, bits, offset: rng.usize(0..90) };
-            let mut draft = Draft { string: StringRef::Whole(&bytes), changed: BTreeMap::new() };
+            let field = BitField { is_signed, bits, offset: rng.usize(0..90) };
+            let mut overlay =
+                StringOverlay { string: StringRef::Whole(&bytes), changed: BTreeMap::new() };
             let value = rng.i64(..);
-            field.put(&mut draft, value);
+            field.put(&mut overlay, value);
             assert_eq!(
-                Some(field.value(&draft)),
-                field.fit(i128::from(value as u64), Overflow::Wrap)
+                Some(field.value(&overlay)),
+                field.fit(i128::from(value as u64), OverflowPolicy::Wrap)
             );
             let bit = |byte: u8, index: usize| byte >> (7 - index % 8) & 1;
             for index in (0..160)
                 .filter(|index| !(field.offset..field.offset + bits as usize).contains(index))
             {
                 assert_eq!(
-                    bit(draft.byte(index / 8), index),
+                    bit(overlay.byte(index / 8), index),
                     bit(bytes[index / 8], index),
                     "{field:?} bit {index}"
                 );
@@ -355,9 +363,9 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_wraps_saturates_or_fails() {
+    fn an_overflow_wraps_saturates_or_fails() {
         // Covers both bounds, signed and unsigned, and the widest types.
-        let field = |kind: &str| Field::parse(kind.as_bytes(), b"0", 100).unwrap();
+        let field = |kind: &str| BitField::parse(kind.as_bytes(), b"0", 100).unwrap();
         for (kind, wanted, wrapped, saturated) in [
             ("u8", 256, 0, 255),
             ("u8", -1, 255, 0),
@@ -368,13 +376,17 @@ mod tests {
             ("u63", 1 << 63, 0, i64::MAX),
             ("u1", 3, 1, 1),
         ] {
-            assert_eq!(field(kind).fit(wanted, Overflow::Wrap), Some(wrapped), "{kind} {wanted}");
             assert_eq!(
-                field(kind).fit(wanted, Overflow::Saturate),
+                field(kind).fit(wanted, OverflowPolicy::Wrap),
+                Some(wrapped),
+                "{kind} {wanted}"
+            );
+            assert_eq!(
+                field(kind).fit(wanted, OverflowPolicy::Saturate),
                 Some(saturated),
                 "{kind} {wanted}"
             );
-            assert_eq!(field(kind).fit(wanted, Overflow::Fail), None, "{kind} {wanted}");
+            assert_eq!(field(kind).fit(wanted, OverflowPolicy::Fail), None, "{kind} {wanted}");
         }
     }
 }

@@ -15,10 +15,13 @@ use super::{
 use crate::{
     call::Call,
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{Encoding, StringRef},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value::{StringEncoding, StringRef},
 };
 
 mod bits;
@@ -26,44 +29,44 @@ pub(super) mod field;
 pub(super) mod operation;
 
 /// Spec defaults for bitmap commands.
-const BITMAP: Spec = Spec {
-    categories: Categories::BITMAP,
-    route: Route::Keys(Steps::Single),
-    group: Group::Bitmap,
-    ..Spec::BLANK
+const BITMAP: CommandSpec = CommandSpec {
+    categories: AclCategories::BITMAP,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Bitmap,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "setbit",
         syntax: "key offset value:integer",
         arity: 4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.2.0",
         complexity: "O(1)",
         summary: "Sets or clears the bit at offset of the string value. Creates the key if it \
                   doesn't exist.",
-        run: Run::Shard(setbit),
+        run: CommandRunner::Shard(setbit),
         ..BITMAP
     },
-    Spec {
+    CommandSpec {
         name: "getbit",
         syntax: "key offset",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.2.0",
         complexity: "O(1)",
         summary: "Returns a bit value by offset.",
-        run: Run::Shard(getbit),
+        run: CommandRunner::Shard(getbit),
         ..BITMAP
     },
-    Spec {
+    CommandSpec {
         name: "bitcount",
         syntax: "key [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.6.0",
         complexity: "O(N)",
@@ -76,20 +79,20 @@ pub(super) const ROWS: &[Spec] = &[
                  BYTE.",
             ),
         ],
-        run: Run::Shard(bitcount),
+        run: CommandRunner::Shard(bitcount),
         ..BITMAP
     },
-    Spec {
+    CommandSpec {
         name: "bitpos",
         syntax: "key bit:integer [range: start [end-unit-block: end [unit@7.0.0: BYTE | BIT]]]",
         arity: -3,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.8.7",
         complexity: "O(N)",
         summary: "Finds the first set (1) or clear (0) bit in a string.",
         history: &[("7.0.0", "Added the `BYTE|BIT` option.")],
-        run: Run::Shard(bitpos),
+        run: CommandRunner::Shard(bitpos),
         ..BITMAP
     },
 ];
@@ -99,40 +102,40 @@ const BAD_BIT: Error = Error::Line("ERR bit is not an integer or out of range");
 const NEITHER_BIT: Error = Error::Line("ERR The bit argument must be 1 or 0.");
 
 /// Parses a bit offset, which must be within the maximum string length.
-fn offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
-    let offset =
+fn parse_bit_offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
+    let bit_offset =
         usize::try_from(args::integer(arg).map_err(|_| BAD_OFFSET)?).map_err(|_| BAD_OFFSET)?;
-    if offset / 8 < shard.config().string_len_max { Ok(offset) } else { Err(BAD_OFFSET) }
+    if bit_offset / 8 < shard.config().string_len_max { Ok(bit_offset) } else { Err(BAD_OFFSET) }
 }
 
 fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let at = offset(call.arg(2)?, shard)?;
+    let at = parse_bit_offset(call.arg(2)?, shard)?;
     let bit = match args::integer(call.arg(3)?) {
         Ok(bit @ 0..=1) => bit as u8,
         _ => return Err(BAD_BIT),
     };
     let (index, shift) = (at / 8, 7 - at % 8);
     let old = shard.find(call.db, key, call.now);
-    let (byte, is_held, is_within) = match old {
+    let (byte, is_raw, is_within) = match old {
         Some(found) => {
             let string = shard.string(found)?;
             // Redis converts the string to the raw encoding even if the bit does not change.
             let is_within = index < string.len();
             (
                 bits::byte_at(string, index),
-                is_within && shard.encoding(found) == Encoding::Raw,
+                is_within && shard.encoding(found) == StringEncoding::Raw,
                 is_within,
             )
         }
         None => (0, false, false),
     };
     let changed = byte & !(1 << shift) | bit << shift;
-    if changed != byte || !is_held {
+    if changed != byte || !is_raw {
         shard.set_range(call.db, key, old, index, &[changed])?;
     }
     if changed != byte || !is_within {
-        shard.changed(call.db, key, Event::SETBIT);
+        shard.notify(call.db, key, KeyEvent::SETBIT);
     }
     call.reply.integer(i64::from(byte >> shift & 1));
     Ok(())
@@ -140,8 +143,8 @@ fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn getbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let at = offset(call.arg(2)?, shard)?;
-    let byte = match shard.find_read(call.db, key, call.now) {
+    let at = parse_bit_offset(call.arg(2)?, shard)?;
+    let byte = match shard.find_for_read(call.db, key, call.now) {
         Some(found) => bits::byte_at(shard.string(found)?, at / 8),
         None => 0,
     };
@@ -156,11 +159,11 @@ fn bitcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         3..=5 => {
             let start = args::integer(call.arg(2)?)?;
             let end = call.args.get(3).map_or(Ok(-1), args::integer)?;
-            Some((start, end, Unit::parse(call.args.get(4))?))
+            Some((start, end, RangeUnit::parse(call.args.get(4))?))
         }
         _ => return Err(Error::Syntax),
     };
-    let Some(found) = shard.find_read(call.db, key, call.now) else {
+    let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
     };
@@ -184,12 +187,12 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         3 => None,
         4..=6 => {
             let start = args::integer(call.arg(3)?)?;
-            let unit = Unit::parse(call.args.get(5))?;
+            let unit = RangeUnit::parse(call.args.get(5))?;
             Some((start, call.args.get(4).map_or(Ok(-1), args::integer)?, unit))
         }
         _ => return Err(Error::Syntax),
     };
-    let Some(found) = shard.find_read(call.db, key, call.now) else {
+    let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         // A missing key is an infinite string of zeros.
         call.reply.integer(if wanted { -1 } else { 0 });
         return Ok(());
@@ -200,21 +203,21 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some((start, end, unit)) => unit.range(string, start, end),
     };
     // The string is padded with zeros, unless the range has an explicit end.
-    let goes_on = !wanted && !range.is_empty() && call.args.len() < 5;
-    let behind = goes_on.then_some(string.len() * 8);
-    let position = bits::find(string, range, wanted).or(behind);
+    let is_zero_padded = !wanted && !range.is_empty() && call.args.len() < 5;
+    let past_end = is_zero_padded.then_some(string.len() * 8);
+    let position = bits::find(string, range, wanted).or(past_end);
     call.reply.integer(position.map_or(-1, |position| position as i64));
     Ok(())
 }
 
 /// The unit of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unit {
+enum RangeUnit {
     Bytes,
     Bits,
 }
 
-impl Unit {
+impl RangeUnit {
     fn parse(arg: Option<&[u8]>) -> Result<Self, Error> {
         match arg {
             Some(arg) if is(arg, "BIT") => Ok(Self::Bits),
@@ -228,8 +231,8 @@ impl Unit {
     fn range(self, string: StringRef<'_>, start: i64, end: i64) -> Range<usize> {
         let scale = if self == Self::Bits { 1 } else { 8 };
         let len = (string.len() * 8 / scale) as i64;
-        let place = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
-        let (start, end) = (place(start), place(end).min(len - 1));
+        let resolve = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
+        let (start, end) = (resolve(start), resolve(end).min(len - 1));
         if start > end { 0..0 } else { start as usize * scale..(end as usize + 1) * scale }
     }
 }
@@ -239,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_to_the_string() {
+    fn ranges_are_clamped_to_the_string() {
         // Ranges of a 5-byte string, in bytes and in bits.
         let string = StringRef::Whole(b"12345");
         for (start, end, bytes, bits) in [
@@ -252,9 +255,9 @@ mod tests {
             (i64::MIN, i64::MAX, 0..40, 0..40),
             (3, 2, 0..0, 0..0),
         ] {
-            assert_eq!(Unit::Bytes.range(string, start, end), bytes, "{start} {end}");
-            assert_eq!(Unit::Bits.range(string, start, end), bits, "{start} {end}");
+            assert_eq!(RangeUnit::Bytes.range(string, start, end), bytes, "{start} {end}");
+            assert_eq!(RangeUnit::Bits.range(string, start, end), bits, "{start} {end}");
         }
-        assert_eq!(Unit::Bytes.range(StringRef::Whole(b""), 0, -1), 0..0);
+        assert_eq!(RangeUnit::Bytes.range(StringRef::Whole(b""), 0, -1), 0..0);
     }
 }

@@ -4,29 +4,32 @@
 
 use super::BITMAP;
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     command::{args::is, first_key, internal::sources},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{Encoding, StringRef},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ReplEffect,
+    },
+    value::{StringEncoding, StringRef},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "bitop",
-    effect: Effect::SameWithout(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
+    effect: ReplEffect::VerbatimUnless(&["DIFF", "DIFF1", "ANDOR", "ONE"]),
     syntax: "{operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | \
              ONE@8.2.0} destkey key...",
     arity: -4,
-    flags: Flags::GROW,
+    flags: CommandFlags::GROW,
     keys: &[KeySpec::one(2, KeyFlags::REPLACE), KeySpec::rest(3, 1, KeyFlags::SHOW)],
-    route: Route::Keys(Steps::Fetch),
+    route: CommandRoute::Keys(MultiKeyPlan::Fetch),
     since: "2.6.0",
     complexity: "O(N)",
     summary: "Performs bitwise operations on multiple strings, and stores the result.",
     history: &[("8.2.0", "Added the `DIFF`, `DIFF1`, `ANDOR`, and `ONE` operations.")],
-    run: Run::Shard(bitop),
+    run: CommandRunner::Shard(bitop),
     ..BITMAP
 }];
 
@@ -50,8 +53,8 @@ enum BitOperation {
 
 impl BitOperation {
     /// Parses an operation name, and checks the number of sources.
-    fn parse(word: &[u8], sources: usize) -> Result<Self, Error> {
-        const WORDS: [(&str, BitOperation); 8] = [
+    fn parse(name: &[u8], sources: usize) -> Result<Self, Error> {
+        const NAMES: [(&str, BitOperation); 8] = [
             ("AND", BitOperation::And),
             ("OR", BitOperation::Or),
             ("XOR", BitOperation::Xor),
@@ -61,7 +64,7 @@ impl BitOperation {
             ("ANDOR", BitOperation::AndOr),
             ("ONE", BitOperation::One),
         ];
-        match WORDS.into_iter().find(|(known, _)| is(word, known)) {
+        match NAMES.into_iter().find(|(known, _)| is(name, known)) {
             Some((_, Self::Not)) if sources != 1 => Err(ONE_SOURCE),
             Some((_, Self::Diff)) if sources < 2 => {
                 Err(Error::Line("ERR BITOP DIFF must be called with at least two source keys."))
@@ -80,7 +83,7 @@ impl BitOperation {
     fn combine(self, sources: &[StringRef<'_>]) -> Vec<u8> {
         let len = sources.iter().map(StringRef::len).max().unwrap_or(0);
         if matches!(self, Self::Diff | Self::Diff1 | Self::AndOr | Self::One) {
-            return self.compare(sources, len);
+            return self.combine_by_count(sources, len);
         }
         let mut result = Vec::with_capacity(len);
         sources[0].for_each(|piece| result.extend_from_slice(piece));
@@ -108,7 +111,7 @@ impl BitOperation {
     }
 
     /// Combines strings by how many of them have a bit.
-    fn compare(self, sources: &[StringRef<'_>], len: usize) -> Vec<u8> {
+    fn combine_by_count(self, sources: &[StringRef<'_>], len: usize) -> Vec<u8> {
         let (mut any, mut several) = (vec![0; len], vec![0; len]);
         let mut first = Vec::with_capacity(len);
         sources[0].for_each(|piece| first.extend_from_slice(piece));
@@ -142,20 +145,25 @@ fn bitop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let sources = sources.map(|source| Ok(source?.unwrap_or(StringRef::Whole(b""))));
         operation.combine(&sources.collect::<Result<Vec<_>, Error>>()?)
     };
-    store(shard, call, destination, &result)
+    store_result(shard, call, destination, &result)
 }
 
 /// Stores the result, or deletes the key if the result is empty.
-fn store(shard: &mut Shard, call: &mut Call<'_>, key: Key<'_>, result: &[u8]) -> Result<(), Error> {
+fn store_result(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    key: KeyRef<'_>,
+    result: &[u8],
+) -> Result<(), Error> {
     match shard.find(call.db, key, call.now) {
         old if !result.is_empty() => {
-            shard.put_string(call.db, key, old, result, None, Encoding::Raw)?;
-            shard.overwrote(call.db, key, old);
-            shard.changed(call.db, key, Event::STORED);
+            shard.put_string(call.db, key, old, result, None, StringEncoding::Raw)?;
+            shard.notify_overwrite(call.db, key, old);
+            shard.notify(call.db, key, KeyEvent::STORED);
         }
         Some(found) => {
             shard.remove(call.db, key, found);
-            shard.changed(call.db, key, Event::DEL);
+            shard.notify(call.db, key, KeyEvent::DEL);
         }
         None => {}
     }
@@ -168,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shorter_strings_have_zeros_behind_them() {
+    fn shorter_strings_are_zero_padded() {
         // Each operation, with a short string and a missing one.
         let sources = [&b"\xff\x0f\xaa"[..], b"\x0f", b""].map(StringRef::Whole);
         for (operation, sources, expected) in [

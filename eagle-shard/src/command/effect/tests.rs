@@ -6,35 +6,37 @@ use super::*;
 use crate::{
     call::Call,
     command::rows,
-    keyspace::change::{Changes, Class},
+    keyspace::change::{ChangeList, EventClass},
     shard::ShardConfig,
 };
 
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
 /// Executes a command, and returns the commands that are propagated for it.
-fn told(shard: &mut Shard, line: &str) -> String {
+fn propagated(shard: &mut Shard, line: &str) -> String {
     let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
     let spec = rows().find(|row| is(&args.as_args()[0], row.name)).expect("a command");
-    let (mut reply, mut out, mut changes) = (Vec::new(), Commands::default(), Changes::default());
+    let (mut reply, mut out, mut changes) =
+        (Vec::new(), EffectBuffer::default(), ChangeList::default());
     let (args, db) = (args.as_args(), DbId(0));
     let writer = Reply::new(&mut reply, Protocol::Resp2);
     shard.execute(&mut Call { spec, args, db, now: NOW, first: None, reply: writer });
     if shard.has_changes() {
-        shard.effect(&Done { spec, args, db, reply: &reply }, &mut out);
+        shard.write_effect(&ExecutedCommand { spec, args, db, reply: &reply }, &mut out);
         shard.take_changes(&mut changes);
     }
-    out.bytes.append(&mut out.newer);
+    out.bytes.append(&mut out.newer_only);
     let text = String::from_utf8_lossy(&out.bytes).into_owned();
-    let words = text.split("\r\n").filter(|word| !word.starts_with(['*', '$']) && !word.is_empty());
-    words.collect::<Vec<_>>().join(" ")
+    let tokens =
+        text.split("\r\n").filter(|word| !word.starts_with(['*', '$']) && !word.is_empty());
+    tokens.collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn replicas_are_told_results_and_not_how_they_came_about() {
+fn nondeterministic_commands_are_propagated_as_results() {
     // Times are absolute, and random choices are explicit. No-ops are not propagated.
     let mut shard = Shard::new(ShardConfig::default()).expect("memory for a shard");
-    shard.select_changes(Class::all());
+    shard.select_changes(EventClass::all());
     for (line, expected) in [
         ("SET a 1 EX 10", "SET a 1 PXAT 1700000010000"),
         ("APPEND a 2", "append a 2"),
@@ -51,6 +53,6 @@ fn replicas_are_told_results_and_not_how_they_came_about() {
         ("GET b", ""),
         ("DEL none", ""),
     ] {
-        assert_eq!(told(&mut shard, line), expected, "{line}");
+        assert_eq!(propagated(&mut shard, line), expected, "{line}");
     }
 }

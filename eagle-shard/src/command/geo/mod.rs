@@ -11,37 +11,40 @@ use eagle_resp::number::parse_f64;
 use super::{
     args::is,
     entries, first_key,
-    sorted_set::{self, Rules},
+    sorted_set::{self, ZaddOptions},
 };
 use crate::{
     call::Call,
     error::Error,
     geo::{
-        geohash::{self, Cell, Coordinates, STEPS, WORLD},
+        geohash::{self, GeoCell, GeoPoint, STEPS, WORLD},
         shape,
     },
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
     value::{self, decode_score},
 };
 
 pub mod search;
 
 /// Spec defaults for geo commands.
-const GEO: Spec = Spec {
-    categories: Categories::GEO,
-    route: Route::Keys(Steps::Single),
-    group: Group::Geo,
-    ..Spec::BLANK
+const GEO: CommandSpec = CommandSpec {
+    categories: AclCategories::GEO,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Geo,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "geoadd",
         syntax: "key [condition@6.2.0: NX | XX] [CH:change@6.2.0] {data: longitude:double \
                  latitude:double member}...",
         arity: -5,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "3.2.0",
         complexity: "O(log(N)) for each item added, where N is the number of elements in the \
@@ -49,53 +52,53 @@ pub(super) const ROWS: &[Spec] = &[
         summary: "Adds one or more members to a geospatial index. The key is created if it doesn't \
                   exist.",
         history: &[("6.2.0", "Added the `CH`, `NX` and `XX` options.")],
-        run: Run::Shard(geoadd),
+        run: CommandRunner::Shard(geoadd),
         ..GEO
     },
-    Spec {
+    CommandSpec {
         name: "geodist",
         syntax: "key member1 member2 [unit: M | KM | FT | MI]",
         arity: -4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1)",
         summary: "Returns the distance between two members of a geospatial index.",
-        run: Run::Shard(geodist),
+        run: CommandRunner::Shard(geodist),
         ..GEO
     },
-    Spec {
+    CommandSpec {
         name: "geohash",
         syntax: "key [member]...",
         arity: -2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
         summary: "Returns members from a geospatial index as geohash strings.",
-        run: Run::Shard(geohash),
+        run: CommandRunner::Shard(geohash),
         ..GEO
     },
-    Spec {
+    CommandSpec {
         name: "geopos",
         syntax: "key [member]...",
         arity: -2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
         summary: "Returns the longitude and latitude of members from a geospatial index.",
-        run: Run::Shard(geopos),
+        run: CommandRunner::Shard(geopos),
         ..GEO
     },
 ];
 
 /// Parses a longitude and a latitude, starting at this argument.
-fn place(call: &Call<'_>, at: usize) -> Result<Coordinates, Error> {
+fn parse_point(call: &Call<'_>, at: usize) -> Result<GeoPoint, Error> {
     let degrees = |at| sorted_set::score(call.arg(at)?);
-    let place = [degrees(at)?, degrees(at + 1)?];
-    let is_on_map = place.iter().zip(&WORLD).all(|(at, side)| (side.start..=side.end).contains(at));
-    if is_on_map { Ok(place) } else { Err(Error::OffMap(place.map(f64::to_bits))) }
+    let point = [degrees(at)?, degrees(at + 1)?];
+    let is_on_map = point.iter().zip(&WORLD).all(|(at, side)| (side.start..=side.end).contains(at));
+    if is_on_map { Ok(point) } else { Err(Error::InvalidCoordinates(point.map(f64::to_bits))) }
 }
 
 /// Parses a unit, and returns its length in meters.
@@ -107,54 +110,55 @@ fn unit_m(call: &Call<'_>, at: usize) -> Result<f64, Error> {
 }
 
 /// Parses a radius, width or height.
-fn length(call: &Call<'_>, at: usize, wrong: &'static str) -> Result<f64, Error> {
-    parse_f64(call.arg(at)?).filter(|length| !length.is_nan()).ok_or(Error::Line(wrong))
+fn parse_length(call: &Call<'_>, at: usize, error: &'static str) -> Result<f64, Error> {
+    parse_f64(call.arg(at)?).filter(|value| !value.is_nan()).ok_or(Error::Line(error))
 }
 
 /// Formats a distance for a reply, with four decimals.
-fn distance_text(distance: f64) -> String {
+fn format_distance(distance: f64) -> String {
     let parts = (distance * 10_000.0).round_ties_even() as u64;
     format!("{}.{:04}", parts / 10_000, parts % 10_000)
 }
 
 fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (mut rules, mut first) = (Rules::default(), 2);
-    while let Some(word) = call.args.get(first) {
-        let flag = match word {
-            word if is(word, "NX") => &mut rules.only_new,
-            word if is(word, "XX") => &mut rules.only_old,
-            word if is(word, "CH") => &mut rules.counts_changes,
+    let (mut rules, mut first) = (ZaddOptions::default(), 2);
+    while let Some(option) = call.args.get(first) {
+        let flag = match option {
+            option if is(option, "NX") => &mut rules.only_new,
+            option if is(option, "XX") => &mut rules.only_old,
+            option if is(option, "CH") => &mut rules.counts_changes,
             _ => break,
         };
         *flag = true;
         first += 1;
     }
-    let words = call.args.len() - first;
-    if words == 0 || !words.is_multiple_of(3) || rules.only_new && rules.only_old {
+    let arg_count = call.args.len() - first;
+    if arg_count == 0 || !arg_count.is_multiple_of(3) || rules.only_new && rules.only_old {
         return Err(Error::Syntax);
     }
-    let member = |at| Ok((call.arg(at + 2)?, Cell::of(place(call, at)?, STEPS).score()));
+    let member =
+        |at| Ok((call.arg(at + 2)?, GeoCell::containing(parse_point(call, at)?, STEPS).score()));
     let members =
         (first..call.args.len()).step_by(3).map(member).collect::<Result<Vec<_>, Error>>()?;
-    let added = sorted_set::add(shard, call, rules, &members)?;
+    let added = sorted_set::add_members(shard, call, rules, &members)?;
     call.reply.integer(added.count(rules) as i64);
     Ok(())
 }
 
 /// The coordinates of the members named from argument `first` on.
-fn places(
+fn member_points(
     shard: &mut Shard,
     call: &Call<'_>,
     first: usize,
-) -> Result<Vec<Option<Coordinates>>, Error> {
+) -> Result<Vec<Option<GeoPoint>>, Error> {
     let key = first_key(shard, call, 1)?;
-    let set = entries::read(shard, call, key, &value::SORTED_SET)?;
+    let set = entries::open_for_read(shard, call, key, &value::SORTED_SET)?;
     let score = |member| set.and_then(|set| set.get(member)).map(decode_score);
     Ok(call
         .args
         .from(first)
         .iter()
-        .map(|member| score(member).map(|score| Cell::of_score(score).middle()))
+        .map(|member| score(member).map(|score| GeoCell::from_score(score).center()))
         .collect())
 }
 
@@ -164,9 +168,9 @@ fn geodist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         5 => unit_m(call, 4)?,
         _ => return Err(Error::Syntax),
     };
-    match places(shard, call, 2)?[..] {
+    match member_points(shard, call, 2)?[..] {
         [Some(a), Some(b), ..] => {
-            call.reply.bulk(distance_text(shape::distance_m(a, b) / unit_m).as_bytes());
+            call.reply.bulk(format_distance(shape::distance_m(a, b) / unit_m).as_bytes());
         }
         _ => call.reply.null(),
     }
@@ -174,11 +178,11 @@ fn geodist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn geohash(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let places = places(shard, call, 2)?;
-    call.reply.array(places.len());
-    for place in places {
-        match place {
-            Some(place) => call.reply.bulk(&geohash::text(place)),
+    let points = member_points(shard, call, 2)?;
+    call.reply.array(points.len());
+    for point in points {
+        match point {
+            Some(point) => call.reply.bulk(&geohash::geohash_string(point)),
             None => call.reply.null(),
         }
     }
@@ -186,13 +190,13 @@ fn geohash(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn geopos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let places = places(shard, call, 2)?;
-    call.reply.array(places.len());
-    for place in places {
-        match place {
-            Some(place) => {
+    let points = member_points(shard, call, 2)?;
+    call.reply.array(points.len());
+    for point in points {
+        match point {
+            Some(point) => {
                 call.reply.array(2);
-                place.iter().for_each(|degrees| call.reply.decimal(*degrees));
+                point.iter().for_each(|degrees| call.reply.decimal(*degrees));
             }
             None => call.reply.null_array(),
         }

@@ -7,11 +7,11 @@ use eagle_resp::number::{self, LongDouble};
 
 use super::{super::args, HASH, first_key};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
     value,
 };
 
@@ -19,32 +19,32 @@ const NOT_INTEGER: Error = Error::Line("ERR hash value is not an integer");
 const NOT_FLOAT: Error = Error::Line("ERR hash value is not a float");
 const NAN_OR_INFINITY: Error = Error::Line("ERR value is NaN or Infinity");
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "hincrby",
         syntax: "key field increment",
         arity: 4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
-        run: Run::Shard(hincrby),
+        run: CommandRunner::Shard(hincrby),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hincrbyfloat",
-        effect: Effect::Fields { step: 1 },
+        effect: ReplEffect::Fields { step: 1 },
         syntax: "key field increment:double",
         arity: 4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.6.0",
         complexity: "O(1)",
         summary: "Increments the floating point value of a field by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
-        run: Run::Shard(hincrbyfloat),
+        run: CommandRunner::Shard(hincrbyfloat),
         ..HASH
     },
 ];
@@ -52,13 +52,13 @@ pub(in crate::command) const ROWS: &[Spec] = &[
 fn hincrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
     let by = args::integer(call.arg(3)?)?;
-    let (old, value) = look_up(shard, call, key, field)?;
+    let (old, value) = find_field(shard, call, key, field)?;
     let value = value.map_or(Ok(0), |text| number::parse_i64(text).ok_or(NOT_INTEGER))?;
     let sum = value.checked_add(by).ok_or(Error::Overflow)?;
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(sum).as_bytes();
     shard.change_field(call.db, key, old, field, digits)?;
-    shard.changed_in(call.db, key, Event::HINCRBY, std::iter::once(field));
+    shard.notify_fields(call.db, key, KeyEvent::HINCRBY, std::iter::once(field));
     call.reply.integer(sum);
     Ok(())
 }
@@ -69,7 +69,7 @@ fn hincrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if !by.is_finite() {
         return Err(NAN_OR_INFINITY);
     }
-    let (old, value) = look_up(shard, call, key, field)?;
+    let (old, value) = find_field(shard, call, key, field)?;
     let sum = match value {
         Some(text) => {
             LongDouble::parse(text).ok_or(NOT_FLOAT)?.checked_add(by).ok_or(Error::NanOrInfinity)?
@@ -79,19 +79,19 @@ fn hincrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut digits = Vec::new();
     sum.write(&mut digits);
     shard.change_field(call.db, key, old, field, &digits)?;
-    shard.changed_in(call.db, key, Event::HINCRBYFLOAT, std::iter::once(field));
+    shard.notify_fields(call.db, key, KeyEvent::HINCRBYFLOAT, std::iter::once(field));
     call.reply.bulk(&digits);
     Ok(())
 }
 
 /// Looks up a hash for a write, and the current value of a field.
-fn look_up<'s>(
+fn find_field<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
+    key: KeyRef<'_>,
     field: &[u8],
-) -> Result<(Option<Found>, Option<&'s [u8]>), Error> {
-    let old = super::find(shard, call, key);
+) -> Result<(Option<FoundKey>, Option<&'s [u8]>), Error> {
+    let old = super::find_for_write(shard, call, key);
     let value = match old {
         Some(found) => shard.entries(&value::HASH, found)?.get(field),
         None => None,

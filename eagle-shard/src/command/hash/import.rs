@@ -2,7 +2,7 @@
 //! earlier. The node owns the command's spec.
 
 use super::super::first_key;
-use crate::{call::Call, error::Error, keyspace::change::Event, shard::Shard, value};
+use crate::{call::Call, error::Error, keyspace::change::KeyEvent, shard::Shard, value};
 
 /// `HIMPORT SET key fieldset value...`, with the field names appended by the node. Replaces any
 /// existing hash.
@@ -10,15 +10,15 @@ use crate::{call::Call, error::Error, keyspace::change::Event, shard::Shard, val
 /// # Errors
 /// Wrong type, or out of memory. Nothing was changed.
 pub fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let words = call.args.from(4);
-    let count = words.len() / 2;
+    let values_and_fields = call.args.from(4);
+    let count = values_and_fields.len() / 2;
     let key = first_key(shard, call, 2)?;
     let old = shard.find(call.db, key, call.now);
     old.map(|found| shard.entries(&value::HASH, found).map(drop)).transpose()?;
-    let fields = (0..count).filter_map(|at| words.get(count + at));
-    let entries = fields.clone().zip(words.iter());
+    let fields = (0..count).filter_map(|at| values_and_fields.get(count + at));
+    let entries = fields.clone().zip(values_and_fields.iter());
     shard.replace_entries(&value::HASH, call.db, key, old, entries)?;
-    shard.changed_in(call.db, key, Event::HSET, fields);
+    shard.notify_fields(call.db, key, KeyEvent::HSET, fields);
     call.reply.ok();
     Ok(())
 }

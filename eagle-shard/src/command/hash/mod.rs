@@ -1,237 +1,238 @@
 //! Basic hash commands: setting, reading and deleting fields.
 //!
 //! [`crate::value::collection`] defines the storage layout. Handlers read a hash through
-//! [`Entries`], and only put or remove entries. [`counter`] has `HINCRBY` and `HINCRBYFLOAT`;
-//! [`walk`] has `HSCAN` and `HRANDFIELD`.
+//! [`CollectionView`], and only put or remove entries. [`counter`] has `HINCRBY` and
+//! `HINCRBYFLOAT`; [`scan`] has `HSCAN` and `HRANDFIELD`.
 
 use eagle_resp::Args;
 
 use super::{entries, first_key};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
-        Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps, Traits,
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan,
     },
-    value::{self, Entries, Entry},
+    value::{self, CollectionView, EntryRef},
 };
 
 pub mod counter;
 pub mod expiry;
 pub mod import;
 mod options;
-pub mod walk;
+pub mod scan;
 
 /// Spec defaults for hash commands.
-const HASH: Spec = Spec {
-    categories: Categories::HASH,
-    route: Route::Keys(Steps::Single),
-    group: Group::Hash,
-    ..Spec::BLANK
+const HASH: CommandSpec = CommandSpec {
+    categories: AclCategories::HASH,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Hash,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "hset",
         syntax: "key {data: field value}...",
         arity: -4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.0.0",
         complexity: "O(1) for each field/value pair added, so O(N) to add N field/value pairs when \
                      the command is called with multiple field/value pairs.",
         summary: "Creates or modifies the value of a field in a hash.",
         history: &[("4.0.0", "Accepts multiple `field` and `value` arguments.")],
-        run: Run::Shard(hset),
+        run: CommandRunner::Shard(hset),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hmset",
         syntax: "key {data: field value}...",
         arity: -4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields being set.",
         summary: "Sets the values of multiple fields.",
-        deprecated: Some(Deprecated {
+        deprecated: Some(DeprecationInfo {
             since: "4.0.0",
             replaced_by: "`HSET` with multiple field-value pairs",
         }),
-        run: Run::Shard(hmset),
+        run: CommandRunner::Shard(hmset),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hsetnx",
         syntax: "key field value",
         arity: 4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Sets the value of a field in a hash only when the field doesn't exist.",
-        run: Run::Shard(hsetnx),
+        run: CommandRunner::Shard(hsetnx),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hdel",
         syntax: "key field...",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields to be removed.",
         summary: "Deletes one or more fields and their values from a hash. Deletes the hash if no \
                   fields remain.",
         history: &[("2.4.0", "Accepts multiple `field` arguments.")],
-        run: Run::Shard(hdel),
+        run: CommandRunner::Shard(hdel),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hget",
         syntax: "key field",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Returns the value of a field in a hash.",
-        run: Run::Shard(hget),
+        run: CommandRunner::Shard(hget),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hmget",
         syntax: "key field...",
         arity: -3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(N) where N is the number of fields being requested.",
         summary: "Returns the values of all fields in a hash.",
-        run: Run::Shard(hmget),
+        run: CommandRunner::Shard(hmget),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hgetall",
-        traits: Traits::BOUNDED_BY_REPLY,
+        traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all fields and values in a hash.",
-        run: Run::Shard(hgetall),
+        run: CommandRunner::Shard(hgetall),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hkeys",
-        traits: Traits::BOUNDED_BY_REPLY,
+        traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all fields in a hash.",
-        run: Run::Shard(hkeys),
+        run: CommandRunner::Shard(hkeys),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hvals",
-        traits: Traits::BOUNDED_BY_REPLY,
+        traits: CommandTraits::BOUNDED_BY_REPLY,
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output_order"],
         since: "2.0.0",
         complexity: "O(N) where N is the size of the hash.",
         summary: "Returns all values in a hash.",
-        run: Run::Shard(hvals),
+        run: CommandRunner::Shard(hvals),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hlen",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Returns the number of fields in a hash.",
-        run: Run::Shard(hlen),
+        run: CommandRunner::Shard(hlen),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hexists",
         syntax: "key field",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.0.0",
         complexity: "O(1)",
         summary: "Determines whether a field exists in a hash.",
-        run: Run::Shard(hexists),
+        run: CommandRunner::Shard(hexists),
         ..HASH
     },
-    Spec {
+    CommandSpec {
         name: "hstrlen",
         syntax: "key field",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "3.2.0",
         complexity: "O(1)",
         summary: "Returns the length of the value of a field.",
-        run: Run::Shard(hstrlen),
+        run: CommandRunner::Shard(hstrlen),
         ..HASH
     },
 ];
 
 fn hset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let added = set(shard, call)?;
+    let added = set_fields(shard, call)?;
     call.reply.integer(added as i64);
     Ok(())
 }
 
 fn hmset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    set(shard, call)?;
+    set_fields(shard, call)?;
     call.reply.ok();
     Ok(())
 }
 
 /// Sets the fields that the arguments name. Returns how many are new.
-fn set(shard: &mut Shard, call: &Call<'_>) -> Result<usize, Error> {
+fn set_fields(shard: &mut Shard, call: &Call<'_>) -> Result<usize, Error> {
     if !call.args.len().is_multiple_of(2) {
         return Err(Error::Arity(call.spec.name));
     }
     let key = first_key(shard, call, 1)?;
-    let old = find(shard, call, key);
+    let old = find_for_write(shard, call, key);
     let added = shard.put_entries(&value::HASH, call.db, key, old, pairs(call.args))?;
-    shard.changed_in(call.db, key, Event::HSET, pairs(call.args).map(|(field, _)| field));
+    shard.notify_fields(call.db, key, KeyEvent::HSET, pairs(call.args).map(|(field, _)| field));
     Ok(added)
 }
 
 /// The field-value pairs, from argument 2 on.
-fn pairs(args: Args<'_>) -> impl Iterator<Item = Entry<'_>> + Clone {
+fn pairs(args: Args<'_>) -> impl Iterator<Item = EntryRef<'_>> + Clone {
     (2..args.len()).step_by(2).filter_map(move |at| Some((args.get(at)?, args.get(at + 1)?)))
 }
 
 fn hsetnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let old = find(shard, call, key);
+    let old = find_for_write(shard, call, key);
     let absent = match old {
         Some(found) => shard.entries(&value::HASH, found)?.get(call.arg(2)?).is_none(),
         None => true,
     };
     if absent {
         shard.put_entries(&value::HASH, call.db, key, old, pairs(call.args))?;
-        shard.changed_in(call.db, key, Event::HSET, pairs(call.args).map(|(field, _)| field));
+        shard.notify_fields(call.db, key, KeyEvent::HSET, pairs(call.args).map(|(field, _)| field));
     }
     call.reply.integer(i64::from(absent));
     Ok(())
@@ -239,14 +240,16 @@ fn hsetnx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn hdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let found = find(shard, call, key);
-    let there = there(shard, found, fields(call.args));
+    let found = find_for_write(shard, call, key);
+    let existing = existing_fields(shard, found, fields(call.args));
     let removed = match found {
-        Some(found) => shard.take_entries(&value::HASH, call.db, key, found, fields(call.args))?,
+        Some(found) => {
+            shard.remove_entries(&value::HASH, call.db, key, found, fields(call.args))?
+        }
         None => 0,
     };
     if removed > 0 {
-        shard.taken_from(call.db, key, Event::HDEL, there.into_iter());
+        shard.notify_fields_removed(call.db, key, KeyEvent::HDEL, existing.into_iter());
     }
     call.reply.integer(removed as i64);
     Ok(())
@@ -254,22 +257,22 @@ fn hdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 /// The distinct fields among `fields` that exist in the hash. Empty unless field notifications are
 /// enabled.
-fn there<'f>(
+fn existing_fields<'f>(
     shard: &Shard,
-    found: Option<Found>,
+    found: Option<FoundKey>,
     fields: impl Iterator<Item = &'f [u8]>,
 ) -> Vec<&'f [u8]> {
-    let mut there = Vec::new();
-    if shard.names_fields()
+    let mut existing = Vec::new();
+    if shard.wants_field_events()
         && let Some(Ok(hash)) = found.map(|found| shard.entries(&value::HASH, found))
     {
         for field in fields {
-            if hash.get(field).is_some() && !there.contains(&field) {
-                there.push(field);
+            if hash.get(field).is_some() && !existing.contains(&field) {
+                existing.push(field);
             }
         }
     }
-    there
+    existing
 }
 
 /// The fields, from argument 2 on.
@@ -278,22 +281,22 @@ fn fields(args: Args<'_>) -> impl Iterator<Item = &[u8]> + Clone {
 }
 
 /// Looks up a key for a write, after deleting those of the named fields that have expired.
-fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
+fn find_for_write(shard: &mut Shard, call: &Call<'_>, key: KeyRef<'_>) -> Option<FoundKey> {
     match shard.find(call.db, key, call.now) {
         Some(found) if Shard::is_timed(found) => {
-            shard.without_expired(call.db, key, found, fields(call.args))
+            shard.remove_expired_fields(call.db, key, found, fields(call.args))
         }
         found => found,
     }
 }
 
 /// Opens a hash for reading, if the key exists.
-fn read<'s>(
+fn open_hash<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-) -> Result<Option<Entries<'s>>, Error> {
-    entries::read(shard, call, key, &value::HASH)
+    key: KeyRef<'_>,
+) -> Result<Option<CollectionView<'s>>, Error> {
+    entries::open_for_read(shard, call, key, &value::HASH)
 }
 
 fn hget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -307,12 +310,12 @@ fn hget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 /// The value of the field in argument 2.
 fn value<'s>(shard: &'s mut Shard, call: &Call<'_>) -> Result<Option<&'s [u8]>, Error> {
     let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
-    Ok(read(shard, call, key)?.and_then(|hash| hash.get(field)))
+    Ok(open_hash(shard, call, key)?.and_then(|hash| hash.get(field)))
 }
 
 fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let hash = read(shard, call, key)?;
+    let hash = open_hash(shard, call, key)?;
     call.reply.array(call.args.len() - 2);
     let reply = &mut call.reply;
     match hash {
@@ -330,7 +333,7 @@ fn hmget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn hgetall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let hash = read(shard, call, key)?;
+    let hash = open_hash(shard, call, key)?;
     let reply = &mut call.reply;
     reply.map(len(hash));
     if let Some(hash) = hash {
@@ -344,25 +347,25 @@ fn hgetall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn hkeys(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    list(shard, call, |(field, _)| field)
+    reply_fields_or_values(shard, call, |(field, _)| field)
 }
 
 fn hvals(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    list(shard, call, |(_, value)| value)
+    reply_fields_or_values(shard, call, |(_, value)| value)
 }
 
 /// Replies with either the field or the value of each pair.
-fn list(
+fn reply_fields_or_values(
     shard: &mut Shard,
     call: &mut Call<'_>,
-    half: impl Fn(Entry<'_>) -> &[u8],
+    select: impl Fn(EntryRef<'_>) -> &[u8],
 ) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let hash = read(shard, call, key)?;
+    let hash = open_hash(shard, call, key)?;
     call.reply.array(len(hash));
     if let Some(hash) = hash {
         hash.try_for_each(|pair| {
-            call.reply.bulk(half(pair));
+            call.reply.bulk(select(pair));
             call.reply.flow()
         });
     }
@@ -371,13 +374,13 @@ fn list(
 
 fn hlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let hash = read(shard, call, key)?;
+    let hash = open_hash(shard, call, key)?;
     call.reply.integer(len(hash) as i64);
     Ok(())
 }
 
 /// The number of fields, or 0 for a missing hash.
-fn len(hash: Option<Entries<'_>>) -> usize {
+fn len(hash: Option<CollectionView<'_>>) -> usize {
     hash.map_or(0, |hash| hash.len())
 }
 

@@ -4,8 +4,8 @@
 use crate::{
     call::{Call, UnixMs},
     command::{
-        args::{Clock, integer, is, unix_ms},
-        expiry::Conditions,
+        args::{ExpiryFormat, integer, is, unix_ms},
+        expiry::ExpireConditions,
     },
     error::Error,
 };
@@ -13,8 +13,12 @@ use crate::{
 /// The latest time at which a field may expire.
 const TIME_MAX: u64 = (1 << 46) - 2;
 
-const CLOCKS: [(&str, Clock); 4] =
-    [("EX", Clock::EX), ("PX", Clock::PX), ("EXAT", Clock::EXAT), ("PXAT", Clock::PXAT)];
+const EXPIRY_FORMATS: [(&str, ExpiryFormat); 4] = [
+    ("EX", ExpiryFormat::EX),
+    ("PX", ExpiryFormat::PX),
+    ("EXAT", ExpiryFormat::EXAT),
+    ("PXAT", ExpiryFormat::PXAT),
+];
 
 const FIELD_COUNT_NOT_POSITIVE: Error =
     Error::Line("ERR Parameter `numFields` should be greater than 0");
@@ -27,9 +31,9 @@ const FIELDS_TWICE: Error = Error::Line("ERR FIELDS keyword specified multiple t
 const TIME_MISSING: Error = Error::Line("ERR missing expire time");
 const CONDITION_TWICE: Error = Error::Line("ERR Multiple condition flags specified");
 const EXISTENCE_TWICE: Error = Error::Line("ERR Only one of FXX or FNX arguments can be specified");
-const GET_LIFETIME_TWICE: Error =
+const GET_TTL_TWICE: Error =
     Error::Line("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified");
-const SET_LIFETIME_TWICE: Error =
+const SET_TTL_TWICE: Error =
     Error::Line("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
 
 /// The command whose options are parsed.
@@ -45,20 +49,20 @@ pub(super) enum FieldCommand {
 
 /// How the command changes the TTLs of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Lifetime {
+pub(super) enum FieldTtl {
     #[default]
-    Unsaid,
+    Unspecified,
     Keep,
     Persist,
-    Until(UnixMs),
+    ExpireAt(UnixMs),
 }
 
 /// The fields and options of a command.
 #[derive(Default)]
 pub(super) struct FieldOptions<'a> {
     /// The fields. For `HSETEX`, each is followed by its value.
-    pub(super) words: Vec<&'a [u8]>,
-    pub(super) lifetime: Lifetime,
+    pub(super) field_args: Vec<&'a [u8]>,
+    pub(super) ttl: FieldTtl,
     /// `FXX` (true) or `FNX` (false).
     pub(super) must_exist: Option<bool>,
     /// `NX`, `XX`, `GT` or `LT`.
@@ -70,33 +74,31 @@ impl<'a> FieldOptions<'a> {
     pub(super) fn parse(call: &mut Call<'a>, command: FieldCommand) -> Result<Option<Self>, Error> {
         let mut options = Self::default();
         let mut at = if command == FieldCommand::Expire { 3 } else { 2 };
-        while let Some(word) = call.args.get(at) {
-            let taken = match command {
-                _ if is(word, "FIELDS") => options.parse_fields(call, at, command)?,
-                FieldCommand::Expire => options.parse_condition(word)?,
-                FieldCommand::Set if is(word, "FNX") || is(word, "FXX") => {
-                    if options.must_exist.replace(is(word, "FXX")).is_some() {
+        while let Some(option) = call.args.get(at) {
+            let consumed = match command {
+                _ if is(option, "FIELDS") => options.parse_fields(call, at, command)?,
+                FieldCommand::Expire => options.parse_condition(option)?,
+                FieldCommand::Set if is(option, "FNX") || is(option, "FXX") => {
+                    if options.must_exist.replace(is(option, "FXX")).is_some() {
                         return Err(EXISTENCE_TWICE);
                     }
                     1
                 }
-                FieldCommand::Get | FieldCommand::Set => {
-                    options.parse_lifetime(call, at, command)?
-                }
+                FieldCommand::Get | FieldCommand::Set => options.parse_ttl(call, at, command)?,
             };
-            if taken == 0 {
-                let name = word.split(|byte| *byte == 0).next().unwrap_or_default();
+            if consumed == 0 {
+                let name = option.split(|byte| *byte == 0).next().unwrap_or_default();
                 call.reply.error_bytes(&[b"ERR unknown argument: ", name].concat());
                 return Ok(None);
             }
-            at += taken;
+            at += consumed;
         }
-        if options.words.is_empty() { Err(FIELDS_MISSING) } else { Ok(Some(options)) }
+        if options.field_args.is_empty() { Err(FIELDS_MISSING) } else { Ok(Some(options)) }
     }
 
     /// The condition on the current TTL of a field.
-    pub(super) fn conditions(&self) -> Conditions {
-        self.condition.map(Conditions::of).unwrap_or_default()
+    pub(super) fn conditions(&self) -> ExpireConditions {
+        self.condition.map(ExpireConditions::from_option).unwrap_or_default()
     }
 
     /// Parses `FIELDS count field...`. Returns the number of arguments consumed.
@@ -106,7 +108,7 @@ impl<'a> FieldOptions<'a> {
         at: usize,
         command: FieldCommand,
     ) -> Result<usize, Error> {
-        if !self.words.is_empty() {
+        if !self.field_args.is_empty() {
             return Err(FIELDS_TWICE);
         }
         let is_expire = command == FieldCommand::Expire;
@@ -121,57 +123,61 @@ impl<'a> FieldOptions<'a> {
         if len > call.args.len() - at - 2 {
             return Err(TOO_FEW_FIELDS);
         }
-        self.words = call.args.from(at + 2).iter().take(len).collect();
+        self.field_args = call.args.from(at + 2).iter().take(len).collect();
         Ok(2 + len)
     }
 
     /// Parses a condition. Returns the number of arguments consumed, or 0 if it is not a condition.
-    fn parse_condition(&mut self, word: &'a [u8]) -> Result<usize, Error> {
-        if !["NX", "XX", "GT", "LT"].iter().any(|name| is(word, name)) {
+    fn parse_condition(&mut self, option: &'a [u8]) -> Result<usize, Error> {
+        if !["NX", "XX", "GT", "LT"].iter().any(|name| is(option, name)) {
             return Ok(0);
         }
-        match self.condition.replace(word) {
-            Some(before) if !before.eq_ignore_ascii_case(word) => Err(CONDITION_TWICE),
+        match self.condition.replace(option) {
+            Some(before) if !before.eq_ignore_ascii_case(option) => Err(CONDITION_TWICE),
             _ => Ok(1),
         }
     }
 
     /// Parses a TTL option. Returns the number of arguments consumed, or 0 if it is not a TTL
     /// option.
-    fn parse_lifetime(
+    fn parse_ttl(
         &mut self,
         call: &Call<'_>,
         at: usize,
         command: FieldCommand,
     ) -> Result<usize, Error> {
         let (bare_name, bare, twice) = match command {
-            FieldCommand::Set => ("KEEPTTL", Lifetime::Keep, SET_LIFETIME_TWICE),
-            _ => ("PERSIST", Lifetime::Persist, GET_LIFETIME_TWICE),
+            FieldCommand::Set => ("KEEPTTL", FieldTtl::Keep, SET_TTL_TWICE),
+            _ => ("PERSIST", FieldTtl::Persist, GET_TTL_TWICE),
         };
-        let word = call.arg(at)?;
-        let clock = CLOCKS.into_iter().find(|(name, _)| is(word, name));
-        if clock.is_none() && !is(word, bare_name) {
+        let option = call.arg(at)?;
+        let format = EXPIRY_FORMATS.into_iter().find(|(name, _)| is(option, name));
+        if format.is_none() && !is(option, bare_name) {
             return Ok(0);
         }
-        if self.lifetime != Lifetime::Unsaid {
+        if self.ttl != FieldTtl::Unspecified {
             return Err(twice);
         }
-        let Some((_, clock)) = clock else {
-            self.lifetime = bare;
+        let Some((_, format)) = format else {
+            self.ttl = bare;
             return Ok(1);
         };
         let amount = call.args.get(at + 1).ok_or(TIME_MISSING)?;
-        self.lifetime = Lifetime::Until(parse_time(call, clock, amount)?);
+        self.ttl = FieldTtl::ExpireAt(parse_time(call, format, amount)?);
         Ok(2)
     }
 }
 
 /// Parses an expiry argument.
-pub(super) fn parse_time(call: &Call<'_>, clock: Clock, text: &[u8]) -> Result<UnixMs, Error> {
+pub(super) fn parse_time(
+    call: &Call<'_>,
+    format: ExpiryFormat,
+    text: &[u8],
+) -> Result<UnixMs, Error> {
     let amount = integer(text)?;
     if amount < 0 {
         return Err(Error::Line("ERR invalid expire time, must be >= 0"));
     }
-    let time = clock.time(amount, call.now).filter(|time| *time as u64 <= TIME_MAX);
+    let time = format.to_unix_ms(amount, call.now).filter(|time| *time as u64 <= TIME_MAX);
     time.map(unix_ms).ok_or(Error::InvalidExpire(call.spec.name))
 }

@@ -3,46 +3,46 @@
 use std::fmt::Write as _;
 
 use super::{
-    CORRUPTED, HYPERLOGLOG, bytes_of,
-    estimate::{REGISTERS, RegisterUpdate, Registers, VALUE_MAX},
-    sketch::{self, Sketch},
-    sparse,
+    CORRUPTED, HYPERLOGLOG,
+    estimate::{HllRegisters, REGISTERS, RegisterUpdate, VALUE_MAX},
+    sketch::{self, HllSketch},
+    sketch_bytes, sparse,
 };
 use crate::{
     call::Call,
-    command::{args::is, first_key, refusal::quoted},
+    command::{args::is, first_key, request_check::quoted},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec},
-    value::Encoding,
+    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::StringEncoding,
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "pfdebug",
-        effect: Effect::Keys,
+        effect: ReplEffect::Keys,
         syntax: "subcommand key",
         arity: 3,
-        flags: Flags::GROW.union(Flags::ADMIN),
+        flags: CommandFlags::GROW.union(CommandFlags::ADMIN),
         keys: &[KeySpec::one(2, KeyFlags::RW.union(KeyFlags::ACCESS))],
         since: "2.8.9",
         complexity: "N/A",
         summary: "Internal commands for debugging HyperLogLog values.",
         is_internal: true,
-        run: Run::Shard(pfdebug),
+        run: CommandRunner::Shard(pfdebug),
         ..HYPERLOGLOG
     },
-    Spec {
+    CommandSpec {
         name: "pfselftest",
         arity: 1,
-        flags: Flags::ADMIN,
-        route: Route::Home,
+        flags: CommandFlags::ADMIN,
+        route: CommandRoute::Local,
         since: "2.8.9",
         complexity: "N/A",
         summary: "An internal command for testing HyperLogLog values.",
         is_internal: true,
-        run: Run::Shard(pfselftest),
+        run: CommandRunner::Shard(pfselftest),
         ..HYPERLOGLOG
     },
 ];
@@ -51,24 +51,31 @@ const NO_KEY: Error = Error::Line("ERR The specified key does not exist");
 const NOT_SPARSE: Error = Error::Line("ERR HLL encoding is not sparse");
 
 fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let word = call.arg(1)?;
+    let subcommand = call.arg(1)?;
     let key = first_key(shard, call, 2)?;
     let found = shard.find(call.db, key, call.now).ok_or(NO_KEY)?;
-    let bytes = bytes_of(shard.string(found)?)?;
+    let bytes = sketch_bytes(shard.string(found)?)?;
     let is_dense = sketch::is_dense(bytes);
-    if is(word, "ENCODING") {
+    if is(subcommand, "ENCODING") {
         call.reply.simple(if is_dense { "dense" } else { "sparse" });
-    } else if is(word, "DECODE") {
-        call.reply.bulk(runs(bytes)?.as_bytes());
-    } else if is(word, "GETREG") || is(word, "TODENSE") {
-        let mut dense = Sketch::new(bytes);
+    } else if is(subcommand, "DECODE") {
+        call.reply.bulk(format_runs(bytes)?.as_bytes());
+    } else if is(subcommand, "GETREG") || is(subcommand, "TODENSE") {
+        let mut dense = HllSketch::new(bytes);
         dense.make_dense().ok_or(CORRUPTED)?;
         if !is_dense {
-            let until = shard.expiry(found);
-            shard.put_string(call.db, key, Some(found), dense.bytes(), until, Encoding::Raw)?;
-            shard.changed(call.db, key, Event::WITHIN);
+            let expires_at = shard.expiry(found);
+            shard.put_string(
+                call.db,
+                key,
+                Some(found),
+                dense.bytes(),
+                expires_at,
+                StringEncoding::Raw,
+            )?;
+            shard.notify(call.db, key, KeyEvent::INTERNAL);
         }
-        if is(word, "TODENSE") {
+        if is(subcommand, "TODENSE") {
             call.reply.integer(i64::from(!is_dense));
         } else {
             call.reply.array(REGISTERS);
@@ -78,7 +85,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     } else {
         let mut line = b"ERR Unknown PFDEBUG subcommand '".to_vec();
-        line.extend(quoted(word, usize::MAX));
+        line.extend(quoted(subcommand, usize::MAX));
         line.push(b'\'');
         call.reply.error_bytes(&line);
     }
@@ -86,7 +93,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 /// Formats the runs of a sparse HyperLogLog as Redis does.
-fn runs(bytes: &[u8]) -> Result<String, Error> {
+fn format_runs(bytes: &[u8]) -> Result<String, Error> {
     if sketch::is_dense(bytes) {
         return Err(NOT_SPARSE);
     }
@@ -108,7 +115,7 @@ const ELEMENTS: u64 = 100_000;
 
 /// Checks that all registers read back as written, then checks the accuracy of an estimate.
 fn pfselftest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let mut dense = Sketch::empty();
+    let mut dense = HllSketch::empty();
     dense.make_dense().ok_or(CORRUPTED)?;
     let values: Vec<u8> = (0..REGISTERS).map(|_| shard.rng.u8(..=VALUE_MAX)).collect();
     for (register, value) in values.iter().enumerate() {
@@ -127,10 +134,10 @@ fn pfselftest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         ));
         return Ok(());
     }
-    let (seed, mut registers) = (shard.rng.u64(..), Registers::default());
+    let (seed, mut registers) = (shard.rng.u64(..), HllRegisters::default());
     for number in 0..ELEMENTS {
-        let place = RegisterUpdate::of(&(seed ^ number).to_le_bytes());
-        registers.raise(place.register, 1, place.value);
+        let update = RegisterUpdate::for_element(&(seed ^ number).to_le_bytes());
+        registers.raise(update.register, 1, update.value);
     }
     // Six standard errors, as in Redis.
     let (count, error_max) = (registers.count(), ELEMENTS * 6 * 104 / 128 / 100);

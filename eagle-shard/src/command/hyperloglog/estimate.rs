@@ -22,7 +22,7 @@ pub(super) struct RegisterUpdate {
 }
 
 impl RegisterUpdate {
-    pub(super) fn of(element: &[u8]) -> Self {
+    pub(super) fn for_element(element: &[u8]) -> Self {
         const SEED: u64 = 0xadc8_3b19;
         let hash = murmur(element, SEED);
         let run = (hash >> INDEX_BITS | 1 << RUN_BITS).trailing_zeros() + 1;
@@ -49,15 +49,15 @@ fn murmur(bytes: &[u8], seed: u64) -> u64 {
 }
 
 /// All registers, one byte each.
-pub(super) struct Registers(Box<[u8; REGISTERS]>);
+pub(super) struct HllRegisters(Box<[u8; REGISTERS]>);
 
-impl Default for Registers {
+impl Default for HllRegisters {
     fn default() -> Self {
         Self(Box::new([0; REGISTERS]))
     }
 }
 
-impl Registers {
+impl HllRegisters {
     /// Raises `count` registers from `first` on to at least this value.
     pub(super) fn raise(&mut self, first: usize, count: usize, value: u8) {
         self.0[first..first + count]
@@ -66,32 +66,32 @@ impl Registers {
     }
 
     /// The registers that are not 0.
-    pub(super) fn places(&self) -> impl Iterator<Item = RegisterUpdate> {
+    pub(super) fn nonzero(&self) -> impl Iterator<Item = RegisterUpdate> {
         let all = self
             .0
             .iter()
             .enumerate()
             .map(|(register, value)| RegisterUpdate { register, value: *value });
-        all.filter(|place| place.value > 0)
+        all.filter(|update| update.value > 0)
     }
 
     pub(super) fn count(&self) -> u64 {
-        let mut histogram = Histogram::default();
+        let mut histogram = RegisterHistogram::default();
         self.0.iter().for_each(|value| histogram.add(*value, 1));
         histogram.count()
     }
 }
 
 /// The number of registers with each value.
-pub(super) struct Histogram([u32; VALUE_MAX as usize + 1]);
+pub(super) struct RegisterHistogram([u32; VALUE_MAX as usize + 1]);
 
-impl Default for Histogram {
+impl Default for RegisterHistogram {
     fn default() -> Self {
         Self([0; VALUE_MAX as usize + 1])
     }
 }
 
-impl Histogram {
+impl RegisterHistogram {
     pub(super) fn add(&mut self, value: u8, registers: usize) {
         self.0[usize::from(value)] += registers as u32;
     }
@@ -157,7 +157,7 @@ mod tests {
             ("hello world, a longer element", 8811, 1),
         ] {
             assert_eq!(
-                RegisterUpdate::of(element.as_bytes()),
+                RegisterUpdate::for_element(element.as_bytes()),
                 RegisterUpdate { register, value },
                 "{element}"
             );
@@ -167,17 +167,17 @@ mod tests {
     #[test]
     fn the_estimate_is_near_the_number_of_elements() {
         // Within four standard errors (0.81 %) from ten elements to a million.
-        let mut registers = Registers::default();
+        let mut registers = HllRegisters::default();
         let mut next = 10;
         for number in 1..=1_000_000u32 {
-            let place = RegisterUpdate::of(&number.to_le_bytes());
-            registers.raise(place.register, 1, place.value);
+            let update = RegisterUpdate::for_element(&number.to_le_bytes());
+            registers.raise(update.register, 1, update.value);
             if number == next {
                 let error = (registers.count() as f64 / f64::from(number) - 1.0).abs();
                 assert!(error < 0.033, "{error} at {number}");
                 next *= 10;
             }
         }
-        assert_eq!(Registers::default().count(), 0);
+        assert_eq!(HllRegisters::default().count(), 0);
     }
 }

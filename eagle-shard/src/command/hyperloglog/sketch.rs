@@ -10,8 +10,8 @@
 //! first byte. Sparse registers are run-length encoded ([`sparse`]).
 
 use super::{
-    estimate::{Histogram, REGISTERS, RegisterUpdate, Registers},
-    sparse::{self, Raised},
+    estimate::{HllRegisters, REGISTERS, RegisterHistogram, RegisterUpdate},
+    sparse::{self, RaiseResult},
 };
 
 const MAGIC: &[u8; 4] = b"HYLL";
@@ -24,7 +24,7 @@ const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 /// Set in the last byte of a stale estimate.
-const OUTDATED: u8 = 0x80;
+const STALE: u8 = 0x80;
 
 /// Whether a string has a valid HyperLogLog header. Sparse registers may still be corrupted.
 pub(super) fn is_sketch(bytes: &[u8]) -> bool {
@@ -38,62 +38,62 @@ pub(super) fn is_dense(bytes: &[u8]) -> bool {
 }
 
 /// The cached estimate, unless it is stale.
-pub(super) fn noted_count(bytes: &[u8]) -> Option<u64> {
+pub(super) fn cached_count(bytes: &[u8]) -> Option<u64> {
     let estimate = bytes[ESTIMATE..HEADER_BYTES].try_into().expect("it has 8 bytes");
-    (bytes[HEADER_BYTES - 1] & OUTDATED == 0).then(|| u64::from_le_bytes(estimate))
+    (bytes[HEADER_BYTES - 1] & STALE == 0).then(|| u64::from_le_bytes(estimate))
 }
 
 /// The offset and bytes to write to cache an estimate.
-pub(super) fn note(count: u64) -> (usize, [u8; 8]) {
+pub(super) fn encode_cached_count(count: u64) -> (usize, [u8; 8]) {
     (ESTIMATE, count.to_le_bytes())
 }
 
 /// Computes the estimate from the registers. `None` if they are corrupted.
 pub(super) fn count(bytes: &[u8]) -> Option<u64> {
-    let mut histogram = Histogram::default();
+    let mut histogram = RegisterHistogram::default();
     for_each(bytes, |_, len, value| histogram.add(value, len))?;
     Some(histogram.count())
 }
 
 /// Merges a sketch into `registers`. `None` if the sketch is corrupted.
-pub(super) fn merge_into(bytes: &[u8], registers: &mut Registers) -> Option<()> {
+pub(super) fn merge_into(bytes: &[u8], registers: &mut HllRegisters) -> Option<()> {
     for_each(bytes, |first, len, value| registers.raise(first, len, value))
 }
 
-/// Calls `act` with the first register, the number of registers and the value of each run.
-pub(super) fn for_each(bytes: &[u8], mut act: impl FnMut(usize, usize, u8)) -> Option<()> {
+/// Calls `visit` with the first register, the number of registers and the value of each run.
+pub(super) fn for_each(bytes: &[u8], mut visit: impl FnMut(usize, usize, u8)) -> Option<()> {
     let registers = &bytes[HEADER_BYTES..];
     if !is_dense(bytes) {
-        return sparse::for_each(registers, |first, run, _| act(first, run.len, run.value));
+        return sparse::for_each(registers, |first, run, _| visit(first, run.len, run.value));
     }
     // Three bytes hold four registers.
     for (index, group) in registers.as_chunks::<3>().0.iter().enumerate() {
         let bits = u32::from_le_bytes([group[0], group[1], group[2], 0]);
         for nth in 0..4 {
-            act(index * 4 + nth, 1, (bits >> (nth * REGISTER_BITS) & 0x3f) as u8);
+            visit(index * 4 + nth, 1, (bits >> (nth * REGISTER_BITS) & 0x3f) as u8);
         }
     }
     Some(())
 }
 
 /// Whether this register of a dense sketch already has at least this value.
-pub(super) fn has(dense: &[u8], place: RegisterUpdate) -> bool {
-    let (index, shift) = bits_of(place.register);
+pub(super) fn is_at_least(dense: &[u8], update: RegisterUpdate) -> bool {
+    let (index, shift) = register_position(update.register);
     let pair = u16::from_le_bytes([dense[index], dense.get(index + 1).copied().unwrap_or(0)]);
-    (pair >> shift & 0x3f) as u8 >= place.value
+    (pair >> shift & 0x3f) as u8 >= update.value
 }
 
 /// The byte offset and bit shift of a dense register.
-fn bits_of(register: usize) -> (usize, usize) {
+fn register_position(register: usize) -> (usize, usize) {
     let bit = register * REGISTER_BITS;
     (HEADER_BYTES + bit / 8, bit % 8)
 }
 
 /// An owned, mutable HyperLogLog.
 #[derive(Clone, Debug)]
-pub(super) struct Sketch(Vec<u8>);
+pub(super) struct HllSketch(Vec<u8>);
 
-impl Sketch {
+impl HllSketch {
     /// An empty sketch.
     pub(super) fn empty() -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
@@ -112,23 +112,23 @@ impl Sketch {
         &self.0
     }
 
-    pub(super) fn forget_count(&mut self) {
-        self.0[HEADER_BYTES - 1] |= OUTDATED;
+    pub(super) fn invalidate_cache(&mut self) {
+        self.0[HEADER_BYTES - 1] |= STALE;
     }
 
     /// Raises a register, and returns whether it changed. A sparse sketch becomes dense if it would
     /// exceed `sparse_max` bytes. `None` if it is corrupted.
-    pub(super) fn raise(&mut self, place: RegisterUpdate, sparse_max: usize) -> Option<bool> {
+    pub(super) fn raise(&mut self, update: RegisterUpdate, sparse_max: usize) -> Option<bool> {
         if !is_dense(&self.0) {
-            match sparse::raise(&mut self.0, place, sparse_max)? {
-                Raised::No => return Some(false),
-                Raised::Yes => return Some(true),
-                Raised::NeedsDense => self.make_dense()?,
+            match sparse::raise(&mut self.0, update, sparse_max)? {
+                RaiseResult::Unchanged => return Some(false),
+                RaiseResult::Changed => return Some(true),
+                RaiseResult::NeedsDense => self.make_dense()?,
             }
         }
-        let is_lower = !has(&self.0, place);
+        let is_lower = !is_at_least(&self.0, update);
         if is_lower {
-            self.set(place);
+            self.set(update);
         }
         Some(is_lower)
     }
@@ -153,9 +153,9 @@ impl Sketch {
     }
 
     /// Sets a dense register.
-    fn set(&mut self, place: RegisterUpdate) {
-        let (index, shift) = bits_of(place.register);
-        let (mask, value) = (0x3f_u16 << shift, u16::from(place.value) << shift);
+    fn set(&mut self, update: RegisterUpdate) {
+        let (index, shift) = register_position(update.register);
+        let (mask, value) = (0x3f_u16 << shift, u16::from(update.value) << shift);
         let ([mask, next_mask], [value, next_value]) = (mask.to_le_bytes(), value.to_le_bytes());
         self.0[index] = self.0[index] & !mask | value;
         if next_mask != 0 {
@@ -173,12 +173,12 @@ mod tests {
         // Random updates of a sparse and a dense sketch give the same results, registers and
         // estimate.
         let mut rng = fastrand::Rng::with_seed(5);
-        let (mut sparse, mut dense) = (Sketch::empty(), Sketch::empty());
+        let (mut sparse, mut dense) = (HllSketch::empty(), HllSketch::empty());
         dense.make_dense().unwrap();
         for _ in 0..4000 {
-            let place = RegisterUpdate { register: rng.usize(..REGISTERS), value: rng.u8(1..=32) };
-            assert_eq!(sparse.raise(place, usize::MAX), dense.raise(place, 0));
-            assert!(has(dense.bytes(), place));
+            let update = RegisterUpdate { register: rng.usize(..REGISTERS), value: rng.u8(1..=32) };
+            assert_eq!(sparse.raise(update, usize::MAX), dense.raise(update, 0));
+            assert!(is_at_least(dense.bytes(), update));
         }
         assert!(!is_dense(sparse.bytes()));
         assert_eq!(count(sparse.bytes()), count(dense.bytes()));
@@ -187,33 +187,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_or_too_high_becomes_dense() {
+    fn a_large_sketch_or_register_becomes_dense() {
         // A tight size limit fits only a register or two, and a run cannot hold a value of 33.
-        let mut sketch = Sketch::empty();
+        let mut sketch = HllSketch::empty();
         assert_eq!(sketch.raise(RegisterUpdate { register: 100, value: 1 }, 21), Some(true));
         assert!(!is_dense(sketch.bytes()));
         assert_eq!(sketch.raise(RegisterUpdate { register: 200, value: 1 }, 21), Some(true));
         assert!(is_dense(sketch.bytes()) && is_sketch(sketch.bytes()));
-        let mut sketch = Sketch::empty();
+        let mut sketch = HllSketch::empty();
         assert_eq!(
             sketch.raise(RegisterUpdate { register: REGISTERS - 1, value: 33 }, 3000),
             Some(true)
         );
         assert!(
             is_dense(sketch.bytes())
-                && has(sketch.bytes(), RegisterUpdate { register: REGISTERS - 1, value: 33 })
+                && is_at_least(
+                    sketch.bytes(),
+                    RegisterUpdate { register: REGISTERS - 1, value: 33 }
+                )
         );
     }
 
     #[test]
-    fn corrupted_runs_are_no_registers() {
+    fn corrupted_sparse_runs_are_rejected() {
         // They end too early, too late, or within a run.
         for runs in [&[][..], &[0], &[0x7f], &[0x7f, 0xff, 0]] {
-            let mut bytes = Sketch::empty().0;
+            let mut bytes = HllSketch::empty().0;
             bytes.truncate(HEADER_BYTES);
             bytes.extend(runs);
             assert_eq!(count(&bytes), None, "{runs:?}");
-            assert_eq!(Sketch(bytes).make_dense(), None, "{runs:?}");
+            assert_eq!(HllSketch(bytes).make_dense(), None, "{runs:?}");
         }
     }
 }

@@ -23,26 +23,26 @@ const VALUES_MAX: usize = 4;
 /// The highest register value that a run can hold.
 const VALUE_MAX: u8 = 32;
 /// The number of runs that are checked for merging after a change.
-const JOINED_MAX: usize = 5;
+const MERGE_SCAN_MAX: usize = 5;
 
 /// Consecutive registers with the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct RegisterRun {
     pub(super) value: u8,
     pub(super) len: usize,
 }
 
 /// The result of raising a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Raised {
+pub(super) enum RaiseResult {
     /// It already had at least that value.
-    No,
-    Yes,
+    Unchanged,
+    Changed,
     /// It needs the dense encoding. Nothing was changed.
     NeedsDense,
 }
 
-impl Run {
+impl RegisterRun {
     /// Decodes the first run, and returns it with its size in bytes. `None` if it is truncated.
     fn read(bytes: &[u8]) -> Option<(Self, usize)> {
         let first = *bytes.first()?;
@@ -71,16 +71,19 @@ impl Run {
 pub(super) const EMPTY: [u8; 2] =
     [LONG_ZEROS | ((REGISTERS - 1) >> 8) as u8, (REGISTERS - 1) as u8];
 
-/// Calls `act` with each run and whether it has the long form. `None` unless the runs cover exactly
-/// all registers.
-pub(super) fn for_each(mut runs: &[u8], mut act: impl FnMut(usize, Run, bool)) -> Option<()> {
+/// Calls `visit` with each run and whether it has the long form. `None` unless the runs cover
+/// exactly all registers.
+pub(super) fn for_each(
+    mut runs: &[u8],
+    mut visit: impl FnMut(usize, RegisterRun, bool),
+) -> Option<()> {
     let mut first = 0;
     while !runs.is_empty() {
-        let (run, bytes) = Run::read(runs)?;
+        let (run, bytes) = RegisterRun::read(runs)?;
         if first + run.len > REGISTERS {
             return None;
         }
-        act(first, run, bytes == 2);
+        visit(first, run, bytes == 2);
         first += run.len;
         runs = &runs[bytes..];
     }
@@ -91,41 +94,41 @@ pub(super) fn for_each(mut runs: &[u8], mut act: impl FnMut(usize, Run, bool)) -
 /// register.
 pub(super) fn raise(
     sketch: &mut Vec<u8>,
-    place: RegisterUpdate,
+    update: RegisterUpdate,
     bytes_max: usize,
-) -> Option<Raised> {
-    if place.value > VALUE_MAX {
-        return Some(Raised::NeedsDense);
+) -> Option<RaiseResult> {
+    if update.value > VALUE_MAX {
+        return Some(RaiseResult::NeedsDense);
     }
     let (mut before, mut at, mut first) = (HEADER_BYTES, HEADER_BYTES, 0);
     let (run, bytes) = loop {
-        let (run, bytes) = Run::read(&sketch[at..])?;
-        if place.register < first + run.len {
+        let (run, bytes) = RegisterRun::read(&sketch[at..])?;
+        if update.register < first + run.len {
             break (run, bytes);
         }
         (before, at, first) = (at, at + bytes, first + run.len);
     };
-    if run.value >= place.value {
-        return Some(Raised::No);
+    if run.value >= update.value {
+        return Some(RaiseResult::Unchanged);
     }
     let mut split = SmallVec::new();
-    let left = place.register - first;
-    Run { len: left, ..run }.write(&mut split);
-    Run { value: place.value, len: 1 }.write(&mut split);
-    Run { len: run.len - left - 1, ..run }.write(&mut split);
+    let left = update.register - first;
+    RegisterRun { len: left, ..run }.write(&mut split);
+    RegisterRun { value: update.value, len: 1 }.write(&mut split);
+    RegisterRun { len: run.len - left - 1, ..run }.write(&mut split);
     if split.len() > bytes && sketch.len() + split.len() - bytes > bytes_max {
-        return Some(Raised::NeedsDense);
+        return Some(RaiseResult::NeedsDense);
     }
     sketch.splice(at..at + bytes, split);
-    join(sketch, before);
-    Some(Raised::Yes)
+    merge_runs(sketch, before);
+    Some(RaiseResult::Changed)
 }
 
 /// Merges adjacent runs of the same value from `at` on.
-fn join(sketch: &mut Vec<u8>, mut at: usize) {
-    for _ in 0..JOINED_MAX {
-        let Some((run, bytes)) = Run::read(&sketch[at..]) else { return };
-        let next = Run::read(&sketch[at + bytes..]).map(|(next, _)| next);
+fn merge_runs(sketch: &mut Vec<u8>, mut at: usize) {
+    for _ in 0..MERGE_SCAN_MAX {
+        let Some((run, bytes)) = RegisterRun::read(&sketch[at..]) else { return };
+        let next = RegisterRun::read(&sketch[at + bytes..]).map(|(next, _)| next);
         match next {
             Some(next)
                 if run.value > 0 && next.value == run.value && run.len + next.len <= VALUES_MAX =>
@@ -146,13 +149,13 @@ mod tests {
     fn runs_are_read_as_they_were_written() {
         // The bounds of each form, and truncated input.
         for run in [(0, 1), (0, 64), (0, 65), (0, REGISTERS), (1, 1), (1, 4), (32, 1), (32, 4)] {
-            let run = Run { value: run.0, len: run.1 };
+            let run = RegisterRun { value: run.0, len: run.1 };
             let mut bytes = SmallVec::new();
             run.write(&mut bytes);
-            assert_eq!(Run::read(&bytes), Some((run, bytes.len())));
+            assert_eq!(RegisterRun::read(&bytes), Some((run, bytes.len())));
         }
-        assert_eq!(Run::read(&[LONG_ZEROS]), None);
-        assert_eq!(Run::read(&[]), None);
+        assert_eq!(RegisterRun::read(&[LONG_ZEROS]), None);
+        assert_eq!(RegisterRun::read(&[]), None);
     }
 
     #[test]
@@ -162,7 +165,7 @@ mod tests {
         let mut raise = |register, value| {
             assert_eq!(
                 raise(&mut sketch, RegisterUpdate { register, value }, 100),
-                Some(Raised::Yes)
+                Some(RaiseResult::Changed)
             );
             let mut runs = Vec::new();
             for_each(&sketch[HEADER_BYTES..], |_, run, _| runs.push((run.value, run.len))).unwrap();

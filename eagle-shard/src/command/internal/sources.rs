@@ -17,63 +17,63 @@
 use std::ops::{ControlFlow, Range};
 
 use crate::{
-    call::{Call, Fetched},
+    call::{Call, FetchedValues},
     command::{GENERIC, args, first_key, rows, set, sorted_set},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
     value::{self, StringRef, packed::write_item},
 };
 
 /// `#fetch key`
-pub static FETCH: Spec = Spec {
+pub static FETCH: CommandSpec = CommandSpec {
     name: "#fetch",
     syntax: "key",
     arity: 2,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::SHOW)],
-    run: Run::Shard(fetch),
+    run: CommandRunner::Shard(fetch),
     ..GENERIC
 };
 
 /// `#combine keys key... count argument... [index value]...`
-pub static COMBINE: Spec = Spec {
+pub static COMBINE: CommandSpec = CommandSpec {
     name: "#combine",
-    effect: Effect::Within,
+    effect: ReplEffect::Nested,
     syntax: "keys:integer key... count:integer argument... [data: index value]...",
     arity: -5,
-    flags: Flags::GROW,
+    flags: CommandFlags::GROW,
     keys: &[KeySpec::counted(2, 1, KeyFlags::CHANGE_SHOWN)],
-    run: Run::Shard(combine),
+    run: CommandRunner::Shard(combine),
     ..GENERIC
 };
 
 /// `#compute keys key... count argument... [index value]...`
-pub static COMPUTE: Spec = Spec {
+pub static COMPUTE: CommandSpec = CommandSpec {
     name: "#compute",
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
     ..COMBINE
 };
 
 /// The type tag of a string.
-const STRING: u8 = b's';
+const STRING_TAG: u8 = b's';
 /// The type tag of a list.
-pub(crate) const LIST: u8 = b'l';
+pub(crate) const LIST_TAG: u8 = b'l';
 
 fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let Some(found) = shard.find_read(call.db, key, call.now) else {
+    let Some(found) = shard.find_for_read(call.db, key, call.now) else {
         call.reply.null();
         return Ok(());
     };
     if let Ok(entries) = shard.entries(&value::SORTED_SET, found) {
-        sorted_set::source::write(entries, &mut call.reply);
+        sorted_set::source::write_fetched(entries, &mut call.reply);
         return Ok(());
     }
     if let Ok(list) = shard.entries(&value::LIST, found) {
-        let mut bytes = vec![LIST];
+        let mut bytes = vec![LIST_TAG];
         bytes.extend_from_slice(&(list.len() as u64).to_le_bytes());
         list.items(0, false, |item| {
             write_item(&mut bytes, item);
@@ -84,10 +84,10 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     match (shard.string(found), shard.entries(&value::SET, found)) {
         (Ok(string), _) => call.reply.bulk_with(string.len() + 1, |out| {
-            out.push(STRING);
+            out.push(STRING_TAG);
             string.for_each(|piece| out.extend_from_slice(piece));
         }),
-        (_, Ok(entries)) => set::source::write(entries, &mut call.reply),
+        (_, Ok(entries)) => set::source::write_fetched(entries, &mut call.reply),
         _ => call.reply.bulk(b"?"),
     }
     Ok(())
@@ -95,23 +95,23 @@ fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let at = 2 + call.spec.key_indices(call.args).count();
-    let end = at + 1 + number(call.arg(at)?)?;
+    let end = at + 1 + parse_usize(call.arg(at)?)?;
     let (command, fetched) = (call.args.first(end).from(at + 1), call.args.from(end));
     let name = command.get(0).ok_or(Error::Syntax)?;
     let spec = rows().find(|row| args::is(name, row.name)).ok_or(Error::Syntax)?;
-    let Run::Shard(run) = spec.run else { return Err(Error::Syntax) };
+    let CommandRunner::Shard(run) = spec.run else { return Err(Error::Syntax) };
     for at in (0..fetched.len()).step_by(2) {
         let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
         if name.starts_with(b"=") {
             shard.fetched.derived.insert(name.to_vec(), value);
         } else {
-            shard.fetched.named.push((number(name)?, value));
+            shard.fetched.named.push((parse_usize(name)?, value));
         }
     }
     (call.spec, call.args) = (spec, command);
-    let done = run(shard, call);
-    shard.fetched = Fetched::default();
-    done
+    let result = run(shard, call);
+    shard.fetched = FetchedValues::default();
+    result
 }
 
 /// Looks up the keys at these indices on this shard, in order.
@@ -119,18 +119,18 @@ pub(crate) fn find_all(
     shard: &mut Shard,
     call: &Call<'_>,
     keys: Range<usize>,
-) -> Vec<Option<Found>> {
+) -> Vec<Option<FoundKey>> {
     // The first pass counts hits and removes expired keys. After it, no entry moves.
     for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
         if shard.fetched.get(index).is_none() {
-            shard.find_read(call.db, shard.key(bytes), call.now);
+            shard.find_for_read(call.db, shard.key(bytes), call.now);
         }
     }
     let found = keys.filter_map(|index| call.args.get(index));
     found.map(|bytes| shard.find(call.db, shard.key(bytes), call.now)).collect()
 }
 
-fn number(argument: &[u8]) -> Result<usize, Error> {
+fn parse_usize(argument: &[u8]) -> Result<usize, Error> {
     usize::try_from(args::integer(argument)?).map_err(|_| Error::Syntax)
 }
 
@@ -143,12 +143,12 @@ pub(crate) fn strings<'s>(
 ) -> Vec<Result<Option<StringRef<'s>>, Error>> {
     let found = find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let of = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_value = |(index, found)| match (shard.fetched.get(index), found) {
         (Some([]), _) => Ok(None),
-        (Some([STRING, string @ ..]), _) => Ok(Some(StringRef::Whole(string))),
+        (Some([STRING_TAG, string @ ..]), _) => Ok(Some(StringRef::Whole(string))),
         (Some(_), _) => Err(Error::WrongType),
         (None, Some(found)) => shard.string(found).map(Some),
         (None, None) => Ok(None),
     };
-    keys.zip(found).map(of).collect()
+    keys.zip(found).map(to_value).collect()
 }

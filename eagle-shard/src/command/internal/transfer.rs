@@ -14,86 +14,86 @@
 //! accounting need: keys and flags.
 
 use crate::{
-    Copied, ExportCursor, Exported,
+    CopyProgress, ExportCursor, ExportedValue,
     call::Call,
     command::{GENERIC, args, first_key},
     error::Error,
-    keyspace::change::{Class, Event},
+    keyspace::change::{EventClass, KeyEvent},
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
 };
 
 /// `#export key cursor`
-pub static EXPORT: Spec = Spec {
+pub static EXPORT: CommandSpec = CommandSpec {
     name: "#export",
     syntax: "key cursor",
     arity: 3,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::SHOW)],
-    run: Run::Shard(export),
+    run: CommandRunner::Shard(export),
     ..GENERIC
 };
 
 /// `#import key replace value copy`
-pub static IMPORT: Spec = Spec {
+pub static IMPORT: CommandSpec = CommandSpec {
     name: "#import",
-    effect: Effect::Nothing,
+    effect: ReplEffect::Nothing,
     syntax: "key replace value copy",
     arity: 5,
-    flags: Flags::GROW,
+    flags: CommandFlags::GROW,
     keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
-    run: Run::Shard(import),
+    run: CommandRunner::Shard(import),
     ..GENERIC
 };
 
 /// `#moved key new`
-pub static MOVED: Spec = Spec {
+pub static MOVED: CommandSpec = CommandSpec {
     name: "#moved",
-    effect: Effect::Nothing,
+    effect: ReplEffect::Nothing,
     syntax: "key new",
     arity: 3,
-    flags: Flags::WRITE,
+    flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
-    run: Run::Shard(moved),
+    run: CommandRunner::Shard(moved),
     ..GENERIC
 };
 
 /// `#copy key new db replace cursor`
-pub static COPY: Spec = Spec {
+pub static COPY: CommandSpec = CommandSpec {
     name: "#copy",
-    effect: Effect::Nothing,
+    effect: ReplEffect::Nothing,
     syntax: "key new db replace cursor",
     arity: 6,
-    flags: Flags::GROW,
+    flags: CommandFlags::GROW,
     keys: &[KeySpec::one(1, KeyFlags::SHOW), KeySpec::one(2, KeyFlags::REPLACE)],
-    run: Run::Shard(copy),
+    run: CommandRunner::Shard(copy),
     ..GENERIC
 };
 
 /// `#abandon key`
-pub static ABANDON: Spec = Spec {
+pub static ABANDON: CommandSpec = CommandSpec {
     name: "#abandon",
     syntax: "key",
     arity: 2,
-    flags: Flags::WRITE,
+    flags: CommandFlags::WRITE,
     keys: &[KeySpec::one(1, KeyFlags::REMOVE)],
-    run: Run::Shard(abandon),
+    run: CommandRunner::Shard(abandon),
     ..GENERIC
 };
 
 /// `#cut number`
-pub static CUT: Spec = Spec {
+pub static CUT: CommandSpec = CommandSpec {
     name: "#cut",
     syntax: "number",
     arity: 2,
-    flags: Flags::READONLY,
-    run: Run::Shard(cut),
+    flags: CommandFlags::READONLY,
+    run: CommandRunner::Shard(cut),
     ..GENERIC
 };
 
 fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let number = args::integer(call.arg(1)?)?;
-    shard.begin_snapshot(number.unsigned_abs());
+    shard.start_snapshot(number.unsigned_abs());
     call.reply.simple("Background saving started");
     Ok(())
 }
@@ -103,7 +103,7 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let cursor = cursor(call.arg(2)?)?;
     // `COPY` reads its source, so the first slice counts as a hit or a miss.
     let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
-    let find = if is_read { Shard::find_read } else { Shard::find };
+    let find = if is_read { Shard::find_for_read } else { Shard::find };
     match find(shard, call.db, key, call.now) {
         Some(found) => call.reply.bulk(shard.export(found, cursor).as_bytes()),
         None => call.reply.null(),
@@ -114,20 +114,20 @@ fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let replace = call.arg(2)? == b"1";
-    let exported = Exported::from_bytes(call.arg(3)?.to_vec())
+    let exported = ExportedValue::from_bytes(call.arg(3)?.to_vec())
         .expect("another shard of this node exported it");
-    let old = shard.shown(call.db, key, call.now);
-    let done = shard.import(call.db, key, &exported, replace, call.now)?;
-    if done && Exported::next_slice(exported.as_bytes()).is_none() {
+    let old = shard.find_visible(call.db, key, call.now);
+    let is_imported = shard.import(call.db, key, &exported, replace, call.now)?;
+    if is_imported && ExportedValue::next_slice(exported.as_bytes()).is_none() {
         // For `RENAME`, the source shard emits the event ([`MOVED`]).
-        shard.changed(
+        shard.notify(
             call.db,
             key,
-            if call.arg(4)? == b"1" { Event::COPY_TO } else { Event::TOUCHED },
+            if call.arg(4)? == b"1" { KeyEvent::COPY_TO } else { KeyEvent::TOUCHED },
         );
-        shard.overwrote(call.db, key, old);
+        shard.notify_overwrite(call.db, key, old);
     }
-    call.reply.integer(i64::from(done));
+    call.reply.integer(i64::from(is_imported));
     Ok(())
 }
 
@@ -136,9 +136,9 @@ fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.find(call.db, key, call.now);
     if let Some(found) = found {
         shard.remove(call.db, key, found);
-        shard.changed(call.db, key, Event::RENAME_FROM);
+        shard.notify(call.db, key, KeyEvent::RENAME_FROM);
         // The destination shard has already marked the key as changed.
-        shard.changed(call.db, new, Event { class: Class::GENERIC, ..Event::RENAME_TO });
+        shard.notify(call.db, new, KeyEvent { class: EventClass::GENERIC, ..KeyEvent::RENAME_TO });
     }
     call.reply.integer(i64::from(found.is_some()));
     Ok(())
@@ -148,15 +148,15 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, new) = (first_key(shard, call, 1)?, shard.key(call.arg(2)?));
     let db = args::database(call.arg(3)?, shard.config().databases)?;
     let (replace, cursor) = (call.arg(4)? == b"1", cursor(call.arg(5)?)?);
-    let old = shard.shown(db, new, call.now);
+    let old = shard.find_visible(db, new, call.now);
     match shard.copy_slice((call.db, key), (db, new), replace, cursor, call.now)? {
-        Copied::Nothing => call.reply.integer(0),
-        Copied::Whole => {
-            shard.changed(db, new, Event::COPY_TO);
-            shard.overwrote(db, new, old);
+        CopyProgress::Nothing => call.reply.integer(0),
+        CopyProgress::Complete => {
+            shard.notify(db, new, KeyEvent::COPY_TO);
+            shard.notify_overwrite(db, new, old);
             call.reply.integer(1);
         }
-        Copied::Until(next) => call.reply.bulk(next.raw().to_string().as_bytes()),
+        CopyProgress::Partial(next) => call.reply.bulk(next.raw().to_string().as_bytes()),
     }
     Ok(())
 }
@@ -171,7 +171,7 @@ fn cursor(text: &[u8]) -> Result<ExportCursor, Error> {
 
 fn abandon(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    shard.abandon(call.db, key);
+    shard.abort_import(call.db, key);
     call.reply.ok();
     Ok(())
 }

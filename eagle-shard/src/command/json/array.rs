@@ -3,72 +3,72 @@
 use eagle_resp::number::parse_i64;
 
 use super::{
-    BY_PATH, BY_VALUE, NO_PATH, NOT_ARRAY, Said, change, find, open_read, path_at, put::WRITE,
-    tell, value_of,
+    MatchResult, NO_PATH, NOT_ARRAY, PATH_COMPLEXITY, VALUE_COMPLEXITY, find_matches,
+    modify_matches, open_for_read, parse_value, path_at, put::WRITE, reply_results,
 };
 use crate::{
     call::Call,
     command::first_key,
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
     value::document::{
-        Document, Part,
-        write::{Layout, write},
+        JsonDocument, JsonRef,
+        write::{JsonLayout, write},
     },
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "json.arrappend",
         syntax: "key path value...",
         arity: -4,
-        complexity: BY_PATH,
+        complexity: PATH_COMPLEXITY,
         summary: "Append one or more json values into the array at path after the last element in it.",
-        run: Run::Shard(arrappend),
+        run: CommandRunner::Shard(arrappend),
         ..WRITE
     },
-    Spec {
+    CommandSpec {
         name: "json.arrindex",
         syntax: "key path value [range: start [stop:integer]]",
         arity: -4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
-        complexity: BY_VALUE,
+        complexity: VALUE_COMPLEXITY,
         summary: "Returns the index of the first occurrence of a JSON scalar value in the array at \
                   path",
-        run: Run::Shard(arrindex),
+        run: CommandRunner::Shard(arrindex),
         ..WRITE
     },
-    Spec {
+    CommandSpec {
         name: "json.arrinsert",
         syntax: "key path index:integer value...",
         arity: -5,
-        complexity: BY_VALUE,
+        complexity: VALUE_COMPLEXITY,
         summary: "Inserts the JSON scalar(s) value at the specified index in the array at path",
-        run: Run::Shard(arrinsert),
+        run: CommandRunner::Shard(arrinsert),
         ..WRITE
     },
-    Spec {
+    CommandSpec {
         name: "json.arrpop",
         syntax: "key [place: path [index:integer]]",
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
-        complexity: BY_VALUE,
+        complexity: VALUE_COMPLEXITY,
         summary: "Removes and returns the element at the specified index in the array at path",
-        run: Run::Shard(arrpop),
+        run: CommandRunner::Shard(arrpop),
         ..WRITE
     },
-    Spec {
+    CommandSpec {
         name: "json.arrtrim",
         syntax: "key path start stop:integer",
         arity: 5,
-        flags: Flags::WRITE,
-        complexity: BY_VALUE,
+        flags: CommandFlags::WRITE,
+        complexity: VALUE_COMPLEXITY,
         summary: "Trims the array at path to contain only the specified inclusive range of indices \
                   from start to stop",
-        run: Run::Shard(arrtrim),
+        run: CommandRunner::Shard(arrtrim),
         ..WRITE
     },
 ];
@@ -80,127 +80,129 @@ fn integer(text: &[u8]) -> Result<i64, Error> {
 }
 
 /// Parses the JSON arguments from this index on.
-fn values(shard: &mut Shard, call: &Call<'_>, from: usize) -> Result<Vec<Document>, Error> {
-    call.args.iter().skip(from).map(|text| value_of(shard, text)).collect()
+fn values(shard: &mut Shard, call: &Call<'_>, from: usize) -> Result<Vec<JsonDocument>, Error> {
+    call.args.iter().skip(from).map(|text| parse_value(shard, text)).collect()
 }
 
 /// The token index of the element at `index`, or of the array's end.
-fn before(array: Part<'_>, index: usize) -> usize {
+fn element_token(array: JsonRef<'_>, index: usize) -> usize {
     array.children().nth(index).map_or(array.range().end - 1, |(_, element)| element.at())
 }
 
 fn arrappend(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, values) = (path_at(call, 2)?, values(shard, call, 3)?);
-    let said = change(shard, call, &path, Event::JSON_ARRAPPEND, |part, edits| {
-        if !part.is_array() {
+    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRAPPEND, |node, edits| {
+        if !node.is_array() {
             return Ok(None);
         }
-        let end = part.range().end - 1;
-        let edit = edits.take(end..end);
+        let end = node.range().end - 1;
+        let edit = edits.replace(end..end);
         for value in &values {
-            edit.put_part(value.root());
+            edit.put_value(value.root());
         }
-        Ok(Some(Said::Integer((part.len() + values.len()) as i64)))
+        Ok(Some(MatchResult::Integer((node.len() + values.len()) as i64)))
     })?;
-    tell(call, &path, &said, NOT_ARRAY)
+    reply_results(call, &path, &results, NOT_ARRAY)
 }
 
 fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (path, index) = (path_at(call, 2)?, integer(call.arg(3)?)?);
     let values = values(shard, call, 4)?;
-    let said = change(shard, call, &path, Event::JSON_ARRINSERT, |part, edits| {
-        if !part.is_array() {
+    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRINSERT, |node, edits| {
+        if !node.is_array() {
             return Ok(None);
         }
-        let len = part.len() as i64;
+        let len = node.len() as i64;
         let index = if index < 0 { len.saturating_add(index) } else { index };
         if !(0..=len).contains(&index) {
             return Err(Error::Line("ERR index out of bounds"));
         }
-        let at = before(part, index as usize);
-        let edit = edits.take(at..at);
+        let at = element_token(node, index as usize);
+        let edit = edits.replace(at..at);
         for value in &values {
-            edit.put_part(value.root());
+            edit.put_value(value.root());
         }
-        Ok(Some(Said::Integer(len + values.len() as i64)))
+        Ok(Some(MatchResult::Integer(len + values.len() as i64)))
     })?;
-    tell(call, &path, &said, NOT_ARRAY)
+    reply_results(call, &path, &results, NOT_ARRAY)
 }
 
 fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     // As in RedisJSON, an index that is not an integer means the last element.
     let index = call.args.get(3).and_then(parse_i64).unwrap_or(-1);
-    let said = change(shard, call, &path, Event::JSON_ARRPOP, |part, edits| {
-        if !part.is_array() {
+    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRPOP, |node, edits| {
+        if !node.is_array() {
             return Ok(None);
         }
-        let len = part.len() as i64;
+        let len = node.len() as i64;
         let index = if index < 0 { len.saturating_add(index).max(0) } else { index.min(len - 1) };
-        let element = usize::try_from(index).ok().and_then(|index| part.children().nth(index));
+        let element = usize::try_from(index).ok().and_then(|index| node.children().nth(index));
         Ok(Some(match element {
             Some((_, element)) => {
-                edits.take(element.range());
-                Said::Text(write(element, &Layout::default()))
+                edits.replace(element.range());
+                MatchResult::Text(write(element, &JsonLayout::default()))
             }
-            None => Said::Nothing,
+            None => MatchResult::Null,
         }))
     })?;
-    tell(call, &path, &said, NOT_ARRAY)
+    reply_results(call, &path, &results, NOT_ARRAY)
 }
 
 fn arrtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
     let [start, stop] = [integer(call.arg(3)?)?, integer(call.arg(4)?)?];
-    let said = change(shard, call, &path, Event::JSON_ARRTRIM, |part, edits| {
-        if !part.is_array() {
+    let results = modify_matches(shard, call, &path, KeyEvent::JSON_ARRTRIM, |node, edits| {
+        if !node.is_array() {
             return Ok(None);
         }
-        let len = part.len() as i64;
-        let place = |index: i64| if index < 0 { len.saturating_add(index) } else { index };
-        let (start, stop) = (place(start).max(0), place(stop).min(len - 1));
-        let tokens = part.range();
+        let len = node.len() as i64;
+        let resolve = |index: i64| if index < 0 { len.saturating_add(index) } else { index };
+        let (start, stop) = (resolve(start).max(0), resolve(stop).min(len - 1));
+        let tokens = node.range();
         if start > stop {
-            edits.take(tokens.start + 1..tokens.end - 1);
-            return Ok(Some(Said::Integer(0)));
+            edits.replace(tokens.start + 1..tokens.end - 1);
+            return Ok(Some(MatchResult::Integer(0)));
         }
-        let kept = before(part, start as usize)..before(part, stop as usize + 1);
-        for gone in [tokens.start + 1..kept.start, kept.end..tokens.end - 1] {
-            if !gone.is_empty() {
-                edits.take(gone);
+        let kept = element_token(node, start as usize)..element_token(node, stop as usize + 1);
+        for removed in [tokens.start + 1..kept.start, kept.end..tokens.end - 1] {
+            if !removed.is_empty() {
+                edits.replace(removed);
             }
         }
-        Ok(Some(Said::Integer(stop - start + 1)))
+        Ok(Some(MatchResult::Integer(stop - start + 1)))
     })?;
-    tell(call, &path, &said, NOT_ARRAY)
+    reply_results(call, &path, &results, NOT_ARRAY)
 }
 
 fn arrindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (path, wanted) = (path_at(call, 2)?, value_of(shard, call.arg(3)?)?);
+    let (path, wanted) = (path_at(call, 2)?, parse_value(shard, call.arg(3)?)?);
     let bound = |at| call.args.get(at).map_or(Ok(0), integer);
     let (start, stop) = (bound(4)?, bound(5)?);
     let key = first_key(shard, call, 1)?;
-    let document = open_read(shard, call, key, path.way())?.ok_or(NO_PATH)?;
-    let search = |part: Part<'_>| {
-        let len = part.len() as i64;
-        let place = |index: i64| if index < 0 { len.saturating_add(index).max(0) } else { index };
+    let document = open_for_read(shard, call, key, path.static_prefix())?.ok_or(NO_PATH)?;
+    let search = |node: JsonRef<'_>| {
+        let len = node.len() as i64;
+        let resolve = |index: i64| if index < 0 { len.saturating_add(index).max(0) } else { index };
         // A `stop` of 0 means the end.
-        let (start, stop) = (place(start), if stop == 0 { len } else { place(stop) });
-        let mut range = part.children().enumerate().take(stop as usize).skip(start as usize);
-        let found = range.find(|(_, (_, value))| value.is_same(wanted.root()));
+        let (start, stop) = (resolve(start), if stop == 0 { len } else { resolve(stop) });
+        let mut range = node.children().enumerate().take(stop as usize).skip(start as usize);
+        let found = range.find(|(_, (_, value))| value.equals(wanted.root()));
         found.map_or(-1, |(index, _)| index as i64)
     };
-    let found = find(&path, &document)?;
-    let said: Vec<Option<Said>> =
-        found.iter().map(|part| part.is_array().then(|| Said::Integer(search(*part)))).collect();
+    let found = find_matches(&path, &document)?;
+    let results: Vec<Option<MatchResult>> = found
+        .iter()
+        .map(|node| node.is_array().then(|| MatchResult::Integer(search(*node))))
+        .collect();
     if path.is_legacy {
-        let other = Error::Line("WRONGTYPE wrong type of path value - expected array");
-        return tell(
+        let wrong_type = Error::Line("WRONGTYPE wrong type of path value - expected array");
+        return reply_results(
             call,
             &path,
-            &said[..said.len().min(1)],
-            if said.is_empty() { NO_PATH } else { other },
+            &results[..results.len().min(1)],
+            if results.is_empty() { NO_PATH } else { wrong_type },
         );
     }
-    tell(call, &path, &said, NOT_ARRAY)
+    reply_results(call, &path, &results, NOT_ARRAY)
 }

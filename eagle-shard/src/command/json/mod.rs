@@ -1,6 +1,6 @@
 //! JSON commands, and their shared helpers to open a document, evaluate a path and reply.
 //!
-//! - [`show`] has the read commands; [`put`] sets, merges and deletes;
+//! - [`get`] has the read commands; [`put`] sets, merges and deletes;
 //! - [`array`](mod@array) and [`scalar`] modify arrays, numbers, strings and booleans.
 //!
 //! A path that starts with `$` matches any number of values. The reply has one element per match,
@@ -13,41 +13,41 @@ use std::sync::Arc;
 
 use super::first_key;
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Categories, Group, Route, Spec, Steps},
+    spec::{AclCategories, CommandGroup, CommandRoute, CommandSpec, MultiKeyPlan},
     value::{
         DOCUMENT,
         document::{
-            Document, Edits, Part,
-            path::{Path, Step},
+            JsonDocument, JsonEdits, JsonRef,
+            path::{JsonPath, PathStep},
             read,
-            write::float,
+            write::format_float,
         },
     },
 };
 
 pub mod array;
+pub mod get;
 pub mod put;
 pub mod scalar;
-pub mod show;
 
 /// Spec defaults for JSON commands.
-const JSON: Spec = Spec {
-    categories: Categories::JSON,
-    route: Route::Keys(Steps::Single),
-    group: Group::Json,
+const JSON: CommandSpec = CommandSpec {
+    categories: AclCategories::JSON,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Json,
     since: "8.0.0",
-    ..Spec::BLANK
+    ..CommandSpec::BLANK
 };
 
 /// The complexity of a command that evaluates one path.
-const BY_PATH: &str = "O(1) when path is evaluated to a single value, O(N) when path is evaluated to \
+const PATH_COMPLEXITY: &str = "O(1) when path is evaluated to a single value, O(N) when path is evaluated to \
                        multiple values, where N is the size of the key";
 /// The complexity of a command that also visits the whole matched value.
-const BY_VALUE: &str = "O(N) when path is evaluated to a single value where N is the size of the \
+const VALUE_COMPLEXITY: &str = "O(N) when path is evaluated to a single value where N is the size of the \
                         value, O(N) when path is evaluated to multiple values, where N is the size \
                         of the key";
 
@@ -56,85 +56,92 @@ const NO_KEY: Error =
 const NO_PATH: Error = Error::Line("ERR Path does not exist");
 const NOT_ARRAY: Error = Error::Line("ERR Path does not exist or not an array");
 const NOT_OBJECT: Error = Error::Line("ERR Path does not exist or not an object");
-const OTHER_TYPE: Error = Error::Line("Existing key has wrong Redis type");
-const ENDLESS: Error = Error::Line("ERR the path leads over more than 8388608 values");
+const WRONG_TYPE: Error = Error::Line("Existing key has wrong Redis type");
+const TOO_MANY_MATCHES: Error = Error::Line("ERR the path leads over more than 8388608 values");
 
 /// The default path.
-const WHOLE: &[u8] = b".";
+const ROOT_PATH: &[u8] = b".";
 
 /// Parses the path argument, which defaults to the root.
-fn path_at(call: &Call<'_>, index: usize) -> Result<Path, Error> {
-    path_of(call.args.get(index).unwrap_or(WHOLE))
+fn path_at(call: &Call<'_>, index: usize) -> Result<JsonPath, Error> {
+    parse_path(call.args.get(index).unwrap_or(ROOT_PATH))
 }
 
-fn path_of(text: &[u8]) -> Result<Path, Error> {
-    Path::read(text).map_err(Error::Path)
+fn parse_path(text: &[u8]) -> Result<JsonPath, Error> {
+    JsonPath::parse(text).map_err(Error::Path)
 }
 
 /// Parses a JSON argument.
-fn value_of(shard: &mut Shard, text: &[u8]) -> Result<Document, Error> {
-    read_value(shard, text, true)
+fn parse_value(shard: &mut Shard, text: &[u8]) -> Result<JsonDocument, Error> {
+    parse_value_with(shard, text, true)
 }
 
 /// Parses a JSON argument. `reads_key` is false if the command does not need the old document.
-fn read_value(shard: &mut Shard, text: &[u8], reads_key: bool) -> Result<Document, Error> {
+fn parse_value_with(
+    shard: &mut Shard,
+    text: &[u8],
+    reads_key: bool,
+) -> Result<JsonDocument, Error> {
     shard.offload_text(text, reads_key)?;
-    shard.note_work(text.len());
+    shard.count_document_work(text.len());
     read::read(text).map_err(Error::Json)
 }
 
 /// The values that a path matches.
-fn find<'d>(path: &'d Path, document: &'d Document) -> Result<Vec<Part<'d>>, Error> {
-    path.find(document.root()).map_err(|_| ENDLESS)
+fn find_matches<'d>(
+    path: &'d JsonPath,
+    document: &'d JsonDocument,
+) -> Result<Vec<JsonRef<'d>>, Error> {
+    path.find(document.root()).map_err(|_| TOO_MANY_MATCHES)
 }
 
 /// Fails if the key exists and is not a JSON document.
-fn check_type(found: Option<Found>) -> Result<(), Error> {
+fn check_type(found: Option<FoundKey>) -> Result<(), Error> {
     match found {
-        Some(found) if found.form() != DOCUMENT.form => Err(OTHER_TYPE),
+        Some(found) if found.form() != DOCUMENT.form => Err(WRONG_TYPE),
         _ => Ok(()),
     }
 }
 
 /// Loads as much of a document as is needed to modify it at this path.
-fn open(
+fn open_for_write(
     shard: &mut Shard,
-    found: Option<Found>,
-    path: &Path,
-) -> Result<Option<(Found, Document)>, Error> {
+    found: Option<FoundKey>,
+    path: &JsonPath,
+) -> Result<Option<(FoundKey, JsonDocument)>, Error> {
     check_type(found)?;
     let Some(found) = found else { return Ok(None) };
-    shard.document_at(found, path.way(), false).map(|document| Some((found, document)))
+    shard.document_at(found, path.static_prefix(), false).map(|document| Some((found, document)))
 }
 
-/// Loads the part of a document under this path prefix ([`Path::way`]) for a read.
-fn open_read(
+/// Loads the part of a document under this path prefix ([`Path::static_prefix`]) for a read.
+fn open_for_read(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-    way: &[Step],
-) -> Result<Option<Arc<Document>>, Error> {
-    let found = shard.find_read(call.db, key, call.now);
+    key: KeyRef<'_>,
+    prefix: &[PathStep],
+) -> Result<Option<Arc<JsonDocument>>, Error> {
+    let found = shard.find_for_read(call.db, key, call.now);
     check_type(found)?;
     let Some(found) = found else { return Ok(None) };
-    match shard.desk.as_ref().and_then(|desk| desk.take_shared_copy()) {
+    match shard.offload_context.as_ref().and_then(|offload| offload.take_shared_copy()) {
         Some(copy) => Ok(Some(copy)),
-        None => shard.document_at(found, way, true).map(|document| Some(Arc::new(document))),
+        None => shard.document_at(found, prefix, true).map(|document| Some(Arc::new(document))),
     }
 }
 
 /// The result of a command for one matched value.
-enum Said {
-    Nothing,
+enum MatchResult {
+    Null,
     Integer(i64),
     Float(f64),
     Text(Vec<u8>),
 }
 
-impl Said {
-    fn tell(&self, call: &mut Call<'_>) {
+impl MatchResult {
+    fn write_reply(&self, call: &mut Call<'_>) {
         match self {
-            Self::Nothing => call.reply.null(),
+            Self::Null => call.reply.null(),
             Self::Integer(number) => call.reply.integer(*number),
             Self::Float(number) => call.reply.double(*number),
             Self::Text(text) => call.reply.bulk(text),
@@ -142,11 +149,11 @@ impl Said {
     }
 
     /// The result as JSON text.
-    fn text(&self) -> Vec<u8> {
+    fn to_json(&self) -> Vec<u8> {
         match self {
-            Self::Nothing => b"null".to_vec(),
+            Self::Null => b"null".to_vec(),
             Self::Integer(number) => number.to_string().into_bytes(),
-            Self::Float(number) => float(*number).into_bytes(),
+            Self::Float(number) => format_float(*number).into_bytes(),
             Self::Text(text) => text.clone(),
         }
     }
@@ -154,35 +161,42 @@ impl Said {
 
 /// Modifies the values that a path matches. For each, `modify` adds its edits and returns a result,
 /// or `None` for a value of the wrong type. Returns all results.
-fn change(
+fn modify_matches(
     shard: &mut Shard,
     call: &Call<'_>,
-    path: &Path,
-    event: Event,
-    mut change: impl FnMut(Part<'_>, &mut Edits) -> Result<Option<Said>, Error>,
-) -> Result<Vec<Option<Said>>, Error> {
+    path: &JsonPath,
+    event: KeyEvent,
+    mut modify: impl FnMut(JsonRef<'_>, &mut JsonEdits) -> Result<Option<MatchResult>, Error>,
+) -> Result<Vec<Option<MatchResult>>, Error> {
     let key = first_key(shard, call, 1)?;
     let found = shard.find(call.db, key, call.now);
-    let (found, document) = open(shard, found, path)?.ok_or(NO_KEY)?;
-    let mut edits = Edits::default();
-    let parts = find(path, &document)?;
-    let said = parts.into_iter().map(|part| change(part, &mut edits));
-    let said = said.collect::<Result<Vec<_>, _>>()?;
+    let (found, document) = open_for_write(shard, found, path)?.ok_or(NO_KEY)?;
+    let mut edits = JsonEdits::default();
+    let nodes = find_matches(path, &document)?;
+    let results = nodes.into_iter().map(|node| modify(node, &mut edits));
+    let results = results.collect::<Result<Vec<_>, _>>()?;
     if !edits.is_empty() {
         shard.edit_document((call.db, key), found, &document, edits)?;
-        shard.changed(call.db, key, event);
+        shard.notify(call.db, key, event);
     }
-    Ok(said)
+    Ok(results)
 }
 
 /// Replies with the result for each match. For a legacy path, replies with the last result only, or
-/// with the error `none` if no value has the right type.
-fn tell(call: &mut Call<'_>, path: &Path, said: &[Option<Said>], none: Error) -> Result<(), Error> {
+/// with the error `no_match` if no value has the right type.
+fn reply_results(
+    call: &mut Call<'_>,
+    path: &JsonPath,
+    results: &[Option<MatchResult>],
+    no_match: Error,
+) -> Result<(), Error> {
     if path.is_legacy {
-        said.iter().flatten().next_back().ok_or(none)?.tell(call);
+        results.iter().flatten().next_back().ok_or(no_match)?.write_reply(call);
         return Ok(());
     }
-    call.reply.array(said.len());
-    said.iter().for_each(|said| said.as_ref().unwrap_or(&Said::Nothing).tell(call));
+    call.reply.array(results.len());
+    results
+        .iter()
+        .for_each(|results| results.as_ref().unwrap_or(&MatchResult::Null).write_reply(call));
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Basic list commands: pushing, reading and modifying items.
 //!
-//! - [`pop`] removes items from the ends, and [`pass`] moves them between lists;
+//! - [`pop`] removes items from the ends, and [`lmove`] moves them between lists;
 //! - [`search`] finds items by value.
 //!
 //! Based on `t_list.c` of Redis 7.2.
@@ -12,45 +12,48 @@ use super::{
     entries, first_key,
 };
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{self, Entries},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value::{self, CollectionView},
 };
 
-pub mod pass;
+pub mod lmove;
 pub mod pop;
 pub mod search;
 
 /// Spec defaults for list commands.
-const LIST: Spec = Spec {
-    categories: Categories::LIST,
-    route: Route::Keys(Steps::Single),
-    group: Group::List,
-    ..Spec::BLANK
+const LIST: CommandSpec = CommandSpec {
+    categories: AclCategories::LIST,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::List,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "lindex",
         syntax: "key index:integer",
         arity: 3,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements to traverse to get to the element at \
                      index. This makes asking for the first or the last element of the list O(1).",
         summary: "Returns an element from a list by its index.",
-        run: Run::Shard(lindex),
+        run: CommandRunner::Shard(lindex),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "linsert",
         syntax: "key {where: BEFORE | AFTER} pivot element",
         arity: 5,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.2.0",
         complexity: "O(N) where N is the number of elements to traverse before seeing the value \
@@ -58,115 +61,115 @@ pub(super) const ROWS: &[Spec] = &[
                      can be considered O(1) and inserting somewhere on the right end (tail) is \
                      O(N).",
         summary: "Inserts an element before or after another element in a list.",
-        run: Run::Shard(linsert),
+        run: CommandRunner::Shard(linsert),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "llen",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the length of a list.",
-        run: Run::Shard(llen),
+        run: CommandRunner::Shard(llen),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lpush",
         syntax: "key element...",
         arity: -3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
-        run: Run::Shard(lpush),
+        run: CommandRunner::Shard(lpush),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lpushx",
         syntax: "key element...",
         arity: -3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
         summary: "Prepends one or more elements to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
-        run: Run::Shard(lpushx),
+        run: CommandRunner::Shard(lpushx),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lrange",
         syntax: "key start stop:integer",
         arity: 4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.0.0",
         complexity: "O(S+N) where S is the distance of start offset from HEAD for small lists, \
                      from nearest end (HEAD or TAIL) for large lists; and N is the number of \
                      elements in the specified range.",
         summary: "Returns a range of elements from a list.",
-        run: Run::Shard(lrange),
+        run: CommandRunner::Shard(lrange),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lset",
         syntax: "key index:integer element",
         arity: 4,
-        flags: Flags::GROW,
+        flags: CommandFlags::GROW,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.0.0",
         complexity: "O(N) where N is the length of the list. Setting either the first or the last \
                      element of the list is O(1).",
         summary: "Sets the value of an element in a list by its index.",
-        run: Run::Shard(lset),
+        run: CommandRunner::Shard(lset),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "ltrim",
         syntax: "key start stop:integer",
         arity: 4,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements to be removed by the operation.",
         summary: "Removes elements from both ends a list. Deletes the list if all elements were \
                   trimmed.",
-        run: Run::Shard(ltrim),
+        run: CommandRunner::Shard(ltrim),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "rpush",
         syntax: "key element...",
         arity: -3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
-        run: Run::Shard(rpush),
+        run: CommandRunner::Shard(rpush),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "rpushx",
         syntax: "key element...",
         arity: -3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
         summary: "Appends an element to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
-        run: Run::Shard(rpushx),
+        run: CommandRunner::Shard(rpushx),
         ..LIST
     },
 ];
@@ -175,28 +178,28 @@ const INDEX_RANGE: Error = Error::Line("ERR index out of range");
 
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum ListEnd {
     Left,
     Right,
 }
 
-impl End {
-    fn parse(word: &[u8]) -> Result<Self, Error> {
-        match word {
-            word if is(word, "LEFT") => Ok(Self::Left),
-            word if is(word, "RIGHT") => Ok(Self::Right),
+impl ListEnd {
+    fn parse(arg: &[u8]) -> Result<Self, Error> {
+        match arg {
+            arg if is(arg, "LEFT") => Ok(Self::Left),
+            arg if is(arg, "RIGHT") => Ok(Self::Right),
             _ => Err(Error::Syntax),
         }
     }
 
     /// The keyspace event for a push at this end.
-    fn pushed(self) -> Event {
-        if self == Self::Left { Event::LPUSH } else { Event::RPUSH }
+    fn push_event(self) -> KeyEvent {
+        if self == Self::Left { KeyEvent::LPUSH } else { KeyEvent::RPUSH }
     }
 
     /// The keyspace event for a pop from this end.
-    fn popped(self) -> Event {
-        if self == Self::Left { Event::LPOP } else { Event::RPOP }
+    fn pop_event(self) -> KeyEvent {
+        if self == Self::Left { KeyEvent::LPOP } else { KeyEvent::RPOP }
     }
 
     /// The range of `count` items at this end of a list of `len` items.
@@ -209,16 +212,20 @@ impl End {
 }
 
 /// Opens a list for reading, if the key exists.
-fn read<'s>(
+fn open_list<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-) -> Result<Option<Entries<'s>>, Error> {
-    entries::read(shard, call, key, &value::LIST)
+    key: KeyRef<'_>,
+) -> Result<Option<CollectionView<'s>>, Error> {
+    entries::open_for_read(shard, call, key, &value::LIST)
 }
 
 /// Looks up a list for a write, and returns it with its length.
-fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Result<Option<(Found, usize)>, Error> {
+fn find_list(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    key: KeyRef<'_>,
+) -> Result<Option<(FoundKey, usize)>, Error> {
     let found = shard.find(call.db, key, call.now);
     found
         .map(|found| shard.entries(&value::LIST, found).map(|list| (found, list.len())))
@@ -233,7 +240,7 @@ fn index(text: &[u8], len: usize) -> Result<Option<usize>, Error> {
 }
 
 /// Parses an inclusive range of indices.
-fn between(start: &[u8], stop: &[u8], len: usize) -> Result<Range<usize>, Error> {
+fn parse_range(start: &[u8], stop: &[u8], len: usize) -> Result<Range<usize>, Error> {
     let (start, stop, len) = (args::integer(start)?, args::integer(stop)?, len as i64);
     let from_end = |index: i64| if index < 0 { (index + len).max(0) } else { index };
     let stop = if stop < 0 { stop + len } else { stop }.min(len - 1);
@@ -242,57 +249,62 @@ fn between(start: &[u8], stop: &[u8], len: usize) -> Result<Range<usize>, Error>
 }
 
 fn lpush(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    push(shard, call, End::Left, false)
+    push(shard, call, ListEnd::Left, false)
 }
 
 fn rpush(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    push(shard, call, End::Right, false)
+    push(shard, call, ListEnd::Right, false)
 }
 
 fn lpushx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    push(shard, call, End::Left, true)
+    push(shard, call, ListEnd::Left, true)
 }
 
 fn rpushx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    push(shard, call, End::Right, true)
+    push(shard, call, ListEnd::Right, true)
 }
 
-fn push(shard: &mut Shard, call: &mut Call<'_>, end: End, only_old: bool) -> Result<(), Error> {
+fn push(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    end: ListEnd,
+    only_if_exists: bool,
+) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let list = find(shard, call, key)?;
-    if list.is_none() && only_old {
+    let list = find_list(shard, call, key)?;
+    if list.is_none() && only_if_exists {
         call.reply.integer(0);
         return Ok(());
     }
     let len = list.map_or(0, |(_, len)| len);
     let mut items: Vec<&[u8]> = call.args.from(2).iter().collect();
-    if end == End::Left {
+    if end == ListEnd::Left {
         // Each item goes before the previous one.
         items.reverse();
     }
     let len =
         shard.splice_list(call.db, key, list.map(|list| list.0), end.range(len, 0), &items)?;
-    shard.changed(call.db, key, end.pushed());
+    shard.notify(call.db, key, end.push_event());
     call.reply.integer(len as i64);
     Ok(())
 }
 
 fn llen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let len = read(shard, call, key)?.map_or(0, |list| list.len());
+    let len = open_list(shard, call, key)?.map_or(0, |list| list.len());
     call.reply.integer(len as i64);
     Ok(())
 }
 
 fn lrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (start, stop) = (call.arg(2)?, call.arg(3)?);
-    between(start, stop, 0)?;
+    parse_range(start, stop, 0)?;
     let key = first_key(shard, call, 1)?;
-    let Some(list) = read(shard, call, key)? else {
+    let Some(list) = open_list(shard, call, key)? else {
         call.reply.array(0);
         return Ok(());
     };
-    let range = between(start, stop, list.len())?;
+    let range = parse_range(start, stop, list.len())?;
     let (reply, mut left) = (&mut call.reply, range.len());
     reply.array(range.len());
     if left > 0 {
@@ -308,7 +320,7 @@ fn lrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn lindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let text = call.arg(2)?;
-    let Some(list) = read(shard, call, key)? else {
+    let Some(list) = open_list(shard, call, key)? else {
         call.reply.null();
         return Ok(());
     };
@@ -324,22 +336,22 @@ fn lindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn lset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let (found, len) = find(shard, call, key)?.ok_or(Error::NoSuchKey)?;
+    let (found, len) = find_list(shard, call, key)?.ok_or(Error::NoSuchKey)?;
     let at = index(call.arg(2)?, len)?.ok_or(INDEX_RANGE)?;
     shard.splice_list(call.db, key, Some(found), at..at + 1, &[call.arg(3)?])?;
-    shard.changed(call.db, key, Event::LSET);
+    shard.notify(call.db, key, KeyEvent::LSET);
     call.reply.ok();
     Ok(())
 }
 
 fn linsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let behind = match call.arg(2)? {
-        word if is(word, "BEFORE") => 0,
-        word if is(word, "AFTER") => 1,
+    let offset = match call.arg(2)? {
+        arg if is(arg, "BEFORE") => 0,
+        arg if is(arg, "AFTER") => 1,
         _ => return Err(Error::Syntax),
     };
     let key = first_key(shard, call, 1)?;
-    let Some((found, _)) = find(shard, call, key)? else {
+    let Some((found, _)) = find_list(shard, call, key)? else {
         call.reply.integer(0);
         return Ok(());
     };
@@ -347,9 +359,9 @@ fn linsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let pivot = search::find_item(shard.entries(&value::LIST, found)?, pivot);
     let len = match pivot {
         Some(at) => {
-            let at = at + behind;
+            let at = at + offset;
             let len = shard.splice_list(call.db, key, Some(found), at..at, &[item])?;
-            shard.changed(call.db, key, Event::LINSERT);
+            shard.notify(call.db, key, KeyEvent::LINSERT);
             len as i64
         }
         None => -1,
@@ -360,18 +372,18 @@ fn linsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn ltrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (start, stop) = (call.arg(2)?, call.arg(3)?);
-    between(start, stop, 0)?;
+    parse_range(start, stop, 0)?;
     let key = first_key(shard, call, 1)?;
-    if let Some((found, len)) = find(shard, call, key)? {
-        let kept = between(start, stop, len)?;
+    if let Some((found, len)) = find_list(shard, call, key)? {
+        let kept = parse_range(start, stop, len)?;
         if kept.is_empty() {
             shard.remove(call.db, key, found);
         } else {
             let ends = [0..kept.start, kept.end..len];
             let ends: Vec<_> = ends.into_iter().filter(|end| !end.is_empty()).collect();
-            shard.cut_list(call.db, key, found, &ends)?;
+            shard.remove_list_ranges(call.db, key, found, &ends)?;
         }
-        shard.changed_or_gone(call.db, key, Event::LTRIM);
+        shard.notify_removal(call.db, key, KeyEvent::LTRIM);
     }
     call.reply.ok();
     Ok(())

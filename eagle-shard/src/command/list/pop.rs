@@ -4,62 +4,64 @@ use std::ops::ControlFlow;
 
 use eagle_resp::parse_i64;
 
-use super::{End, LIST, find};
+use super::{LIST, ListEnd, find_list};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     command::{
-        args::{Options, is},
+        args::{OptionParser, is},
+        blocking::timeout,
         first_key,
-        waiting::timeout,
     },
     error::Error,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
     value,
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "lmpop",
         syntax: "numkeys key... {where: LEFT | RIGHT} [COUNT count]",
         arity: -4,
-        flags: Flags::MOVABLEKEYS.union(Flags::WRITE),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
         keys: &[KeySpec::counted(2, 1, KeyFlags::TAKE)],
         since: "7.0.0",
         complexity: "O(N+M) where N is the number of provided keys and M is the number of elements \
                      returned.",
         summary: "Returns multiple elements from a list after removing them. Deletes the list if \
                   the last element was popped.",
-        route: Route::Keys(Steps::FirstOf),
-        run: Run::Shard(lmpop),
+        route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
+        run: CommandRunner::Shard(lmpop),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lpop",
         syntax: "key [count@6.2.0]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements returned",
         summary: "Returns the first elements in a list after removing it. Deletes the list if the \
                   last element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
-        run: Run::Shard(lpop),
+        run: CommandRunner::Shard(lpop),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "rpop",
         syntax: "key [count@6.2.0]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "1.0.0",
         complexity: "O(N) where N is the number of elements returned",
         summary: "Returns and removes the last elements of a list. Deletes the list if the last \
                   element was popped.",
         history: &[("6.2.0", "Added the `count` argument.")],
-        run: Run::Shard(rpop),
+        run: CommandRunner::Shard(rpop),
         ..LIST
     },
 ];
@@ -69,40 +71,44 @@ const NO_KEYS: Error = Error::Line("ERR numkeys should be greater than 0");
 const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
 
 /// Pops up to `count` items from an end, outermost first. `None` if the list does not exist.
-fn take(
+fn pop_items(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-    end: End,
+    key: KeyRef<'_>,
+    end: ListEnd,
     count: usize,
 ) -> Result<Option<Vec<Vec<u8>>>, Error> {
-    let Some((found, len)) = find(shard, call, key)? else {
+    let Some((found, len)) = find_list(shard, call, key)? else {
         return Ok(None);
     };
     let count = count.min(len);
-    let mut taken = Vec::with_capacity(count);
+    let mut popped = Vec::with_capacity(count);
     if count == 0 {
-        return Ok(Some(taken));
+        return Ok(Some(popped));
     }
-    let is_down = end == End::Right;
-    shard.entries(&value::LIST, found)?.items(if is_down { len - 1 } else { 0 }, is_down, |item| {
-        taken.push(item.to_vec());
-        if taken.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    });
+    let is_reverse = end == ListEnd::Right;
+    shard.entries(&value::LIST, found)?.items(
+        if is_reverse { len - 1 } else { 0 },
+        is_reverse,
+        |item| {
+            popped.push(item.to_vec());
+            if popped.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    );
     shard.splice_list(call.db, key, Some(found), end.range(len, count), &[])?;
-    shard.changed_or_gone(call.db, key, end.popped());
-    Ok(Some(taken))
+    shard.notify_removal(call.db, key, end.pop_event());
+    Ok(Some(popped))
 }
 
 fn lpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    pop(shard, call, End::Left)
+    pop(shard, call, ListEnd::Left)
 }
 
 fn rpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    pop(shard, call, End::Right)
+    pop(shard, call, ListEnd::Right)
 }
 
-fn pop(shard: &mut Shard, call: &mut Call<'_>, end: End) -> Result<(), Error> {
+fn pop(shard: &mut Shard, call: &mut Call<'_>, end: ListEnd) -> Result<(), Error> {
     if call.args.len() > 3 {
         return Err(Error::Arity(call.spec.name));
     }
@@ -113,9 +119,9 @@ fn pop(shard: &mut Shard, call: &mut Call<'_>, end: End) -> Result<(), Error> {
         None => None,
     };
     let key = first_key(shard, call, 1)?;
-    let taken = take(shard, call, key, end, count.unwrap_or(1))?;
+    let popped = pop_items(shard, call, key, end, count.unwrap_or(1))?;
     let reply = &mut call.reply;
-    match (taken, count) {
+    match (popped, count) {
         (None, Some(_)) => reply.null_array(),
         (None, None) => reply.null(),
         (Some(items), Some(_)) => {
@@ -129,16 +135,16 @@ fn pop(shard: &mut Shard, call: &mut Call<'_>, end: End) -> Result<(), Error> {
 
 /// Pops an item from the first non-empty list, for a blocking command. Returns whether there was
 /// one.
-pub(in crate::command) fn first_of(
+pub(in crate::command) fn pop_first_nonempty(
     shard: &mut Shard,
     call: &mut Call<'_>,
     is_left: bool,
 ) -> Result<bool, Error> {
-    let end = if is_left { End::Left } else { End::Right };
+    let end = if is_left { ListEnd::Left } else { ListEnd::Right };
     for at in 1..call.args.len() - 1 {
         let name = call.arg(at)?;
         let key = shard.key(name);
-        if let Some(items) = take(shard, call, key, end, 1)? {
+        if let Some(items) = pop_items(shard, call, key, end, 1)? {
             call.reply.array(2);
             call.reply.bulk(name);
             call.reply.bulk(&items[0]);
@@ -166,11 +172,11 @@ pub(in crate::command) fn pop_many(
     let keys = number(call.arg(count_at)?).ok_or(NO_KEYS)?;
     let where_at =
         keys.checked_add(count_at + 1).filter(|at| *at < call.args.len()).ok_or(Error::Syntax)?;
-    let end = End::parse(&call.args[where_at])?;
+    let end = ListEnd::parse(&call.args[where_at])?;
     let mut count = None;
-    let mut options = Options::new(call.args, where_at + 1);
-    while let Some(word) = options.next() {
-        if count.is_some() || !is(word, "COUNT") {
+    let mut options = OptionParser::new(call.args, where_at + 1);
+    while let Some(option) = options.next() {
+        if count.is_some() || !is(option, "COUNT") {
             return Err(Error::Syntax);
         }
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);
@@ -182,7 +188,7 @@ pub(in crate::command) fn pop_many(
     for at in count_at + 1..where_at {
         let name = call.arg(at)?;
         let key = shard.key(name);
-        let Some(items) = take(shard, call, key, end, count.unwrap_or(1))? else { continue };
+        let Some(items) = pop_items(shard, call, key, end, count.unwrap_or(1))? else { continue };
         let reply = &mut call.reply;
         reply.array(2);
         reply.bulk(name);

@@ -2,46 +2,46 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::{LIST, find, read};
+use super::{LIST, find_list, open_list};
 use crate::{
     call::Call,
     command::{
-        args::{self, Options, is},
+        args::{self, OptionParser, is},
         first_key,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec},
-    value::{self, Entries},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    value::{self, CollectionView},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "lpos",
         syntax: "key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
         arity: -3,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "6.0.6",
         complexity: "O(N) where N is the number of elements in the list, for the average case. \
                      When searching for elements near the head or the tail of the list, or when \
                      the MAXLEN option is provided, the command may run in constant time.",
         summary: "Returns the index of matching elements in a list.",
-        run: Run::Shard(lpos),
+        run: CommandRunner::Shard(lpos),
         ..LIST
     },
-    Spec {
+    CommandSpec {
         name: "lrem",
         syntax: "key count element",
         arity: 4,
-        flags: Flags::WRITE,
+        flags: CommandFlags::WRITE,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "1.0.0",
         complexity: "O(N+M) where N is the length of the list and M is the number of elements \
                      removed.",
         summary: "Removes elements from a list. Deletes the list if the last element was removed.",
-        run: Run::Shard(lrem),
+        run: CommandRunner::Shard(lrem),
         ..LIST
     },
 ];
@@ -57,45 +57,45 @@ const NEGATIVE_COUNT: Error = Error::Line("ERR COUNT can't be negative");
 const NEGATIVE_LEN: Error = Error::Line("ERR MAXLEN can't be negative");
 
 /// The index of the first item equal to `wanted`.
-pub(super) fn find_item(list: Entries<'_>, wanted: &[u8]) -> Option<usize> {
+pub(super) fn find_item(list: CollectionView<'_>, wanted: &[u8]) -> Option<usize> {
     let mut found = None;
-    each_match(list, wanted, false, usize::MAX, |index| {
+    for_each_match(list, wanted, false, usize::MAX, |index| {
         found = Some(index);
         ControlFlow::Break(())
     });
     found
 }
 
-/// Visits the indices of matching items among the first `most` from one end.
-fn each_match(
-    list: Entries<'_>,
+/// Visits the indices of matching items among the first `limit` from one end.
+fn for_each_match(
+    list: CollectionView<'_>,
     wanted: &[u8],
-    is_down: bool,
-    most: usize,
+    is_reverse: bool,
+    limit: usize,
     mut emit: impl FnMut(usize) -> ControlFlow<()>,
 ) {
     let len = list.len();
-    let mut passed = 0;
-    list.items(if is_down { len - 1 } else { 0 }, is_down, |item| {
-        let index = if is_down { len - 1 - passed } else { passed };
-        passed += 1;
+    let mut visited = 0;
+    list.items(if is_reverse { len - 1 } else { 0 }, is_reverse, |item| {
+        let index = if is_reverse { len - 1 - visited } else { visited };
+        visited += 1;
         if item == wanted {
             emit(index)?;
         }
-        if passed == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if visited == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
 }
 
 fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (mut rank, mut count, mut most) = (1, None, 0);
-    let mut options = Options::new(call.args, 3);
+    let (mut rank, mut count, mut limit) = (1, None, 0);
+    let mut options = OptionParser::new(call.args, 3);
     let number = |text: &[u8], error: Error| {
         eagle_resp::parse_i64(text).and_then(|number| usize::try_from(number).ok()).ok_or(error)
     };
-    while let Some(word) = options.next() {
+    while let Some(option) = options.next() {
         let value = options.value()?;
-        match word {
-            word if is(word, "RANK") => {
+        match option {
+            option if is(option, "RANK") => {
                 rank = args::integer(value)?;
                 if rank == i64::MIN {
                     return Err(RANK_RANGE);
@@ -104,24 +104,30 @@ fn lpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                     return Err(RANK_ZERO);
                 }
             }
-            word if is(word, "COUNT") => count = Some(number(value, NEGATIVE_COUNT)?),
-            word if is(word, "MAXLEN") => most = number(value, NEGATIVE_LEN)?,
+            option if is(option, "COUNT") => count = Some(number(value, NEGATIVE_COUNT)?),
+            option if is(option, "MAXLEN") => limit = number(value, NEGATIVE_LEN)?,
             _ => return Err(Error::Syntax),
         }
     }
     let key = first_key(shard, call, 1)?;
-    let (wanted, list) = (call.arg(2)?, read(shard, call, key)?);
+    let (wanted, list) = (call.arg(2)?, open_list(shard, call, key)?);
     let (mut matches, mut skipped) = (Vec::new(), rank.unsigned_abs() - 1);
     if let Some(list) = list {
-        each_match(list, wanted, rank < 0, if most == 0 { usize::MAX } else { most }, |index| {
-            if skipped > 0 {
-                skipped -= 1;
-                return ControlFlow::Continue(());
-            }
-            matches.push(index);
-            let is_enough = matches.len() == count.unwrap_or(1);
-            if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
+        for_each_match(
+            list,
+            wanted,
+            rank < 0,
+            if limit == 0 { usize::MAX } else { limit },
+            |index| {
+                if skipped > 0 {
+                    skipped -= 1;
+                    return ControlFlow::Continue(());
+                }
+                matches.push(index);
+                let is_enough = matches.len() == count.unwrap_or(1);
+                if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            },
+        );
     }
     let reply = &mut call.reply;
     if count.is_some() {
@@ -145,26 +151,32 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         return Err(OUT_OF_RANGE);
     }
     let key = first_key(shard, call, 1)?;
-    let Some((found, _)) = find(shard, call, key)? else {
+    let Some((found, _)) = find_list(shard, call, key)? else {
         call.reply.integer(0);
         return Ok(());
     };
-    let (most, mut matches) = (count.unsigned_abs(), Vec::new());
-    each_match(shard.entries(&value::LIST, found)?, call.arg(3)?, count < 0, usize::MAX, |index| {
-        matches.push(index);
-        if matches.len() as u64 == most {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
-    });
+    let (limit, mut matches) = (count.unsigned_abs(), Vec::new());
+    for_each_match(
+        shard.entries(&value::LIST, found)?,
+        call.arg(3)?,
+        count < 0,
+        usize::MAX,
+        |index| {
+            matches.push(index);
+            if matches.len() as u64 == limit {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        },
+    );
     matches.sort_unstable();
     // Adjacent matches are removed as one range.
     let runs: Vec<Range<usize>> =
         matches.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len()).collect();
-    shard.cut_list(call.db, key, found, &runs)?;
+    shard.remove_list_ranges(call.db, key, found, &runs)?;
     if !matches.is_empty() {
-        shard.changed_or_gone(call.db, key, Event::LREM);
+        shard.notify_removal(call.db, key, KeyEvent::LREM);
     }
     call.reply.integer(matches.len() as i64);
     Ok(())

@@ -5,35 +5,35 @@
 //! ```
 //!
 //! All bytes share one buffer, so a million members do not need a million allocations. Members
-//! added with [`Distinct::push`] are not entered in the hash table.
+//! added with [`MemberSet::push`] are not entered in the hash table.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
 
 /// Distinct members in insertion order.
-pub(super) struct Distinct {
+pub(super) struct MemberSet {
     bytes: Vec<u8>,
     /// The position of each member in `bytes`.
-    members: Vec<Span>,
+    members: Vec<MemberSpan>,
     removed: usize,
     table: HashTable<u32>,
-    hashes: RandomState,
+    hasher: RandomState,
 }
 
 #[derive(Clone, Copy)]
-struct Span {
+struct MemberSpan {
     begin: usize,
     len: usize,
     is_removed: bool,
 }
 
-impl Default for Distinct {
+impl Default for MemberSet {
     fn default() -> Self {
         Self::new(0)
     }
 }
 
-impl Distinct {
+impl MemberSet {
     /// An empty set. The hash seed must be unknown to clients.
     pub(super) fn new(seed: u64) -> Self {
         Self {
@@ -41,7 +41,7 @@ impl Distinct {
             members: Vec::new(),
             removed: 0,
             table: HashTable::new(),
-            hashes: RandomState::with_seeds(seed, !seed, seed.rotate_left(32), 7),
+            hasher: RandomState::with_seeds(seed, !seed, seed.rotate_left(32), 7),
         }
     }
 
@@ -58,37 +58,41 @@ impl Distinct {
 
     /// Adds a member that is known to be new, and will not be looked up.
     pub(super) fn push(&mut self, member: &[u8]) {
-        self.members.push(Span { begin: self.bytes.len(), len: member.len(), is_removed: false });
+        self.members.push(MemberSpan {
+            begin: self.bytes.len(),
+            len: member.len(),
+            is_removed: false,
+        });
         self.bytes.extend_from_slice(member);
     }
 
     /// Adds a member unless it is present.
     pub(super) fn insert(&mut self, member: &[u8]) {
-        let hash = self.hashes.hash_one(member);
-        let (bytes, members, hashes) = (&self.bytes, &self.members, &self.hashes);
-        let at = |number: &u32| text(bytes, members, *number);
+        let hash = self.hasher.hash_one(member);
+        let (bytes, members, hasher) = (&self.bytes, &self.members, &self.hasher);
+        let at = |number: &u32| member_bytes(bytes, members, *number);
         if self.table.find(hash, |number| at(number) == member).is_some() {
             return;
         }
         let number = u32::try_from(members.len()).expect("a shard has fewer records");
-        self.table.insert_unique(hash, number, |number| hashes.hash_one(at(number)));
+        self.table.insert_unique(hash, number, |number| hasher.hash_one(at(number)));
         self.push(member);
     }
 
     /// Whether a member was inserted and not removed.
-    pub(super) fn has(&self, member: &[u8]) -> bool {
-        let hash = self.hashes.hash_one(member);
+    pub(super) fn contains(&self, member: &[u8]) -> bool {
+        let hash = self.hasher.hash_one(member);
         self.table
-            .find(hash, |number| text(&self.bytes, &self.members, *number) == member)
+            .find(hash, |number| member_bytes(&self.bytes, &self.members, *number) == member)
             .is_some()
     }
 
     /// Removes a member if it is present.
     pub(super) fn remove(&mut self, member: &[u8]) {
-        let hash = self.hashes.hash_one(member);
+        let hash = self.hasher.hash_one(member);
         let (bytes, members) = (&self.bytes, &self.members);
         if let Ok(entry) =
-            self.table.find_entry(hash, |number| text(bytes, members, *number) == member)
+            self.table.find_entry(hash, |number| member_bytes(bytes, members, *number) == member)
         {
             let (number, _) = entry.remove();
             self.members[number as usize].is_removed = true;
@@ -97,7 +101,7 @@ impl Distinct {
     }
 }
 
-fn text<'d>(bytes: &'d [u8], members: &[Span], number: u32) -> &'d [u8] {
+fn member_bytes<'d>(bytes: &'d [u8], members: &[MemberSpan], number: u32) -> &'d [u8] {
     let span = members[number as usize];
     &bytes[span.begin..span.begin + span.len]
 }
@@ -107,16 +111,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_comes_once_and_in_order() {
+    fn members_are_distinct_and_in_insertion_order() {
         // A member that is removed and inserted again moves to the end.
-        let mut members = Distinct::new(1);
+        let mut members = MemberSet::new(1);
         for member in ["b", "a", "", "b", "a"] {
             members.insert(member.as_bytes());
         }
         assert_eq!(members.iter().collect::<Vec<_>>(), [&b"b"[..], b"a", b""]);
         members.remove(b"b");
         members.remove(b"none");
-        assert!(!members.has(b"b") && members.has(b"") && members.len() == 2);
+        assert!(!members.contains(b"b") && members.contains(b"") && members.len() == 2);
         members.insert(b"b");
         assert_eq!(members.iter().collect::<Vec<_>>(), [&b"a"[..], b"", b"b"]);
     }

@@ -1,8 +1,8 @@
 //! Basic set commands: adding, removing and testing members.
 //!
-//! - [`walk`] scans a set and samples random members;
+//! - [`scan`] scans a set and samples random members;
 //! - [`algebra`] has intersection, union and difference;
-//! - [`shift`] moves a member to another set;
+//! - [`smove`] moves a member to another set;
 //! - `distinct` collects distinct members.
 
 use std::ops::ControlFlow;
@@ -11,110 +11,113 @@ use eagle_resp::Args;
 
 use super::{entries, first_key};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{self, Entries, Entry},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value::{self, CollectionView, EntryRef},
 };
 
 pub mod algebra;
 mod distinct;
-pub mod shift;
+pub mod scan;
+pub mod smove;
 pub(super) mod source;
-pub mod walk;
 
 /// Spec defaults for set commands.
-const SET: Spec = Spec {
-    categories: Categories::SET,
-    route: Route::Keys(Steps::Single),
-    group: Group::Set,
-    ..Spec::BLANK
+const SET: CommandSpec = CommandSpec {
+    categories: AclCategories::SET,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::Set,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "sadd",
         syntax: "key member...",
         arity: -3,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
-        run: Run::Shard(sadd),
+        run: CommandRunner::Shard(sadd),
         ..SET
     },
-    Spec {
+    CommandSpec {
         name: "srem",
         syntax: "key member...",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "1.0.0",
         complexity: "O(N) where N is the number of members to be removed.",
         summary: "Removes one or more members from a set. Deletes the set if the last member was \
                   removed.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
-        run: Run::Shard(srem),
+        run: CommandRunner::Shard(srem),
         ..SET
     },
-    Spec {
+    CommandSpec {
         name: "sismember",
         syntax: "key member",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Determines whether a member belongs to a set.",
-        run: Run::Shard(sismember),
+        run: CommandRunner::Shard(sismember),
         ..SET
     },
-    Spec {
+    CommandSpec {
         name: "smismember",
         syntax: "key member...",
         arity: -3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(N) where N is the number of elements being checked for membership",
         summary: "Determines whether multiple members belong to a set.",
-        run: Run::Shard(smismember),
+        run: CommandRunner::Shard(smismember),
         ..SET
     },
-    Spec {
+    CommandSpec {
         name: "scard",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
         summary: "Returns the number of members in a set.",
-        run: Run::Shard(scard),
+        run: CommandRunner::Shard(scard),
         ..SET
     },
-    Spec {
+    CommandSpec {
         name: "smembers",
         syntax: "key",
         arity: 2,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output_order"],
         since: "1.0.0",
         complexity: "O(N) where N is the set cardinality.",
         summary: "Returns all members of a set.",
-        run: Run::Shard(smembers),
+        run: CommandRunner::Shard(smembers),
         ..SET
     },
 ];
 
 /// Members have no values.
-const fn entry(member: &[u8]) -> Entry<'_> {
+const fn entry(member: &[u8]) -> EntryRef<'_> {
     (member, &[])
 }
 
@@ -124,12 +127,12 @@ fn members(args: Args<'_>) -> impl Iterator<Item = &[u8]> + Clone {
 }
 
 /// Opens a set for reading, if the key exists.
-fn read<'s>(
+fn open_set<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-) -> Result<Option<Entries<'s>>, Error> {
-    entries::read(shard, call, key, &value::SET)
+    key: KeyRef<'_>,
+) -> Result<Option<CollectionView<'s>>, Error> {
+    entries::open_for_read(shard, call, key, &value::SET)
 }
 
 fn sadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -137,7 +140,7 @@ fn sadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let added = shard.put_entries(&value::SET, call.db, key, old, members(call.args).map(entry))?;
     if added > 0 {
-        shard.changed(call.db, key, Event::SADD);
+        shard.notify(call.db, key, KeyEvent::SADD);
     }
     call.reply.integer(added as i64);
     Ok(())
@@ -146,11 +149,13 @@ fn sadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn srem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let removed = match shard.find(call.db, key, call.now) {
-        Some(found) => shard.take_entries(&value::SET, call.db, key, found, members(call.args))?,
+        Some(found) => {
+            shard.remove_entries(&value::SET, call.db, key, found, members(call.args))?
+        }
         None => 0,
     };
     if removed > 0 {
-        shard.changed_or_gone(call.db, key, Event::SREM);
+        shard.notify_removal(call.db, key, KeyEvent::SREM);
     }
     call.reply.integer(removed as i64);
     Ok(())
@@ -158,8 +163,8 @@ fn srem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn sismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let is_member = match read(shard, call, key)? {
-        Some(set) => set.has(call.arg(2)?),
+    let is_member = match open_set(shard, call, key)? {
+        Some(set) => set.contains(call.arg(2)?),
         None => false,
     };
     call.reply.integer(i64::from(is_member));
@@ -168,7 +173,7 @@ fn sismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn smismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let set = read(shard, call, key)?;
+    let set = open_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.array(call.args.len() - 2);
     match set {
@@ -183,14 +188,14 @@ fn smismember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn scard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let len = read(shard, call, key)?.map_or(0, |set| set.len());
+    let len = open_set(shard, call, key)?.map_or(0, |set| set.len());
     call.reply.integer(len as i64);
     Ok(())
 }
 
 fn smembers(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let set = read(shard, call, key)?;
+    let set = open_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.set(set.map_or(0, |set| set.len()));
     if let Some(set) = set {

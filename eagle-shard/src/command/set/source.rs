@@ -6,35 +6,35 @@ use std::ops::{ControlFlow, Range};
 
 use eagle_resp::Reply;
 
-use super::distinct::Distinct;
+use super::distinct::MemberSet;
 use crate::{
     call::Call,
     command::internal::sources,
     error::Error,
     shard::Shard,
     value::{
-        self, Entries,
-        packed::{Items, write_item},
+        self, CollectionView,
+        packed::{PackedItems, write_item},
     },
 };
 
 /// The type tag of a fetched set.
-pub(in crate::command) const LETTER: u8 = b'm';
+pub(in crate::command) const TYPE_TAG: u8 = b'm';
 
 /// The number of lookups from which a hash table is built for a packed set.
-const TABLE_FROM: usize = 8;
+const TABLE_LOOKUPS_MIN: usize = 8;
 
 /// A local or fetched set.
 #[derive(Clone)]
-pub(super) enum Source<'s> {
-    Here(Entries<'s>),
-    Fetched { members: Items<'s>, len: usize },
+pub(super) enum SetSource<'s> {
+    Local(CollectionView<'s>),
+    Fetched { members: PackedItems<'s>, len: usize },
 }
 
-impl Source<'_> {
+impl SetSource<'_> {
     pub(super) fn len(&self) -> usize {
         match self {
-            Self::Here(set) => set.len(),
+            Self::Local(set) => set.len(),
             Self::Fetched { len, .. } => *len,
         }
     }
@@ -42,7 +42,7 @@ impl Source<'_> {
     /// Visits all members until `emit` breaks.
     pub(super) fn try_for_each(&self, mut emit: impl FnMut(&[u8]) -> ControlFlow<()>) {
         match self {
-            Self::Here(set) => set.try_for_each(|(member, _)| emit(member)),
+            Self::Local(set) => set.try_for_each(|(member, _)| emit(member)),
             // The caller knows whether it stopped early.
             Self::Fetched { members, .. } => drop(members.clone().try_for_each(emit)),
         }
@@ -50,20 +50,20 @@ impl Source<'_> {
 }
 
 /// A set prepared for many membership tests.
-pub(super) enum Searched<'s> {
-    Here(Entries<'s>),
-    Table(Distinct),
+pub(super) enum SetLookup<'s> {
+    Local(CollectionView<'s>),
+    Table(MemberSet),
 }
 
-impl<'s> Searched<'s> {
+impl<'s> SetLookup<'s> {
     /// Prepares `set` for this number of lookups.
-    pub(super) fn new(set: &Source<'s>, lookups: usize, seed: u64) -> Self {
-        if let Source::Here(set) = set
-            && (set.is_large() || lookups < TABLE_FROM)
+    pub(super) fn new(set: &SetSource<'s>, lookups: usize, seed: u64) -> Self {
+        if let SetSource::Local(set) = set
+            && (set.is_large() || lookups < TABLE_LOOKUPS_MIN)
         {
-            return Self::Here(*set);
+            return Self::Local(*set);
         }
-        let mut table = Distinct::new(seed);
+        let mut table = MemberSet::new(seed);
         set.try_for_each(|member| {
             table.insert(member);
             ControlFlow::Continue(())
@@ -73,8 +73,8 @@ impl<'s> Searched<'s> {
 
     pub(super) fn has(&self, member: &[u8]) -> bool {
         match self {
-            Self::Here(set) => set.has(member),
-            Self::Table(table) => table.has(member),
+            Self::Local(set) => set.contains(member),
+            Self::Table(table) => table.contains(member),
         }
     }
 }
@@ -83,30 +83,32 @@ impl<'s> Searched<'s> {
 ///
 /// # Errors
 /// One of the keys holds another type.
-pub(super) fn sets<'s>(
+pub(super) fn open_sets<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
     keys: Range<usize>,
-) -> Result<Vec<Option<Source<'s>>>, Error> {
+) -> Result<Vec<Option<SetSource<'s>>>, Error> {
     let found = sources::find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let of = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_source = |(index, found)| match (shard.fetched.get(index), found) {
         (Some([]), _) => Ok(None),
-        (Some([LETTER, members @ ..]), _) => {
+        (Some([TYPE_TAG, members @ ..]), _) => {
             let (len, members) = members.split_first_chunk().ok_or(Error::Syntax)?;
             let len = u64::from_le_bytes(*len) as usize;
-            Ok(Some(Source::Fetched { members: Items::from(members, 0), len }))
+            Ok(Some(SetSource::Fetched { members: PackedItems::from(members, 0), len }))
         }
         (Some(_), _) => Err(Error::WrongType),
-        (None, Some(found)) => shard.entries(&value::SET, found).map(|set| Some(Source::Here(set))),
+        (None, Some(found)) => {
+            shard.entries(&value::SET, found).map(|set| Some(SetSource::Local(set)))
+        }
         (None, None) => Ok(None),
     };
-    keys.zip(found).map(of).collect()
+    keys.zip(found).map(to_source).collect()
 }
 
 /// Replies with a set in the format that other shards fetch.
-pub(in crate::command) fn write(set: Entries<'_>, reply: &mut Reply<'_>) {
-    let mut bytes = vec![LETTER];
+pub(in crate::command) fn write_fetched(set: CollectionView<'_>, reply: &mut Reply<'_>) {
+    let mut bytes = vec![TYPE_TAG];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());
     set.for_each(|(member, _)| write_item(&mut bytes, member));
     reply.bulk(&bytes);

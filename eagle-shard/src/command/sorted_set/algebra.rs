@@ -10,56 +10,59 @@ use eagle_resp::{Protocol, number::parse_f64};
 
 use super::{
     SORTED_SET,
-    range::{replace, write},
-    source::{Scores, Source, sorted_sets},
+    range::{store_members, write_member},
+    source::{ScoreLookup, ZsetSource, open_sorted_sets},
 };
 use crate::{
     call::Call,
-    command::args::{self, Options, is},
+    command::args::{self, OptionParser, is},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
 };
 
 /// Spec defaults for commands that read several sorted sets.
-const FETCHING: Spec = Spec { route: Route::Keys(Steps::Fetch), ..SORTED_SET };
+const MULTI_KEY: CommandSpec =
+    CommandSpec { route: CommandRoute::Keys(MultiKeyPlan::Fetch), ..SORTED_SET };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "zdiff",
         syntax: "numkeys key... [WITHSCORES]",
         arity: -3,
-        flags: Flags::MOVABLEKEYS.union(Flags::READONLY),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
         keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(L + (N-K)log(N)) worst case where L is the total number of elements in all \
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Returns the difference between multiple sorted sets.",
-        run: Run::Shard(zdiff),
-        ..FETCHING
+        run: CommandRunner::Shard(zdiff),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zdiffstore",
         syntax: "destination numkeys key...",
         arity: -4,
-        flags: Flags::GROW.union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(L + (N-K)log(N)) worst case where L is the total number of elements in all \
                      the sets, N is the size of the first set, and K is the size of the result \
                      set.",
         summary: "Stores the difference of multiple sorted sets in a key.",
-        run: Run::Shard(zdiffstore),
-        ..FETCHING
+        run: CommandRunner::Shard(zdiffstore),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zinter",
         syntax: "numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM | MIN | \
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
-        flags: Flags::MOVABLEKEYS.union(Flags::READONLY),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
         keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(N*K)+O(M*log(M)) worst case with N being the smallest input sorted set, K \
@@ -67,28 +70,28 @@ pub(in crate::command) const ROWS: &[Spec] = &[
                      the resulting sorted set.",
         summary: "Returns the intersect of multiple sorted sets.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
-        run: Run::Shard(zinter),
-        ..FETCHING
+        run: CommandRunner::Shard(zinter),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zintercard",
         syntax: "numkeys key... [LIMIT limit]",
         arity: -3,
-        flags: Flags::MOVABLEKEYS.union(Flags::READONLY),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
         keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
         since: "7.0.0",
         complexity: "O(N*K) worst case with N being the smallest input sorted set, K being the \
                      number of input sorted sets.",
         summary: "Returns the number of members of the intersect of multiple sorted sets.",
-        run: Run::Shard(zintercard),
-        ..FETCHING
+        run: CommandRunner::Shard(zintercard),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zinterstore",
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,
-        flags: Flags::GROW.union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(N*K)+O(M*log(M)) worst case with N being the smallest input sorted set, K \
@@ -96,38 +99,38 @@ pub(in crate::command) const ROWS: &[Spec] = &[
                      the resulting sorted set.",
         summary: "Stores the intersect of multiple sorted sets in a key.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
-        run: Run::Shard(zinterstore),
-        ..FETCHING
+        run: CommandRunner::Shard(zinterstore),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zunion",
         syntax: "numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM | MIN | \
                  MAX | COUNT@8.8.0}] [WITHSCORES]",
         arity: -3,
-        flags: Flags::MOVABLEKEYS.union(Flags::READONLY),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::READONLY),
         keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(N)+O(M*log(M)) with N being the sum of the sizes of the input sorted sets, \
                      and M being the number of elements in the resulting sorted set.",
         summary: "Returns the union of multiple sorted sets.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
-        run: Run::Shard(zunion),
-        ..FETCHING
+        run: CommandRunner::Shard(zunion),
+        ..MULTI_KEY
     },
-    Spec {
+    CommandSpec {
         name: "zunionstore",
         syntax: "destination numkeys key... [WEIGHTS weight:integer...] [AGGREGATE {aggregate: SUM \
                  | MIN | MAX | COUNT@8.8.0}]",
         arity: -4,
-        flags: Flags::GROW.union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::one(1, KeyFlags::REPLACE), KeySpec::counted(3, 1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(N)+O(M log(M)) with N being the sum of the sizes of the input sorted sets, \
                      and M being the number of elements in the resulting sorted set.",
         summary: "Stores the union of multiple sorted sets in a key.",
         history: &[("8.8.0", "Added `COUNT` aggregate option.")],
-        run: Run::Shard(zunionstore),
-        ..FETCHING
+        run: CommandRunner::Shard(zunionstore),
+        ..MULTI_KEY
     },
 ];
 
@@ -143,15 +146,15 @@ enum SortedSetOperation {
 
 /// What the command does with its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
-    Show,
+enum OutputMode {
+    Reply,
     Count,
     Store,
 }
 
 /// How the scores of a member are combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Aggregate {
+enum ScoreAggregate {
     #[default]
     Sum,
     Min,
@@ -160,8 +163,8 @@ enum Aggregate {
     Count,
 }
 
-impl Aggregate {
-    fn of(self, one: f64, other: f64) -> f64 {
+impl ScoreAggregate {
+    fn combine(self, one: f64, other: f64) -> f64 {
         match self {
             // Opposite infinities sum to 0.
             Self::Sum | Self::Count if (one + other).is_nan() => 0.0,
@@ -174,70 +177,72 @@ impl Aggregate {
 
 /// The options after the keys.
 #[derive(Default)]
-struct Wanted {
+struct ZsetOpOptions {
     weights: Vec<f64>,
-    aggregate: Aggregate,
+    aggregate: ScoreAggregate,
     with_scores: bool,
     limit: usize,
 }
 
-impl Wanted {
+impl ZsetOpOptions {
     fn parse(
-        mut options: Options<'_>,
+        mut options: OptionParser<'_>,
         keys: usize,
         operation: SortedSetOperation,
-        used: Use,
+        output: OutputMode,
     ) -> Result<Self, Error> {
-        let mut wanted = Self::default();
-        let is_weighed = operation != SortedSetOperation::Diff && used != Use::Count;
-        while let Some(word) = options.next() {
-            match word {
-                word if is_weighed && is(word, "WEIGHTS") => {
+        let mut parsed = Self::default();
+        let is_weighted = operation != SortedSetOperation::Diff && output != OutputMode::Count;
+        while let Some(option) = options.next() {
+            match option {
+                option if is_weighted && is(option, "WEIGHTS") => {
                     let texts =
                         (0..keys).map(|_| options.value()).collect::<Result<Vec<_>, _>>()?;
                     let weight = |text: &&[u8]| {
                         parse_f64(text).filter(|weight| !weight.is_nan()).ok_or(NOT_WEIGHT)
                     };
-                    wanted.weights = texts.iter().map(weight).collect::<Result<_, _>>()?;
+                    parsed.weights = texts.iter().map(weight).collect::<Result<_, _>>()?;
                 }
-                word if is_weighed && is(word, "AGGREGATE") => {
-                    wanted.aggregate = match options.value()? {
-                        word if is(word, "SUM") => Aggregate::Sum,
-                        word if is(word, "MIN") => Aggregate::Min,
-                        word if is(word, "MAX") => Aggregate::Max,
-                        word if is(word, "COUNT") => Aggregate::Count,
+                option if is_weighted && is(option, "AGGREGATE") => {
+                    parsed.aggregate = match options.value()? {
+                        option if is(option, "SUM") => ScoreAggregate::Sum,
+                        option if is(option, "MIN") => ScoreAggregate::Min,
+                        option if is(option, "MAX") => ScoreAggregate::Max,
+                        option if is(option, "COUNT") => ScoreAggregate::Count,
                         _ => return Err(Error::Syntax),
                     };
                 }
-                word if used == Use::Show && is(word, "WITHSCORES") => wanted.with_scores = true,
-                word if used == Use::Count && is(word, "LIMIT") => {
+                option if output == OutputMode::Reply && is(option, "WITHSCORES") => {
+                    parsed.with_scores = true
+                }
+                option if output == OutputMode::Count && is(option, "LIMIT") => {
                     let limit = eagle_resp::parse_i64(options.value()?);
                     let limit = limit.and_then(|limit| usize::try_from(limit).ok());
-                    wanted.limit = limit.ok_or(NEGATIVE_LIMIT)?;
+                    parsed.limit = limit.ok_or(NEGATIVE_LIMIT)?;
                 }
                 _ => return Err(Error::Syntax),
             }
         }
-        Ok(wanted)
+        Ok(parsed)
     }
 
     /// Applies the weight of input set `number` to a score.
-    fn weigh(&self, number: usize, score: f64) -> f64 {
-        let score = if self.aggregate == Aggregate::Count { 1.0 } else { score };
-        let weighed = self.weights.get(number).copied().unwrap_or(1.0) * score;
-        if weighed.is_nan() { 0.0 } else { weighed }
+    fn apply_weight(&self, number: usize, score: f64) -> f64 {
+        let score = if self.aggregate == ScoreAggregate::Count { 1.0 } else { score };
+        let weighted = self.weights.get(number).copied().unwrap_or(1.0) * score;
+        if weighted.is_nan() { 0.0 } else { weighted }
     }
 }
 
-type Members = Vec<(Vec<u8>, f64)>;
+type MemberScores = Vec<(Vec<u8>, f64)>;
 
-fn run(
+fn run_operation(
     shard: &mut Shard,
     call: &mut Call<'_>,
     operation: SortedSetOperation,
-    used: Use,
+    output: OutputMode,
 ) -> Result<(), Error> {
-    let count_at = if used == Use::Store { 2 } else { 1 };
+    let count_at = if output == OutputMode::Store { 2 } else { 1 };
     let keys = args::integer(call.arg(count_at)?)?;
     if keys < 1 {
         return Err(Error::NoInputKey(call.spec.name));
@@ -248,33 +253,34 @@ fn run(
         .filter(|keys| *keys <= call.args.len() - first)
         .ok_or(Error::Syntax)?;
     let seed = shard.config().seed;
-    let sets = sorted_sets(shard, call, first..first + keys, true)?;
-    let wanted = Wanted::parse(Options::new(call.args, first + keys), keys, operation, used)?;
+    let sets = open_sorted_sets(shard, call, first..first + keys, true)?;
+    let parsed =
+        ZsetOpOptions::parse(OptionParser::new(call.args, first + keys), keys, operation, output)?;
     let mut members = match operation {
-        SortedSetOperation::Union => unite(&sets, &wanted, seed),
-        SortedSetOperation::Inter => intersect(sets, &wanted, seed),
+        SortedSetOperation::Union => union_of(&sets, &parsed, seed),
+        SortedSetOperation::Inter => intersect(sets, &parsed, seed),
         SortedSetOperation::Diff => subtract(&sets, seed),
     };
-    arrange(&mut members, used);
-    match used {
-        Use::Count => call.reply.integer(members.len() as i64),
-        Use::Store => {
+    sort_members(&mut members, output);
+    match output {
+        OutputMode::Count => call.reply.integer(members.len() as i64),
+        OutputMode::Store => {
             let event = match operation {
-                SortedSetOperation::Inter => Event::ZINTERSTORE,
-                SortedSetOperation::Union => Event::ZUNIONSTORE,
-                SortedSetOperation::Diff => Event::ZDIFFSTORE,
+                SortedSetOperation::Inter => KeyEvent::ZINTERSTORE,
+                SortedSetOperation::Union => KeyEvent::ZUNIONSTORE,
+                SortedSetOperation::Diff => KeyEvent::ZDIFFSTORE,
             };
             let members = members.iter().map(|(member, score)| (&**member, *score));
-            let count = replace(shard, call, 1, members, event)?;
+            let count = store_members(shard, call, 1, members, event)?;
             call.reply.integer(count as i64);
         }
-        Use::Show => {
+        OutputMode::Reply => {
             let reply = &mut call.reply;
-            let is_flat = wanted.with_scores && reply.protocol == Protocol::Resp2;
+            let is_flat = parsed.with_scores && reply.protocol == Protocol::Resp2;
             reply.array(if is_flat { 2 * members.len() } else { members.len() });
             // The sender of the reply detects that it was truncated.
             let _ = members.iter().try_for_each(|(member, score)| {
-                write(member, *score, wanted.with_scores, reply);
+                write_member(member, *score, parsed.with_scores, reply);
                 reply.flow()
             });
         }
@@ -283,24 +289,24 @@ fn run(
 }
 
 /// Sorts members by score, unless they are only counted.
-fn arrange(members: &mut Members, used: Use) {
-    if used != Use::Count {
+fn sort_members(members: &mut MemberScores, output: OutputMode) {
+    if output != OutputMode::Count {
         members.sort_unstable_by(|(a, a_score), (b, b_score)| {
             a_score.total_cmp(b_score).then_with(|| a.cmp(b))
         });
     }
 }
 
-fn unite(sets: &[Option<Source<'_>>], wanted: &Wanted, seed: u64) -> Members {
-    let mut sets: Vec<(usize, &Source<'_>)> = numbered(sets).collect();
+fn union_of(sets: &[Option<ZsetSource<'_>>], parsed: &ZsetOpOptions, seed: u64) -> MemberScores {
+    let mut sets: Vec<(usize, &ZsetSource<'_>)> = existing_sets(sets).collect();
     sets.sort_by_key(|(_, set)| set.len());
     let mut all: HashMap<Vec<u8>, f64, RandomState> =
         HashMap::with_hasher(RandomState::with_seeds(seed, !seed, 1, 2));
     for (number, set) in sets {
         set.for_each(|member, score| {
-            let score = wanted.weigh(number, score);
+            let score = parsed.apply_weight(number, score);
             match all.get_mut(member) {
-                Some(sum) => *sum = wanted.aggregate.of(*sum, score),
+                Some(sum) => *sum = parsed.aggregate.combine(*sum, score),
                 None => drop(all.insert(member.to_vec(), score)),
             }
         });
@@ -308,37 +314,38 @@ fn unite(sets: &[Option<Source<'_>>], wanted: &Wanted, seed: u64) -> Members {
     all.into_iter().collect()
 }
 
-fn intersect(sets: Vec<Option<Source<'_>>>, wanted: &Wanted, seed: u64) -> Members {
+fn intersect(sets: Vec<Option<ZsetSource<'_>>>, parsed: &ZsetOpOptions, seed: u64) -> MemberScores {
     // If any set is missing, the intersection is empty.
     let Some(sets) = sets.into_iter().collect::<Option<Vec<_>>>() else {
         return Vec::new();
     };
-    let mut sets: Vec<(usize, Source<'_>)> = sets.into_iter().enumerate().collect();
+    let mut sets: Vec<(usize, ZsetSource<'_>)> = sets.into_iter().enumerate().collect();
     sets.sort_by_key(|(_, set)| set.len());
     let Some(((smallest_number, smallest), others)) = sets.split_first() else {
         return Vec::new();
     };
-    let others: Vec<(usize, Scores<'_>)> =
-        others.iter().map(|(number, set)| (*number, set.scores(seed))).collect();
+    let others: Vec<(usize, ScoreLookup<'_>)> =
+        others.iter().map(|(number, set)| (*number, set.score_lookup(seed))).collect();
     let mut common = Vec::new();
     smallest.try_for_each(|member, score| {
-        let first = Some(wanted.weigh(*smallest_number, score));
+        let first = Some(parsed.apply_weight(*smallest_number, score));
         let sum = others.iter().fold(first, |sum, (number, scores)| {
-            Some(wanted.aggregate.of(sum?, wanted.weigh(*number, scores.get(member)?)))
+            Some(parsed.aggregate.combine(sum?, parsed.apply_weight(*number, scores.get(member)?)))
         });
         common.extend(sum.map(|sum| (member.to_vec(), sum)));
-        let is_enough = wanted.limit > 0 && common.len() == wanted.limit;
+        let is_enough = parsed.limit > 0 && common.len() == parsed.limit;
         if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     common
 }
 
 /// The members of the first set that are in no other.
-fn subtract(sets: &[Option<Source<'_>>], seed: u64) -> Members {
+fn subtract(sets: &[Option<ZsetSource<'_>>], seed: u64) -> MemberScores {
     let Some((Some(first), others)) = sets.split_first() else {
         return Vec::new();
     };
-    let others: Vec<Scores<'_>> = others.iter().flatten().map(|set| set.scores(seed)).collect();
+    let others: Vec<ScoreLookup<'_>> =
+        others.iter().flatten().map(|set| set.score_lookup(seed)).collect();
     let mut left = Vec::new();
     first.for_each(|member, score| {
         if others.iter().all(|scores| scores.get(member).is_none()) {
@@ -349,36 +356,36 @@ fn subtract(sets: &[Option<Source<'_>>], seed: u64) -> Members {
 }
 
 /// The sets that exist, with their positions among the keys.
-fn numbered<'s, 'v>(
-    sets: &'v [Option<Source<'s>>],
-) -> impl Iterator<Item = (usize, &'v Source<'s>)> {
+fn existing_sets<'s, 'v>(
+    sets: &'v [Option<ZsetSource<'s>>],
+) -> impl Iterator<Item = (usize, &'v ZsetSource<'s>)> {
     sets.iter().enumerate().filter_map(|(number, set)| Some((number, set.as_ref()?)))
 }
 
 fn zdiff(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Diff, Use::Show)
+    run_operation(shard, call, SortedSetOperation::Diff, OutputMode::Reply)
 }
 
 fn zdiffstore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Diff, Use::Store)
+    run_operation(shard, call, SortedSetOperation::Diff, OutputMode::Store)
 }
 
 fn zinter(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Inter, Use::Show)
+    run_operation(shard, call, SortedSetOperation::Inter, OutputMode::Reply)
 }
 
 fn zintercard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Inter, Use::Count)
+    run_operation(shard, call, SortedSetOperation::Inter, OutputMode::Count)
 }
 
 fn zinterstore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Inter, Use::Store)
+    run_operation(shard, call, SortedSetOperation::Inter, OutputMode::Store)
 }
 
 fn zunion(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Union, Use::Show)
+    run_operation(shard, call, SortedSetOperation::Union, OutputMode::Reply)
 }
 
 fn zunionstore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    run(shard, call, SortedSetOperation::Union, Use::Store)
+    run_operation(shard, call, SortedSetOperation::Union, OutputMode::Store)
 }

@@ -3,7 +3,7 @@
 //! - [`range`] returns, stores and removes ranges;
 //! - [`pop`] removes the lowest or highest members;
 //! - [`algebra`] has intersection, union and difference;
-//! - [`walk`] scans a sorted set and samples random members.
+//! - [`scan`] scans a sorted set and samples random members.
 //!
 //! Based on `t_zset.c` of Redis 7.2 (`zaddGenericCommand`, `zsetAdd`).
 
@@ -14,35 +14,38 @@ use eagle_resp::{Args, number::parse_f64};
 
 use super::{args::is, entries, first_key};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
-    value::{self, Entries, Entry, ScoreBytes, decode_score},
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value::{self, CollectionView, EntryRef, ScoreBytes, decode_score},
 };
 
 pub mod algebra;
 pub mod pop;
 pub mod range;
+pub mod scan;
 pub(super) mod source;
-pub mod walk;
 
 /// Spec defaults for sorted set commands.
-const SORTED_SET: Spec = Spec {
-    categories: Categories::SORTEDSET,
-    route: Route::Keys(Steps::Single),
-    group: Group::SortedSet,
-    ..Spec::BLANK
+const SORTED_SET: CommandSpec = CommandSpec {
+    categories: AclCategories::SORTEDSET,
+    route: CommandRoute::Keys(MultiKeyPlan::Single),
+    group: CommandGroup::SortedSet,
+    ..CommandSpec::BLANK
 };
 
-pub(super) const ROWS: &[Spec] = &[
-    Spec {
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "zadd",
         syntax: "key [condition@3.0.2: NX | XX] [comparison@6.2.0: GT | LT] [CH:change@3.0.2] \
                  [INCR:increment@3.0.2] {data: score:double member}...",
         arity: -4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.2.0",
         complexity: "O(log(N)) for each item added, where N is the number of elements in the \
@@ -54,63 +57,63 @@ pub(super) const ROWS: &[Spec] = &[
             ("3.0.2", "Added the `XX`, `NX`, `CH` and `INCR` options."),
             ("6.2.0", "Added the `GT` and `LT` options."),
         ],
-        run: Run::Shard(zadd),
+        run: CommandRunner::Shard(zadd),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zcard",
         syntax: "key",
         arity: 2,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.2.0",
         complexity: "O(1)",
         summary: "Returns the number of members in a sorted set.",
-        run: Run::Shard(zcard),
+        run: CommandRunner::Shard(zcard),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zincrby",
         syntax: "key increment member",
         arity: 4,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.2.0",
         complexity: "O(log(N)) where N is the number of elements in the sorted set.",
         summary: "Increments the score of a member in a sorted set.",
-        run: Run::Shard(zincrby),
+        run: CommandRunner::Shard(zincrby),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zmscore",
         syntax: "key member...",
         arity: -3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "6.2.0",
         complexity: "O(N) where N is the number of members being requested.",
         summary: "Returns the score of one or more members in a sorted set.",
-        run: Run::Shard(zmscore),
+        run: CommandRunner::Shard(zmscore),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zrank",
         syntax: "key member [WITHSCORE]",
         arity: -3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by ascending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
-        run: Run::Shard(zrank),
+        run: CommandRunner::Shard(zrank),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zrem",
         syntax: "key member...",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "1.2.0",
         complexity: "O(M*log(N)) with N being the number of elements in the sorted set and M the \
@@ -118,47 +121,47 @@ pub(super) const ROWS: &[Spec] = &[
         summary: "Removes one or more members from a sorted set. Deletes the sorted set if all \
                   members were removed.",
         history: &[("2.4.0", "Accepts multiple elements.")],
-        run: Run::Shard(zrem),
+        run: CommandRunner::Shard(zrem),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zrevrank",
         syntax: "key member [WITHSCORE]",
         arity: -3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(log(N))",
         summary: "Returns the index of a member in a sorted set ordered by descending scores.",
         history: &[("7.2.0", "Added the optional `WITHSCORE` argument.")],
-        run: Run::Shard(zrevrank),
+        run: CommandRunner::Shard(zrevrank),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zscore",
         syntax: "key member",
         arity: 3,
-        flags: Flags::READ_FAST,
+        flags: CommandFlags::READ_FAST,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.2.0",
         complexity: "O(1)",
         summary: "Returns the score of a member in a sorted set.",
-        run: Run::Shard(zscore),
+        run: CommandRunner::Shard(zscore),
         ..SORTED_SET
     },
 ];
 
 const NOT_A_NUMBER: Error = Error::Line("ERR resulting score is not a number (NaN)");
 /// The number of pairs in a command from which a hash table is used to find repeated members.
-const TABLE_FROM: usize = 16;
+const TABLE_PAIRS_MIN: usize = 16;
 
 /// Opens a sorted set for reading, if the key exists.
-fn read<'s>(
+fn open_sorted_set<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
-) -> Result<Option<Entries<'s>>, Error> {
-    entries::read(shard, call, key, &value::SORTED_SET)
+    key: KeyRef<'_>,
+) -> Result<Option<CollectionView<'s>>, Error> {
+    entries::open_for_read(shard, call, key, &value::SORTED_SET)
 }
 
 /// Parses a score argument.
@@ -168,21 +171,21 @@ pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
 
 /// Members with their encoded scores.
 #[derive(Default)]
-pub(in crate::command) struct Scored<'a>(Vec<(&'a [u8], ScoreBytes)>);
+pub(in crate::command) struct ScoredMembers<'a>(Vec<(&'a [u8], ScoreBytes)>);
 
-impl<'a> Scored<'a> {
+impl<'a> ScoredMembers<'a> {
     pub(in crate::command) fn push(&mut self, member: &'a [u8], score: f64) {
-        self.0.push((member, ScoreBytes::of(score)));
+        self.0.push((member, ScoreBytes::encode(score)));
     }
 
-    pub(in crate::command) fn entries(&self) -> impl Iterator<Item = Entry<'_>> + Clone {
+    pub(in crate::command) fn entries(&self) -> impl Iterator<Item = EntryRef<'_>> + Clone {
         self.0.iter().map(|(member, score)| (*member, score.as_slice()))
     }
 }
 
 /// The options of `ZADD`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Rules {
+pub(super) struct ZaddOptions {
     /// `NX`: existing members are not updated.
     pub(super) only_new: bool,
     /// `XX`: new members are not added.
@@ -197,19 +200,19 @@ pub(super) struct Rules {
     increments: bool,
 }
 
-impl Rules {
+impl ZaddOptions {
     /// Parses the options of `ZADD`, and returns them with the index of the first score.
     fn parse(args: Args<'_>) -> Result<(Self, usize), Error> {
-        let mut rules = Self::default();
+        let mut options = Self::default();
         let mut at = 2;
-        while let Some(word) = args.get(at) {
-            let flag = match word {
-                word if is(word, "NX") => &mut rules.only_new,
-                word if is(word, "XX") => &mut rules.only_old,
-                word if is(word, "GT") => &mut rules.greater,
-                word if is(word, "LT") => &mut rules.less,
-                word if is(word, "CH") => &mut rules.counts_changes,
-                word if is(word, "INCR") => &mut rules.increments,
+        while let Some(option) = args.get(at) {
+            let flag = match option {
+                option if is(option, "NX") => &mut options.only_new,
+                option if is(option, "XX") => &mut options.only_old,
+                option if is(option, "GT") => &mut options.greater,
+                option if is(option, "LT") => &mut options.less,
+                option if is(option, "CH") => &mut options.counts_changes,
+                option if is(option, "INCR") => &mut options.increments,
                 _ => break,
             };
             *flag = true;
@@ -219,20 +222,21 @@ impl Rules {
         if rest == 0 || !rest.is_multiple_of(2) {
             return Err(Error::Syntax);
         }
-        if rules.only_new && rules.only_old {
+        if options.only_new && options.only_old {
             return Err(Error::Line("ERR XX and NX options at the same time are not compatible"));
         }
-        let bounds =
-            usize::from(rules.greater) + usize::from(rules.less) + usize::from(rules.only_new);
+        let bounds = usize::from(options.greater)
+            + usize::from(options.less)
+            + usize::from(options.only_new);
         if bounds > 1 {
             return Err(Error::Line(
                 "ERR GT, LT, and/or NX options at the same time are not compatible",
             ));
         }
-        if rules.increments && rest > 2 {
+        if options.increments && rest > 2 {
             return Err(Error::Line("ERR INCR option supports a single increment-element pair"));
         }
-        Ok((rules, at))
+        Ok((options, at))
     }
 
     /// The new score of a member. `None` if the options forbid adding or updating it.
@@ -254,49 +258,49 @@ impl Rules {
 
 /// The result of adding members.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Added {
+pub(super) struct ZaddResult {
     new: usize,
     changed: usize,
     /// The score of the last member, unless the options forbade the update.
     last: Option<f64>,
 }
 
-impl Added {
+impl ZaddResult {
     /// The count that the command replies with.
-    pub(crate) fn count(self, rules: Rules) -> usize {
-        self.new + if rules.counts_changes { self.changed } else { 0 }
+    pub(crate) fn count(self, options: ZaddOptions) -> usize {
+        self.new + if options.counts_changes { self.changed } else { 0 }
     }
 }
 
 /// Parses score-member pairs.
-fn pairs(args: Args<'_>) -> Result<Vec<(&[u8], f64)>, Error> {
+fn parse_pairs(args: Args<'_>) -> Result<Vec<(&[u8], f64)>, Error> {
     let members = args.iter().skip(1).step_by(2);
     members.zip(args.iter().step_by(2)).map(|(member, text)| Ok((member, score(text)?))).collect()
 }
 
 /// Adds members with their scores.
-pub(super) fn add(
+pub(super) fn add_members(
     shard: &mut Shard,
     call: &Call<'_>,
-    rules: Rules,
+    options: ZaddOptions,
     members: &[(&[u8], f64)],
-) -> Result<Added, Error> {
+) -> Result<ZaddResult, Error> {
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let set = old.map(|found| shard.entries(&value::SORTED_SET, found)).transpose()?;
-    let (mut added, mut scored) = (Added::default(), Scored::default());
+    let (mut added, mut scored) = (ZaddResult::default(), ScoredMembers::default());
     // The scores that this command has assigned so far, since a member may be repeated.
-    let mut given: HashMap<&[u8], f64, RandomState> =
+    let mut assigned: HashMap<&[u8], f64, RandomState> =
         HashMap::with_hasher(RandomState::with_seeds(7, 1, 4, 9));
     for (member, score) in members.iter().copied() {
-        let again = if members.len() < TABLE_FROM {
+        let earlier = if members.len() < TABLE_PAIRS_MIN {
             let same = scored.0.iter().rev().find(|(other, _)| *other == member);
             same.map(|(_, score)| decode_score(score.as_slice()))
         } else {
-            given.get(member).copied()
+            assigned.get(member).copied()
         };
-        let before = again.or_else(|| set.and_then(|set| set.get(member)).map(decode_score));
-        added.last = rules.apply(before, score)?;
+        let before = earlier.or_else(|| set.and_then(|set| set.get(member)).map(decode_score));
+        added.last = options.apply(before, score)?;
         let Some(after) = added.last else { continue };
         if before == Some(after) {
             continue;
@@ -304,31 +308,35 @@ pub(super) fn add(
         added.new += usize::from(before.is_none());
         added.changed += usize::from(before.is_some());
         scored.push(member, after);
-        if members.len() >= TABLE_FROM {
-            given.insert(member, after);
+        if members.len() >= TABLE_PAIRS_MIN {
+            assigned.insert(member, after);
         }
     }
     if !scored.0.is_empty() {
         shard.put_entries(&value::SORTED_SET, call.db, key, old, scored.entries())?;
-        shard.changed(call.db, key, if rules.increments { Event::ZINCR } else { Event::ZADD });
+        shard.notify(
+            call.db,
+            key,
+            if options.increments { KeyEvent::ZINCR } else { KeyEvent::ZADD },
+        );
     }
     Ok(added)
 }
 
 fn zadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (rules, first) = Rules::parse(call.args)?;
-    let added = add(shard, call, rules, &pairs(call.args.from(first))?)?;
-    match (rules.increments, added.last) {
+    let (options, first) = ZaddOptions::parse(call.args)?;
+    let added = add_members(shard, call, options, &parse_pairs(call.args.from(first))?)?;
+    match (options.increments, added.last) {
         (true, Some(score)) => call.reply.double(score),
         (true, None) => call.reply.null(),
-        (false, _) => call.reply.integer(added.count(rules) as i64),
+        (false, _) => call.reply.integer(added.count(options) as i64),
     }
     Ok(())
 }
 
 fn zincrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let rules = Rules { increments: true, ..Rules::default() };
-    let added = add(shard, call, rules, &pairs(call.args.from(2))?)?;
+    let options = ZaddOptions { increments: true, ..ZaddOptions::default() };
+    let added = add_members(shard, call, options, &parse_pairs(call.args.from(2))?)?;
     call.reply.double(added.last.unwrap_or_default());
     Ok(())
 }
@@ -336,7 +344,7 @@ fn zincrby(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let removed = match shard.find(call.db, key, call.now) {
-        Some(found) => shard.take_entries(
+        Some(found) => shard.remove_entries(
             &value::SORTED_SET,
             call.db,
             key,
@@ -346,7 +354,7 @@ fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => 0,
     };
     if removed > 0 {
-        shard.changed_or_gone(call.db, key, Event::ZREM);
+        shard.notify_removal(call.db, key, KeyEvent::ZREM);
     }
     call.reply.integer(removed as i64);
     Ok(())
@@ -354,7 +362,7 @@ fn zrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn zcard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let len = read(shard, call, key)?.map_or(0, |set| set.len());
+    let len = open_sorted_set(shard, call, key)?.map_or(0, |set| set.len());
     call.reply.integer(len as i64);
     Ok(())
 }
@@ -362,7 +370,7 @@ fn zcard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn zscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let member = call.arg(2)?;
-    match read(shard, call, key)?.and_then(|set| set.get(member)) {
+    match open_sorted_set(shard, call, key)?.and_then(|set| set.get(member)) {
         Some(score) => call.reply.double(decode_score(score)),
         None => call.reply.null(),
     }
@@ -371,7 +379,7 @@ fn zscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn zmscore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let set = read(shard, call, key)?;
+    let set = open_sorted_set(shard, call, key)?;
     let reply = &mut call.reply;
     reply.array(call.args.len() - 2);
     for member in call.args.from(2).iter() {
@@ -395,12 +403,12 @@ fn rank(shard: &mut Shard, call: &mut Call<'_>, is_reversed: bool) -> Result<(),
     let with_score = match call.args.get(3) {
         None => false,
         Some(_) if call.args.len() > 4 => return Err(Error::Arity(call.spec.name)),
-        Some(word) if is(word, "WITHSCORE") => true,
+        Some(option) if is(option, "WITHSCORE") => true,
         Some(_) => return Err(Error::Syntax),
     };
     let key = first_key(shard, call, 1)?;
     let member = call.arg(2)?;
-    let set = read(shard, call, key)?;
+    let set = open_sorted_set(shard, call, key)?;
     let ranked = set.and_then(|set| {
         set.rank(member).map(|(rank, score)| (rank, decode_score(score), set.len()))
     });

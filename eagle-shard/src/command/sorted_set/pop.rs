@@ -8,61 +8,63 @@ use eagle_resp::{Protocol, number::parse_i64};
 
 use super::SORTED_SET;
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     command::{
-        args::{Options, is},
+        args::{OptionParser, is},
+        blocking::timeout,
         first_key,
-        waiting::timeout,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
     value::{self, decode_score},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "zmpop",
         syntax: "numkeys key... {where: MIN | MAX} [COUNT count]",
         arity: -4,
-        flags: Flags::MOVABLEKEYS.union(Flags::WRITE),
+        flags: CommandFlags::MOVABLEKEYS.union(CommandFlags::WRITE),
         keys: &[KeySpec::counted(2, 1, KeyFlags::TAKE)],
         since: "7.0.0",
         complexity: "O(K) + O(M*log(N)) where K is the number of provided keys, N being the number \
                      of elements in the sorted set, and M being the number of elements popped.",
         summary: "Returns the highest- or lowest-scoring members from one or more sorted sets \
                   after removing them. Deletes the sorted set if the last member was popped.",
-        route: Route::Keys(Steps::FirstOf),
-        run: Run::Shard(zmpop),
+        route: CommandRoute::Keys(MultiKeyPlan::PopFirst),
+        run: CommandRunner::Shard(zmpop),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zpopmax",
         syntax: "key [count]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "5.0.0",
         complexity: "O(log(N)*M) with N being the number of elements in the sorted set, and M \
                      being the number of elements popped.",
         summary: "Returns the highest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
-        run: Run::Shard(zpopmax),
+        run: CommandRunner::Shard(zpopmax),
         ..SORTED_SET
     },
-    Spec {
+    CommandSpec {
         name: "zpopmin",
         syntax: "key [count]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "5.0.0",
         complexity: "O(log(N)*M) with N being the number of elements in the sorted set, and M \
                      being the number of elements popped.",
         summary: "Returns the lowest-scoring members from a sorted set after removing them. \
                   Deletes the sorted set if the last member was popped.",
-        run: Run::Shard(zpopmin),
+        run: CommandRunner::Shard(zpopmin),
         ..SORTED_SET
     },
 ];
@@ -72,57 +74,58 @@ const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
 const NEGATIVE: Error = Error::Line("ERR value is out of range, must be positive");
 
 /// Members with their scores.
-type Popped = Vec<(Vec<u8>, f64)>;
+type PoppedMembers = Vec<(Vec<u8>, f64)>;
 
 /// Removes `count` members, going up or down from a rank. Returns them with their scores, in that
 /// order.
-pub(super) fn take(
+pub(super) fn remove_by_rank(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
+    key: KeyRef<'_>,
     rank: usize,
     count: usize,
-    is_down: bool,
-    event: Event,
-) -> Result<Popped, Error> {
+    is_reverse: bool,
+    event: KeyEvent,
+) -> Result<PoppedMembers, Error> {
     let found = shard.find_again(call.db, key);
     let set = shard.entries(&value::SORTED_SET, found)?;
-    let mut taken = Vec::with_capacity(count.min(set.len()));
+    let mut removed = Vec::with_capacity(count.min(set.len()));
     if count > 0 {
-        set.walk(rank, is_down, |(member, score)| {
-            taken.push((member.to_vec(), decode_score(score)));
-            if taken.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        set.walk(rank, is_reverse, |(member, score)| {
+            removed.push((member.to_vec(), decode_score(score)));
+            if removed.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
     }
-    if taken.len() == set.len() {
+    if removed.len() == set.len() {
         shard.remove(call.db, key, found);
-    } else if !taken.is_empty() {
-        let members = taken.iter().map(|(member, _)| &**member);
+    } else if !removed.is_empty() {
+        let members = removed.iter().map(|(member, _)| &**member);
         // The space reserved before the command only covers members named in its arguments.
-        shard.make_tombstone_room(value::tombstones_bytes_max(members.clone()))?;
+        shard.reserve_tombstones(value::tombstones_bytes_max(members.clone()))?;
         let found = shard.find_again(call.db, key);
-        shard.take_entries(&value::SORTED_SET, call.db, key, found, members)?;
+        shard.remove_entries(&value::SORTED_SET, call.db, key, found, members)?;
     }
-    if !taken.is_empty() {
-        shard.changed_or_gone(call.db, key, event);
+    if !removed.is_empty() {
+        shard.notify_removal(call.db, key, event);
     }
-    Ok(taken)
+    Ok(removed)
 }
 
 /// Pops the `count` lowest or highest members. `None` if the key does not exist.
 fn pop(
     shard: &mut Shard,
     call: &Call<'_>,
-    key: Key<'_>,
+    key: KeyRef<'_>,
     count: usize,
     is_max: bool,
-) -> Result<Option<Popped>, Error> {
+) -> Result<Option<PoppedMembers>, Error> {
     let Some(found) = shard.find(call.db, key, call.now) else {
         return Ok(None);
     };
     let len = shard.entries(&value::SORTED_SET, found)?.len();
-    let event = if is_max { Event::ZPOPMAX } else { Event::ZPOPMIN };
-    take(shard, call, key, if is_max { len - 1 } else { 0 }, count, is_max, event).map(Some)
+    let event = if is_max { KeyEvent::ZPOPMAX } else { KeyEvent::ZPOPMIN };
+    remove_by_rank(shard, call, key, if is_max { len - 1 } else { 0 }, count, is_max, event)
+        .map(Some)
 }
 
 fn zpopmin(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -161,7 +164,7 @@ fn pop_one_key(shard: &mut Shard, call: &mut Call<'_>, is_max: bool) -> Result<(
 
 /// Pops a member from the first non-empty sorted set, for a blocking command. Returns whether there
 /// was one.
-pub(in crate::command) fn first_of(
+pub(in crate::command) fn pop_first_nonempty(
     shard: &mut Shard,
     call: &mut Call<'_>,
     is_max: bool,
@@ -200,14 +203,14 @@ pub(in crate::command) fn pop_many(
     let where_at =
         keys.checked_add(count_at + 1).filter(|at| *at < call.args.len()).ok_or(Error::Syntax)?;
     let is_max = match &call.args[where_at] {
-        word if is(word, "MIN") => false,
-        word if is(word, "MAX") => true,
+        option if is(option, "MIN") => false,
+        option if is(option, "MAX") => true,
         _ => return Err(Error::Syntax),
     };
     let mut count = None;
-    let mut options = Options::new(call.args, where_at + 1);
-    while let Some(word) = options.next() {
-        if count.is_some() || !is(word, "COUNT") {
+    let mut options = OptionParser::new(call.args, where_at + 1);
+    while let Some(option) = options.next() {
+        if count.is_some() || !is(option, "COUNT") {
             return Err(Error::Syntax);
         }
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);

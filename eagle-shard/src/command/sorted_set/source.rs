@@ -17,44 +17,44 @@ use crate::{
     error::Error,
     shard::Shard,
     value::{
-        self, Bound, Entries, decode_score,
-        packed::{Items, write_item},
+        self, CollectionView, RankBound, decode_score,
+        packed::{PackedItems, write_item},
     },
 };
 
 /// The type tag of a fetched sorted set.
-pub(in crate::command) const LETTER: u8 = b'z';
+pub(in crate::command) const TYPE_TAG: u8 = b'z';
 
 /// A local or fetched sorted set.
-pub(in crate::command) enum Source<'s> {
-    Here(Entries<'s>),
+pub(in crate::command) enum ZsetSource<'s> {
+    Local(CollectionView<'s>),
     /// A local plain set.
-    Set(Entries<'s>),
+    Set(CollectionView<'s>),
     Fetched(Vec<(&'s [u8], f64)>),
 }
 
 /// A sorted set prepared for score lookups.
-pub(super) enum Scores<'s> {
-    Here(Entries<'s>),
+pub(super) enum ScoreLookup<'s> {
+    Local(CollectionView<'s>),
     /// A plain set, where every score is 1.
-    Ones(Entries<'s>),
+    PlainSet(CollectionView<'s>),
     Table(HashMap<Vec<u8>, f64, RandomState>),
 }
 
-impl Scores<'_> {
+impl ScoreLookup<'_> {
     pub(super) fn get(&self, member: &[u8]) -> Option<f64> {
         match self {
-            Self::Here(set) => set.get(member).map(decode_score),
-            Self::Ones(set) => set.get(member).map(|_| 1.0),
+            Self::Local(set) => set.get(member).map(decode_score),
+            Self::PlainSet(set) => set.get(member).map(|_| 1.0),
             Self::Table(table) => table.get(member).copied(),
         }
     }
 }
 
-impl<'s> Source<'s> {
+impl<'s> ZsetSource<'s> {
     pub(in crate::command) fn len(&self) -> usize {
         match self {
-            Self::Here(set) | Self::Set(set) => set.len(),
+            Self::Local(set) | Self::Set(set) => set.len(),
             Self::Fetched(members) => members.len(),
         }
     }
@@ -62,7 +62,7 @@ impl<'s> Source<'s> {
     /// The score of a member.
     pub(crate) fn score(&self, member: &[u8]) -> Option<f64> {
         match self {
-            Self::Here(set) => set.get(member).map(decode_score),
+            Self::Local(set) => set.get(member).map(decode_score),
             Self::Set(set) => set.get(member).map(|_| 1.0),
             Self::Fetched(members) => {
                 members.iter().find(|(own, _)| *own == member).map(|(_, score)| *score)
@@ -71,11 +71,11 @@ impl<'s> Source<'s> {
     }
 
     /// The number of members before a bound.
-    pub(in crate::command) fn count_before(&self, bound: Bound<'_>) -> usize {
+    pub(in crate::command) fn count_before(&self, bound: RankBound<'_>) -> usize {
         match self {
-            Self::Here(set) | Self::Set(set) => set.count_before(bound),
+            Self::Local(set) | Self::Set(set) => set.count_before(bound),
             Self::Fetched(members) => {
-                members.partition_point(|(member, score)| bound.is_behind_scored(member, *score))
+                members.partition_point(|(member, score)| bound.is_after_scored(member, *score))
             }
         }
     }
@@ -84,15 +84,15 @@ impl<'s> Source<'s> {
     pub(in crate::command) fn walk(
         &self,
         rank: usize,
-        is_down: bool,
+        is_reverse: bool,
         mut emit: impl FnMut(&[u8], f64) -> ControlFlow<()>,
     ) {
         match self {
-            Self::Here(set) | Self::Set(set) => {
-                set.walk(rank, is_down, |(member, score)| emit(member, decode_score(score)));
+            Self::Local(set) | Self::Set(set) => {
+                set.walk(rank, is_reverse, |(member, score)| emit(member, decode_score(score)));
             }
             // The caller knows whether it stopped early.
-            Self::Fetched(members) if is_down => {
+            Self::Fetched(members) if is_reverse => {
                 let _ = members[..=rank]
                     .iter()
                     .rev()
@@ -115,7 +115,7 @@ impl<'s> Source<'s> {
     /// Visits members in any order, until `emit` breaks.
     pub(super) fn try_for_each(&self, mut emit: impl FnMut(&[u8], f64) -> ControlFlow<()>) {
         match self {
-            Self::Here(set) => {
+            Self::Local(set) => {
                 set.try_for_each(|(member, score)| emit(member, decode_score(score)));
             }
             Self::Set(set) => set.try_for_each(|(member, _)| emit(member, 1.0)),
@@ -127,10 +127,10 @@ impl<'s> Source<'s> {
     }
 
     /// Prepares the set for lookups.
-    pub(super) fn scores(&self, seed: u64) -> Scores<'s> {
+    pub(super) fn score_lookup(&self, seed: u64) -> ScoreLookup<'s> {
         match self {
-            Self::Here(set) if set.is_large() => return Scores::Here(*set),
-            Self::Set(set) if set.is_large() => return Scores::Ones(*set),
+            Self::Local(set) if set.is_large() => return ScoreLookup::Local(*set),
+            Self::Set(set) if set.is_large() => return ScoreLookup::PlainSet(*set),
             _ => {}
         }
         let mut table = HashMap::with_capacity_and_hasher(
@@ -140,47 +140,49 @@ impl<'s> Source<'s> {
         self.for_each(|member, score| {
             table.insert(member.to_vec(), score);
         });
-        Scores::Table(table)
+        ScoreLookup::Table(table)
     }
 }
 
 /// The sorted sets under the keys at these indices, in order, with `None` for a missing key. With
-/// `or_sets`, plain sets are accepted too.
+/// `allow_sets`, plain sets are accepted too.
 ///
 /// # Errors
 /// One of the keys holds another type.
-pub(in crate::command) fn sorted_sets<'s>(
+pub(in crate::command) fn open_sorted_sets<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
     keys: Range<usize>,
-    or_sets: bool,
-) -> Result<Vec<Option<Source<'s>>>, Error> {
+    allow_sets: bool,
+) -> Result<Vec<Option<ZsetSource<'s>>>, Error> {
     let found = sources::find_all(shard, call, keys.clone());
     let shard = &*shard;
-    let of = |(index, found)| match (shard.fetched.get(index), found) {
+    let to_source = |(index, found)| match (shard.fetched.get(index), found) {
         (Some([]), _) | (None, None) => Ok(None),
-        (Some([LETTER, members @ ..]), _) => {
-            let mut items = Items::from(members, 8);
+        (Some([TYPE_TAG, members @ ..]), _) => {
+            let mut items = PackedItems::from(members, 8);
             let pairs = std::iter::from_fn(|| Some((items.next()?, decode_score(items.next()?))));
-            Ok(Some(Source::Fetched(pairs.collect())))
+            Ok(Some(ZsetSource::Fetched(pairs.collect())))
         }
-        (Some([set::source::LETTER, members @ ..]), _) if or_sets => {
-            Ok(Some(Source::Fetched(Items::from(members, 8).map(|member| (member, 1.0)).collect())))
+        (Some([set::source::TYPE_TAG, members @ ..]), _) if allow_sets => {
+            Ok(Some(ZsetSource::Fetched(
+                PackedItems::from(members, 8).map(|member| (member, 1.0)).collect(),
+            )))
         }
         (Some(_), _) => Err(Error::WrongType),
         (None, Some(found)) => match shard.entries(&value::SORTED_SET, found) {
-            Err(Error::WrongType) if or_sets => {
-                shard.entries(&value::SET, found).map(|set| Some(Source::Set(set)))
+            Err(Error::WrongType) if allow_sets => {
+                shard.entries(&value::SET, found).map(|set| Some(ZsetSource::Set(set)))
             }
-            set => set.map(|set| Some(Source::Here(set))),
+            set => set.map(|set| Some(ZsetSource::Local(set))),
         },
     };
-    keys.zip(found).map(of).collect()
+    keys.zip(found).map(to_source).collect()
 }
 
 /// Replies with a sorted set in the format that other shards fetch.
-pub(in crate::command) fn write(set: Entries<'_>, reply: &mut Reply<'_>) {
-    let mut bytes = vec![LETTER];
+pub(in crate::command) fn write_fetched(set: CollectionView<'_>, reply: &mut Reply<'_>) {
+    let mut bytes = vec![TYPE_TAG];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());
     set.walk(0, false, |(member, score)| {
         write_item(&mut bytes, member);

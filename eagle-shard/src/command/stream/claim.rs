@@ -4,28 +4,30 @@ use std::ops::ControlFlow;
 
 use eagle_resp::{Reply, number};
 
-use super::{STREAM, ids, no_group, range};
+use super::{STREAM, ids, range, reply_no_group};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     command::{
-        args::{Options, is},
-        first_key, unsay,
+        args::{OptionParser, is},
+        discard_reply, first_key,
     },
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Consumer, Fields, Group, Pending, Stream, StreamId},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::stream::{
+        ConsumerGroup, EntryFields, PendingEntry, StreamConsumer, StreamId, StreamView,
+    },
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xclaim",
-        effect: Effect::Claimed { first: Some(5) },
+        effect: ReplEffect::Claimed { first: Some(5) },
         syntax: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME \
                  unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         arity: -6,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         tips: &["nondeterministic_output"],
         since: "5.0.0",
@@ -33,15 +35,15 @@ pub(in crate::command) const ROWS: &[Spec] = &[
                      group.",
         summary: "Changes, or acquires, ownership of a message in a consumer group, as if the \
                   message was delivered a consumer group member.",
-        run: Run::Shard(xclaim),
+        run: CommandRunner::Shard(xclaim),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xautoclaim",
-        effect: Effect::Claimed { first: None },
+        effect: ReplEffect::Claimed { first: None },
         syntax: "key group consumer min-idle-time start:string [COUNT count] [JUSTID]",
         arity: -6,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         tips: &["nondeterministic_output"],
         since: "6.2.0",
@@ -53,7 +55,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
             "Added an element to the reply array, containing deleted entries the command cleared \
              from the PEL",
         )],
-        run: Run::Shard(xautoclaim),
+        run: CommandRunner::Shard(xautoclaim),
         ..STREAM
     },
 ];
@@ -66,50 +68,54 @@ const BAD_RETRY_OPTION: Error = Error::Line("ERR Invalid RETRYCOUNT option argum
 const BAD_COUNT: Error = Error::Line("ERR COUNT must be > 0");
 
 /// The number of entries that `XAUTOCLAIM` scans per entry that it may claim.
-const ATTEMPTS: usize = 10;
+const ATTEMPTS_FACTOR: usize = 10;
 /// The default `COUNT` of `XAUTOCLAIM`.
-const CLAIMED: usize = 100;
+const DEFAULT_COUNT: usize = 100;
 /// The maximum `COUNT` of `XAUTOCLAIM`.
 const COUNT_MAX: i64 = i64::MAX / 16;
 
 /// Looks up the stream and the group. If the group does not exist, writes the error reply and
 /// returns `None`.
-fn find<'a>(
+fn find_group<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,
-) -> Result<Option<(Key<'a>, Found, Group)>, Error> {
+) -> Result<Option<(KeyRef<'a>, FoundKey, ConsumerGroup)>, Error> {
     let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
-    let found = shard.find_read(call.db, key, call.now);
+    let found = shard.find_for_read(call.db, key, call.now);
     let group = shard.stream(found)?.group(name);
     if group.is_none() {
-        no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
+        reply_no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
     }
     Ok(found.zip(group).map(|(found, group)| (key, found, group)))
 }
 
 /// The claiming consumer, which is created if needed.
-fn claimer(stream: &mut Stream<'_>, group: &mut Group, call: &Call<'_>) -> Result<Consumer, Error> {
+fn claiming_consumer(
+    stream: &mut StreamView<'_>,
+    group: &mut ConsumerGroup,
+    call: &Call<'_>,
+) -> Result<StreamConsumer, Error> {
     let (group_name, name, now_ms) = (call.arg(2)?, call.arg(3)?, call.now.0);
     Ok(match stream.consumer(*group, name) {
-        Some(consumer) => Consumer { seen_ms: now_ms, ..consumer },
+        Some(consumer) => StreamConsumer { seen_ms: now_ms, ..consumer },
         None => stream.add_consumer((group_name, group), name, now_ms),
     })
 }
 
 /// Whether an entry has been idle for at least this long. Always true for 0 or less.
-fn is_idle(pending: Pending, idle_ms_min: i64, now_ms: u64) -> bool {
+fn is_idle(pending: PendingEntry, idle_ms_min: i64, now_ms: u64) -> bool {
     idle_ms_min <= 0 || now_ms as i64 - pending.delivered_ms as i64 >= idle_ms_min
 }
 
 /// The entries that `XREADGROUP` claims: up to `count` (0 means all) that have been idle for this
 /// long. Released entries come first, then the oldest deliveries.
-pub(super) fn idle(
-    stream: &Stream<'_>,
-    group: Group,
+pub(super) fn idle_entries(
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
     idle_ms_min: i64,
     now_ms: u64,
     count: usize,
-) -> Vec<(StreamId, Pending)> {
+) -> Vec<(StreamId, PendingEntry)> {
     let count = if count == 0 { usize::MAX } else { count };
     let until_ms = match idle_ms_min {
         ..=0 => Some(u64::MAX),
@@ -120,8 +126,8 @@ pub(super) fn idle(
 
 /// The milliseconds until some pending entry has been idle for this long, if there is any.
 pub(super) fn idle_in_ms(
-    stream: &Stream<'_>,
-    group: Group,
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
     idle_ms_min: i64,
     now_ms: u64,
 ) -> Option<u64> {
@@ -130,27 +136,27 @@ pub(super) fn idle_in_ms(
 }
 
 /// Writes an entry that `XREADGROUP` claims, with its idle time and previous delivery count.
-pub(super) fn write(
-    stream: &Stream<'_>,
+pub(super) fn write_claimed(
+    stream: &StreamView<'_>,
     id: StreamId,
-    before: Pending,
+    before: PendingEntry,
     now_ms: u64,
     reply: &mut Reply<'_>,
 ) {
     if let Some(fields) = stream.entry(id) {
         let idle_ms = now_ms.saturating_sub(before.delivered_ms) as i64;
-        write_tried(id, &fields, (idle_ms, before.deliveries as i64), reply);
+        write_with_stats(id, &fields, (idle_ms, before.deliveries as i64), reply);
     }
 }
 
 /// Writes a new entry in the same format as claimed ones.
-pub(super) fn write_new(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'_>) {
-    write_tried(id, fields, (0, 0), reply);
+pub(super) fn write_new(id: StreamId, fields: &EntryFields<'_>, reply: &mut Reply<'_>) {
+    write_with_stats(id, fields, (0, 0), reply);
 }
 
-fn write_tried(
+fn write_with_stats(
     id: StreamId,
-    fields: &Fields<'_>,
+    fields: &EntryFields<'_>,
     (idle_ms, deliveries): (i64, i64),
     reply: &mut Reply<'_>,
 ) {
@@ -163,7 +169,12 @@ fn write_tried(
 }
 
 /// Writes claimed entries, or only their IDs.
-fn write_all(stream: &Stream<'_>, claimed: &[StreamId], just_ids: bool, reply: &mut Reply<'_>) {
+fn write_claimed_list(
+    stream: &StreamView<'_>,
+    claimed: &[StreamId],
+    just_ids: bool,
+    reply: &mut Reply<'_>,
+) {
     reply.array(claimed.len());
     for id in claimed {
         match stream.entry(*id) {
@@ -190,40 +201,40 @@ impl ClaimOptions {
     /// returns `None`.
     fn parse(call: &mut Call<'_>, mut at: usize) -> Result<Option<Self>, Error> {
         let mut options = Self::default();
-        while let Some(word) = call.args.get(at) {
+        while let Some(option) = call.args.get(at) {
             let integer = |text, error| number::parse_i64(text).ok_or(error);
             at += match call.args.get(at + 1) {
-                _ if is(word, "FORCE") => {
+                _ if is(option, "FORCE") => {
                     options.is_forced = true;
                     1
                 }
-                _ if is(word, "JUSTID") => {
+                _ if is(option, "JUSTID") => {
                     options.just_ids = true;
                     1
                 }
-                _ if is(word, "KEEPDELETED") && options.is_forced && options.just_ids => {
+                _ if is(option, "KEEPDELETED") && options.is_forced && options.just_ids => {
                     options.keeps_deleted = true;
                     1
                 }
-                Some(text) if is(word, "IDLE") => {
+                Some(text) if is(option, "IDLE") => {
                     options.delivered_ms =
                         Some((call.now.0 as i64).wrapping_sub(integer(text, BAD_IDLE_OPTION)?));
                     2
                 }
-                Some(text) if is(word, "TIME") => {
+                Some(text) if is(option, "TIME") => {
                     options.delivered_ms = Some(integer(text, BAD_TIME_OPTION)?);
                     2
                 }
-                Some(text) if is(word, "RETRYCOUNT") => {
+                Some(text) if is(option, "RETRYCOUNT") => {
                     options.deliveries = u64::try_from(integer(text, BAD_RETRY_OPTION)?).ok();
                     2
                 }
-                Some(text) if is(word, "LASTID") => {
+                Some(text) if is(option, "LASTID") => {
                     options.last = ids::parse(text, 0)?;
                     2
                 }
                 _ => {
-                    let name = word.split(|byte| *byte == 0).next().unwrap_or_default();
+                    let name = option.split(|byte| *byte == 0).next().unwrap_or_default();
                     call.reply
                         .error_bytes(&[b"ERR Unrecognized XCLAIM option '", name, b"'"].concat());
                     return Ok(None);
@@ -235,7 +246,7 @@ impl ClaimOptions {
 }
 
 fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Some((key, found, mut group)) = find(shard, call)? else { return Ok(()) };
+    let Some((key, found, mut group)) = find_group(shard, call)? else { return Ok(()) };
     let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_IDLE)?;
     // The first argument that is not an ID starts the options.
     let ids: Vec<StreamId> =
@@ -243,7 +254,7 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Some(options) = ClaimOptions::parse(call, 5 + ids.len())? else { return Ok(()) };
     let now_ms = call.now.0;
     // The primary's clock may be ahead of this one.
-    let latest_ms = if shard.manner.replays { u64::MAX } else { now_ms };
+    let latest_ms = if shard.exec_options.is_replicated { u64::MAX } else { now_ms };
     let delivered_ms = options
         .delivered_ms
         .and_then(|ms| u64::try_from(ms).ok())
@@ -254,18 +265,18 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         stream.set_group(call.arg(2)?, group);
     }
     let is_new = stream.consumer(group, call.arg(3)?).is_none();
-    let mut consumer = claimer(&mut stream, &mut group, call)?;
+    let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
     let mut claimed = Vec::new();
     for id in ids {
         let before = stream.pending(group, id);
-        if !stream.has(id) && !options.keeps_deleted {
+        if !stream.contains(id) && !options.keeps_deleted {
             stream.remove_pending(group, id);
             continue;
         }
         let pending = match before {
             Some(pending) if !is_idle(pending, idle_ms_min, now_ms) => continue,
             Some(pending) => pending,
-            None if options.is_forced => Pending { deliveries: 1, ..Pending::default() },
+            None if options.is_forced => PendingEntry { deliveries: 1, ..PendingEntry::default() },
             None => continue,
         };
         let deliveries =
@@ -273,30 +284,34 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         stream.set_pending(
             group,
             id,
-            Pending { consumer: consumer.number, delivered_ms, deliveries, release: 0 },
+            PendingEntry { consumer: consumer.number, delivered_ms, deliveries, release: 0 },
         );
         consumer.active_ms = Some(now_ms);
         claimed.push(id);
     }
     stream.set_consumer(group, call.arg(3)?, consumer);
-    let begin = call.reply.out.len();
-    write_all(&stream, &claimed, options.just_ids, &mut call.reply);
+    let reply_start = call.reply.out.len();
+    write_claimed_list(&stream, &claimed, options.just_ids, &mut call.reply);
     let changes = stream.into_changes();
     shard
         .change_stream(call.db, key, Some(found), &changes)
-        .map_err(|error| unsay(call, begin, error))?;
-    shard.changed(call.db, key, if is_new { Event::XGROUP_CREATECONSUMER } else { Event::WITHIN });
+        .map_err(|error| discard_reply(call, reply_start, error))?;
+    shard.notify(
+        call.db,
+        key,
+        if is_new { KeyEvent::XGROUP_CREATECONSUMER } else { KeyEvent::INTERNAL },
+    );
     Ok(())
 }
 
 /// Parses the `COUNT` and `JUSTID` options of `XAUTOCLAIM`.
-fn auto_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
-    let (mut count, mut just_ids) = (CLAIMED, false);
-    let mut options = Options::new(call.args, 6);
-    while let Some(word) = options.next() {
-        if is(word, "JUSTID") {
+fn parse_autoclaim_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
+    let (mut count, mut just_ids) = (DEFAULT_COUNT, false);
+    let mut options = OptionParser::new(call.args, 6);
+    while let Some(option) = options.next() {
+        if is(option, "JUSTID") {
             just_ids = true;
-        } else if is(word, "COUNT") {
+        } else if is(option, "COUNT") {
             let given =
                 number::parse_i64(options.value()?).filter(|count| (1..=COUNT_MAX).contains(count));
             count = given.ok_or(BAD_COUNT)? as usize;
@@ -309,21 +324,21 @@ fn auto_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
 
 fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_AUTO_IDLE)?;
-    let from = ids::start(call.arg(5)?)?;
-    let (mut count, just_ids) = auto_options(call)?;
-    let Some((key, found, mut group)) = find(shard, call)? else { return Ok(()) };
+    let from = ids::parse_start(call.arg(5)?)?;
+    let (mut count, just_ids) = parse_autoclaim_options(call)?;
+    let Some((key, found, mut group)) = find_group(shard, call)? else { return Ok(()) };
     let (mut stream, now_ms) = (shard.stream(Some(found))?, call.now.0);
     let is_new = stream.consumer(group, call.arg(3)?).is_none();
-    let mut consumer = claimer(&mut stream, &mut group, call)?;
+    let mut consumer = claiming_consumer(&mut stream, &mut group, call)?;
     let (mut claimed, mut deleted, mut next) = (Vec::new(), Vec::new(), StreamId::ZERO);
-    let mut attempts = count.saturating_mul(ATTEMPTS);
-    stream.pendings(group, from, |id, pending| {
+    let mut attempts = count.saturating_mul(ATTEMPTS_FACTOR);
+    stream.for_each_pending(group, from, |id, pending| {
         if count == 0 || attempts == 0 {
             next = id;
             return ControlFlow::Break(());
         }
         attempts -= 1;
-        if !stream.has(id) {
+        if !stream.contains(id) {
             deleted.push(id);
             count -= 1;
         } else if is_idle(pending, idle_ms_min, now_ms) {
@@ -339,22 +354,26 @@ fn xautoclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         stream.set_pending(
             group,
             *id,
-            Pending { consumer: number, delivered_ms, deliveries, release: 0 },
+            PendingEntry { consumer: number, delivered_ms, deliveries, release: 0 },
         );
         consumer.active_ms = Some(now_ms);
     }
     stream.set_consumer(group, call.arg(3)?, consumer);
-    let (begin, reply) = (call.reply.out.len(), &mut call.reply);
+    let (reply_start, reply) = (call.reply.out.len(), &mut call.reply);
     reply.array(3);
     ids::write(next, reply);
     let claimed: Vec<StreamId> = claimed.into_iter().map(|(id, _)| id).collect();
-    write_all(&stream, &claimed, just_ids, reply);
+    write_claimed_list(&stream, &claimed, just_ids, reply);
     reply.array(deleted.len());
     deleted.into_iter().for_each(|id| ids::write(id, reply));
     let changes = stream.into_changes();
     shard
         .change_stream(call.db, key, Some(found), &changes)
-        .map_err(|error| unsay(call, begin, error))?;
-    shard.changed(call.db, key, if is_new { Event::XGROUP_CREATECONSUMER } else { Event::WITHIN });
+        .map_err(|error| discard_reply(call, reply_start, error))?;
+    shard.notify(
+        call.db,
+        key,
+        if is_new { KeyEvent::XGROUP_CREATECONSUMER } else { KeyEvent::INTERNAL },
+    );
     Ok(())
 }

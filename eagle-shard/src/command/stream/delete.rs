@@ -3,84 +3,85 @@
 
 use eagle_resp::{Args, parse_i64};
 
-use super::{STREAM, change, ids, trim::Needed};
+use super::{STREAM, apply_changes, ids, trim::RefPolicy};
 use crate::{
     call::Call,
     command::{args::is, first_key},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Stream, StreamId},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::stream::{StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xdel",
         syntax: "key id...",
         arity: -3,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "5.0.0",
         complexity: "O(1) for each single item to delete in the stream, regardless of the stream \
                      size.",
         summary: "Returns the number of messages after removing them from a stream.",
-        run: Run::Shard(xdel),
+        run: CommandRunner::Shard(xdel),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xdelex",
-        effect: Effect::Deleted { options: 2 },
+        effect: ReplEffect::Deleted { options: 2 },
         syntax: "key [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -5,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::RW.union(KeyFlags::DELETE))],
         since: "8.2.0",
         complexity: "O(1) for each single item to delete in the stream, regardless of the stream \
                      size.",
         summary: "Deletes one or multiple entries from the stream.",
-        run: Run::Shard(xdelex),
+        run: CommandRunner::Shard(xdelex),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xackdel",
-        effect: Effect::Deleted { options: 3 },
+        effect: ReplEffect::Deleted { options: 3 },
         syntax: "key group [condition: KEEPREF | DELREF | ACKED] IDS {ids: numids:integer id...}",
         arity: -6,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE.union(KeyFlags::DELETE))],
         since: "8.2.0",
         complexity: "O(1) for each entry ID processed.",
         summary: "Acknowledges and conditionally deletes one or multiple entries for a stream \
                   consumer group.",
-        run: Run::Shard(xackdel),
+        run: CommandRunner::Shard(xackdel),
         ..STREAM
     },
 ];
 
 const BAD_COUNT: Error = Error::Line("ERR Number of IDs must be a positive integer");
-const FEW_IDS: Error = Error::Line("ERR The `numids` parameter must match the number of arguments");
+const TOO_FEW_IDS: Error =
+    Error::Line("ERR The `numids` parameter must match the number of arguments");
 
 /// The entry does not exist, or is not pending.
 const ABSENT: i64 = -1;
 const DELETED: i64 = 1;
 /// A consumer group still needs the entry.
-const NEEDED: i64 = 2;
+const STILL_REFERENCED: i64 = 2;
 
 /// Parses the reference policy and the IDs, in either order, from argument `first` on.
-pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(Needed, Vec<StreamId>), Error> {
-    let (mut at, mut needed, mut ids) = (first, None, None);
-    while let Some(word) = args.get(at) {
-        at += match (Needed::parse(word), args.get(at + 1)) {
-            (Some(found), _) if needed.is_none() => {
-                needed = Some(found);
+pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(RefPolicy, Vec<StreamId>), Error> {
+    let (mut at, mut policy, mut ids) = (first, None, None);
+    while let Some(option) = args.get(at) {
+        at += match (RefPolicy::parse(option), args.get(at + 1)) {
+            (Some(found), _) if policy.is_none() => {
+                policy = Some(found);
                 1
             }
-            (None, Some(count)) if ids.is_none() && is(word, "IDS") => {
+            (None, Some(count)) if ids.is_none() && is(option, "IDS") => {
                 let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
                 let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
                 if count > args.len() - at - 2 {
-                    return Err(FEW_IDS);
+                    return Err(TOO_FEW_IDS);
                 }
                 ids = Some(args.from(at + 2).iter().take(count));
                 2 + count
@@ -90,7 +91,7 @@ pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(Needed, Vec<StreamI
     }
     // As in Redis, a wrong option is reported before a wrong ID.
     let ids = ids.ok_or(Error::Syntax)?.map(|text| ids::parse(text, 0));
-    Ok((needed.unwrap_or_default(), ids.collect::<Result<_, _>>()?))
+    Ok((policy.unwrap_or_default(), ids.collect::<Result<_, _>>()?))
 }
 
 fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -103,38 +104,38 @@ fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let ids =
         call.args.from(2).iter().map(|text| ids::parse(text, 0)).collect::<Result<Vec<_>, _>>()?;
-    let (mut facts, mut deleted) = (stream.facts(), 0);
+    let (mut meta, mut deleted) = (stream.metadata(), 0);
     for id in ids {
         if stream.remove(id) {
-            facts.max_deleted = facts.max_deleted.max(id);
+            meta.max_deleted = meta.max_deleted.max(id);
             deleted += 1;
         }
     }
     if deleted > 0 {
-        stream.set_facts(facts);
+        stream.set_metadata(meta);
     }
     let changes = stream.into_changes();
-    change(shard, call, key, old, &changes)?;
+    apply_changes(shard, call, key, old, &changes)?;
     if deleted > 0 {
-        shard.changed(call.db, key, Event::XDEL);
+        shard.notify(call.db, key, KeyEvent::XDEL);
     }
     call.reply.integer(deleted);
     Ok(())
 }
 
 /// Deletes an entry, unless the policy is `ACKED` and a group still needs it.
-fn delete(
-    stream: &mut Stream<'_>,
+fn delete_entry(
+    stream: &mut StreamView<'_>,
     id: StreamId,
-    needed: Needed,
-    groups: &[(Vec<u8>, crate::value::stream::Group)],
+    policy: RefPolicy,
+    groups: &[(Vec<u8>, crate::value::stream::ConsumerGroup)],
 ) -> i64 {
-    if needed == Needed::Gone {
+    if policy == RefPolicy::DelRef {
         // This also applies if the entry was deleted earlier.
         groups.iter().for_each(|(_, group)| stream.remove_pending(*group, id));
     }
-    if needed == Needed::Kept && stream.is_needed(id, groups) {
-        return NEEDED;
+    if policy == RefPolicy::Acked && stream.is_needed(id, groups) {
+        return STILL_REFERENCED;
     }
     if stream.remove(id) { DELETED } else { ABSENT }
 }
@@ -152,40 +153,40 @@ fn xackdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     // As `XACK` does, `XACKDEL` counts a hit or a miss.
-    let find = if group.is_some() { Shard::find_read } else { Shard::find };
+    let find = if group.is_some() { Shard::find_for_read } else { Shard::find };
     let old = find(shard, call.db, key, call.now);
     let mut stream = shard.stream(old)?;
-    let (needed, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
+    let (policy, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
     let acked = group.map(|name| stream.group(name));
-    let (groups, mut facts) = (stream.all_groups(), stream.facts());
+    let (groups, mut meta) = (stream.all_groups(), stream.metadata());
     let (mut replies, mut last_deleted) = (Vec::with_capacity(ids.len()), StreamId::ZERO);
     for id in &ids {
-        let was_there = stream.has(*id);
+        let existed = stream.contains(*id);
         let reply = match acked {
             _ if old.is_none() => ABSENT,
-            None => delete(&mut stream, *id, needed, &groups),
+            None => delete_entry(&mut stream, *id, policy, &groups),
             Some(Some(group)) if stream.pending(group, *id).is_some() => {
                 stream.remove_pending(group, *id);
                 // It may have been deleted before.
-                delete(&mut stream, *id, needed, &groups).max(DELETED)
+                delete_entry(&mut stream, *id, policy, &groups).max(DELETED)
             }
             Some(_) => ABSENT,
         };
-        if reply == DELETED && was_there {
+        if reply == DELETED && existed {
             last_deleted = last_deleted.max(*id);
         }
         replies.push(reply);
     }
-    if last_deleted > facts.max_deleted {
-        facts.max_deleted = last_deleted;
-        stream.set_facts(facts);
+    if last_deleted > meta.max_deleted {
+        meta.max_deleted = last_deleted;
+        stream.set_metadata(meta);
     }
     let changes = stream.into_changes();
-    change(shard, call, key, old, &changes)?;
+    apply_changes(shard, call, key, old, &changes)?;
     if last_deleted > StreamId::ZERO {
-        shard.changed(call.db, key, Event::XDEL);
+        shard.notify(call.db, key, KeyEvent::XDEL);
     } else if !changes.is_empty() {
-        shard.changed(call.db, key, Event::WITHIN);
+        shard.notify(call.db, key, KeyEvent::INTERNAL);
     }
     call.reply.array(replies.len());
     replies.iter().for_each(|reply| call.reply.integer(*reply));

@@ -1,76 +1,92 @@
 //! Propagation of stream commands that add, trim or deliver entries. They are rewritten to give the
 //! same result on every server, whatever its clock.
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 
 use super::{delete, ids, trim};
 use crate::{
-    command::effect::{Commands, Done},
+    command::effect::{EffectBuffer, ExecutedCommand},
     shard::Shard,
-    spec::Effect,
-    value::stream::{IdText, Pending, Stream, StreamId},
+    spec::ReplEffect,
+    value::stream::{IdText, PendingEntry, StreamId, StreamView},
 };
 
 /// Adds the effect of a command on a stream.
-pub(in crate::command) fn tell(shard: &Shard, done: &Done<'_>, out: &mut Commands) {
-    let told = match done.spec.effect {
-        Effect::Added => tell_added(shard, done, out),
-        Effect::Trimmed => tell_trimmed(shard, done, out),
-        Effect::Deleted { options } => tell_deleted(shard, done, options, out),
-        Effect::Read => tell_read(shard, done, out),
-        Effect::Claimed { first } => tell_claimed(shard, done, first, out),
+pub(in crate::command) fn propagate(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    out: &mut EffectBuffer,
+) {
+    let rewritten = match executed.spec.effect {
+        ReplEffect::StreamAdd => propagate_added(shard, executed, out),
+        ReplEffect::StreamTrim => propagate_trimmed(shard, executed, out),
+        ReplEffect::Deleted { options } => propagate_deleted(shard, executed, options, out),
+        ReplEffect::GroupRead => propagate_read(shard, executed, out),
+        ReplEffect::Claimed { first } => propagate_claimed(shard, executed, first, out),
         _ => None,
     };
-    if told.is_none() {
-        done.spec
-            .key_indices(done.args)
-            .for_each(|at| shard.tell_key(done.db, &done.args[at], out));
+    if rewritten.is_none() {
+        executed
+            .spec
+            .key_indices(executed.args)
+            .for_each(|at| shard.propagate_key(executed.db, &executed.args[at], out));
     }
 }
 
-fn stream<'s>(shard: &'s Shard, done: &Done<'_>, key: &[u8]) -> Option<Stream<'s>> {
-    shard.stream(Some(shard.seen(done.db, key).1?)).ok()
+fn stream<'s>(
+    shard: &'s Shard,
+    executed: &ExecutedCommand<'_>,
+    key: &[u8],
+) -> Option<StreamView<'s>> {
+    shard.stream(Some(shard.peek_bytes(executed.db, key).1?)).ok()
 }
 
 /// Propagates a trim to the current length.
-fn tell_length(stream: &Stream<'_>, key: &[u8], out: &mut Commands) {
+fn propagate_length(stream: &StreamView<'_>, key: &[u8], out: &mut EffectBuffer) {
     out.add(&[b"XTRIM", key, b"MAXLEN", b"=", stream.len().to_string().as_bytes()]);
 }
 
-fn tell_added(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
-    let (args, key) = (done.args, &done.args[1]);
-    let options = trim::Options::parse_executed(args, true).ok()?;
-    let (stream, (_, fields)) = (stream(shard, done, key)?, options.id?);
-    let (id, mut text) = (stream.facts().last, IdText::default());
-    let words =
-        [&b"XADD"[..], key, id.write(&mut text)].into_iter().chain(args.iter().skip(fields));
-    out.add(&words.collect::<Vec<_>>());
+fn propagate_added(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    out: &mut EffectBuffer,
+) -> Option<()> {
+    let (args, key) = (executed.args, &executed.args[1]);
+    let options = trim::TrimOptions::parse_executed(args, true).ok()?;
+    let (stream, (_, fields)) = (stream(shard, executed, key)?, options.id?);
+    let (id, mut text) = (stream.metadata().last, IdText::default());
+    let argv = [&b"XADD"[..], key, id.write(&mut text)].into_iter().chain(args.iter().skip(fields));
+    out.add(&argv.collect::<Vec<_>>());
     if options.trim.is_some() {
-        tell_trimmed(shard, done, out)?;
+        propagate_trimmed(shard, executed, out)?;
     }
-    if let Some((producer, _)) = options.sent {
-        let name = super::producers::name(options.sent, args.from(fields));
-        out.add_apart(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
+    if let Some((producer, _)) = options.idmp {
+        let name = super::producers::name(options.idmp, args.from(fields));
+        out.add_newer_only(&[b"XIDMPRECORD", key, producer, &name, id.write(&mut text)]);
     }
     Some(())
 }
 
 /// Propagates the trimmed entries: the oldest ones, or those that no group needs.
-fn tell_trimmed(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
-    let key = &done.args[1];
-    let stream = stream(shard, done, key)?;
-    let gone = &shard.gone_entries[..];
-    match gone.last().filter(|last| !stream.is_empty() && **last > stream.first()) {
+fn propagate_trimmed(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    out: &mut EffectBuffer,
+) -> Option<()> {
+    let key = &executed.args[1];
+    let stream = stream(shard, executed, key)?;
+    let removed = &shard.removed_entries[..];
+    match removed.last().filter(|last| !stream.is_empty() && **last > stream.first()) {
         None => {
-            tell_length(&stream, key, out);
-            tell_unreferenced(&stream, key, gone, out);
+            propagate_length(&stream, key, out);
+            propagate_unreferenced(&stream, key, removed, out);
         }
         // `ACKED` has kept older entries. Unlike a trim, `XDEL` raises the stream's greatest
         // deleted ID. So it only has an effect on servers that do not know `ACKED`.
         Some(last) => {
             let mut text = IdText::default();
-            out.add_apart(&[b"XTRIM", key, b"MINID", last.next()?.write(&mut text), b"ACKED"]);
-            with_ids(&[b"XDEL", key], gone, |words| out.add_apart(words));
+            out.add_newer_only(&[b"XTRIM", key, b"MINID", last.next()?.write(&mut text), b"ACKED"]);
+            with_ids(&[b"XDEL", key], removed, |argv| out.add_newer_only(argv));
         }
     }
     Some(())
@@ -86,43 +102,56 @@ fn with_ids(head: &[&[u8]], ids: &[StreamId], add: impl FnOnce(&[&[u8]])) {
 }
 
 /// Propagates the removal of these IDs from the pending entries of all groups.
-fn tell_unreferenced(stream: &Stream<'_>, key: &[u8], ids: &[StreamId], out: &mut Commands) {
+fn propagate_unreferenced(
+    stream: &StreamView<'_>,
+    key: &[u8],
+    ids: &[StreamId],
+    out: &mut EffectBuffer,
+) {
     if !ids.is_empty() {
         for (name, _) in &stream.all_groups() {
-            with_ids(&[b"XACK", key, name], ids, |words| out.add(words));
+            with_ids(&[b"XACK", key, name], ids, |argv| out.add(argv));
         }
     }
 }
 
-fn tell_deleted(shard: &Shard, done: &Done<'_>, options: usize, out: &mut Commands) -> Option<()> {
-    let (args, key) = (done.args, &done.args[1]);
+fn propagate_deleted(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    options: usize,
+    out: &mut EffectBuffer,
+) -> Option<()> {
+    let (args, key) = (executed.args, &executed.args[1]);
     let group = args.get(2).filter(|_| options > 2);
-    let (needed, ids) = delete::parse(args, options).ok()?;
-    let Value::Array(replies) = Value::parse(done.reply).ok().flatten()?.0 else { return None };
-    let are = |is_it: fn(i64) -> bool| -> Vec<StreamId> {
+    let (policy, ids) = delete::parse(args, options).ok()?;
+    let RespValue::Array(replies) = RespValue::parse(executed.reply).ok().flatten()?.0 else {
+        return None;
+    };
+    let ids_where = |predicate: fn(i64) -> bool| -> Vec<StreamId> {
         let pairs = ids.iter().zip(&replies);
-        let found = pairs.filter(|(_, reply)| matches!(reply, Value::Integer(n) if is_it(*n)));
+        let found =
+            pairs.filter(|(_, reply)| matches!(reply, RespValue::Integer(n) if predicate(*n)));
         found.map(|(id, _)| *id).collect()
     };
-    let (acked, stream) = (are(|reply| reply > 0), stream(shard, done, key)?);
+    let (acked, stream) = (ids_where(|reply| reply > 0), stream(shard, executed, key)?);
     if let Some(group) = group {
-        with_ids(&[b"XACK", key, group], &acked, |words| out.add(words));
+        with_ids(&[b"XACK", key, group], &acked, |argv| out.add(argv));
     }
-    with_ids(&[b"XDEL", key], &are(|reply| reply == 1), |words| out.add(words));
-    if needed == trim::Needed::Gone {
+    with_ids(&[b"XDEL", key], &ids_where(|reply| reply == 1), |argv| out.add(argv));
+    if policy == trim::RefPolicy::DelRef {
         // They may have been pending although the entries were deleted earlier.
-        tell_unreferenced(&stream, key, if group.is_some() { &acked } else { &ids }, out);
+        propagate_unreferenced(&stream, key, if group.is_some() { &acked } else { &ids }, out);
     }
     Some(())
 }
 
 /// The IDs in a reply of entries or of bare IDs, excluding deleted entries.
-fn shown(entries: &Value) -> Vec<StreamId> {
-    let (Value::Array(entries) | Value::Set(entries)) = entries else { return Vec::new() };
-    let id = |entry: &Value| match entry {
-        Value::Bulk(id) => ids::parse(id, 0).ok(),
-        Value::Array(entry) => match &entry[..] {
-            [Value::Bulk(id), Value::Array(_), ..] => ids::parse(id, 0).ok(),
+fn ids_in_reply(entries: &RespValue) -> Vec<StreamId> {
+    let (RespValue::Array(entries) | RespValue::Set(entries)) = entries else { return Vec::new() };
+    let id = |entry: &RespValue| match entry {
+        RespValue::Bulk(id) => ids::parse(id, 0).ok(),
+        RespValue::Array(entry) => match &entry[..] {
+            [RespValue::Bulk(id), RespValue::Array(_), ..] => ids::parse(id, 0).ok(),
             _ => None,
         },
         _ => None,
@@ -130,46 +159,52 @@ fn shown(entries: &Value) -> Vec<StreamId> {
     entries.iter().filter_map(id).collect()
 }
 
-fn tell_read(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
-    let reply = Value::parse(done.reply).ok().flatten()?.0;
-    let streams: Vec<(Vec<u8>, Value)> = match reply {
-        Value::Map(streams) => {
+fn propagate_read(
+    shard: &Shard,
+    executed: &ExecutedCommand<'_>,
+    out: &mut EffectBuffer,
+) -> Option<()> {
+    let reply = RespValue::parse(executed.reply).ok().flatten()?.0;
+    let streams: Vec<(Vec<u8>, RespValue)> = match reply {
+        RespValue::Map(streams) => {
             streams.into_iter().filter_map(|(key, entries)| Some((bulk(key)?, entries))).collect()
         }
-        Value::Array(streams) => {
+        RespValue::Array(streams) => {
             let pair = |stream| match stream {
-                Value::Array(mut pair) if pair.len() == 2 => {
+                RespValue::Array(mut pair) if pair.len() == 2 => {
                     Some((pair.pop()?, bulk(pair.pop()?)?))
                 }
                 _ => None,
             };
             streams.into_iter().filter_map(pair).map(|(entries, key)| (key, entries)).collect()
         }
-        Value::Null => Vec::new(),
+        RespValue::Null => Vec::new(),
         _ => return None,
     };
-    let (group, consumer) = (&done.args[2], &done.args[3]);
+    let (group, consumer) = (&executed.args[2], &executed.args[3]);
     // A consumer may be created even if nothing is delivered to it.
-    for change in
-        shard.changes().changed().filter(|change| !streams.iter().any(|(key, _)| key == change.key))
+    for change in shard
+        .changes()
+        .modified()
+        .filter(|change| !streams.iter().any(|(key, _)| key == change.key))
     {
         out.add(&[b"XGROUP", b"CREATECONSUMER", change.key, group, consumer]);
     }
     for (key, entries) in &streams {
-        let stream = stream(shard, done, key)?;
+        let stream = stream(shard, executed, key)?;
         out.add(&[b"XGROUP", b"CREATECONSUMER", key, group, consumer]);
-        tell_pending(&stream, [key, group, consumer], &shown(entries), out);
-        tell_group(&stream, key, group, out);
+        propagate_pending(&stream, [key, group, consumer], &ids_in_reply(entries), out);
+        propagate_group(&stream, key, group, out);
     }
     Some(())
 }
 
-fn bulk(value: Value) -> Option<Vec<u8>> {
-    if let Value::Bulk(bytes) = value { Some(bytes) } else { None }
+fn bulk(value: RespValue) -> Option<Vec<u8>> {
+    if let RespValue::Bulk(bytes) = value { Some(bytes) } else { None }
 }
 
 /// Propagates the read position of a group.
-fn tell_group(stream: &Stream<'_>, key: &[u8], name: &[u8], out: &mut Commands) {
+fn propagate_group(stream: &StreamView<'_>, key: &[u8], name: &[u8], out: &mut EffectBuffer) {
     let Some(group) = stream.group(name) else { return };
     let read = group.read.map_or(-1, |read| i64::try_from(read).unwrap_or(i64::MAX)).to_string();
     let mut text = IdText::default();
@@ -184,58 +219,64 @@ fn tell_group(stream: &Stream<'_>, key: &[u8], name: &[u8], out: &mut Commands) 
     ]);
 }
 
-fn tell_claimed(
+fn propagate_claimed(
     shard: &Shard,
-    done: &Done<'_>,
+    executed: &ExecutedCommand<'_>,
     first: Option<usize>,
-    out: &mut Commands,
+    out: &mut EffectBuffer,
 ) -> Option<()> {
-    let [key, group, consumer] = [1, 2, 3].map(|at| &done.args[at]);
-    let (stream, reply) = (stream(shard, done, key)?, Value::parse(done.reply).ok().flatten()?.0);
+    let [key, group, consumer] = [1, 2, 3].map(|at| &executed.args[at]);
+    let (stream, reply) =
+        (stream(shard, executed, key)?, RespValue::parse(executed.reply).ok().flatten()?.0);
     let claimed = match (first, &reply) {
         (Some(first), _) => {
-            done.args.from(first).iter().map_while(|text| ids::parse(text, 0).ok()).collect()
+            executed.args.from(first).iter().map_while(|text| ids::parse(text, 0).ok()).collect()
         }
-        (_, Value::Array(parts)) if parts.len() == 3 => {
-            [shown(&parts[1]), shown(&parts[2])].concat()
+        (_, RespValue::Array(parts)) if parts.len() == 3 => {
+            [ids_in_reply(&parts[1]), ids_in_reply(&parts[2])].concat()
         }
         _ => return None,
     };
     out.add(&[b"XGROUP", b"CREATECONSUMER", key, group, consumer]);
-    tell_pending(&stream, [key, group, consumer], &claimed, out);
-    tell_group(&stream, key, group, out);
+    propagate_pending(&stream, [key, group, consumer], &claimed, out);
+    propagate_group(&stream, key, group, out);
     // Only `KEEPDELETED` leaves such entries pending. The commands above have removed them.
     let group = stream.group(group)?;
-    if claimed.iter().any(|id| !stream.has(*id) && stream.pending(group, *id).is_some()) {
-        out.add_apart(&done.args.iter().collect::<Vec<_>>());
+    if claimed.iter().any(|id| !stream.contains(*id) && stream.pending(group, *id).is_some()) {
+        out.add_newer_only(&executed.args.iter().collect::<Vec<_>>());
     }
     Some(())
 }
 
 /// Propagates the pending state of these entries in a group.
-fn tell_pending(stream: &Stream<'_>, names: [&[u8]; 3], ids: &[StreamId], out: &mut Commands) {
+fn propagate_pending(
+    stream: &StreamView<'_>,
+    names: [&[u8]; 3],
+    ids: &[StreamId],
+    out: &mut EffectBuffer,
+) {
     let [key, name, consumer] = names;
     let Some(group) = stream.group(name) else { return };
     let owner = stream.consumer(group, consumer).map(|consumer| consumer.number);
     let text = |id: &StreamId| id.write(&mut IdText::default()).to_vec();
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     // Most entries share their delivery time and count, so they are batched.
-    let mut together: Vec<(Pending, Vec<Vec<u8>>)> = Vec::new();
+    let mut batches: Vec<(PendingEntry, Vec<Vec<u8>>)> = Vec::new();
     for id in ids {
         match stream.pending(group, *id) {
-            None => gone.push(text(id)),
+            None => removed.push(text(id)),
             Some(pending) if Some(pending.consumer) != owner => {}
-            Some(pending) => match together.last_mut().filter(|(before, _)| *before == pending) {
+            Some(pending) => match batches.last_mut().filter(|(before, _)| *before == pending) {
                 Some((_, same)) => same.push(text(id)),
-                None => together.push((pending, vec![text(id)])),
+                None => batches.push((pending, vec![text(id)])),
             },
         }
     }
-    if !gone.is_empty() {
-        let words = [&b"XACK"[..], key, name].into_iter().chain(gone.iter().map(Vec::as_slice));
-        out.add(&words.collect::<Vec<_>>());
+    if !removed.is_empty() {
+        let argv = [&b"XACK"[..], key, name].into_iter().chain(removed.iter().map(Vec::as_slice));
+        out.add(&argv.collect::<Vec<_>>());
     }
-    for (Pending { delivered_ms, deliveries, .. }, ids) in &together {
+    for (PendingEntry { delivered_ms, deliveries, .. }, ids) in &batches {
         let (time, count) = (delivered_ms.to_string(), deliveries.to_string());
         let head = [&b"XCLAIM"[..], key, name, consumer, b"0"]
             .into_iter()

@@ -1,106 +1,108 @@
 //! `XGROUP`: creates, repositions and destroys consumer groups, and manages their consumers.
 
-use super::{STREAM, ids, no_group, refuse_words, write_help};
+use super::{STREAM, ids, reply_no_group, reply_subcommand_error, write_help};
 use crate::{
-    call::{Call, Key},
+    call::{Call, KeyRef},
     command::{
-        args::{self, Options, is},
+        args::{self, OptionParser, is},
         first_key,
     },
     error::Error,
-    keyspace::{Found, change::Event},
+    keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{Categories, Flags, KeyFlags, KeySpec, Route, Run, Spec},
-    value::stream::{Group, StreamId},
+    spec::{
+        AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+    },
+    value::stream::{ConsumerGroup, StreamId},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "xgroup",
     arity: -2,
-    flags: Flags::empty(),
-    categories: Categories::empty(),
-    route: Route::Home,
+    flags: CommandFlags::empty(),
+    categories: AclCategories::empty(),
+    route: CommandRoute::Local,
     since: "5.0.0",
     complexity: "Depends on subcommand.",
     summary: "A container for consumer groups commands.",
     subcommands: &[
-        Spec {
+        CommandSpec {
             name: "xgroup|create",
             syntax: "key group {id-selector: id | $:new-id} [MKSTREAM] [ENTRIESREAD \
                      entriesread:integer]",
             arity: -5,
-            flags: Flags::GROW,
+            flags: CommandFlags::GROW,
             keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Creates a consumer group.",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
-            run: Run::Shard(create),
+            run: CommandRunner::Shard(create),
             ..STREAM
         },
-        Spec {
+        CommandSpec {
             name: "xgroup|createconsumer",
             syntax: "key group consumer",
             arity: 5,
-            flags: Flags::GROW,
+            flags: CommandFlags::GROW,
             keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
             since: "6.2.0",
             complexity: "O(1)",
             summary: "Creates a consumer in a consumer group.",
-            run: Run::Shard(create_consumer),
+            run: CommandRunner::Shard(create_consumer),
             ..STREAM
         },
-        Spec {
+        CommandSpec {
             name: "xgroup|delconsumer",
             syntax: "key group consumer",
             arity: 5,
-            flags: Flags::WRITE,
+            flags: CommandFlags::WRITE,
             keys: &[KeySpec::one(2, KeyFlags::RW.union(KeyFlags::DELETE))],
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Deletes a consumer from a consumer group.",
-            run: Run::Shard(delete_consumer),
+            run: CommandRunner::Shard(delete_consumer),
             ..STREAM
         },
-        Spec {
+        CommandSpec {
             name: "xgroup|destroy",
             syntax: "key group",
             arity: 4,
-            flags: Flags::WRITE,
+            flags: CommandFlags::WRITE,
             keys: &[KeySpec::one(2, KeyFlags::RW.union(KeyFlags::DELETE))],
             since: "5.0.0",
             complexity: "O(N) where N is the number of entries in the group's pending entries list \
                          (PEL).",
             summary: "Destroys a consumer group.",
-            run: Run::Shard(destroy),
+            run: CommandRunner::Shard(destroy),
             ..STREAM
         },
-        Spec {
+        CommandSpec {
             name: "xgroup|help",
             arity: 2,
-            flags: Flags::LOADING.union(Flags::STALE),
-            route: Route::Home,
+            flags: CommandFlags::LOADING.union(CommandFlags::STALE),
+            route: CommandRoute::Local,
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Returns helpful text about the different subcommands.",
-            run: Run::Shard(help),
+            run: CommandRunner::Shard(help),
             ..STREAM
         },
-        Spec {
+        CommandSpec {
             name: "xgroup|setid",
             syntax: "key group {id-selector: id | $:new-id} [ENTRIESREAD entriesread:integer]",
             arity: -5,
-            flags: Flags::WRITE,
+            flags: CommandFlags::WRITE,
             keys: &[KeySpec::one(2, KeyFlags::CHANGE)],
             since: "5.0.0",
             complexity: "O(1)",
             summary: "Sets the last-delivered ID of a consumer group.",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
-            run: Run::Shard(set_id),
+            run: CommandRunner::Shard(set_id),
             ..STREAM
         },
     ],
-    run: Run::Container,
+    run: CommandRunner::Container,
     ..STREAM
 }];
 
@@ -142,7 +144,7 @@ struct GroupOptions {
     makes_stream: bool,
     read: Option<u64>,
     /// The subcommand has too many arguments. This error is reported last.
-    is_long: bool,
+    has_extra_args: bool,
 }
 
 impl GroupOptions {
@@ -153,13 +155,15 @@ impl GroupOptions {
 
     /// `None` for an unknown option.
     fn parse(call: &Call<'_>, creates: bool) -> Result<Option<Self>, Error> {
-        let mut parsed =
-            Self { is_long: call.args.len() > if creates { 8 } else { 7 }, ..Self::default() };
-        let mut options = Options::new(call.args, 5);
-        while let Some(word) = options.next() {
-            if creates && is(word, "MKSTREAM") {
+        let mut parsed = Self {
+            has_extra_args: call.args.len() > if creates { 8 } else { 7 },
+            ..Self::default()
+        };
+        let mut options = OptionParser::new(call.args, 5);
+        while let Some(option) = options.next() {
+            if creates && is(option, "MKSTREAM") {
                 parsed.makes_stream = true;
-            } else if is(word, "ENTRIESREAD")
+            } else if is(option, "ENTRIESREAD")
                 && let Some(text) = options.next()
             {
                 parsed.read = match args::integer(text)? {
@@ -175,7 +179,7 @@ impl GroupOptions {
 }
 
 /// Parses the last-delivered ID of a group. `$` means `last`.
-fn from(
+fn parse_start_id(
     text: &[u8],
     last: StreamId,
     parse: fn(&[u8], u64) -> Result<StreamId, Error>,
@@ -185,7 +189,7 @@ fn from(
 
 fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Some(options) = GroupOptions::parse(call, true)? else {
-        refuse_words(call, "XGROUP");
+        reply_subcommand_error(call, "XGROUP");
         return Ok(());
     };
     let (key, name) = (first_key(shard, call, 2)?, call.arg(3)?);
@@ -194,56 +198,60 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if old.is_none() && !options.makes_stream {
         return Err(NO_KEY);
     }
-    if options.is_long {
-        refuse_words(call, "XGROUP");
+    if options.has_extra_args {
+        reply_subcommand_error(call, "XGROUP");
         return Ok(());
     }
-    let last = from(call.arg(4)?, stream.facts().last, ids::parse)?;
+    let last = parse_start_id(call.arg(4)?, stream.metadata().last, ids::parse)?;
     if stream.group(name).is_some() {
         return Err(BUSY);
     }
-    stream.add_group(name, last, options.entries_read(stream.facts().added));
+    stream.add_group(name, last, options.entries_read(stream.metadata().added));
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, old, &changes)?;
-    let event = if old.is_some() { Event::XGROUP_CREATE } else { Event::XGROUP_CREATE_STREAM };
-    shard.changed(call.db, key, event);
+    let event =
+        if old.is_some() { KeyEvent::XGROUP_CREATE } else { KeyEvent::XGROUP_CREATE_STREAM };
+    shard.notify(call.db, key, event);
     call.reply.ok();
     Ok(())
 }
 
 /// Looks up the subcommand's stream and group. If the group does not exist, writes the error reply
 /// and returns `None`.
-fn find<'a>(
+fn find_group<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,
-) -> Result<Option<(Key<'a>, Found, Group)>, Error> {
+) -> Result<Option<(KeyRef<'a>, FoundKey, ConsumerGroup)>, Error> {
     let (key, name) = (first_key(shard, call, 2)?, call.arg(3)?);
     let old = shard.find(call.db, key, call.now);
     let group = shard.stream(old)?.group(name);
     let found = old.ok_or(NO_KEY)?;
     if group.is_none() {
-        no_group(call, [b"No such consumer group '", name, b"' for key name '", key.bytes, b"'"]);
+        reply_no_group(
+            call,
+            [b"No such consumer group '", name, b"' for key name '", key.bytes, b"'"],
+        );
     }
     Ok(group.map(|group| (key, found, group)))
 }
 
 fn set_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Some(options) = GroupOptions::parse(call, false)? else {
-        refuse_words(call, "XGROUP");
+        reply_subcommand_error(call, "XGROUP");
         return Ok(());
     };
-    let Some((key, found, group)) = find(shard, call)? else { return Ok(()) };
-    if options.is_long {
-        refuse_words(call, "XGROUP");
+    let Some((key, found, group)) = find_group(shard, call)? else { return Ok(()) };
+    if options.has_extra_args {
+        reply_subcommand_error(call, "XGROUP");
         return Ok(());
     }
     let mut stream = shard.stream(Some(found))?;
-    let last = from(call.arg(4)?, stream.facts().last, ids::parse_any)?;
-    let read = options.entries_read(stream.facts().added);
-    stream.set_group(call.arg(3)?, Group { last, read, ..group });
+    let last = parse_start_id(call.arg(4)?, stream.metadata().last, ids::parse_any)?;
+    let read = options.entries_read(stream.metadata().added);
+    stream.set_group(call.arg(3)?, ConsumerGroup { last, read, ..group });
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, Some(found), &changes)?;
-    shard.changed(call.db, key, Event::XGROUP_SETID);
+    shard.notify(call.db, key, KeyEvent::XGROUP_SETID);
     call.reply.ok();
     Ok(())
 }
@@ -255,14 +263,14 @@ fn destroy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = old.ok_or(NO_KEY)?;
     if let Some(group) = group {
         shard.remove_group((call.db, key), found, (name, group))?;
-        shard.changed(call.db, key, Event::XGROUP_DESTROY);
+        shard.notify(call.db, key, KeyEvent::XGROUP_DESTROY);
     }
     call.reply.integer(i64::from(group.is_some()));
     Ok(())
 }
 
 fn create_consumer(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Some((key, found, mut group)) = find(shard, call)? else { return Ok(()) };
+    let Some((key, found, mut group)) = find_group(shard, call)? else { return Ok(()) };
     let mut stream = shard.stream(Some(found))?;
     let name = call.arg(4)?;
     let is_new = stream.consumer(group, name).is_none();
@@ -270,20 +278,20 @@ fn create_consumer(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> 
         stream.add_consumer((call.arg(3)?, &mut group), name, call.now.0);
         let changes = stream.into_changes();
         shard.change_stream(call.db, key, Some(found), &changes)?;
-        shard.changed(call.db, key, Event::XGROUP_CREATECONSUMER);
+        shard.notify(call.db, key, KeyEvent::XGROUP_CREATECONSUMER);
     }
     call.reply.integer(i64::from(is_new));
     Ok(())
 }
 
 fn delete_consumer(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Some((key, found, group)) = find(shard, call)? else { return Ok(()) };
+    let Some((key, found, group)) = find_group(shard, call)? else { return Ok(()) };
     let name = call.arg(4)?;
     let mut pending = 0;
     if let Some(consumer) = shard.stream(Some(found))?.consumer(group, name) {
         let (at, consumer) = ((call.db, key), (name, consumer));
         pending = shard.remove_consumer(at, found, group, consumer)?;
-        shard.changed(call.db, key, Event::XGROUP_DELCONSUMER);
+        shard.notify(call.db, key, KeyEvent::XGROUP_DELCONSUMER);
     }
     call.reply.integer(pending as i64);
     Ok(())

@@ -15,29 +15,29 @@ const INVALID_END: Error = Error::Line("ERR invalid end ID for the interval");
 /// The maximum length of an ID in bytes.
 const TEXT_MAX: usize = 127;
 
-/// Parses an ID. The sequence number defaults to `missing`.
-pub(super) fn parse(text: &[u8], missing: u64) -> Result<StreamId, Error> {
-    let (ms, seq) = numbers(text).ok_or(INVALID)?;
-    let seq = seq.map_or(Some(missing), number).ok_or(INVALID)?;
+/// Parses an ID. The sequence number defaults to `default_seq`.
+pub(super) fn parse(text: &[u8], default_seq: u64) -> Result<StreamId, Error> {
+    let (ms, seq) = split_id(text).ok_or(INVALID)?;
+    let seq = seq.map_or(Some(default_seq), number).ok_or(INVALID)?;
     Ok(StreamId { ms, seq })
 }
 
 /// Parses an ID, or `-` and `+` for the smallest and the largest ID.
-pub(super) fn parse_any(text: &[u8], missing: u64) -> Result<StreamId, Error> {
+pub(super) fn parse_any(text: &[u8], default_seq: u64) -> Result<StreamId, Error> {
     match text {
         b"-" => Ok(StreamId::ZERO),
         b"+" => Ok(StreamId::MAX),
-        _ => parse(text, missing),
+        _ => parse(text, default_seq),
     }
 }
 
 /// The time of an ID that ends in `-*`.
 pub(super) fn parse_time(text: &[u8]) -> Option<u64> {
-    numbers(text).filter(|(_, seq)| *seq == Some(b"*")).map(|(ms, _)| ms)
+    split_id(text).filter(|(_, seq)| *seq == Some(b"*")).map(|(ms, _)| ms)
 }
 
 /// Parses the start of a range. A leading `(` makes it exclusive.
-pub(super) fn start(text: &[u8]) -> Result<StreamId, Error> {
+pub(super) fn parse_start(text: &[u8]) -> Result<StreamId, Error> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => parse(id, 0)?.next().ok_or(INVALID_START),
         _ => parse_any(text, 0),
@@ -45,7 +45,7 @@ pub(super) fn start(text: &[u8]) -> Result<StreamId, Error> {
 }
 
 /// Parses the end of a range. A leading `(` makes it exclusive.
-pub(super) fn end(text: &[u8]) -> Result<StreamId, Error> {
+pub(super) fn parse_end(text: &[u8]) -> Result<StreamId, Error> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => parse(id, u64::MAX)?.previous().ok_or(INVALID_END),
         _ => parse_any(text, u64::MAX),
@@ -54,7 +54,7 @@ pub(super) fn end(text: &[u8]) -> Result<StreamId, Error> {
 
 /// Splits an ID into its time and the text after the first dash. As in C, a zero byte ends the
 /// text.
-fn numbers(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
+fn split_id(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     let text = text.split(|byte| *byte == 0).next().filter(|_| text.len() <= TEXT_MAX)?;
     let mut parts = text.splitn(2, |byte| *byte == b'-');
     Some((number(parts.next()?)?, parts.next()))
@@ -101,11 +101,11 @@ mod tests {
             assert_eq!(parse(text.as_bytes(), 9), expected, "{text}");
         }
         assert_eq!(
-            (start(b"(5-7"), start(b"(+"), end(b"(5")),
+            (parse_start(b"(5-7"), parse_start(b"(+"), parse_end(b"(5")),
             (id(5, 8), Err(INVALID), id(5, u64::MAX - 1))
         );
         assert_eq!(
-            (end(b"(0-0"), end(b"+"), start(b"-")),
+            (parse_end(b"(0-0"), parse_end(b"+"), parse_start(b"-")),
             (Err(INVALID_END), Ok(StreamId::MAX), id(0, 0))
         );
         assert_eq!(

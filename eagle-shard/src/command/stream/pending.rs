@@ -4,7 +4,7 @@ use std::{collections::HashMap, ops::ControlFlow};
 
 use eagle_resp::Reply;
 
-use super::{STREAM, change, ids, no_group, range, read};
+use super::{STREAM, apply_changes, ids, open_stream, range, reply_no_group};
 use crate::{
     call::Call,
     command::{
@@ -12,32 +12,32 @@ use crate::{
         first_key,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Consumer, Group, Pending, Stream, StreamId},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xack",
         syntax: "key group id...",
         arity: -4,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "5.0.0",
         complexity: "O(1) for each message ID processed.",
         summary: "Returns the number of messages that were successfully acknowledged by the \
                   consumer group member of a stream.",
-        run: Run::Shard(xack),
+        run: CommandRunner::Shard(xack),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xpending",
         syntax: "key group [filters: [IDLE@6.2.0 min-idle-time:integer] start:string end:string \
                  count [consumer]]",
         arity: -3,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         tips: &["nondeterministic_output"],
         since: "5.0.0",
@@ -49,14 +49,14 @@ pub(in crate::command) const ROWS: &[Spec] = &[
         summary: "Returns the information and entries from a stream consumer group's pending \
                   entries list.",
         history: &[("6.2.0", "Added the `IDLE` option and exclusive range intervals.")],
-        run: Run::Shard(xpending),
+        run: CommandRunner::Shard(xpending),
         ..STREAM
     },
 ];
 
 fn xack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let found = shard.find_read(call.db, key, call.now);
+    let found = shard.find_for_read(call.db, key, call.now);
     let mut stream = shard.stream(found)?;
     let Some(group) = stream.group(call.arg(2)?) else {
         call.reply.integer(0);
@@ -70,16 +70,16 @@ fn xack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         stream.remove_pending(group, id);
     }
     let changes = stream.into_changes();
-    change(shard, call, key, found, &changes)?;
+    apply_changes(shard, call, key, found, &changes)?;
     if acked > 0 {
-        shard.changed(call.db, key, Event::WITHIN);
+        shard.notify(call.db, key, KeyEvent::INTERNAL);
     }
     call.reply.integer(acked);
     Ok(())
 }
 
 /// The filter arguments of `XPENDING`.
-struct Filter<'a> {
+struct PendingFilter<'a> {
     idle_ms_min: i64,
     from: StreamId,
     to: StreamId,
@@ -87,7 +87,7 @@ struct Filter<'a> {
     consumer: Option<&'a [u8]>,
 }
 
-impl<'a> Filter<'a> {
+impl<'a> PendingFilter<'a> {
     /// `None` for the summary form.
     fn parse(call: &Call<'a>) -> Result<Option<Self>, Error> {
         let (mut at, mut idle_ms_min) = (3, 0);
@@ -101,19 +101,19 @@ impl<'a> Filter<'a> {
             at = 5;
         }
         let count = range::count(call.arg(at + 2)?)?;
-        let (from, to) = (ids::start(call.arg(at)?)?, ids::end(call.arg(at + 1)?)?);
+        let (from, to) = (ids::parse_start(call.arg(at)?)?, ids::parse_end(call.arg(at + 1)?)?);
         Ok(Some(Self { idle_ms_min, from, to, count, consumer: call.args.get(at + 3) }))
     }
 }
 
 fn xpending(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let filter = Filter::parse(call)?;
+    let filter = PendingFilter::parse(call)?;
     let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
-    let stream = read(shard, call, key)?;
+    let stream = open_stream(shard, call, key)?;
     let Some((stream, group)) =
         stream.and_then(|stream| stream.group(name).map(|group| (stream, group)))
     else {
-        no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
+        reply_no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
         return Ok(());
     };
     match filter {
@@ -123,9 +123,9 @@ fn xpending(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn write_summary(stream: &Stream<'_>, group: Group, reply: &mut Reply<'_>) {
+fn write_summary(stream: &StreamView<'_>, group: ConsumerGroup, reply: &mut Reply<'_>) {
     let mut first = None;
-    stream.pendings(group, StreamId::ZERO, |id, _| {
+    stream.for_each_pending(group, StreamId::ZERO, |id, _| {
         first = Some(id);
         ControlFlow::Break(())
     });
@@ -138,23 +138,23 @@ fn write_summary(stream: &Stream<'_>, group: Group, reply: &mut Reply<'_>) {
     };
     ids::write(first, reply);
     ids::write(last, reply);
-    let (header, mut shown, counts) = (reply.deferred(), 0, stream.owned_counts(group));
-    stream.consumers_until(group, |name, consumer| {
+    let (header, mut written, counts) = (reply.deferred(), 0, stream.owned_counts(group));
+    stream.try_for_each_consumer(group, |name, consumer| {
         if let Ok(at) = counts.binary_search_by_key(&consumer.number, |(number, _)| *number) {
             reply.array(2);
             reply.bulk(name);
             reply.bulk_integer(counts[at].1 as i64);
-            shown += 1;
+            written += 1;
         }
-        if shown == counts.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if written == counts.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    reply.array_at(header, shown);
+    reply.array_at(header, written);
 }
 
 /// The names of a group's consumers that have pending entries, by consumer number.
-pub(super) fn names(stream: &Stream<'_>, group: Group) -> HashMap<u64, Vec<u8>> {
+pub(super) fn names(stream: &StreamView<'_>, group: ConsumerGroup) -> HashMap<u64, Vec<u8>> {
     let (mut names, owners) = (HashMap::new(), stream.owned_counts(group));
-    stream.consumers_until(group, |name, consumer| {
+    stream.try_for_each_consumer(group, |name, consumer| {
         if owners.binary_search_by_key(&consumer.number, |(number, _)| *number).is_ok() {
             names.insert(consumer.number, name.to_vec());
         }
@@ -164,9 +164,9 @@ pub(super) fn names(stream: &Stream<'_>, group: Group) -> HashMap<u64, Vec<u8>> 
 }
 
 fn write_filtered(
-    stream: &Stream<'_>,
-    group: Group,
-    filter: &Filter<'_>,
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
+    filter: &PendingFilter<'_>,
     now_ms: u64,
     reply: &mut Reply<'_>,
 ) {
@@ -174,9 +174,9 @@ fn write_filtered(
     if filter.count == 0 || owner == Some(None) {
         return reply.array(0);
     }
-    let (header, mut shown) = (reply.deferred(), 0);
+    let (header, mut written) = (reply.deferred(), 0);
     let names = if owner.is_none() { names(stream, group) } else { HashMap::new() };
-    let mut show = |id: StreamId, pending: Pending| {
+    let mut write_entry = |id: StreamId, pending: PendingEntry| {
         let idle_ms = now_ms as i64 - pending.delivered_ms as i64;
         if id > filter.to {
             return ControlFlow::Break(());
@@ -191,25 +191,25 @@ fn write_filtered(
         );
         reply.integer(if pending.is_released() { -1 } else { idle_ms.max(0) });
         reply.integer(pending.deliveries as i64);
-        shown += 1;
-        if shown == filter.count { ControlFlow::Break(()) } else { reply.flow() }
+        written += 1;
+        if written == filter.count { ControlFlow::Break(()) } else { reply.flow() }
     };
     match owner.flatten() {
-        Some(consumer) => owned(stream, group, consumer, filter.from, show),
-        None => stream.pendings(group, filter.from, &mut show),
+        Some(consumer) => for_each_owned(stream, group, consumer, filter.from, write_entry),
+        None => stream.for_each_pending(group, filter.from, &mut write_entry),
     }
-    reply.array_at(header, shown);
+    reply.array_at(header, written);
 }
 
 /// Visits the pending entries of a consumer from an ID on, until `emit` breaks.
-pub(super) fn owned(
-    stream: &Stream<'_>,
-    group: Group,
-    consumer: Consumer,
+pub(super) fn for_each_owned(
+    stream: &StreamView<'_>,
+    group: ConsumerGroup,
+    consumer: StreamConsumer,
     from: StreamId,
-    mut emit: impl FnMut(StreamId, Pending) -> ControlFlow<()>,
+    mut emit: impl FnMut(StreamId, PendingEntry) -> ControlFlow<()>,
 ) {
-    stream.owned(group, consumer, from, |id| match stream.pending(group, id) {
+    stream.for_each_owned(group, consumer, from, |id| match stream.pending(group, id) {
         Some(pending) => emit(id, pending),
         None => ControlFlow::Continue(()),
     });

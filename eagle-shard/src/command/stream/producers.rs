@@ -9,51 +9,51 @@
 
 use eagle_resp::Args;
 
-use super::{STREAM, change, ids};
+use super::{STREAM, apply_changes, ids};
 use crate::{
     call::Call,
     command::{
-        args::{Options, integer, is},
+        args::{OptionParser, integer, is},
         first_key,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Sent, producers::name_of},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::stream::{IdempotencyKey, producers::derive_idempotency_id},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xcfgset",
-        effect: Effect::SameApart,
+        effect: ReplEffect::VerbatimSeparate,
         syntax: "key [IDMP-DURATION duration:integer] [IDMP-MAXSIZE maxsize:integer]",
         arity: -2,
-        flags: Flags::WRITE_FAST,
+        flags: CommandFlags::WRITE_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "8.6.0",
         complexity: "O(1)",
         summary: "Sets the IDMP configuration parameters for a stream.",
-        run: Run::Shard(xcfgset),
+        run: CommandRunner::Shard(xcfgset),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xidmprecord",
-        effect: Effect::SameApart,
+        effect: ReplEffect::VerbatimSeparate,
         syntax: "key producer-id idempotent-id id",
         arity: 5,
-        flags: Flags::GROW_FAST,
+        flags: CommandFlags::GROW_FAST,
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "8.6.0",
         complexity: "O(1)",
         summary: "An internal command for replicating the idempotent IDs of a stream.",
         is_internal: true,
-        run: Run::Shard(xidmprecord),
+        run: CommandRunner::Shard(xidmprecord),
         ..STREAM
     },
 ];
 
-const NOTHING: Error = Error::Line("ERR At least one parameter must be specified");
+const NO_PARAMETER: Error = Error::Line("ERR At least one parameter must be specified");
 const BAD_DURATION: Error = Error::Line("ERR IDMP-DURATION must be between 1 and 86400 seconds");
 const BAD_SIZE: Error = Error::Line("ERR IDMP-MAXSIZE must be between 1 and 10000 entries");
 const OTHER_ENTRY: Error =
@@ -61,75 +61,76 @@ const OTHER_ENTRY: Error =
 
 /// The idempotent ID of an entry: the one that the producer gave, or else one derived from the
 /// fields.
-pub(super) fn name(sent: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
-    match sent {
+pub(super) fn name(idmp: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
+    match idmp {
         None => Vec::new(),
         Some((_, Some(name))) => name.to_vec(),
-        Some((_, None)) => {
-            name_of((0..fields.len()).step_by(2).map(|at| (&fields[at], &fields[at + 1]))).to_vec()
-        }
+        Some((_, None)) => derive_idempotency_id(
+            (0..fields.len()).step_by(2).map(|at| (&fields[at], &fields[at + 1])),
+        )
+        .to_vec(),
     }
 }
 
 fn xcfgset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let number = |text: &[u8], most: i64, error: Error| {
+    let number = |text: &[u8], max: i64, error: Error| {
         let number = integer(text)?;
-        if (1..=most).contains(&number) { Ok(number.unsigned_abs()) } else { Err(error) }
+        if (1..=max).contains(&number) { Ok(number.unsigned_abs()) } else { Err(error) }
     };
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
     let mut stream = shard.stream(Some(old))?;
     let (mut duration_s, mut names_max) = (None, None);
-    let mut options = Options::new(call.args, 2);
-    while let Some(word) = options.next() {
-        if is(word, "IDMP-DURATION") {
+    let mut options = OptionParser::new(call.args, 2);
+    while let Some(option) = options.next() {
+        if is(option, "IDMP-DURATION") {
             duration_s = Some(number(options.value()?, 86_400, BAD_DURATION)?);
-        } else if is(word, "IDMP-MAXSIZE") {
+        } else if is(option, "IDMP-MAXSIZE") {
             names_max = Some(number(options.value()?, 10_000, BAD_SIZE)?);
         } else {
             return Err(Error::Syntax);
         }
     }
     if duration_s.or(names_max).is_none() {
-        return Err(NOTHING);
+        return Err(NO_PARAMETER);
     }
-    let mut facts = stream.facts();
-    let before = (facts.producers.duration_s(), facts.producers.names_max());
+    let mut meta = stream.metadata();
+    let before = (meta.producers.duration_s(), meta.producers.ids_max());
     let now = (duration_s.unwrap_or(before.0), names_max.unwrap_or(before.1));
     if now != before {
-        (facts.producers.duration_s, facts.producers.names_max) = now;
-        stream.forget_producers();
-        stream.set_facts(facts);
+        (meta.producers.duration_s, meta.producers.ids_max) = now;
+        stream.clear_producers();
+        stream.set_metadata(meta);
     }
     let changes = stream.into_changes();
-    change(shard, call, key, Some(old), &changes)?;
+    apply_changes(shard, call, key, Some(old), &changes)?;
     if now != before {
-        shard.changed(call.db, key, Event::WITHIN);
+        shard.notify(call.db, key, KeyEvent::INTERNAL);
     }
     call.reply.ok();
     Ok(())
 }
 
 fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let sent = Sent { producer: call.arg(2)?, name: call.arg(3)? };
+    let idmp = IdempotencyKey { producer: call.arg(2)?, id: call.arg(3)? };
     let id = ids::parse(call.arg(4)?, 0)?;
-    if sent.producer.is_empty() {
+    if idmp.producer.is_empty() {
         return Err(Error::Line("ERR producer ID must be non-empty"));
     }
-    if sent.name.is_empty() {
+    if idmp.id.is_empty() {
         return Err(Error::Line("ERR idempotent ID must be non-empty"));
     }
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
     // The source of a replayed command also remembers IDs of trimmed entries, and expires IDs by
     // its own clock.
-    let is_checked = !shard.manner.replays;
+    let is_checked = !shard.exec_options.is_replicated;
     let mut stream = shard.stream(Some(old))?;
-    if id > stream.facts().last || is_checked && !stream.has(id) {
+    if id > stream.metadata().last || is_checked && !stream.contains(id) {
         return Err(Error::Line("ERR No such message in stream"));
     }
     // An ID counts as long as it is stored, however old its entry is.
-    match stream.sent(sent, 0).filter(|_| is_checked) {
+    match stream.find_duplicate(idmp, 0).filter(|_| is_checked) {
         Some(known) if known == id => {
             call.reply.ok();
             return Ok(());
@@ -137,13 +138,13 @@ fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         Some(_) => return Err(OTHER_ENTRY),
         None => {}
     }
-    let mut facts = stream.facts();
-    facts.producers.added += 1;
-    stream.set_facts(facts);
-    stream.remember(sent, id, call.now.0);
+    let mut meta = stream.metadata();
+    meta.producers.added += 1;
+    stream.set_metadata(meta);
+    stream.track_idempotent(idmp, id, call.now.0);
     let changes = stream.into_changes();
-    change(shard, call, key, Some(old), &changes)?;
-    shard.changed(call.db, key, Event::WITHIN);
+    apply_changes(shard, call, key, Some(old), &changes)?;
+    shard.notify(call.db, key, KeyEvent::INTERNAL);
     call.reply.ok();
     Ok(())
 }

@@ -4,25 +4,25 @@ use std::ops::ControlFlow;
 
 use eagle_resp::Reply;
 
-use super::{STREAM, ids, read};
+use super::{STREAM, ids, open_stream};
 use crate::{
     call::Call,
     command::{
-        args::{self, Options, is},
+        args::{self, OptionParser, is},
         first_key,
     },
     error::Error,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Fields, Stream, StreamId},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    value::stream::{EntryFields, StreamId, StreamView},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xrange",
         syntax: "key start:string end:string [COUNT count]",
         arity: -4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "5.0.0",
         complexity: "O(N) with N being the number of elements being returned. If N is constant \
@@ -30,14 +30,14 @@ pub(in crate::command) const ROWS: &[Spec] = &[
                      it O(1).",
         summary: "Returns the messages from a stream within a range of IDs.",
         history: &[("6.2.0", "Added exclusive ranges.")],
-        run: Run::Shard(xrange),
+        run: CommandRunner::Shard(xrange),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xrevrange",
         syntax: "key end:string start:string [COUNT count]",
         arity: -4,
-        flags: Flags::READONLY,
+        flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "5.0.0",
         complexity: "O(N) with N being the number of elements returned. If N is constant (e.g. \
@@ -45,7 +45,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
                      O(1).",
         summary: "Returns the messages from a stream within a range of IDs in reverse order.",
         history: &[("6.2.0", "Added exclusive ranges.")],
-        run: Run::Shard(xrevrange),
+        run: CommandRunner::Shard(xrevrange),
         ..STREAM
     },
 ];
@@ -56,7 +56,7 @@ pub(super) fn count(text: &[u8]) -> Result<usize, Error> {
 }
 
 /// Writes an entry.
-pub(super) fn write_entry(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'_>) {
+pub(super) fn write_entry(id: StreamId, fields: &EntryFields<'_>, reply: &mut Reply<'_>) {
     reply.array(2);
     ids::write(id, reply);
     reply.array(fields.iter().count());
@@ -66,13 +66,13 @@ pub(super) fn write_entry(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'
 /// The remaining entry and byte limits of a reply. An entry that exceeds them is still written, but
 /// is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Budget {
+pub(super) struct ReplyBudget {
     pub(super) entries: usize,
     pub(super) bytes: usize,
 }
 
-impl Budget {
-    pub(super) const ENDLESS: Self = Self { entries: usize::MAX, bytes: usize::MAX };
+impl ReplyBudget {
+    pub(super) const UNLIMITED: Self = Self { entries: usize::MAX, bytes: usize::MAX };
 
     pub(super) fn is_spent(&self) -> bool {
         self.entries == 0 || self.bytes == 0
@@ -94,61 +94,61 @@ impl Budget {
 
 /// Writes up to `count` entries between two IDs, in either direction. 0 means all.
 pub(super) fn write(
-    stream: &Stream<'_>,
+    stream: &StreamView<'_>,
     (from, to): (StreamId, StreamId),
-    is_down: bool,
+    is_reverse: bool,
     count: usize,
     reply: &mut Reply<'_>,
 ) {
-    let mut budget = Budget::ENDLESS;
-    write_within(stream, (from, to), is_down, (count, &mut budget), reply);
+    let mut budget = ReplyBudget::UNLIMITED;
+    write_within(stream, (from, to), is_reverse, (count, &mut budget), reply);
 }
 
 /// Writes the entries between two IDs, within a budget.
 pub(super) fn write_within(
-    stream: &Stream<'_>,
+    stream: &StreamView<'_>,
     (from, to): (StreamId, StreamId),
-    is_down: bool,
-    (count, budget): (usize, &mut Budget),
+    is_reverse: bool,
+    (count, budget): (usize, &mut ReplyBudget),
     reply: &mut Reply<'_>,
 ) {
-    let (header, mut shown) = (reply.deferred(), 0);
-    stream.range(from, to, is_down, |id, fields| {
-        let goes_on = budget.write(reply, |reply| write_entry(id, &fields, reply));
-        shown += 1;
-        if shown == count { ControlFlow::Break(()) } else { goes_on }
+    let (header, mut written) = (reply.deferred(), 0);
+    stream.range(from, to, is_reverse, |id, fields| {
+        let flow = budget.write(reply, |reply| write_entry(id, &fields, reply));
+        written += 1;
+        if written == count { ControlFlow::Break(()) } else { flow }
     });
-    reply.array_at(header, shown);
+    reply.array_at(header, written);
 }
 
 fn xrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    show(shard, call, [2, 3], false)
+    reply_range(shard, call, [2, 3], false)
 }
 
 fn xrevrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    show(shard, call, [3, 2], true)
+    reply_range(shard, call, [3, 2], true)
 }
 
-fn show(
+fn reply_range(
     shard: &mut Shard,
     call: &mut Call<'_>,
     [start, end]: [usize; 2],
-    is_down: bool,
+    is_reverse: bool,
 ) -> Result<(), Error> {
-    let range = (ids::start(call.arg(start)?)?, ids::end(call.arg(end)?)?);
-    let mut wanted = None;
-    let mut options = Options::new(call.args, 4);
-    while let Some(word) = options.next() {
-        if !is(word, "COUNT") {
+    let range = (ids::parse_start(call.arg(start)?)?, ids::parse_end(call.arg(end)?)?);
+    let mut limit = None;
+    let mut options = OptionParser::new(call.args, 4);
+    while let Some(option) = options.next() {
+        if !is(option, "COUNT") {
             return Err(Error::Syntax);
         }
-        wanted = Some(count(options.value()?)?);
+        limit = Some(count(options.value()?)?);
     }
     let key = first_key(shard, call, 1)?;
-    match (read(shard, call, key)?, wanted) {
+    match (open_stream(shard, call, key)?, limit) {
         (None, _) => call.reply.array(0),
         (Some(_), Some(0)) => call.reply.null_array(),
-        (Some(stream), _) => write(&stream, range, is_down, wanted.unwrap_or(0), &mut call.reply),
+        (Some(stream), _) => write(&stream, range, is_reverse, limit.unwrap_or(0), &mut call.reply),
     }
     Ok(())
 }

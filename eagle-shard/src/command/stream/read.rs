@@ -2,29 +2,38 @@
 
 use std::ops::{ControlFlow, Range};
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply, Value, number, reply::Deferred};
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply, RespValue, number, reply::DeferredHeader};
 
 use super::{
-    STREAM, claim, ids, no_group,
-    range::{self, Budget},
+    STREAM, claim, ids,
+    range::{self, ReplyBudget},
+    reply_no_group,
 };
 use crate::{
-    call::{Call, Key},
-    command::{args::is, unsay},
+    call::{Call, KeyRef},
+    command::{args::is, discard_reply},
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps, stream_keys},
-    value::stream::{Changes, Consumer, Facts, Group, Pending, Stream, StreamId},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ReplEffect, stream_keys,
+    },
+    value::stream::{
+        ConsumerGroup, PendingEntry, StreamChanges, StreamConsumer, StreamId, StreamMeta,
+        StreamView,
+    },
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[
-    Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
         name: "xread",
         syntax: "[COUNT count] [MAXCOUNT@8.10.0 maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] \
                  [BLOCK milliseconds] STREAMS {streams: key... id...}",
         arity: -4,
-        flags: Flags::BLOCKING.union(Flags::READONLY).union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::BLOCKING
+            .union(CommandFlags::READONLY)
+            .union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::streams(1, KeyFlags::SHOW)],
         since: "5.0.0",
         summary: "Returns messages from multiple streams with IDs greater than the ones requested. \
@@ -33,18 +42,18 @@ pub(in crate::command) const ROWS: &[Spec] = &[
             ("7.4.0", "Added the special `+` ID."),
             ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options."),
         ],
-        route: Route::Keys(Steps::Streams),
-        run: Run::Shard(xread),
+        route: CommandRoute::Keys(MultiKeyPlan::Streams),
+        run: CommandRunner::Shard(xread),
         ..STREAM
     },
-    Spec {
+    CommandSpec {
         name: "xreadgroup",
-        effect: Effect::Read,
+        effect: ReplEffect::GroupRead,
         syntax: "GROUP {group-block: group consumer} [COUNT count] [MAXCOUNT@8.10.0 \
                  maxcount:integer] [MAXSIZE@8.10.0 maxsize:integer] [BLOCK milliseconds] \
                  [CLAIM@8.4.0 min-idle-time:integer] [NOACK] STREAMS {streams: key... id...}",
         arity: -7,
-        flags: Flags::BLOCKING.union(Flags::WRITE).union(Flags::MOVABLEKEYS),
+        flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
         keys: &[KeySpec::streams(4, KeyFlags::SHOW)],
         since: "5.0.0",
         complexity: "For each stream mentioned: O(M) with M being the number of elements returned. \
@@ -58,22 +67,22 @@ pub(in crate::command) const ROWS: &[Spec] = &[
             ("8.4.0", "Added the `CLAIM` option."),
             ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options."),
         ],
-        route: Route::Keys(Steps::Streams),
-        run: Run::Shard(xreadgroup),
+        route: CommandRoute::Keys(MultiKeyPlan::Streams),
+        run: CommandRunner::Shard(xreadgroup),
         ..STREAM
     },
 ];
 
 /// Validates an `XREADGROUP` without running it. If the streams are on several shards, all are
 /// checked before any changes.
-pub static CHECK: Spec = Spec {
+pub static CHECK: CommandSpec = CommandSpec {
     name: "#xreadgroup",
     syntax: "GROUP {group-block: group consumer} [COUNT count] [BLOCK milliseconds] [NOACK] \
              STREAMS {streams: key... id...}",
     arity: -7,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::streams(4, KeyFlags::SHOW)],
-    run: Run::Shard(check),
+    run: CommandRunner::Shard(check),
     ..STREAM
 };
 
@@ -97,21 +106,21 @@ const UNBALANCED_GROUP: Error = Error::Line(
     "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be \
      specified.",
 );
-const NO_LAST: Error = Error::Line(
+const DOLLAR_WITH_GROUP: Error = Error::Line(
     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of \
      this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would \
      just return an empty result set.",
 );
-const NO_NEW: Error = Error::Line(
+const NEW_ID_WITHOUT_GROUP: Error = Error::Line(
     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> \
      option.",
 );
 
 /// A stream, and the ID after which it is read: `None` for `>`.
-pub(super) type ReadFrom<'a> = (Key<'a>, Option<StreamId>);
+pub(super) type ReadFrom<'a> = (KeyRef<'a>, Option<StreamId>);
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
-pub(super) struct Request<'a> {
+pub(super) struct XreadRequest<'a> {
     /// The maximum number of entries per stream. 0 means all.
     count: usize,
     /// `BLOCK`: the argument index of the timeout, and its value in milliseconds.
@@ -119,16 +128,16 @@ pub(super) struct Request<'a> {
     /// The names of group and consumer.
     pub(super) reader: Option<(&'a [u8], &'a [u8])>,
     /// `NOACK`: entries are acknowledged on delivery.
-    is_acked: bool,
+    no_ack: bool,
     /// `CLAIM`: pending entries that have been idle for this many milliseconds are delivered first.
-    pub(super) claimed_ms: Option<i64>,
+    pub(super) claim_idle_ms: Option<i64>,
     /// `MAXCOUNT` and `MAXSIZE`: the limits for all streams together.
-    budget: Budget,
+    budget: ReplyBudget,
     /// The argument indices of the keys. The same number of IDs follows them.
     pub(super) keys: Range<usize>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> XreadRequest<'a> {
     /// Parses either `XREADGROUP` or `XREAD`.
     pub(super) fn parse_either(args: Args<'a>) -> Result<Self, Error> {
         Self::parse(args, true).or_else(|_| Self::parse(args, false))
@@ -136,40 +145,40 @@ impl<'a> Request<'a> {
 
     fn parse(args: Args<'a>, has_group: bool) -> Result<Self, Error> {
         let mut at = 1;
-        let (mut count, mut block, mut reader, mut is_acked) = (0, None, None, false);
-        let (mut claimed_ms, mut budget) = (None, Budget::ENDLESS);
+        let (mut count, mut block, mut reader, mut no_ack) = (0, None, None, false);
+        let (mut claim_idle_ms, mut budget) = (None, ReplyBudget::UNLIMITED);
         let positive = |text: &[u8]| {
             let number = number::parse_i64(text).and_then(|number| usize::try_from(number).ok());
             number.filter(|number| *number > 0).ok_or(BAD_LIMIT)
         };
-        while let Some(word) = args.get(at) {
+        while let Some(option) = args.get(at) {
             at += match (args.get(at + 1), args.get(at + 2)) {
-                (Some(ms), _) if is(word, "BLOCK") => {
+                (Some(ms), _) if is(option, "BLOCK") => {
                     let ms = number::parse_i64(ms).ok_or(BAD_TIMEOUT)?;
                     block = Some((at + 1, u64::try_from(ms).map_err(|_| NEGATIVE_TIMEOUT)?));
                     2
                 }
-                (Some(text), _) if is(word, "COUNT") => {
+                (Some(text), _) if is(option, "COUNT") => {
                     count = range::count(text)?;
                     2
                 }
-                (Some(text), _) if is(word, "MAXCOUNT") => {
+                (Some(text), _) if is(option, "MAXCOUNT") => {
                     budget.entries = positive(text)?;
                     2
                 }
-                (Some(text), _) if is(word, "MAXSIZE") => {
+                (Some(text), _) if is(option, "MAXSIZE") => {
                     budget.bytes = positive(text)?;
                     2
                 }
-                (Some(_), _) if is(word, "CLAIM") && !has_group => return Err(NO_CLAIM_OPTION),
-                (Some(ms), _) if is(word, "CLAIM") => {
+                (Some(_), _) if is(option, "CLAIM") && !has_group => return Err(NO_CLAIM_OPTION),
+                (Some(ms), _) if is(option, "CLAIM") => {
                     let ms = number::parse_i64(ms).ok_or(IDLE_NO_INTEGER)?;
-                    claimed_ms = Some((ms >= 0).then_some(ms).ok_or(BAD_IDLE)?);
+                    claim_idle_ms = Some((ms >= 0).then_some(ms).ok_or(BAD_IDLE)?);
                     2
                 }
-                (Some(_), _) if is(word, "STREAMS") => {
-                    let words = args.len() - at - 1;
-                    if words % 2 == 1 {
+                (Some(_), _) if is(option, "STREAMS") => {
+                    let remaining = args.len() - at - 1;
+                    if remaining % 2 == 1 {
                         return Err(if has_group { UNBALANCED_GROUP } else { UNBALANCED });
                     }
                     if has_group && reader.is_none() {
@@ -179,22 +188,22 @@ impl<'a> Request<'a> {
                         count,
                         block,
                         reader,
-                        is_acked,
-                        claimed_ms,
+                        no_ack,
+                        claim_idle_ms,
                         budget,
-                        keys: at + 1..at + 1 + words / 2,
+                        keys: at + 1..at + 1 + remaining / 2,
                     });
                 }
-                (Some(_), Some(_)) if is(word, "GROUP") && !has_group => {
+                (Some(_), Some(_)) if is(option, "GROUP") && !has_group => {
                     return Err(NO_GROUP_OPTION);
                 }
-                (Some(group), Some(consumer)) if is(word, "GROUP") => {
+                (Some(group), Some(consumer)) if is(option, "GROUP") => {
                     reader = Some((group, consumer));
                     3
                 }
-                _ if is(word, "NOACK") && !has_group => return Err(NO_NOACK_OPTION),
-                _ if is(word, "NOACK") => {
-                    is_acked = true;
+                _ if is(option, "NOACK") && !has_group => return Err(NO_NOACK_OPTION),
+                _ if is(option, "NOACK") => {
+                    no_ack = true;
                     1
                 }
                 _ => return Err(Error::Syntax),
@@ -204,11 +213,11 @@ impl<'a> Request<'a> {
     }
 
     /// The keyspace event for reading a stream, which may create a consumer.
-    fn event(&self, stream: &Stream<'_>) -> Event {
+    fn event(&self, stream: &StreamView<'_>) -> KeyEvent {
         let consumer = self.reader.map(|(group, name)| {
             stream.group(group).and_then(|group| stream.consumer(group, name))
         });
-        if consumer == Some(None) { Event::XGROUP_CREATECONSUMER } else { Event::WITHIN }
+        if consumer == Some(None) { KeyEvent::XGROUP_CREATECONSUMER } else { KeyEvent::INTERNAL }
     }
 
     /// Resolves the streams. If one lacks the group, writes the error reply and returns `Ok(None)`.
@@ -220,23 +229,28 @@ impl<'a> Request<'a> {
         let mut streams = Vec::with_capacity(self.keys.len());
         for at in self.keys.clone() {
             let (key, text) = (shard.key(call.arg(at)?), call.arg(at + self.keys.len())?);
-            let stream = super::read(shard, call, key)?;
+            let stream = super::open_stream(shard, call, key)?;
             if let Some((group, _)) = self.reader
                 && stream.as_ref().is_none_or(|stream| stream.group(group).is_none())
             {
                 let end = b"' in XREADGROUP with GROUP option";
-                no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", group, end]);
+                reply_no_group(
+                    call,
+                    [b"No such key '", key.bytes, b"' or consumer group '", group, end],
+                );
                 return Ok(None);
             }
             let after = match (text, self.reader) {
-                (b"$", Some(_)) => return Err(NO_LAST),
-                (b"$", None) => Some(stream.map_or(StreamId::ZERO, |stream| stream.facts().last)),
+                (b"$", Some(_)) => return Err(DOLLAR_WITH_GROUP),
+                (b"$", None) => {
+                    Some(stream.map_or(StreamId::ZERO, |stream| stream.metadata().last))
+                }
                 // The last entry or, if there is none, the next one.
                 (b"+", None) => Some(stream.map_or(StreamId::ZERO, |stream| {
-                    stream.last().previous().unwrap_or(stream.facts().last)
+                    stream.last().previous().unwrap_or(stream.metadata().last)
                 })),
                 (b">", Some(_)) => None,
-                (b">", None) => return Err(NO_NEW),
+                (b">", None) => return Err(NEW_ID_WITHOUT_GROUP),
                 _ => Some(ids::parse(text, 0)?),
             };
             streams.push((key, after));
@@ -261,74 +275,74 @@ pub fn part(args: Args<'_>, index: usize) -> OwnedArgs {
 /// # Panics
 /// If the command is invalid.
 #[must_use]
-pub fn part_within(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<OwnedArgs> {
-    let request = Request::parse_either(args).expect("it was checked");
-    let entries = |stream: &[u8]| match Value::parse(stream) {
-        Ok(Some((Value::Array(entries), _))) => entries.len(),
+pub fn part_within_limits(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<OwnedArgs> {
+    let request = XreadRequest::parse_either(args).expect("it was checked");
+    let entries = |stream: &[u8]| match RespValue::parse(stream) {
+        Ok(Some((RespValue::Array(entries), _))) => entries.len(),
         _ => 0,
     };
     // Each stream's reply has its name, then its entries.
-    let shown = shown(before).filter_map(|part| part.strip_prefix(b"*2\r\n").or(Some(part)));
-    let shown = shown.map(|part| {
-        let name = Value::parse(part).ok().flatten().map_or(0, |(_, len)| len);
+    let streams = streams_in(before).filter_map(|part| part.strip_prefix(b"*2\r\n").or(Some(part)));
+    let streams = streams.map(|part| {
+        let name = RespValue::parse(part).ok().flatten().map_or(0, |(_, len)| len);
         (entries(&part[name..]), part.len() - name)
     });
-    let spent = shown.fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
-    let left = Budget {
+    let spent = streams.fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
+    let left = ReplyBudget {
         entries: request.budget.entries.saturating_sub(spent.0),
         bytes: request.budget.bytes.saturating_sub(spent.1),
     };
     let (entries, bytes) = (left.entries.to_string(), left.bytes.to_string());
     let part = part(args, index);
-    let words = part.as_args();
-    let value = |at: usize| match at.checked_sub(1).map(|before| &words[before]) {
-        Some(word) if at < request.keys.start && is(word, "MAXCOUNT") => entries.as_bytes(),
-        Some(word) if at < request.keys.start && is(word, "MAXSIZE") => bytes.as_bytes(),
-        _ => &words[at],
+    let part_args = part.as_args();
+    let value = |at: usize| match at.checked_sub(1).map(|before| &part_args[before]) {
+        Some(option) if at < request.keys.start && is(option, "MAXCOUNT") => entries.as_bytes(),
+        Some(option) if at < request.keys.start && is(option, "MAXSIZE") => bytes.as_bytes(),
+        _ => &part_args[at],
     };
-    (!left.is_spent()).then(|| (0..words.len()).map(value).collect())
+    (!left.is_spent()).then(|| (0..part_args.len()).map(value).collect())
 }
 
 /// Whether a command has `MAXCOUNT` or `MAXSIZE`.
 #[must_use]
 pub fn is_limited(args: Args<'_>) -> bool {
-    Request::parse_either(args).is_ok_and(|request| request.budget != Budget::ENDLESS)
+    XreadRequest::parse_either(args).is_ok_and(|request| request.budget != ReplyBudget::UNLIMITED)
 }
 
 /// The streams in the replies to the parts. Each reply has one stream, or is null.
-fn shown(parts: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
+fn streams_in(parts: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
     parts.iter().filter_map(|part| part.strip_prefix(b"*1\r\n").or(part.strip_prefix(b"%1\r\n")))
 }
 
 /// Whether any reply to a part has a stream.
 #[must_use]
-pub fn is_any(parts: &[Vec<u8>]) -> bool {
-    shown(parts).next().is_some()
+pub fn has_any_stream(parts: &[Vec<u8>]) -> bool {
+    streams_in(parts).next().is_some()
 }
 
 /// Merges the replies to all parts into one.
-pub fn join(parts: &[Vec<u8>], reply: &mut Reply<'_>) {
-    let shown = shown(parts);
-    match (shown.clone().count(), reply.protocol) {
+pub fn merge_replies(parts: &[Vec<u8>], reply: &mut Reply<'_>) {
+    let streams = streams_in(parts);
+    match (streams.clone().count(), reply.protocol) {
         (0, _) => reply.null_array(),
         (count, Protocol::Resp2) => reply.array(count),
         (count, Protocol::Resp3) => reply.map(count),
     }
-    shown.for_each(|part| reply.out.extend_from_slice(part));
+    streams.for_each(|part| reply.out.extend_from_slice(part));
 }
 
 fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if Request::parse(call.args, true)?.streams(shard, call)?.is_some() {
+    if XreadRequest::parse(call.args, true)?.streams(shard, call)?.is_some() {
         call.reply.ok();
     }
     Ok(())
 }
 
 /// Fills in the number of streams at the start of the reply.
-fn write_count(header: Deferred, shown: usize, reply: &mut Reply<'_>) {
+fn write_count(header: DeferredHeader, written: usize, reply: &mut Reply<'_>) {
     match reply.protocol {
-        Protocol::Resp2 => reply.array_at(header, shown),
-        Protocol::Resp3 => reply.map_at(header, shown),
+        Protocol::Resp2 => reply.array_at(header, written),
+        Protocol::Resp3 => reply.map_at(header, written),
     }
 }
 
@@ -341,139 +355,151 @@ fn write_name(key: &[u8], reply: &mut Reply<'_>) {
 }
 
 fn xread(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let request = Request::parse(call.args, false)?;
+    let request = XreadRequest::parse(call.args, false)?;
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
-    let (header, mut shown, mut budget) = (call.reply.deferred(), 0, request.budget);
+    let (header, mut written, mut budget) = (call.reply.deferred(), 0, request.budget);
     for (key, after) in streams {
         if budget.is_spent() {
             break;
         }
-        let Some(stream) = super::read(shard, call, key)? else { continue };
+        let Some(stream) = super::open_stream(shard, call, key)? else { continue };
         if let Some(from) = after.and_then(StreamId::next)
             && stream.last() >= from
         {
             write_name(key.bytes, &mut call.reply);
             let (range, limits) = ((from, StreamId::MAX), (request.count, &mut budget));
             range::write_within(&stream, range, false, limits, &mut call.reply);
-            shown += 1;
+            written += 1;
         }
     }
-    match shown {
+    match written {
         0 => {
-            shard.waits = request.block.map(|(_, ms)| ms);
+            shard.block_timeout = request.block.map(|(_, ms)| ms);
             call.reply.null_array();
         }
-        _ => write_count(header, shown, &mut call.reply),
+        _ => write_count(header, written, &mut call.reply),
     }
     Ok(())
 }
 
 fn xreadgroup(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let request = Request::parse(call.args, true)?;
+    let request = XreadRequest::parse(call.args, true)?;
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
-    let begin = call.reply.out.len();
-    let (header, mut shown) = (call.reply.deferred(), 0);
-    let (mut changed, mut budget): (Vec<Changed<'_>>, _) = (Vec::new(), request.budget);
+    let reply_start = call.reply.out.len();
+    let (header, mut written) = (call.reply.deferred(), 0);
+    let (mut changed, mut budget): (Vec<ChangedStream<'_>>, _) = (Vec::new(), request.budget);
     for (key, after) in streams {
         if budget.is_spent() {
             break;
         }
         if changed.iter().any(|(before, ..)| before.bytes == key.bytes) {
             // A repeated stream must see the changes made so far.
-            change_all(shard, call, &mut changed).map_err(|error| unsay(call, begin, error))?;
+            apply_all_changes(shard, call, &mut changed)
+                .map_err(|error| discard_reply(call, reply_start, error))?;
         }
-        let Some(mut stream) = super::read(shard, call, key)? else { continue };
+        let Some(mut stream) = super::open_stream(shard, call, key)? else { continue };
         let event = request.event(&stream);
         let from = (key.bytes, after);
-        shown += usize::from(deliver(&mut stream, call, &request, from, &mut budget));
+        written += usize::from(deliver(&mut stream, call, &request, from, &mut budget));
         changed.push((key, stream.into_changes(), event));
     }
-    change_all(shard, call, &mut changed).map_err(|error| unsay(call, begin, error))?;
-    match shown {
+    apply_all_changes(shard, call, &mut changed)
+        .map_err(|error| discard_reply(call, reply_start, error))?;
+    match written {
         0 => {
-            shard.waits = request.block.map(|(_, ms)| ms);
+            shard.block_timeout = request.block.map(|(_, ms)| ms);
             call.reply.null_array();
         }
-        _ => write_count(header, shown, &mut call.reply),
+        _ => write_count(header, written, &mut call.reply),
     }
     Ok(())
 }
 
 /// A stream, the changes from reading it, and their keyspace event.
-type Changed<'a> = (Key<'a>, Changes, Event);
+type ChangedStream<'a> = (KeyRef<'a>, StreamChanges, KeyEvent);
 
 /// Writes the changes of all streams atomically, also across a crash.
-fn change_all(
+fn apply_all_changes(
     shard: &mut Shard,
     call: &Call<'_>,
-    changed: &mut Vec<Changed<'_>>,
+    changed: &mut Vec<ChangedStream<'_>>,
 ) -> Result<(), Error> {
-    let change = |shard: &mut Shard, (key, changes, event): Changed<'_>| {
+    let change = |shard: &mut Shard, (key, changes, event): ChangedStream<'_>| {
         let found = shard.find_again(call.db, key);
         shard.change_stream(call.db, key, Some(found), &changes)?;
-        shard.changed(call.db, key, event);
+        shard.notify(call.db, key, event);
         Ok(())
     };
     if changed.len() < 2 {
         return changed.drain(..).try_for_each(|one| change(shard, one));
     }
-    let bytes = |(key, changes, _): &Changed<'_>| {
+    let bytes = |(key, changes, _): &ChangedStream<'_>| {
         shard.stream_change_bytes_max(*key, shard.find_again(call.db, *key), changes)
     };
     let bytes = changed.iter().map(bytes).sum();
-    shard.make_room(bytes)?;
-    shard.at_once(bytes, |shard| changed.drain(..).try_for_each(|one| change(shard, one)))
+    shard.reserve_space(bytes)?;
+    shard.atomically(bytes, |shard| changed.drain(..).try_for_each(|one| change(shard, one)))
 }
 
 /// Delivers entries of a stream to a consumer. Returns false if there are none, in which case the
 /// reply omits the stream.
 fn deliver(
-    stream: &mut Stream<'_>,
+    stream: &mut StreamView<'_>,
     call: &mut Call<'_>,
-    request: &Request<'_>,
+    request: &XreadRequest<'_>,
     (key, after): (&[u8], Option<StreamId>),
-    budget: &mut Budget,
+    budget: &mut ReplyBudget,
 ) -> bool {
     let (group_name, name) = request.reader.expect("it has a group");
     let Some(mut group) = stream.group(group_name) else { return false };
     let now_ms = call.now.0;
     let mut consumer = match stream.consumer(group, name) {
-        Some(consumer) => Consumer { seen_ms: now_ms, ..consumer },
+        Some(consumer) => StreamConsumer { seen_ms: now_ms, ..consumer },
         None => stream.add_consumer((group_name, &mut group), name, now_ms),
     };
     let reply = &mut call.reply;
-    let idle = match request.claimed_ms.filter(|_| after.is_none()) {
-        Some(ms) => claim::idle(stream, group, ms, now_ms, request.count),
+    let idle = match request.claim_idle_ms.filter(|_| after.is_none()) {
+        Some(ms) => claim::idle_entries(stream, group, ms, now_ms, request.count),
         None => Vec::new(),
     };
     let is_served = after.is_some() || stream.last() > group.last || !idle.is_empty();
     if is_served {
         write_name(key, reply);
         let (header, mut ids) = (reply.deferred(), Vec::new());
-        let pending =
-            Pending { consumer: consumer.number, delivered_ms: now_ms, ..Pending::default() };
+        let pending = PendingEntry {
+            consumer: consumer.number,
+            delivered_ms: now_ms,
+            ..PendingEntry::default()
+        };
         if let Some(after) = after {
-            ids = repeat(stream, (group, consumer), after, (request.count, now_ms), budget, reply);
+            ids = redeliver_pending(
+                stream,
+                (group, consumer),
+                after,
+                (request.count, now_ms),
+                budget,
+                reply,
+            );
         } else {
             let _ = idle.into_iter().try_for_each(|(id, before)| {
-                let shown =
-                    budget.write(reply, |reply| claim::write(stream, id, before, now_ms, reply));
+                let flow = budget
+                    .write(reply, |reply| claim::write_claimed(stream, id, before, now_ms, reply));
                 let deliveries = before.deliveries_with(1);
-                stream.set_pending(group, id, Pending { deliveries, ..pending });
+                stream.set_pending(group, id, PendingEntry { deliveries, ..pending });
                 ids.push(id);
-                shown
+                flow
             });
             let claimed = ids.len();
             if claimed > 0 {
                 consumer.active_ms = Some(now_ms);
             }
             if !budget.is_spent() && (request.count == 0 || claimed < request.count) {
-                hand_out(stream, &mut group, request, &mut ids, budget, reply);
+                deliver_new(stream, &mut group, request, &mut ids, budget, reply);
                 stream.set_group(group_name, group);
             }
-            if !request.is_acked && ids.len() > claimed {
+            if !request.no_ack && ids.len() > claimed {
                 consumer.active_ms = Some(now_ms);
-                let pending = Pending { deliveries: 1, ..pending };
+                let pending = PendingEntry { deliveries: 1, ..pending };
                 ids[claimed..].iter().for_each(|id| stream.set_pending(group, *id, pending));
             }
         }
@@ -484,15 +510,15 @@ fn deliver(
 }
 
 /// Writes the entries that are new to a group, and appends their IDs to `ids`.
-fn hand_out(
-    stream: &Stream<'_>,
-    group: &mut Group,
-    request: &Request<'_>,
+fn deliver_new(
+    stream: &StreamView<'_>,
+    group: &mut ConsumerGroup,
+    request: &XreadRequest<'_>,
     ids: &mut Vec<StreamId>,
-    budget: &mut Budget,
+    budget: &mut ReplyBudget,
     reply: &mut Reply<'_>,
 ) {
-    let progress = Progress::new(stream);
+    let progress = GroupProgress::new(stream);
     let Some(from) = group.last.next() else { return };
     stream.range(from, StreamId::MAX, false, |id, fields| {
         group.read = match group.read {
@@ -505,41 +531,41 @@ fn hand_out(
         };
         group.last = id;
         ids.push(id);
-        let shown = budget.write(reply, |reply| match request.claimed_ms {
+        let flow = budget.write(reply, |reply| match request.claim_idle_ms {
             Some(_) => claim::write_new(id, &fields, reply),
             None => range::write_entry(id, &fields, reply),
         });
-        if ids.len() == request.count { ControlFlow::Break(()) } else { shown }
+        if ids.len() == request.count { ControlFlow::Break(()) } else { flow }
     });
 }
 
 /// Redelivers the entries that a consumer has not acknowledged. Returns their IDs.
-fn repeat(
-    stream: &mut Stream<'_>,
-    (group, consumer): (Group, Consumer),
+fn redeliver_pending(
+    stream: &mut StreamView<'_>,
+    (group, consumer): (ConsumerGroup, StreamConsumer),
     after: StreamId,
     (count, now_ms): (usize, u64),
-    budget: &mut Budget,
+    budget: &mut ReplyBudget,
     reply: &mut Reply<'_>,
 ) -> Vec<StreamId> {
     let mut ids = Vec::new();
     if let Some(from) = after.next() {
-        stream.owned(group, consumer, from, |id| {
+        stream.for_each_owned(group, consumer, from, |id| {
             ids.push(id);
             if ids.len() == count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
     }
-    let mut shown = 0;
+    let mut written = 0;
     let _ = ids.iter().try_for_each(|id| {
-        shown += 1;
-        let goes_on = match (stream.entry(*id), stream.pending(group, *id)) {
+        written += 1;
+        let flow = match (stream.entry(*id), stream.pending(group, *id)) {
             (Some(fields), Some(pending)) => {
-                let goes_on = budget.write(reply, |reply| range::write_entry(*id, &fields, reply));
+                let flow = budget.write(reply, |reply| range::write_entry(*id, &fields, reply));
                 let deliveries = pending.deliveries_with(1);
-                let pending = Pending { delivered_ms: now_ms, deliveries, ..pending };
+                let pending = PendingEntry { delivered_ms: now_ms, deliveries, ..pending };
                 drop(fields);
                 stream.set_pending(group, *id, pending);
-                goes_on
+                flow
             }
             _ => budget.write(reply, |reply| {
                 // The entry was deleted.
@@ -549,33 +575,33 @@ fn repeat(
             }),
         };
         // An oversized reply is truncated later, so all entries count as delivered.
-        if budget.is_spent() { goes_on } else { ControlFlow::Continue(()) }
+        if budget.is_spent() { flow } else { ControlFlow::Continue(()) }
     });
-    ids.truncate(shown);
+    ids.truncate(written);
     ids
 }
 
 /// Computes the `entries-read` and `lag` of consumer groups.
-pub(super) struct Progress {
-    facts: Facts,
+pub(super) struct GroupProgress {
+    meta: StreamMeta,
     len: u64,
     first: StreamId,
 }
 
-impl Progress {
-    pub(super) fn new(stream: &Stream<'_>) -> Self {
-        Self { facts: stream.facts(), len: stream.len() as u64, first: stream.first() }
+impl GroupProgress {
+    pub(super) fn new(stream: &StreamView<'_>) -> Self {
+        Self { meta: stream.metadata(), len: stream.len() as u64, first: stream.first() }
     }
 
     /// Whether an entry from this ID on may have been deleted.
     fn has_deleted_from(&self, id: StreamId) -> bool {
-        let deleted = self.facts.max_deleted;
+        let deleted = self.meta.max_deleted;
         self.len > 0 && deleted != StreamId::ZERO && id <= deleted
     }
 
     /// The number of entries ever added up to this ID. `None` if it is unknown.
     fn read_up_to(&self, id: StreamId) -> Option<u64> {
-        let Facts { last, added, max_deleted, .. } = self.facts;
+        let StreamMeta { last, added, max_deleted, .. } = self.meta;
         if added == 0 {
             return Some(0);
         }
@@ -592,12 +618,12 @@ impl Progress {
     }
 
     /// The number of entries not yet delivered to a group. `None` if it is unknown.
-    pub(super) fn lag(&self, group: Group) -> Option<i64> {
-        let added = self.facts.added;
+    pub(super) fn lag(&self, group: ConsumerGroup) -> Option<i64> {
+        let added = self.meta.added;
         let read = match group.read {
             _ if added == 0 || self.len == 0 => Some(added),
             // Trimmed entries do not count.
-            _ if group.last.max(self.facts.max_deleted) < self.first => {
+            _ if group.last.max(self.meta.max_deleted) < self.first => {
                 return Some(self.len as i64);
             }
             Some(read) if !self.has_deleted_from(group.last) => Some(read),

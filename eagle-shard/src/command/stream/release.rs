@@ -7,7 +7,7 @@
 
 use eagle_resp::{Args, parse_i64};
 
-use super::{STREAM, change, ids, no_group};
+use super::{STREAM, apply_changes, ids, reply_no_group};
 use crate::{
     call::Call,
     command::{
@@ -15,79 +15,79 @@ use crate::{
         first_key,
     },
     error::Error,
-    keyspace::change::Event,
+    keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
-    value::stream::{Pending, StreamId},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    value::stream::{PendingEntry, StreamId},
 };
 
-pub(in crate::command) const ROWS: &[Spec] = &[Spec {
+pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
     name: "xnack",
-    effect: Effect::SameApart,
+    effect: ReplEffect::VerbatimSeparate,
     syntax: "key group {mode: SILENT | FAIL | FATAL} IDS {ids: numids:integer id...} [RETRYCOUNT \
              count] [FORCE]",
     arity: -7,
-    flags: Flags::WRITE_FAST,
+    flags: CommandFlags::WRITE_FAST,
     keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
     since: "8.8.0",
     complexity: "O(1) for each message ID processed.",
     summary: "Releases pending messages back to the group's PEL without acknowledging them, making \
               them available for re-delivery.",
-    run: Run::Shard(xnack),
+    run: CommandRunner::Shard(xnack),
     ..STREAM
 }];
 
 const BAD_MODE: Error = Error::Line("ERR mode must be SILENT, FAIL, or FATAL");
 const NO_IDS: Error = Error::Line("ERR syntax error, expected IDS keyword");
 const BAD_COUNT: Error = Error::Line("ERR numids must be a positive integer");
-const FEW_IDS: Error = Error::Line("ERR number of IDs doesn't match numids");
+const TOO_FEW_IDS: Error = Error::Line("ERR number of IDs doesn't match numids");
 const BAD_RETRIES: Error = Error::Line("ERR Invalid RETRYCOUNT value, must be >= 0");
 
 /// The mode of `XNACK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
+enum NackMode {
     /// `SILENT`: the delivery does not count.
-    NotTried,
+    Silent,
     /// `FAIL`: another consumer may succeed.
-    Failed,
+    Fail,
     /// `FATAL`: no consumer can process the entry.
-    Hopeless,
+    Fatal,
 }
 
 /// The parsed arguments of `XNACK`.
-struct Request {
-    reason: Reason,
+struct NackRequest {
+    mode: NackMode,
     ids: Vec<StreamId>,
     deliveries: Option<u64>,
     /// `FORCE`: entries that are not pending become pending.
     is_forced: bool,
 }
 
-impl Request {
+impl NackRequest {
     /// Parses the arguments. The inner error is the index of an unknown option.
     fn parse(args: Args<'_>) -> Result<Result<Self, usize>, Error> {
-        let reason = match &args[3] {
-            word if is(word, "SILENT") => Reason::NotTried,
-            word if is(word, "FAIL") => Reason::Failed,
-            word if is(word, "FATAL") => Reason::Hopeless,
+        let mode = match &args[3] {
+            option if is(option, "SILENT") => NackMode::Silent,
+            option if is(option, "FAIL") => NackMode::Fail,
+            option if is(option, "FATAL") => NackMode::Fatal,
             _ => return Err(BAD_MODE),
         };
         let (mut at, mut ids, mut deliveries, mut is_forced) = (4, None, None, false);
-        while let Some(word) = args.get(at) {
+        while let Some(option) = args.get(at) {
             at += match args.get(at + 1) {
-                _ if is(word, "FORCE") => {
+                _ if is(option, "FORCE") => {
                     is_forced = true;
                     1
                 }
-                Some(text) if is(word, "RETRYCOUNT") => {
+                Some(text) if is(option, "RETRYCOUNT") => {
                     deliveries = Some(u64::try_from(integer(text)?).map_err(|_| BAD_RETRIES)?);
                     2
                 }
-                Some(count) if ids.is_none() && is(word, "IDS") => {
+                Some(count) if ids.is_none() && is(option, "IDS") => {
                     let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
                     let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
                     if count > args.len() - at - 2 {
-                        return Err(FEW_IDS);
+                        return Err(TOO_FEW_IDS);
                     }
                     let texts = args.from(at + 2).iter().take(count);
                     ids = Some(texts.map(|text| ids::parse(text, 0)).collect::<Result<_, _>>()?);
@@ -96,17 +96,17 @@ impl Request {
                 _ => return Ok(Err(at)),
             };
         }
-        Ok(Ok(Self { reason, ids: ids.ok_or(NO_IDS)?, deliveries, is_forced }))
+        Ok(Ok(Self { mode, ids: ids.ok_or(NO_IDS)?, deliveries, is_forced }))
     }
 
     /// The new delivery count of an entry. `before` is `None` if it was not pending.
     fn deliveries(&self, before: Option<u64>) -> u64 {
-        let by_reason = match self.reason {
-            Reason::NotTried => before.unwrap_or(0).saturating_sub(1),
-            Reason::Failed => before.unwrap_or(0),
-            Reason::Hopeless => Pending::DELIVERIES_MAX,
+        let by_mode = match self.mode {
+            NackMode::Silent => before.unwrap_or(0).saturating_sub(1),
+            NackMode::Fail => before.unwrap_or(0),
+            NackMode::Fatal => PendingEntry::DELIVERIES_MAX,
         };
-        self.deliveries.unwrap_or(by_reason)
+        self.deliveries.unwrap_or(by_mode)
     }
 }
 
@@ -115,27 +115,27 @@ fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let mut stream = shard.stream(old)?;
     let Some(mut group) = stream.group(name) else {
-        no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
+        reply_no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
         return Ok(());
     };
-    let request = match Request::parse(call.args)? {
+    let request = match NackRequest::parse(call.args)? {
         Ok(request) => request,
         Err(at) => {
-            let word = call.args[at].split(|byte| *byte == 0).next().unwrap_or_default();
-            call.reply.error_bytes(&[b"ERR Unrecognized XNACK option '", word, b"'"].concat());
+            let option = call.args[at].split(|byte| *byte == 0).next().unwrap_or_default();
+            call.reply.error_bytes(&[b"ERR Unrecognized XNACK option '", option, b"'"].concat());
             return Ok(());
         }
     };
     let mut released = 0;
     for id in &request.ids {
         let before = stream.pending(group, *id);
-        if before.is_none() && !(request.is_forced && stream.has(*id)) {
+        if before.is_none() && !(request.is_forced && stream.contains(*id)) {
             continue;
         }
         group.releases += 1;
         released += 1;
-        let pending = Pending {
-            consumer: Pending::NOBODY,
+        let pending = PendingEntry {
+            consumer: PendingEntry::NO_CONSUMER,
             delivered_ms: 0,
             deliveries: request.deliveries(before.map(|before| before.deliveries)),
             release: group.releases,
@@ -146,9 +146,9 @@ fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         stream.set_group(name, group);
     }
     let changes = stream.into_changes();
-    change(shard, call, key, old, &changes)?;
+    apply_changes(shard, call, key, old, &changes)?;
     if released > 0 {
-        shard.changed(call.db, key, Event::WITHIN);
+        shard.notify(call.db, key, KeyEvent::INTERNAL);
     }
     call.reply.integer(released);
     Ok(())

@@ -16,23 +16,23 @@ use crate::{
     value::{
         PackedLimits,
         collection::list::{listpack_entry_bytes, listpack_number_bytes},
-        stream::{Stream, StreamId},
+        stream::{StreamId, StreamView},
     },
 };
 
-const BOTH: Error =
+const TWO_STRATEGIES: Error =
     Error::Line("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
 const NEGATIVE_LENGTH: Error = Error::Line("ERR The MAXLEN argument must be >= 0.");
 const NEGATIVE_LIMIT: Error = Error::Line("ERR The LIMIT argument must be >= 0.");
-const NO_STRATEGY: Error =
+const LIMIT_WITHOUT_STRATEGY: Error =
     Error::Line("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy");
-const NOTHING: Error =
+const MISSING_STRATEGY: Error =
     Error::Line("ERR syntax error, XTRIM must be called with a trimming strategy");
 const EXACT_LIMIT: Error =
     Error::Line("ERR syntax error, LIMIT cannot be used without the special ~ option");
 
-const SENT_TWICE: Error = Error::Line("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
-const SENT_WITH_ID: Error =
+const IDMP_TWICE: Error = Error::Line("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
+const IDMP_WITH_ID: Error =
     Error::Line("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
 const NO_PRODUCER: Error = Error::Line("ERR syntax error, IDMP requires a non-empty producer ID");
 const NO_AUTO_PRODUCER: Error =
@@ -40,32 +40,32 @@ const NO_AUTO_PRODUCER: Error =
 const NO_NAME: Error = Error::Line("ERR syntax error, IDMP requires a non-empty idempotent ID");
 
 /// Without `LIMIT`, `~` trims at most `TRIMMED_NODES` nodes, capped at `TRIMMED_MAX` entries, or
-/// `TRIMMED_USUAL` entries if nodes have no entry limit.
+/// `TRIMMED_DEFAULT` entries if nodes have no entry limit.
 const TRIMMED_NODES: usize = 100;
-const TRIMMED_USUAL: usize = 10_000;
+const TRIMMED_DEFAULT: usize = 10_000;
 const TRIMMED_MAX: usize = 1_000_000;
 
 /// `XADD` checks for a whole node of small entries only at multiples of this many trimmable
 /// entries, because the check reads them.
-const LOOK_ENTRIES: usize = 16;
+const CHECK_INTERVAL: usize = 16;
 /// Below this many trimmable entries, every `XADD` checks: large entries may already fill a node.
 const LARGE_ENTRIES: usize = 8;
 
 /// The trimming strategy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kept {
+enum TrimStrategy {
     /// `MAXLEN`: keep this many entries.
-    Last(u64),
+    MaxLen(u64),
     /// `MINID`: keep the entries from this ID on.
-    From(StreamId),
+    MinId(StreamId),
 }
 
 /// How a stream is trimmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Trim {
-    kept: Kept,
+pub(super) struct TrimSpec {
+    strategy: TrimStrategy,
     /// With `~`.
-    is_rough: bool,
+    is_approx: bool,
     /// `LIMIT`: the maximum number of entries to trim. 0 means no limit.
     limit: Option<usize>,
 }
@@ -75,20 +75,20 @@ pub(super) type NewEntry<'a> = (StreamId, Args<'a>);
 
 /// How deletion treats an entry that consumer groups still need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Needed {
+pub(super) enum RefPolicy {
     /// `KEEPREF`: it is deleted, and stays pending.
     #[default]
-    Pending,
+    KeepRef,
     /// `DELREF`: it is deleted, and no longer pending.
-    Gone,
+    DelRef,
     /// `ACKED`: it is not deleted.
-    Kept,
+    Acked,
 }
 
-impl Needed {
-    pub(super) fn parse(word: &[u8]) -> Option<Self> {
-        let words = [("KEEPREF", Self::Pending), ("DELREF", Self::Gone), ("ACKED", Self::Kept)];
-        words.into_iter().find(|(known, _)| is(word, known)).map(|(_, needed)| needed)
+impl RefPolicy {
+    pub(super) fn parse(option: &[u8]) -> Option<Self> {
+        let names = [("KEEPREF", Self::KeepRef), ("DELREF", Self::DelRef), ("ACKED", Self::Acked)];
+        names.into_iter().find(|(known, _)| is(option, known)).map(|(_, policy)| policy)
     }
 }
 
@@ -96,107 +96,107 @@ impl Needed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewId {
     /// `*`
-    Any,
+    Auto,
     /// `<ms>-*`
-    At(u64),
+    AutoSeq(u64),
     /// An explicit ID.
-    Is(StreamId),
+    Explicit(StreamId),
 }
 
 /// The options of `XADD` or `XTRIM`.
 #[derive(Debug, Default)]
-pub(super) struct Options<'a> {
-    pub(super) trim: Option<Trim>,
-    pub(super) needed: Needed,
-    pub(super) only_old: bool,
+pub(super) struct TrimOptions<'a> {
+    pub(super) trim: Option<TrimSpec>,
+    pub(super) policy: RefPolicy,
+    pub(super) no_mkstream: bool,
     /// The producer ID and the idempotent ID. Without the latter, it is derived from the fields.
-    pub(super) sent: Option<(&'a [u8], Option<&'a [u8]>)>,
+    pub(super) idmp: Option<(&'a [u8], Option<&'a [u8]>)>,
     /// The ID of `XADD`, and the argument index of the first field.
     pub(super) id: Option<(NewId, usize)>,
 }
 
-impl<'a> Options<'a> {
+impl<'a> TrimOptions<'a> {
     /// Parses `IDMP` or `IDMPAUTO`. Returns the number of arguments consumed, or `None` for another
     /// option.
-    fn take_sent(&mut self, args: Args<'a>, at: usize) -> Result<Option<usize>, Error> {
+    fn parse_idmp(&mut self, args: Args<'a>, at: usize) -> Result<Option<usize>, Error> {
         let is_named = is(&args[at], "IDMP");
-        let words = if is_named { 3 } else { 2 };
-        if !is_named && !is(&args[at], "IDMPAUTO") || at + words > args.len() {
+        let consumed = if is_named { 3 } else { 2 };
+        if !is_named && !is(&args[at], "IDMPAUTO") || at + consumed > args.len() {
             return Ok(None);
         }
         let name = if is_named { args.get(at + 2) } else { None };
         let producer = args.get(at + 1).unwrap_or_default();
         match (producer, name) {
-            _ if self.sent.is_some() => Err(SENT_TWICE),
+            _ if self.idmp.is_some() => Err(IDMP_TWICE),
             (b"", Some(_)) => Err(NO_PRODUCER),
             (b"", None) => Err(NO_AUTO_PRODUCER),
             (_, Some(b"")) => Err(NO_NAME),
             _ => {
-                self.sent = Some((producer, name));
-                Ok(Some(words))
+                self.idmp = Some((producer, name));
+                Ok(Some(consumed))
             }
         }
     }
 
     /// Parses the options from the third argument on. Those of `XADD` end with an ID.
-    pub(super) fn parse(args: Args<'a>, adds: bool) -> Result<Self, Error> {
-        Self::parse_with(args, adds, false)
+    pub(super) fn parse(args: Args<'a>, is_xadd: bool) -> Result<Self, Error> {
+        Self::parse_with(args, is_xadd, false)
     }
 
     /// Parses the options of a command that a primary has executed. Redis propagates `IDMP` with
     /// the ID that it generated, and keeps a `LIMIT` when it replaces `~` with `=`.
-    pub(super) fn parse_executed(args: Args<'a>, adds: bool) -> Result<Self, Error> {
-        Self::parse_with(args, adds, true)
+    pub(super) fn parse_executed(args: Args<'a>, is_xadd: bool) -> Result<Self, Error> {
+        Self::parse_with(args, is_xadd, true)
     }
 
-    fn parse_with(args: Args<'a>, adds: bool, is_executed: bool) -> Result<Self, Error> {
+    fn parse_with(args: Args<'a>, is_xadd: bool, is_executed: bool) -> Result<Self, Error> {
         let (mut options, mut limit, mut at) = (Self::default(), None, 2);
-        while let Some(word) = args.get(at) {
+        while let Some(option) = args.get(at) {
             let value = args.get(at + 1);
             at += match value {
-                _ if adds && word == b"*" => {
-                    options.id = Some((NewId::Any, at + 1));
+                _ if is_xadd && option == b"*" => {
+                    options.id = Some((NewId::Auto, at + 1));
                     break;
                 }
-                Some(value) if is(word, "MAXLEN") || is(word, "MINID") => {
+                Some(value) if is(option, "MAXLEN") || is(option, "MINID") => {
                     if options.trim.is_some() {
-                        return Err(BOTH);
+                        return Err(TWO_STRATEGIES);
                     }
                     let operator = Some(value)
                         .filter(|value| matches!(*value, b"~" | b"=") && at + 2 < args.len());
-                    let words = if operator.is_some() { 3 } else { 2 };
-                    let threshold = &args[at + words - 1];
-                    let kept = if is(word, "MINID") {
-                        Kept::From(ids::parse(threshold, 0)?)
+                    let consumed = if operator.is_some() { 3 } else { 2 };
+                    let threshold = &args[at + consumed - 1];
+                    let strategy = if is(option, "MINID") {
+                        TrimStrategy::MinId(ids::parse(threshold, 0)?)
                     } else {
-                        Kept::Last(
+                        TrimStrategy::MaxLen(
                             u64::try_from(args::integer(threshold)?)
                                 .map_err(|_| NEGATIVE_LENGTH)?,
                         )
                     };
                     options.trim =
-                        Some(Trim { kept, is_rough: operator == Some(b"~"), limit: None });
-                    words
+                        Some(TrimSpec { strategy, is_approx: operator == Some(b"~"), limit: None });
+                    consumed
                 }
-                Some(value) if is(word, "LIMIT") => {
+                Some(value) if is(option, "LIMIT") => {
                     limit =
                         Some(usize::try_from(args::integer(value)?).map_err(|_| NEGATIVE_LIMIT)?);
                     2
                 }
-                _ if adds && is(word, "NOMKSTREAM") => {
-                    options.only_old = true;
+                _ if is_xadd && is(option, "NOMKSTREAM") => {
+                    options.no_mkstream = true;
                     1
                 }
-                _ if Needed::parse(word).is_some() => {
-                    options.needed = Needed::parse(word).unwrap_or_default();
+                _ if RefPolicy::parse(option).is_some() => {
+                    options.policy = RefPolicy::parse(option).unwrap_or_default();
                     1
                 }
-                _ if adds => match options.take_sent(args, at)? {
-                    Some(words) => words,
+                _ if is_xadd => match options.parse_idmp(args, at)? {
+                    Some(consumed) => consumed,
                     None => {
-                        let id = match ids::parse_time(word) {
-                            Some(ms) => NewId::At(ms),
-                            None => NewId::Is(ids::parse(word, 0)?),
+                        let id = match ids::parse_time(option) {
+                            Some(ms) => NewId::AutoSeq(ms),
+                            None => NewId::Explicit(ids::parse(option, 0)?),
                         };
                         options.id = Some((id, at + 1));
                         break;
@@ -205,21 +205,26 @@ impl<'a> Options<'a> {
                 _ => return Err(Error::Syntax),
             };
         }
-        options.check(limit, adds, is_executed)
+        options.check(limit, is_xadd, is_executed)
     }
 
     /// Checks that the options are consistent, and adds the `LIMIT` to the trim.
-    fn check(mut self, limit: Option<usize>, adds: bool, is_executed: bool) -> Result<Self, Error> {
-        let has_own_id = self.id.is_some_and(|(id, _)| id != NewId::Any);
-        if self.sent.is_some() && has_own_id && !is_executed {
-            return Err(SENT_WITH_ID);
+    fn check(
+        mut self,
+        limit: Option<usize>,
+        is_xadd: bool,
+        is_executed: bool,
+    ) -> Result<Self, Error> {
+        let has_own_id = self.id.is_some_and(|(id, _)| id != NewId::Auto);
+        if self.idmp.is_some() && has_own_id && !is_executed {
+            return Err(IDMP_WITH_ID);
         }
-        let is_rough = self.trim.is_some_and(|trim| trim.is_rough);
-        let limit = limit.filter(|_| is_rough || !is_executed);
+        let is_approx = self.trim.is_some_and(|trim| trim.is_approx);
+        let limit = limit.filter(|_| is_approx || !is_executed);
         match &mut self.trim {
-            None if limit.is_some_and(|limit| limit > 0) => Err(NO_STRATEGY),
-            None if !adds => Err(NOTHING),
-            _ if limit.is_some() && !is_rough => Err(EXACT_LIMIT),
+            None if limit.is_some_and(|limit| limit > 0) => Err(LIMIT_WITHOUT_STRATEGY),
+            None if !is_xadd => Err(MISSING_STRATEGY),
+            _ if limit.is_some() && !is_approx => Err(EXACT_LIMIT),
             trim => {
                 trim.iter_mut().for_each(|trim| trim.limit = limit);
                 Ok(self)
@@ -228,81 +233,83 @@ impl<'a> Options<'a> {
     }
 }
 
-impl Trim {
+impl TrimSpec {
     /// Removes the given number of oldest entries, skipping with `ACKED` those that a group needs.
     /// Returns the removed IDs if the result may differ from that of `KEEPREF`.
     pub(super) fn apply(
         self,
-        stream: &mut Stream<'_>,
+        stream: &mut StreamView<'_>,
         count: usize,
-        needed: Needed,
+        policy: RefPolicy,
     ) -> Vec<StreamId> {
-        let groups = if needed == Needed::Pending { Vec::new() } else { stream.all_groups() };
+        let groups = if policy == RefPolicy::KeepRef { Vec::new() } else { stream.all_groups() };
         if groups.is_empty() {
             stream.remove_first(count);
             return Vec::new();
         }
-        let end = if let Kept::From(id) = self.kept { id } else { StreamId::MAX };
-        let mut gone = Vec::new();
+        let end = if let TrimStrategy::MinId(id) = self.strategy { id } else { StreamId::MAX };
+        let mut removed = Vec::new();
         stream.range(StreamId::ZERO, StreamId::MAX, false, |id, _| {
-            if gone.len() == count || id >= end {
+            if removed.len() == count || id >= end {
                 return ControlFlow::Break(());
             }
-            if needed == Needed::Gone || !stream.is_needed(id, &groups) {
-                gone.push(id);
+            if policy == RefPolicy::DelRef || !stream.is_needed(id, &groups) {
+                removed.push(id);
             }
             ControlFlow::Continue(())
         });
-        for id in &gone {
+        for id in &removed {
             stream.remove(*id);
             groups.iter().for_each(|(_, group)| stream.remove_pending(*group, *id));
         }
-        gone
+        removed
     }
 
     /// The number of oldest entries to trim, given these node limits. `new` is the entry being
     /// appended, if any.
-    pub(super) fn count(
+    pub(super) fn entries_to_trim(
         self,
-        stream: &Stream<'_>,
+        stream: &StreamView<'_>,
         new: Option<NewEntry<'_>>,
         limits: &PackedLimits,
     ) -> usize {
         let len = stream.len() + usize::from(new.is_some());
-        let count = match self.kept {
-            Kept::Last(kept) => len.saturating_sub(usize::try_from(kept).unwrap_or(usize::MAX)),
-            Kept::From(id) => {
+        let count = match self.strategy {
+            TrimStrategy::MaxLen(max_len) => {
+                len.saturating_sub(usize::try_from(max_len).unwrap_or(usize::MAX))
+            }
+            TrimStrategy::MinId(id) => {
                 stream.entries_before(id) + usize::from(new.is_some_and(|(new, _)| new < id))
             }
         };
-        if !self.is_rough || count == 0 {
+        if !self.is_approx || count == 0 {
             return count;
         }
         let is_due = count < LARGE_ENTRIES
-            || count.is_multiple_of(LOOK_ENTRIES)
+            || count.is_multiple_of(CHECK_INTERVAL)
             || count == len
             || limits.entries_max > 0 && count >= limits.entries_max;
         if new.is_some() && !is_due {
             return 0;
         }
-        let usual = match limits.entries_max {
-            0 => TRIMMED_USUAL,
+        let default_limit = match limits.entries_max {
+            0 => TRIMMED_DEFAULT,
             entries => entries.saturating_mul(TRIMMED_NODES).min(TRIMMED_MAX),
         };
-        let most = match self.limit.unwrap_or(usual) {
+        let entries_limit = match self.limit.unwrap_or(default_limit) {
             0 => count,
             limit => limit.min(count),
         };
-        whole_nodes(stream, new, limits, most)
+        whole_nodes(stream, new, limits, entries_limit)
     }
 }
 
-/// The number of entries in the longest prefix of whole nodes with at most `most` entries.
+/// The number of entries in the longest prefix of whole nodes with at most `entries_limit` entries.
 fn whole_nodes(
-    stream: &Stream<'_>,
+    stream: &StreamView<'_>,
     new: Option<NewEntry<'_>>,
     limits: &PackedLimits,
-    most: usize,
+    entries_limit: usize,
 ) -> usize {
     let (mut trimmed, mut node) = (0, RedisNode::default());
     let mut add = |id: StreamId, fields: &[&[u8]]| {
@@ -311,17 +318,17 @@ fn whole_nodes(
         }
         node.push(id, fields);
         // A node that would exceed the limit stays, as do all later ones.
-        trimmed + node.entries <= most
+        trimmed + node.entries <= entries_limit
     };
-    let mut may_go = true;
+    let mut can_trim = true;
     stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
-        may_go = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
-        if may_go { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        can_trim = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
+        if can_trim { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    if let (true, Some((id, fields))) = (may_go, new) {
-        may_go = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
+    if let (true, Some((id, fields))) = (can_trim, new) {
+        can_trim = add(id, &fields.iter().collect::<SmallVec<[&[u8]; 16]>>());
     }
-    if may_go { trimmed + node.entries } else { trimmed }
+    if can_trim { trimmed + node.entries } else { trimmed }
 }
 
 /// Simulates a Redis stream node as it fills up (`streamAppendItem` in `t_stream.c`).
@@ -361,11 +368,12 @@ impl RedisNode {
         } else if !self.has_names(fields) {
             self.bytes += SMALL_NUMBER + bytes_from(0);
         }
-        let less = |part: u64, first: u64| listpack_number_bytes(part.wrapping_sub(first) as i64);
+        let delta_bytes =
+            |part: u64, first: u64| listpack_number_bytes(part.wrapping_sub(first) as i64);
         // Flags, ID, values, and the item count.
         self.bytes += 2 * SMALL_NUMBER
-            + less(id.ms, self.first.ms)
-            + less(id.seq, self.first.seq)
+            + delta_bytes(id.ms, self.first.ms)
+            + delta_bytes(id.seq, self.first.seq)
             + bytes_from(1);
         self.entries += 1;
     }

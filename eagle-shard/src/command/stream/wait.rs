@@ -1,41 +1,41 @@
 //! `BLOCK` for stream reads: a client blocks until a stream has an entry for it.
 //!
 //! The handler of `XREAD` writes the timeout reply ([`crate::command::waiting`]), and the node
-//! retries when a stream changes. It first runs [`NEWS`] to check whether a retry would succeed,
-//! because many clients may block on the same stream, and a group read is a write.
+//! retries when a stream changes. It first runs [`CHECK_READY`] to check whether a retry would
+//! succeed, because many clients may block on the same stream, and a group read is a write.
 
 use eagle_resp::{Args, OwnedArgs};
 
-use super::{STREAM, claim, read::Request};
+use super::{STREAM, claim, read::XreadRequest};
 use crate::{
-    call::{Call, DbId, Key, UnixMs},
+    call::{Call, DbId, KeyRef, UnixMs},
     error::Error,
     shard::Shard,
-    spec::{Flags, KeyFlags, KeySpec, Run, Spec, stream_keys},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, stream_keys},
     value::stream::{IdText, StreamId},
 };
 
 /// Checks whether an `XREAD` or `XREADGROUP` would return anything. Replies 0 if it would now, the
 /// milliseconds until a pending entry becomes claimable if there is one, and null otherwise.
-pub static NEWS: Spec = Spec {
+pub static CHECK_READY: CommandSpec = CommandSpec {
     name: "#xnews",
     syntax: "[GROUP {group-block: group consumer}] [COUNT count] [BLOCK milliseconds] [NOACK] \
              STREAMS {streams: key... id...}",
     arity: -4,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::streams(1, KeyFlags::SHOW)],
-    run: Run::Shard(news),
+    run: CommandRunner::Shard(check_ready),
     ..STREAM
 };
 
 /// Replies with the ID that `$` stands for.
-pub static LAST: Spec = Spec {
+pub static LAST_ID: CommandSpec = CommandSpec {
     name: "#xlast",
     syntax: "key",
     arity: 2,
-    flags: Flags::READONLY,
+    flags: CommandFlags::READONLY,
     keys: &[KeySpec::one(1, KeyFlags::RO)],
-    run: Run::Shard(show_last),
+    run: CommandRunner::Shard(reply_last_id),
     ..STREAM
 };
 
@@ -43,7 +43,7 @@ pub static LAST: Spec = Spec {
 /// if it does not block or is invalid.
 #[must_use]
 pub fn block_ms(args: Args<'_>) -> Option<u64> {
-    Request::parse_either(args).ok()?.block.map(|(_, ms)| ms)
+    XreadRequest::parse_either(args).ok()?.block.map(|(_, ms)| ms)
 }
 
 /// The blocked command, restricted to the keys at these indices and with the remaining timeout.
@@ -52,13 +52,11 @@ pub fn block_ms(args: Args<'_>) -> Option<u64> {
 /// If the command does not block.
 #[must_use]
 pub fn part(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
-    let request = Request::parse_either(args).expect("the command was parsed before");
+    let request = XreadRequest::parse_either(args).expect("the command was parsed before");
     let (time, left) = (request.block.expect("the command has BLOCK").0, left_ms.to_string());
     let options = args.first(request.keys.start);
-    let options = options
-        .iter()
-        .enumerate()
-        .map(|(at, word)| if at == time { left.as_bytes() } else { word });
+    let options =
+        options.iter().enumerate().map(|(at, arg)| if at == time { left.as_bytes() } else { arg });
     let keys = indices.iter().map(|index| &args[*index]);
     let ids = indices.iter().map(|index| &args[index + request.keys.len()]);
     options.chain(keys).chain(ids).collect()
@@ -66,13 +64,13 @@ pub fn part(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
 
 /// Whether a command also waits for other consumers' unacknowledged entries (`CLAIM`).
 #[must_use]
-pub fn claims(args: Args<'_>) -> bool {
-    Request::parse_either(args).is_ok_and(|request| request.claimed_ms.is_some())
+pub fn has_claim(args: Args<'_>) -> bool {
+    XreadRequest::parse_either(args).is_ok_and(|request| request.claim_idle_ms.is_some())
 }
 
 /// Indices of the keys whose ID is `$`.
 #[must_use]
-pub fn unsettled(args: Args<'_>) -> Vec<usize> {
+pub fn dollar_key_indices(args: Args<'_>) -> Vec<usize> {
     let keys = stream_keys(args).unwrap_or_default();
     let count = keys.len();
     keys.filter(|index| args.get(index + count) == Some(b"$")).collect()
@@ -81,33 +79,36 @@ pub fn unsettled(args: Args<'_>) -> Vec<usize> {
 /// Replaces each `$` with the next of these IDs, since `$` means the last entry at the time of
 /// blocking.
 #[must_use]
-pub fn settled<'a>(args: Args<'a>, mut last: impl Iterator<Item = &'a [u8]>) -> OwnedArgs {
+pub fn resolve_dollar_ids<'a>(
+    args: Args<'a>,
+    mut last_ids: impl Iterator<Item = &'a [u8]>,
+) -> OwnedArgs {
     let count = stream_keys(args).unwrap_or_default().len();
-    let ids: Vec<usize> = unsettled(args).iter().map(|index| index + count).collect();
-    let settle = |(at, word)| if ids.contains(&at) { last.next().unwrap_or(word) } else { word };
-    args.iter().enumerate().map(settle).collect()
+    let ids: Vec<usize> = dollar_key_indices(args).iter().map(|index| index + count).collect();
+    let resolve = |(at, arg)| if ids.contains(&at) { last_ids.next().unwrap_or(arg) } else { arg };
+    args.iter().enumerate().map(resolve).collect()
 }
 
 /// The last ID that a stream has generated.
-pub fn last(shard: &mut Shard, db: DbId, key: Key<'_>, now: UnixMs) -> Vec<u8> {
+pub fn last_id(shard: &mut Shard, db: DbId, key: KeyRef<'_>, now: UnixMs) -> Vec<u8> {
     let found = shard.find(db, key, now);
     let stream = found.and_then(|found| shard.stream(Some(found)).ok());
     stream
-        .map_or(StreamId::ZERO, |stream| stream.facts().last)
+        .map_or(StreamId::ZERO, |stream| stream.metadata().last)
         .write(&mut IdText::default())
         .to_vec()
 }
 
-fn show_last(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+fn reply_last_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = shard.key(call.arg(1)?);
-    call.reply.bulk(&last(shard, call.db, key, call.now));
+    call.reply.bulk(&last_id(shard, call.db, key, call.now));
     Ok(())
 }
 
-fn news(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let request = Request::parse_either(call.args)?;
+fn check_ready(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let request = XreadRequest::parse_either(call.args)?;
     let Some(streams) = request.streams(shard, call)? else { return Ok(()) };
-    let mut news_in_ms: Option<u64> = None;
+    let mut ready_in_ms: Option<u64> = None;
     for (key, after) in streams {
         let Some(found) = shard.find(call.db, key, call.now) else { continue };
         let stream = shard.stream(Some(found))?;
@@ -116,14 +117,14 @@ fn news(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             (Some(after), None) => (stream.last() > after).then_some(0),
             (None, Some(group)) if stream.last() > group.last => Some(0),
             (None, Some(group)) => request
-                .claimed_ms
+                .claim_idle_ms
                 .and_then(|idle_ms| claim::idle_in_ms(&stream, group, idle_ms, call.now.0)),
             // A read of a consumer's history returns at once, even if it is empty.
             _ => Some(0),
         };
-        news_in_ms = news_in_ms.into_iter().chain(in_ms).min();
+        ready_in_ms = ready_in_ms.into_iter().chain(in_ms).min();
     }
-    match news_in_ms {
+    match ready_in_ms {
         Some(ms) => call.reply.integer(i64::try_from(ms).unwrap_or(i64::MAX)),
         None => call.reply.null(),
     }

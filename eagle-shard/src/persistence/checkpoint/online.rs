@@ -9,28 +9,30 @@
 //!
 //! At the cut the log's accounting is written, which takes about 30 ns per extent and 10 ns per
 //! large collection. Then each index segment is written as it was at the cut: by background work,
-//! or early when a command is about to change it (see `dash::image`). Anything created after the
-//! cut is excluded: new segments are flagged, and new collections have higher ids. Flushed tables
-//! and deleted collections are written from the queue of data that waits to be freed.
+//! or early when a command is about to change it (see `dash::write_image`). Anything created after
+//! the cut is excluded: new segments are flagged, and new collections have higher ids. Flushed
+//! tables and deleted collections are written from the queue of data that waits to be freed.
 //!
 //! So the file is byte for byte what a clean shutdown at the cut would have left (except for block
 //! order and access stamps), and is opened by the same rules. It may replace the previous
 //! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_cut`]); otherwise the
 //! index could point at records lost in a power failure.
 
-use eagle_pmem::{CheckpointBlocks, CollectionId, Position};
+use eagle_pmem::{CheckpointBlocks, CollectionId, LogPosition};
 
 use super::{DEAD, LOG, ORPHAN, SHARD, words_to_bytes};
-use crate::{dash::Remains, persistence::compact::Urgency, shard::Shard, value::tree::Tree};
+use crate::{
+    dash::DetachedTable, persistence::compact::ReclaimUrgency, shard::Shard, value::tree::RankTree,
+};
 
 /// Budget cost, in records, of writing a segment: a copy and checksum of 16 KiB, about 4 us.
-const RECORDS_A_SEGMENT: usize = 16;
+const RECORDS_PER_SEGMENT: usize = 16;
 /// Background work pauses while more than this many bytes wait to be taken.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies the data that belongs to the checkpoint in progress.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct CheckpointCut {
     /// The number of the checkpoint, above 0.
     pub(crate) number: u32,
     /// The highest id allocated at the cut.
@@ -38,8 +40,8 @@ pub(crate) struct Cut {
 }
 
 /// A checkpoint, or the index of a snapshot, that is being written.
-pub(crate) struct Taking {
-    cut: Position,
+pub(crate) struct CheckpointJob {
+    cut: LogPosition,
     pub(crate) blocks: CheckpointBlocks,
     /// Collections that are still to be written.
     collections: Vec<CollectionId>,
@@ -49,84 +51,80 @@ pub(crate) struct Taking {
 
 /// The snapshot or checkpoint that is incomplete. There is at most one, because a segment belongs
 /// to one image at a time.
-pub(crate) fn under_way<'t>(
-    snapshot: &'t mut Option<Box<Taking>>,
-    checkpoint: &'t mut Option<Box<Taking>>,
-) -> Option<&'t mut Taking> {
-    [snapshot, checkpoint]
-        .into_iter()
-        .flatten()
-        .map(|taking| &mut **taking)
-        .find(|taking| !taking.is_complete)
+pub(crate) fn active_job<'t>(
+    snapshot: &'t mut Option<Box<CheckpointJob>>,
+    checkpoint: &'t mut Option<Box<CheckpointJob>>,
+) -> Option<&'t mut CheckpointJob> {
+    [snapshot, checkpoint].into_iter().flatten().map(|job| &mut **job).find(|job| !job.is_complete)
 }
 
-impl Taking {
+impl CheckpointJob {
     /// Collects the blocks already written for a table that is otherwise freed.
-    pub(crate) fn take_over(&mut self, remains: &mut Remains) {
-        remains.image_slice(1, &mut self.blocks);
+    pub(crate) fn collect_table(&mut self, remains: &mut DetachedTable) {
+        remains.write_image_slice(1, &mut self.blocks);
     }
 
     /// The same for an ordered index.
-    pub(crate) fn take_over_order(&mut self, tree: &mut Tree) {
-        tree.image_slice(1, &mut self.blocks);
+    pub(crate) fn collect_tree(&mut self, tree: &mut RankTree) {
+        tree.write_image_slice(1, &mut self.blocks);
     }
 }
 
 impl Shard {
     /// Requests a checkpoint. Background work starts it as soon as no operation is half done.
-    pub fn want_checkpoint(&mut self) {
-        self.wants_checkpoint = true;
+    pub fn request_checkpoint(&mut self) {
+        self.checkpoint_requested = true;
     }
 
     /// Whether a checkpoint is requested or in progress.
     #[must_use]
-    pub fn is_checkpoint_wanted(&self) -> bool {
-        self.wants_checkpoint || self.taking.is_some()
+    pub fn is_checkpoint_requested(&self) -> bool {
+        self.checkpoint_requested || self.checkpoint_job.is_some()
     }
 
     /// The log position of the current checkpoint's cut, if there is one. The checkpoint may be
     /// used once the log is synced up to there.
     #[must_use]
-    pub fn checkpoint_cut(&self) -> Option<Position> {
-        self.taking.as_ref().map(|taking| taking.cut)
+    pub fn checkpoint_cut(&self) -> Option<LogPosition> {
+        self.checkpoint_job.as_ref().map(|job| job.cut)
     }
 
     /// Bytes of the current checkpoint that wait to be taken.
     #[must_use]
     pub fn checkpoint_bytes_waiting(&self) -> usize {
-        self.taking.as_ref().map_or(0, |taking| taking.blocks.len())
+        self.checkpoint_job.as_ref().map_or(0, |job| job.blocks.len())
     }
 
     /// Takes the next bytes of the current checkpoint, to be appended to its file.
     pub fn take_checkpoint_bytes(&mut self) -> Vec<u8> {
-        self.taking.as_mut().map_or_else(Vec::new, |taking| taking.blocks.take())
+        self.checkpoint_job.as_mut().map_or_else(Vec::new, |job| job.blocks.take())
     }
 
     /// Whether the current checkpoint is complete, apart from bytes that wait to be taken.
     #[must_use]
     pub fn is_checkpoint_complete(&self) -> bool {
-        self.taking.as_ref().is_some_and(|taking| taking.is_complete)
+        self.checkpoint_job.as_ref().is_some_and(|job| job.is_complete)
     }
 
     /// Drops the state of the current checkpoint after its file was written and installed.
     pub fn end_checkpoint(&mut self) {
-        self.taking = None;
+        self.checkpoint_job = None;
     }
 
     /// Aborts the checkpoint that is requested or in progress.
-    pub fn give_up_checkpoint(&mut self) {
-        self.wants_checkpoint = false;
-        if self.taking.take().is_some_and(|taking| !taking.is_complete) {
-            self.give_up_images();
+    pub fn abort_checkpoint(&mut self) {
+        self.checkpoint_requested = false;
+        if self.checkpoint_job.take().is_some_and(|job| !job.is_complete) {
+            self.abort_images();
         }
     }
 
     /// Ends the images of an aborted checkpoint or snapshot.
-    pub(crate) fn give_up_images(&mut self) {
+    pub(crate) fn abort_images(&mut self) {
         self.databases.iter_mut().for_each(|database| database.dash.end_image());
         self.patches.end_image();
-        self.collections.give_up_image();
-        self.flushed.end_image();
+        self.collections.abort_image();
+        self.lazy_free.end_image();
         self.large.end_image(&mut CheckpointBlocks::default());
     }
 
@@ -134,29 +132,30 @@ impl Shard {
     pub(crate) fn checkpoint_has_more(&self) -> bool {
         // The work that a requested checkpoint waits for either uses up a slice's budget or is
         // blocked.
-        let mut begun = [&self.snapshot, &self.taking].into_iter().flatten();
-        begun.any(|taking| !taking.is_complete && taking.blocks.len() < WAITING_BYTES_MAX)
+        let mut started = [&self.snapshot, &self.checkpoint_job].into_iter().flatten();
+        started.any(|job| !job.is_complete && job.blocks.len() < WAITING_BYTES_MAX)
     }
 
     /// Does a slice of the current checkpoint, or of the work that a requested one waits for.
     /// Returns the budget used.
-    pub(crate) fn go_on_with_checkpoint(&mut self, records: usize) -> usize {
+    pub(crate) fn continue_checkpoint(&mut self, records: usize) -> usize {
         let mut done = 0;
-        let is_free = self.taking.is_none() && under_way(&mut self.snapshot, &mut None).is_none();
-        if is_free && self.wants_checkpoint && self.can_cut_soon() {
-            while done < records && self.compactor.is_under_way() {
-                if self.reclaim(records - done, Urgency::Later).is_none() {
+        let is_free =
+            self.checkpoint_job.is_none() && active_job(&mut self.snapshot, &mut None).is_none();
+        if is_free && self.checkpoint_requested && self.can_cut_soon() {
+            while done < records && self.compactor.is_walking() {
+                if self.reclaim(records - done, ReclaimUrgency::Background).is_none() {
                     break;
                 }
-                done += RECORDS_A_SEGMENT;
+                done += RECORDS_PER_SEGMENT;
             }
-            if self.can_checkpoint() && self.flushed.is_empty() {
-                self.cut();
+            if self.can_checkpoint() && self.lazy_free.is_empty() {
+                self.start_checkpoint();
             }
         }
         while done < records && self.checkpoint_has_more() {
-            done += RECORDS_A_SEGMENT
-                * self.image_next((records - done).div_ceil(RECORDS_A_SEGMENT)).max(1);
+            done += RECORDS_PER_SEGMENT
+                * self.write_next_image((records - done).div_ceil(RECORDS_PER_SEGMENT)).max(1);
         }
         done.min(records)
     }
@@ -165,63 +164,63 @@ impl Shard {
     fn can_cut_soon(&self) -> bool {
         !self.config.in_place
             && self.replay.is_none()
-            && self.arrivals.is_empty()
-            && self.log.is_settled()
+            && self.imports.is_empty()
+            && self.log.is_recovered()
     }
 
     /// Starts a checkpoint of the current state.
-    fn cut(&mut self) {
-        self.wants_checkpoint = false;
-        let mut blocks = CheckpointBlocks::begin(self.config.pool_id);
-        blocks.block(LOG, &[&self.log.log_state().to_bytes()]);
-        let mut taking = self.begin_images(blocks);
-        if self.large.are_arriving() {
-            taking.blocks.block(DEAD, &[&words_to_bytes(&[ORPHAN])]);
+    fn start_checkpoint(&mut self) {
+        self.checkpoint_requested = false;
+        let mut blocks = CheckpointBlocks::with_header(self.config.pool_id);
+        blocks.add_block(LOG, &[&self.log.log_state().to_bytes()]);
+        let mut job = self.start_images(blocks);
+        if self.large.has_incoming() {
+            job.blocks.add_block(DEAD, &[&words_to_bytes(&[ORPHAN])]);
         }
-        self.taking = Some(Box::new(taking));
+        self.checkpoint_job = Some(Box::new(job));
     }
 
     /// Starts an image of all tables in their current state, appended to `blocks`.
-    pub(crate) fn begin_images(&mut self, mut blocks: CheckpointBlocks) -> Taking {
+    pub(crate) fn start_images(&mut self, mut blocks: CheckpointBlocks) -> CheckpointJob {
         self.checkpoints += 1;
-        let cut = Cut { number: self.checkpoints, ids: self.ids_used };
-        blocks.block(SHARD, &[&self.shard_block()]);
+        let cut = CheckpointCut { number: self.checkpoints, ids: self.ids_used };
+        blocks.add_block(SHARD, &[&self.shard_block()]);
         for (owner, database) in (0_u64..).zip(self.databases.iter_mut()) {
-            database.dash.begin_image(cut.number, owner);
+            database.dash.start_image(cut.number, owner);
         }
-        self.patches.begin_image(cut);
+        self.patches.start_image(cut);
         let (collections, strings) =
-            (self.collections.begin_image(cut), self.large.begin_image(cut));
-        Taking { cut: self.log.position(), blocks, collections, strings, is_complete: false }
+            (self.collections.start_image(cut), self.large.start_image(cut));
+        CheckpointJob { cut: self.log.position(), blocks, collections, strings, is_complete: false }
     }
 
     /// Writes up to `segments` segments of the next table, or a string. Returns the number of
     /// segments, or 1 for a string.
-    fn image_next(&mut self, segments: usize) -> usize {
-        let Some(taking) = under_way(&mut self.snapshot, &mut self.taking) else {
+    fn write_next_image(&mut self, segments: usize) -> usize {
+        let Some(job) = active_job(&mut self.snapshot, &mut self.checkpoint_job) else {
             return 0;
         };
         let mut databases = self.databases.iter_mut();
-        if let Some(database) = databases.find(|database| database.dash.is_imaging()) {
-            database.dash.image_slice(segments, &mut taking.blocks)
-        } else if self.patches.is_imaging() {
-            self.patches.image_slice(segments, &mut taking.blocks)
-        } else if let Some(id) = taking.collections.last() {
-            let done = self.collections.image_slice(*id, segments, &mut taking.blocks);
+        if let Some(database) = databases.find(|database| database.dash.is_writing_image()) {
+            database.dash.write_image_slice(segments, &mut job.blocks)
+        } else if self.patches.is_writing_image() {
+            self.patches.write_image_slice(segments, &mut job.blocks)
+        } else if let Some(id) = job.collections.last() {
+            let done = self.collections.write_image_slice(*id, segments, &mut job.blocks);
             if done < segments {
-                taking.collections.pop();
+                job.collections.pop();
             }
             done
-        } else if let Some(id) = taking.strings.pop() {
-            self.large.image(id, &mut taking.blocks);
+        } else if let Some(id) = job.strings.pop() {
+            self.large.write_image(id, &mut job.blocks);
             1
-        } else if self.flushed.is_imaging() {
-            self.flushed.image_slice(segments, &mut taking.blocks)
+        } else if self.lazy_free.is_writing_image() {
+            self.lazy_free.write_image_slice(segments, &mut job.blocks)
         } else {
             self.collections.end_image();
-            self.large.end_image(&mut taking.blocks);
-            taking.blocks.end();
-            taking.is_complete = true;
+            self.large.end_image(&mut job.blocks);
+            job.blocks.add_end_block();
+            job.is_complete = true;
             0
         }
     }

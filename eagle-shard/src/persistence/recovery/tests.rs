@@ -8,54 +8,62 @@ fn transaction(number: u32) -> TransactionId {
     TransactionId { epoch: 1, home: 0, number }
 }
 
-fn mark(number: u32, step: TransactionStep) -> TransactionMark {
+fn marker(number: u32, step: TransactionStep) -> TransactionMark {
     TransactionMark { id: transaction(number), step }
 }
 
-fn last(number: u32, shards: &[u16]) -> TransactionMark {
-    mark(number, TransactionStep::Prepare(shards.iter().copied().collect()))
+fn prepare(number: u32, shards: &[u16]) -> TransactionMark {
+    marker(number, TransactionStep::Prepare(shards.iter().copied().collect()))
 }
 
 fn commit(number: u32) -> TransactionMark {
-    mark(number, TransactionStep::Commit)
+    marker(number, TransactionStep::Commit)
 }
 
 /// The logs after a verdict: the remaining markers, each with whether its piece is applied.
 fn apply(
     shards: &[Vec<TransactionMark>],
-    verdicts: &[Verdict],
+    verdicts: &[RecoveryVerdict],
 ) -> Vec<Vec<(TransactionMark, bool)>> {
-    let left = |(marks, verdict): (&Vec<TransactionMark>, &Verdict)| {
+    let left = |(marks, verdict): (&Vec<TransactionMark>, &RecoveryVerdict)| {
         let end = verdict.end.unwrap_or(marks.len());
-        let counts = |at: usize| !verdict.void.contains(&at);
-        marks[..end].iter().cloned().enumerate().map(|(at, mark)| (mark, counts(at))).collect()
+        let is_applied = |at: usize| !verdict.void.contains(&at);
+        marks[..end]
+            .iter()
+            .cloned()
+            .enumerate()
+            .map(|(at, marker)| (marker, is_applied(at)))
+            .collect()
     };
     shards.iter().zip(verdicts).map(left).collect()
 }
 
 #[test]
-fn a_transaction_counts_if_all_of_its_parts_are_there() {
+fn transaction_applies_if_all_parts_are_present() {
     // Transaction 1 has both parts; transaction 2 has lost one, and transaction 3 its last piece.
-    let first = vec![last(1, &[0, 1]), last(2, &[0, 1]), mark(3, TransactionStep::Write)];
-    let logs = [first, vec![last(1, &[0, 1])]];
-    assert_eq!(decide(0, &logs), [Verdict { end: None, void: vec![1, 2] }, Verdict::default()]);
+    let first = vec![prepare(1, &[0, 1]), prepare(2, &[0, 1]), marker(3, TransactionStep::Write)];
+    let logs = [first, vec![prepare(1, &[0, 1])]];
     assert_eq!(
-        decide(2, &logs),
-        [Verdict::default(), Verdict::default()],
+        decide_transactions(0, &logs),
+        [RecoveryVerdict { end: None, void: vec![1, 2] }, RecoveryVerdict::default()]
+    );
+    assert_eq!(
+        decide_transactions(2, &logs),
+        [RecoveryVerdict::default(), RecoveryVerdict::default()],
         "their epoch is known to be final"
     );
 }
 
 #[test]
-fn a_log_ends_before_a_transaction_that_others_saw_in_part() {
+fn log_is_truncated_before_an_incomplete_visible_transaction() {
     // Shard 1 has lost its part of transaction 1, which was committed on shard 0. Transaction 2
     // came after that, so its part on shard 2 is discarded too, and that log is truncated at its
     // commit.
-    let zero = vec![last(1, &[0, 1]), commit(1), last(2, &[0, 2]), commit(2)];
-    let two = vec![last(2, &[0, 2]), commit(2), last(4, &[2]), commit(4)];
-    let verdicts = decide(0, &[zero, vec![], two]);
-    assert_eq!(verdicts[0], Verdict { end: Some(1), void: vec![0] });
-    assert_eq!(verdicts[2], Verdict { end: Some(1), void: vec![0] });
+    let zero = vec![prepare(1, &[0, 1]), commit(1), prepare(2, &[0, 2]), commit(2)];
+    let two = vec![prepare(2, &[0, 2]), commit(2), prepare(4, &[2]), commit(4)];
+    let verdicts = decide_transactions(0, &[zero, vec![], two]);
+    assert_eq!(verdicts[0], RecoveryVerdict { end: Some(1), void: vec![0] });
+    assert_eq!(verdicts[2], RecoveryVerdict { end: Some(1), void: vec![0] });
 }
 
 /// Random logs as shards may write them: transactions in any order, each committed only after all
@@ -75,9 +83,9 @@ fn logs(rng: &mut fastrand::Rng) -> Vec<Vec<TransactionMark>> {
             match *done / shards.len() {
                 0 => {
                     if rng.u8(..4) == 0 {
-                        log.push(mark(*number, TransactionStep::Write));
+                        log.push(marker(*number, TransactionStep::Write));
                     }
-                    log.push(last(*number, shards));
+                    log.push(prepare(*number, shards));
                 }
                 1 => log.push(commit(*number)),
                 _ => continue,
@@ -102,34 +110,34 @@ fn random_crashes_leave_whole_transactions() {
                 log
             })
             .collect();
-        let verdicts = decide(0, &logs);
+        let verdicts = decide_transactions(0, &logs);
         let left = apply(&logs, &verdicts);
         for number in 0..12 {
             let wrote = |log: &Vec<(TransactionMark, bool)>| {
-                let is_piece = |(mark, counts): &(TransactionMark, bool)| {
-                    mark.id == transaction(number)
-                        && *counts
-                        && mark.step != TransactionStep::Commit
+                let is_piece = |(marker, is_applied): &(TransactionMark, bool)| {
+                    marker.id == transaction(number)
+                        && *is_applied
+                        && marker.step != TransactionStep::Commit
                 };
                 log.iter().any(is_piece)
             };
-            let writers = logs.iter().flatten().find_map(|mark| match &mark.step {
-                TransactionStep::Prepare(writers) if mark.id == transaction(number) => {
+            let writers = logs.iter().flatten().find_map(|marker| match &marker.step {
+                TransactionStep::Prepare(writers) if marker.id == transaction(number) => {
                     Some(writers.iter().count())
                 }
                 _ => None,
             });
-            let there = left.iter().filter(|log| wrote(log)).count();
+            let present = left.iter().filter(|log| wrote(log)).count();
             assert!(
-                there == 0 || Some(there) == writers,
+                present == 0 || Some(present) == writers,
                 "seed {seed}: unit {number} is there in part"
             );
-            let is_seen = left.iter().flatten().any(|(mark, _)| *mark == commit(number));
-            assert!(!is_seen || there > 0, "seed {seed}: unit {number} was seen and is gone");
+            let is_seen = left.iter().flatten().any(|(marker, _)| *marker == commit(number));
+            assert!(!is_seen || present > 0, "seed {seed}: unit {number} was seen and is gone");
         }
         let rest: Vec<Vec<TransactionMark>> =
-            left.iter().map(|log| log.iter().map(|(mark, _)| mark.clone()).collect()).collect();
-        let again = decide(0, &rest);
+            left.iter().map(|log| log.iter().map(|(marker, _)| marker.clone()).collect()).collect();
+        let again = decide_transactions(0, &rest);
         assert!(
             again.iter().all(|verdict| verdict.end.is_none()),
             "seed {seed}: an end moved again"

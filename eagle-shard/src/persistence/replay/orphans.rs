@@ -9,40 +9,41 @@
 
 use std::collections::HashMap;
 
-use eagle_pmem::{CollectionId, Kind, PoolOffset};
+use eagle_pmem::{CollectionId, PoolOffset, RecordKind};
 
-use super::{Replay, ReplayError, remove_if};
+use super::{LogReplay, ReplayError, remove_if};
 use crate::{
-    dash::{Hashed, Word},
-    keyspace::{flush::Dead, offset_of},
+    dash::{HashedKey, IndexWord},
+    keyspace::{flush::LazyFreeItem, offset_of},
     shard::Shard,
-    value::{Form, is_collection_head},
+    value::{ValueForm, is_collection_head},
 };
 
 /// The head records of collections or large strings, or patch bases, by id: the database and index
 /// word of each.
-type Heads = HashMap<CollectionId, (usize, Word)>;
+type HeadRecords = HashMap<CollectionId, (usize, IndexWord)>;
 
 impl Shard {
     /// Drops records without a head, and heads with missing parts. The latter is an error unless
     /// damage is accepted.
-    pub(super) fn drop_orphans(&mut self, replay: &mut Replay) -> Result<(), ReplayError> {
-        let (mut collections, mut strings, mut bases) = (Heads::new(), Heads::new(), Heads::new());
+    pub(super) fn drop_orphans(&mut self, replay: &mut LogReplay) -> Result<(), ReplayError> {
+        let (mut collections, mut strings, mut bases) =
+            (HeadRecords::new(), HeadRecords::new(), HeadRecords::new());
         let mut lost = Vec::new();
         for (db, database) in self.databases.iter().enumerate() {
             for (_, word) in
-                database.dash.iter().filter(|(_, word)| word.tag() != Form::String.tag())
+                database.dash.iter().filter(|(_, word)| word.tag() != ValueForm::String.tag())
             {
                 let head = self.log.read(offset_of(word));
                 let Some(id) = head.id() else { continue };
                 let heads = match head.kind() {
-                    Kind::Packed => &mut bases,
+                    RecordKind::Packed => &mut bases,
                     _ if is_collection_head(head) => &mut collections,
                     _ => &mut strings,
                 };
                 if let Some((db, older)) = heads.insert(id, (db, word)) {
                     let mut version =
-                        |word| self.log.found_version(&mut replay.scan, offset_of(word));
+                        |word| self.log.recovered_version(&mut replay.scan, offset_of(word));
                     let is_newer = version(word) > version(older);
                     lost.extend(if is_newer {
                         Some((db, older))
@@ -57,11 +58,13 @@ impl Shard {
             tables.find(id).is_some_and(|elements| elements.len() > 0)
         });
         let (large, patches, log) = (&mut self.large, &mut self.patches, &self.log);
-        take_lost(&mut strings, &mut lost, |_, word| {
-            large.replayed_head(log.read(offset_of(word)))
-        });
+        take_lost(&mut strings, &mut lost, |_, word| large.replay_head(log.read(offset_of(word))));
         take_lost(&mut bases, &mut lost, |_, word| {
-            patches.fit(log, log.read(offset_of(word)), Form::of_entry(log, word).step())
+            patches.matches_base(
+                log,
+                log.read(offset_of(word)),
+                ValueForm::from_entry(log, word).items_per_entry(),
+            )
         });
         let patches = patches.retain(log, |id| bases.contains_key(&id));
         if let Some((_, word)) = lost.first()
@@ -69,11 +72,11 @@ impl Shard {
         {
             return Err(ReplayError::Record {
                 byte: word.offset() * 8,
-                what: "not the parts that it was written with",
+                reason: "not the parts that it was written with",
             });
         }
         for (db, word) in lost {
-            let hashed = Hashed::of_key(self.config.seed, self.log.read(offset_of(word)).key());
+            let hashed = HashedKey::of_key(self.config.seed, self.log.read(offset_of(word)).key());
             remove_if(&mut self.databases[db].dash, hashed, |other| {
                 other.offset() == word.offset()
             });
@@ -82,13 +85,13 @@ impl Shard {
             self.keys_lost += 1;
         }
         if !patches.is_empty() {
-            self.flushed.push(Dead::Chunks(patches));
+            self.lazy_free.push(LazyFreeItem::Chunks(patches));
         }
         for dead in self.collections.retain(|id| collections.contains_key(&id)) {
-            self.flushed.push(dead);
+            self.lazy_free.push(dead);
         }
         for chunks in self.large.retain(|id| strings.contains_key(&id)) {
-            self.flushed.push(Dead::Chunks(chunks));
+            self.lazy_free.push(LazyFreeItem::Chunks(chunks));
         }
         Ok(())
     }
@@ -120,15 +123,15 @@ impl Shard {
 
 /// Moves incomplete heads to `lost`.
 fn take_lost(
-    heads: &mut Heads,
-    lost: &mut Vec<(usize, Word)>,
-    mut is_whole: impl FnMut(CollectionId, Word) -> bool,
+    heads: &mut HeadRecords,
+    lost: &mut Vec<(usize, IndexWord)>,
+    mut is_complete: impl FnMut(CollectionId, IndexWord) -> bool,
 ) {
     heads.retain(|id, (db, word)| {
-        let whole = is_whole(*id, *word);
-        if !whole {
+        let complete = is_complete(*id, *word);
+        if !complete {
             lost.push((*db, *word));
         }
-        whole
+        complete
     });
 }

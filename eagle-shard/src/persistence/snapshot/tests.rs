@@ -4,12 +4,12 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use super::*;
 use crate::{
-    Budget,
+    WorkBudget,
     call::Call,
     command::{self, CUT},
-    keyspace::digest::Digest,
-    rdb::{Format, format::Facts},
-    spec::{Run, Spec},
+    keyspace::digest::DataDigest,
+    rdb::{RdbFormat, format::RdbHeader},
+    spec::{CommandRunner, CommandSpec},
 };
 
 const DATABASES: u16 = 3;
@@ -46,13 +46,13 @@ const COMMANDS: &[&str] = &[
     "SWAPDB 0 1",
 ];
 
-struct History {
+struct RandomWorkload {
     shard: Shard,
     rng: fastrand::Rng,
     now: UnixMs,
 }
 
-impl History {
+impl RandomWorkload {
     fn new(in_place: bool, seed: u64) -> Self {
         let config = ShardConfig {
             in_place,
@@ -66,7 +66,7 @@ impl History {
         Self { shard: Shard::new(config).expect("a shard"), rng, now: UnixMs(1_700_000_000_000) }
     }
 
-    fn execute(&mut self, spec: &'static Spec, db: DbId, args: &OwnedArgs) {
+    fn execute(&mut self, spec: &'static CommandSpec, db: DbId, args: &OwnedArgs) {
         let (mut out, now) = (Vec::new(), self.now);
         let reply = Reply::new(&mut out, Protocol::Resp2);
         self.shard.execute(&mut Call { spec, db, args: args.as_args(), now, reply, first: None });
@@ -87,7 +87,7 @@ impl History {
             first: None,
         });
         self.shard.commit();
-        self.shard.background(self.now, Budget { records: 100, is_idle: true });
+        self.shard.run_background(self.now, WorkBudget { records: 100, is_idle: true });
         out == b"+OK\r\n"
     }
 
@@ -96,7 +96,7 @@ impl History {
         // Flushes and swaps are rare.
         let command = COMMANDS[if any < COMMANDS.len() { any } else { any % (COMMANDS.len() - 2) }];
         let rng = &mut self.rng;
-        let words = command.split(' ').map(|word| match word {
+        let parts = command.split(' ').map(|word| match word {
             "K" => format!("key:{}", rng.u32(0..60)).into_bytes(),
             "N" => rng.u32(0..3000).to_string().into_bytes(),
             "V" => vec![
@@ -105,79 +105,80 @@ impl History {
             ],
             word => word.as_bytes().to_vec(),
         });
-        let words: Vec<Vec<u8>> = words.collect();
-        let args: OwnedArgs = words.iter().map(Vec::as_slice).collect();
+        let parts: Vec<Vec<u8>> = parts.collect();
+        let args: OwnedArgs = parts.iter().map(Vec::as_slice).collect();
         let spec = command::rows()
-            .find(|spec| words[0].eq_ignore_ascii_case(spec.name.as_bytes()))
+            .find(|spec| parts[0].eq_ignore_ascii_case(spec.name.as_bytes()))
             .expect("a command");
-        assert!(matches!(spec.run, Run::Shard(_)));
+        assert!(matches!(spec.run, CommandRunner::Shard(_)));
         let db = DbId(self.rng.u16(0..DATABASES));
         self.execute(spec, db, &args);
         self.now.0 += 1;
         if self.rng.u8(0..8) == 0 {
             self.shard.commit();
             let records = self.rng.usize(0..300);
-            self.shard.background(self.now, Budget { records, is_idle: self.rng.bool() });
+            self.shard.run_background(self.now, WorkBudget { records, is_idle: self.rng.bool() });
         }
     }
 
-    fn digests(&self) -> Vec<Digest> {
+    fn digests(&self) -> Vec<DataDigest> {
         (0..DATABASES).map(|db| self.shard.digest(DbId(db), self.now)).collect()
     }
 }
 
 /// Starts snapshots, changes the shard while the index is written, and compares digests.
 fn compare(in_place: bool, seed: u64) {
-    let mut history = History::new(in_place, seed);
+    let mut workload = RandomWorkload::new(in_place, seed);
     for round in 0..6 {
-        (0..4000).for_each(|_| history.step());
-        history.shard.want_checkpoint();
-        let (digests, now) = (history.digests(), history.now);
-        history.execute(&CUT, DbId(0), &[&b"#cut"[..], b"7"].into_iter().collect());
-        let cut = *history.shard.take_snapshot_cut().expect("it was cut");
-        assert_eq!((cut.number, history.shard.snapshot_under_way()), (7, Some(7)));
+        (0..4000).for_each(|_| workload.step());
+        workload.shard.request_checkpoint();
+        let (digests, now) = (workload.digests(), workload.now);
+        workload.execute(&CUT, DbId(0), &[&b"#cut"[..], b"7"].into_iter().collect());
+        let cut = *workload.shard.take_snapshot_cut().expect("it was cut");
+        assert_eq!((cut.number, workload.shard.snapshot_in_progress()), (7, Some(7)));
         let mut index = Vec::new();
         loop {
-            (0..20).for_each(|_| history.step());
-            if let Some((bytes, is_last)) = history.shard.take_snapshot_bytes(10_000) {
+            (0..20).for_each(|_| workload.step());
+            if let Some((bytes, is_last)) = workload.shard.take_snapshot_bytes(10_000) {
                 index.extend_from_slice(&bytes);
                 if is_last {
                     break;
                 }
             }
         }
-        (0..2000).for_each(|_| history.step());
-        let index = Checkpoint::of_bytes(&index, cut.cut.pool_id).expect("the index is whole");
-        let facts = Facts {
-            format: Format::Plain,
+        (0..2000).for_each(|_| workload.step());
+        let index =
+            MappedCheckpoint::from_bytes(&index, cut.cut.pool_id).expect("the index is whole");
+        let header = RdbHeader {
+            format: RdbFormat::Plain,
             redis_version: "7.2.4",
             eagle_version: "test",
-            taken: cut.taken,
+            created_at: cut.taken_at,
             memory_bytes: cut.memory_bytes,
             functions: &[],
             definitions: &[],
             sizes: &cut.sizes.clone(),
             compresses: true,
-            sums: true,
+            has_checksum: true,
         };
-        let mut frozen = Frozen::open(cut, &index).expect("the index is the one of the cut");
-        frozen.0.collections.make_orders(&frozen.0.log);
-        let frozen_digests: Vec<Digest> =
+        let mut frozen = FrozenShard::open(cut, &index).expect("the index is the one of the cut");
+        frozen.0.collections.build_orders(&frozen.0.log);
+        let frozen_digests: Vec<DataDigest> =
             (0..DATABASES).map(|db| frozen.0.digest(DbId(db), now)).collect();
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
-        let mut file = FileWriter::begin(Vec::new(), &facts);
+        let mut file = RdbWriter::begin(Vec::new(), &header);
         let mut keys = 0;
         frozen.write(&mut file, || keys += 1).expect("writing to a Vec succeeds");
-        assert_eq!(keys, facts.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
+        assert_eq!(keys, header.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
         drop(frozen);
-        history.shard.commit();
-        assert_eq!(history.shard.snapshot_bytes_kept(), 0);
-        history.shard.check().expect("the log's accounts");
+        workload.shard.commit();
+        assert_eq!(workload.shard.snapshot_pinned_bytes(), 0);
+        workload.shard.check().expect("the log's accounts");
     }
 }
 
 #[test]
-fn a_snapshot_is_what_the_shard_was_at_the_cut() {
+fn snapshot_equals_the_state_at_the_cut() {
     // Values of all types are changed, moved, flushed and swapped while the index is written, with
     // and without a pool.
     for seed in 0..4 {
@@ -187,46 +188,46 @@ fn a_snapshot_is_what_the_shard_was_at_the_cut() {
 }
 
 #[test]
-fn a_snapshot_that_is_given_up_leaves_nothing_behind() {
+fn aborted_snapshot_leaks_nothing() {
     // It is aborted before its index is complete, by a new cut, and while a checkpoint waits for
     // it.
-    let mut history = History::new(false, 9);
-    (0..3000).for_each(|_| history.step());
+    let mut workload = RandomWorkload::new(false, 9);
+    (0..3000).for_each(|_| workload.step());
     for number in 1..6 {
-        history.shard.begin_snapshot(number);
-        history.shard.want_checkpoint();
-        (0..50).for_each(|_| history.step());
+        workload.shard.start_snapshot(number);
+        workload.shard.request_checkpoint();
+        (0..50).for_each(|_| workload.step());
     }
-    history.shard.give_up_snapshot();
-    assert_eq!(history.shard.snapshot_under_way(), None);
-    (0..3000).for_each(|_| history.step());
-    assert!(history.shard.checkpoint_cut().is_some(), "the checkpoint was taken then");
-    history.shard.commit();
-    assert_eq!(history.shard.snapshot_bytes_kept(), 0);
-    history.shard.check().expect("the log's accounts");
+    workload.shard.abort_snapshot();
+    assert_eq!(workload.shard.snapshot_in_progress(), None);
+    (0..3000).for_each(|_| workload.step());
+    assert!(workload.shard.checkpoint_cut().is_some(), "the checkpoint was taken then");
+    workload.shard.commit();
+    assert_eq!(workload.shard.snapshot_pinned_bytes(), 0);
+    workload.shard.check().expect("the log's accounts");
 }
 
 #[test]
-fn records_that_a_snapshot_keeps_are_not_compacted() {
+fn records_pinned_by_a_snapshot_are_not_compacted() {
     // Their space is not free before the snapshot ends, so copies would only take more memory.
     for in_place in [true, false] {
-        let mut history = History::new(in_place, 3);
-        let write = |history: &mut History, key: u32| assert!(history.set(key));
-        (0..20_000).for_each(|key| write(&mut history, key));
-        history.shard.begin_snapshot(1);
-        (0..20_000).filter(|key| key % 3 > 0).for_each(|key| write(&mut history, key));
-        assert_eq!(history.shard.stats.moved_bytes, 0, "in place: {in_place}");
+        let mut workload = RandomWorkload::new(in_place, 3);
+        let write = |workload: &mut RandomWorkload, key: u32| assert!(workload.set(key));
+        (0..20_000).for_each(|key| write(&mut workload, key));
+        workload.shard.start_snapshot(1);
+        (0..20_000).filter(|key| key % 3 > 0).for_each(|key| write(&mut workload, key));
+        assert_eq!(workload.shard.stats.moved_bytes, 0, "in place: {in_place}");
         // Newer extents are compacted meanwhile, and the old ones afterwards.
-        let before = history.shard.log.usage().bytes_used;
+        let before = workload.shard.log.usage().bytes_used;
         for round in 0..5 {
             let keys = (0..20_000).filter(|key| key % 3 > 0 && key % 7 != round);
-            keys.for_each(|key| write(&mut history, key));
+            keys.for_each(|key| write(&mut workload, key));
         }
-        assert!(history.shard.log.usage().bytes_used < before * 3 / 2, "in place: {in_place}");
-        history.shard.give_up_snapshot();
-        (0..1000).for_each(|_| write(&mut history, 0));
-        let usage = history.shard.log.usage();
+        assert!(workload.shard.log.usage().bytes_used < before * 3 / 2, "in place: {in_place}");
+        workload.shard.abort_snapshot();
+        (0..1000).for_each(|_| write(&mut workload, 0));
+        let usage = workload.shard.log.usage();
         assert!(usage.bytes_dead * 4 < usage.bytes_used, "{usage:?}");
-        history.shard.check().expect("the log's accounts");
+        workload.shard.check().expect("the log's accounts");
     }
 }

@@ -5,43 +5,43 @@
 //! until that is known, and a long one is computed twice.
 
 use super::{
-    Put,
-    lzf::{self, Packer},
+    RdbSink,
+    lzf::{self, LzfCompressor},
     put_number,
 };
-use crate::rdb::read::UNPACKED_MAX;
+use crate::rdb::read::DECOMPRESSED_BYTES_MAX;
 
 /// Bytes that are compressed at once.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum compressed bytes to buffer: enough for 512 MB of zeros.
-const KEPT_BYTES_MAX: usize = 8 << 20;
+const BUFFERED_BYTES_MAX: usize = 8 << 20;
 /// Compression must save the length divided by this, or the second pass is not worth its time.
-const SAVED_PART: usize = 8;
+const SAVINGS_DIVISOR: usize = 8;
 
 /// Passes all pieces of a string to a function, in order. It may be called several times.
-pub(in crate::rdb) type Pieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
+pub(in crate::rdb) type StringPieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
 
 /// Writes a string of `len` bytes. Strings shorter than a block are not compressed.
 pub(in crate::rdb) fn put_long_string(
-    out: &mut impl Put,
+    out: &mut impl RdbSink,
     len: usize,
-    pieces: Pieces<'_>,
+    pieces: StringPieces<'_>,
     compresses: bool,
 ) {
-    if compresses && (BLOCK_BYTES..=UNPACKED_MAX).contains(&len) {
-        let (mut kept, mut packed_len) = (Vec::new(), 0);
+    if compresses && (BLOCK_BYTES..=DECOMPRESSED_BYTES_MAX).contains(&len) {
+        let (mut buffered, mut packed_len) = (Vec::new(), 0);
         compress(pieces, &mut |packed| {
             packed_len += packed.len();
-            if packed_len <= KEPT_BYTES_MAX {
-                kept.extend_from_slice(packed);
+            if packed_len <= BUFFERED_BYTES_MAX {
+                buffered.extend_from_slice(packed);
             }
         });
-        if packed_len <= len - len / SAVED_PART {
+        if packed_len <= len - len / SAVINGS_DIVISOR {
             out.put(&[0xc3]);
             put_number(out, packed_len as u64);
             put_number(out, len as u64);
-            if kept.len() == packed_len {
-                return out.put(&kept);
+            if buffered.len() == packed_len {
+                return out.put(&buffered);
             }
             return compress(pieces, &mut |packed| out.put(packed));
         }
@@ -51,13 +51,13 @@ pub(in crate::rdb) fn put_long_string(
 }
 
 /// Compresses a string deterministically.
-fn compress(pieces: Pieces<'_>, emit: &mut dyn FnMut(&[u8])) {
-    let (mut packer, mut literal) = (Packer::new(), Vec::new());
-    let mut emit_block = |block: &[u8]| match packer.pack(block, 1) {
+fn compress(pieces: StringPieces<'_>, emit: &mut dyn FnMut(&[u8])) {
+    let (mut compressor, mut literal) = (LzfCompressor::new(), Vec::new());
+    let mut emit_block = |block: &[u8]| match compressor.compress(block, 1) {
         Some(packed) => emit(packed),
         None => {
             literal.clear();
-            lzf::put_plain(block, &mut literal);
+            lzf::put_literals(block, &mut literal);
             emit(&literal);
         }
     };
@@ -79,13 +79,13 @@ fn compress(pieces: Pieces<'_>, emit: &mut dyn FnMut(&[u8])) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rdb::read::Reader;
+    use crate::rdb::read::RdbReader;
 
     #[test]
     fn a_long_string_is_read_as_it_was_written() {
         // Zeros, noise, and a mix whose compressed form is too long to be buffered.
         let mut rng = fastrand::Rng::with_seed(1);
-        let mut noise = vec![0; KEPT_BYTES_MAX + 1000];
+        let mut noise = vec![0; BUFFERED_BYTES_MAX + 1000];
         rng.fill(&mut noise);
         let mix = [&noise[..], &vec![0; 3 << 20]].concat();
         for (string, len_max) in
@@ -99,9 +99,9 @@ mod tests {
                 true,
             );
             assert!(out.len() <= len_max, "{} of {}", out.len(), string.len());
-            assert!(Reader(&out).string().is_some_and(|read| read == string));
+            assert!(RdbReader(&out).string().is_some_and(|read| read == string));
             let mut read = Vec::new();
-            Reader(&out).string_pieces(|piece| read.extend_from_slice(piece)).expect("a string");
+            RdbReader(&out).string_pieces(|piece| read.extend_from_slice(piece)).expect("a string");
             assert!(read == string);
         }
     }

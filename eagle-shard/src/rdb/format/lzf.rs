@@ -16,14 +16,14 @@ const COPY_MAX: usize = 264;
 const BACK_MAX: usize = 1 << 13;
 
 /// The search step grows by one for each this many unmatched bytes.
-const SKIP_PART: usize = 64;
+const SKIP_DIVISOR: usize = 64;
 
 /// Size of the hash table that maps three bytes to their last offset. It fits the L1 cache, since
 /// every byte needs a lookup.
 const TABLE_BITS: u32 = 12;
 
 /// Compresses a sequence of strings, reusing its buffers.
-pub(super) struct Packer {
+pub(super) struct LzfCompressor {
     /// Offsets relative to `base`. Those up to `base` belong to earlier strings, so the table need
     /// not be cleared.
     table: Vec<u32>,
@@ -31,13 +31,13 @@ pub(super) struct Packer {
     out: Vec<u8>,
 }
 
-impl Packer {
+impl LzfCompressor {
     pub(super) fn new() -> Self {
         Self { table: vec![0; 1 << TABLE_BITS], base: 0, out: Vec::new() }
     }
 
     /// Compresses `bytes`. `None` if that saves less than `saved_min` bytes.
-    pub(super) fn pack(&mut self, bytes: &[u8], saved_min: usize) -> Option<&[u8]> {
+    pub(super) fn compress(&mut self, bytes: &[u8], saved_min: usize) -> Option<&[u8]> {
         let len_max = bytes.len().checked_sub(saved_min)?;
         self.out.clear();
         let len = u32::try_from(bytes.len()).ok()?;
@@ -45,14 +45,20 @@ impl Packer {
             self.table.fill(0);
             self.base = 0;
         }
-        let is_shorter = pack(bytes, len_max, self.base, &mut self.table, &mut self.out);
+        let is_shorter = compress_into(bytes, len_max, self.base, &mut self.table, &mut self.out);
         self.base += len;
         is_shorter.then_some(&self.out)
     }
 }
 
-fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Vec<u8>) -> bool {
-    let (mut at, mut plain) = (0, 0);
+fn compress_into(
+    bytes: &[u8],
+    len_max: usize,
+    base: u32,
+    table: &mut [u32],
+    out: &mut Vec<u8>,
+) -> bool {
+    let (mut at, mut literal_start) = (0, 0);
     while at + COPY_MIN <= bytes.len() {
         let three =
             u32::from(bytes[at]) << 16 | u32::from(bytes[at + 1]) << 8 | u32::from(bytes[at + 2]);
@@ -64,7 +70,7 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
         if !is_same {
             // The longer nothing matches, the more offsets are skipped. Otherwise incompressible
             // data would be the slowest.
-            at += 1 + (at - plain) / SKIP_PART;
+            at += 1 + (at - literal_start) / SKIP_DIVISOR;
             continue;
         }
         let from = last - 1;
@@ -76,27 +82,27 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
             true => longest,
             false => (COPY_MIN..longest).find(differs).unwrap_or(longest),
         };
-        put_plain(&bytes[plain..at], out);
-        put_copy(len - 2, at - from - 1, out);
+        put_literals(&bytes[literal_start..at], out);
+        put_match(len - 2, at - from - 1, out);
         if out.len() > len_max {
             return false;
         }
         at += len;
-        plain = at;
+        literal_start = at;
     }
-    put_plain(&bytes[plain..], out);
+    put_literals(&bytes[literal_start..], out);
     out.len() <= len_max
 }
 
 /// Writes bytes as literal runs.
-pub(super) fn put_plain(bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn put_literals(bytes: &[u8], out: &mut Vec<u8>) {
     for run in bytes.chunks(RUN_MAX) {
         out.push(run.len() as u8 - 1);
         out.extend_from_slice(run);
     }
 }
 
-fn put_copy(len: usize, back: usize, out: &mut Vec<u8>) {
+fn put_match(len: usize, back: usize, out: &mut Vec<u8>) {
     let high = (back >> 8) as u8;
     if len < 7 {
         out.push((len as u8) << 5 | high);

@@ -8,7 +8,7 @@
 //!
 //!  head     auxiliary fields of Redis, function libraries, how many keys each database has
 //!  block    database, then its keys: (producers), (expiry), type, key, value;  (database, its keys, ...)
-//!  record   auxiliary field "eagle-block":  the block before it, 32 bytes (see [`Block`])
+//!  record   auxiliary field "eagle-block":  the block before it, 32 bytes (see [`BlockRecord`])
 //!  list     auxiliary field "eagle-blocks": the records of all blocks, in their order
 //!           auxiliary field "eagle-cuts":   the log position of each shard, 16 bytes each (see [`ShardCut`])
 //!  end      auxiliary field "eagle-end":    the offset of the list, 8 bytes
@@ -33,20 +33,20 @@ mod lzf;
 mod write;
 
 pub(super) use long_string::put_long_string;
-pub use write::{Facts, FileWriter, Put, put_number, put_string};
+pub use write::{RdbHeader, RdbSink, RdbWriter, put_number, put_string};
 
 use crc_fast::CrcAlgorithm;
 
-use super::Format;
+use super::RdbFormat;
 
 /// Length of the magic string and version.
-pub const START_BYTES: usize = 9;
+pub const MAGIC_BYTES: usize = 9;
 
-impl Format {
+impl RdbFormat {
     /// The magic string and version. A server that does not know them rejects the whole file with a
     /// clear error.
     #[must_use]
-    pub const fn start(self) -> &'static [u8; START_BYTES] {
+    pub const fn magic(self) -> &'static [u8; MAGIC_BYTES] {
         match self {
             Self::Plain => b"REDIS0010",
             Self::Redis => b"REDIS0012",
@@ -113,7 +113,7 @@ pub const CHECKSUM: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 ///  └────────┴────────┴────────┴────────┘
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Block {
+pub struct BlockRecord {
     /// Where it begins in the file.
     pub offset: u64,
     /// Its length.
@@ -121,24 +121,24 @@ pub struct Block {
     /// How many keys it has.
     pub keys: u64,
     /// The CRC64 of its bytes.
-    pub sum: u64,
+    pub checksum: u64,
 }
 
-impl Block {
+impl BlockRecord {
     /// Bytes of a record.
     pub const BYTES: usize = 32;
 
     /// Serializes the record.
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        join([self.offset, self.bytes, self.keys, self.sum])
+        join([self.offset, self.bytes, self.keys, self.checksum])
     }
 
     /// Reads a record.
     #[must_use]
-    pub fn of_bytes(bytes: &[u8; Self::BYTES]) -> Self {
-        let [offset, bytes, keys, sum] = split(bytes);
-        Self { offset, bytes, keys, sum }
+    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
+        let [offset, bytes, keys, checksum] = split(bytes);
+        Self { offset, bytes, keys, checksum }
     }
 }
 
@@ -170,7 +170,7 @@ impl ShardCut {
 
     /// Reads a cut.
     #[must_use]
-    pub fn of_bytes(bytes: &[u8; Self::BYTES]) -> Self {
+    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
         let [pool_id, position] = split(bytes);
         Self { pool_id, position }
     }

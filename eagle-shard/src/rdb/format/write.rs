@@ -8,8 +8,8 @@ use std::{
 use crc_fast::Digest;
 
 use super::{
-    AUX_BLOCK, AUX_BLOCKS, AUX_CUTS, AUX_END, AUX_SEARCH, BLOCK_BYTES, Block, CHECKSUM, Format,
-    ShardCut, lzf::Packer, opcode,
+    AUX_BLOCK, AUX_BLOCKS, AUX_CUTS, AUX_END, AUX_SEARCH, BLOCK_BYTES, BlockRecord, CHECKSUM,
+    RdbFormat, ShardCut, lzf::LzfCompressor, opcode,
 };
 use crate::call::{DbId, UnixMs};
 
@@ -17,13 +17,13 @@ use crate::call::{DbId, UnixMs};
 const BUFFER_BYTES: usize = 256 << 10;
 /// As in Redis, strings up to this length are not compressed, and longer ones only if that saves a
 /// few bytes.
-const PLAIN_BYTES: usize = 20;
+const UNCOMPRESSED_BYTES_MAX: usize = 20;
 const SAVED_BYTES_MIN: usize = 4;
 /// Longer strings cannot have RDB's integer encoding.
 const INTEGER_BYTES: usize = 11;
 
 /// A sink for serialized values.
-pub trait Put {
+pub trait RdbSink {
     /// Adds bytes.
     fn put(&mut self, bytes: &[u8]);
 
@@ -38,19 +38,19 @@ pub trait Put {
     }
 
     /// `Break` if the sink has failed, so that further writes are pointless.
-    fn go_on(&self) -> ControlFlow<()> {
+    fn control_flow(&self) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
 }
 
-impl Put for Vec<u8> {
+impl RdbSink for Vec<u8> {
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 }
 
 /// Writes a number in RDB's length encoding.
-pub fn put_number(out: &mut (impl Put + ?Sized), number: u64) {
+pub fn put_number(out: &mut (impl RdbSink + ?Sized), number: u64) {
     match number {
         0..=63 => out.put(&[number as u8]),
         64..=16_383 => out.put(&[0x40 | (number >> 8) as u8, number as u8]),
@@ -68,100 +68,101 @@ pub fn put_number(out: &mut (impl Put + ?Sized), number: u64) {
 }
 
 /// Writes a string with its length, uncompressed.
-pub fn put_string(out: &mut (impl Put + ?Sized), bytes: &[u8]) {
+pub fn put_string(out: &mut (impl RdbSink + ?Sized), bytes: &[u8]) {
     put_number(out, bytes.len() as u64);
     out.put(bytes);
 }
 
 /// The metadata at the start of a snapshot file.
 #[derive(Clone, Debug)]
-pub struct Facts<'a> {
-    /// The format: [`Format::Plain`], unless there are hashes with expiring fields.
-    pub format: Format,
+pub struct RdbHeader<'a> {
+    /// The format: [`RdbFormat::Plain`], unless there are hashes with expiring fields.
+    pub format: RdbFormat,
     /// The Redis version that the server reports.
     pub redis_version: &'a str,
     /// The version of EagleDB.
     pub eagle_version: &'a str,
     /// When the snapshot was taken.
-    pub taken: UnixMs,
+    pub created_at: UnixMs,
     /// Bytes of memory in use at that time.
     pub memory_bytes: u64,
     /// The source of each function library.
     pub functions: &'a [&'a [u8]],
-    /// The search index definitions from [`crate::search::Catalog::dump`]; empty if there are none.
+    /// The search index definitions from [`crate::search::IndexCatalog::dump`]; empty if there are
+    /// none.
     pub definitions: &'a [u8],
     /// Databases with their number of keys, and how many of these expire.
     pub sizes: &'a [(DbId, u64, u64)],
     /// Whether long strings are compressed.
     pub compresses: bool,
     /// Whether the file ends with a checksum of all bytes. Blocks always have theirs.
-    pub sums: bool,
+    pub has_checksum: bool,
 }
 
 /// Writes an RDB snapshot file.
 ///
-/// The first I/O error is stored, and all later bytes are dropped. [`FileWriter::end_key`] and
-/// [`FileWriter::finish`] return it, so code that writes a value has no errors to handle.
-pub struct FileWriter<W> {
+/// The first I/O error is stored, and all later bytes are dropped. [`RdbWriter::end_key`] and
+/// [`RdbWriter::finish`] return it, so code that writes a value has no errors to handle.
+pub struct RdbWriter<W> {
     out: W,
-    fault: Option<io::Error>,
+    error: Option<io::Error>,
     buffer: Vec<u8>,
     /// Bytes of the file so far, with those in the buffer.
     len: u64,
     /// Checksums of all finished blocks and records, and of the flushed bytes after them.
-    whole: Digest,
-    part: Digest,
-    blocks: Vec<Block>,
+    file_crc: Digest,
+    part_crc: Digest,
+    blocks: Vec<BlockRecord>,
     /// The start offset and key count of the current block.
     begin: u64,
     keys: u64,
     keys_before: u64,
     db: Option<DbId>,
     /// Compresses long strings, if enabled.
-    packer: Option<Packer>,
-    sums: bool,
-    format: Format,
+    compressor: Option<LzfCompressor>,
+    has_checksum: bool,
+    format: RdbFormat,
 }
 
-impl<W> std::fmt::Debug for FileWriter<W> {
+impl<W> std::fmt::Debug for RdbWriter<W> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileWriter").field("len", &self.len).finish_non_exhaustive()
     }
 }
 
-impl<W: Write> FileWriter<W> {
+impl<W: Write> RdbWriter<W> {
     /// Begins a file.
-    pub fn begin(out: W, facts: &Facts<'_>) -> Self {
+    pub fn begin(out: W, header: &RdbHeader<'_>) -> Self {
         let mut file = Self {
             out,
-            fault: None,
+            error: None,
             buffer: Vec::with_capacity(BUFFER_BYTES),
             len: 0,
-            whole: Digest::new(CHECKSUM),
-            part: Digest::new(CHECKSUM),
+            file_crc: Digest::new(CHECKSUM),
+            part_crc: Digest::new(CHECKSUM),
             blocks: Vec::new(),
             begin: 0,
             keys: 0,
             keys_before: 0,
             db: None,
-            packer: facts.compresses.then(Packer::new),
-            sums: facts.sums,
-            format: facts.format,
+            compressor: header.compresses.then(LzfCompressor::new),
+            has_checksum: header.has_checksum,
+            format: header.format,
         };
-        file.put(facts.format.start());
-        file.aux(b"redis-ver", facts.redis_version.as_bytes());
-        file.aux(b"redis-bits", b"64");
-        file.aux(b"ctime", (facts.taken.0 / 1000).to_string().as_bytes());
-        file.aux(b"used-mem", facts.memory_bytes.to_string().as_bytes());
-        file.aux(b"eagle-ver", facts.eagle_version.as_bytes());
-        if !facts.definitions.is_empty() {
-            file.aux(AUX_SEARCH, facts.definitions);
+        file.put(header.format.magic());
+        file.put_aux(b"redis-ver", header.redis_version.as_bytes());
+        file.put_aux(b"redis-bits", b"64");
+        file.put_aux(b"ctime", (header.created_at.0 / 1000).to_string().as_bytes());
+        file.put_aux(b"used-mem", header.memory_bytes.to_string().as_bytes());
+        file.put_aux(b"eagle-ver", header.eagle_version.as_bytes());
+        if !header.definitions.is_empty() {
+            file.put_aux(AUX_SEARCH, header.definitions);
         }
-        for library in facts.functions {
+        for library in header.functions {
             file.put(&[opcode::FUNCTION]);
             file.put_string(library);
         }
-        for (db, keys, expires) in facts.sizes {
+        for (db, keys, expires) in header.sizes {
             file.put(&[opcode::DATABASE]);
             put_number(&mut file, u64::from(db.0));
             file.put(&[opcode::SIZES]);
@@ -173,7 +174,7 @@ impl<W: Write> FileWriter<W> {
     }
 
     /// Starts a key. The caller then writes its type, name and value, and calls
-    /// [`FileWriter::end_key`].
+    /// [`RdbWriter::end_key`].
     pub fn begin_key(&mut self, db: DbId, expiry: Option<UnixMs>) {
         self.begin_database(db);
         if let Some(expiry) = expiry {
@@ -183,9 +184,9 @@ impl<W: Write> FileWriter<W> {
     }
 
     /// Writes an auxiliary field that applies to the next key.
-    pub fn put_beside(&mut self, db: DbId, name: &[u8], text: &[u8]) {
+    pub fn put_key_aux(&mut self, db: DbId, name: &[u8], text: &[u8]) {
         self.begin_database(db);
-        self.aux(name, text);
+        self.put_aux(name, text);
     }
 
     fn begin_database(&mut self, db: DbId) {
@@ -205,11 +206,11 @@ impl<W: Write> FileWriter<W> {
         if self.len - self.begin >= BLOCK_BYTES as u64 {
             self.end_block();
         }
-        self.fault.take().map_or(Ok(()), Err)
+        self.error.take().map_or(Ok(()), Err)
     }
 
     /// How hashes with expiring fields are written.
-    pub fn format(&self) -> Format {
+    pub fn format(&self) -> RdbFormat {
         self.format
     }
 
@@ -238,23 +239,23 @@ impl<W: Write> FileWriter<W> {
         }
         let list = self.len;
         let blocks: Vec<u8> = self.blocks.iter().flat_map(|block| block.to_bytes()).collect();
-        self.aux(AUX_BLOCKS, &blocks);
+        self.put_aux(AUX_BLOCKS, &blocks);
         let cuts: Vec<u8> = cuts.iter().flat_map(|cut| cut.to_bytes()).collect();
-        self.aux(AUX_CUTS, &cuts);
-        self.aux(AUX_END, &list.to_le_bytes());
+        self.put_aux(AUX_CUTS, &cuts);
+        self.put_aux(AUX_END, &list.to_le_bytes());
         self.put(&[opcode::END]);
         self.end_part();
-        let sum = if self.sums { self.whole.finalize() } else { 0 };
-        self.put(&sum.to_le_bytes());
+        let checksum = if self.has_checksum { self.file_crc.finalize() } else { 0 };
+        self.put(&checksum.to_le_bytes());
         self.flush();
-        match self.fault.take() {
-            Some(fault) => Err(fault),
+        match self.error.take() {
+            Some(error) => Err(error),
             None => self.out.flush().map(|()| self.out),
         }
     }
 
     /// Adds an auxiliary field.
-    fn aux(&mut self, name: &[u8], value: &[u8]) {
+    fn put_aux(&mut self, name: &[u8], value: &[u8]) {
         self.put(&[opcode::AUX]);
         put_string(self, name);
         put_string(self, value);
@@ -262,11 +263,15 @@ impl<W: Write> FileWriter<W> {
 
     /// Ends a block and adds its record. The next one names its database again.
     fn end_block(&mut self) {
-        let sum = self.end_part();
-        let block =
-            Block { offset: self.begin, bytes: self.len - self.begin, keys: self.keys, sum };
+        let checksum = self.end_part();
+        let block = BlockRecord {
+            offset: self.begin,
+            bytes: self.len - self.begin,
+            keys: self.keys,
+            checksum,
+        };
         self.blocks.push(block);
-        self.aux(AUX_BLOCK, &block.to_bytes());
+        self.put_aux(AUX_BLOCK, &block.to_bytes());
         self.end_part();
         self.keys_before += std::mem::take(&mut self.keys);
         (self.begin, self.db) = (self.len, None);
@@ -275,22 +280,22 @@ impl<W: Write> FileWriter<W> {
     /// Ends a separately checksummed part, and returns its checksum.
     fn end_part(&mut self) -> u64 {
         self.flush();
-        let sum = self.part.finalize();
-        self.whole.combine(&self.part);
-        self.part.reset();
-        sum
+        let checksum = self.part_crc.finalize();
+        self.file_crc.combine(&self.part_crc);
+        self.part_crc.reset();
+        checksum
     }
 
     fn flush(&mut self) {
-        self.part.update(&self.buffer);
-        if self.fault.is_none() {
-            self.fault = self.out.write_all(&self.buffer).err();
+        self.part_crc.update(&self.buffer);
+        if self.error.is_none() {
+            self.error = self.out.write_all(&self.buffer).err();
         }
         self.buffer.clear();
     }
 }
 
-impl<W: Write> Put for FileWriter<W> {
+impl<W: Write> RdbSink for RdbWriter<W> {
     fn put(&mut self, bytes: &[u8]) {
         self.len += bytes.len() as u64;
         for piece in bytes.chunks(BUFFER_BYTES) {
@@ -302,20 +307,20 @@ impl<W: Write> Put for FileWriter<W> {
     }
 
     fn compresses(&self) -> Option<bool> {
-        Some(self.packer.is_some())
+        Some(self.compressor.is_some())
     }
 
-    fn go_on(&self) -> ControlFlow<()> {
-        if self.fault.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    fn control_flow(&self) -> ControlFlow<()> {
+        if self.error.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 
     fn put_string(&mut self, bytes: &[u8]) {
         if let Some((packed, len)) = pack_integer(bytes) {
             return self.put(&packed[..len]);
         }
-        let mut packer = self.packer.take();
-        let packed = packer.as_mut().filter(|_| bytes.len() > PLAIN_BYTES);
-        match packed.and_then(|packer| packer.pack(bytes, SAVED_BYTES_MIN)) {
+        let mut compressor = self.compressor.take();
+        let packed = compressor.as_mut().filter(|_| bytes.len() > UNCOMPRESSED_BYTES_MAX);
+        match packed.and_then(|compressor| compressor.compress(bytes, SAVED_BYTES_MIN)) {
             Some(packed) => {
                 self.put(&[0xc3]);
                 put_number(self, packed.len() as u64);
@@ -324,7 +329,7 @@ impl<W: Write> Put for FileWriter<W> {
             }
             None => put_string(self, bytes),
         }
-        self.packer = packer;
+        self.compressor = compressor;
     }
 }
 
@@ -348,26 +353,26 @@ fn pack_integer(text: &[u8]) -> Option<([u8; 5], usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rdb::read::Reader;
+    use crate::rdb::read::RdbReader;
 
-    const FACTS: Facts<'_> = Facts {
-        format: Format::Plain,
+    const HEADER: RdbHeader<'_> = RdbHeader {
+        format: RdbFormat::Plain,
         redis_version: "7.2.4",
         eagle_version: "0.1.0",
-        taken: UnixMs(1_700_000_000_000),
+        created_at: UnixMs(1_700_000_000_000),
         memory_bytes: 1 << 20,
         functions: &[],
         definitions: &[],
         sizes: &[(DbId(0), 2, 1)],
         compresses: true,
-        sums: true,
+        has_checksum: true,
     };
 
     #[test]
     fn the_records_name_each_block_and_its_checksum() {
         // Follows the tail to the list and the list to each block, and verifies the checksum of the
         // whole file.
-        let mut file = FileWriter::begin(Vec::new(), &FACTS);
+        let mut file = RdbWriter::begin(Vec::new(), &HEADER);
         let value: Vec<u8> =
             std::iter::repeat_with(|| fastrand::u8(..)).take(BLOCK_BYTES / 3).collect();
         for at in 0..10_u32 {
@@ -379,23 +384,24 @@ mod tests {
         }
         let cut = ShardCut { pool_id: 7, position: 99 };
         let bytes = file.finish(&[cut]).unwrap();
-        let (body, sum) = bytes.split_last_chunk::<8>().unwrap();
-        assert_eq!(crc_fast::checksum(CHECKSUM, body), u64::from_le_bytes(*sum));
+        let (body, checksum) = bytes.split_last_chunk::<8>().unwrap();
+        assert_eq!(crc_fast::checksum(CHECKSUM, body), u64::from_le_bytes(*checksum));
         let tail = &bytes[bytes.len() - super::super::TAIL_BYTES..];
         let end = [&[opcode::AUX, AUX_END.len() as u8], AUX_END, &[8]].concat();
         let rest = tail.strip_prefix(&end[..]).expect("the tail has a fixed length");
         let list = u64::from_le_bytes(*rest.first_chunk().unwrap()) as usize;
-        let mut reader = Reader(&bytes[list..]);
+        let mut reader = RdbReader(&bytes[list..]);
         assert_eq!(
             (reader.byte(), reader.string()),
             (Some(opcode::AUX), Some(AUX_BLOCKS.to_vec()))
         );
         let blocks = reader.string().unwrap();
-        let blocks: Vec<Block> = blocks.as_chunks().0.iter().map(Block::of_bytes).collect();
+        let blocks: Vec<BlockRecord> =
+            blocks.as_chunks().0.iter().map(BlockRecord::from_bytes).collect();
         assert_eq!(blocks.iter().map(|block| block.keys).collect::<Vec<_>>(), [0, 3, 3, 3, 1]);
         for block in &blocks {
             let bytes = &bytes[block.offset as usize..][..block.bytes as usize];
-            assert_eq!(crc_fast::checksum(CHECKSUM, bytes), block.sum);
+            assert_eq!(crc_fast::checksum(CHECKSUM, bytes), block.checksum);
             assert_eq!(bytes[0], if block.offset == 0 { b'R' } else { opcode::DATABASE });
         }
         assert_eq!((reader.byte(), reader.string()), (Some(opcode::AUX), Some(AUX_CUTS.to_vec())));
@@ -403,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_come_back_from_every_encoding() {
+    fn strings_round_trip_in_every_encoding() {
         // Integers at their bounds, strings that only look like integers, and text with varying
         // repetition.
         let mut strings: Vec<Vec<u8>> = [
@@ -433,11 +439,11 @@ mod tests {
             let repeated: Vec<u8> = (0..period).map(|_| rng.u8(..)).collect();
             strings.push(repeated.iter().copied().cycle().take(len).collect());
         }
-        let mut file = FileWriter::begin(Vec::new(), &FACTS);
+        let mut file = RdbWriter::begin(Vec::new(), &HEADER);
         let begin = file.len() as usize;
-        strings.iter().for_each(|string| Put::put_string(&mut file, string));
+        strings.iter().for_each(|string| RdbSink::put_string(&mut file, string));
         let bytes = file.finish(&[]).unwrap();
-        let mut reader = Reader(&bytes[begin..]);
+        let mut reader = RdbReader(&bytes[begin..]);
         for string in &strings {
             assert_eq!(reader.string().as_ref(), Some(string));
         }
@@ -446,10 +452,10 @@ mod tests {
     }
 
     #[test]
-    fn a_medium_that_refuses_is_named_at_the_next_key() {
+    fn write_error_is_reported_at_the_end_of_the_key() {
         // Whatever the value writes after the first error is dropped.
-        struct Small(usize);
-        impl Write for Small {
+        struct LimitedWriter(usize);
+        impl Write for LimitedWriter {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
                 self.0 = self.0.checked_sub(bytes.len()).ok_or(io::ErrorKind::StorageFull)?;
                 Ok(bytes.len())
@@ -458,7 +464,7 @@ mod tests {
                 Ok(())
             }
         }
-        let mut file = FileWriter::begin(Small(BLOCK_BYTES), &FACTS);
+        let mut file = RdbWriter::begin(LimitedWriter(BLOCK_BYTES), &HEADER);
         let mut add = |len: usize| {
             file.begin_key(DbId(0), None);
             file.put(&vec![1; len]);

@@ -4,45 +4,54 @@ use std::io::Read;
 
 use super::{
     super::{
-        Dialect, kind, packed,
-        read::Reader,
+        RdbDialect, kind, packed,
+        read::RdbReader,
         stream::{self, StreamValue},
     },
-    Damage, Snapshot, Why, skip,
-    source::Source,
+    RdbError, RdbErrorKind, RdbParser, skip,
+    source::RdbSource,
 };
 use crate::value::stream::{IdText, StreamId};
 
 /// Approximate limits on the arguments and bytes of one command.
-const ARGUMENTS: usize = 512;
-const BYTES: usize = 64 << 10;
+const COMMAND_ARGS: usize = 512;
+const COMMAND_BYTES: usize = 64 << 10;
 /// Bytes of a string per command, so that a core handles it in under a millisecond.
 pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Receives each command as its arguments, name first. An error aborts the read.
-pub(in crate::rdb) type Take<'a, E> = &'a mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
+pub(in crate::rdb) type CommandSink<'a, E> = &'a mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
 
 /// Batches elements into commands such as `RPUSH key item...`.
-struct Growing<'a, 'b, E> {
+struct ElementBatcher<'a, 'b, E> {
     name: &'static str,
     key: &'a [u8],
     items: Vec<Vec<u8>>,
     bytes: usize,
-    take: Take<'b, E>,
+    emit: CommandSink<'b, E>,
 }
 
-impl<E> Growing<'_, '_, E> {
+impl<E> ElementBatcher<'_, '_, E> {
     /// Adds arguments that must stay in the same command.
     fn push<const N: usize>(&mut self, items: [Vec<u8>; N]) -> Result<(), E> {
         self.bytes += items.iter().map(Vec::len).sum::<usize>();
         self.items.extend(items);
-        if self.items.len() >= ARGUMENTS || self.bytes >= BYTES { self.send() } else { Ok(()) }
+        if self.items.len() >= COMMAND_ARGS || self.bytes >= COMMAND_BYTES {
+            self.send()
+        } else {
+            Ok(())
+        }
     }
 
     /// Adds the elements of a value that is packed into one string.
-    fn push_packed(&mut self, kind: u8, packed: &[u8], format: impl Fn() -> Damage) -> Result<(), E>
+    fn push_packed(
+        &mut self,
+        kind: u8,
+        packed: &[u8],
+        malformed: impl Fn() -> RdbError,
+    ) -> Result<(), E>
     where
-        E: From<Damage>,
+        E: From<RdbError>,
     {
         let items = match kind {
             kind::HASH_ZIPMAP => packed::zipmap(packed),
@@ -52,12 +61,12 @@ impl<E> Growing<'_, '_, E> {
             }
             _ => packed::listpack(packed),
         };
-        let mut items = items.ok_or_else(&format)?.into_iter();
+        let mut items = items.ok_or_else(&malformed)?.into_iter();
         while let Some(first) = items.next() {
             match self.name {
                 "RPUSH" | "SADD" => self.push([first])?,
-                "HSET" => self.push([first, items.next().ok_or_else(&format)?])?,
-                _ => self.push([items.next().ok_or_else(&format)?, first])?,
+                "HSET" => self.push([first, items.next().ok_or_else(&malformed)?])?,
+                _ => self.push([items.next().ok_or_else(&malformed)?, first])?,
             }
         }
         Ok(())
@@ -71,11 +80,11 @@ impl<E> Growing<'_, '_, E> {
         }
         let head = [self.name.as_bytes(), self.key];
         let request: Vec<&[u8]> = head.into_iter().chain(items.iter().map(Vec::as_slice)).collect();
-        (self.take)(&request)
+        (self.emit)(&request)
     }
 }
 
-impl<R: Read> Snapshot<R> {
+impl<R: Read> RdbParser<R> {
     /// Reads the next large value, and emits the commands that recreate it.
     ///
     /// # Errors
@@ -83,87 +92,87 @@ impl<R: Read> Snapshot<R> {
     ///
     /// # Panics
     /// If the last item was not a key with a large value.
-    pub fn requests<E: From<Damage>>(&mut self, take: Take<'_, E>) -> Result<(), E> {
+    pub fn emit_commands<E: From<RdbError>>(&mut self, emit: CommandSink<'_, E>) -> Result<(), E> {
         let (key, kind) = self.large.take().expect("a large value comes next");
         let source = &mut self.source;
         let name = match kind {
-            kind::STRING => return string(source, &key, take),
+            kind::STRING => return emit_string(source, &key, emit),
             kind if kind::is_stream(kind) => {
                 let producers = std::mem::take(&mut self.producers);
-                self.recounted += u64::from(stream(source, (&key, kind), &producers, take)?);
+                self.recounted += u64::from(emit_stream(source, (&key, kind), &producers, emit)?);
                 return Ok(());
             }
-            kind::HASH_EXPIRING_VALKEY if self.dialect == Dialect::Valkey => {
-                return expiring(source, &key, kind, true, take);
+            kind::HASH_EXPIRING_VALKEY if self.dialect == RdbDialect::Valkey => {
+                return emit_timed_hash(source, &key, kind, true, emit);
             }
-            kind::HASH_EXPIRING_EARLY..=kind::HASH_LISTPACK_WITH_TIMES => {
-                return expiring(source, &key, kind, false, take);
+            kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => {
+                return emit_timed_hash(source, &key, kind, false, emit);
             }
-            kind::LIST | kind::LIST_ZIPLIST | kind::LIST_OF_ZIPLISTS | kind::LIST_OF_LISTPACKS => {
+            kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 "RPUSH"
             }
             kind::SET | kind::SET_INTSET | kind::SET_LISTPACK => "SADD",
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "HSET",
             _ => "ZADD",
         };
-        let mut growing = Growing { name, key: &key, items: Vec::new(), bytes: 0, take };
+        let mut batcher = ElementBatcher { name, key: &key, items: Vec::new(), bytes: 0, emit };
         let begin = source.offset();
-        let format = || Damage { offset: begin, why: Why::Format };
+        let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
         match kind {
             kind::LIST | kind::SET => {
                 for _ in 0..source.number()? {
-                    growing.push([source.string()?])?;
+                    batcher.push([source.string()?])?;
                 }
             }
             kind::HASH => {
                 for _ in 0..source.number()? {
-                    growing.push([source.string()?, source.string()?])?;
+                    batcher.push([source.string()?, source.string()?])?;
                 }
             }
-            kind::SORTED_SET | kind::SORTED_SET_OF_TEXTS => {
+            kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => {
                 for _ in 0..source.number()? {
                     let member = source.string()?;
                     let score = if kind == kind::SORTED_SET {
                         f64::from_le_bytes(source.chunk()?).to_string().into_bytes()
                     } else {
-                        text_score(source)?.ok_or_else(format)?
+                        text_score(source)?.ok_or_else(malformed)?
                     };
-                    growing.push([score, member])?;
+                    batcher.push([score, member])?;
                 }
             }
-            kind::LIST_OF_ZIPLISTS | kind::LIST_OF_LISTPACKS => {
+            kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 const PLAIN: u64 = 1;
                 for _ in 0..source.number()? {
-                    let is_plain = kind == kind::LIST_OF_LISTPACKS && source.number()? == PLAIN;
+                    let is_plain = kind == kind::LIST_QUICKLIST_2 && source.number()? == PLAIN;
                     let node = source.string()?;
                     let items = match kind {
                         _ if is_plain => Some(vec![node]),
-                        kind::LIST_OF_ZIPLISTS => packed::ziplist(&node),
+                        kind::LIST_QUICKLIST => packed::ziplist(&node),
                         _ => packed::listpack(&node),
                     };
-                    for item in items.ok_or_else(format)? {
-                        growing.push([item])?;
+                    for item in items.ok_or_else(malformed)? {
+                        batcher.push([item])?;
                     }
                 }
             }
-            _ => growing.push_packed(kind, &source.string()?, format)?,
+            _ => batcher.push_packed(kind, &source.string()?, malformed)?,
         }
-        growing.send()
+        batcher.send()
     }
 }
 
 /// Emits a string as `SET`, followed by `APPEND` commands.
-fn string<E: From<Damage>>(
-    source: &mut Source<impl Read>,
+fn emit_string<E: From<RdbError>>(
+    source: &mut RdbSource<impl Read>,
     key: &[u8],
-    take: Take<'_, E>,
+    emit: CommandSink<'_, E>,
 ) -> Result<(), E> {
     let mut name = &b"SET"[..];
-    source.pieces(PIECE_BYTES, |piece| take(&[std::mem::replace(&mut name, b"APPEND"), key, piece]))
+    source.pieces(PIECE_BYTES, |piece| emit(&[std::mem::replace(&mut name, b"APPEND"), key, piece]))
 }
 
 /// Reads a score in the old encoding: a text, or one byte for infinity or NaN. `None` for NaN.
-fn text_score<R: Read>(source: &mut Source<R>) -> Result<Option<Vec<u8>>, Damage> {
+fn text_score<R: Read>(source: &mut RdbSource<R>) -> Result<Option<Vec<u8>>, RdbError> {
     Ok(match source.byte()? {
         255 => Some(b"-inf".to_vec()),
         254 => Some(b"inf".to_vec()),
@@ -173,34 +182,34 @@ fn text_score<R: Read>(source: &mut Source<R>) -> Result<Option<Vec<u8>>, Damage
 }
 
 /// Emits a hash with expiring fields.
-fn expiring<E: From<Damage>>(
-    source: &mut Source<impl Read>,
+fn emit_timed_hash<E: From<RdbError>>(
+    source: &mut RdbSource<impl Read>,
     key: &[u8],
     kind: u8,
     is_valkey: bool,
-    take: Take<'_, E>,
+    emit: CommandSink<'_, E>,
 ) -> Result<(), E> {
     let begin = source.offset();
-    let format = || Damage { offset: begin, why: Why::Format };
+    let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
     let mut put = |field: &[u8], value: &[u8], expiry: Option<u64>| {
-        take(&[b"HSET", key, field, value])?;
+        emit(&[b"HSET", key, field, value])?;
         match expiry {
             None => Ok(()),
             Some(ms) => {
-                take(&[b"HPEXPIREAT", key, ms.to_string().as_bytes(), b"FIELDS", b"1", field])
+                emit(&[b"HPEXPIREAT", key, ms.to_string().as_bytes(), b"FIELDS", b"1", field])
             }
         }
     };
-    let is_packed = !is_valkey
-        && matches!(kind, kind::HASH_LISTPACK_EXPIRING_EARLY | kind::HASH_LISTPACK_WITH_TIMES);
-    let has_first = !is_valkey && kind > kind::HASH_LISTPACK_EXPIRING_EARLY;
+    let is_packed =
+        !is_valkey && matches!(kind, kind::HASH_LISTPACK_EX_PRE_GA | kind::HASH_LISTPACK_EX);
+    let has_first = !is_valkey && kind > kind::HASH_LISTPACK_EX_PRE_GA;
     // The earliest expiry, which the others are relative to.
     let first = if has_first { u64::from_le_bytes(source.chunk()?) } else { 1 };
     if is_packed {
-        let mut items = packed::listpack(&source.string()?).ok_or_else(format)?.into_iter();
+        let mut items = packed::listpack(&source.string()?).ok_or_else(malformed)?.into_iter();
         while let Some(field) = items.next() {
-            let (value, expiry) = items.next().zip(items.next()).ok_or_else(format)?;
-            let expiry = eagle_resp::number::parse_u64(&expiry).ok_or_else(format)?;
+            let (value, expiry) = items.next().zip(items.next()).ok_or_else(malformed)?;
+            let expiry = eagle_resp::number::parse_u64(&expiry).ok_or_else(malformed)?;
             put(&field, &value, (expiry > 0).then_some(expiry))?;
         }
         return Ok(());
@@ -213,7 +222,7 @@ fn expiring<E: From<Damage>>(
         } else {
             let expiry = match source.number()? {
                 0 => None,
-                later => Some(first.checked_add(later - 1).ok_or_else(format)?),
+                later => Some(first.checked_add(later - 1).ok_or_else(malformed)?),
             };
             put(&source.string()?, &source.string()?, expiry)?;
         }
@@ -222,26 +231,26 @@ fn expiring<E: From<Damage>>(
 }
 
 /// Emits a stream. Returns whether its declared length was wrong.
-fn stream<E: From<Damage>>(
-    source: &mut Source<impl Read>,
+fn emit_stream<E: From<RdbError>>(
+    source: &mut RdbSource<impl Read>,
     (key, kind): (&[u8], u8),
     producers: &[u8],
-    take: Take<'_, E>,
+    emit: CommandSink<'_, E>,
 ) -> Result<bool, E> {
     let (begin, mut count) = (source.offset(), 0);
     let (mut first_id, mut last) = (None, StreamId::ZERO);
-    let format = || Damage { offset: begin, why: Why::Format };
+    let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
     for _ in 0..source.number()? {
         let (first, node) = (source.string()?, source.string()?);
         let first = if first.len() == 16 {
             StreamId::from_bytes(&first)
         } else {
-            return Err(format().into());
+            return Err(malformed().into());
         };
         let mut entries = Vec::new();
         packed::listpack(&node)
             .and_then(|items| stream::read_node(first, items, &mut entries))
-            .ok_or_else(format)?;
+            .ok_or_else(malformed)?;
         for (id, fields) in entries {
             first_id.get_or_insert(id);
             (count, last) = (count + 1, id);
@@ -249,21 +258,22 @@ fn stream<E: From<Damage>>(
             let head = [b"XADD", key, id.write(&mut text)];
             let request: Vec<&[u8]> =
                 head.into_iter().chain(fields.iter().map(Vec::as_slice)).collect();
-            take(&request)?;
+            emit(&request)?;
         }
     }
     let mut value = StreamValue::default();
-    let end = source.pass(|reader| skip::stream_end(reader, kind))?;
-    let said = stream::read_end(&mut Reader(end), kind, &mut value).ok_or_else(format)?;
-    value.fit(kind, (count, first_id.unwrap_or_default(), last));
-    value.read_producers(&mut Reader(producers));
-    value.requests(key, first_id, take)?;
-    Ok(said != count)
+    let end = source.take_skipped(|reader| skip::stream_end(reader, kind))?;
+    let declared_len =
+        stream::read_trailer(&mut RdbReader(end), kind, &mut value).ok_or_else(malformed)?;
+    value.fix_metadata(kind, (count, first_id.unwrap_or_default(), last));
+    value.read_producers(&mut RdbReader(producers));
+    value.emit_commands(key, first_id, emit)?;
+    Ok(declared_len != count)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::Item, *};
+    use super::{super::RdbItem, *};
 
     #[test]
     fn a_long_string_comes_in_pieces() {
@@ -272,17 +282,17 @@ mod tests {
         let mut bytes = b"REDIS0011\xfe\x00\x00\x01s\x80".to_vec();
         bytes.extend_from_slice(&(value.len() as u32).to_be_bytes());
         bytes.extend_from_slice(&value);
-        let mut snapshot = Snapshot::new(&bytes[..]).expect("a snapshot");
-        assert_eq!(snapshot.next(), Ok(Item::Database(0)));
-        assert!(matches!(snapshot.next(), Ok(Item::Key(_))));
+        let mut snapshot = RdbParser::new(&bytes[..]).expect("a snapshot");
+        assert_eq!(snapshot.next(), Ok(RdbItem::Database(0)));
+        assert!(matches!(snapshot.next(), Ok(RdbItem::Key(_))));
         let (mut names, mut whole) = (Vec::new(), Vec::new());
-        let take: Take<'_, Damage> = &mut |words| {
-            assert!(words[1] == b"s" && words[2].len() <= PIECE_BYTES);
-            names.push(String::from_utf8_lossy(words[0]).into_owned());
-            whole.extend_from_slice(words[2]);
+        let emit: CommandSink<'_, RdbError> = &mut |args| {
+            assert!(args[1] == b"s" && args[2].len() <= PIECE_BYTES);
+            names.push(String::from_utf8_lossy(args[0]).into_owned());
+            whole.extend_from_slice(args[2]);
             Ok(())
         };
-        snapshot.requests(take).expect("a string");
+        snapshot.emit_commands(emit).expect("a string");
         assert_eq!(names, ["SET", "APPEND", "APPEND"]);
         assert!(whole == value);
     }

@@ -4,9 +4,9 @@
 //!  REDIS0011 │ auxiliary fields, functions │ database 0: (expiry, LRU/LFU │ type │ key │ value)... │ end │ CRC64
 //! ```
 //!
-//! - [`Snapshot::next`] returns the next item. A key with a small value comes with its `RESTORE`
+//! - [`RdbParser::next`] returns the next item. A key with a small value comes with its `RESTORE`
 //!   payload.
-//! - A large value is read by [`Snapshot::requests`], as commands that recreate it.
+//! - A large value is read by [`RdbParser::emit_commands`], as commands that recreate it.
 //! - The input is untrusted: corruption is an error with an offset, and memory grows only with the
 //!   bytes read.
 //! - A file written by EagleDB can be read in parallel, in [`parts`].
@@ -18,82 +18,84 @@ pub mod parts;
 pub(super) mod skip;
 mod source;
 
-pub(super) use large::Take;
+pub(super) use large::CommandSink;
 
 use std::{fmt, io::Read};
 
 pub use self::large::PIECE_BYTES;
-use self::source::Source;
+use self::source::RdbSource;
 use super::{
-    Dialect, end_payload,
-    format::{AUX_BLOCK, AUX_PRODUCERS, Block, START_BYTES, opcode, put_number},
+    RdbDialect, finish_payload,
+    format::{AUX_BLOCK, AUX_PRODUCERS, BlockRecord, MAGIC_BYTES, opcode, put_number},
     kind, module,
-    read::Reader,
+    read::RdbReader,
     stream,
 };
 use crate::call::UnixMs;
-pub use crate::memory::access_time::Used;
+pub use crate::memory::access_time::AccessInfo;
 
 /// Maximum size of a value that is returned as a payload.
-const SMALL: usize = 256 << 10;
+const SMALL_VALUE_BYTES: usize = 256 << 10;
 
 /// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum RdbErrorKind {
     /// It cannot be read.
     Unreadable(String),
     /// It is truncated.
-    Ends,
+    Truncated,
     /// It is not an RDB file.
-    Foreign,
+    NotRdb,
     /// Its version is not known.
     Version(u32),
     /// Its contents are malformed.
-    Format,
+    Malformed,
     /// It has a value of this unknown type, which cannot be skipped.
-    Unknown(u8),
+    UnknownType(u8),
     /// The file's checksum does not match.
     Checksum,
     /// The checksum of a block of this many bytes does not match.
-    Block(u64),
+    BlockChecksum(u64),
 }
 
 /// Why a file is rejected, and at which offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct RdbError {
     /// The offset of the error in the file.
     pub offset: u64,
     /// What is wrong there.
-    pub why: Why,
+    pub reason: RdbErrorKind,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for RdbError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.why {
-            Why::Unreadable(error) => write!(out, "it cannot be read: {error}"),
-            Why::Ends => write!(out, "it ends too early: the copy is not whole"),
-            Why::Foreign => write!(out, "it is no snapshot of Redis or Valkey"),
-            Why::Version(version) => {
+        match &self.reason {
+            RdbErrorKind::Unreadable(error) => write!(out, "it cannot be read: {error}"),
+            RdbErrorKind::Truncated => write!(out, "it ends too early: the copy is not whole"),
+            RdbErrorKind::NotRdb => write!(out, "it is no snapshot of Redis or Valkey"),
+            RdbErrorKind::Version(version) => {
                 write!(out, "its version {version} is none of those that are known")
             }
-            Why::Format => write!(out, "it is damaged"),
-            Why::Unknown(kind) => write!(out, "it has a value of the unknown type {kind}"),
-            Why::Block(bytes) => {
+            RdbErrorKind::Malformed => write!(out, "it is damaged"),
+            RdbErrorKind::UnknownType(kind) => {
+                write!(out, "it has a value of the unknown type {kind}")
+            }
+            RdbErrorKind::BlockChecksum(bytes) => {
                 write!(out, "a block of {bytes} bytes was changed: its checksum does not match")
             }
-            Why::Checksum => write!(out, "it was changed: its checksum does not match"),
+            RdbErrorKind::Checksum => write!(out, "it was changed: its checksum does not match"),
         }?;
         write!(out, " (at byte {})", self.offset)
     }
 }
 
-impl std::error::Error for Damage {}
+impl std::error::Error for RdbError {}
 
 /// An item of an RDB file.
 #[derive(Debug, PartialEq)]
-pub enum Item {
+pub enum RdbItem {
     /// An auxiliary field, such as the version of the server that wrote the file.
-    Fact {
+    Aux {
         /// Its name.
         name: Vec<u8>,
         /// Its value.
@@ -106,17 +108,17 @@ pub enum Item {
     /// Auxiliary data of the module with this type name.
     Module(String),
     /// A key.
-    Key(Key),
+    Key(RdbKey),
     /// The end of an intact file.
     End {
         /// Whether there was a checksum.
-        is_summed: bool,
+        has_checksum: bool,
     },
 }
 
 /// A key in a snapshot.
 #[derive(Debug, PartialEq)]
-pub struct Key {
+pub struct RdbKey {
     /// Its name.
     pub name: Vec<u8>,
     /// When it expires.
@@ -124,29 +126,29 @@ pub struct Key {
     /// Its type, as `TYPE` prints it.
     pub kind: &'static str,
     /// Its value.
-    pub value: Value,
+    pub value: KeyContent,
     /// Its idle time or LFU count, if the file has one.
-    pub used: Option<Used>,
+    pub access: Option<AccessInfo>,
 }
 
 /// How a key's value is delivered.
 #[derive(Debug, PartialEq)]
-pub enum Value {
+pub enum KeyContent {
     /// The payload for `RESTORE`.
     Payload(Vec<u8>),
-    /// By [`Snapshot::requests`], which must be called before [`Snapshot::next`].
+    /// By [`RdbParser::emit_commands`], which must be called before [`RdbParser::next`].
     Large,
     /// Skipped, because EagleDB does not support the type: `array`, or `module MBbloomCF`.
-    Foreign(String),
+    Unsupported(String),
     /// An empty collection. Redis has written some, and skips them when it loads.
     Empty,
 }
 
 /// A streaming reader for an RDB file.
-pub struct Snapshot<R> {
-    source: Source<R>,
+pub struct RdbParser<R> {
+    source: RdbSource<R>,
     version: u32,
-    dialect: Dialect,
+    dialect: RdbDialect,
     /// The large value that is read next: its key and type.
     large: Option<(Vec<u8>, u8)>,
     /// The producer state of the next stream.
@@ -157,31 +159,32 @@ pub struct Snapshot<R> {
     is_trusted: bool,
 }
 
-impl<R: Read> Snapshot<R> {
+impl<R: Read> RdbParser<R> {
     /// Reads the file's header.
     ///
     /// # Errors
     /// It is not an RDB file, or its version is too new.
-    pub fn new(input: R) -> Result<Self, Damage> {
-        let mut source = Source::new(input);
-        let head: [u8; START_BYTES] = source.chunk().map_err(|damage| match damage.why {
-            Why::Ends => Damage { offset: 0, why: Why::Foreign },
-            _ => damage,
+    pub fn new(input: R) -> Result<Self, RdbError> {
+        let mut source = RdbSource::new(input);
+        let head: [u8; MAGIC_BYTES] = source.chunk().map_err(|error| match error.reason {
+            RdbErrorKind::Truncated => RdbError { offset: 0, reason: RdbErrorKind::NotRdb },
+            _ => error,
         })?;
-        let foreign = Damage { offset: 0, why: Why::Foreign };
+        let not_rdb = RdbError { offset: 0, reason: RdbErrorKind::NotRdb };
         let (is_valkey, digits) = match (head.strip_prefix(b"REDIS"), head.strip_prefix(b"VALKEY"))
         {
             (Some(digits), _) => (false, digits),
             (_, Some(digits)) => (true, digits),
-            _ => return Err(foreign),
+            _ => return Err(not_rdb),
         };
         let version = std::str::from_utf8(digits)
             .ok()
             .and_then(|digits| digits.parse().ok())
-            .ok_or(foreign)?;
-        let expected = if is_valkey { Dialect::Valkey } else { Dialect::Redis };
-        let dialect = Dialect::of_version(version).filter(|dialect| *dialect == expected);
-        let dialect = dialect.ok_or(Damage { offset: 0, why: Why::Version(version) })?;
+            .ok_or(not_rdb)?;
+        let expected = if is_valkey { RdbDialect::Valkey } else { RdbDialect::Redis };
+        let dialect = RdbDialect::from_version(version).filter(|dialect| *dialect == expected);
+        let dialect =
+            dialect.ok_or(RdbError { offset: 0, reason: RdbErrorKind::Version(version) })?;
         Ok(Self {
             source,
             version,
@@ -225,15 +228,15 @@ impl<R: Read> Snapshot<R> {
     /// # Panics
     /// If a large value was not read.
     #[expect(clippy::should_implement_trait, reason = "the end is an item, and errors are final")]
-    pub fn next(&mut self) -> Result<Item, Damage> {
+    pub fn next(&mut self) -> Result<RdbItem, RdbError> {
         assert!(self.large.is_none(), "a large value is read first");
         self.producers.clear();
         let source = &mut self.source;
-        let (mut expiry, mut used) = (None, None);
+        let (mut expiry, mut access) = (None, None);
         loop {
             let at = source.offset();
             // A block covers all bytes before its record.
-            let is_field = source.ahead(1)?.first() == Some(&opcode::AUX);
+            let is_field = source.peek(1)?.first() == Some(&opcode::AUX);
             let block = if is_field { source.block() } else { (0, 0) };
             match source.byte()? {
                 opcode::AUX => {
@@ -244,32 +247,32 @@ impl<R: Read> Snapshot<R> {
                     }
                     if name == AUX_BLOCK {
                         check_block(&text, block)
-                            .or_else(|damage| forgive(damage, self.is_trusted))?;
+                            .or_else(|error| ignore_if_trusted(error, self.is_trusted))?;
                         source.begin_block();
                     }
-                    return Ok(Item::Fact { name, text });
+                    return Ok(RdbItem::Aux { name, text });
                 }
-                opcode::DATABASE => return source.number().map(Item::Database),
-                opcode::FUNCTION => return source.string().map(Item::Library),
+                opcode::DATABASE => return source.number().map(RdbItem::Database),
+                opcode::FUNCTION => return source.string().map(RdbItem::Library),
                 opcode::MODULE_AUX => {
                     let name = module_name(source.number()?);
                     // Skip the `when` opcode and its value.
                     source.number()?;
                     source.number()?;
                     skip::module(source)?;
-                    return Ok(Item::Module(name));
+                    return Ok(RdbItem::Module(name));
                 }
                 opcode::SIZES => {
                     source.number()?;
                     source.number()?;
                 }
                 opcode::SLOT => (0..3).try_for_each(|_| source.number().map(drop))?,
-                opcode::KEY_META if self.dialect == Dialect::Redis => {
-                    source.pass(skip::metadata)?;
+                opcode::KEY_META if self.dialect == RdbDialect::Redis => {
+                    source.take_skipped(skip::metadata)?;
                 }
-                opcode::KEY_META => drop(source.pass(skip::slot_import)?),
-                opcode::IDLE => used = Some(Used::Idle(source.number()?)),
-                opcode::FREQUENCY => used = Some(Used::Often(source.byte()?)),
+                opcode::KEY_META => drop(source.take_skipped(skip::slot_import)?),
+                opcode::IDLE => access = Some(AccessInfo::IdleSeconds(source.number()?)),
+                opcode::FREQUENCY => access = Some(AccessInfo::LfuCount(source.byte()?)),
                 // -1 means that the key never expires.
                 opcode::EXPIRY_MS => {
                     expiry = Some(i64::from_le_bytes(source.chunk()?)).filter(|ms| *ms != -1);
@@ -280,83 +283,83 @@ impl<R: Read> Snapshot<R> {
                 opcode::END => return self.end(),
                 kind => {
                     let expiry = expiry.map(|ms| UnixMs(u64::try_from(ms).unwrap_or(0)));
-                    return self.key(kind, at, (expiry, used)).map(Item::Key);
+                    return self.key(kind, at, (expiry, access)).map(RdbItem::Key);
                 }
             }
         }
     }
 
-    fn end(&mut self) -> Result<Item, Damage> {
+    fn end(&mut self) -> Result<RdbItem, RdbError> {
         let sum = self.source.checksum();
         let written = if self.version < 5 { 0 } else { u64::from_le_bytes(self.source.chunk()?) };
         if written != 0 && written != sum {
-            forgive(self.source.damage(Why::Checksum), self.is_trusted)?;
+            ignore_if_trusted(self.source.error(RdbErrorKind::Checksum), self.is_trusted)?;
         }
-        Ok(Item::End { is_summed: written != 0 })
+        Ok(RdbItem::End { has_checksum: written != 0 })
     }
 
     fn key(
         &mut self,
         kind: u8,
         at: u64,
-        (expiry, used): (Option<UnixMs>, Option<Used>),
-    ) -> Result<Key, Damage> {
-        let Some(named) = self.type_name(kind) else {
-            return Err(Damage { offset: at, why: Why::Unknown(kind) });
+        (expiry, access): (Option<UnixMs>, Option<AccessInfo>),
+    ) -> Result<RdbKey, RdbError> {
+        let Some(type_label) = self.type_name(kind) else {
+            return Err(RdbError { offset: at, reason: RdbErrorKind::UnknownType(kind) });
         };
         let name = self.source.string()?;
-        let named = match kind {
-            kind::MODULE => Reader(self.source.ahead(9)?).number().and_then(module::type_name),
+        let type_label = match kind {
+            kind::MODULE => RdbReader(self.source.peek(9)?).number().and_then(module::type_name),
             _ => None,
         }
-        .unwrap_or(named);
+        .unwrap_or(type_label);
         let value = self.value(kind, &name)?;
-        Ok(Key { name, expiry, kind: named, value, used })
+        Ok(RdbKey { name, expiry, kind: type_label, value, access })
     }
 
-    fn value(&mut self, kind: u8, name: &[u8]) -> Result<Value, Damage> {
+    fn value(&mut self, kind: u8, name: &[u8]) -> Result<KeyContent, RdbError> {
         if kind == kind::MODULE {
             let module = self.source.number()?;
             if module::type_name(module).is_some() {
                 let mut payload = vec![kind];
                 put_number(&mut payload, module);
-                payload.extend_from_slice(self.source.pass(skip::pieces)?);
-                let payload = end_payload(payload);
+                payload.extend_from_slice(self.source.take_skipped(skip::module_data)?);
+                let payload = finish_payload(payload);
                 // It may be nested deeper than EagleDB allows.
                 return Ok(match super::load(&payload) {
-                    Ok(_) => Value::Payload(payload),
-                    Err(_) => Value::Foreign(format!("module {}", module_name(module))),
+                    Ok(_) => KeyContent::Payload(payload),
+                    Err(_) => KeyContent::Unsupported(format!("module {}", module_name(module))),
                 });
             }
             skip::module(&mut self.source)?;
-            return Ok(Value::Foreign(format!("module {}", module_name(module))));
+            return Ok(KeyContent::Unsupported(format!("module {}", module_name(module))));
         }
         if kind == kind::ARRAY {
             skip::array(&mut self.source)?;
-            return Ok(Value::Foreign("array".to_owned()));
+            return Ok(KeyContent::Unsupported("array".to_owned()));
         }
-        let ahead = self.source.ahead(SMALL)?;
-        let ahead = &ahead[..ahead.len().min(SMALL)];
-        if let Some(len) = skip::empty(ahead, kind) {
+        let ahead = self.source.peek(SMALL_VALUE_BYTES)?;
+        let ahead = &ahead[..ahead.len().min(SMALL_VALUE_BYTES)];
+        if let Some(len) = skip::empty_len(ahead, kind) {
             self.source.skip(len);
-            return Ok(Value::Empty);
+            return Ok(KeyContent::Empty);
         }
-        Ok(match skip::value(ahead, kind) {
+        Ok(match skip::value_len(ahead, kind) {
             Some(len) => {
                 if kind::is_stream(kind) {
-                    let is_off = stream::is_miscounted(&ahead[..len]).unwrap_or(false);
-                    self.recounted += u64::from(is_off);
+                    let is_miscounted = stream::is_miscounted(&ahead[..len]).unwrap_or(false);
+                    self.recounted += u64::from(is_miscounted);
                 }
                 let mut payload = Vec::with_capacity(len + 11);
                 payload.push(kind);
                 payload.extend_from_slice(&ahead[..len]);
                 payload.append(&mut self.producers);
                 self.source.skip(len);
-                Value::Payload(end_payload(payload))
+                KeyContent::Payload(finish_payload(payload))
             }
             None => {
                 self.large = Some((name.to_vec(), kind));
-                Value::Large
+                KeyContent::Large
             }
         })
     }
@@ -365,20 +368,20 @@ impl<R: Read> Snapshot<R> {
     fn type_name(&self, kind: u8) -> Option<&'static str> {
         Some(match kind {
             kind::STRING => "string",
-            kind::LIST | kind::LIST_ZIPLIST | kind::LIST_OF_ZIPLISTS | kind::LIST_OF_LISTPACKS => {
+            kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
                 "list"
             }
             kind::SET | kind::SET_INTSET | kind::SET_LISTPACK => "set",
-            kind::SORTED_SET_OF_TEXTS
+            kind::SORTED_SET_TEXT_SCORES
             | kind::SORTED_SET
             | kind::SORTED_SET_ZIPLIST
             | kind::SORTED_SET_LISTPACK => "zset",
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "hash",
             kind::MODULE => "module",
-            kind::HASH_EXPIRING_VALKEY if self.dialect == Dialect::Valkey => "hash",
+            kind::HASH_EXPIRING_VALKEY if self.dialect == RdbDialect::Valkey => "hash",
             // Valkey has no other types above this.
-            kind if kind > kind::STREAM_3 && self.dialect == Dialect::Valkey => return None,
-            kind::HASH_EXPIRING_EARLY..=kind::HASH_LISTPACK_WITH_TIMES => "hash",
+            kind if kind > kind::STREAM_3 && self.dialect == RdbDialect::Valkey => return None,
+            kind::HASH_METADATA_PRE_GA..=kind::HASH_LISTPACK_EX => "hash",
             kind::ARRAY => "array",
             kind if kind::is_stream(kind) => "stream",
             _ => return None,
@@ -387,19 +390,20 @@ impl<R: Read> Snapshot<R> {
 }
 
 /// Checks a block's record against its actual offset and checksum.
-fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), Damage> {
-    let wrong = |why| Err(Damage { offset, why });
-    match record.try_into().map(Block::of_bytes) {
-        Ok(block) if (block.offset, block.sum) == (offset, sum) => Ok(()),
-        Ok(block) => wrong(Why::Block(block.bytes)),
-        Err(_) => wrong(Why::Format),
+fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), RdbError> {
+    let wrong = |reason| Err(RdbError { offset, reason });
+    match record.try_into().map(BlockRecord::from_bytes) {
+        Ok(block) if (block.offset, block.checksum) == (offset, sum) => Ok(()),
+        Ok(block) => wrong(RdbErrorKind::BlockChecksum(block.bytes)),
+        Err(_) => wrong(RdbErrorKind::Malformed),
     }
 }
 
 /// Ignores a checksum error if the file is trusted.
-fn forgive(damage: Damage, is_trusted: bool) -> Result<(), Damage> {
-    let is_of_sum = matches!(damage.why, Why::Checksum | Why::Block(_));
-    if is_of_sum && is_trusted { Ok(()) } else { Err(damage) }
+fn ignore_if_trusted(error: RdbError, is_trusted: bool) -> Result<(), RdbError> {
+    let is_checksum_error =
+        matches!(error.reason, RdbErrorKind::Checksum | RdbErrorKind::BlockChecksum(_));
+    if is_checksum_error && is_trusted { Ok(()) } else { Err(error) }
 }
 
 /// The name of a module type: nine characters of six bits, followed by ten bits of version.
@@ -431,36 +435,36 @@ mod tests {
             bytes.extend_from_slice(format!("\x10item number {number:04x}").as_bytes());
         });
         bytes.push(255);
-        let sum = crate::rdb::sum_of(&bytes);
+        let sum = crate::rdb::payload_checksum(&bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes
     }
 
     /// Reads to the end. Returns a description of each item, and the number of elements in the
     /// commands.
-    fn read(bytes: &[u8]) -> Result<(Vec<String>, usize), Damage> {
-        let (mut snapshot, mut seen, mut items) = (Snapshot::new(bytes)?, Vec::new(), 0);
+    fn read(bytes: &[u8]) -> Result<(Vec<String>, usize), RdbError> {
+        let (mut snapshot, mut seen, mut items) = (RdbParser::new(bytes)?, Vec::new(), 0);
         loop {
             match snapshot.next()? {
-                Item::End { .. } => return Ok((seen, items)),
-                Item::Key(Key { name, expiry, kind, value, .. }) => {
+                RdbItem::End { .. } => return Ok((seen, items)),
+                RdbItem::Key(RdbKey { name, expiry, kind, value, .. }) => {
                     let name = String::from_utf8_lossy(&name).into_owned();
-                    let how = match value {
-                        Value::Payload(payload) => match super::super::load(&payload) {
-                            Ok(super::super::Value::Document(_)) => "document".to_owned(),
+                    let description = match value {
+                        KeyContent::Payload(payload) => match super::super::load(&payload) {
+                            Ok(super::super::RdbValue::Document(_)) => "document".to_owned(),
                             value => format!("{value:?}"),
                         },
-                        Value::Foreign(what) => what,
-                        Value::Empty => "empty".to_owned(),
-                        Value::Large => {
-                            snapshot.requests(&mut |words| {
-                                items += words.len() - 2;
-                                Ok::<_, Damage>(())
+                        KeyContent::Unsupported(what) => what,
+                        KeyContent::Empty => "empty".to_owned(),
+                        KeyContent::Large => {
+                            snapshot.emit_commands(&mut |args| {
+                                items += args.len() - 2;
+                                Ok::<_, RdbError>(())
                             })?;
                             "large".to_owned()
                         }
                     };
-                    seen.push(format!("{kind} {name} {:?} {how}", expiry.map(|at| at.0)));
+                    seen.push(format!("{kind} {name} {:?} {description}", expiry.map(|at| at.0)));
                 }
                 item => seen.push(format!("{item:?}")),
             }
@@ -489,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn what_redis_loads_is_loaded() {
+    fn loads_everything_that_redis_loads() {
         // Empty collections, which Redis skips; module metadata of keys; an expiry of -1; idle
         // times and LFU counts; and an array, which EagleDB does not support.
         let mut bytes = b"REDIS0014\xfe\x00".to_vec();
@@ -501,34 +505,41 @@ mod tests {
         bytes
             .extend_from_slice(b"\x1c\x01f\x02\x01\x05\x00\x00\x01v\x04\x01\x01\0\0\0\0\0\0\0\xff");
         bytes.extend_from_slice(&[0; 8]);
-        let mut snapshot = Snapshot::new(&bytes[..]).expect("a snapshot");
+        let mut snapshot = RdbParser::new(&bytes[..]).expect("a snapshot");
         let mut keys = Vec::new();
         loop {
             match snapshot.next().expect("it is whole") {
-                Item::Key(key) => keys.push((key.expiry, key.used, key.value)),
-                Item::End { .. } => break,
+                RdbItem::Key(key) => keys.push((key.expiry, key.access, key.value)),
+                RdbItem::End { .. } => break,
                 _ => {}
             }
         }
-        let array = Value::Foreign("array".to_owned());
+        let array = KeyContent::Unsupported("array".to_owned());
         assert_eq!(
             keys[..3],
-            [(None, None, Value::Empty), (None, None, Value::Empty), (None, None, Value::Empty)]
+            [
+                (None, None, KeyContent::Empty),
+                (None, None, KeyContent::Empty),
+                (None, None, KeyContent::Empty)
+            ]
         );
-        assert!(matches!(keys[3], (None, Some(Used::Idle(256)), Value::Payload(_))));
-        assert!(matches!(keys[4], (None, Some(Used::Often(7)), Value::Payload(_))));
+        assert!(matches!(
+            keys[3],
+            (None, Some(AccessInfo::IdleSeconds(256)), KeyContent::Payload(_))
+        ));
+        assert!(matches!(keys[4], (None, Some(AccessInfo::LfuCount(7)), KeyContent::Payload(_))));
         assert_eq!(keys[5..], [(None, None, array)]);
     }
 
     #[test]
-    fn damage_is_found_wherever_it_is() {
+    fn corruption_is_detected_at_any_offset() {
         // A file that is truncated anywhere, or has a flipped bit, is rejected without a panic.
         let bytes = sample();
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..60 {
             let at = if rng.bool() { rng.usize(9..110) } else { rng.usize(9..bytes.len()) };
             assert!(
-                read(&bytes[..at]).is_err_and(|damage| damage.offset <= at as u64),
+                read(&bytes[..at]).is_err_and(|error| error.offset <= at as u64),
                 "cut at {at}"
             );
             let mut changed = bytes.clone();
@@ -536,7 +547,7 @@ mod tests {
             assert!(read(&changed).is_err(), "byte {at} changed");
         }
         for version in ["REDIS0016", "REDIS0080", "VALKEY082", "REDISabcd", "RED"] {
-            assert!(read(version.as_bytes()).is_err_and(|damage| damage.offset == 0), "{version}");
+            assert!(read(version.as_bytes()).is_err_and(|error| error.offset == 0), "{version}");
         }
     }
 }

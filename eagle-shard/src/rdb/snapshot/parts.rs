@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Other RDB files have no parts. For those, one thread finds the key boundaries and others parse
-//! the [`Keys`].
+//! the [`KeyBatch`].
 //!
 //! Invariant: every byte is verified, as if the file were read sequentially. Each part ends with
 //! the record of its block, and the rest ends with the checksum of the file.
@@ -21,74 +21,74 @@ use crc_fast::Digest;
 
 use super::{
     super::{
-        format::{AUX_BLOCK, AUX_BLOCKS, AUX_END, Block, CHECKSUM, TAIL_BYTES, opcode},
-        read::Reader,
+        format::{AUX_BLOCK, AUX_BLOCKS, AUX_END, BlockRecord, CHECKSUM, TAIL_BYTES, opcode},
+        read::RdbReader,
     },
-    Damage, Item, Snapshot, Why, skip,
+    RdbError, RdbErrorKind, RdbItem, RdbParser, skip,
 };
 
 /// Bytes of an auxiliary field with the record of a block.
-const RECORD_BYTES: u64 = (1 + 1 + AUX_BLOCK.len() + 1 + Block::BYTES) as u64;
+const RECORD_BYTES: u64 = (1 + 1 + AUX_BLOCK.len() + 1 + BlockRecord::BYTES) as u64;
 
 /// Approximate size of a batch of keys.
-const KEYS_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 
 /// A batch of small keys of one database, as raw file bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Keys {
+pub struct KeyBatch {
     /// Their byte range in the file.
-    pub place: Range<u64>,
+    pub range: Range<u64>,
     /// Their bytes.
     pub bytes: Vec<u8>,
 }
 
 /// The checksum of a part.
 #[derive(Clone, Copy, Debug)]
-pub struct Sum(Digest);
+pub struct PartChecksum(Digest);
 
 /// The parts of a file of this length, in order. `None` if it has none or its block list is
 /// corrupt; a sequential read then locates the corruption. `read` fills a buffer from a file
 /// offset.
-pub fn parts_of(
+pub fn split_into_parts(
     len: u64,
     read: impl Fn(&mut [u8], u64) -> io::Result<()>,
 ) -> Option<Vec<Range<u64>>> {
     let mut tail = [0; TAIL_BYTES];
     let end = len.checked_sub(TAIL_BYTES as u64)?;
     read(&mut tail, end).ok()?;
-    let mut tail = Reader(&tail);
+    let mut tail = RdbReader(&tail);
     let is_end = tail.byte()? == opcode::AUX && tail.string()? == AUX_END;
     let list = u64::from_le_bytes(tail.string()?.try_into().ok().filter(|_| is_end)?);
     let mut bytes = vec![0; usize::try_from(end.checked_sub(list)?).ok()?];
     read(&mut bytes, list).ok()?;
-    let mut reader = Reader(&bytes);
+    let mut reader = RdbReader(&bytes);
     let is_list = reader.byte()? == opcode::AUX && reader.string()? == AUX_BLOCKS;
     let records = reader.string().filter(|_| is_list)?;
     let (records, []) = records.as_chunks() else { return None };
-    let (mut parts, mut place) = (Vec::with_capacity(records.len()), 0);
-    for block in records.iter().map(Block::of_bytes) {
+    let (mut parts, mut position) = (Vec::with_capacity(records.len()), 0);
+    for block in records.iter().map(BlockRecord::from_bytes) {
         let end = block.offset.checked_add(block.bytes)?.checked_add(RECORD_BYTES)?;
-        if block.offset != place || end > list {
+        if block.offset != position || end > list {
             return None;
         }
-        parts.push(place..end);
-        place = end;
+        parts.push(position..end);
+        position = end;
     }
-    (place == list && parts.len() > 1).then_some(parts)
+    (position == list && parts.len() > 1).then_some(parts)
 }
 
-impl<R: Read> Snapshot<R> {
-    /// The next batch of small keys, for [`Self::go_on_with`] of another reader. `None` if the next
+impl<R: Read> RdbParser<R> {
+    /// The next batch of small keys, for [`Self::start_part`] of another reader. `None` if the next
     /// item is something else.
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn keys(&mut self) -> Result<Option<Keys>, Damage> {
+    pub fn next_key_batch(&mut self) -> Result<Option<KeyBatch>, RdbError> {
         let begin = self.offset();
-        let ahead = self.source.ahead(2 * KEYS_BYTES)?;
+        let ahead = self.source.peek(2 * BATCH_BYTES)?;
         let mut len = 0;
-        while len < KEYS_BYTES
-            && let Some(key) = skip::key(&ahead[len..], self.dialect)
+        while len < BATCH_BYTES
+            && let Some(key) = skip::key_len(&ahead[len..], self.dialect)
         {
             len += key;
         }
@@ -97,12 +97,12 @@ impl<R: Read> Snapshot<R> {
         }
         let bytes = ahead[..len].to_vec();
         self.source.skip(len);
-        Ok(Some(Keys { place: begin..self.offset(), bytes }))
+        Ok(Some(KeyBatch { range: begin..self.offset(), bytes }))
     }
 
     /// Continues with another part of the same file, whose bytes are `input`.
-    pub fn go_on_with(&mut self, part: &Range<u64>, input: R) {
-        self.source.go_on(input, part.start, true);
+    pub fn start_part(&mut self, part: &Range<u64>, input: R) {
+        self.source.reset(input, part.start, true);
     }
 
     /// Reads the next item of a part. `None` at its end.
@@ -112,28 +112,28 @@ impl<R: Read> Snapshot<R> {
     ///
     /// # Panics
     /// If a large value was not read.
-    pub fn next_in(&mut self, part: &Range<u64>) -> Result<Option<Item>, Damage> {
+    pub fn next_in_part(&mut self, part: &Range<u64>) -> Result<Option<RdbItem>, RdbError> {
         let offset = self.offset();
         if offset == part.end {
             return Ok(None);
         }
         match self.next()? {
-            Item::End { .. } => Err(Damage { offset, why: Why::Format }),
+            RdbItem::End { .. } => Err(RdbError { offset, reason: RdbErrorKind::Malformed }),
             item => Ok(Some(item)),
         }
     }
 
     /// The checksum of the part that was read.
-    pub fn sum(&mut self) -> Sum {
-        Sum(self.source.digest())
+    pub fn part_checksum(&mut self) -> PartChecksum {
+        PartChecksum(self.source.digest())
     }
 
     /// Continues with the rest of the file, after parts with these checksums.
-    pub fn go_on_behind(&mut self, sums: &[Sum], offset: u64, input: R) {
-        self.source.go_on(input, offset, false);
+    pub fn start_trailer(&mut self, checksums: &[PartChecksum], offset: u64, input: R) {
+        self.source.reset(input, offset, false);
         let mut before = Digest::new(CHECKSUM);
-        sums.iter().for_each(|sum| before.combine(&sum.0));
-        self.source.follow(&before);
+        checksums.iter().for_each(|sum| before.combine(&sum.0));
+        self.source.prepend_checksum(&before);
     }
 }
 
@@ -142,24 +142,24 @@ mod tests {
     use super::*;
     use crate::{
         call::{DbId, UnixMs},
-        rdb::format::{BLOCK_BYTES, Facts, FileWriter, Put},
+        rdb::format::{BLOCK_BYTES, RdbHeader, RdbSink, RdbWriter},
     };
 
     /// A file with several blocks.
     fn sample() -> Vec<u8> {
-        let facts = Facts {
-            format: crate::rdb::Format::Plain,
+        let header = RdbHeader {
+            format: crate::rdb::RdbFormat::Plain,
             redis_version: "7.2.4",
             eagle_version: "1",
-            taken: UnixMs(1),
+            created_at: UnixMs(1),
             memory_bytes: 1,
             functions: &[],
             definitions: &[],
             sizes: &[(DbId(0), 20, 0)],
             compresses: false,
-            sums: true,
+            has_checksum: true,
         };
-        let mut file = FileWriter::begin(Vec::new(), &facts);
+        let mut file = RdbWriter::begin(Vec::new(), &header);
         for at in 0..20_u8 {
             file.begin_key(DbId(0), None);
             file.put(&[0]);
@@ -171,56 +171,56 @@ mod tests {
     }
 
     /// Reads the parts from the last to the first, then the rest. Returns the number of keys.
-    fn read(bytes: &[u8]) -> Result<usize, Damage> {
+    fn read(bytes: &[u8]) -> Result<usize, RdbError> {
         let fill = |buffer: &mut [u8], at: u64| {
             buffer.copy_from_slice(&bytes[at as usize..][..buffer.len()]);
             Ok(())
         };
-        let parts = parts_of(bytes.len() as u64, fill).expect("it has parts");
+        let parts = split_into_parts(bytes.len() as u64, fill).expect("it has parts");
         let of = |part: &Range<u64>| &bytes[part.start as usize..part.end as usize];
-        let (mut snapshot, mut keys) = (Snapshot::new(of(&parts[0]))?, 0);
-        let mut sums = Vec::new();
+        let (mut snapshot, mut keys) = (RdbParser::new(of(&parts[0]))?, 0);
+        let mut checksums = Vec::new();
         for (number, part) in parts.iter().enumerate().rev() {
             if number > 0 {
-                snapshot.go_on_with(part, of(part));
+                snapshot.start_part(part, of(part));
             } else {
-                snapshot = Snapshot::new(of(part))?;
+                snapshot = RdbParser::new(of(part))?;
             }
-            while let Some(item) = snapshot.next_in(part)? {
-                if let Item::Key(key) = item {
+            while let Some(item) = snapshot.next_in_part(part)? {
+                if let RdbItem::Key(key) = item {
                     keys += 1;
-                    if key.value == super::super::Value::Large {
-                        snapshot.requests(&mut |_| Ok::<_, Damage>(()))?;
+                    if key.value == super::super::KeyContent::Large {
+                        snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(()))?;
                     }
                 }
             }
-            sums.insert(0, snapshot.sum());
+            checksums.insert(0, snapshot.part_checksum());
         }
         let end = parts[parts.len() - 1].end;
-        snapshot.go_on_behind(&sums, end, &bytes[end as usize..]);
-        while !matches!(snapshot.next()?, Item::End { is_summed: true }) {}
+        snapshot.start_trailer(&checksums, end, &bytes[end as usize..]);
+        while !matches!(snapshot.next()?, RdbItem::End { has_checksum: true }) {}
         Ok(keys)
     }
 
     #[test]
-    fn all_parts_together_are_the_file() {
+    fn parts_cover_the_whole_file() {
         // The parts can be read in any order, and a changed byte is detected with its offset.
         let bytes = sample();
         assert_eq!(read(&bytes), Ok(20));
-        for place in [9, BLOCK_BYTES, 3 * BLOCK_BYTES, bytes.len() - 100] {
+        for position in [9, BLOCK_BYTES, 3 * BLOCK_BYTES, bytes.len() - 100] {
             let mut changed = bytes.clone();
-            changed[place] ^= 0x10;
+            changed[position] ^= 0x10;
             let fill = |buffer: &mut [u8], at: u64| {
                 buffer.copy_from_slice(&changed[at as usize..][..buffer.len()]);
                 Ok(())
             };
-            if parts_of(changed.len() as u64, fill).is_some() {
-                let damage = read(&changed).expect_err("it was changed");
-                assert!(damage.offset <= place as u64 + 100, "{place}: {damage}");
+            if split_into_parts(changed.len() as u64, fill).is_some() {
+                let error = read(&changed).expect_err("it was changed");
+                assert!(error.offset <= position as u64 + 100, "{position}: {error}");
             }
         }
         let short = |len: usize| {
-            parts_of(len as u64, |buffer, at| {
+            split_into_parts(len as u64, |buffer, at| {
                 buffer.copy_from_slice(&bytes[at as usize..][..buffer.len()]);
                 Ok(())
             })
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_another_reader_gets_are_all_keys() {
+    fn key_batches_cover_all_small_keys() {
         // Small keys come in batches; a large value, a database and the end come as single items.
         let mut bytes = b"REDIS0011\xfe\x00".to_vec();
         for at in 0..30_000_u32 {
@@ -240,25 +240,25 @@ mod tests {
         bytes.extend_from_slice(b"\x00\x05large\x80\x00\x10\x00\x00");
         bytes.extend_from_slice(&vec![b'x'; 1 << 20]);
         bytes.extend_from_slice(b"\xfe\x03\x00\x01a\x01b\xff");
-        let sum = crate::rdb::sum_of(&bytes);
+        let sum = crate::rdb::payload_checksum(&bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
         let (mut snapshot, mut other) =
-            (Snapshot::new(&bytes[..]).unwrap(), Snapshot::new(&bytes[..9]).unwrap());
+            (RdbParser::new(&bytes[..]).unwrap(), RdbParser::new(&bytes[..9]).unwrap());
         let (mut small, mut seen) = (0, Vec::new());
         loop {
-            if let Some(keys) = snapshot.keys().unwrap() {
-                assert_eq!(keys.bytes, bytes[keys.place.start as usize..keys.place.end as usize]);
+            if let Some(keys) = snapshot.next_key_batch().unwrap() {
+                assert_eq!(keys.bytes, bytes[keys.range.start as usize..keys.range.end as usize]);
                 let copy = keys.bytes.clone();
-                other.go_on_with(&keys.place, Box::leak(copy.into_boxed_slice()));
-                while let Some(item) = other.next_in(&keys.place).unwrap() {
-                    small += usize::from(matches!(item, Item::Key(_)));
+                other.start_part(&keys.range, Box::leak(copy.into_boxed_slice()));
+                while let Some(item) = other.next_in_part(&keys.range).unwrap() {
+                    small += usize::from(matches!(item, RdbItem::Key(_)));
                 }
                 continue;
             }
             match snapshot.next().unwrap() {
-                Item::End { is_summed } => break assert!(is_summed),
-                Item::Key(key) => {
-                    snapshot.requests(&mut |_| Ok::<_, Damage>(())).unwrap();
+                RdbItem::End { has_checksum } => break assert!(has_checksum),
+                RdbItem::Key(key) => {
+                    snapshot.emit_commands(&mut |_| Ok::<_, RdbError>(())).unwrap();
                     seen.push(String::from_utf8(key.name).unwrap());
                 }
                 item => seen.push(format!("{item:?}")),

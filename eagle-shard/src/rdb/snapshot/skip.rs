@@ -4,43 +4,43 @@ use std::io::Read;
 
 use super::{
     super::{
-        Dialect,
+        RdbDialect,
         format::opcode,
         kind, module,
-        read::{Length, Reader},
+        read::{RdbLength, RdbReader},
     },
-    Damage, SMALL, Why,
+    RdbError, RdbErrorKind, SMALL_VALUE_BYTES,
     large::PIECE_BYTES,
-    source::Source,
+    source::RdbSource,
 };
 
 /// Sizes of an empty ziplist and an empty listpack.
-const ZIPLIST_BARE: u64 = 11;
-const LISTPACK_BARE: u64 = 7;
+const EMPTY_ZIPLIST_BYTES: u64 = 11;
+const EMPTY_LISTPACK_BYTES: u64 = 7;
 /// The container type of a quicklist node that is a listpack.
 const PACKED: u64 = 2;
 
 /// The length of a key with its prefixes and value, if the value is complete and small.
-pub(super) fn key(bytes: &[u8], dialect: Dialect) -> Option<usize> {
-    let mut reader = Reader(bytes);
+pub(super) fn key_len(bytes: &[u8], dialect: RdbDialect) -> Option<usize> {
+    let mut reader = RdbReader(bytes);
     let kind = loop {
         match reader.byte()? {
             opcode::EXPIRY_MS => drop(reader.take(8)?),
             opcode::EXPIRY_SECONDS => drop(reader.take(4)?),
             opcode::IDLE => drop(reader.number()?),
             opcode::FREQUENCY => drop(reader.byte()?),
-            opcode::KEY_META if dialect == Dialect::Redis => metadata(&mut reader)?,
+            opcode::KEY_META if dialect == RdbDialect::Redis => metadata(&mut reader)?,
             kind => break kind,
         }
     };
     string(&mut reader)?;
-    let rest = &reader.0[..reader.0.len().min(SMALL)];
-    Some(bytes.len() - reader.0.len() + value(rest, kind)?)
+    let rest = &reader.0[..reader.0.len().min(SMALL_VALUE_BYTES)];
+    Some(bytes.len() - reader.0.len() + value_len(rest, kind)?)
 }
 
 /// The length of a value of this type, if it is complete, non-empty and accepted by `RESTORE`.
-pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
-    let mut reader = Reader(bytes);
+pub(super) fn value_len(bytes: &[u8], kind: u8) -> Option<usize> {
+    let mut reader = RdbReader(bytes);
     let reader = &mut reader;
     match kind {
         // A string that is small in the file may be large when it is decompressed.
@@ -53,26 +53,26 @@ pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
         | kind::HASH_LISTPACK
         | kind::SORTED_SET_LISTPACK
         | kind::SET_LISTPACK => string(reader)?,
-        kind::LIST | kind::SET | kind::LIST_OF_ZIPLISTS => some(reader, string)?,
-        kind::HASH => some(reader, |reader| string(reader).and_then(|()| string(reader)))?,
+        kind::LIST | kind::SET | kind::LIST_QUICKLIST => skip_nonempty(reader, string)?,
+        kind::HASH => skip_nonempty(reader, |reader| string(reader).and_then(|()| string(reader)))?,
         kind::SORTED_SET => {
-            some(reader, |reader| string(reader).and_then(|()| reader.take(8).map(drop)))?;
+            skip_nonempty(reader, |reader| string(reader).and_then(|()| reader.take(8).map(drop)))?;
         }
-        kind::SORTED_SET_OF_TEXTS => some(reader, |reader| {
+        kind::SORTED_SET_TEXT_SCORES => skip_nonempty(reader, |reader| {
             string(reader)?;
             let len = reader.byte()?;
             // Higher values stand for infinity or NaN.
             if len < 253 { reader.take(usize::from(len)).map(drop) } else { Some(()) }
         })?,
-        kind::LIST_OF_LISTPACKS => {
-            some(reader, |reader| reader.number().and_then(|_| string(reader)))?;
+        kind::LIST_QUICKLIST_2 => {
+            skip_nonempty(reader, |reader| reader.number().and_then(|_| string(reader)))?;
         }
         kind::MODULE => {
             reader.number().filter(|module| module::type_name(*module).is_some())?;
-            pieces(reader)?;
+            module_data(reader)?;
         }
         kind if kind::is_stream(kind) => {
-            each(reader, |reader| string(reader).and_then(|()| string(reader)))?;
+            skip_items(reader, |reader| string(reader).and_then(|()| string(reader)))?;
             stream_end(reader, kind)?;
         }
         _ => return None,
@@ -81,108 +81,110 @@ pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
 }
 
 /// Skips the data after the nodes of a stream.
-pub(super) fn stream_end(reader: &mut Reader<'_>, kind: u8) -> Option<()> {
-    let numbers = |reader: &mut Reader<'_>, count: usize| {
+pub(super) fn stream_end(reader: &mut RdbReader<'_>, kind: u8) -> Option<()> {
+    let numbers = |reader: &mut RdbReader<'_>, count: usize| {
         (0..count).try_for_each(|_| reader.number().map(drop))
     };
     let is_first = kind == kind::STREAM;
     numbers(reader, if is_first { 3 } else { 8 })?;
-    each(reader, |reader| {
+    skip_items(reader, |reader| {
         string(reader)?;
         numbers(reader, if is_first { 2 } else { 3 })?;
-        each(reader, |reader| reader.take(24).and_then(|_| reader.number()).map(drop))?;
-        each(reader, |reader| {
+        skip_items(reader, |reader| reader.take(24).and_then(|_| reader.number()).map(drop))?;
+        skip_items(reader, |reader| {
             string(reader)?;
             reader.take(if kind >= kind::STREAM_3 { 16 } else { 8 })?;
-            each(reader, |reader| reader.take(16).map(drop))
+            skip_items(reader, |reader| reader.take(16).map(drop))
         })?;
         if kind < kind::STREAM_5 {
             return Some(());
         }
-        each(reader, |reader| reader.take(16).map(drop))
+        skip_items(reader, |reader| reader.take(16).map(drop))
     })?;
     if kind < kind::STREAM_4 {
         return Some(());
     }
     // The producer state: two limits, and each producer's idempotency IDs with their entry IDs.
     numbers(reader, 2)?;
-    each(reader, |reader| {
+    skip_items(reader, |reader| {
         string(reader)?;
-        each(reader, |reader| string(reader).and_then(|()| numbers(reader, 2)))
+        skip_items(reader, |reader| string(reader).and_then(|()| numbers(reader, 2)))
     })?;
     numbers(reader, 2)
 }
 
 /// The length of an empty collection; `None` for any other value. Redis has written some, and skips
 /// them when it loads.
-pub(super) fn empty(bytes: &[u8], kind: u8) -> Option<usize> {
-    let mut reader = Reader(bytes);
+pub(super) fn empty_len(bytes: &[u8], kind: u8) -> Option<usize> {
+    let mut reader = RdbReader(bytes);
     // Matches a string that is exactly as long as an empty container.
-    let bare = |reader: &mut Reader<'_>, len: u64| match reader.any_length()? {
-        Length::Plain(found) if found == len => reader.take(len as usize).map(drop),
+    let skip_empty = |reader: &mut RdbReader<'_>, len: u64| match reader.read_length()? {
+        RdbLength::Plain(found) if found == len => reader.take(len as usize).map(drop),
         _ => None,
     };
     match kind {
-        kind::LIST | kind::SET | kind::HASH | kind::SORTED_SET | kind::SORTED_SET_OF_TEXTS => {
+        kind::LIST | kind::SET | kind::HASH | kind::SORTED_SET | kind::SORTED_SET_TEXT_SCORES => {
             reader.number().filter(|count| *count == 0)?;
         }
-        kind::HASH_ZIPMAP => bare(&mut reader, 2)?,
-        kind::SET_INTSET => bare(&mut reader, 8)?,
+        kind::HASH_ZIPMAP => skip_empty(&mut reader, 2)?,
+        kind::SET_INTSET => skip_empty(&mut reader, 8)?,
         kind::LIST_ZIPLIST | kind::SORTED_SET_ZIPLIST | kind::HASH_ZIPLIST => {
-            bare(&mut reader, ZIPLIST_BARE)?;
+            skip_empty(&mut reader, EMPTY_ZIPLIST_BYTES)?;
         }
         kind::HASH_LISTPACK | kind::SORTED_SET_LISTPACK | kind::SET_LISTPACK => {
-            bare(&mut reader, LISTPACK_BARE)?;
+            skip_empty(&mut reader, EMPTY_LISTPACK_BYTES)?;
         }
-        kind::LIST_OF_ZIPLISTS => each(&mut reader, |reader| bare(reader, ZIPLIST_BARE))?,
-        kind::LIST_OF_LISTPACKS => each(&mut reader, |reader| {
+        kind::LIST_QUICKLIST => {
+            skip_items(&mut reader, |reader| skip_empty(reader, EMPTY_ZIPLIST_BYTES))?
+        }
+        kind::LIST_QUICKLIST_2 => skip_items(&mut reader, |reader| {
             reader.number().filter(|container| *container == PACKED)?;
-            bare(reader, LISTPACK_BARE)
+            skip_empty(reader, EMPTY_LISTPACK_BYTES)
         })?,
         _ => return None,
     }
     Some(bytes.len() - reader.0.len())
 }
 
-fn each(
-    reader: &mut Reader<'_>,
-    mut skip: impl FnMut(&mut Reader<'_>) -> Option<()>,
+fn skip_items(
+    reader: &mut RdbReader<'_>,
+    mut skip: impl FnMut(&mut RdbReader<'_>) -> Option<()>,
 ) -> Option<()> {
     (0..reader.count()?).try_for_each(|_| skip(reader))
 }
 
-fn some(
-    reader: &mut Reader<'_>,
-    mut skip: impl FnMut(&mut Reader<'_>) -> Option<()>,
+fn skip_nonempty(
+    reader: &mut RdbReader<'_>,
+    mut skip: impl FnMut(&mut RdbReader<'_>) -> Option<()>,
 ) -> Option<()> {
     let count = reader.count().filter(|count| *count > 0)?;
     (0..count).try_for_each(|_| skip(reader))
 }
 
-fn string(reader: &mut Reader<'_>) -> Option<()> {
-    let len = match reader.any_length()? {
-        Length::Plain(len) => usize::try_from(len).ok()?,
-        Length::Special(bits @ 0..=2) => 1 << bits,
-        Length::Special(3) => {
+fn string(reader: &mut RdbReader<'_>) -> Option<()> {
+    let len = match reader.read_length()? {
+        RdbLength::Plain(len) => usize::try_from(len).ok()?,
+        RdbLength::Special(bits @ 0..=2) => 1 << bits,
+        RdbLength::Special(3) => {
             let packed = reader.count()?;
             reader.number()?;
             packed
         }
-        Length::Special(_) => return None,
+        RdbLength::Special(_) => return None,
     };
     reader.take(len).map(drop)
 }
 
 /// Skips the module metadata of a key: each module's name and data.
-pub(in crate::rdb) fn metadata(reader: &mut Reader<'_>) -> Option<()> {
-    each(reader, |reader| {
+pub(in crate::rdb) fn metadata(reader: &mut RdbReader<'_>) -> Option<()> {
+    skip_items(reader, |reader| {
         reader.take(4)?;
-        pieces(reader)
+        module_data(reader)
     })
 }
 
 /// Skips module data: numbers and strings, each after its opcode.
-pub(super) fn pieces(reader: &mut Reader<'_>) -> Option<()> {
+pub(super) fn module_data(reader: &mut RdbReader<'_>) -> Option<()> {
     loop {
         match reader.number()? {
             0 => return Some(()),
@@ -196,13 +198,13 @@ pub(super) fn pieces(reader: &mut Reader<'_>) -> Option<()> {
 }
 
 /// Skips the slots that a Valkey cluster node was importing: the migration's name, then ranges.
-pub(super) fn slot_import(reader: &mut Reader<'_>) -> Option<()> {
+pub(super) fn slot_import(reader: &mut RdbReader<'_>) -> Option<()> {
     string(reader)?;
-    each(reader, |reader| reader.number().and_then(|_| reader.number()).map(drop))
+    skip_items(reader, |reader| reader.number().and_then(|_| reader.number()).map(drop))
 }
 
 /// Skips an array: its length, its insert index, and the elements, each after its index and type.
-pub(super) fn array(source: &mut Source<impl Read>) -> Result<(), Damage> {
+pub(super) fn array(source: &mut RdbSource<impl Read>) -> Result<(), RdbError> {
     let count = source.number()?;
     if source.number()? == 1 {
         source.number()?;
@@ -212,14 +214,14 @@ pub(super) fn array(source: &mut Source<impl Read>) -> Result<(), Damage> {
         match source.number()? {
             0 | 3 => drop(source.string()?),
             1 | 2 => drop(source.take(8)?),
-            _ => return Err(source.damage(Why::Format)),
+            _ => return Err(source.error(RdbErrorKind::Malformed)),
         }
     }
     Ok(())
 }
 
 /// Skips module data in a streamed file: numbers and strings, each after its opcode.
-pub(super) fn module(source: &mut Source<impl Read>) -> Result<(), Damage> {
+pub(super) fn module(source: &mut RdbSource<impl Read>) -> Result<(), RdbError> {
     loop {
         match source.number()? {
             0 => return Ok(()),
@@ -227,7 +229,7 @@ pub(super) fn module(source: &mut Source<impl Read>) -> Result<(), Damage> {
             3 => drop(source.take(4)?),
             4 => drop(source.take(8)?),
             5 => drop(source.string()?),
-            _ => return Err(source.damage(Why::Format)),
+            _ => return Err(source.error(RdbErrorKind::Malformed)),
         }
     }
 }

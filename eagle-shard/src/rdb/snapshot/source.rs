@@ -14,20 +14,20 @@ use crc_fast::Digest;
 use super::{
     super::{
         format::CHECKSUM,
-        read::{Length, Reader, UNPACKED_MAX, Unpacker, unpack},
+        read::{DECOMPRESSED_BYTES_MAX, LzfDecompressor, RdbLength, RdbReader, decompress},
     },
-    Damage, Why,
+    RdbError, RdbErrorKind,
 };
 
 /// Minimum lookahead in bytes, unless the file ends.
-const AHEAD: usize = 1 << 20;
+const LOOKAHEAD_BYTES: usize = 1 << 20;
 /// Initial lookahead when searching for the end of an item.
-const PASSED: usize = 64 << 10;
+const SEARCH_BYTES: usize = 64 << 10;
 /// Capacity that the window retains.
-const KEPT: usize = 4 * AHEAD;
+const RETAINED_BYTES: usize = 4 * LOOKAHEAD_BYTES;
 
 /// A file that is read once, sequentially.
-pub(super) struct Source<R> {
+pub(super) struct RdbSource<R> {
     input: R,
     window: Vec<u8>,
     at: usize,
@@ -42,10 +42,10 @@ pub(super) struct Source<R> {
     is_part: bool,
     /// Whether the window holds the end of the input. Without this flag, each lookahead near the
     /// end would move all remaining bytes.
-    is_over: bool,
+    is_eof: bool,
 }
 
-impl<R: Read> Source<R> {
+impl<R: Read> RdbSource<R> {
     pub(super) fn new(input: R) -> Self {
         let sum = || Digest::new(CHECKSUM);
         Self {
@@ -57,21 +57,21 @@ impl<R: Read> Source<R> {
             sum: sum(),
             block: (0, sum()),
             is_part: false,
-            is_over: false,
+            is_eof: false,
         }
     }
 
     /// Continues with another input that starts at this file offset: a part, or the rest of the
     /// file.
-    pub(super) fn go_on(&mut self, input: R, begin: u64, is_part: bool) {
+    pub(super) fn reset(&mut self, input: R, begin: u64, is_part: bool) {
         self.window.clear();
-        (self.is_part, self.is_over) = (is_part, false);
+        (self.is_part, self.is_eof) = (is_part, false);
         (self.input, self.at, self.summed, self.begin) = (input, 0, 0, begin);
         (self.sum, self.block) = (Digest::new(CHECKSUM), (begin, Digest::new(CHECKSUM)));
     }
 
     /// Prepends the checksum of the bytes before this input.
-    pub(super) fn follow(&mut self, before: &Digest) {
+    pub(super) fn prepend_checksum(&mut self, before: &Digest) {
         let mut sum = *before;
         sum.combine(&self.sum);
         self.sum = sum;
@@ -79,7 +79,7 @@ impl<R: Read> Source<R> {
 
     /// The checksum state of all consumed bytes, to be combined with others.
     pub(super) fn digest(&mut self) -> Digest {
-        self.add_up();
+        self.update_checksums();
         self.sum
     }
 
@@ -88,35 +88,35 @@ impl<R: Read> Source<R> {
         self.begin + self.at as u64
     }
 
-    pub(super) fn damage(&self, why: Why) -> Damage {
-        Damage { offset: self.offset(), why }
+    pub(super) fn error(&self, reason: RdbErrorKind) -> RdbError {
+        RdbError { offset: self.offset(), reason }
     }
 
     /// The error for input that ends early. For a part, that means malformed data and not
     /// truncation.
-    fn ends(&self) -> Damage {
-        self.damage(if self.is_part { Why::Format } else { Why::Ends })
+    fn eof_error(&self) -> RdbError {
+        self.error(if self.is_part { RdbErrorKind::Malformed } else { RdbErrorKind::Truncated })
     }
 
     /// The checksum of all consumed bytes.
     pub(super) fn checksum(&mut self) -> u64 {
-        self.add_up();
+        self.update_checksums();
         self.sum.finalize()
     }
 
     /// The offset of the current block, and its checksum so far.
     pub(super) fn block(&mut self) -> (u64, u64) {
-        self.add_up();
+        self.update_checksums();
         (self.block.0, self.block.1.finalize())
     }
 
     /// Starts a block here.
     pub(super) fn begin_block(&mut self) {
-        self.add_up();
+        self.update_checksums();
         self.block = (self.offset(), Digest::new(CHECKSUM));
     }
 
-    fn add_up(&mut self) {
+    fn update_checksums(&mut self) {
         let taken = &self.window[self.summed..self.at];
         self.sum.update(taken);
         self.block.1.update(taken);
@@ -124,20 +124,21 @@ impl<R: Read> Source<R> {
     }
 
     /// Returns at least `wanted` bytes without consuming them, unless the file ends first.
-    pub(super) fn ahead(&mut self, wanted: usize) -> Result<&[u8], Damage> {
-        if self.window.len() - self.at < wanted && !self.is_over {
-            self.add_up();
+    pub(super) fn peek(&mut self, wanted: usize) -> Result<&[u8], RdbError> {
+        if self.window.len() - self.at < wanted && !self.is_eof {
+            self.update_checksums();
             self.window.drain(..self.at);
             self.begin += self.at as u64;
             (self.at, self.summed) = (0, 0);
-            if wanted <= AHEAD && self.window.capacity() > KEPT {
-                self.window.shrink_to(KEPT);
+            if wanted <= LOOKAHEAD_BYTES && self.window.capacity() > RETAINED_BYTES {
+                self.window.shrink_to(RETAINED_BYTES);
             }
-            let more = wanted.max(2 * AHEAD) - self.window.len();
+            let more = wanted.max(2 * LOOKAHEAD_BYTES) - self.window.len();
             let read = self.input.by_ref().take(more as u64).read_to_end(&mut self.window);
-            let read =
-                read.map_err(|error: io::Error| self.damage(Why::Unreadable(error.to_string())))?;
-            self.is_over = read < more;
+            let read = read.map_err(|error: io::Error| {
+                self.error(RdbErrorKind::Unreadable(error.to_string()))
+            })?;
+            self.is_eof = read < more;
         }
         Ok(&self.window[self.at..])
     }
@@ -148,122 +149,131 @@ impl<R: Read> Source<R> {
     }
 
     /// Consumes and returns the bytes that `skip` skips, however many.
-    pub(super) fn pass(
+    pub(super) fn take_skipped(
         &mut self,
-        skip: impl Fn(&mut Reader<'_>) -> Option<()>,
-    ) -> Result<&[u8], Damage> {
-        let mut wanted = PASSED;
+        skip: impl Fn(&mut RdbReader<'_>) -> Option<()>,
+    ) -> Result<&[u8], RdbError> {
+        let mut wanted = SEARCH_BYTES;
         loop {
-            let ahead = self.ahead(wanted)?;
-            let (len, mut reader) = (ahead.len(), Reader(ahead));
+            let ahead = self.peek(wanted)?;
+            let (len, mut reader) = (ahead.len(), RdbReader(ahead));
             if skip(&mut reader).is_some() {
                 let passed = len - reader.0.len();
                 return self.take(passed);
             }
             if len < wanted {
-                return Err(self.damage(Why::Format));
+                return Err(self.error(RdbErrorKind::Malformed));
             }
             wanted *= 4;
         }
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Result<&[u8], Damage> {
-        if self.ahead(len)?.len() < len {
+    pub(super) fn take(&mut self, len: usize) -> Result<&[u8], RdbError> {
+        if self.peek(len)?.len() < len {
             self.at = self.window.len();
-            return Err(self.ends());
+            return Err(self.eof_error());
         }
         self.at += len;
         Ok(&self.window[self.at - len..self.at])
     }
 
-    pub(super) fn chunk<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
+    pub(super) fn chunk<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let taken = self.take(N)?;
         Ok(taken.try_into().expect("as many as were taken"))
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8, Damage> {
+    pub(super) fn byte(&mut self) -> Result<u8, RdbError> {
         self.chunk::<1>().map(|[byte]| byte)
     }
 
-    fn length(&mut self) -> Result<Length, Damage> {
-        let mut reader = Reader(self.ahead(9)?);
+    fn length(&mut self) -> Result<RdbLength, RdbError> {
+        let mut reader = RdbReader(self.peek(9)?);
         let before = reader.0.len();
-        let length = reader.any_length();
+        let length = reader.read_length();
         let taken = before - reader.0.len();
         match length {
             Some(length) => {
                 self.skip(taken);
                 Ok(length)
             }
-            None if before < 9 => Err(self.ends()),
-            None => Err(self.damage(Why::Format)),
+            None if before < 9 => Err(self.eof_error()),
+            None => Err(self.error(RdbErrorKind::Malformed)),
         }
     }
 
     /// A number.
-    pub(super) fn number(&mut self) -> Result<u64, Damage> {
+    pub(super) fn number(&mut self) -> Result<u64, RdbError> {
         match self.length()? {
-            Length::Plain(number) => Ok(number),
-            Length::Special(_) => Err(self.damage(Why::Format)),
+            RdbLength::Plain(number) => Ok(number),
+            RdbLength::Special(_) => Err(self.error(RdbErrorKind::Malformed)),
         }
     }
 
     /// A string: plain, an integer, or compressed.
-    pub(super) fn string(&mut self) -> Result<Vec<u8>, Damage> {
+    pub(super) fn string(&mut self) -> Result<Vec<u8>, RdbError> {
         let begin = self.offset();
         let length = self.length()?;
-        self.string_of(begin, length)
+        self.string_with_length(begin, length)
     }
 
     /// Reads a string in pieces of this many bytes. The last may be shorter, and an empty string
     /// has none.
-    pub(super) fn pieces<E: From<Damage>>(
+    pub(super) fn pieces<E: From<RdbError>>(
         &mut self,
         bytes: usize,
-        mut take: impl FnMut(&[u8]) -> Result<(), E>,
+        mut emit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let begin = self.offset();
         let mut left = match self.length()? {
-            Length::Plain(len) => len,
-            Length::Special(3) => {
-                let damage = || Damage { offset: begin, why: Why::Format };
-                let size = |len: u64| usize::try_from(len).map_err(|_| damage());
+            RdbLength::Plain(len) => len,
+            RdbLength::Special(3) => {
+                let malformed = || RdbError { offset: begin, reason: RdbErrorKind::Malformed };
+                let size = |len: u64| usize::try_from(len).map_err(|_| malformed());
                 let (packed, len) = (size(self.number()?)?, size(self.number()?)?);
-                if len > UNPACKED_MAX {
-                    return Err(damage().into());
+                if len > DECOMPRESSED_BYTES_MAX {
+                    return Err(malformed().into());
                 }
-                let mut unpacker = Unpacker::new(self.take(packed)?, len);
-                while let piece @ [_, ..] = unpacker.next_piece(bytes).ok_or_else(damage)? {
-                    take(piece)?;
+                let mut decompressor = LzfDecompressor::new(self.take(packed)?, len);
+                while let piece @ [_, ..] = decompressor.next_piece(bytes).ok_or_else(malformed)? {
+                    emit(piece)?;
                 }
                 return Ok(());
             }
-            length => return self.string_of(begin, length)?.chunks(bytes).try_for_each(take),
+            length => {
+                return self.string_with_length(begin, length)?.chunks(bytes).try_for_each(emit);
+            }
         };
         while left > 0 {
             let len = usize::try_from(left).unwrap_or(bytes).min(bytes);
-            take(self.take(len)?)?;
+            emit(self.take(len)?)?;
             left -= len as u64;
         }
         Ok(())
     }
 
-    fn string_of(&mut self, begin: u64, length: Length) -> Result<Vec<u8>, Damage> {
-        let size =
-            |len: u64| usize::try_from(len).map_err(|_| Damage { offset: begin, why: Why::Format });
+    fn string_with_length(&mut self, begin: u64, length: RdbLength) -> Result<Vec<u8>, RdbError> {
+        let size = |len: u64| {
+            usize::try_from(len)
+                .map_err(|_| RdbError { offset: begin, reason: RdbErrorKind::Malformed })
+        };
         let integer = |number: i64| Ok(number.to_string().into_bytes());
         match length {
-            Length::Plain(len) => self.take(size(len)?).map(<[u8]>::to_vec),
-            Length::Special(0) => integer(i64::from(i8::from_le_bytes(self.chunk()?))),
-            Length::Special(1) => integer(i64::from(i16::from_le_bytes(self.chunk()?))),
-            Length::Special(2) => integer(i64::from(i32::from_le_bytes(self.chunk()?))),
-            Length::Special(3) => {
+            RdbLength::Plain(len) => self.take(size(len)?).map(<[u8]>::to_vec),
+            RdbLength::Special(0) => integer(i64::from(i8::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(1) => integer(i64::from(i16::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(2) => integer(i64::from(i32::from_le_bytes(self.chunk()?))),
+            RdbLength::Special(3) => {
                 let (packed, len) = (size(self.number()?)?, size(self.number()?)?);
-                let unpacked =
-                    if len > UNPACKED_MAX { None } else { unpack(self.take(packed)?, len) };
-                unpacked.ok_or(Damage { offset: begin, why: Why::Format })
+                let unpacked = if len > DECOMPRESSED_BYTES_MAX {
+                    None
+                } else {
+                    decompress(self.take(packed)?, len)
+                };
+                unpacked.ok_or(RdbError { offset: begin, reason: RdbErrorKind::Malformed })
             }
-            Length::Special(_) => Err(Damage { offset: begin, why: Why::Format }),
+            RdbLength::Special(_) => {
+                Err(RdbError { offset: begin, reason: RdbErrorKind::Malformed })
+            }
         }
     }
 }

@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 
-use super::pipeline::Row;
+use super::pipeline::ResultRow;
 use crate::{
     call::UnixMs,
-    memory::reservation::{MemoryCounter, Reservation},
+    memory::reservation::{MemoryCounter, MemoryReservation},
     search::exec::{encoding::WireWriter, memory::CURSORS_OUT_OF_MEMORY},
     shard::Shard,
 };
@@ -22,23 +22,23 @@ const ROW_OVERHEAD: usize = 32;
 
 /// An open cursor of `FT.AGGREGATE ... WITHCURSOR`.
 #[derive(Debug)]
-pub(crate) struct KeptRows {
-    pub(crate) number: u64,
+pub(crate) struct AggregateCursor {
+    pub(crate) id: u64,
     /// The ID of the index. Permissions are checked by index, so a client must name this one.
     pub(crate) index: u64,
-    /// Encoded by [`Row::write`], which takes less memory than a [`Row`].
+    /// Encoded by [`ResultRow::write`], which takes less memory than a [`ResultRow`].
     rows: VecDeque<Box<[u8]>>,
     /// The default number of rows per read.
     count: usize,
     idle_ms: u64,
-    used: UnixMs,
-    memory: Reservation,
+    last_used: UnixMs,
+    memory: MemoryReservation,
 }
 
-impl KeptRows {
+impl AggregateCursor {
     /// Takes the next rows. Writes whether there are more, and then the rows as a list.
-    pub(crate) fn take(&mut self, count: Option<usize>, now: UnixMs, wire: &mut WireWriter) {
-        self.used = now;
+    pub(crate) fn read_rows(&mut self, count: Option<usize>, now: UnixMs, wire: &mut WireWriter) {
+        self.last_used = now;
         let count = count.unwrap_or(self.count).min(self.rows.len());
         wire.byte(u8::from(count < self.rows.len())).number(count as u64);
         let start = wire.0.len();
@@ -52,8 +52,8 @@ impl KeptRows {
     }
 
     /// Whether the cursor has been idle for too long.
-    pub(crate) fn is_forgotten(&self, now: UnixMs) -> bool {
-        now.0.saturating_sub(self.used.0) > self.idle_ms
+    pub(crate) fn is_expired(&self, now: UnixMs) -> bool {
+        now.0.saturating_sub(self.last_used.0) > self.idle_ms
     }
 }
 
@@ -62,20 +62,20 @@ impl Shard {
     ///
     /// # Errors
     /// The error line, if there are too many cursors or they take too much memory.
-    pub(crate) fn keep_rows(
+    pub(crate) fn open_cursor(
         &mut self,
         index: u64,
-        rows: Vec<Row>,
+        rows: Vec<ResultRow>,
         (count, idle_ms): (usize, u64),
         client: &MemoryCounter,
     ) -> Result<u64, &'static str> {
-        self.forget_runs();
+        self.drop_abandoned_searches();
         let search = &mut self.search;
-        if search.kept.len() >= CURSORS_MAX {
+        if search.cursors.len() >= CURSORS_MAX {
             return Err(TOO_MANY_CURSORS);
         }
         let mut wire = WireWriter::default();
-        let encode = |row: Row| {
+        let encode = |row: ResultRow| {
             wire.0.clear();
             row.write(&mut wire);
             Box::from(&wire.0[..])
@@ -85,9 +85,17 @@ impl Shard {
         let bytes = rows.iter().map(|row| row.len() + ROW_OVERHEAD).sum();
         let memory = search.memory.cursors.try_reserve(bytes, search.memory.limit / 2);
         let memory = memory.ok_or(CURSORS_OUT_OF_MEMORY)?.owned_by(client);
-        search.numbers += 1;
-        let (number, idle_ms) = (search.numbers, idle_ms.min(search.catalog.cursor_idle_ms_max()));
-        search.kept.push(KeptRows { number, index, rows, count, idle_ms, used: self.now, memory });
-        Ok(number)
+        search.last_id += 1;
+        let (id, idle_ms) = (search.last_id, idle_ms.min(search.catalog.cursor_idle_ms_max()));
+        search.cursors.push(AggregateCursor {
+            id,
+            index,
+            rows,
+            count,
+            idle_ms,
+            last_used: self.now,
+            memory,
+        });
+        Ok(id)
     }
 }

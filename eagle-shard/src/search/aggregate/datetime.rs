@@ -22,7 +22,7 @@ const WEEKDAYS: [&str; 7] =
 
 /// A UTC date and time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Date {
+pub(super) struct UtcDate {
     pub(super) year: i64,
     /// One-based.
     pub(super) month: i64,
@@ -33,7 +33,7 @@ pub(super) struct Date {
 }
 
 /// Days from the Unix epoch to a date.
-fn days(year: i64, month: i64, day: i64) -> i64 {
+fn days_from_epoch(year: i64, month: i64, day: i64) -> i64 {
     // Years begin in March, so that the leap day is the last.
     let year = if month > 2 { year } else { year - 1 };
     let (era, month) = (year.div_euclid(400), (month + 9) % 12);
@@ -43,8 +43,8 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
-impl Date {
-    pub(super) fn of(seconds: i64) -> Self {
+impl UtcDate {
+    pub(super) fn from_unix(seconds: i64) -> Self {
         let shifted = seconds.div_euclid(DAY) + 719_468;
         let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
         let leaps = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
@@ -58,17 +58,17 @@ impl Date {
     }
 
     pub(super) fn seconds(self) -> i64 {
-        days(self.year, self.month, self.day) * DAY + self.second
+        days_from_epoch(self.year, self.month, self.day) * DAY + self.second
     }
 
     /// Zero-based, starting on Sunday.
     pub(super) fn weekday(self) -> i64 {
-        (days(self.year, self.month, self.day) + 4).rem_euclid(7)
+        (days_from_epoch(self.year, self.month, self.day) + 4).rem_euclid(7)
     }
 
     /// Zero-based.
     pub(super) fn day_of_year(self) -> i64 {
-        days(self.year, self.month, self.day) - days(self.year, 1, 1)
+        days_from_epoch(self.year, self.month, self.day) - days_from_epoch(self.year, 1, 1)
     }
 
     /// Formats the date like `strftime`.
@@ -114,11 +114,11 @@ impl Date {
     /// Parses a date like `strptime`.
     pub(super) fn parse(text: &str, format: &str) -> Option<Self> {
         let mut date = Self { year: 1970, month: 1, day: 1, second: 0 };
-        date.take(text, format).map(|_| date)
+        date.parse_prefix(text, format).map(|_| date)
     }
 
     /// Parses a prefix of the text, and returns the rest.
-    fn take<'t>(&mut self, mut text: &'t str, format: &str) -> Option<&'t str> {
+    fn parse_prefix<'t>(&mut self, mut text: &'t str, format: &str) -> Option<&'t str> {
         let mut letters = format.chars();
         while let Some(letter) = letters.next() {
             if letter.is_whitespace() {
@@ -130,12 +130,12 @@ impl Date {
                 continue;
             }
             let (number, rest) = match letters.next()? {
-                'F' => (0, self.take(text, "%Y-%m-%d")?),
-                'T' => (0, self.take(text, "%H:%M:%S")?),
-                'b' | 'B' | 'h' => self.take_month(text)?,
+                'F' => (0, self.parse_prefix(text, "%Y-%m-%d")?),
+                'T' => (0, self.parse_prefix(text, "%H:%M:%S")?),
+                'b' | 'B' | 'h' => self.parse_month(text)?,
                 'Z' => (0, text.trim_start_matches(char::is_alphabetic)),
                 '%' => (0, text.strip_prefix('%')?),
-                field => self.take_field(text, field)?,
+                field => self.parse_field(text, field)?,
             };
             debug_assert!(number >= 0);
             text = rest;
@@ -143,19 +143,19 @@ impl Date {
         Some(text)
     }
 
-    fn take_month<'t>(&mut self, text: &'t str) -> Option<(i64, &'t str)> {
+    fn parse_month<'t>(&mut self, text: &'t str) -> Option<(i64, &'t str)> {
         let short = text.get(..3)?;
         let month = MONTHS.iter().position(|month| month[..3].eq_ignore_ascii_case(short))?;
         self.month = month as i64 + 1;
         Some((self.month, text.trim_start_matches(char::is_alphabetic)))
     }
 
-    fn take_field<'t>(&mut self, text: &'t str, field: char) -> Option<(i64, &'t str)> {
+    fn parse_field<'t>(&mut self, text: &'t str, field: char) -> Option<(i64, &'t str)> {
         let len_max = if field == 'Y' { 4 } else { 2 };
         let text = text.trim_start();
         let len = text.bytes().take(len_max).take_while(u8::is_ascii_digit).count();
         let number: i64 = text[..len].parse().ok()?;
-        let (place, range, unit) = match field {
+        let (target, range, unit) = match field {
             'Y' => (&mut self.year, 0..=9999, 1),
             'm' => (&mut self.month, 1..=12, 1),
             'd' | 'e' => (&mut self.day, 1..=31, 1),
@@ -167,7 +167,7 @@ impl Date {
         if !range.contains(&number) {
             return None;
         }
-        *place = if "HMS".contains(field) { *place + number * unit } else { number };
+        *target = if "HMS".contains(field) { *target + number * unit } else { number };
         Some((number, &text[len..]))
     }
 }
@@ -185,11 +185,11 @@ mod tests {
             (-1, "1969-12-31T23:59:59Z Wed 365"),
             (1_700_000_000, "2023-11-14T22:13:20Z Tue 318"),
         ] {
-            let date = Date::of(seconds);
+            let date = UtcDate::from_unix(seconds);
             assert_eq!(date.format("%FT%TZ %a %j"), text);
             assert_eq!(date.seconds(), seconds);
-            assert_eq!(Date::parse(&text[..20], "%Y-%m-%dT%H:%M:%SZ"), Some(date));
+            assert_eq!(UtcDate::parse(&text[..20], "%Y-%m-%dT%H:%M:%SZ"), Some(date));
         }
-        assert_eq!(Date::parse("2000-13-01", "%F"), None);
+        assert_eq!(UtcDate::parse("2000-13-01", "%F"), None);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use super::{datum::Datum, function::Function};
+use super::{function::ExprFunction, row_value::RowValue};
 
 /// The maximum nesting depth. A chain of operators is one level, however long.
 const DEPTH_MAX: usize = 64;
@@ -18,65 +18,65 @@ pub(crate) const TOO_LONG: &str = "ERR The expressions have more than 4194304 by
 
 /// A parsed expression.
 #[derive(Clone, Debug)]
-pub(crate) struct Expression {
-    root: Node,
+pub(crate) struct RowExpression {
+    root: ExprNode,
     /// The length of its source text.
     pub(crate) text_len: usize,
 }
 
-/// The arguments of a function exceed [`Function::argument_bytes_max`].
+/// The arguments of a function exceed [`ExprFunction::argument_bytes_max`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ValueTooLarge;
 
 #[derive(Clone, Debug)]
-enum Node {
-    Constant(Datum),
+enum ExprNode {
+    Constant(RowValue),
     /// `@name`
     Property(Vec<u8>),
-    Not(Box<Node>),
+    Not(Box<ExprNode>),
     /// An operand, and the operations that are applied to it from left to right.
-    Chain(Box<Node>, Vec<(Operator, Node)>),
-    Call(&'static Function, Vec<Node>),
+    Chain(Box<ExprNode>, Vec<(BinaryOp, ExprNode)>),
+    Call(&'static ExprFunction, Vec<ExprNode>),
 }
 
 /// A binary operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operator {
+pub(crate) enum BinaryOp {
     Or,
     And,
     Equal,
-    Unequal,
+    NotEqual,
     Less,
-    AtMost,
-    More,
-    AtLeast,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
     Plus,
     Minus,
-    Times,
-    By,
+    Multiply,
+    Divide,
     Modulo,
     Power,
 }
 
 /// The operator symbols with their precedence. Longer symbols come first.
-const OPERATORS: [(&str, Operator, u8); 14] = [
-    ("||", Operator::Or, 1),
-    ("&&", Operator::And, 2),
-    ("==", Operator::Equal, 3),
-    ("!=", Operator::Unequal, 3),
-    ("<=", Operator::AtMost, 3),
-    (">=", Operator::AtLeast, 3),
-    ("<", Operator::Less, 3),
-    (">", Operator::More, 3),
-    ("+", Operator::Plus, 4),
-    ("-", Operator::Minus, 4),
-    ("*", Operator::Times, 5),
-    ("/", Operator::By, 5),
-    ("%", Operator::Modulo, 5),
-    ("^", Operator::Power, 6),
+const OPERATORS: [(&str, BinaryOp, u8); 14] = [
+    ("||", BinaryOp::Or, 1),
+    ("&&", BinaryOp::And, 2),
+    ("==", BinaryOp::Equal, 3),
+    ("!=", BinaryOp::NotEqual, 3),
+    ("<=", BinaryOp::LessOrEqual, 3),
+    (">=", BinaryOp::GreaterOrEqual, 3),
+    ("<", BinaryOp::Less, 3),
+    (">", BinaryOp::Greater, 3),
+    ("+", BinaryOp::Plus, 4),
+    ("-", BinaryOp::Minus, 4),
+    ("*", BinaryOp::Multiply, 5),
+    ("/", BinaryOp::Divide, 5),
+    ("%", BinaryOp::Modulo, 5),
+    ("^", BinaryOp::Power, 6),
 ];
 
-impl Expression {
+impl RowExpression {
     /// Parses an expression of a request.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
         if text.len() > TEXT_BYTES_MAX {
@@ -87,49 +87,52 @@ impl Expression {
 
     /// Parses an expression of any length, because earlier releases stored such expressions.
     pub(crate) fn parse_stored(text: &[u8]) -> Result<Self, String> {
-        let mut reader = ExpressionReader { text, at: 0, depth: 0 };
-        let root = reader.operation(1)?;
-        reader.skip();
-        if reader.at < text.len() {
-            return Err(reader.error());
+        let mut parser = ExprParser { text, at: 0, depth: 0 };
+        let root = parser.parse_binary(1)?;
+        parser.skip_whitespace();
+        if parser.at < text.len() {
+            return Err(parser.error());
         }
         Ok(Self { root, text_len: text.len() })
     }
 
     /// Evaluates the expression for a row.
-    pub(crate) fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Result<Datum, ValueTooLarge> {
-        self.root.value(property)
+    pub(crate) fn evaluate(
+        &self,
+        property: &dyn Fn(&[u8]) -> RowValue,
+    ) -> Result<RowValue, ValueTooLarge> {
+        self.root.evaluate(property)
     }
 
     /// Adds the names of the properties that it reads.
-    pub(crate) fn properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
-        self.root.properties(names);
+    pub(crate) fn collect_properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
+        self.root.collect_properties(names);
     }
 }
 
-impl Node {
-    fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Result<Datum, ValueTooLarge> {
+impl ExprNode {
+    fn evaluate(&self, property: &dyn Fn(&[u8]) -> RowValue) -> Result<RowValue, ValueTooLarge> {
         Ok(match self {
-            Self::Constant(datum) => datum.clone(),
+            Self::Constant(constant) => constant.clone(),
             Self::Property(name) => property(name),
-            Self::Not(operand) => truth(!operand.value(property)?.is_true()),
+            Self::Not(operand) => bool_value(!operand.evaluate(property)?.is_true()),
             Self::Call(function, arguments) => {
                 let mut values = Vec::with_capacity(arguments.len());
                 let mut bytes_left = function.argument_bytes_max;
                 for argument in arguments {
-                    let value = argument.value(property)?;
+                    let value = argument.evaluate(property)?;
                     bytes_left = bytes_left.checked_sub(value.bytes()).ok_or(ValueTooLarge)?;
                     values.push(value);
                 }
                 (function.run)(&values)
             }
             Self::Chain(first, operations) => {
-                let mut result = first.value(property)?;
+                let mut result = first.evaluate(property)?;
                 for (operator, operand) in operations {
                     result = match operator {
-                        Operator::Or if result.is_true() => truth(true),
-                        Operator::And if !result.is_true() => truth(false),
-                        _ => operate(*operator, &result, &operand.value(property)?),
+                        BinaryOp::Or if result.is_true() => bool_value(true),
+                        BinaryOp::And if !result.is_true() => bool_value(false),
+                        _ => apply_operator(*operator, &result, &operand.evaluate(property)?),
                     };
                 }
                 result
@@ -137,121 +140,121 @@ impl Node {
         })
     }
 
-    fn properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
+    fn collect_properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
         match self {
             Self::Constant(_) => {}
             Self::Property(name) => names.push(name),
-            Self::Not(operand) => operand.properties(names),
+            Self::Not(operand) => operand.collect_properties(names),
             Self::Chain(first, operations) => {
-                first.properties(names);
-                operations.iter().for_each(|(_, operand)| operand.properties(names));
+                first.collect_properties(names);
+                operations.iter().for_each(|(_, operand)| operand.collect_properties(names));
             }
             Self::Call(_, arguments) => {
-                arguments.iter().for_each(|argument| argument.properties(names));
+                arguments.iter().for_each(|argument| argument.collect_properties(names));
             }
         }
     }
 }
 
-pub(crate) fn truth(is_true: bool) -> Datum {
-    Datum::Number(f64::from(u8::from(is_true)))
+pub(crate) fn bool_value(is_true: bool) -> RowValue {
+    RowValue::Number(f64::from(u8::from(is_true)))
 }
 
-fn operate(operator: Operator, one: &Datum, other: &Datum) -> Datum {
+fn apply_operator(operator: BinaryOp, one: &RowValue, other: &RowValue) -> RowValue {
     let order = || {
-        let is_null = *one == Datum::Null || *other == Datum::Null;
+        let is_null = *one == RowValue::Null || *other == RowValue::Null;
         (!is_null).then(|| one.compare(other))
     };
     let numbers = |of: fn(f64, f64) -> f64| match (one.number(), other.number()) {
-        (Some(one), Some(other)) => Datum::Number(of(one, other)),
-        _ => Datum::Null,
+        (Some(one), Some(other)) => RowValue::Number(of(one, other)),
+        _ => RowValue::Null,
     };
     match operator {
-        Operator::Or | Operator::And => truth(other.is_true()),
-        Operator::Equal => truth(one.compare(other) == Ordering::Equal),
-        Operator::Unequal => truth(one.compare(other) != Ordering::Equal),
-        Operator::Less => truth(order().is_some_and(Ordering::is_lt)),
-        Operator::AtMost => truth(order().is_some_and(Ordering::is_le)),
-        Operator::More => truth(order().is_some_and(Ordering::is_gt)),
-        Operator::AtLeast => truth(order().is_some_and(Ordering::is_ge)),
-        Operator::Plus => numbers(|one, other| one + other),
-        Operator::Minus => numbers(|one, other| one - other),
-        Operator::Times => numbers(|one, other| one * other),
-        Operator::By => numbers(|one, other| one / other),
-        Operator::Modulo => numbers(|one, other| one % other),
-        Operator::Power => numbers(f64::powf),
+        BinaryOp::Or | BinaryOp::And => bool_value(other.is_true()),
+        BinaryOp::Equal => bool_value(one.compare(other) == Ordering::Equal),
+        BinaryOp::NotEqual => bool_value(one.compare(other) != Ordering::Equal),
+        BinaryOp::Less => bool_value(order().is_some_and(Ordering::is_lt)),
+        BinaryOp::LessOrEqual => bool_value(order().is_some_and(Ordering::is_le)),
+        BinaryOp::Greater => bool_value(order().is_some_and(Ordering::is_gt)),
+        BinaryOp::GreaterOrEqual => bool_value(order().is_some_and(Ordering::is_ge)),
+        BinaryOp::Plus => numbers(|one, other| one + other),
+        BinaryOp::Minus => numbers(|one, other| one - other),
+        BinaryOp::Multiply => numbers(|one, other| one * other),
+        BinaryOp::Divide => numbers(|one, other| one / other),
+        BinaryOp::Modulo => numbers(|one, other| one % other),
+        BinaryOp::Power => numbers(f64::powf),
     }
 }
 
-struct ExpressionReader<'a> {
+struct ExprParser<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
 }
 
-impl ExpressionReader<'_> {
+impl ExprParser<'_> {
     fn error(&self) -> String {
         let end = self.text.len().min(self.at + 20);
         let near = String::from_utf8_lossy(&self.text[self.at.min(end)..end]);
         format!("ERR Syntax error in expression at offset {} near '{near}'", self.at)
     }
 
-    fn skip(&mut self) {
+    fn skip_whitespace(&mut self) {
         while self.text.get(self.at).is_some_and(u8::is_ascii_whitespace) {
             self.at += 1;
         }
     }
 
-    fn takes(&mut self, word: &str) -> bool {
-        self.skip();
-        let is_next = self.text[self.at..].starts_with(word.as_bytes());
-        self.at += if is_next { word.len() } else { 0 };
+    fn accept(&mut self, symbol: &str) -> bool {
+        self.skip_whitespace();
+        let is_next = self.text[self.at..].starts_with(symbol.as_bytes());
+        self.at += if is_next { symbol.len() } else { 0 };
         is_next
     }
 
-    fn operator(&mut self, binding: u8) -> Option<(Operator, u8)> {
-        self.skip();
+    fn operator(&mut self, min_precedence: u8) -> Option<(BinaryOp, u8)> {
+        self.skip_whitespace();
         let rest = &self.text[self.at..];
-        let (word, operator, strength) =
-            OPERATORS.iter().find(|(word, ..)| rest.starts_with(word.as_bytes()))?;
-        if *strength < binding {
+        let (symbol, operator, precedence) =
+            OPERATORS.iter().find(|(symbol, ..)| rest.starts_with(symbol.as_bytes()))?;
+        if *precedence < min_precedence {
             return None;
         }
-        self.at += word.len();
-        Some((*operator, *strength))
+        self.at += symbol.len();
+        Some((*operator, *precedence))
     }
 
     /// Parses operations of at least this precedence.
-    fn operation(&mut self, binding: u8) -> Result<Node, String> {
+    fn parse_binary(&mut self, min_precedence: u8) -> Result<ExprNode, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err("ERR The expression is nested too deeply".to_owned());
         }
         let (first, mut operations) = (self.operand()?, Vec::new());
-        while let Some((operator, strength)) = self.operator(binding) {
-            operations.push((operator, self.operation(strength + 1)?));
+        while let Some((operator, precedence)) = self.operator(min_precedence) {
+            operations.push((operator, self.parse_binary(precedence + 1)?));
         }
         self.depth -= 1;
         operations.shrink_to_fit();
-        Ok(if operations.is_empty() { first } else { Node::Chain(Box::new(first), operations) })
+        Ok(if operations.is_empty() { first } else { ExprNode::Chain(Box::new(first), operations) })
     }
 
-    fn operand(&mut self) -> Result<Node, String> {
-        if self.takes("(") {
-            let inner = self.operation(1)?;
-            return if self.takes(")") { Ok(inner) } else { Err(self.error()) };
+    fn operand(&mut self) -> Result<ExprNode, String> {
+        if self.accept("(") {
+            let inner = self.parse_binary(1)?;
+            return if self.accept(")") { Ok(inner) } else { Err(self.error()) };
         }
-        if self.takes("!") {
-            return Ok(Node::Not(Box::new(self.operation(7)?)));
+        if self.accept("!") {
+            return Ok(ExprNode::Not(Box::new(self.parse_binary(7)?)));
         }
         match self.text.get(self.at) {
             Some(b'@') => {
                 self.at += 1;
-                Ok(Node::Property(self.name()?))
+                Ok(ExprNode::Property(self.name()?))
             }
-            Some(quote @ (b'"' | b'\'')) => self.quoted(*quote),
+            Some(quote @ (b'"' | b'\'')) => self.parse_string(*quote),
             Some(b'0'..=b'9' | b'.' | b'-' | b'+') => self.number(),
-            Some(byte) if byte.is_ascii_alphabetic() || *byte == b'_' => self.call(),
+            Some(byte) if byte.is_ascii_alphabetic() || *byte == b'_' => self.parse_call(),
             _ => Err(self.error()),
         }
     }
@@ -274,7 +277,7 @@ impl ExpressionReader<'_> {
         if name.is_empty() { Err(self.error()) } else { Ok(name) }
     }
 
-    fn quoted(&mut self, quote: u8) -> Result<Node, String> {
+    fn parse_string(&mut self, quote: u8) -> Result<ExprNode, String> {
         let (mut text, begin) = (Vec::new(), self.at);
         loop {
             self.at += 1;
@@ -297,19 +300,19 @@ impl ExpressionReader<'_> {
             }
         }
         self.at += 1;
-        Ok(Node::Constant(Datum::Text(text)))
+        Ok(ExprNode::Constant(RowValue::Text(text)))
     }
 
-    fn number(&mut self) -> Result<Node, String> {
+    fn number(&mut self) -> Result<ExprNode, String> {
         let rest = &self.text[self.at..];
         let sign = usize::from(matches!(rest.first(), Some(b'-' | b'+')));
         if rest.get(sign).is_some_and(|byte| !byte.is_ascii_digit() && *byte != b'.') {
             // A unary sign before something other than a number.
             let is_minus = rest[0] == b'-';
             self.at += 1;
-            let zero = Node::Constant(Datum::Number(0.0));
-            let operator = if is_minus { Operator::Minus } else { Operator::Plus };
-            return Ok(Node::Chain(Box::new(zero), vec![(operator, self.operation(7)?)]));
+            let zero = ExprNode::Constant(RowValue::Number(0.0));
+            let operator = if is_minus { BinaryOp::Minus } else { BinaryOp::Plus };
+            return Ok(ExprNode::Chain(Box::new(zero), vec![(operator, self.parse_binary(7)?)]));
         }
         let mut len = sign;
         while let Some(byte) = rest.get(len) {
@@ -322,31 +325,31 @@ impl ExpressionReader<'_> {
         let digits = std::str::from_utf8(&rest[..len]).ok().and_then(|text| text.parse().ok());
         let number = digits.ok_or_else(|| self.error())?;
         self.at += len;
-        Ok(Node::Constant(Datum::Number(number)))
+        Ok(ExprNode::Constant(RowValue::Number(number)))
     }
 
-    fn call(&mut self) -> Result<Node, String> {
+    fn parse_call(&mut self) -> Result<ExprNode, String> {
         let name = self.name()?;
         if name.eq_ignore_ascii_case(b"NULL") {
-            return Ok(Node::Constant(Datum::Null));
+            return Ok(ExprNode::Constant(RowValue::Null));
         }
-        let shown = String::from_utf8_lossy(&name).into_owned();
-        if !self.takes("(") {
+        let display_name = String::from_utf8_lossy(&name).into_owned();
+        if !self.accept("(") {
             return Err(self.error());
         }
         let mut arguments = Vec::new();
-        while !self.takes(")") {
-            if !arguments.is_empty() && !self.takes(",") {
+        while !self.accept(")") {
+            if !arguments.is_empty() && !self.accept(",") {
                 return Err(self.error());
             }
-            arguments.push(self.operation(1)?);
+            arguments.push(self.parse_binary(1)?);
         }
-        let function =
-            Function::named(&name).ok_or_else(|| format!("ERR Unknown function name '{shown}'"))?;
-        if !function.takes(arguments.len()) {
-            return Err(format!("ERR Invalid arguments for function '{shown}'"));
+        let function = ExprFunction::from_name(&name)
+            .ok_or_else(|| format!("ERR Unknown function name '{display_name}'"))?;
+        if !function.accepts_arity(arguments.len()) {
+            return Err(format!("ERR Invalid arguments for function '{display_name}'"));
         }
-        Ok(Node::Call(function, arguments))
+        Ok(ExprNode::Call(function, arguments))
     }
 }
 
@@ -356,21 +359,21 @@ mod tests {
 
     fn value(text: &str) -> String {
         let row = |name: &[u8]| match name {
-            b"price" => Datum::Number(20.0),
-            b"name" => Datum::Text(b"eagle".to_vec()),
-            _ => Datum::Null,
+            b"price" => RowValue::Number(20.0),
+            b"name" => RowValue::Text(b"eagle".to_vec()),
+            _ => RowValue::Null,
         };
-        let expression = Expression::parse(text.as_bytes());
+        let expression = RowExpression::parse(text.as_bytes());
         match expression {
             Ok(expression) => {
-                String::from_utf8_lossy(&expression.value(&row).unwrap().text()).into_owned()
+                String::from_utf8_lossy(&expression.evaluate(&row).unwrap().text()).into_owned()
             }
             Err(error) => error,
         }
     }
 
     #[test]
-    fn expressions_have_values() {
+    fn expressions_evaluate_with_usual_precedence() {
         // Precedence is as in other languages, and a missing property is null.
         for (text, expected) in [
             ("@price * 2 + 1", "41"),
@@ -391,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn syntax_errors_name_their_cause() {
         // An error names the offset, or the unknown function.
         assert!(value("@price +").contains("offset 8"));
         assert!(value("(1").contains("Syntax error"));

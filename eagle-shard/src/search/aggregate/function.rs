@@ -2,18 +2,18 @@
 
 use crate::geo::shape::distance_m;
 
-use super::{datetime::Date, datum::Datum, expression::truth};
-use crate::search::schema::place_of;
+use super::{datetime::UtcDate, expression::bool_value, row_value::RowValue};
+use crate::search::schema::parse_geo_point;
 
 /// A built-in function.
 #[derive(Debug)]
-pub(super) struct Function {
+pub(super) struct ExprFunction {
     name: &'static str,
     /// The minimum and maximum number of arguments.
-    arguments: [usize; 2],
+    arity: [usize; 2],
     /// The maximum total bytes of the arguments of a call.
     pub(super) argument_bytes_max: usize,
-    pub(super) run: fn(&[Datum]) -> Datum,
+    pub(super) run: fn(&[RowValue]) -> RowValue,
 }
 
 /// The maximum bytes of the arguments of `format`. It is the only function that concatenates its
@@ -23,103 +23,109 @@ const FORMAT_BYTES_MAX: usize = 16 << 20;
 pub(super) const FORMAT_TOO_LARGE: &str =
     "ERR The arguments of function 'format' have more than 16777216 bytes";
 
-const fn row(name: &'static str, arguments: [usize; 2], run: fn(&[Datum]) -> Datum) -> Function {
-    Function { name, arguments, argument_bytes_max: usize::MAX, run }
+const fn row(
+    name: &'static str,
+    arity: [usize; 2],
+    run: fn(&[RowValue]) -> RowValue,
+) -> ExprFunction {
+    ExprFunction { name, arity, argument_bytes_max: usize::MAX, run }
 }
 
-static FUNCTIONS: [Function; 36] = [
-    row("abs", [1, 1], |all| number(all, f64::abs)),
-    row("ceil", [1, 1], |all| number(all, f64::ceil)),
-    row("floor", [1, 1], |all| number(all, f64::floor)),
-    row("log", [1, 1], |all| number(all, f64::ln)),
-    row("log2", [1, 1], |all| number(all, f64::log2)),
-    row("exp", [1, 1], |all| number(all, f64::exp)),
-    row("sqrt", [1, 1], |all| number(all, f64::sqrt)),
-    row("lower", [1, 1], |all| text(all, str::to_lowercase)),
-    row("upper", [1, 1], |all| text(all, str::to_uppercase)),
-    row("strlen", [1, 1], |all| Datum::Number(all[0].text().len() as f64)),
-    row("startswith", [2, 2], |all| truth(all[0].text().starts_with(&all[1].text()))),
+static FUNCTIONS: [ExprFunction; 36] = [
+    row("abs", [1, 1], |args| number(args, f64::abs)),
+    row("ceil", [1, 1], |args| number(args, f64::ceil)),
+    row("floor", [1, 1], |args| number(args, f64::floor)),
+    row("log", [1, 1], |args| number(args, f64::ln)),
+    row("log2", [1, 1], |args| number(args, f64::log2)),
+    row("exp", [1, 1], |args| number(args, f64::exp)),
+    row("sqrt", [1, 1], |args| number(args, f64::sqrt)),
+    row("lower", [1, 1], |args| text(args, str::to_lowercase)),
+    row("upper", [1, 1], |args| text(args, str::to_uppercase)),
+    row("strlen", [1, 1], |args| RowValue::Number(args[0].text().len() as f64)),
+    row("startswith", [2, 2], |args| bool_value(args[0].text().starts_with(&args[1].text()))),
     row("contains", [2, 2], contains),
     row("substr", [3, 3], substr),
     row("split", [1, 3], split),
-    Function { argument_bytes_max: FORMAT_BYTES_MAX, ..row("format", [1, 64], format) },
-    row("exists", [1, 1], |all| truth(all[0] != Datum::Null)),
-    row("case", [3, 3], |all| if all[0].is_true() { all[1].clone() } else { all[2].clone() }),
-    row("to_number", [1, 1], |all| number(all, |number| number)),
-    row("to_str", [1, 1], |all| Datum::Text(all[0].text().into_owned())),
-    row("matched_terms", [0, 1], |_| Datum::List(Vec::new())),
+    ExprFunction { argument_bytes_max: FORMAT_BYTES_MAX, ..row("format", [1, 64], format) },
+    row("exists", [1, 1], |args| bool_value(args[0] != RowValue::Null)),
+    row("case", [3, 3], |args| if args[0].is_true() { args[1].clone() } else { args[2].clone() }),
+    row("to_number", [1, 1], |args| number(args, |number| number)),
+    row("to_str", [1, 1], |args| RowValue::Text(args[0].text().into_owned())),
+    row("matched_terms", [0, 1], |_| RowValue::List(Vec::new())),
     row("geodistance", [2, 4], geodistance),
     row("timefmt", [1, 2], timefmt),
     row("parsetime", [2, 2], parsetime),
-    row("minute", [1, 1], |all| time(all, |date| date.seconds() / 60 * 60)),
-    row("hour", [1, 1], |all| time(all, |date| date.seconds() / 3600 * 3600)),
-    row("day", [1, 1], |all| time(all, |date| Date { second: 0, ..date }.seconds())),
-    row("month", [1, 1], |all| time(all, |date| Date { second: 0, day: 1, ..date }.seconds())),
-    row("dayofweek", [1, 1], |all| time(all, Date::weekday)),
-    row("dayofmonth", [1, 1], |all| time(all, |date| date.day)),
-    row("dayofyear", [1, 1], |all| time(all, Date::day_of_year)),
-    row("monthofyear", [1, 1], |all| time(all, |date| date.month - 1)),
-    row("year", [1, 1], |all| time(all, |date| date.year)),
+    row("minute", [1, 1], |args| time(args, |date| date.seconds() / 60 * 60)),
+    row("hour", [1, 1], |args| time(args, |date| date.seconds() / 3600 * 3600)),
+    row("day", [1, 1], |args| time(args, |date| UtcDate { second: 0, ..date }.seconds())),
+    row("month", [1, 1], |args| time(args, |date| UtcDate { second: 0, day: 1, ..date }.seconds())),
+    row("dayofweek", [1, 1], |args| time(args, UtcDate::weekday)),
+    row("dayofmonth", [1, 1], |args| time(args, |date| date.day)),
+    row("dayofyear", [1, 1], |args| time(args, UtcDate::day_of_year)),
+    row("monthofyear", [1, 1], |args| time(args, |date| date.month - 1)),
+    row("year", [1, 1], |args| time(args, |date| date.year)),
     row("strftime", [1, 2], timefmt),
     row("strptime", [2, 2], parsetime),
-    row("min", [2, 2], |all| {
-        if all[0].compare(&all[1]).is_le() { &all[0] } else { &all[1] }.clone()
+    row("min", [2, 2], |args| {
+        if args[0].compare(&args[1]).is_le() { &args[0] } else { &args[1] }.clone()
     }),
-    row("max", [2, 2], |all| {
-        if all[0].compare(&all[1]).is_ge() { &all[0] } else { &all[1] }.clone()
+    row("max", [2, 2], |args| {
+        if args[0].compare(&args[1]).is_ge() { &args[0] } else { &args[1] }.clone()
     }),
 ];
 
-impl Function {
-    pub(super) fn named(name: &[u8]) -> Option<&'static Self> {
+impl ExprFunction {
+    pub(super) fn from_name(name: &[u8]) -> Option<&'static Self> {
         FUNCTIONS.iter().find(|function| name.eq_ignore_ascii_case(function.name.as_bytes()))
     }
 
-    pub(super) fn takes(&self, arguments: usize) -> bool {
-        (self.arguments[0]..=self.arguments[1]).contains(&arguments)
+    pub(super) fn accepts_arity(&self, arguments: usize) -> bool {
+        (self.arity[0]..=self.arity[1]).contains(&arguments)
     }
 }
 
-fn number(arguments: &[Datum], of: impl Fn(f64) -> f64) -> Datum {
-    arguments[0].number().map_or(Datum::Null, |number| Datum::Number(of(number)))
+fn number(arguments: &[RowValue], of: impl Fn(f64) -> f64) -> RowValue {
+    arguments[0].number().map_or(RowValue::Null, |number| RowValue::Number(of(number)))
 }
 
-fn text(arguments: &[Datum], of: impl Fn(&str) -> String) -> Datum {
-    if arguments[0] == Datum::Null {
-        return Datum::Null;
+fn text(arguments: &[RowValue], of: impl Fn(&str) -> String) -> RowValue {
+    if arguments[0] == RowValue::Null {
+        return RowValue::Null;
     }
-    Datum::Text(of(&String::from_utf8_lossy(&arguments[0].text())).into_bytes())
+    RowValue::Text(of(&String::from_utf8_lossy(&arguments[0].text())).into_bytes())
 }
 
-fn time(arguments: &[Datum], of: impl Fn(Date) -> i64) -> Datum {
+fn time(arguments: &[RowValue], of: impl Fn(UtcDate) -> i64) -> RowValue {
     match arguments[0].number() {
-        Some(seconds) if seconds.abs() < 1e12 => Datum::Number(of(Date::of(seconds as i64)) as f64),
-        _ => Datum::Null,
+        Some(seconds) if seconds.abs() < 1e12 => {
+            RowValue::Number(of(UtcDate::from_unix(seconds as i64)) as f64)
+        }
+        _ => RowValue::Null,
     }
 }
 
 /// The number of occurrences of a substring.
-fn contains(arguments: &[Datum]) -> Datum {
+fn contains(arguments: &[RowValue]) -> RowValue {
     let (text, part) = (arguments[0].text(), arguments[1].text());
     let count = match part.is_empty() {
         true => text.len() + 1,
         false => memchr::memmem::find_iter(&text, &part).count(),
     };
-    Datum::Number(count as f64)
+    RowValue::Number(count as f64)
 }
 
-fn substr(arguments: &[Datum]) -> Datum {
+fn substr(arguments: &[RowValue]) -> RowValue {
     let (text, whole) = (arguments[0].text(), |at: usize| arguments[at].number().map(|n| n as i64));
-    let (Some(offset), Some(count)) = (whole(1), whole(2)) else { return Datum::Null };
+    let (Some(offset), Some(count)) = (whole(1), whole(2)) else { return RowValue::Null };
     let len = text.len() as i64;
     let start = if offset < 0 { len + offset } else { offset }.clamp(0, len);
     let end = if count < 0 { len + count + 1 } else { start.saturating_add(count) };
-    Datum::Text(text[start as usize..end.clamp(start, len) as usize].to_vec())
+    RowValue::Text(text[start as usize..end.clamp(start, len) as usize].to_vec())
 }
 
-fn split(arguments: &[Datum]) -> Datum {
-    let set = |at: usize, usual: &[u8]| {
-        arguments.get(at).map_or(usual.to_vec(), |set| set.text().into_owned())
+fn split(arguments: &[RowValue]) -> RowValue {
+    let set = |at: usize, default: &[u8]| {
+        arguments.get(at).map_or(default.to_vec(), |set| set.text().into_owned())
     };
     let (separators, stripped, text) = (set(1, b","), set(2, b" "), arguments[0].text());
     let parts = text.split(|byte| separators.contains(byte)).map(|part| {
@@ -129,52 +135,56 @@ fn split(arguments: &[Datum]) -> Datum {
         &part[start..end]
     });
     let parts = parts.filter(|part| !part.is_empty());
-    Datum::List(parts.map(|part| Datum::Text(part.to_vec())).collect())
+    RowValue::List(parts.map(|part| RowValue::Text(part.to_vec())).collect())
 }
 
-fn format(arguments: &[Datum]) -> Datum {
+fn format(arguments: &[RowValue]) -> RowValue {
     let (format, mut values) = (arguments[0].text(), arguments[1..].iter());
     let (mut text, mut bytes) = (Vec::new(), format.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             b'%' => match bytes.next() {
-                Some(b's') => text.extend_from_slice(&values.next().unwrap_or(&Datum::Null).text()),
+                Some(b's') => {
+                    text.extend_from_slice(&values.next().unwrap_or(&RowValue::Null).text())
+                }
                 Some(other) => text.push(*other),
                 None => text.push(b'%'),
             },
             byte => text.push(*byte),
         }
     }
-    Datum::Text(text)
+    RowValue::Text(text)
 }
 
 /// The distance in meters between two points, each given as one text or two numbers.
-fn geodistance(arguments: &[Datum]) -> Datum {
-    let joined = Datum::List(arguments.to_vec()).text().into_owned();
+fn geodistance(arguments: &[RowValue]) -> RowValue {
+    let joined = RowValue::List(arguments.to_vec()).text().into_owned();
     let mut commas = joined.iter().enumerate().filter(|(_, byte)| **byte == b',');
-    let Some((middle, _)) = commas.nth(1) else { return Datum::Null };
-    match (place_of(&joined[..middle]), place_of(&joined[middle + 1..])) {
-        (Some(one), Some(other)) => Datum::Number((distance_m(one, other) * 100.0).round() / 100.0),
-        _ => Datum::Null,
+    let Some((middle, _)) = commas.nth(1) else { return RowValue::Null };
+    match (parse_geo_point(&joined[..middle]), parse_geo_point(&joined[middle + 1..])) {
+        (Some(one), Some(other)) => {
+            RowValue::Number((distance_m(one, other) * 100.0).round() / 100.0)
+        }
+        _ => RowValue::Null,
     }
 }
 
-fn timefmt(arguments: &[Datum]) -> Datum {
+fn timefmt(arguments: &[RowValue]) -> RowValue {
     let format = arguments.get(1).map(|format| format.text().into_owned());
     let format = String::from_utf8_lossy(format.as_deref().unwrap_or(b"%FT%TZ")).into_owned();
     match arguments[0].number() {
         Some(seconds) if seconds.abs() < 1e12 => {
-            Datum::Text(Date::of(seconds as i64).format(&format).into_bytes())
+            RowValue::Text(UtcDate::from_unix(seconds as i64).format(&format).into_bytes())
         }
-        _ => Datum::Null,
+        _ => RowValue::Null,
     }
 }
 
-fn parsetime(arguments: &[Datum]) -> Datum {
+fn parsetime(arguments: &[RowValue]) -> RowValue {
     let [text, format] =
         [0, 1].map(|at| String::from_utf8_lossy(&arguments[at].text()).into_owned());
-    let date = Date::parse(&text, &format);
-    date.map_or(Datum::Null, |date| Datum::Number(date.seconds() as f64))
+    let date = UtcDate::parse(&text, &format);
+    date.map_or(RowValue::Null, |date| RowValue::Number(date.seconds() as f64))
 }
 
 #[cfg(test)]
@@ -182,15 +192,15 @@ mod tests {
     use super::*;
 
     fn call(name: &str, arguments: &[&str]) -> String {
-        let arguments: Vec<Datum> =
-            arguments.iter().map(|text| Datum::Text(text.as_bytes().to_vec())).collect();
-        let function = Function::named(name.as_bytes()).expect("a function");
-        assert!(function.takes(arguments.len()), "{name}");
+        let arguments: Vec<RowValue> =
+            arguments.iter().map(|text| RowValue::Text(text.as_bytes().to_vec())).collect();
+        let function = ExprFunction::from_name(name.as_bytes()).expect("a function");
+        assert!(function.accepts_arity(arguments.len()), "{name}");
         String::from_utf8_lossy(&(function.run)(&arguments).text()).into_owned()
     }
 
     #[test]
-    fn functions_do_what_they_say() {
+    fn functions_return_the_expected_values() {
         // Texts are converted to numbers where a function needs them.
         for (name, arguments, expected) in [
             ("CEIL", &["1.2"][..], "2"),

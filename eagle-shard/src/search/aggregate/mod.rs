@@ -2,8 +2,8 @@
 
 pub(super) mod cursor;
 mod datetime;
-pub(super) mod datum;
 pub(super) mod expression;
 mod function;
 pub(super) mod pipeline;
 mod reducer;
+pub(super) mod row_value;

@@ -9,10 +9,10 @@ use std::{cell::Cell, cmp::Ordering};
 use ahash::AHashMap;
 
 use super::{
-    datum::Datum,
-    expression::{Expression, TEXT_BYTES_MAX, TOO_LONG},
+    expression::{RowExpression, TEXT_BYTES_MAX, TOO_LONG},
     function::FORMAT_TOO_LARGE,
-    reducer::{Reduced, Reducer},
+    reducer::{GroupReducer, ReducerState},
+    row_value::RowValue,
 };
 use crate::{
     call::is,
@@ -22,36 +22,36 @@ use crate::{
             memory::SEARCH_OUT_OF_MEMORY,
         },
         query::{
-            arguments::Arguments,
-            request::{limit, property},
+            arguments::ArgReader,
+            request::{parse_limit, property_name},
         },
     },
 };
 
 /// The number of rows that `SORTBY` keeps without `MAX` or `LIMIT`.
-const SORTED: usize = 10;
+const DEFAULT_SORT_LIMIT: usize = 10;
 /// The maximum number of stages in a request.
 const STAGES_MAX: usize = 1024;
 /// The maximum number of `GROUPBY` stages. Each can nest lists one level deeper.
 const GROUPINGS_MAX: usize = 64;
 /// The size of rows from which `SORTBY` prunes to its maximum, however few they are.
-const SORTED_BYTES: usize = 1 << 20;
+const SORT_PRUNE_BYTES: usize = 1 << 20;
 /// The approximate allocator overhead per allocation, in bytes.
 pub(crate) const ALLOCATION_BYTES: usize = 24;
 
 /// A row of named values.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Row(pub(crate) Vec<(Vec<u8>, Datum)>);
+pub(crate) struct ResultRow(pub(crate) Vec<(Vec<u8>, RowValue)>);
 
-impl Row {
-    pub(crate) fn get(&self, name: &[u8]) -> Datum {
+impl ResultRow {
+    pub(crate) fn get(&self, name: &[u8]) -> RowValue {
         self.0
             .iter()
             .find(|(known, _)| known == name)
-            .map_or(Datum::Null, |(_, value)| value.clone())
+            .map_or(RowValue::Null, |(_, value)| value.clone())
     }
 
-    pub(crate) fn set(&mut self, name: &[u8], value: Datum) {
+    pub(crate) fn set(&mut self, name: &[u8], value: RowValue) {
         match self.0.iter_mut().find(|(known, _)| known == name) {
             Some((_, old)) => *old = value,
             None => self.0.push((name.to_vec(), value)),
@@ -61,12 +61,12 @@ impl Row {
     pub(crate) fn write(&self, wire: &mut WireWriter) {
         wire.number(self.0.len() as u64);
         for (name, value) in &self.0 {
-            wire.text(name).datum(value);
+            wire.text(name).value(value);
         }
     }
 
     pub(crate) fn read(wire: &mut WireReader<'_>) -> Option<Self> {
-        wire.list(|wire| Some((wire.text()?.to_vec(), wire.datum()?))).map(Self)
+        wire.list(|wire| Some((wire.text()?.to_vec(), wire.value()?))).map(Self)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -75,17 +75,21 @@ impl Row {
 
     /// The approximate memory of the row.
     pub(crate) fn memory(&self) -> usize {
-        let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, Datum)>();
+        let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, RowValue)>();
         size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
     }
 
     /// Evaluates an expression, or returns an error line. The properties that it reads may total
     /// `bytes_max` bytes, since each use is a copy.
-    fn evaluate(&self, expression: &Expression, bytes_max: usize) -> Result<Datum, &'static str> {
+    fn evaluate(
+        &self,
+        expression: &RowExpression,
+        bytes_max: usize,
+    ) -> Result<RowValue, &'static str> {
         let bytes = Cell::new(0_usize);
-        let value = expression.value(&|property| {
+        let value = expression.evaluate(&|property| {
             if bytes.get() > bytes_max {
-                return Datum::Null;
+                return RowValue::Null;
             }
             let value = self.get(property);
             bytes.set(bytes.get() + value.bytes());
@@ -98,56 +102,56 @@ impl Row {
 
 /// A parsed stage of the pipeline.
 #[derive(Clone, Debug)]
-pub(crate) enum Stage {
-    Apply(Expression, Vec<u8>),
-    Filter(Expression),
-    Group(Vec<Vec<u8>>, Vec<Reducer>),
+pub(crate) enum PipelineStage {
+    Apply(RowExpression, Vec<u8>),
+    Filter(RowExpression),
+    Group(Vec<Vec<u8>>, Vec<GroupReducer>),
     /// The sort properties, each with whether it is descending, and the number of rows to keep.
     Sort(Vec<(Vec<u8>, bool)>, Option<usize>),
     Limit(usize, usize),
 }
 
-impl Stage {
+impl PipelineStage {
     /// Parses a stage that starts with this keyword.
     pub(crate) fn parse(
-        word: &[u8],
-        arguments: &mut Arguments<'_>,
+        keyword: &[u8],
+        arguments: &mut ArgReader<'_>,
     ) -> Result<Option<Self>, String> {
-        Ok(Some(if is(word, "APPLY") {
-            let expression = Expression::parse(arguments.value("APPLY")?)?;
-            if !arguments.takes("AS") {
+        Ok(Some(if is(keyword, "APPLY") {
+            let expression = RowExpression::parse(arguments.value("APPLY")?)?;
+            if !arguments.accept("AS") {
                 return Err("ERR APPLY needs a name: AS".to_owned());
             }
-            Self::Apply(expression, property(arguments.value("AS")?))
-        } else if is(word, "FILTER") {
-            Self::Filter(Expression::parse(arguments.value("FILTER")?)?)
-        } else if is(word, "GROUPBY") {
+            Self::Apply(expression, property_name(arguments.value("AS")?))
+        } else if is(keyword, "FILTER") {
+            Self::Filter(RowExpression::parse(arguments.value("FILTER")?)?)
+        } else if is(keyword, "GROUPBY") {
             let names = arguments.list("GROUPBY")?;
             let mut reducers = Vec::new();
-            while arguments.takes("REDUCE") {
-                reducers.push(Reducer::parse(arguments)?);
+            while arguments.accept("REDUCE") {
+                reducers.push(GroupReducer::parse(arguments)?);
             }
-            Self::Group(names.into_iter().map(property).collect(), reducers)
-        } else if is(word, "SORTBY") {
+            Self::Group(names.into_iter().map(property_name).collect(), reducers)
+        } else if is(keyword, "SORTBY") {
             let mut keys: Vec<(Vec<u8>, bool)> = Vec::new();
-            for word in arguments.list("SORTBY")? {
+            for keyword in arguments.list("SORTBY")? {
                 match keys.last_mut() {
-                    Some((_, is_descending)) if is(word, "ASC") || is(word, "DESC") => {
-                        *is_descending = is(word, "DESC");
+                    Some((_, is_descending)) if is(keyword, "ASC") || is(keyword, "DESC") => {
+                        *is_descending = is(keyword, "DESC");
                     }
-                    _ if word.starts_with(b"@") => keys.push((property(word), false)),
+                    _ if keyword.starts_with(b"@") => keys.push((property_name(keyword), false)),
                     _ => {
                         return Err(format!(
                             "ERR Bad arguments for SORTBY: `{}` does not begin with @",
-                            word.escape_ascii()
+                            keyword.escape_ascii()
                         ));
                     }
                 }
             }
-            let max = if arguments.takes("MAX") { Some(arguments.number("MAX")?) } else { None };
+            let max = if arguments.accept("MAX") { Some(arguments.number("MAX")?) } else { None };
             Self::Sort(keys, max.filter(|max| *max > 0))
-        } else if is(word, "LIMIT") {
-            let [offset, count] = limit(arguments)?;
+        } else if is(keyword, "LIMIT") {
+            let [offset, count] = parse_limit(arguments)?;
             Self::Limit(offset, count)
         } else {
             return Ok(None);
@@ -173,15 +177,15 @@ impl Stage {
     }
 
     /// The properties that it reads.
-    pub(crate) fn reads(&self) -> Vec<&[u8]> {
+    pub(crate) fn input_properties(&self) -> Vec<&[u8]> {
         let mut names = Vec::new();
         match self {
             Self::Apply(expression, _) | Self::Filter(expression) => {
-                expression.properties(&mut names);
+                expression.collect_properties(&mut names);
             }
             Self::Group(by, reducers) => {
                 names.extend(by.iter().map(|name| &name[..]));
-                names.extend(reducers.iter().flat_map(Reducer::reads));
+                names.extend(reducers.iter().flat_map(GroupReducer::input_properties));
             }
             Self::Sort(keys, _) => names.extend(keys.iter().map(|(name, _)| &name[..])),
             Self::Limit(..) => {}
@@ -190,7 +194,7 @@ impl Stage {
     }
 
     /// The properties that it adds to rows.
-    pub(crate) fn makes(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn output_properties(&self) -> Vec<Vec<u8>> {
         match self {
             Self::Apply(_, name) => vec![name.clone()],
             _ => Vec::new(),
@@ -204,9 +208,9 @@ impl Stage {
 
 /// A running aggregation pipeline.
 #[derive(Debug)]
-pub(crate) struct Pipeline {
-    stages: Vec<StageRun>,
-    pub(crate) rows: Vec<Row>,
+pub(crate) struct AggregatePipeline {
+    stages: Vec<StageState>,
+    pub(crate) rows: Vec<ResultRow>,
     /// The number of rows before `LIMIT`.
     pub(crate) total: u64,
     /// The error line, once a row has failed. Later rows are dropped.
@@ -218,30 +222,31 @@ pub(crate) struct Pipeline {
 }
 
 #[derive(Debug)]
-struct StageRun {
-    stage: Stage,
+struct StageState {
+    stage: PipelineStage,
     /// The number of input rows so far.
     seen: usize,
     /// It keeps only the rows that the following `LIMIT` needs.
-    is_cut: bool,
-    rows: Vec<Row>,
-    groups: Vec<(Row, Vec<Reduced>)>,
+    is_top_k: bool,
+    rows: Vec<ResultRow>,
+    groups: Vec<(ResultRow, Vec<ReducerState>)>,
     /// Maps each group key to its index in `groups`.
-    places: AHashMap<Vec<u8>, usize>,
+    group_indices: AHashMap<Vec<u8>, usize>,
     /// Memory of its rows and groups.
     bytes: usize,
 }
 
-impl StageRun {
+impl StageState {
     /// Adds a row to its group, or to the sort buffer.
-    fn keep(&mut self, row: Row) {
-        let Self { stage, rows, groups, places, bytes, .. } = self;
+    fn buffer_row(&mut self, row: ResultRow) {
+        let Self { stage, rows, groups, group_indices, bytes, .. } = self;
         match stage {
-            Stage::Group(by, reducers) => {
-                let group = Row(by.iter().map(|name| (name.clone(), row.get(name))).collect());
+            PipelineStage::Group(by, reducers) => {
+                let group =
+                    ResultRow(by.iter().map(|name| (name.clone(), row.get(name))).collect());
                 // The group table has a second copy of the values.
                 let (known, new_bytes) = (groups.len(), 2 * group.memory());
-                let states = states_of(group, groups, places, reducers);
+                let states = group_states(group, groups, group_indices, reducers);
                 for (reducer, state) in reducers.iter().zip(states) {
                     *bytes -= state.bytes;
                     reducer.add(state, &row);
@@ -249,17 +254,17 @@ impl StageRun {
                 }
                 if groups.len() > known {
                     let names: usize = reducers.iter().map(|reducer| reducer.name.len()).sum();
-                    *bytes += new_bytes + names + reducers.len() * size_of::<Reduced>();
+                    *bytes += new_bytes + names + reducers.len() * size_of::<ReducerState>();
                 }
             }
-            Stage::Sort(keys, max) => {
+            PipelineStage::Sort(keys, max) => {
                 *bytes += row.memory();
                 rows.push(row);
                 let max = max.unwrap_or(usize::MAX);
-                if (rows.len() > 1000 || *bytes > SORTED_BYTES) && rows.len() / 2 >= max {
+                if (rows.len() > 1000 || *bytes > SORT_PRUNE_BYTES) && rows.len() / 2 >= max {
                     rows.select_nth_unstable_by(max, |one, other| order(keys, one, other));
                     rows.truncate(max);
-                    *bytes = rows.iter().map(Row::memory).sum();
+                    *bytes = rows.iter().map(ResultRow::memory).sum();
                 }
             }
             _ => unreachable!("other stages keep nothing"),
@@ -267,30 +272,40 @@ impl StageRun {
     }
 }
 
-impl Pipeline {
+impl AggregatePipeline {
     /// A pipeline that may take `bytes_max` bytes of memory.
-    pub(crate) fn new(stages: &[Stage], bytes_max: usize) -> Self {
-        let run = |(at, stage): (usize, &Stage)| {
-            let is_cut = matches!(
+    pub(crate) fn new(stages: &[PipelineStage], bytes_max: usize) -> Self {
+        let run = |(at, stage): (usize, &PipelineStage)| {
+            let is_top_k = matches!(
                 (stage, stages.get(at + 1)),
-                (Stage::Sort(_, None), Some(Stage::Limit(..)))
+                (PipelineStage::Sort(_, None), Some(PipelineStage::Limit(..)))
             );
             let stage = match (stage, stages.get(at + 1)) {
-                (Stage::Sort(keys, None), Some(Stage::Limit(offset, count))) => {
-                    Stage::Sort(keys.clone(), Some(offset + count))
+                (PipelineStage::Sort(keys, None), Some(PipelineStage::Limit(offset, count))) => {
+                    PipelineStage::Sort(keys.clone(), Some(offset + count))
                 }
-                (Stage::Sort(keys, None), _) => Stage::Sort(keys.clone(), Some(SORTED)),
+                (PipelineStage::Sort(keys, None), _) => {
+                    PipelineStage::Sort(keys.clone(), Some(DEFAULT_SORT_LIMIT))
+                }
                 (stage, _) => stage.clone(),
             };
-            let (groups, places) = (Vec::new(), AHashMap::new());
-            StageRun { stage, seen: 0, is_cut, rows: Vec::new(), groups, places, bytes: 0 }
+            let (groups, group_indices) = (Vec::new(), AHashMap::new());
+            StageState {
+                stage,
+                seen: 0,
+                is_top_k,
+                rows: Vec::new(),
+                groups,
+                group_indices,
+                bytes: 0,
+            }
         };
         let stages = stages.iter().enumerate().map(run).collect();
         Self { stages, rows: Vec::new(), total: 0, error: None, bytes: 0, bytes_max }
     }
 
     /// Feeds in a row.
-    pub(crate) fn push(&mut self, row: Row) {
+    pub(crate) fn push(&mut self, row: ResultRow) {
         self.push_to(0, row);
     }
 
@@ -299,7 +314,7 @@ impl Pipeline {
         self.bytes + self.stages.iter().map(|run| run.bytes).sum::<usize>()
     }
 
-    fn push_to(&mut self, first: usize, row: Row) {
+    fn push_to(&mut self, first: usize, row: ResultRow) {
         if self.error.is_none() {
             let error = self.run_stages(first, row).err();
             self.error = error.or((self.memory() > self.bytes_max).then_some(SEARCH_OUT_OF_MEMORY));
@@ -307,31 +322,31 @@ impl Pipeline {
     }
 
     /// Runs a row through the stages from `first` on. Returns an error line if it grows too large.
-    fn run_stages(&mut self, first: usize, mut row: Row) -> Result<(), &'static str> {
+    fn run_stages(&mut self, first: usize, mut row: ResultRow) -> Result<(), &'static str> {
         let is_limited =
-            self.stages[first..].iter().any(|run| matches!(run.stage, Stage::Limit(..)));
+            self.stages[first..].iter().any(|run| matches!(run.stage, PipelineStage::Limit(..)));
         // The value of an expression and its operands are in memory together.
         let row_bytes_max = self.bytes_max / 4;
         for run in &mut self.stages[first..] {
             run.seen += 1;
             match &run.stage {
-                Stage::Apply(expression, name) => {
+                PipelineStage::Apply(expression, name) => {
                     let value = row.evaluate(expression, row_bytes_max)?;
                     row.set(name, value);
                     if row.bytes() > row_bytes_max {
                         return Err(SEARCH_OUT_OF_MEMORY);
                     }
                 }
-                Stage::Filter(expression) => {
+                PipelineStage::Filter(expression) => {
                     if !row.evaluate(expression, row_bytes_max)?.is_true() {
                         return Ok(());
                     }
                 }
-                Stage::Group(..) | Stage::Sort(..) => {
-                    run.keep(row);
+                PipelineStage::Group(..) | PipelineStage::Sort(..) => {
+                    run.buffer_row(row);
                     return Ok(());
                 }
-                Stage::Limit(offset, count) => {
+                PipelineStage::Limit(offset, count) => {
                     self.total += 1;
                     if run.seen <= *offset || run.seen > *offset + *count {
                         return Ok(());
@@ -350,49 +365,49 @@ impl Pipeline {
         for at in 0..self.stages.len() {
             let run = &mut self.stages[at];
             let rows = match &run.stage {
-                Stage::Group(_, reducers) => {
-                    let end = |(mut row, states): (Row, Vec<Reduced>)| {
+                PipelineStage::Group(_, reducers) => {
+                    let end = |(mut row, states): (ResultRow, Vec<ReducerState>)| {
                         for (reducer, state) in reducers.iter().zip(states) {
-                            row.set(&reducer.name, reducer.end(state));
+                            row.set(&reducer.name, reducer.finish(state));
                         }
                         row
                     };
                     std::mem::take(&mut run.groups).into_iter().map(end).collect()
                 }
-                Stage::Sort(keys, max) => {
+                PipelineStage::Sort(keys, max) => {
                     let mut rows = std::mem::take(&mut run.rows);
                     rows.sort_by(|one, other| order(keys, one, other));
                     rows.truncate(max.unwrap_or(usize::MAX));
-                    if run.is_cut {
+                    if run.is_top_k {
                         self.total += (run.seen - rows.len()) as u64;
                     }
                     rows
                 }
                 _ => continue,
             };
-            (run.bytes, run.places) = (0, AHashMap::new());
+            (run.bytes, run.group_indices) = (0, AHashMap::new());
             rows.into_iter().for_each(|row| self.push_to(at + 1, row));
         }
     }
 }
 
 /// The reducer states of a group, which are created for its first row.
-fn states_of<'g>(
-    group: Row,
-    groups: &'g mut Vec<(Row, Vec<Reduced>)>,
-    places: &mut AHashMap<Vec<u8>, usize>,
-    reducers: &[Reducer],
-) -> &'g mut Vec<Reduced> {
+fn group_states<'g>(
+    group: ResultRow,
+    groups: &'g mut Vec<(ResultRow, Vec<ReducerState>)>,
+    group_indices: &mut AHashMap<Vec<u8>, usize>,
+    reducers: &[GroupReducer],
+) -> &'g mut Vec<ReducerState> {
     let mut key = WireWriter::default();
     group.write(&mut key);
-    let place = *places.entry(key.0).or_insert(groups.len());
-    if place == groups.len() {
-        groups.push((group, reducers.iter().map(Reducer::begin).collect()));
+    let index = *group_indices.entry(key.0).or_insert(groups.len());
+    if index == groups.len() {
+        groups.push((group, reducers.iter().map(GroupReducer::initial_state).collect()));
     }
-    &mut groups[place].1
+    &mut groups[index].1
 }
 
-fn order(keys: &[(Vec<u8>, bool)], one: &Row, other: &Row) -> Ordering {
+fn order(keys: &[(Vec<u8>, bool)], one: &ResultRow, other: &ResultRow) -> Ordering {
     let compare = |(name, is_descending): &(Vec<u8>, bool)| {
         one.get(name).compare_by(&other.get(name), *is_descending)
     };
@@ -408,23 +423,23 @@ mod tests {
     /// Runs a pipeline over three sample rows.
     fn run(line: &str) -> String {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        let (mut arguments, mut stages) = (Arguments::new(args.as_args(), 0), Vec::new());
-        while let Some(word) = arguments.next() {
-            stages.push(Stage::parse(word, &mut arguments).unwrap().expect("a stage"));
+        let (mut arguments, mut stages) = (ArgReader::new(args.as_args(), 0), Vec::new());
+        while let Some(keyword) = arguments.next() {
+            stages.push(PipelineStage::parse(keyword, &mut arguments).unwrap().expect("a stage"));
         }
-        let mut pipeline = Pipeline::new(&stages, usize::MAX);
+        let mut pipeline = AggregatePipeline::new(&stages, usize::MAX);
         for (kind, weight) in [("cod", 3.0), ("eel", 1.0), ("cod", 8.0)] {
-            let mut row = Row::default();
-            row.set(b"kind", Datum::Text(kind.as_bytes().to_vec()));
-            row.set(b"weight", Datum::Number(weight));
+            let mut row = ResultRow::default();
+            row.set(b"kind", RowValue::Text(kind.as_bytes().to_vec()));
+            row.set(b"weight", RowValue::Number(weight));
             pipeline.push(row);
         }
         pipeline.finish();
-        let shown = |row: &Row| {
+        let render = |row: &ResultRow| {
             let values = row.0.iter().map(|(_, value)| value.text().into_owned());
             String::from_utf8(values.collect::<Vec<_>>().join(&b' ')).expect("text")
         };
-        let rows: Vec<String> = pipeline.rows.iter().map(shown).collect();
+        let rows: Vec<String> = pipeline.rows.iter().map(render).collect();
         format!("{} of {}: {}", rows.len(), pipeline.total, rows.join(", "))
     }
 

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::{
-    datum::Datum,
-    pipeline::{ALLOCATION_BYTES, Row},
+    pipeline::{ALLOCATION_BYTES, ResultRow},
+    row_value::RowValue,
 };
 use crate::{
     call::is,
-    search::query::{arguments::Arguments, request::property},
+    search::query::{arguments::ArgReader, request::property_name},
 };
 
 /// A parsed `REDUCE` clause.
 #[derive(Clone, Debug)]
-pub(crate) struct Reducer {
+pub(crate) struct GroupReducer {
     kind: ReducerKind,
     /// The input property, which is empty for `COUNT`.
     pub(super) property: Vec<u8>,
@@ -39,27 +39,27 @@ enum ReducerKind {
 
 /// The state of a reducer for one group.
 #[derive(Clone, Debug)]
-pub(super) struct Reduced {
+pub(super) struct ReducerState {
     count: u64,
     sum: f64,
     /// The sum of squared deviations from the mean.
-    spread: f64,
+    squared_deviations: f64,
     extreme: Option<f64>,
-    values: Vec<Datum>,
+    values: Vec<RowValue>,
     distinct: BTreeSet<Vec<u8>>,
-    by: Datum,
+    by: RowValue,
     /// The approximate memory of the values that it keeps.
     pub(super) bytes: usize,
 }
 
-impl Reducer {
+impl GroupReducer {
     /// Parses `SUM 1 @price AS total`, after `REDUCE`.
-    pub(super) fn parse(arguments: &mut Arguments<'_>) -> Result<Self, String> {
+    pub(super) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, String> {
         let function = arguments.value("REDUCE")?;
-        let words = arguments.list("REDUCE")?;
-        let wrong = || format!("ERR Bad arguments for {}", function.escape_ascii());
+        let args = arguments.list("REDUCE")?;
+        let bad_args = || format!("ERR Bad arguments for {}", function.escape_ascii());
         let number = |at: usize| {
-            words.get(at).and_then(|word| eagle_resp::parse_f64(word)).ok_or_else(wrong)
+            args.get(at).and_then(|arg| eagle_resp::parse_f64(arg)).ok_or_else(bad_args)
         };
         let plain = [
             ("COUNT", ReducerKind::Count, 0),
@@ -75,8 +75,8 @@ impl Reducer {
         let kind = if let Some((_, kind, count)) =
             plain.into_iter().find(|(name, ..)| is(function, name))
         {
-            if words.len() != count {
-                return Err(wrong());
+            if args.len() != count {
+                return Err(bad_args());
             }
             kind
         } else if is(function, "QUANTILE") {
@@ -84,29 +84,29 @@ impl Reducer {
         } else if is(function, "RANDOM_SAMPLE") {
             ReducerKind::Sample(number(1)?.clamp(1.0, 1000.0) as usize)
         } else if is(function, "FIRST_VALUE") {
-            let by = match &words[..] {
+            let by = match &args[..] {
                 [_] => None,
-                [_, word, name, ..] if is(word, "BY") => {
-                    let is_descending = words.get(3).is_some_and(|word| is(word, "DESC"));
-                    Some((property(name), is_descending))
+                [_, arg, name, ..] if is(arg, "BY") => {
+                    let is_descending = args.get(3).is_some_and(|arg| is(arg, "DESC"));
+                    Some((property_name(name), is_descending))
                 }
-                _ => return Err(wrong()),
+                _ => return Err(bad_args()),
             };
             ReducerKind::First(by)
         } else {
             return Err(format!("ERR No such reducer: {}", function.escape_ascii()));
         };
-        let name = if arguments.takes("AS") {
+        let name = if arguments.accept("AS") {
             arguments.value("AS")?.to_vec()
         } else {
-            let plain: Vec<Vec<u8>> = words.iter().map(|word| property(word)).collect();
+            let plain: Vec<Vec<u8>> = args.iter().map(|arg| property_name(arg)).collect();
             [b"__generated_alias", function, &plain.join(&b","[..])].concat().to_ascii_lowercase()
         };
-        Ok(Self { kind, property: words.first().map_or(Vec::new(), |word| property(word)), name })
+        Ok(Self { kind, property: args.first().map_or(Vec::new(), |arg| property_name(arg)), name })
     }
 
     /// The properties that it reads.
-    pub(super) fn reads(&self) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn input_properties(&self) -> impl Iterator<Item = &[u8]> {
         let by = match &self.kind {
             ReducerKind::First(Some((name, _))) => Some(&name[..]),
             _ => None,
@@ -114,27 +114,27 @@ impl Reducer {
         Some(&self.property[..]).filter(|name| !name.is_empty()).into_iter().chain(by)
     }
 
-    pub(super) fn begin(&self) -> Reduced {
-        Reduced {
+    pub(super) fn initial_state(&self) -> ReducerState {
+        ReducerState {
             count: 0,
             sum: 0.0,
-            spread: 0.0,
+            squared_deviations: 0.0,
             extreme: None,
             values: Vec::new(),
             distinct: BTreeSet::new(),
-            by: Datum::Null,
+            by: RowValue::Null,
             bytes: 0,
         }
     }
 
     /// Adds a row of the group.
-    pub(super) fn add(&self, state: &mut Reduced, row: &Row) {
+    pub(super) fn add(&self, state: &mut ReducerState, row: &ResultRow) {
         let value = row.get(&self.property);
         let bytes = value.bytes();
         match &self.kind {
             ReducerKind::Count => state.count += 1,
             ReducerKind::CountDistinct | ReducerKind::List => {
-                if value != Datum::Null && state.distinct.insert(value.text().into_owned()) {
+                if value != RowValue::Null && state.distinct.insert(value.text().into_owned()) {
                     state.values.push(value);
                     state.bytes += 2 * (bytes + ALLOCATION_BYTES);
                 }
@@ -147,7 +147,7 @@ impl Reducer {
                     });
                 if is_first {
                     state.values = vec![value];
-                    state.by = by.map_or(Datum::Null, |(key, _)| key);
+                    state.by = by.map_or(RowValue::Null, |(key, _)| key);
                     state.bytes = bytes + state.by.bytes();
                 }
                 state.count += 1;
@@ -155,25 +155,26 @@ impl Reducer {
             ReducerKind::Sample(size) => {
                 state.count += 1;
                 // Reservoir sampling: each row is kept with the same probability.
-                let place = fastrand::Rng::with_seed(state.count).u64(..state.count) as usize;
+                let slot = fastrand::Rng::with_seed(state.count).u64(..state.count) as usize;
                 if state.values.len() < *size {
                     state.values.push(value);
                     state.bytes += bytes;
-                } else if place < *size {
-                    state.bytes = state.bytes + bytes - state.values[place].bytes();
-                    state.values[place] = value;
+                } else if slot < *size {
+                    state.bytes = state.bytes + bytes - state.values[slot].bytes();
+                    state.values[slot] = value;
                 }
             }
             ReducerKind::Quantile(_) => {
-                state.values.extend(value.number().map(Datum::Number));
-                state.bytes = state.values.capacity() * size_of::<Datum>();
+                state.values.extend(value.number().map(RowValue::Number));
+                state.bytes = state.values.capacity() * size_of::<RowValue>();
             }
             kind => {
                 let Some(number) = value.number() else { return };
                 let before = if state.count == 0 { number } else { state.sum / state.count as f64 };
                 state.count += 1;
                 state.sum += number;
-                state.spread += (number - before) * (number - state.sum / state.count as f64);
+                state.squared_deviations +=
+                    (number - before) * (number - state.sum / state.count as f64);
                 let extreme = state.extreme.unwrap_or(number);
                 state.extreme = Some(match kind {
                     ReducerKind::Min => extreme.min(number),
@@ -184,23 +185,27 @@ impl Reducer {
     }
 
     /// The final value for the group.
-    pub(super) fn end(&self, mut state: Reduced) -> Datum {
+    pub(super) fn finish(&self, mut state: ReducerState) -> RowValue {
         let count = state.count as f64;
         match &self.kind {
-            ReducerKind::Count => Datum::Number(count),
-            ReducerKind::CountDistinct => Datum::Number(state.distinct.len() as f64),
-            ReducerKind::Sum => Datum::Number(state.sum),
-            ReducerKind::Min | ReducerKind::Max => state.extreme.map_or(Datum::Null, Datum::Number),
-            ReducerKind::Average if state.count == 0 => Datum::Null,
-            ReducerKind::Average => Datum::Number(state.sum / count),
-            ReducerKind::Deviation if state.count < 2 => Datum::Number(0.0),
-            ReducerKind::Deviation => Datum::Number((state.spread / (count - 1.0)).sqrt()),
+            ReducerKind::Count => RowValue::Number(count),
+            ReducerKind::CountDistinct => RowValue::Number(state.distinct.len() as f64),
+            ReducerKind::Sum => RowValue::Number(state.sum),
+            ReducerKind::Min | ReducerKind::Max => {
+                state.extreme.map_or(RowValue::Null, RowValue::Number)
+            }
+            ReducerKind::Average if state.count == 0 => RowValue::Null,
+            ReducerKind::Average => RowValue::Number(state.sum / count),
+            ReducerKind::Deviation if state.count < 2 => RowValue::Number(0.0),
+            ReducerKind::Deviation => {
+                RowValue::Number((state.squared_deviations / (count - 1.0)).sqrt())
+            }
             ReducerKind::Quantile(part) => {
-                state.values.sort_by(Datum::compare);
+                state.values.sort_by(RowValue::compare);
                 let at = (part * state.values.len() as f64).ceil() as usize;
                 state.values.get(at.saturating_sub(1)).cloned().unwrap_or_default()
             }
-            ReducerKind::List | ReducerKind::Sample(_) => Datum::List(state.values),
+            ReducerKind::List | ReducerKind::Sample(_) => RowValue::List(state.values),
             ReducerKind::First(_) => state.values.pop().unwrap_or_default(),
         }
     }

@@ -12,71 +12,71 @@
 //! `ON_TIMEOUT`. The default timeout does not run while an index is being built.
 //!
 //! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
-//! a single shard, [`converse`] does that.
+//! a single shard, [`search_single_shard`] does that.
 
 use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 
 use super::{
     encoding::WireReader,
-    hybrid::Hybrid,
+    hybrid::HybridSearch,
     memory::SEARCH_OUT_OF_MEMORY,
-    participants::{Answered, Audience, ShardPlace},
-    replies::{ReplyHead, write_cursor, write_listing, write_profile, write_rows},
-    shard_response::{IndexFigures, Share},
-    shard_search::{Answer, FoundDocument},
-    spellcheck::Spelling,
+    participants::{ReceivedResponse, SearchTargets, ShardAddress},
+    replies::{ReplyHead, write_cursor, write_profile, write_rows, write_search_results},
+    shard_response::{IndexStats, ShardResponse},
+    shard_search::{FoundDocument, ResultSlice},
+    spellcheck::SpellCheck,
 };
 use crate::{
     call::{Call, UnixMs, is},
     error::Error,
     memory::reservation::MemoryCounter,
     search::{
-        aggregate::pipeline::{ALLOCATION_BYTES, Pipeline, Row},
+        aggregate::pipeline::{ALLOCATION_BYTES, AggregatePipeline, ResultRow},
         query::{
-            matcher::{Scorer, Statistics},
-            request::{Inquiry, InquiryShape},
+            matcher::{ScorerKind, TermStats},
+            request::{RequestOutput, SearchRequest},
         },
     },
     shard::Shard,
-    spec::{Route, SearchTopic},
+    spec::{CommandRoute, SearchKind},
 };
 
 /// After this many rounds a search counts as long, and yields to other clients between rounds.
-const ROUNDS_AT_ONCE: usize = 3;
+const ROUNDS_BEFORE_YIELD: usize = 3;
 /// The size of results from which they are pruned to the best, however few they are.
-const CHOSEN_BYTES: usize = 1 << 20;
+const PRUNE_BYTES: usize = 1 << 20;
 
 /// Opens a cursor for rows, with this count and idle time. Returns its ID, or an error line.
-type KeepRows<'a> = &'a mut dyn FnMut(Vec<Row>, (usize, u64)) -> Result<u64, &'static str>;
+type OpenCursor<'a> = &'a mut dyn FnMut(Vec<ResultRow>, (usize, u64)) -> Result<u64, &'static str>;
 
 /// The next action of a search.
 #[derive(Debug)]
 pub enum SearchStep {
     /// Send these `#search` requests to these shards.
-    Ask(Vec<(ShardPlace, OwnedArgs)>),
+    Send(Vec<(ShardAddress, OwnedArgs)>),
     /// Send this reply to the client.
     Reply(Vec<u8>),
 }
 
 /// Coordinates one search command across shards.
 #[derive(Debug)]
-pub struct Conversation {
-    topic: Topic,
+pub struct SearchCoordinator {
+    state: CommandState,
     protocol: Protocol,
-    audience: Audience,
+    targets: SearchTargets,
     /// The requests of the last round, by shard.
-    asked: Vec<(ShardPlace, OwnedArgs)>,
-    begun: UnixMs,
+    requests: Vec<(ShardAddress, OwnedArgs)>,
+    started: UnixMs,
     /// The time from which the timeout counts.
-    since: UnixMs,
+    timeout_start: UnixMs,
     /// The search timed out before it was complete.
-    is_late: bool,
+    timed_out: bool,
     /// The final requests were sent.
     is_ending: bool,
     rounds: usize,
     /// The hybrid search that the current search is part of.
-    hybrid: Option<Box<Hybrid>>,
+    hybrid: Option<Box<HybridSearch>>,
     /// The memory of the tags so far, or of the finished parts of a hybrid search.
     kept_bytes: usize,
     /// The counter of the client's memory.
@@ -84,144 +84,147 @@ pub struct Conversation {
 }
 
 #[derive(Debug)]
-enum Topic {
-    Search(Box<Searching>),
-    Facts(Vec<u8>, IndexFigures),
+enum CommandState {
+    Search(Box<SearchState>),
+    Info(Vec<u8>, IndexStats),
     /// The index and field names of `FT.TAGVALS`, and the tags so far.
     Tags([Vec<u8>; 2], Vec<Vec<u8>>),
-    Spelling(Box<Spelling>),
-    Rows(u64),
-    Forget,
+    Spelling(Box<SpellCheck>),
+    CursorRead(u64),
+    CursorDelete,
 }
 
 /// The state of an `FT.SEARCH` or `FT.AGGREGATE` in progress.
 #[derive(Debug)]
-struct Searching {
-    inquiry: Inquiry,
+struct SearchState {
+    request: SearchRequest,
     /// The request, starting with its command name.
     args: OwnedArgs,
     is_profiled: bool,
     /// The term statistics so far. `None` if they are not needed, or are complete.
-    counting: Option<Statistics>,
+    statistics: Option<TermStats>,
     /// The shard tasks that wait for the global statistics.
-    counted: Vec<(ShardPlace, u64)>,
+    awaiting_stats: Vec<(ShardAddress, u64)>,
     found: Vec<FoundDocument>,
     /// Memory of `found`.
     found_bytes: usize,
     /// The number of matches, by shard.
-    totals: Vec<(ShardPlace, u64)>,
-    pipeline: Pipeline,
+    totals: Vec<(ShardAddress, u64)>,
+    pipeline: AggregatePipeline,
 }
 
 /// No arguments.
-const NONE: Args<'static> = Args::EMPTY;
+const NO_ARGS: Args<'static> = Args::EMPTY;
 
-fn question(words: &[&[u8]], rest: Args<'_>) -> OwnedArgs {
-    std::iter::once(&b"#search"[..]).chain(words.iter().copied()).chain(rest.iter()).collect()
+fn shard_request(parts: &[&[u8]], rest: Args<'_>) -> OwnedArgs {
+    std::iter::once(&b"#search"[..]).chain(parts.iter().copied()).chain(rest.iter()).collect()
 }
 
 fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
     size_of::<Vec<u8>>() + ALLOCATION_BYTES + tag.as_ref().len()
 }
 
-impl Conversation {
+impl SearchCoordinator {
     /// Starts coordinating a request across these shards.
-    pub fn begin(
+    pub fn start(
         shard: &Shard,
-        topic: SearchTopic,
+        topic: SearchKind,
         args: Args<'_>,
         protocol: Protocol,
-        audience: Audience,
+        targets: SearchTargets,
         now: UnixMs,
     ) -> (Self, SearchStep) {
-        let mut conversation = Self {
-            topic: Topic::Forget,
+        let mut coordinator = Self {
+            state: CommandState::CursorDelete,
             protocol,
-            audience,
-            asked: Vec::new(),
-            begun: now,
-            since: now,
-            is_late: false,
+            targets,
+            requests: Vec::new(),
+            started: now,
+            timeout_start: now,
+            timed_out: false,
             is_ending: false,
             rounds: 0,
             hybrid: None,
             kept_bytes: 0,
             client_memory: MemoryCounter::default(),
         };
-        let step = match conversation.open(shard, topic, args) {
-            Ok(asked) => conversation.ask(asked),
-            Err(line) => conversation.refuse(&line),
+        let step = match coordinator.first_requests(shard, topic, args) {
+            Ok(requests) => coordinator.send_round(requests),
+            Err(line) => coordinator.reply_error(&line),
         };
-        (conversation, step)
+        (coordinator, step)
     }
 
     /// Parses the command, and returns the first shard requests.
-    fn open(
+    fn first_requests(
         &mut self,
         shard: &Shard,
-        topic: SearchTopic,
+        topic: SearchKind,
         args: Args<'_>,
-    ) -> Result<Vec<(ShardPlace, OwnedArgs)>, String> {
-        let word = |at: usize| args.get(at).ok_or_else(|| "ERR syntax error".to_owned());
+    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, String> {
+        let arg = |at: usize| args.get(at).ok_or_else(|| "ERR syntax error".to_owned());
         match topic {
-            SearchTopic::Documents => self.search(shard, b"ft.search", args.from(1), false),
-            SearchTopic::Rows => self.search(shard, b"ft.aggregate", args.from(1), false),
-            SearchTopic::Hybrid => {
-                self.hybrid = Some(Box::new(Hybrid::parse(args, shard.catalog())?));
+            SearchKind::Documents => self.search(shard, b"ft.search", args.from(1), false),
+            SearchKind::Rows => self.search(shard, b"ft.aggregate", args.from(1), false),
+            SearchKind::Hybrid => {
+                self.hybrid = Some(Box::new(HybridSearch::parse(args, shard.catalog())?));
                 self.next_part(shard).unwrap_or_else(|| Ok(Vec::new()))
             }
-            SearchTopic::Profile => {
-                let is_aggregation = is(word(2)?, "AGGREGATE");
+            SearchKind::Profile => {
+                let is_aggregation = is(arg(2)?, "AGGREGATE");
                 let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
-                let first = if is(word(3)?, "LIMITED") { 5 } else { 4 };
-                if !is(word(first - 1)?, "QUERY") {
+                let first = if is(arg(3)?, "LIMITED") { 5 } else { 4 };
+                if !is(arg(first - 1)?, "QUERY") {
                     return Err("ERR The QUERY keyword is expected".to_owned());
                 }
-                let words: OwnedArgs =
-                    std::iter::once(word(1)?).chain(args.iter().skip(first)).collect();
-                self.search(shard, name, words.as_args(), true)
+                let parts: OwnedArgs =
+                    std::iter::once(arg(1)?).chain(args.iter().skip(first)).collect();
+                self.search(shard, name, parts.as_args(), true)
             }
-            SearchTopic::Facts => {
-                self.topic = Topic::Facts(word(1)?.to_vec(), IndexFigures::default());
-                Ok(self.all(&question(&[b"facts", word(1)?], NONE)))
+            SearchKind::Info => {
+                self.state = CommandState::Info(arg(1)?.to_vec(), IndexStats::default());
+                Ok(self.broadcast(&shard_request(&[b"facts", arg(1)?], NO_ARGS)))
             }
-            SearchTopic::Tags => {
-                let names = [word(1)?, word(2)?];
+            SearchKind::Tags => {
+                let names = [arg(1)?, arg(2)?];
                 // Other nodes may know the index earlier, but permissions are checked here.
                 shard.catalog().find(names[0]).ok_or("Unknown index name")?;
-                self.topic = Topic::Tags(names.map(<[u8]>::to_vec), Vec::new());
-                Ok(self.all(&question(&[b"tags", names[0], names[1]], NONE)))
+                self.state = CommandState::Tags(names.map(<[u8]>::to_vec), Vec::new());
+                Ok(self.broadcast(&shard_request(&[b"tags", names[0], names[1]], NO_ARGS)))
             }
-            SearchTopic::Spelling => {
-                let spelling = Spelling::parse(args, shard.catalog())?;
-                let asked = question(&[b"similar"], spelling.question(b"").as_args());
-                self.topic = Topic::Spelling(Box::new(spelling));
-                Ok(self.all(&asked))
+            SearchKind::Spelling => {
+                let spelling = SpellCheck::parse(args, shard.catalog())?;
+                let requests = shard_request(&[b"similar"], spelling.shard_args(b"").as_args());
+                self.state = CommandState::Spelling(Box::new(spelling));
+                Ok(self.broadcast(&requests))
             }
-            SearchTopic::NextRows | SearchTopic::ForgetRows => {
-                let cursor = parse_u64(word(3)?).ok_or("ERR Bad cursor ID")?;
-                let cores = u64::from(self.audience.cores);
-                let to = ShardPlace::own((cursor % cores) as u16);
+            SearchKind::NextRows | SearchKind::DeleteCursor => {
+                let cursor = parse_u64(arg(3)?).ok_or("ERR Bad cursor ID")?;
+                let cores = u64::from(self.targets.cores);
+                let to = ShardAddress::local((cursor % cores) as u16);
                 let number = (cursor / cores).to_string();
-                let mut words = vec![word(2)?, number.as_bytes()];
-                let verb: &[u8] = if topic == SearchTopic::NextRows { b"rows" } else { b"forget" };
-                if args.get(4).is_some_and(|word| is(word, "COUNT")) {
-                    words.push(word(5)?);
+                let mut parts = vec![arg(2)?, number.as_bytes()];
+                let verb: &[u8] = if topic == SearchKind::NextRows { b"rows" } else { b"forget" };
+                if args.get(4).is_some_and(|arg| is(arg, "COUNT")) {
+                    parts.push(arg(5)?);
                 }
-                words.insert(0, verb);
-                self.topic = match topic {
-                    SearchTopic::NextRows => Topic::Rows(cursor),
-                    _ => Topic::Forget,
+                parts.insert(0, verb);
+                self.state = match topic {
+                    SearchKind::NextRows => CommandState::CursorRead(cursor),
+                    _ => CommandState::CursorDelete,
                 };
-                Ok(vec![(to, question(&words, NONE))])
+                Ok(vec![(to, shard_request(&parts, NO_ARGS))])
             }
         }
     }
 
     /// Starts the next part of a hybrid search.
-    fn next_part(&mut self, shard: &Shard) -> Option<Result<Vec<(ShardPlace, OwnedArgs)>, String>> {
-        let question = self.hybrid.as_mut()?.questions.pop()?;
-        Some(self.search(shard, b"ft.search", question.as_args(), false))
+    fn next_part(
+        &mut self,
+        shard: &Shard,
+    ) -> Option<Result<Vec<(ShardAddress, OwnedArgs)>, String>> {
+        let query_args = self.hybrid.as_mut()?.queries.pop()?;
+        Some(self.search(shard, b"ft.search", query_args.as_args(), false))
     }
 
     fn search(
@@ -230,48 +233,48 @@ impl Conversation {
         name: &[u8],
         rest: Args<'_>,
         is_profiled: bool,
-    ) -> Result<Vec<(ShardPlace, OwnedArgs)>, String> {
+    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, String> {
         let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
         let is_aggregation = name == b"ft.aggregate";
-        let inquiry = Inquiry::parse(args.as_args(), is_aggregation, shard.catalog())?;
-        let counts = self.audience.is_many() && inquiry.needs_statistics();
-        let stages = match &inquiry.shape {
-            InquiryShape::Rows(rows) => &rows.stages[..],
-            InquiryShape::Documents(_) => &[],
+        let parsed = SearchRequest::parse(args.as_args(), is_aggregation, shard.catalog())?;
+        let needs_stats = self.targets.is_multi_shard() && parsed.needs_statistics();
+        let stages = match &parsed.output {
+            RequestOutput::Rows(rows) => &rows.stages[..],
+            RequestOutput::Documents(_) => &[],
         };
-        let searching = Searching {
-            pipeline: Pipeline::new(stages, shard.search.memory.limit),
-            inquiry,
+        let search = SearchState {
+            pipeline: AggregatePipeline::new(stages, shard.search.memory.limit),
+            request: parsed,
             args,
             is_profiled,
-            counting: counts.then(Statistics::default),
-            counted: Vec::new(),
+            statistics: needs_stats.then(TermStats::default),
+            awaiting_stats: Vec::new(),
             found: Vec::new(),
             found_bytes: 0,
             totals: Vec::new(),
         };
-        let args = searching.args.as_args();
-        let asked = question(if counts { &[b"count"] } else { &[b"find"] }, args);
-        self.topic = Topic::Search(Box::new(searching));
+        let args = search.args.as_args();
+        let request = shard_request(if needs_stats { &[b"count"] } else { &[b"find"] }, args);
+        self.state = CommandState::Search(Box::new(search));
         self.is_ending = false;
-        Ok(self.all(&asked))
+        Ok(self.broadcast(&request))
     }
 
     /// Addresses the same request to all shards.
-    fn all(&self, asked: &OwnedArgs) -> Vec<(ShardPlace, OwnedArgs)> {
-        self.audience.places.iter().map(|place| (*place, asked.clone())).collect()
+    fn broadcast(&self, request: &OwnedArgs) -> Vec<(ShardAddress, OwnedArgs)> {
+        self.targets.shards.iter().map(|address| (*address, request.clone())).collect()
     }
 
-    fn ask(&mut self, asked: Vec<(ShardPlace, OwnedArgs)>) -> SearchStep {
+    fn send_round(&mut self, requests: Vec<(ShardAddress, OwnedArgs)>) -> SearchStep {
         self.rounds += 1;
-        self.asked.clone_from(&asked);
-        SearchStep::Ask(asked)
+        self.requests.clone_from(&requests);
+        SearchStep::Send(requests)
     }
 
     /// Whether the search should yield to other clients before its next round.
     #[must_use]
-    pub fn is_long(&self) -> bool {
-        self.rounds > ROUNDS_AT_ONCE
+    pub fn should_yield(&self) -> bool {
+        self.rounds > ROUNDS_BEFORE_YIELD
     }
 
     /// Sets the client's memory counter, which a cursor is charged to.
@@ -283,17 +286,17 @@ impl Conversation {
     #[must_use]
     pub fn memory(&self) -> usize {
         self.kept_bytes
-            + match &self.topic {
-                Topic::Search(searching) => searching.found_bytes + searching.pipeline.memory(),
+            + match &self.state {
+                CommandState::Search(search) => search.found_bytes + search.pipeline.memory(),
                 _ => 0,
             }
     }
 
     /// The error line, if the pipeline has failed or the results exceed the memory limit.
     fn failure(&self, shard: &Shard) -> Option<&'static str> {
-        match &self.topic {
-            Topic::Search(searching) if searching.pipeline.error.is_some() => {
-                searching.pipeline.error
+        match &self.state {
+            CommandState::Search(search) if search.pipeline.error.is_some() => {
+                search.pipeline.error
             }
             _ => (self.memory() > shard.search.memory.limit).then_some(SEARCH_OUT_OF_MEMORY),
         }
@@ -301,33 +304,35 @@ impl Conversation {
 
     /// Extends the timeout by the milliseconds that the search has waited for memory.
     pub fn extend_timeout(&mut self, ms: u64) {
-        self.since.0 += ms;
+        self.timeout_start.0 += ms;
     }
 
     /// Ends the search. Returns the requests that cancel its remaining tasks on this node's shards.
-    /// `answers` are those of the last round.
+    /// `responses` are those of the last round.
     #[must_use]
-    pub fn cancel(self, answers: &[Answered<'_>]) -> Vec<(ShardPlace, OwnedArgs)> {
-        let Topic::Search(searching) = self.topic else { return Vec::new() };
-        let answered = answers.iter().filter_map(|answered| match Share::read(answered.answer) {
-            Share::Whole(mut wire) => Some((answered.place, wire.number()?)),
-            Share::Error(_) | Share::Later => None,
+    pub fn cancel(self, responses: &[ReceivedResponse<'_>]) -> Vec<(ShardAddress, OwnedArgs)> {
+        let CommandState::Search(search) = self.state else { return Vec::new() };
+        let responded = responses.iter().filter_map(|responded| {
+            match ShardResponse::read(responded.response) {
+                ShardResponse::Data(mut wire) => Some((responded.shard, wire.number()?)),
+                ShardResponse::Error(_) | ShardResponse::Retry => None,
+            }
         });
-        let asked = self.asked.iter().filter_map(|(place, asked)| {
-            let asked = asked.as_args();
-            let names_run = matches!(asked.get(1)?, b"more" | b"weigh" | b"last");
-            Some((*place, parse_u64(asked.get(2)?).filter(|_| names_run)?))
+        let requests = self.requests.iter().filter_map(|(address, requests)| {
+            let requests = requests.as_args();
+            let names_task = matches!(requests.get(1)?, b"more" | b"weigh" | b"last");
+            Some((*address, parse_u64(requests.get(2)?).filter(|_| names_task)?))
         });
-        let mut runs: Vec<_> = answered.chain(asked).chain(searching.counted).collect();
-        runs.retain(|(place, run)| place.is_own() && *run > 0);
-        runs.sort_unstable_by_key(|(place, run)| (place.core, *run));
-        runs.dedup();
-        let cancel = |run: u64| question(&[b"cancel", run.to_string().as_bytes()], NONE);
-        runs.into_iter().map(|(place, run)| (place, cancel(run))).collect()
+        let mut tasks: Vec<_> = responded.chain(requests).chain(search.awaiting_stats).collect();
+        tasks.retain(|(address, task)| address.is_local() && *task > 0);
+        tasks.sort_unstable_by_key(|(address, task)| (address.core, *task));
+        tasks.dedup();
+        let cancel = |task: u64| shard_request(&[b"cancel", task.to_string().as_bytes()], NO_ARGS);
+        tasks.into_iter().map(|(address, task)| (address, cancel(task))).collect()
     }
 
     /// Records the microseconds that the search has taken so far, which `FT.HYBRID` reports.
-    pub fn note_duration(&mut self, us: u64) {
+    pub fn set_duration(&mut self, us: u64) {
         if let Some(hybrid) = &mut self.hybrid {
             hybrid.took_us = us;
         }
@@ -339,158 +344,166 @@ impl Conversation {
         SearchStep::Reply(out)
     }
 
-    fn refuse(&self, line: &str) -> SearchStep {
+    fn reply_error(&self, line: &str) -> SearchStep {
         self.reply(|reply| reply.error_bytes(line.as_bytes()))
     }
 
     /// Handles the responses of the last round. `shard` belongs to the client's core.
-    pub fn go_on(
+    pub fn handle_responses(
         &mut self,
         shard: &mut Shard,
-        answers: &[Answered<'_>],
+        responses: &[ReceivedResponse<'_>],
         now: UnixMs,
     ) -> SearchStep {
-        let (mut next, asked) = (Vec::new(), std::mem::take(&mut self.asked));
+        let (mut next, requests) = (Vec::new(), std::mem::take(&mut self.requests));
         let mut is_building = false;
-        for Answered { question: at, place: from, answer } in answers.iter().copied() {
-            match Share::read(answer) {
-                Share::Error(line) => return self.refuse(&line),
-                Share::Later => {
+        for ReceivedResponse { request: at, shard: from, response } in responses.iter().copied() {
+            match ShardResponse::read(response) {
+                ShardResponse::Error(line) => return self.reply_error(&line),
+                ShardResponse::Retry => {
                     is_building = true;
-                    next.push((from, asked[at].1.clone()));
+                    next.push((from, requests[at].1.clone()));
                 }
-                Share::Whole(mut wire) => match &mut self.topic {
-                    Topic::Search(searching) => {
-                        if let Some(run) = searching.take(from, &mut wire) {
-                            let run = run.to_string();
-                            next.push((from, question(&[b"more", run.as_bytes()], NONE)));
+                ShardResponse::Data(mut wire) => match &mut self.state {
+                    CommandState::Search(search) => {
+                        if let Some(task) = search.merge_response(from, &mut wire) {
+                            let task = task.to_string();
+                            next.push((from, shard_request(&[b"more", task.as_bytes()], NO_ARGS)));
                         }
                     }
-                    Topic::Facts(_, figures) => figures.add(&mut wire),
-                    Topic::Tags([index, field], tags) => {
+                    CommandState::Info(_, stats) => stats.add(&mut wire),
+                    CommandState::Tags([index, field], tags) => {
                         let rest = wire.text().unwrap_or_default();
                         let list = wire.list(|wire| wire.text().map(<[u8]>::to_vec));
                         self.kept_bytes += list.iter().flatten().map(tag_memory).sum::<usize>();
                         tags.extend(list.unwrap_or_default());
                         if !rest.is_empty() {
-                            next.push((from, question(&[b"tags", index, field, rest], NONE)));
+                            next.push((
+                                from,
+                                shard_request(&[b"tags", index, field, rest], NO_ARGS),
+                            ));
                         }
                     }
-                    Topic::Spelling(spelling) => {
-                        if let Some(rest) = spelling.take(&mut wire) {
-                            let rest = spelling.question(rest);
-                            next.push((from, question(&[b"similar"], rest.as_args())));
+                    CommandState::Spelling(spelling) => {
+                        if let Some(rest) = spelling.merge_response(&mut wire) {
+                            let rest = spelling.shard_args(rest);
+                            next.push((from, shard_request(&[b"similar"], rest.as_args())));
                         }
                     }
-                    Topic::Rows(cursor) => {
+                    CommandState::CursorRead(cursor) => {
                         let has_more = wire.byte() == Some(1);
-                        let rows = wire.list(Row::read).unwrap_or_default();
+                        let rows = wire.list(ResultRow::read).unwrap_or_default();
                         let cursor = if has_more { *cursor } else { 0 };
-                        let about = ReplyHead { total: rows.len() as u64, ..ReplyHead::default() };
-                        return self.reply(|reply| write_cursor(&rows, about, cursor, reply));
+                        let head = ReplyHead { total: rows.len() as u64, ..ReplyHead::default() };
+                        return self.reply(|reply| write_cursor(&rows, head, cursor, reply));
                     }
-                    Topic::Forget => return self.reply(|reply| reply.ok()),
+                    CommandState::CursorDelete => return self.reply(|reply| reply.ok()),
                 },
             }
         }
         if let Some(line) = self.failure(shard) {
-            return self.refuse(line);
+            return self.reply_error(line);
         }
-        if let Some(step) = self.heed_time(&mut next, is_building, now) {
+        if let Some(step) = self.check_timeout(&mut next, is_building, now) {
             return step;
         }
         if !next.is_empty() {
-            return self.ask(next);
+            return self.send_round(next);
         }
-        if let Topic::Search(searching) = &mut self.topic
-            && let Some(statistics) = searching.counting.take()
+        if let CommandState::Search(search) = &mut self.state
+            && let Some(statistics) = search.statistics.take()
         {
-            let counted = statistics.bytes();
-            let runs = std::mem::take(&mut searching.counted).into_iter();
-            let weigh = |(place, run): (ShardPlace, u64)| {
-                (place, question(&[b"weigh", run.to_string().as_bytes(), &counted], NONE))
+            let counted = statistics.to_bytes();
+            let tasks = std::mem::take(&mut search.awaiting_stats).into_iter();
+            let with_stats = |(address, task): (ShardAddress, u64)| {
+                (
+                    address,
+                    shard_request(&[b"weigh", task.to_string().as_bytes(), &counted], NO_ARGS),
+                )
             };
-            return self.ask(runs.map(weigh).collect());
+            return self.send_round(tasks.map(with_stats).collect());
         }
-        self.end(shard, now)
+        self.finish(shard, now)
     }
 
     /// On timeout, requests the final results of the unfinished shards, or fails the search.
-    fn heed_time(
+    fn check_timeout(
         &mut self,
-        next: &mut Vec<(ShardPlace, OwnedArgs)>,
+        next: &mut Vec<(ShardAddress, OwnedArgs)>,
         is_building: bool,
         now: UnixMs,
     ) -> Option<SearchStep> {
-        let Topic::Search(searching) = &mut self.topic else { return None };
-        let Inquiry { timeout_ms, has_timeout, fails_late, .. } = searching.inquiry;
+        let CommandState::Search(search) = &mut self.state else { return None };
+        let SearchRequest { timeout_ms, has_timeout, fails_on_timeout, .. } = search.request;
         if is_building && !has_timeout {
-            self.since = now;
+            self.timeout_start = now;
         }
-        let is_over = timeout_ms > 0 && now.0.saturating_sub(self.since.0) > timeout_ms;
-        if next.is_empty() || self.is_ending || !is_over {
+        let is_expired = timeout_ms > 0 && now.0.saturating_sub(self.timeout_start.0) > timeout_ms;
+        if next.is_empty() || self.is_ending || !is_expired {
             return None;
         }
-        if fails_late || is_building {
-            return Some(self.refuse("ERR Timeout limit was reached"));
+        if fails_on_timeout || is_building {
+            return Some(self.reply_error("ERR Timeout limit was reached"));
         }
-        (self.is_late, self.is_ending) = (true, true);
-        searching.counting = None;
-        let runs = next
-            .iter()
-            .filter_map(|(place, asked)| Some((*place, asked.as_args().get(2)?.to_vec())));
-        let counted = searching.counted.drain(..);
-        let counted = counted.map(|(place, run)| (place, run.to_string().into_bytes()));
-        let last = |(place, run): (ShardPlace, Vec<u8>)| (place, question(&[b"last", &run], NONE));
-        *next = runs.chain(counted).map(last).collect();
+        (self.timed_out, self.is_ending) = (true, true);
+        search.statistics = None;
+        let tasks = next.iter().filter_map(|(address, requests)| {
+            Some((*address, requests.as_args().get(2)?.to_vec()))
+        });
+        let counted = search.awaiting_stats.drain(..);
+        let counted = counted.map(|(address, task)| (address, task.to_string().into_bytes()));
+        let last = |(address, task): (ShardAddress, Vec<u8>)| {
+            (address, shard_request(&[b"last", &task], NO_ARGS))
+        };
+        *next = tasks.chain(counted).map(last).collect();
         None
     }
 
     /// Finishes the search after all shards have sent their last response.
-    fn end(&mut self, shard: &mut Shard, now: UnixMs) -> SearchStep {
-        if let (Some(hybrid), Topic::Search(searching)) = (&mut self.hybrid, &mut self.topic) {
-            searching.drop_copies();
-            searching.choose();
-            self.kept_bytes += std::mem::take(&mut searching.found_bytes);
-            hybrid.found.push(std::mem::take(&mut searching.found));
-            hybrid.were_late.push(std::mem::take(&mut self.is_late));
+    fn finish(&mut self, shard: &mut Shard, now: UnixMs) -> SearchStep {
+        if let (Some(hybrid), CommandState::Search(search)) = (&mut self.hybrid, &mut self.state) {
+            search.drop_duplicates();
+            search.keep_top();
+            self.kept_bytes += std::mem::take(&mut search.found_bytes);
+            hybrid.found.push(std::mem::take(&mut search.found));
+            hybrid.timed_out.push(std::mem::take(&mut self.timed_out));
             match self.next_part(shard) {
-                Some(Ok(asked)) => return self.ask(asked),
-                Some(Err(line)) => return self.refuse(&line),
+                Some(Ok(requests)) => return self.send_round(requests),
+                Some(Err(line)) => return self.reply_error(&line),
                 None => {}
             }
         }
         if let Some(hybrid) = self.hybrid.take() {
             return self.reply(|reply| hybrid.write(shard.search.memory.limit, reply));
         }
-        let Audience { own, cores, .. } = self.audience;
-        let topic = std::mem::replace(&mut self.topic, Topic::Forget);
-        match topic {
-            Topic::Search(searching) => {
-                let took_ms = now.0.saturating_sub(self.begun.0);
-                let mut searching = searching;
-                if self.audience.is_far() {
-                    searching.drop_copies();
+        let SearchTargets { own_core, cores, .. } = self.targets;
+        let state = std::mem::replace(&mut self.state, CommandState::CursorDelete);
+        match state {
+            CommandState::Search(search) => {
+                let took_ms = now.0.saturating_sub(self.started.0);
+                let mut search = search;
+                if self.targets.has_remote_nodes() {
+                    search.drop_duplicates();
                 }
-                let index = searching.inquiry.definition.number;
-                let mut keep = |rows: Vec<Row>, cursor: (usize, u64)| {
-                    let number = shard.keep_rows(index, rows, cursor, &self.client_memory)?;
-                    Ok(number * u64::from(cores) + u64::from(own))
+                let index = search.request.definition.id;
+                let mut open_cursor = |rows: Vec<ResultRow>, cursor: (usize, u64)| {
+                    let number = shard.open_cursor(index, rows, cursor, &self.client_memory)?;
+                    Ok(number * u64::from(cores) + u64::from(own_core))
                 };
                 let mut out = Vec::new();
                 let reply = &mut Reply::new(&mut out, self.protocol);
-                match searching.write(&mut keep, took_ms, self.is_late, reply) {
+                match search.write(&mut open_cursor, took_ms, self.timed_out, reply) {
                     Ok(()) => SearchStep::Reply(out),
-                    Err(line) => self.refuse(line),
+                    Err(line) => self.reply_error(line),
                 }
             }
-            Topic::Facts(name, figures) => match shard.catalog().find(&name) {
+            CommandState::Info(name, stats) => match shard.catalog().find(&name) {
                 Some(definition) => {
-                    self.reply(|reply| super::info::write(definition, &figures, reply))
+                    self.reply(|reply| super::info::write_info(definition, &stats, reply))
                 }
-                None => self.refuse("Unknown index name"),
+                None => self.reply_error("Unknown index name"),
             },
-            Topic::Tags(_, mut tags) => {
+            CommandState::Tags(_, mut tags) => {
                 tags.sort_unstable();
                 tags.dedup();
                 self.reply(|reply| {
@@ -498,86 +511,91 @@ impl Conversation {
                     tags.iter().for_each(|tag| reply.bulk(tag));
                 })
             }
-            Topic::Spelling(spelling) => self.reply(|reply| spelling.write(shard.catalog(), reply)),
-            Topic::Rows(_) | Topic::Forget => self.reply(|reply| reply.ok()),
+            CommandState::Spelling(spelling) => {
+                self.reply(|reply| spelling.write(shard.catalog(), reply))
+            }
+            CommandState::CursorRead(_) | CommandState::CursorDelete => {
+                self.reply(|reply| reply.ok())
+            }
         }
     }
 }
 
-impl Searching {
+impl SearchState {
     /// Merges a shard's response. Returns the ID of its task if that has more.
-    fn take(&mut self, from: ShardPlace, wire: &mut WireReader<'_>) -> Option<u64> {
-        let Answer { run, total, found, counted } = Answer::read(wire.0).unwrap_or_default();
-        if let Some(counting) = &mut self.counting {
-            let Some(counted) = counted else { return Some(run) };
-            counting.add(counted);
-            self.counted.push((from, run));
+    fn merge_response(&mut self, from: ShardAddress, wire: &mut WireReader<'_>) -> Option<u64> {
+        let ResultSlice { task, total, found, term_stats } =
+            ResultSlice::read(wire.0).unwrap_or_default();
+        if let Some(statistics) = &mut self.statistics {
+            let Some(term_stats) = term_stats else { return Some(task) };
+            statistics.add(term_stats);
+            self.awaiting_stats.push((from, task));
             return None;
         }
         match self.totals.iter_mut().find(|(shard, _)| *shard == from) {
             Some((_, known)) => *known = total,
             None => self.totals.push((from, total)),
         }
-        if self.inquiry.streams() {
+        if self.request.is_streaming() {
             found.into_iter().for_each(|document| self.pipeline.push(document.fields));
         } else {
             self.found_bytes += found.iter().map(FoundDocument::memory).sum::<usize>();
             self.found.extend(found);
-            let wanted = self.inquiry.wanted();
-            let is_much = self.found.len() > 1000 || self.found_bytes > CHOSEN_BYTES;
-            if is_much && self.found.len() / 2 > wanted {
-                self.choose();
+            let wanted = self.request.result_limit();
+            let is_large = self.found.len() > 1000 || self.found_bytes > PRUNE_BYTES;
+            if is_large && self.found.len() / 2 > wanted {
+                self.keep_top();
             }
         }
-        (run > 0).then_some(run)
+        (task > 0).then_some(task)
     }
 
     /// While a slot migrates to another node, its documents may be found on both.
-    fn drop_copies(&mut self) {
+    fn drop_duplicates(&mut self) {
         let mut seen = AHashSet::new();
         self.found.retain(|document| seen.insert(document.key.clone()));
     }
 
     /// Keeps the best results of all shards.
-    fn choose(&mut self) {
-        let order = self.inquiry.order_on_shards();
+    fn keep_top(&mut self) {
+        let order = self.request.order_on_shards();
         self.found.sort_by(|one, other| one.compare(other, order));
-        let dropped = self.found.drain(self.inquiry.wanted().min(self.found.len())..);
+        let dropped = self.found.drain(self.request.result_limit().min(self.found.len())..);
         self.found_bytes -= dropped.map(|document| document.memory()).sum::<usize>();
     }
 
     /// Writes the reply, or returns the error line that replaces it.
     fn write(
         mut self,
-        keep: KeepRows<'_>,
+        open_cursor: OpenCursor<'_>,
         took_ms: u64,
-        is_late: bool,
+        timed_out: bool,
         reply: &mut Reply<'_>,
     ) -> Result<(), &'static str> {
-        self.choose();
+        self.keep_top();
         let is_map = reply.protocol == Protocol::Resp3;
         if self.is_profiled && !is_map {
             reply.array(2);
         }
         let mut total = self.totals.iter().map(|(_, total)| total).sum();
-        if self.inquiry.question.nearest.is_some() {
+        if self.request.query.knn.is_some() {
             total = self.found.len() as u64;
         }
-        if self.inquiry.scorer == Scorer::Bm25Norm {
+        if self.request.scorer == ScorerKind::Bm25Norm {
             let best = self.found.iter().map(|found| found.rank.score).fold(0.0, f64::max);
             self.found.iter_mut().for_each(|found| found.rank.score /= best.max(f64::MIN_POSITIVE));
         }
-        let mut about = ReplyHead { total, is_late, is_profiled: self.is_profiled };
-        match &self.inquiry.shape {
-            InquiryShape::Documents(listing) => {
-                let order = self.inquiry.order();
+        let mut head = ReplyHead { total, timed_out, is_profiled: self.is_profiled };
+        match &self.request.output {
+            RequestOutput::Documents(listing) => {
+                let order = self.request.order();
                 self.found.sort_by(|one, other| one.compare(other, order));
                 let start = listing.offset.min(self.found.len());
                 let end = (start + listing.count).min(self.found.len());
                 let found = &self.found[start..end];
-                write_listing(found, about, &self.inquiry, listing, reply);
+                write_search_results(found, head, &self.request, listing, reply);
             }
-            InquiryShape::Rows(aggregation) => {
+            RequestOutput::Rows(aggregation) => {
                 let found = std::mem::take(&mut self.found).into_iter();
                 found.for_each(|document| self.pipeline.push(document.fields));
                 self.pipeline.finish();
@@ -585,51 +603,56 @@ impl Searching {
                     return Err(line);
                 }
                 let mut rows = std::mem::take(&mut self.pipeline.rows);
-                about.total = self.pipeline.total;
+                head.total = self.pipeline.total;
                 match aggregation.cursor {
-                    None => write_rows(&rows, about, reply),
+                    None => write_rows(&rows, head, reply),
                     Some((count, idle_ms)) => {
                         // With a cursor, a RESP3 reply has no room for the profile.
-                        about.is_profiled &= !is_map;
+                        head.is_profiled &= !is_map;
                         let rest = rows.split_off(count.min(rows.len()));
                         let cursor =
-                            if rest.is_empty() { 0 } else { keep(rest, (count, idle_ms))? };
-                        write_cursor(&rows, about, cursor, reply);
+                            if rest.is_empty() { 0 } else { open_cursor(rest, (count, idle_ms))? };
+                        write_cursor(&rows, head, cursor, reply);
                     }
                 }
             }
         }
-        if about.is_profiled {
+        if head.is_profiled {
             if is_map {
                 reply.bulk(b"profile");
             }
-            write_profile(&self.inquiry, ReplyHead { total, ..about }, took_ms, reply);
+            write_profile(&self.request, ReplyHead { total, ..head }, took_ms, reply);
         }
         Ok(())
     }
 }
 
 /// Runs a whole search on a single shard, which is the client's.
-pub(crate) fn converse(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let Route::Search(topic) = call.spec.route else { unreachable!("it is a search") };
+pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let CommandRoute::Search(topic) = call.spec.route else { unreachable!("it is a search") };
     let protocol = call.reply.protocol;
-    let audience = Audience { places: vec![ShardPlace::own(0)], cores: 1, own: 0 };
-    let (mut conversation, mut step) =
-        Conversation::begin(shard, topic, call.args, protocol, audience, call.now);
+    let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
+    let (mut coordinator, mut step) =
+        SearchCoordinator::start(shard, topic, call.args, protocol, targets, call.now);
     loop {
         match step {
             SearchStep::Reply(reply) => {
                 call.reply.out.extend_from_slice(&reply);
                 return Ok(());
             }
-            SearchStep::Ask(asked) => {
-                let answers: Vec<Vec<u8>> =
-                    asked.iter().map(|(_, args)| shard.search_share(args.as_args())).collect();
-                let answer =
-                    |(question, answer)| Answered { question, place: ShardPlace::own(0), answer };
-                let answers: Vec<Answered<'_>> =
-                    answers.iter().map(Vec::as_slice).enumerate().map(answer).collect();
-                step = conversation.go_on(shard, &answers, call.now);
+            SearchStep::Send(requests) => {
+                let responses: Vec<Vec<u8>> = requests
+                    .iter()
+                    .map(|(_, args)| shard.handle_search_request(args.as_args()))
+                    .collect();
+                let response = |(index, response)| ReceivedResponse {
+                    request: index,
+                    shard: ShardAddress::local(0),
+                    response,
+                };
+                let responses: Vec<ReceivedResponse<'_>> =
+                    responses.iter().map(Vec::as_slice).enumerate().map(response).collect();
+                step = coordinator.handle_responses(shard, &responses, call.now);
             }
         }
     }

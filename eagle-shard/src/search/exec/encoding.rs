@@ -3,14 +3,14 @@
 //!
 //! Stored definitions use this encoding too.
 
-use crate::search::aggregate::datum::Datum;
+use crate::search::aggregate::row_value::RowValue;
 
 /// Writes a message.
 #[derive(Debug, Default)]
 pub(crate) struct WireWriter(pub(crate) Vec<u8>);
 
 impl WireWriter {
-    pub(crate) fn of(kind: u8) -> Self {
+    pub(crate) fn with_tag(kind: u8) -> Self {
         Self(vec![kind])
     }
 
@@ -34,14 +34,14 @@ impl WireWriter {
         self
     }
 
-    pub(crate) fn datum(&mut self, datum: &Datum) -> &mut Self {
-        match datum {
-            Datum::Null => self.byte(0),
-            Datum::Number(number) => self.byte(1).double(*number),
-            Datum::Text(text) => self.byte(2).text(text),
-            Datum::List(items) => {
+    pub(crate) fn value(&mut self, value: &RowValue) -> &mut Self {
+        match value {
+            RowValue::Null => self.byte(0),
+            RowValue::Number(number) => self.byte(1).double(*number),
+            RowValue::Text(text) => self.byte(2).text(text),
+            RowValue::List(items) => {
                 self.byte(3).number(items.len() as u64);
-                items.iter().fold(self, |wire, item| wire.datum(item))
+                items.iter().fold(self, |wire, item| wire.value(item))
             }
         }
     }
@@ -75,14 +75,14 @@ impl<'a> WireReader<'a> {
         Some(text)
     }
 
-    pub(crate) fn datum(&mut self) -> Option<Datum> {
+    pub(crate) fn value(&mut self) -> Option<RowValue> {
         Some(match self.byte()? {
-            0 => Datum::Null,
-            1 => Datum::Number(self.double()?),
-            2 => Datum::Text(self.text()?.to_vec()),
+            0 => RowValue::Null,
+            1 => RowValue::Number(self.double()?),
+            2 => RowValue::Text(self.text()?.to_vec()),
             3 => {
                 let count = self.number()?;
-                Datum::List((0..count).map(|_| self.datum()).collect::<Option<_>>()?)
+                RowValue::List((0..count).map(|_| self.value()).collect::<Option<_>>()?)
             }
             _ => return None,
         })
@@ -102,12 +102,16 @@ mod tests {
     #[test]
     fn messages_are_read_as_they_were_written() {
         // A truncated message gives `None`.
-        let list = Datum::List(vec![Datum::Null, Datum::Number(0.5), Datum::Text(b"a".to_vec())]);
-        let mut wire = WireWriter::of(7);
-        wire.text(b"key").datum(&list).double(1.5);
+        let list = RowValue::List(vec![
+            RowValue::Null,
+            RowValue::Number(0.5),
+            RowValue::Text(b"a".to_vec()),
+        ]);
+        let mut wire = WireWriter::with_tag(7);
+        wire.text(b"key").value(&list).double(1.5);
         let read = |bytes: &[u8]| {
             let mut wire = WireReader(bytes);
-            Some((wire.byte()?, wire.text()?.to_vec(), wire.datum()?, wire.double()?))
+            Some((wire.byte()?, wire.text()?.to_vec(), wire.value()?, wire.double()?))
         };
         assert_eq!(read(&wire.0), Some((7, b"key".to_vec(), list, 1.5)));
         assert_eq!(read(&wire.0[..wire.0.len() - 1]), None);

@@ -11,63 +11,63 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{Args, OwnedArgs, Reply};
 
-use super::{replies::LATE, shard_search::FoundDocument};
+use super::{replies::TIMEOUT_WARNING, shard_search::FoundDocument};
 use crate::{
     call::is,
     search::{
         aggregate::{
-            datum::Datum,
-            pipeline::{Pipeline, Row, Stage},
+            pipeline::{AggregatePipeline, PipelineStage, ResultRow},
+            row_value::RowValue,
         },
         query::{
-            arguments::Arguments,
-            request::{Aggregation, property, renamed},
+            arguments::ArgReader,
+            request::{AggregateOptions, parse_field_aliases, property_name},
         },
-        schema::{AttributeKind, catalog::Catalog},
-        vector::distance::Metric,
+        schema::{FieldType, catalog::IndexCatalog},
+        vector::distance::DistanceMetric,
     },
 };
 
 /// The name of the vector parameter and of its distance in the generated queries.
 const VECTOR: &str = "__vector";
 /// The default number of results per query that are fused.
-const WINDOW: usize = 20;
+const DEFAULT_WINDOW: usize = 20;
 /// The default number of nearest neighbors.
-const NEAREST: &[u8] = b"10";
+const DEFAULT_K: &[u8] = b"10";
 /// The maximum number of results per query that are fused.
 const WINDOW_MAX: usize = 10_000;
 /// The default `CONSTANT` of reciprocal rank fusion.
-const PLACES: f64 = 60.0;
+const RRF_CONSTANT: f64 = 60.0;
 /// The default number of results in a reply.
-const RESULTS: usize = 10;
+const DEFAULT_LIMIT: usize = 10;
 
 /// How the two result lists are fused.
 #[derive(Clone, Copy, Debug)]
-enum Fusion {
+enum FusionMethod {
     /// `RRF`: by reciprocal rank. A larger constant reduces the influence of ranks.
-    Places(f64),
+    Rrf(f64),
     /// `LINEAR`: by a weighted sum of the scores.
-    Scores([f64; 2]),
+    Linear([f64; 2]),
 }
 
 /// A hybrid search in progress.
 #[derive(Debug)]
-pub(super) struct Hybrid {
+pub(super) struct HybridSearch {
     /// The remaining queries, as arguments of `FT.SEARCH`. The last one is next.
-    pub(super) questions: Vec<OwnedArgs>,
+    pub(super) queries: Vec<OwnedArgs>,
     /// The results of the text query, then of the vector query.
     pub(super) found: Vec<Vec<FoundDocument>>,
     /// Whether each query timed out.
-    pub(super) were_late: Vec<bool>,
+    pub(super) timed_out: Vec<bool>,
     /// How long the search has taken so far, in microseconds.
     pub(super) took_us: u64,
-    fusion: Fusion,
-    metric: Metric,
+    fusion: FusionMethod,
+    metric: DistanceMetric,
     /// The property names of the text score, the vector score and the fused score.
     names: [Option<Vec<u8>>; 3],
     /// Whether rows include the key, and the fused score.
-    shows: [bool; 2],
-    stages: Vec<Stage>,
+    includes: [bool; 2],
+    stages: Vec<PipelineStage>,
 }
 
 /// The `VSIM` clause.
@@ -76,7 +76,7 @@ struct VectorPart<'a> {
     field: &'a [u8],
     vector: &'a [u8],
     nearest: Option<&'a [u8]>,
-    effort: Option<&'a [u8]>,
+    ef_runtime: Option<&'a [u8]>,
     radius: Option<&'a [u8]>,
     filter: Option<&'a [u8]>,
     name: Option<Vec<u8>>,
@@ -84,26 +84,26 @@ struct VectorPart<'a> {
 
 /// The options after both queries.
 struct HybridOptions<'a> {
-    fusion: Fusion,
+    fusion: FusionMethod,
     window: usize,
     /// The property name of the fused score.
     name: Option<Vec<u8>>,
-    rows: Aggregation,
+    rows: AggregateOptions,
     parameters: Vec<&'a [u8]>,
     timeout: Option<&'a [u8]>,
 }
 
 /// Parses a count followed by name-value pairs: `4 K 10 EF_RUNTIME 50`.
-fn pairs<'a>(arguments: &mut Arguments<'a>, option: &str) -> Result<Vec<[&'a [u8]; 2]>, String> {
-    let words = arguments.list(option)?;
-    let (pairs, []) = words.as_chunks::<2>() else {
+fn pairs<'a>(arguments: &mut ArgReader<'a>, option: &str) -> Result<Vec<[&'a [u8]; 2]>, String> {
+    let parts = arguments.list(option)?;
+    let (pairs, []) = parts.as_chunks::<2>() else {
         return Err(format!("ERR Bad arguments for {option}: pairs are expected"));
     };
     Ok(pairs.to_vec())
 }
 
-fn expect(arguments: &mut Arguments<'_>, word: &str) -> Result<(), String> {
-    if arguments.takes(word) { Ok(()) } else { Err(format!("ERR {word} is expected")) }
+fn expect(arguments: &mut ArgReader<'_>, keyword: &str) -> Result<(), String> {
+    if arguments.accept(keyword) { Ok(()) } else { Err(format!("ERR {keyword} is expected")) }
 }
 
 fn number<T: std::str::FromStr>(name: &[u8], value: &[u8]) -> Result<T, String> {
@@ -114,7 +114,7 @@ fn number<T: std::str::FromStr>(name: &[u8], value: &[u8]) -> Result<T, String> 
 }
 
 impl<'a> VectorPart<'a> {
-    fn parse(arguments: &mut Arguments<'a>) -> Result<Self, String> {
+    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, String> {
         expect(arguments, "VSIM")?;
         let field = arguments.value("VSIM")?;
         let mut part = Self {
@@ -123,25 +123,25 @@ impl<'a> VectorPart<'a> {
             ..Self::default()
         };
         loop {
-            if arguments.takes("KNN") || arguments.takes("RANGE") {
+            if arguments.accept("KNN") || arguments.accept("RANGE") {
                 for [name, value] in pairs(arguments, "VSIM")? {
                     if is(name, "K") {
                         part.nearest = Some(value);
                     } else if is(name, "EF_RUNTIME") {
-                        part.effort = Some(value);
+                        part.ef_runtime = Some(value);
                     } else if is(name, "RADIUS") {
                         part.radius = Some(value);
                     } else if is(name, "YIELD_SCORE_AS") {
                         part.name = Some(value.to_vec());
                     }
                 }
-            } else if arguments.takes("FILTER") {
+            } else if arguments.accept("FILTER") {
                 let filter = arguments.value("FILTER")?;
                 let is_count = !filter.is_empty() && filter.iter().all(u8::is_ascii_digit);
                 part.filter = Some(if is_count { arguments.value("FILTER")? } else { filter });
-            } else if arguments.takes("POLICY") || arguments.takes("BATCH_SIZE") {
+            } else if arguments.accept("POLICY") || arguments.accept("BATCH_SIZE") {
                 arguments.value("POLICY")?;
-            } else if arguments.takes("YIELD_SCORE_AS") {
+            } else if arguments.accept("YIELD_SCORE_AS") {
                 part.name = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
             } else {
                 return Ok(part);
@@ -161,18 +161,18 @@ impl<'a> VectorPart<'a> {
             let range = [b"@", field, b":[VECTOR_RANGE ", radius, b" $", vector, b"]"].concat();
             return [range, name, filter.unwrap_or_default()].concat();
         }
-        let count = self.nearest.unwrap_or(NEAREST);
-        let effort = self.effort.map(|effort| [b" EF_RUNTIME ", effort].concat());
-        let effort = effort.unwrap_or_default();
+        let count = self.nearest.unwrap_or(DEFAULT_K);
+        let ef_runtime = self.ef_runtime.map(|ef_runtime| [b" EF_RUNTIME ", ef_runtime].concat());
+        let ef_runtime = ef_runtime.unwrap_or_default();
         let name = [b" AS ", vector, b"]"].concat();
-        [b"(", filter, b")=>[KNN ", count, b" @", field, b" $", vector, &effort, &name].concat()
+        [b"(", filter, b")=>[KNN ", count, b" @", field, b" $", vector, &ef_runtime, &name].concat()
     }
 }
 
-impl Hybrid {
+impl HybridSearch {
     /// Parses the request.
-    pub(super) fn parse(args: Args<'_>, catalog: &Catalog) -> Result<Self, String> {
-        let mut arguments = Arguments::new(args, 1);
+    pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, String> {
+        let mut arguments = ArgReader::new(args, 1);
         let index = arguments.value("the name of the index")?;
         let definition = catalog.find(index);
         let definition =
@@ -180,9 +180,9 @@ impl Hybrid {
         expect(&mut arguments, "SEARCH")?;
         let (query, mut scorer, mut names) = (arguments.value("SEARCH")?, None, [None, None, None]);
         loop {
-            if arguments.takes("SCORER") {
+            if arguments.accept("SCORER") {
                 scorer = Some(arguments.value("SCORER")?);
-            } else if arguments.takes("YIELD_SCORE_AS") {
+            } else if arguments.accept("YIELD_SCORE_AS") {
                 names[0] = Some(arguments.value("YIELD_SCORE_AS")?.to_vec());
             } else {
                 break;
@@ -191,81 +191,83 @@ impl Hybrid {
         let mut part = VectorPart::parse(&mut arguments)?;
         names[1] = part.name.take();
         let metric = definition.attribute(part.field).map(|at| &definition.attributes[at].kind);
-        let Some(AttributeKind::Vector(form)) = metric else {
+        let Some(FieldType::Vector(form)) = metric else {
             return Err(format!("ERR Expected a VECTOR field: {}", part.field.escape_ascii()));
         };
         let mut options = HybridOptions::parse(&mut arguments)?;
         names[2] = options.name.take();
-        let shows = |name: &[u8]| {
+        let includes = |name: &[u8]| {
             let loaded = &options.rows.loaded;
             loaded.is_empty() && !options.rows.loads_all
                 || loaded.iter().any(|[_, known]| known == name)
         };
-        let shows = [shows(b"__key"), shows(b"__score")];
-        options.rows.load_what_is_used();
+        let includes = [includes(b"__key"), includes(b"__score")];
+        options.rows.load_referenced_fields();
         let mut stages = std::mem::take(&mut options.rows.stages);
-        let is_limit = |stage: &Stage| matches!(stage, Stage::Limit(..) | Stage::Group(..));
+        let is_limit = |stage: &PipelineStage| {
+            matches!(stage, PipelineStage::Limit(..) | PipelineStage::Group(..))
+        };
         if !stages.iter().any(is_limit) {
-            stages.push(Stage::Limit(0, RESULTS));
+            stages.push(PipelineStage::Limit(0, DEFAULT_LIMIT));
         }
         let scorer = scorer.map(|scorer| [&b"SCORER"[..], scorer]);
         let mut more: Vec<&[u8]> = vec![b"WITHSCORES"];
         more.extend(scorer.into_iter().flatten());
-        let words = options.question(&[index, query], &more, part.vector);
+        let text_query = options.search_args(&[index, query], &more, part.vector);
         let sorted: &[&[u8]] =
             if part.radius.is_some() { &[b"SORTBY", VECTOR.as_bytes()] } else { &[] };
         let nearest = part.query();
-        let vectors = options.question(&[index, &nearest], sorted, part.vector);
+        let vectors = options.search_args(&[index, &nearest], sorted, part.vector);
         Ok(Self {
-            questions: vec![vectors, words],
+            queries: vec![vectors, text_query],
             found: Vec::new(),
-            were_late: Vec::new(),
+            timed_out: Vec::new(),
             took_us: 0,
             fusion: options.fusion,
             metric: form.metric,
             names,
-            shows,
+            includes,
             stages,
         })
     }
 
     /// The score of a result of the text or the vector query.
-    fn score(&self, question: usize, found: &FoundDocument) -> f64 {
-        match (question, self.metric) {
+    fn score(&self, query_index: usize, found: &FoundDocument) -> f64 {
+        match (query_index, self.metric) {
             (0, _) => found.rank.score,
-            (_, Metric::L2) => 1.0 / (1.0 + distance(found)),
+            (_, DistanceMetric::L2) => 1.0 / (1.0 + distance(found)),
             _ => 1.0 - distance(found) / 2.0,
         }
     }
 
     /// The fused rows of both lists, best first.
-    fn rows(&mut self) -> Vec<Row> {
-        let mut all: BTreeMap<Vec<u8>, (f64, Row)> = BTreeMap::new();
-        for (question, list) in std::mem::take(&mut self.found).into_iter().enumerate() {
-            for (place, mut found) in (1..).zip(list) {
-                let score = self.score(question, &found);
+    fn rows(&mut self) -> Vec<ResultRow> {
+        let mut all: BTreeMap<Vec<u8>, (f64, ResultRow)> = BTreeMap::new();
+        for (query_index, list) in std::mem::take(&mut self.found).into_iter().enumerate() {
+            for (rank, mut found) in (1..).zip(list) {
+                let score = self.score(query_index, &found);
                 let part = match self.fusion {
-                    Fusion::Places(constant) => 1.0 / (constant + f64::from(place)),
-                    Fusion::Scores(weights) => weights[question] * score,
+                    FusionMethod::Rrf(constant) => 1.0 / (constant + f64::from(rank)),
+                    FusionMethod::Linear(weights) => weights[query_index] * score,
                 };
                 let fields = std::mem::take(&mut found.fields);
                 let (sum, row) = all.entry(found.key).or_insert((0.0, fields));
                 *sum += part;
-                if let Some(name) = &self.names[question] {
-                    row.set(name, Datum::Number(score));
+                if let Some(name) = &self.names[query_index] {
+                    row.set(name, RowValue::Number(score));
                 }
             }
         }
-        let mut all: Vec<(Vec<u8>, (f64, Row))> = all.into_iter().collect();
+        let mut all: Vec<(Vec<u8>, (f64, ResultRow))> = all.into_iter().collect();
         all.sort_by(|(_, (one, _)), (_, (other, _))| other.total_cmp(one));
-        let row = |(key, (score, mut row)): (Vec<u8>, (f64, Row))| {
+        let row = |(key, (score, mut row)): (Vec<u8>, (f64, ResultRow))| {
             row.0.retain(|(name, _)| name != VECTOR.as_bytes());
-            if self.shows[0] {
-                row.set(b"__key", Datum::Text(key));
+            if self.includes[0] {
+                row.set(b"__key", RowValue::Text(key));
             }
             match &self.names[2] {
-                Some(name) => row.set(name, Datum::Number(score)),
-                None if self.shows[1] => row.set(b"__score", Datum::Number(score)),
+                Some(name) => row.set(name, RowValue::Number(score)),
+                None if self.includes[1] => row.set(b"__score", RowValue::Number(score)),
                 None => {}
             }
             row
@@ -276,7 +278,7 @@ impl Hybrid {
     /// Writes the reply. Its rows may take `bytes_max` bytes of memory.
     pub(super) fn write(mut self, bytes_max: usize, reply: &mut Reply<'_>) {
         let rows = self.rows();
-        let mut pipeline = Pipeline::new(&self.stages, bytes_max);
+        let mut pipeline = AggregatePipeline::new(&self.stages, bytes_max);
         let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
         pipeline.finish();
@@ -296,10 +298,10 @@ impl Hybrid {
             }
         }
         reply.bulk(b"warnings");
-        let parts = [b" (SEARCH)".as_slice(), b" (VSIM)"].into_iter().zip(&self.were_late);
-        let late: Vec<&[u8]> = parts.filter_map(|(name, is)| is.then_some(name)).collect();
-        reply.array(late.len());
-        late.iter().for_each(|name| reply.bulk(&[LATE, name].concat()));
+        let parts = [b" (SEARCH)".as_slice(), b" (VSIM)"].into_iter().zip(&self.timed_out);
+        let warnings: Vec<&[u8]> = parts.filter_map(|(name, is)| is.then_some(name)).collect();
+        reply.array(warnings.len());
+        warnings.iter().for_each(|name| reply.bulk(&[TIMEOUT_WARNING, name].concat()));
         reply.bulk(b"execution_time");
         reply.double(self.took_us as f64 / 1000.0);
     }
@@ -311,47 +313,47 @@ fn distance(found: &FoundDocument) -> f64 {
 }
 
 impl<'a> HybridOptions<'a> {
-    fn parse(arguments: &mut Arguments<'a>) -> Result<Self, String> {
+    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, String> {
         let mut options = Self {
-            fusion: Fusion::Places(PLACES),
-            window: WINDOW,
+            fusion: FusionMethod::Rrf(RRF_CONSTANT),
+            window: DEFAULT_WINDOW,
             name: None,
-            rows: Aggregation::default(),
+            rows: AggregateOptions::default(),
             parameters: Vec::new(),
             timeout: None,
         };
-        while let Some(word) = arguments.next() {
-            if is(word, "COMBINE") {
-                options.combine(arguments)?;
-            } else if is(word, "LOAD") {
-                if arguments.takes("*") {
+        while let Some(keyword) = arguments.next() {
+            if is(keyword, "COMBINE") {
+                options.parse_combine(arguments)?;
+            } else if is(keyword, "LOAD") {
+                if arguments.accept("*") {
                     options.rows.loads_all = true;
                 } else {
-                    options.rows.loaded.extend(renamed(&arguments.list("LOAD")?));
+                    options.rows.loaded.extend(parse_field_aliases(&arguments.list("LOAD")?));
                 }
-            } else if is(word, "PARAMS") {
+            } else if is(keyword, "PARAMS") {
                 options.parameters.extend(arguments.list("PARAMS")?);
-            } else if is(word, "TIMEOUT") {
+            } else if is(keyword, "TIMEOUT") {
                 options.timeout = Some(arguments.value("TIMEOUT")?);
-            } else if is(word, "FORMAT") || is(word, "DIALECT") {
+            } else if is(keyword, "FORMAT") || is(keyword, "DIALECT") {
                 arguments.value("FORMAT")?;
-            } else if let Some(stage) = Stage::parse(word, arguments)? {
+            } else if let Some(stage) = PipelineStage::parse(keyword, arguments)? {
                 stage.append_to(&mut options.rows.stages)?;
-            } else if !is(word, "NOSORT") {
-                return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
+            } else if !is(keyword, "NOSORT") {
+                return Err(format!("ERR Unknown argument `{}`", keyword.escape_ascii()));
             }
         }
         Ok(options)
     }
 
     /// Parses the `COMBINE` clause.
-    fn combine(&mut self, arguments: &mut Arguments<'a>) -> Result<(), String> {
+    fn parse_combine(&mut self, arguments: &mut ArgReader<'a>) -> Result<(), String> {
         let method = arguments.value("COMBINE")?;
         let is_linear = is(method, "LINEAR");
         if !is_linear && !is(method, "RRF") {
             return Err(format!("ERR Unknown COMBINE method `{}`", method.escape_ascii()));
         }
-        let (mut constant, mut weights) = (PLACES, [0.3, 0.7]);
+        let (mut constant, mut weights) = (RRF_CONSTANT, [0.3, 0.7]);
         let has_options = arguments.peek().is_some_and(|next| next.iter().all(u8::is_ascii_digit));
         for [name, value] in if has_options { pairs(arguments, "COMBINE")? } else { Vec::new() } {
             if is(name, "WINDOW") {
@@ -368,36 +370,37 @@ impl<'a> HybridOptions<'a> {
                 return Err(format!("ERR Unknown argument `{}`", name.escape_ascii()));
             }
         }
-        self.fusion = if is_linear { Fusion::Scores(weights) } else { Fusion::Places(constant) };
+        self.fusion =
+            if is_linear { FusionMethod::Linear(weights) } else { FusionMethod::Rrf(constant) };
         Ok(())
     }
 
     /// Builds the arguments of an `FT.SEARCH`. The vector is a value, or the name of a parameter.
-    fn question(&self, first: &[&[u8]], more: &[&[u8]], vector: &[u8]) -> OwnedArgs {
+    fn search_args(&self, first: &[&[u8]], more: &[&[u8]], vector: &[u8]) -> OwnedArgs {
         let pairs = self.parameters.as_chunks::<2>().0;
         let named = |name: &[u8]| pairs.iter().find(|[known, _]| *known == name);
         let vector = vector.strip_prefix(b"$").and_then(named).map_or(vector, |pair| pair[1]);
         let (count, window) = ((self.parameters.len() + 2).to_string(), self.window.to_string());
         let returned = returned(&self.rows);
-        let mut words = [first, more].concat();
-        words.extend([&b"LIMIT"[..], b"0", window.as_bytes(), b"PARAMS", count.as_bytes()]);
-        words.extend(&self.parameters);
-        words.extend([VECTOR.as_bytes(), vector]);
-        words.extend(self.timeout.iter().flat_map(|timeout| [&b"TIMEOUT"[..], timeout]));
-        words.extend(returned.iter().map(Vec::as_slice));
-        words.into_iter().collect()
+        let mut parts = [first, more].concat();
+        parts.extend([&b"LIMIT"[..], b"0", window.as_bytes(), b"PARAMS", count.as_bytes()]);
+        parts.extend(&self.parameters);
+        parts.extend([VECTOR.as_bytes(), vector]);
+        parts.extend(self.timeout.iter().flat_map(|timeout| [&b"TIMEOUT"[..], timeout]));
+        parts.extend(returned.iter().map(Vec::as_slice));
+        parts.into_iter().collect()
     }
 }
 
 /// Builds the `RETURN` clause for the fields that rows need.
-fn returned(rows: &Aggregation) -> Vec<Vec<u8>> {
+fn returned(rows: &AggregateOptions) -> Vec<Vec<u8>> {
     if rows.loads_all {
         return Vec::new();
     }
     let fields = rows
         .loaded
         .iter()
-        .flat_map(|[field, name]| [property(field), b"AS".to_vec(), name.clone()]);
+        .flat_map(|[field, name]| [property_name(field), b"AS".to_vec(), name.clone()]);
     let count = (3 * rows.loaded.len()).to_string().into_bytes();
     [b"RETURN".to_vec(), count].into_iter().chain(fields).collect()
 }

@@ -3,8 +3,8 @@
 
 use eagle_resp::{Protocol, Reply};
 
-use super::shard_response::IndexFigures;
-use crate::search::schema::{Attribute, AttributeKind, Definition};
+use super::shard_response::IndexStats;
+use crate::search::schema::{FieldSchema, FieldType, IndexDefinition};
 
 const MEGABYTE: f64 = 1_048_576.0;
 
@@ -24,37 +24,37 @@ fn integer(name: &str, value: u64, reply: &mut Reply<'_>) {
 }
 
 /// Writes the definition and statistics of an index.
-pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut Reply<'_>) {
-    let (place, mut pairs) = (reply.deferred(), 4);
+pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply: &mut Reply<'_>) {
+    let (header, mut pairs) = (reply.deferred(), 4);
     text("index_name", &definition.name, reply);
     reply.bulk(b"index_options");
     let is_shown = |option: &&&str| **option != "SKIPINITIALSCAN";
     reply.array(definition.options.iter().filter(is_shown).count());
     definition.options.iter().filter(is_shown).for_each(|option| reply.simple(option));
     reply.bulk(b"index_definition");
-    rules(definition, reply);
+    write_definition(definition, reply);
     reply.bulk(b"attributes");
     reply.array(definition.attributes.len());
     definition.attributes.iter().for_each(|known| attribute(known, reply));
-    let each = |sum: f64, count: u64| if count > 0 { sum / count as f64 } else { 0.0 };
-    let IndexFigures { documents, terms, words, bytes, failures, vector_bytes, .. } = *figures;
+    let average = |sum: f64, count: u64| if count > 0 { sum / count as f64 } else { 0.0 };
+    let IndexStats { documents, terms, records, bytes, failures, vector_bytes, .. } = *stats;
     let texts = bytes.saturating_sub(vector_bytes);
     for (name, value) in [
         ("num_docs", documents),
-        ("max_doc_id", figures.numbers),
+        ("max_doc_id", stats.doc_ids),
         ("num_terms", terms),
-        ("num_records", words),
+        ("num_records", records),
         ("total_inverted_index_blocks", terms),
         ("hash_indexing_failures", failures),
-        ("indexing", u64::from(figures.building > 0)),
+        ("indexing", u64::from(stats.building > 0)),
         ("number_of_uses", 0),
         ("cleaning", 0),
-        ("vectors_to_link", figures.unlinked),
+        ("vectors_to_link", stats.unlinked),
     ] {
         integer(name, value, reply);
         pairs += 1;
     }
-    let [done, keys] = figures.progress;
+    let [done, keys] = stats.progress;
     for (name, value) in [
         ("inverted_sz_mb", texts as f64 / MEGABYTE),
         ("vector_index_sz_mb", vector_bytes as f64 / MEGABYTE),
@@ -63,8 +63,8 @@ pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut
         ("sortable_values_size_mb", 0.0),
         ("key_table_size_mb", 0.0),
         ("total_index_memory_sz_mb", bytes as f64 / MEGABYTE),
-        ("records_per_doc_avg", each(words as f64, documents)),
-        ("bytes_per_record_avg", each(texts as f64, words)),
+        ("records_per_doc_avg", average(records as f64, documents)),
+        ("bytes_per_record_avg", average(texts as f64, records)),
         ("offsets_per_term_avg", 1.0),
         ("offset_bits_per_record_avg", 32.0),
         ("total_indexing_time", 0.0),
@@ -73,10 +73,10 @@ pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut
         number(name, value, reply);
         pairs += 1;
     }
-    if let Some(words) = &definition.stop_words {
+    if let Some(records) = &definition.stop_words {
         reply.bulk(b"stopwords_list");
-        reply.array(words.len());
-        words.iter().for_each(|word| reply.bulk(word.as_bytes()));
+        reply.array(records.len());
+        records.iter().for_each(|word| reply.bulk(word.as_bytes()));
         pairs += 1;
     }
     reply.bulk(b"Index Errors");
@@ -84,10 +84,10 @@ pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut
     integer("indexing failures", failures, reply);
     text("last indexing error", b"N/A", reply);
     text("last indexing error key", b"N/A", reply);
-    reply.map_at(place, pairs + 1);
+    reply.map_at(header, pairs + 1);
 }
 
-fn rules(definition: &Definition, reply: &mut Reply<'_>) {
+fn write_definition(definition: &IndexDefinition, reply: &mut Reply<'_>) {
     let fields = [
         ("language_field", &definition.language_field),
         ("score_field", &definition.score_field),
@@ -116,14 +116,14 @@ fn rules(definition: &Definition, reply: &mut Reply<'_>) {
 }
 
 /// In RESP2 the flags follow the pairs. In RESP3 they are a named entry.
-fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
-    let (place, mut pairs) = (reply.deferred(), 3);
+fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
+    let (header, mut pairs) = (reply.deferred(), 3);
     text("identifier", &attribute.path, reply);
     text("attribute", &attribute.name, reply);
     text("type", attribute.kind.name().as_bytes(), reply);
     let mut flags = Vec::new();
     match &attribute.kind {
-        AttributeKind::Text { weight, stems, phonetic } => {
+        FieldType::Text { weight, stems, phonetic } => {
             number("WEIGHT", *weight, reply);
             pairs += 1;
             if let Some(phonetic) = phonetic {
@@ -134,7 +134,7 @@ fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
                 flags.push("NOSTEM");
             }
         }
-        AttributeKind::Tag { separator, is_case_sensitive } => {
+        FieldType::Tag { separator, is_case_sensitive } => {
             text(
                 "SEPARATOR",
                 if *separator == 0 { b"" } else { std::slice::from_ref(separator) },
@@ -145,7 +145,7 @@ fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
                 flags.push("CASESENSITIVE");
             }
         }
-        AttributeKind::Vector(form) => {
+        FieldType::Vector(form) => {
             text("algorithm", form.algorithm.as_bytes(), reply);
             text("data_type", form.kind.name().as_bytes(), reply);
             integer("dim", form.dimensions as u64, reply);
@@ -153,18 +153,18 @@ fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
             pairs += 4;
             if form.algorithm == "HNSW" {
                 for (name, value) in
-                    ["M", "ef_construction", "ef_runtime"].into_iter().zip(form.graph)
+                    ["M", "ef_construction", "ef_runtime"].into_iter().zip(form.hnsw)
                 {
                     integer(name, value, reply);
                     pairs += 1;
                 }
             }
         }
-        AttributeKind::GeoShape { is_flat } => {
+        FieldType::GeoShape { is_flat } => {
             text("coord_system", if *is_flat { b"FLAT" } else { b"SPHERICAL" }, reply);
             pairs += 1;
         }
-        AttributeKind::Numeric | AttributeKind::Geo => {}
+        FieldType::Numeric | FieldType::Geo => {}
     }
     for (has, flag) in [
         (attribute.is_sortable, "SORTABLE"),
@@ -180,9 +180,9 @@ fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
         reply.bulk(b"flags");
         reply.array(flags.len());
         flags.iter().for_each(|flag| reply.simple(flag));
-        reply.map_at(place, pairs + 1);
+        reply.map_at(header, pairs + 1);
     } else {
         flags.iter().for_each(|flag| reply.simple(flag));
-        reply.array_at(place, 2 * pairs + flags.len());
+        reply.array_at(header, 2 * pairs + flags.len());
     }
 }

@@ -2,7 +2,7 @@
 
 /// The address of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShardPlace {
+pub struct ShardAddress {
     /// A node of the cluster. 0 is the client's node.
     pub node: u16,
     /// A core of that node.
@@ -10,64 +10,64 @@ pub struct ShardPlace {
 }
 
 /// Stands for all cores of a node.
-const ALL: u16 = u16::MAX;
+const ALL_CORES: u16 = u16::MAX;
 
-impl ShardPlace {
+impl ShardAddress {
     /// A shard of the client's node.
     #[must_use]
-    pub fn own(core: u16) -> Self {
+    pub fn local(core: u16) -> Self {
         Self { node: 0, core }
     }
 
     /// All shards of another node.
     #[must_use]
-    pub fn all_of(node: u16) -> Self {
-        Self { node, core: ALL }
+    pub fn all_of_node(node: u16) -> Self {
+        Self { node, core: ALL_CORES }
     }
 
     /// Whether it is on the client's node.
     #[must_use]
-    pub fn is_own(self) -> bool {
+    pub fn is_local(self) -> bool {
         self.node == 0
     }
 
     /// The core as it is written in requests to another node.
     #[must_use]
     pub fn core_name(self) -> String {
-        if self.core == ALL { "*".to_owned() } else { self.core.to_string() }
+        if self.core == ALL_CORES { "*".to_owned() } else { self.core.to_string() }
     }
 }
 
 /// The shards that a coordinator sends its requests to.
 #[derive(Clone, Debug)]
-pub struct Audience {
+pub struct SearchTargets {
     /// All shards.
-    pub places: Vec<ShardPlace>,
+    pub shards: Vec<ShardAddress>,
     /// The number of cores of the client's node.
     pub cores: u16,
     /// The client's core.
-    pub own: u16,
+    pub own_core: u16,
 }
 
-impl Audience {
+impl SearchTargets {
     /// Whether there are several shards.
-    pub(crate) fn is_many(&self) -> bool {
-        self.places.len() > 1 || self.is_far()
+    pub(crate) fn is_multi_shard(&self) -> bool {
+        self.shards.len() > 1 || self.has_remote_nodes()
     }
 
     /// Whether any shard is on another node.
-    pub(crate) fn is_far(&self) -> bool {
-        self.places.iter().any(|place| !place.is_own())
+    pub(crate) fn has_remote_nodes(&self) -> bool {
+        self.shards.iter().any(|shard| !shard.is_local())
     }
 }
 
 /// A response from a shard.
 #[derive(Clone, Copy, Debug)]
-pub struct Answered<'a> {
+pub struct ReceivedResponse<'a> {
     /// The index of its request in the last round.
-    pub question: usize,
+    pub request: usize,
     /// The shard that responded.
-    pub place: ShardPlace,
+    pub shard: ShardAddress,
     /// The encoded response.
-    pub answer: &'a [u8],
+    pub response: &'a [u8],
 }

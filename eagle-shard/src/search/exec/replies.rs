@@ -4,29 +4,29 @@ use eagle_resp::{Protocol, Reply};
 
 use super::shard_search::FoundDocument;
 use crate::search::{
-    aggregate::{datum::Datum, pipeline::Row},
+    aggregate::{pipeline::ResultRow, row_value::RowValue},
     query::{
-        ast::{Clause, Criterion},
-        request::{Inquiry, Listing},
+        ast::{ClauseKind, QueryClause},
+        request::{ResultOptions, SearchRequest},
     },
 };
 
-fn row(row: &Row, reply: &mut Reply<'_>) {
-    reply.map(row.0.len());
-    for (name, value) in &row.0 {
+fn write_row(fields: &ResultRow, reply: &mut Reply<'_>) {
+    reply.map(fields.0.len());
+    for (name, value) in &fields.0 {
         reply.bulk(name);
         value.write(reply);
     }
 }
 
 /// The warning for a search that timed out with partial results.
-pub(super) const LATE: &[u8] = b"Timeout limit was reached";
+pub(super) const TIMEOUT_WARNING: &[u8] = b"Timeout limit was reached";
 
 /// Writes the warnings, which only report a timeout.
-fn write_warnings(is_late: bool, reply: &mut Reply<'_>) {
-    reply.array(usize::from(is_late));
-    if is_late {
-        reply.bulk(LATE);
+fn write_warnings(timed_out: bool, reply: &mut Reply<'_>) {
+    reply.array(usize::from(timed_out));
+    if timed_out {
+        reply.bulk(TIMEOUT_WARNING);
     }
 }
 
@@ -36,18 +36,18 @@ pub(super) struct ReplyHead {
     /// The number of matching documents, as far as it is known.
     pub(super) total: u64,
     /// The search timed out.
-    pub(super) is_late: bool,
+    pub(super) timed_out: bool,
     /// A profile follows.
     pub(super) is_profiled: bool,
 }
 
 /// Writes the RESP3 fields that precede the results.
-fn head(ReplyHead { total, is_late, is_profiled }: ReplyHead, reply: &mut Reply<'_>) {
+fn write_head(ReplyHead { total, timed_out, is_profiled }: ReplyHead, reply: &mut Reply<'_>) {
     reply.map(5 + usize::from(is_profiled));
     reply.bulk(b"attributes");
     reply.array(0);
     reply.bulk(b"warning");
-    write_warnings(is_late, reply);
+    write_warnings(timed_out, reply);
     reply.bulk(b"total_results");
     reply.integer(total as i64);
     reply.bulk(b"format");
@@ -55,7 +55,7 @@ fn head(ReplyHead { total, is_late, is_profiled }: ReplyHead, reply: &mut Reply<
     reply.bulk(b"results");
 }
 
-fn score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
+fn write_score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
     if explains {
         reply.array(2);
         reply.double(found.rank.score);
@@ -67,33 +67,33 @@ fn score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
 }
 
 /// Numbers are prefixed with `#`, and texts with `$`.
-fn sort_key(found: &FoundDocument, reply: &mut Reply<'_>) {
-    let mark: &[u8] = match found.rank.sort {
-        Datum::Null => return reply.null(),
-        Datum::Number(_) => b"#",
+fn write_sort_key(found: &FoundDocument, reply: &mut Reply<'_>) {
+    let prefix: &[u8] = match found.rank.sort {
+        RowValue::Null => return reply.null(),
+        RowValue::Number(_) => b"#",
         _ => b"$",
     };
-    reply.bulk(&[mark, &found.rank.sort.text()].concat());
+    reply.bulk(&[prefix, &found.rank.sort.text()].concat());
 }
 
 /// Writes the reply of `FT.SEARCH`.
-pub(super) fn write_listing(
+pub(super) fn write_search_results(
     found: &[FoundDocument],
-    about: ReplyHead,
-    inquiry: &Inquiry,
-    listing: &Listing,
+    head: ReplyHead,
+    request: &SearchRequest,
+    options: &ResultOptions,
     reply: &mut Reply<'_>,
 ) {
-    let Listing { has_content, with_payloads, with_sort_keys, explains, .. } = *listing;
-    let parts = [inquiry.with_scores, with_payloads, with_sort_keys, has_content];
+    let ResultOptions { has_content, with_payloads, with_sort_keys, explains, .. } = *options;
+    let parts = [request.with_scores, with_payloads, with_sort_keys, has_content];
     let parts = parts.into_iter().filter(|has| *has).count();
     let is_map = reply.protocol == Protocol::Resp3;
     if is_map {
-        head(about, reply);
+        write_head(head, reply);
         reply.array(found.len());
     } else {
         reply.array(1 + found.len() * (1 + parts));
-        reply.integer(about.total as i64);
+        reply.integer(head.total as i64);
     }
     let name = |name: &str, reply: &mut Reply<'_>| {
         if is_map {
@@ -106,9 +106,9 @@ pub(super) fn write_listing(
         }
         name("id", reply);
         reply.bulk(&document.key);
-        if inquiry.with_scores {
+        if request.with_scores {
             name("score", reply);
-            score(document, explains, reply);
+            write_score(document, explains, reply);
         }
         if with_payloads {
             name("payload", reply);
@@ -116,11 +116,11 @@ pub(super) fn write_listing(
         }
         if with_sort_keys {
             name("sortkey", reply);
-            sort_key(document, reply);
+            write_sort_key(document, reply);
         }
         if has_content {
             name("extra_attributes", reply);
-            row(&document.fields, reply);
+            write_row(&document.fields, reply);
         }
         if is_map {
             name("values", reply);
@@ -130,54 +130,65 @@ pub(super) fn write_listing(
 }
 
 /// Writes the reply of `FT.AGGREGATE`.
-pub(super) fn write_rows(rows: &[Row], about: ReplyHead, reply: &mut Reply<'_>) {
+pub(super) fn write_rows(rows: &[ResultRow], head: ReplyHead, reply: &mut Reply<'_>) {
     if reply.protocol == Protocol::Resp3 {
-        head(about, reply);
+        write_head(head, reply);
         reply.array(rows.len());
         for fields in rows {
             reply.map(2);
             reply.bulk(b"extra_attributes");
-            row(fields, reply);
+            write_row(fields, reply);
             reply.bulk(b"values");
             reply.array(0);
         }
         return;
     }
     reply.array(1 + rows.len());
-    reply.integer(about.total as i64);
-    rows.iter().for_each(|fields| row(fields, reply));
+    reply.integer(head.total as i64);
+    rows.iter().for_each(|fields| write_row(fields, reply));
 }
 
 /// Writes rows together with the cursor for further ones, which is 0 if there are none.
-pub(super) fn write_cursor(rows: &[Row], about: ReplyHead, cursor: u64, reply: &mut Reply<'_>) {
+pub(super) fn write_cursor(
+    rows: &[ResultRow],
+    head: ReplyHead,
+    cursor: u64,
+    reply: &mut Reply<'_>,
+) {
     reply.array(2);
-    write_rows(rows, about, reply);
+    write_rows(rows, head, reply);
     reply.integer(cursor as i64);
 }
 
 /// Writes a clause for a profile: its type and match count, then its children. In RESP2 the
 /// children are not nested in an array.
-fn iterators(clause: &Clause, total: u64, took_ms: u64, reply: &mut Reply<'_>) {
-    let (kind, children): (&str, &[Clause]) = match &clause.criterion {
-        Criterion::All => ("WILDCARD", &[]),
-        Criterion::Nothing => ("EMPTY", &[]),
-        Criterion::Word { .. } => ("TEXT", &[]),
-        Criterion::Phrase { .. } => ("EXACT", &[]),
-        Criterion::Tags { .. } => ("TAG", &[]),
-        Criterion::Range { .. } => ("NUMERIC", &[]),
-        Criterion::Place { .. } => ("GEO", &[]),
-        Criterion::Shape { .. } => ("GEO-SHAPE", &[]),
-        Criterion::Missing { .. } => ("MISSING", &[]),
-        Criterion::Near { .. } => ("VECTOR", &[]),
-        Criterion::And(clauses, _) => ("INTERSECT", clauses),
-        Criterion::Or(clauses) => ("UNION", clauses),
-        Criterion::Not(clause) => ("NOT", std::slice::from_ref(clause)),
-        Criterion::Optional(clause) => ("OPTIONAL", std::slice::from_ref(clause)),
+fn write_clause_profile(clause: &QueryClause, total: u64, took_ms: u64, reply: &mut Reply<'_>) {
+    let (kind, children): (&str, &[QueryClause]) = match &clause.kind {
+        ClauseKind::All => ("WILDCARD", &[]),
+        ClauseKind::Nothing => ("EMPTY", &[]),
+        ClauseKind::Term { .. } => ("TEXT", &[]),
+        ClauseKind::Phrase { .. } => ("EXACT", &[]),
+        ClauseKind::Tags { .. } => ("TAG", &[]),
+        ClauseKind::Range { .. } => ("NUMERIC", &[]),
+        ClauseKind::GeoRadius { .. } => ("GEO", &[]),
+        ClauseKind::Shape { .. } => ("GEO-SHAPE", &[]),
+        ClauseKind::Missing { .. } => ("MISSING", &[]),
+        ClauseKind::VectorRange { .. } => ("VECTOR", &[]),
+        ClauseKind::And(clauses, _) => ("INTERSECT", clauses),
+        ClauseKind::Or(clauses) => ("UNION", clauses),
+        ClauseKind::Not(clause) => ("NOT", std::slice::from_ref(clause)),
+        ClauseKind::Optional(clause) => ("OPTIONAL", std::slice::from_ref(clause)),
     };
-    iterator(kind, children, total, took_ms, reply);
+    write_iterator_profile(kind, children, total, took_ms, reply);
 }
 
-fn iterator(kind: &str, children: &[Clause], total: u64, took_ms: u64, reply: &mut Reply<'_>) {
+fn write_iterator_profile(
+    kind: &str,
+    children: &[QueryClause],
+    total: u64,
+    took_ms: u64,
+    reply: &mut Reply<'_>,
+) {
     let (is_map, has_children) = (reply.protocol == Protocol::Resp3, !children.is_empty());
     if is_map {
         reply.map(3 + usize::from(has_children));
@@ -195,14 +206,14 @@ fn iterator(kind: &str, children: &[Clause], total: u64, took_ms: u64, reply: &m
         if is_map {
             reply.array(children.len());
         }
-        children.iter().for_each(|clause| iterators(clause, total, took_ms, reply));
+        children.iter().for_each(|clause| write_clause_profile(clause, total, took_ms, reply));
     }
 }
 
 /// Writes the profile of `FT.PROFILE`, as pairs or as a map.
 pub(super) fn write_profile(
-    inquiry: &Inquiry,
-    about: ReplyHead,
+    request: &SearchRequest,
+    head: ReplyHead,
     took_ms: u64,
     reply: &mut Reply<'_>,
 ) {
@@ -225,18 +236,20 @@ pub(super) fn write_profile(
         reply.double(ms as f64);
     }
     begin("Warning", reply);
-    reply.bulk(if about.is_late { LATE } else { b"None" });
+    reply.bulk(if head.timed_out { TIMEOUT_WARNING } else { b"None" });
     begin("Iterators profile", reply);
     if is_map {
         reply.array(1);
     }
-    let question = &inquiry.question;
-    match (&question.nearest, &question.clause.criterion) {
-        (None, _) => iterators(&question.clause, about.total, took_ms, reply),
-        (Some(_), Criterion::All) => iterator("VECTOR", &[], about.total, took_ms, reply),
+    let query = &request.query;
+    match (&query.knn, &query.clause.kind) {
+        (None, _) => write_clause_profile(&query.clause, head.total, took_ms, reply),
+        (Some(_), ClauseKind::All) => {
+            write_iterator_profile("VECTOR", &[], head.total, took_ms, reply)
+        }
         (Some(_), _) => {
-            let filter = std::slice::from_ref(&question.clause);
-            iterator("VECTOR", filter, about.total, took_ms, reply);
+            let filter = std::slice::from_ref(&query.clause);
+            write_iterator_profile("VECTOR", filter, head.total, took_ms, reply);
         }
     }
     begin("Result processors profile", reply);

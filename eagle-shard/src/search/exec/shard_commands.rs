@@ -2,18 +2,18 @@
 
 use eagle_resp::{OwnedArgs, Protocol};
 
-use crate::{call::Call, error::Error, search::query::request::Inquiry, shard::Shard};
+use crate::{call::Call, error::Error, search::query::request::SearchRequest, shard::Shard};
 
 /// `#search`
-pub(crate) fn share(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let answer = shard.search_share(call.args);
-    call.reply.bulk(&answer);
+pub(crate) fn shard_search(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let response = shard.handle_search_request(call.args);
+    call.reply.bulk(&response);
     Ok(())
 }
 
 /// `FT._LIST`
-pub(crate) fn list(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    shard.follow_touched();
+pub(crate) fn list_indexes(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.index_dirty_keys();
     let names = shard.catalog().names();
     call.reply.set(names.len());
     names.for_each(|name| call.reply.bulk(name));
@@ -22,7 +22,7 @@ pub(crate) fn list(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> 
 
 /// `FT.ALIASLIST`
 pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    shard.follow_touched();
+    shard.index_dirty_keys();
     let catalog = shard.catalog();
     let Some(definition) = catalog.find(call.arg(1)?) else {
         return Err(Error::Line("Unknown index name"));
@@ -35,11 +35,11 @@ pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
 }
 
 /// The query tree as text. On a parse error, writes the error reply and returns `None`.
-fn explained(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, Error> {
-    shard.follow_touched();
+fn explain_query(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, Error> {
+    shard.index_dirty_keys();
     let args: OwnedArgs = call.args.iter().collect();
-    Ok(match Inquiry::parse(args.as_args(), false, shard.catalog()) {
-        Ok(inquiry) => Some(inquiry.question.explain(&inquiry.definition)),
+    Ok(match SearchRequest::parse(args.as_args(), false, shard.catalog()) {
+        Ok(request) => Some(request.query.explain(&request.definition)),
         Err(line) => {
             call.reply.error_bytes(line.as_bytes());
             None
@@ -49,7 +49,7 @@ fn explained(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, E
 
 /// `FT.EXPLAIN`
 pub(crate) fn explain(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if let Some(text) = explained(shard, call)? {
+    if let Some(text) = explain_query(shard, call)? {
         call.reply.bulk(text.as_bytes());
     }
     Ok(())
@@ -57,7 +57,7 @@ pub(crate) fn explain(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
 
 /// `FT.EXPLAINCLI`
 pub(crate) fn explain_lines(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    if let Some(text) = explained(shard, call)? {
+    if let Some(text) = explain_query(shard, call)? {
         let lines: Vec<&str> = text.lines().collect();
         call.reply.array(lines.len());
         lines.iter().for_each(|line| call.reply.bulk(line.as_bytes()));
@@ -66,8 +66,8 @@ pub(crate) fn explain_lines(shard: &mut Shard, call: &mut Call<'_>) -> Result<()
 }
 
 /// `FT.DICTDUMP`
-pub(crate) fn dictionary(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    shard.follow_touched();
+pub(crate) fn dictdump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.index_dirty_keys();
     let words = shard.catalog().dictionary(call.arg(1)?);
     call.reply.set(words.map_or(0, |words| words.len()));
     words.into_iter().flatten().for_each(|word| call.reply.bulk(word));
@@ -76,7 +76,7 @@ pub(crate) fn dictionary(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), E
 
 /// `FT.SYNDUMP`
 pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    shard.follow_touched();
+    shard.index_dirty_keys();
     let Some(definition) = shard.catalog().find(call.arg(1)?) else {
         return Err(Error::Line("Unknown index name"));
     };

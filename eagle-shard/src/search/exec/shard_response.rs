@@ -21,22 +21,22 @@ use eagle_resp::{Args, number::parse_u64};
 use super::{
     encoding::{WireReader, WireWriter},
     memory::SEARCH_OUT_OF_MEMORY,
-    shard_search::{Answer, SearchRun},
+    shard_search::{ResultSlice, SearchTask},
 };
 use crate::{
     search::{
         index::shard_indexes::LocalIndex,
         query::{
-            matcher::{Statistics, WEIGHED_MAX},
-            request::Inquiry,
+            matcher::{TermStats, WEIGHTED_TERMS_MAX},
+            request::SearchRequest,
         },
-        text::tokenizer::{FIRST_WORD, distance},
+        text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
     shard::Shard,
 };
 
 /// The budget in records of one slice of building an index for a search.
-const BUILT_RECORDS: usize = 400;
+const BUILD_SLICE_RECORDS: usize = 400;
 /// The number of expired documents that are reindexed in one slice.
 const EXPIRED_RECORDS: usize = 200;
 /// The maximum number of tags per response.
@@ -46,30 +46,30 @@ const PAIRS_MAX: usize = 4096;
 
 /// A decoded response of a shard.
 #[derive(Debug)]
-pub(super) enum Share<'a> {
+pub(super) enum ShardResponse<'a> {
     Error(String),
     /// Retry the request, because an index is being built.
-    Later,
-    Whole(WireReader<'a>),
+    Retry,
+    Data(WireReader<'a>),
 }
 
-impl<'a> Share<'a> {
+impl<'a> ShardResponse<'a> {
     pub(super) fn read(bytes: &'a [u8]) -> Self {
         match bytes.split_first() {
             Some((b'!', line)) => Self::Error(String::from_utf8_lossy(line).into_owned()),
-            Some((b'.', _)) | None => Self::Later,
-            Some((_, rest)) => Self::Whole(WireReader(rest)),
+            Some((b'.', _)) | None => Self::Retry,
+            Some((_, rest)) => Self::Data(WireReader(rest)),
         }
     }
 }
 
 /// The statistics of an index.
 #[derive(Clone, Debug, Default)]
-pub(super) struct IndexFigures {
+pub(super) struct IndexStats {
     pub(super) documents: u64,
-    pub(super) numbers: u64,
+    pub(super) doc_ids: u64,
     pub(super) terms: u64,
-    pub(super) words: u64,
+    pub(super) records: u64,
     pub(super) bytes: u64,
     pub(super) failures: u64,
     pub(super) vector_bytes: u64,
@@ -81,14 +81,14 @@ pub(super) struct IndexFigures {
     pub(super) progress: [u64; 2],
 }
 
-impl IndexFigures {
-    fn all(&mut self) -> [&mut u64; 11] {
+impl IndexStats {
+    fn counters(&mut self) -> [&mut u64; 11] {
         let [done, keys] = &mut self.progress;
         [
             &mut self.documents,
-            &mut self.numbers,
+            &mut self.doc_ids,
             &mut self.terms,
-            &mut self.words,
+            &mut self.records,
             &mut self.bytes,
             &mut self.failures,
             &mut self.vector_bytes,
@@ -101,39 +101,45 @@ impl IndexFigures {
 
     /// Adds the statistics of another shard.
     pub(super) fn add(&mut self, wire: &mut WireReader<'_>) {
-        for figure in self.all() {
-            *figure += wire.number().unwrap_or(0);
+        for counter in self.counters() {
+            *counter += wire.number().unwrap_or(0);
         }
     }
 }
 
-impl Statistics {
+impl TermStats {
     pub(super) fn write(&self, wire: &mut WireWriter) {
-        wire.byte(u8::from(self.is_crowded));
-        wire.number(self.documents).number(self.len_sum).number(self.words.len() as u64);
-        for (word, count) in &self.words {
-            wire.text(word).number(*count);
+        wire.byte(u8::from(self.has_too_many_terms));
+        wire.number(self.documents).number(self.total_tokens).number(self.doc_freqs.len() as u64);
+        for (term, count) in &self.doc_freqs {
+            wire.text(term).number(*count);
         }
     }
 
     pub(super) fn read(wire: &mut WireReader<'_>) -> Option<Self> {
-        let is_crowded = wire.byte()? == 1;
-        let (documents, len_sum) = (wire.number()?, wire.number()?);
-        let words = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)))?;
-        Some(Self { documents, len_sum, words: words.into_iter().collect(), is_crowded })
+        let has_too_many_terms = wire.byte()? == 1;
+        let (documents, total_tokens) = (wire.number()?, wire.number()?);
+        let terms = wire.list(|wire| Some((wire.text()?.to_vec(), wire.number()?)))?;
+        Some(Self {
+            documents,
+            total_tokens,
+            doc_freqs: terms.into_iter().collect(),
+            has_too_many_terms,
+        })
     }
 
     /// Adds the statistics of another shard.
     pub(super) fn add(&mut self, other: Self) {
         self.documents += other.documents;
-        self.len_sum += other.len_sum;
-        for (word, count) in other.words {
-            *self.words.entry(word).or_insert(0) += count;
+        self.total_tokens += other.total_tokens;
+        for (term, count) in other.doc_freqs {
+            *self.doc_freqs.entry(term).or_insert(0) += count;
         }
-        self.is_crowded |= other.is_crowded || self.words.len() as u64 > WEIGHED_MAX;
+        self.has_too_many_terms |=
+            other.has_too_many_terms || self.doc_freqs.len() as u64 > WEIGHTED_TERMS_MAX;
     }
 
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut wire = WireWriter::default();
         self.write(&mut wire);
         wire.0
@@ -142,137 +148,149 @@ impl Statistics {
 
 impl Shard {
     /// Handles a request of the coordinator. `args` starts with `#search`.
-    pub(crate) fn search_share(&mut self, args: Args<'_>) -> Vec<u8> {
-        self.follow_touched();
-        self.forget_runs();
-        let question = args.get(1).unwrap_or_default();
-        if question == b"cancel" {
-            drop(self.take_run(args.get(2).unwrap_or_default()));
+    pub(crate) fn handle_search_request(&mut self, args: Args<'_>) -> Vec<u8> {
+        self.index_dirty_keys();
+        self.drop_abandoned_searches();
+        let verb = args.get(1).unwrap_or_default();
+        if verb == b"cancel" {
+            drop(self.take_search_task(args.get(2).unwrap_or_default()));
             return vec![b'='];
         }
-        if self.follow_expired(EXPIRED_RECORDS) {
+        if self.reindex_expired(EXPIRED_RECORDS) {
             return vec![b'.'];
         }
-        if matches!(question, b"count" | b"find" | b"tags" | b"similar") && self.builds_indexes() {
-            self.build_indexes(BUILT_RECORDS);
+        if matches!(verb, b"count" | b"find" | b"tags" | b"similar") && self.is_building_indexes() {
+            self.build_indexes(BUILD_SLICE_RECORDS);
             return vec![b'.'];
         }
-        let answer = match question {
-            b"find" => self.begin_run(args.from(2), false),
-            b"count" => self.begin_run(args.from(2), true),
-            b"weigh" => self.weigh(&args[2], &args[3]),
-            b"more" => self.take_run(&args[2]).and_then(|run| self.go_on_with(run, false)),
-            b"last" => self.take_run(&args[2]).and_then(|run| self.go_on_with(run, true)),
-            b"facts" => self.figures(&args[2]),
-            b"tags" => self.tags(&args[2], &args[3], args.get(4).unwrap_or_default()),
-            b"similar" => self.similar_words(args.from(2)),
-            b"rows" => self.kept_rows(args.from(2)),
-            _ => self.forget_rows(args.from(2)),
+        let response = match verb {
+            b"find" => self.start_search_task(args.from(2), false),
+            b"count" => self.start_search_task(args.from(2), true),
+            b"weigh" => self.resume_with_stats(&args[2], &args[3]),
+            b"more" => {
+                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, false))
+            }
+            b"last" => {
+                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, true))
+            }
+            b"facts" => self.index_stats(&args[2]),
+            b"tags" => self.tag_batch(&args[2], &args[3], args.get(4).unwrap_or_default()),
+            b"similar" => self.similar_terms(args.from(2)),
+            b"rows" => self.read_cursor(args.from(2)),
+            _ => self.delete_cursor(args.from(2)),
         };
-        match answer {
+        match response {
             Ok(wire) => wire.0,
             Err(line) => [b"!", line.as_bytes()].concat(),
         }
     }
 
-    fn local(&mut self, name: &[u8]) -> Result<&mut LocalIndex, String> {
-        let number = self.search.catalog.find(name).map(|definition| definition.number);
+    fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, String> {
+        let number = self.search.catalog.find(name).map(|definition| definition.id);
         let local = number.and_then(|number| self.search.find(number));
         local.ok_or_else(|| "Unknown index name".to_owned())
     }
 
     /// Parses the client's search request again.
-    fn inquiry(&self, args: Args<'_>) -> Result<Inquiry, String> {
+    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, String> {
         let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
-        Inquiry::parse(args, is_aggregation, &self.search.catalog)
+        SearchRequest::parse(args, is_aggregation, &self.search.catalog)
     }
 
-    /// Starts a search task. With `counts`, the coordinator wants its term statistics first.
-    fn begin_run(&mut self, args: Args<'_>, counts: bool) -> Result<WireWriter, String> {
-        let inquiry = self.inquiry(args)?;
+    /// Starts a search task. With `reports_stats`, the coordinator wants its term statistics first.
+    fn start_search_task(
+        &mut self,
+        args: Args<'_>,
+        reports_stats: bool,
+    ) -> Result<WireWriter, String> {
+        let request = self.parse_search_request(args)?;
         let now = self.now;
-        self.search.numbers += 1;
-        let (number, memory) = (self.search.numbers, self.search.memory.clone());
-        let local = self.local(&inquiry.definition.name)?;
-        local.used = now;
-        let run = SearchRun::new(number, inquiry, &local.index, counts, now, &memory);
-        self.go_on_with(run, false)
+        self.search.last_id += 1;
+        let (number, memory) = (self.search.last_id, self.search.memory.clone());
+        let local = self.local_index(&request.definition.name)?;
+        local.last_used = now;
+        let task = SearchTask::new(number, request, &local.index, reports_stats, now, &memory);
+        self.run_search_slice(task, false)
     }
 
     /// Resumes a task with the term statistics of all shards.
-    fn weigh(&mut self, number: &[u8], counted: &[u8]) -> Result<WireWriter, String> {
-        let mut run = self.take_run(number)?;
-        run.weigh(Statistics::read(&mut WireReader(counted)));
-        self.go_on_with(run, false)
+    fn resume_with_stats(&mut self, number: &[u8], stats: &[u8]) -> Result<WireWriter, String> {
+        let mut task = self.take_search_task(number)?;
+        task.set_stats(TermStats::read(&mut WireReader(stats)));
+        self.run_search_slice(task, false)
     }
 
-    fn take_run(&mut self, number: &[u8]) -> Result<SearchRun, String> {
+    fn take_search_task(&mut self, number: &[u8]) -> Result<SearchTask, String> {
         let number = parse_u64(number);
-        let at = self.search.runs.iter().position(|run| Some(run.number) == number);
+        let at = self.search.tasks.iter().position(|task| Some(task.id) == number);
         let at = at.ok_or("ERR The search was given up")?;
-        Ok(self.search.runs.swap_remove(at))
+        Ok(self.search.tasks.swap_remove(at))
     }
 
-    fn go_on_with(&mut self, mut run: SearchRun, is_last: bool) -> Result<WireWriter, String> {
-        run.used = self.now;
-        let definition = run.inquiry.definition.number;
+    fn run_search_slice(
+        &mut self,
+        mut task: SearchTask,
+        is_last: bool,
+    ) -> Result<WireWriter, String> {
+        task.last_used = self.now;
+        let definition = task.request.definition.id;
         let mut search = std::mem::take(&mut self.search);
-        let answer = search.find(definition).map(|local| match is_last {
-            true => run.end(self, &local.index),
-            false => run.go_on(self, &local.index),
+        let response = search.find(definition).map(|local| match is_last {
+            true => task.finish_early(self, &local.index),
+            false => task.run_slice(self, &local.index),
         });
-        let fits = answer.as_ref().is_none_or(|answer| run.update_memory(answer));
-        if fits && answer.as_ref().is_some_and(|answer: &Answer| answer.run > 0) {
-            search.runs.push(run);
+        let fits = response.as_ref().is_none_or(|response| task.update_memory(response));
+        if fits && response.as_ref().is_some_and(|response: &ResultSlice| response.task > 0) {
+            search.tasks.push(task);
         }
         self.search = search;
         if !fits {
             return Err(SEARCH_OUT_OF_MEMORY.to_owned());
         }
-        let answer = answer.ok_or("ERR The index was dropped")?;
-        let mut wire = WireWriter::of(b'=');
-        wire.0.extend(answer.write());
+        let response = response.ok_or("ERR The index was dropped")?;
+        let mut wire = WireWriter::with_tag(b'=');
+        wire.0.extend(response.write());
         Ok(wire)
     }
 
-    fn figures(&mut self, name: &[u8]) -> Result<WireWriter, String> {
+    fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, String> {
         let keys = self.len(crate::call::DbId(0)) as u64;
-        let LocalIndex { index, build, looked_at, .. } = self.local(name)?;
-        let tags = (0..index.columns.len()).filter_map(|at| index.tags(at));
+        let LocalIndex { index, build, scanned, .. } = self.local_index(name)?;
+        let tags = (0..index.fields.len()).filter_map(|at| index.tags(at));
         // All vectors of a field have the same size.
-        let vectors = index.columns.iter().filter_map(|column| {
+        let vectors = index.fields.iter().filter_map(|column| {
             let first = column.vector(column.present.min()?)?;
             Some(first.bytes() as u64 * column.present.len())
         });
-        let mut figures = IndexFigures {
+        let mut stats = IndexStats {
             documents: index.len(),
-            numbers: index.numbers_used() as u64,
-            terms: index.words.len() as u64,
-            words: index.len_sum + tags.map(|tags| tags.len() as u64).sum::<u64>(),
+            doc_ids: index.doc_ids_used() as u64,
+            terms: index.terms.len() as u64,
+            records: index.total_tokens + tags.map(|tags| tags.len() as u64).sum::<u64>(),
             bytes: index.bytes() as u64,
             failures: index.failures,
             vector_bytes: vectors.sum::<u64>() + index.link_bytes() as u64,
-            unlinked: index.unlinked(),
+            unlinked: index.unlinked_count(),
             building: u64::from(build.is_some()),
-            progress: if build.is_some() { [(*looked_at).min(keys), keys] } else { [keys, keys] },
+            progress: if build.is_some() { [(*scanned).min(keys), keys] } else { [keys, keys] },
         };
-        let mut wire = WireWriter::of(b'=');
-        for figure in figures.all() {
-            wire.number(*figure);
+        let mut wire = WireWriter::with_tag(b'=');
+        for counter in stats.counters() {
+            wire.number(*counter);
         }
         Ok(wire)
     }
 
     /// Responds with the first tag of the next batch, then a batch of tags starting at `from`.
-    fn tags(&mut self, name: &[u8], field: &[u8], from: &[u8]) -> Result<WireWriter, String> {
-        let LocalIndex { index, .. } = self.local(name)?;
+    fn tag_batch(&mut self, name: &[u8], field: &[u8], from: &[u8]) -> Result<WireWriter, String> {
+        let LocalIndex { index, .. } = self.local_index(name)?;
         let attribute = index.definition.attribute(field).ok_or("ERR No such field")?;
         let tags = index.tags(attribute).ok_or("ERR Not a tag field")?;
-        let some: Vec<(&[u8], u32)> = tags.from(from).take(TAGS_MAX + 1).collect();
-        let next = some.get(TAGS_MAX).map_or(&b""[..], |(tag, _)| tag);
-        let mut wire = WireWriter::of(b'=');
-        wire.text(next).number(some.len().min(TAGS_MAX) as u64);
-        for (tag, _) in some.iter().take(TAGS_MAX) {
+        let batch: Vec<(&[u8], u32)> = tags.terms_from(from).take(TAGS_MAX + 1).collect();
+        let next = batch.get(TAGS_MAX).map_or(&b""[..], |(tag, _)| tag);
+        let mut wire = WireWriter::with_tag(b'=');
+        wire.text(next).number(batch.len().min(TAGS_MAX) as u64);
+        for (tag, _) in batch.iter().take(TAGS_MAX) {
             wire.text(tag);
         }
         Ok(wire)
@@ -280,51 +298,51 @@ impl Shard {
 
     /// Responds with the first index term of the next batch, then for each query term: whether the
     /// index has it, and the similar terms with their document frequencies.
-    fn similar_words(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let LocalIndex { index, .. } = self.local(&args[0])?;
+    fn similar_terms(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
+        let LocalIndex { index, .. } = self.local_index(&args[0])?;
         let distance_max = parse_u64(&args[1]).unwrap_or(1) as usize;
-        let (from, words) = (&args[2], args.from(3));
-        let count = PAIRS_MAX.div_ceil(words.len().max(1));
-        let some: Vec<(&[u8], u32)> =
-            index.words.from(from.max(FIRST_WORD)).take(count + 1).collect();
-        let next = some.get(count).map_or(&b""[..], |(text, _)| text);
-        let mut wire = WireWriter::of(b'=');
+        let (from, terms) = (&args[2], args.from(3));
+        let count = PAIRS_MAX.div_ceil(terms.len().max(1));
+        let batch: Vec<(&[u8], u32)> =
+            index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
+        let next = batch.get(count).map_or(&b""[..], |(text, _)| text);
+        let mut wire = WireWriter::with_tag(b'=');
         wire.text(next).number(if from.is_empty() { index.len() } else { 0 });
-        for word in words {
-            let word = String::from_utf8_lossy(word);
-            wire.byte(u8::from(index.words.number(word.as_bytes()).is_some()));
+        for term in terms {
+            let term = String::from_utf8_lossy(term);
+            wire.byte(u8::from(index.terms.term_id(term.as_bytes()).is_some()));
             let is_similar = |(text, _): &&(&[u8], u32)| {
                 let text = std::str::from_utf8(text);
-                text.is_ok_and(|text| distance(&word, text, distance_max).is_some())
+                text.is_ok_and(|text| edit_distance(&term, text, distance_max).is_some())
             };
-            let similar: Vec<_> = some.iter().take(count).filter(is_similar).collect();
+            let similar: Vec<_> = batch.iter().take(count).filter(is_similar).collect();
             wire.number(similar.len() as u64);
             for (text, number) in similar {
-                wire.text(text).number(index.words.documents(*number).len());
+                wire.text(text).number(index.terms.postings(*number).len());
             }
         }
         Ok(wire)
     }
 
     /// The position of a cursor in the list. `args` has its index name and its ID.
-    fn place_of_rows(&self, args: Args<'_>) -> Option<usize> {
-        let (index, number) = (self.search.catalog.find(&args[0])?.number, parse_u64(&args[1])?);
-        self.search.kept.iter().position(|kept| (kept.index, kept.number) == (index, number))
+    fn cursor_position(&self, args: Args<'_>) -> Option<usize> {
+        let (index, number) = (self.search.catalog.find(&args[0])?.id, parse_u64(&args[1])?);
+        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, number))
     }
 
     /// The next rows of a cursor, and whether there are more.
-    fn kept_rows(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.place_of_rows(args).ok_or("ERR Cursor not found")?;
+    fn read_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
+        let at = self.cursor_position(args).ok_or("ERR Cursor not found")?;
         let (count, now) = (args.get(2).and_then(parse_u64), self.now);
-        let mut wire = WireWriter::of(b'=');
-        self.search.kept[at].take(count.map(|count| count as usize), now, &mut wire);
-        self.search.kept.retain(|kept| !kept.is_empty());
+        let mut wire = WireWriter::with_tag(b'=');
+        self.search.cursors[at].read_rows(count.map(|count| count as usize), now, &mut wire);
+        self.search.cursors.retain(|cursor| !cursor.is_empty());
         Ok(wire)
     }
 
-    fn forget_rows(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.place_of_rows(args).ok_or("ERR Cursor does not exist")?;
-        self.search.kept.swap_remove(at);
-        Ok(WireWriter::of(b'='))
+    fn delete_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
+        let at = self.cursor_position(args).ok_or("ERR Cursor does not exist")?;
+        self.search.cursors.swap_remove(at);
+        Ok(WireWriter::with_tag(b'='))
     }
 }

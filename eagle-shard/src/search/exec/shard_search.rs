@@ -21,18 +21,18 @@ use super::{
 };
 use crate::{
     call::UnixMs,
-    memory::reservation::Reservation,
+    memory::reservation::MemoryReservation,
     search::{
-        aggregate::{datum::Datum, pipeline::Row},
+        aggregate::{pipeline::ResultRow, row_value::RowValue},
         index::{DocumentIndex, document_source::DocumentSource},
         query::{
-            matcher::{Matcher, Statistics, WEIGHED_MAX, distance},
-            request::{Aggregation, Inquiry, InquiryShape, Listing},
-            term_expansion::Expansion,
+            matcher::{QueryMatcher, TermStats, WEIGHTED_TERMS_MAX, distance},
+            request::{AggregateOptions, RequestOutput, ResultOptions, SearchRequest},
+            term_expansion::TermExpansion,
         },
-        schema::AttributeKind,
-        text::highlight::Sought,
-        vector::vector_index::{SeekTarget, Seeking, Sighting},
+        schema::FieldType,
+        text::highlight::HighlightTerms,
+        vector::vector_index::{HnswOutcome, HnswSearch, HnswTarget},
     },
     shard::Shard,
 };
@@ -45,36 +45,36 @@ const READ_WORK: usize = 2000;
 /// The number of candidates per batch.
 const BATCH: usize = 64;
 /// The approximate maximum size of a shard's response, in bytes.
-const ANSWER_BYTES: usize = 1 << 20;
+const RESPONSE_BYTES: usize = 1 << 20;
 
 /// A search on one shard.
 #[derive(Debug)]
-pub(crate) struct SearchRun {
-    pub(crate) number: u64,
-    pub(crate) inquiry: Inquiry,
+pub(crate) struct SearchTask {
+    pub(crate) id: u64,
+    pub(crate) request: SearchRequest,
     /// The global term statistics. `None` means those of this shard alone.
-    statistics: Option<Statistics>,
+    stats: Option<TermStats>,
     /// Whether the coordinator waits for the statistics of this shard.
-    counts: bool,
-    expansion: Expansion,
-    matching: Option<Matching>,
+    reports_stats: bool,
+    expansion: TermExpansion,
+    state: Option<MatchState>,
     /// When its last slice was requested.
-    pub(crate) used: UnixMs,
-    memory: Reservation,
+    pub(crate) last_used: UnixMs,
+    memory: MemoryReservation,
     /// Its memory limit in bytes.
     memory_limit: usize,
 }
 
 #[derive(Debug)]
-struct Matching {
-    matcher: Matcher,
+struct MatchState {
+    matcher: QueryMatcher,
     candidates: RoaringBitmap,
     /// The first candidate that was not tested. `None` if all were.
     next: Option<u32>,
     /// The HNSW search that narrows the candidates before they are tested.
-    seeking: Option<Seeking>,
+    graph_search: Option<HnswSearch>,
     total: u64,
-    hits: Vec<Hit>,
+    hits: Vec<SearchHit>,
     /// The count and total bytes of the text sort keys so far.
     sort_keys: (usize, usize),
     /// The hits are pruned and sorted, with the best last.
@@ -83,19 +83,19 @@ struct Matching {
 
 /// A matching document.
 #[derive(Debug)]
-struct Hit {
+struct SearchHit {
     document: u32,
-    rank: Rank,
+    rank: HitRank,
 }
 
 /// The values that determine the order of a result.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rank {
+pub(crate) struct HitRank {
     pub(crate) score: f64,
     pub(crate) distance: f64,
-    pub(crate) sort: Datum,
+    pub(crate) sort: RowValue,
     /// Ties are broken by age, oldest first, and then by key.
-    pub(crate) born: u64,
+    pub(crate) indexed_at: u64,
 }
 
 /// The sort order of results.
@@ -110,32 +110,32 @@ pub(crate) enum RankOrder {
 #[derive(Clone, Debug)]
 pub(crate) struct FoundDocument {
     pub(crate) key: Vec<u8>,
-    pub(crate) rank: Rank,
-    pub(crate) payload: Datum,
-    pub(crate) fields: Row,
+    pub(crate) rank: HitRank,
+    pub(crate) payload: RowValue,
+    pub(crate) fields: ResultRow,
 }
 
 /// A slice of a shard's results.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct ResultSlice {
     /// The ID of the task if it has more, or else 0.
-    pub(crate) run: u64,
+    pub(crate) task: u64,
     /// The number of matching documents, as far as it is known.
     pub(crate) total: u64,
     pub(crate) found: Vec<FoundDocument>,
     /// The term statistics of this shard, if they were requested.
-    pub(crate) counted: Option<Statistics>,
+    pub(crate) term_stats: Option<TermStats>,
 }
 
-impl Matching {
+impl MatchState {
     /// Restricts the candidates to these documents.
-    fn narrow(&mut self, documents: RoaringBitmap) {
+    fn restrict_to(&mut self, documents: RoaringBitmap) {
         self.candidates &= documents;
         self.next = self.candidates.min();
     }
 }
 
-impl Hit {
+impl SearchHit {
     fn compare(&self, other: &Self, order: RankOrder, index: &DocumentIndex) -> Ordering {
         let key = |hit: &Self| index.document(hit.document).map(|known| &known.key);
         self.rank.compare(&other.rank, order).then_with(|| key(self).cmp(&key(other)))
@@ -145,8 +145,8 @@ impl Hit {
 impl FoundDocument {
     /// The approximate memory of the result.
     pub(crate) fn memory(&self) -> usize {
-        let beside = self.key.len() + self.rank.sort.bytes() + self.payload.bytes();
-        size_of::<Self>() + beside + self.fields.memory()
+        let extra = self.key.len() + self.rank.sort.bytes() + self.payload.bytes();
+        size_of::<Self>() + extra + self.fields.memory()
     }
 
     pub(crate) fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
@@ -154,26 +154,26 @@ impl FoundDocument {
     }
 }
 
-impl Rank {
+impl HitRank {
     fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
         let first = match order {
             RankOrder::Distance => self.distance.total_cmp(&other.distance),
             RankOrder::Score => other.score.total_cmp(&self.score),
             RankOrder::Field { is_descending } => self.sort.compare_by(&other.sort, is_descending),
         };
-        first.then_with(|| self.born.cmp(&other.born))
+        first.then_with(|| self.indexed_at.cmp(&other.indexed_at))
     }
 }
 
-impl Inquiry {
+impl SearchRequest {
     /// The order by which shards select their top results.
     pub(crate) fn order_on_shards(&self) -> RankOrder {
-        if self.question.nearest.is_some() { RankOrder::Distance } else { self.order() }
+        if self.query.knn.is_some() { RankOrder::Distance } else { self.order() }
     }
 
     /// The order in which the client gets the results.
     pub(crate) fn order(&self) -> RankOrder {
-        match (&self.sort, &self.question.nearest) {
+        match (&self.sort, &self.query.knn) {
             (Some((_, is_descending)), _) => RankOrder::Field { is_descending: *is_descending },
             (None, Some(_)) => RankOrder::Distance,
             (None, None) => RankOrder::Score,
@@ -181,224 +181,233 @@ impl Inquiry {
     }
 
     /// Whether results are returned as they are found, in no order.
-    pub(crate) fn streams(&self) -> bool {
-        matches!(self.shape, InquiryShape::Rows(_)) && self.question.nearest.is_none()
+    pub(crate) fn is_streaming(&self) -> bool {
+        matches!(self.output, RequestOutput::Rows(_)) && self.query.knn.is_none()
     }
 }
 
-impl Answer {
+impl ResultSlice {
     pub(crate) fn write(&self) -> Vec<u8> {
         let mut wire = WireWriter::default();
-        wire.number(self.run).number(self.total).number(self.found.len() as u64);
+        wire.number(self.task).number(self.total).number(self.found.len() as u64);
         for FoundDocument { key, rank, payload, fields } in &self.found {
-            wire.text(key).double(rank.score).double(rank.distance).datum(&rank.sort);
-            wire.number(rank.born).datum(payload);
+            wire.text(key).double(rank.score).double(rank.distance).value(&rank.sort);
+            wire.number(rank.indexed_at).value(payload);
             fields.write(&mut wire);
         }
-        wire.byte(u8::from(self.counted.is_some()));
-        if let Some(counted) = &self.counted {
-            counted.write(&mut wire);
+        wire.byte(u8::from(self.term_stats.is_some()));
+        if let Some(term_stats) = &self.term_stats {
+            term_stats.write(&mut wire);
         }
         wire.0
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let mut wire = WireReader(bytes);
-        let (run, total) = (wire.number()?, wire.number()?);
+        let (task, total) = (wire.number()?, wire.number()?);
         let found = wire.list(|wire| {
             let key = wire.text()?.to_vec();
-            let (score, distance, sort) = (wire.double()?, wire.double()?, wire.datum()?);
-            let rank = Rank { score, distance, sort, born: wire.number()? };
-            Some(FoundDocument { key, rank, payload: wire.datum()?, fields: Row::read(wire)? })
+            let (score, distance, sort) = (wire.double()?, wire.double()?, wire.value()?);
+            let rank = HitRank { score, distance, sort, indexed_at: wire.number()? };
+            Some(FoundDocument {
+                key,
+                rank,
+                payload: wire.value()?,
+                fields: ResultRow::read(wire)?,
+            })
         })?;
-        let counted = if wire.byte()? == 1 { Some(Statistics::read(&mut wire)?) } else { None };
-        Some(Self { run, total, found, counted })
+        let term_stats = if wire.byte()? == 1 { Some(TermStats::read(&mut wire)?) } else { None };
+        Some(Self { task, total, found, term_stats })
     }
 }
 
-impl SearchRun {
-    /// Creates a task. With `counts`, it first reports term statistics.
+impl SearchTask {
+    /// Creates a task. With `reports_stats`, it first reports term statistics.
     pub(crate) fn new(
-        number: u64,
-        inquiry: Inquiry,
+        id: u64,
+        request: SearchRequest,
         index: &DocumentIndex,
-        counts: bool,
+        reports_stats: bool,
         now: UnixMs,
         memory: &SearchMemory,
     ) -> Self {
-        let expansion = Expansion::new(&inquiry.question, index);
+        let expansion = TermExpansion::new(&request.query, index);
         Self {
-            number,
-            inquiry,
-            statistics: None,
-            counts,
+            id,
+            request,
+            stats: None,
+            reports_stats,
             expansion,
-            matching: None,
-            used: now,
+            state: None,
+            last_used: now,
             memory: memory.searches.reserve(0),
             memory_limit: memory.limit,
         }
     }
 
     /// Sets the global term statistics.
-    pub(crate) fn weigh(&mut self, statistics: Option<Statistics>) {
-        self.counts = false;
-        self.statistics = statistics;
+    pub(crate) fn set_stats(&mut self, stats: Option<TermStats>) {
+        self.reports_stats = false;
+        self.stats = stats;
     }
 
     /// Updates the memory reservation after a slice. Returns whether the task and the slice's
     /// results are within the limit.
-    pub(crate) fn update_memory(&mut self, answer: &Answer) -> bool {
-        let bytes = self.matching.as_ref().map_or(0, |matching| {
-            let Matching { hits, candidates, sort_keys: (count, bytes), .. } = matching;
+    pub(crate) fn update_memory(&mut self, slice: &ResultSlice) -> bool {
+        let bytes = self.state.as_ref().map_or(0, |state| {
+            let MatchState { hits, candidates, sort_keys: (count, bytes), .. } = state;
             let sort_keys = hits.len() * (bytes / (*count).max(1));
-            hits.capacity() * size_of::<Hit>() + sort_keys + candidates.serialized_size()
+            hits.capacity() * size_of::<SearchHit>() + sort_keys + candidates.serialized_size()
         });
         self.memory.resize(bytes);
-        bytes + answer.found.iter().map(FoundDocument::memory).sum::<usize>() <= self.memory_limit
+        bytes + slice.found.iter().map(FoundDocument::memory).sum::<usize>() <= self.memory_limit
     }
 
     /// Runs one slice.
-    pub(crate) fn go_on(&mut self, shard: &Shard, index: &DocumentIndex) -> Answer {
-        let has_changed = self.expansion.follow(index);
-        let work = self.expansion.go_on(index, SLICE_WORK);
-        let under_way = Answer { run: self.number, ..Answer::default() };
-        if !self.expansion.is_whole() {
-            return under_way;
+    pub(crate) fn run_slice(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
+        let has_changed = self.expansion.catch_up(index);
+        let work = self.expansion.advance(index, SLICE_WORK);
+        let in_progress = ResultSlice { task: self.id, ..ResultSlice::default() };
+        if !self.expansion.is_complete() {
+            return in_progress;
         }
-        if self.counts {
-            let counted = Some(self.matcher(index).frequencies(index));
-            return Answer { counted, ..under_way };
+        if self.reports_stats {
+            let term_stats = Some(self.build_matcher(index).term_stats(index));
+            return ResultSlice { term_stats, ..in_progress };
         }
-        let mut matching = match self.matching.take() {
-            Some(matching) => matching,
-            None => self.begin(index),
+        let mut state = match self.state.take() {
+            Some(state) => state,
+            None => self.start_matching(index),
         };
         if has_changed {
-            matching.matcher = self.matcher(index);
+            state.matcher = self.build_matcher(index);
         }
-        self.match_some(shard, index, &mut matching, work);
-        let answer = self.answer(shard, index, &mut matching);
-        if answer.run > 0 {
-            self.matching = Some(matching);
+        self.match_candidates(shard, index, &mut state, work);
+        let slice = self.build_slice(shard, index, &mut state);
+        if slice.task > 0 {
+            self.state = Some(state);
         }
-        answer
+        slice
     }
 
     /// Runs the last slice after a timeout, and returns the partial results.
-    pub(crate) fn end(&mut self, shard: &Shard, index: &DocumentIndex) -> Answer {
-        self.expansion.give_up();
-        self.counts = false;
-        let has_changed = self.expansion.follow(index);
-        let mut matching = match self.matching.take() {
-            Some(matching) => matching,
-            None => self.begin(index),
+    pub(crate) fn finish_early(&mut self, shard: &Shard, index: &DocumentIndex) -> ResultSlice {
+        self.expansion.stop_early();
+        self.reports_stats = false;
+        let has_changed = self.expansion.catch_up(index);
+        let mut state = match self.state.take() {
+            Some(state) => state,
+            None => self.start_matching(index),
         };
         if has_changed {
-            matching.matcher = self.matcher(index);
+            state.matcher = self.build_matcher(index);
         }
-        self.match_some(shard, index, &mut matching, 0);
-        if let Some(seeking) = matching.seeking.take()
-            && let Some((attribute, _)) = self.target()
-            && let Some(vectors) = index.columns[attribute].vectors()
+        self.match_candidates(shard, index, &mut state, 0);
+        if let Some(graph_search) = state.graph_search.take()
+            && let Some((attribute, _)) = self.graph_target()
+            && let Some(vectors) = index.fields[attribute].vectors()
         {
             // The nearest so far, which need not be the true nearest.
-            let found = vectors.found(seeking);
-            matching.narrow(found);
-            self.match_some(shard, index, &mut matching, 0);
+            let found = vectors.results(graph_search);
+            state.restrict_to(found);
+            self.match_candidates(shard, index, &mut state, 0);
         }
-        matching.next = None;
-        Answer { run: 0, ..self.answer(shard, index, &mut matching) }
+        state.next = None;
+        ResultSlice { task: 0, ..self.build_slice(shard, index, &mut state) }
     }
 
     /// Tests candidates until the slice's budget is used up.
-    fn match_some(
+    fn match_candidates(
         &self,
         shard: &Shard,
         index: &DocumentIndex,
-        matching: &mut Matching,
+        state: &mut MatchState,
         mut work: usize,
     ) {
-        work += self.seek(shard, index, matching);
+        work += self.advance_graph_search(shard, index, state);
         while work < SLICE_WORK
-            && matching.seeking.is_none()
-            && let Some(next) = matching.next
+            && state.graph_search.is_none()
+            && let Some(next) = state.next
         {
-            if self.inquiry.streams() && matching.hits.len() * READ_WORK > SLICE_WORK {
+            if self.request.is_streaming() && state.hits.len() * READ_WORK > SLICE_WORK {
                 break;
             }
-            let mut rest = matching.candidates.iter();
+            let mut rest = state.candidates.iter();
             rest.advance_to(next);
             let batch: Vec<u32> = rest.by_ref().take(BATCH).collect();
-            matching.next = rest.next();
+            state.next = rest.next();
             let mut batch = batch.into_iter();
             while work < SLICE_WORK
                 && let Some(document) = batch.next()
             {
-                work += self.look_at(document, shard, index, matching);
+                work += self.collect_candidate(document, shard, index, state);
             }
-            matching.next = batch.next().or(matching.next);
+            state.next = batch.next().or(state.next);
         }
     }
 
     /// Builds the response for this slice. It names the task, unless all results were sent.
-    fn answer(&self, shard: &Shard, index: &DocumentIndex, matching: &mut Matching) -> Answer {
-        let order = self.inquiry.order_on_shards();
-        let is_matched = matching.next.is_none() && matching.seeking.is_none();
-        if is_matched && !self.inquiry.streams() && !matching.is_sorted {
+    fn build_slice(
+        &self,
+        shard: &Shard,
+        index: &DocumentIndex,
+        state: &mut MatchState,
+    ) -> ResultSlice {
+        let order = self.request.order_on_shards();
+        let is_matched = state.next.is_none() && state.graph_search.is_none();
+        if is_matched && !self.request.is_streaming() && !state.is_sorted {
             // The best goes last, so it is popped first.
-            prune(&mut matching.hits, self.inquiry.wanted(), order, index);
-            matching.hits.sort_by(|one, other| other.compare(one, order, index));
-            matching.is_sorted = true;
-        } else if self.inquiry.streams() {
-            matching.hits.reverse();
+            prune(&mut state.hits, self.request.result_limit(), order, index);
+            state.hits.sort_by(|one, other| other.compare(one, order, index));
+            state.is_sorted = true;
+        } else if self.request.is_streaming() {
+            state.hits.reverse();
         }
-        let mut answer = Answer { total: matching.total, ..Answer::default() };
-        if is_matched || self.inquiry.streams() {
-            self.read_fields(shard, index, matching, &mut answer);
+        let mut slice = ResultSlice { total: state.total, ..ResultSlice::default() };
+        if is_matched || self.request.is_streaming() {
+            self.read_fields(shard, index, state, &mut slice);
         }
-        if !(is_matched && matching.hits.is_empty()) {
-            answer.run = self.number;
+        if !(is_matched && state.hits.is_empty()) {
+            slice.task = self.id;
         }
-        answer
+        slice
     }
 
-    fn matcher(&self, index: &DocumentIndex) -> Matcher {
-        let own = || Statistics {
+    fn build_matcher(&self, index: &DocumentIndex) -> QueryMatcher {
+        let own = || TermStats {
             documents: index.len(),
-            len_sum: index.len_sum,
-            ..Statistics::default()
+            total_tokens: index.total_tokens,
+            ..TermStats::default()
         };
-        let mut statistics = self.statistics.clone().unwrap_or_else(own);
-        statistics.is_crowded |= self.expansion.has_more_words_than(WEIGHED_MAX);
-        let make = |statistics: &Statistics| {
-            Matcher::new(&self.inquiry, index, statistics, &self.expansion)
-        };
-        let matcher = make(&statistics);
-        if statistics.is_crowded || !matcher.is_crowded() {
+        let mut stats = self.stats.clone().unwrap_or_else(own);
+        stats.has_too_many_terms |= self.expansion.has_more_terms_than(WEIGHTED_TERMS_MAX);
+        let make =
+            |stats: &TermStats| QueryMatcher::new(&self.request, index, stats, &self.expansion);
+        let matcher = make(&stats);
+        if stats.has_too_many_terms || !matcher.has_too_many_terms() {
             return matcher;
         }
-        make(&Statistics { is_crowded: true, ..statistics })
+        make(&TermStats { has_too_many_terms: true, ..stats })
     }
 
-    fn begin(&self, index: &DocumentIndex) -> Matching {
-        let matcher = self.matcher(index);
-        let mut candidates = matcher.candidates(index).unwrap_or_else(|| index.living.clone());
-        if let Some(keys) = &self.inquiry.keys {
-            let named = keys.iter().filter_map(|key| index.number(key));
+    fn start_matching(&self, index: &DocumentIndex) -> MatchState {
+        let matcher = self.build_matcher(index);
+        let mut candidates = matcher.candidates(index).unwrap_or_else(|| index.live_docs.clone());
+        if let Some(keys) = &self.request.keys {
+            let named = keys.iter().filter_map(|key| index.doc_id(key));
             candidates &= named.collect::<RoaringBitmap>();
         }
-        if let Some(nearest) = &self.inquiry.question.nearest {
-            candidates &= &index.columns[nearest.attribute].present;
+        if let Some(knn) = &self.request.query.knn {
+            candidates &= &index.fields[knn.attribute].present;
         }
-        let seeking = self.target().and_then(|(attribute, target)| {
-            index.columns[attribute].vectors()?.seek(&target, &candidates)
+        let graph_search = self.graph_target().and_then(|(attribute, target)| {
+            index.fields[attribute].vectors()?.start_search(&target, &candidates)
         });
-        Matching {
+        MatchState {
             matcher,
             next: candidates.min(),
             candidates,
-            seeking,
+            graph_search,
             total: 0,
             hits: Vec::new(),
             sort_keys: (0, 0),
@@ -407,82 +416,89 @@ impl SearchRun {
     }
 
     /// The attribute and target of the HNSW search: the nearest vectors, or those within a radius.
-    fn target(&self) -> Option<(usize, SeekTarget<'_>)> {
-        let question = &self.inquiry.question;
-        let Some(nearest) = &question.nearest else {
-            let (attribute, radius, vector) = question.radius()?;
-            return Some((attribute, SeekTarget::within(vector, radius)));
+    fn graph_target(&self) -> Option<(usize, HnswTarget<'_>)> {
+        let query = &self.request.query;
+        let Some(knn) = &query.knn else {
+            let (attribute, radius, vector) = query.vector_range()?;
+            return Some((attribute, HnswTarget::within(vector, radius)));
         };
-        let target = SeekTarget::nearest(&nearest.vector, nearest.count, nearest.effort);
-        (!nearest.is_exact).then_some((nearest.attribute, target))
+        let target = HnswTarget::nearest(&knn.vector, knn.count, knn.ef_runtime);
+        (!knn.is_exact).then_some((knn.attribute, target))
     }
 
     /// Continues the HNSW search. When it ends, only its results remain candidates. Returns the
     /// work done.
-    fn seek(&self, shard: &Shard, index: &DocumentIndex, matching: &mut Matching) -> usize {
-        let Some(mut seeking) = matching.seeking.take() else { return 0 };
-        let Some((attribute, target)) = self.target() else { return 0 };
-        let Some(vectors) = index.columns[attribute].vectors() else { return 0 };
-        let Matching { matcher, candidates, .. } = matching;
+    fn advance_graph_search(
+        &self,
+        shard: &Shard,
+        index: &DocumentIndex,
+        state: &mut MatchState,
+    ) -> usize {
+        let Some(mut graph_search) = state.graph_search.take() else { return 0 };
+        let Some((attribute, target)) = self.graph_target() else { return 0 };
+        let Some(vectors) = index.fields[attribute].vectors() else { return 0 };
+        let MatchState { matcher, candidates, .. } = state;
         let accepts = |document| {
             if !candidates.contains(document) {
                 return (0, false);
             }
-            let is_wanted = matcher.matches(index, document) && !shard.hides(index, document);
+            let is_wanted =
+                matcher.matches(index, document) && !shard.is_foreign_doc(index, document);
             (matcher.cost(index, document), is_wanted)
         };
-        let (work, sighting) = vectors.go_on(&mut seeking, &target, accepts, SLICE_WORK);
-        match sighting {
-            Sighting::Far => matching.seeking = Some(seeking),
-            Sighting::Lost => {}
-            Sighting::Found => matching.narrow(vectors.found(seeking)),
+        let (work, outcome) =
+            vectors.continue_search(&mut graph_search, &target, accepts, SLICE_WORK);
+        match outcome {
+            HnswOutcome::InProgress => state.graph_search = Some(graph_search),
+            HnswOutcome::UseBruteForce => {}
+            HnswOutcome::Complete => state.restrict_to(vectors.results(graph_search)),
         }
         work
     }
 
     /// Tests a candidate, and collects it if it matches. Returns the work done.
-    fn look_at(
+    fn collect_candidate(
         &self,
         document: u32,
         shard: &Shard,
         index: &DocumentIndex,
-        matching: &mut Matching,
+        state: &mut MatchState,
     ) -> usize {
-        let Matching { matcher, total, hits, sort_keys, .. } = matching;
+        let MatchState { matcher, total, hits, sort_keys, .. } = state;
         let cost = matcher.cost(index, document);
         let mut work = 20 + cost;
         let Some(known) = index.document(document) else { return work };
-        if !matcher.matches(index, document) || shard.hides(index, document) {
+        if !matcher.matches(index, document) || shard.is_foreign_doc(index, document) {
             return work;
         }
         *total += 1;
-        let mut rank = Rank { born: known.born.0, ..Rank::default() };
-        let is_by_score = self.inquiry.order() == RankOrder::Score && !self.inquiry.streams();
-        if self.inquiry.with_scores || is_by_score {
+        let mut rank = HitRank { indexed_at: known.indexed_at.0, ..HitRank::default() };
+        let is_by_score = self.request.order() == RankOrder::Score && !self.request.is_streaming();
+        if self.request.with_scores || is_by_score {
             rank.score = matcher.score(index, document);
             work += 4 * cost;
         }
-        if let Some(nearest) = &self.inquiry.question.nearest {
-            let distance = distance(index, nearest.attribute, &nearest.vector, document);
+        if let Some(knn) = &self.request.query.knn {
+            let distance = distance(index, knn.attribute, &knn.vector, document);
             let Some(distance) = distance else { return work };
             rank.distance = distance;
-            work += nearest.vector.bytes() / 16;
+            work += knn.vector.bytes() / 16;
         }
-        if let Some((name, _)) = &self.inquiry.sort {
+        if let Some((name, _)) = &self.request.sort {
             (rank.sort, work) = self.sort_key(name, document, (shard, index), matcher, &rank, work);
-            if let Datum::Text(text) = &rank.sort {
+            if let RowValue::Text(text) = &rank.sort {
                 *sort_keys = (sort_keys.0 + 1, sort_keys.1 + text.len());
                 // So a slice copies about as many bytes as a response holds.
                 work += text.len() / 4;
             }
         }
-        let wanted = self.inquiry.wanted();
-        if wanted > 0 {
-            hits.push(Hit { document, rank });
+        let limit = self.request.result_limit();
+        if limit > 0 {
+            hits.push(SearchHit { document, rank });
         }
-        if hits.len() > 1000 && hits.len() / 2 > wanted {
+        if hits.len() > 1000 && hits.len() / 2 > limit {
             work += 10 * hits.len();
-            prune(hits, wanted, self.inquiry.order_on_shards(), index);
+            prune(hits, limit, self.request.order_on_shards(), index);
         }
         work
     }
@@ -493,24 +509,24 @@ impl SearchRun {
         name: &[u8],
         document: u32,
         (shard, index): (&Shard, &DocumentIndex),
-        matcher: &Matcher,
-        rank: &Rank,
+        matcher: &QueryMatcher,
+        rank: &HitRank,
         work: usize,
-    ) -> (Datum, usize) {
-        let nearest = self.inquiry.question.nearest.as_ref();
-        if nearest.is_some_and(|nearest| nearest.name == name) {
-            return (Datum::Number(rank.distance), work);
+    ) -> (RowValue, usize) {
+        let knn = self.request.query.knn.as_ref();
+        if knn.is_some_and(|knn| knn.name == name) {
+            return (RowValue::Number(rank.distance), work);
         }
         if let Some(distance) = matcher.distance(index, name, document) {
-            return (Datum::Number(distance), work);
+            return (RowValue::Number(distance), work);
         }
         let attribute = index.definition.attribute(name);
-        if let Some(sorted) = attribute.and_then(|at| index.sorted(at, document)) {
+        if let Some(sorted) = attribute.and_then(|at| index.sort_value(at, document)) {
             return (sorted, work);
         }
-        let source = index.document(document).and_then(|known| shard.source(&known.key));
+        let source = index.document(document).and_then(|known| shard.document_source(&known.key));
         let field = source.as_ref().and_then(|source| source.field(index.definition.path(name)));
-        (field.map_or(Datum::Null, |value| Datum::Text(value.into_owned())), work + READ_WORK)
+        (field.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned())), work + READ_WORK)
     }
 
     /// Loads the fields of hits until the slice's budget is used up.
@@ -518,94 +534,99 @@ impl SearchRun {
         &self,
         shard: &Shard,
         index: &DocumentIndex,
-        matching: &mut Matching,
-        answer: &mut Answer,
+        state: &mut MatchState,
+        slice: &mut ResultSlice,
     ) {
-        let sought = match &self.inquiry.shape {
-            InquiryShape::Documents(listing) if !listing.extract.is_plain() => {
-                Some(Sought::new(self.inquiry.question.words(), self.inquiry.definition.language))
-            }
+        let highlight_terms = match &self.request.output {
+            RequestOutput::Documents(options) if !options.snippets.is_plain() => Some(
+                HighlightTerms::new(self.request.query.terms(), self.request.definition.language),
+            ),
             _ => None,
         };
         let (mut work, mut bytes) = (0, 0);
         while work < SLICE_WORK
-            && bytes < ANSWER_BYTES
-            && let Some(Hit { document, rank }) = matching.hits.pop()
+            && bytes < RESPONSE_BYTES
+            && let Some(SearchHit { document, rank }) = state.hits.pop()
         {
             work += READ_WORK;
             let known = index.document(document);
             // The doc ID may have been reused meanwhile.
-            let Some(known) = known.filter(|known| known.born.0 == rank.born) else { continue };
-            work += matching.matcher.cost(index, document);
-            if !matching.matcher.matches(index, document) {
+            let Some(known) = known.filter(|known| known.indexed_at.0 == rank.indexed_at) else {
+                continue;
+            };
+            work += state.matcher.cost(index, document);
+            if !state.matcher.matches(index, document) {
                 continue;
             }
-            let distances = self.distances(&matching.matcher, index, document, &rank);
+            let distances = self.distances(&state.matcher, index, document, &rank);
             let Some((payload, fields)) =
-                self.fields(shard, &known.key, distances, &rank, sought.as_ref())
+                self.load_fields(shard, &known.key, distances, &rank, highlight_terms.as_ref())
             else {
                 continue;
             };
             bytes += fields.bytes() + payload.bytes() + rank.sort.bytes();
-            answer.found.push(FoundDocument { key: known.key.to_vec(), rank, payload, fields });
+            slice.found.push(FoundDocument { key: known.key.to_vec(), rank, payload, fields });
         }
     }
 
     /// The named distances that the query yields.
     fn distances(
         &self,
-        matcher: &Matcher,
+        matcher: &QueryMatcher,
         index: &DocumentIndex,
         document: u32,
-        rank: &Rank,
-    ) -> Row {
-        let question = &self.inquiry.question;
-        let mut distances = Row::default();
-        for name in question.distances() {
-            let is_nearest = question.nearest.as_ref().is_some_and(|nearest| nearest.name == name);
+        rank: &HitRank,
+    ) -> ResultRow {
+        let query = &self.request.query;
+        let mut distances = ResultRow::default();
+        for name in query.distance_names() {
+            let is_nearest = query.knn.as_ref().is_some_and(|knn| knn.name == name);
             let distance = match is_nearest {
                 true => Some(rank.distance),
                 false => matcher.distance(index, &name, document),
             };
             if let Some(distance) = distance {
-                distances.set(&name, Datum::Number(distance));
+                distances.set(&name, RowValue::Number(distance));
             }
         }
         distances
     }
 
     /// Loads the payload and fields of a document as the request specifies.
-    fn fields(
+    fn load_fields(
         &self,
         shard: &Shard,
         key: &[u8],
-        distances: Row,
-        rank: &Rank,
-        sought: Option<&Sought>,
-    ) -> Option<(Datum, Row)> {
-        let document = shard.source(key)?;
-        let payload = self.inquiry.definition.payload_field.as_ref();
+        distances: ResultRow,
+        rank: &HitRank,
+        highlight_terms: Option<&HighlightTerms>,
+    ) -> Option<(RowValue, ResultRow)> {
+        let document = shard.document_source(key)?;
+        let payload = self.request.definition.payload_field.as_ref();
         let payload = payload.and_then(|field| document.field(field));
-        let payload = payload.map_or(Datum::Null, |value| Datum::Text(value.into_owned()));
-        let mut fields = match &self.inquiry.shape {
-            InquiryShape::Documents(listing) => self.listed(listing, &document, distances),
-            InquiryShape::Rows(rows) => self.row(rows, &document, distances),
+        let payload = payload.map_or(RowValue::Null, |value| RowValue::Text(value.into_owned()));
+        let mut fields = match &self.request.output {
+            RequestOutput::Documents(options) => {
+                self.returned_fields(options, &document, distances)
+            }
+            RequestOutput::Rows(rows) => self.aggregate_row(rows, &document, distances),
         };
-        match &self.inquiry.shape {
-            InquiryShape::Documents(listing) => {
+        match &self.request.output {
+            RequestOutput::Documents(options) => {
                 for (name, value) in &mut fields.0 {
-                    if let (Some(sought), Datum::Text(text)) = (sought, value) {
-                        *text = listing.extract.of(name, text, sought);
+                    if let (Some(highlight_terms), RowValue::Text(text)) = (highlight_terms, value)
+                    {
+                        *text = options.snippets.render(name, text, highlight_terms);
                     }
                 }
             }
-            InquiryShape::Rows(rows) => {
+            RequestOutput::Rows(rows) => {
                 let named = |known: &&[Vec<u8>; 2]| known[0] == b"__key";
                 for [_, name] in rows.loaded.iter().filter(named) {
-                    fields.set(name, Datum::Text(key.to_vec()));
+                    fields.set(name, RowValue::Text(key.to_vec()));
                 }
-                if self.inquiry.with_scores {
-                    fields.set(b"__score", Datum::Number(rank.score));
+                if self.request.with_scores {
+                    fields.set(b"__score", RowValue::Number(rank.score));
                 }
             }
         }
@@ -613,21 +634,26 @@ impl SearchRun {
     }
 
     /// The fields that `FT.SEARCH` returns, before highlighting.
-    fn listed(&self, listing: &Listing, document: &DocumentSource<'_>, distances: Row) -> Row {
-        if !listing.has_content {
-            return Row::default();
+    fn returned_fields(
+        &self,
+        options: &ResultOptions,
+        document: &DocumentSource<'_>,
+        distances: ResultRow,
+    ) -> ResultRow {
+        if !options.has_content {
+            return ResultRow::default();
         }
-        let Some(returned) = &listing.returned else {
+        let Some(returned) = &options.returned else {
             let mut row = distances;
             document.for_each_field(|field, value| {
-                row.0.push((field.to_vec(), Datum::Text(value.to_vec())));
+                row.0.push((field.to_vec(), RowValue::Text(value.to_vec())));
             });
             return row;
         };
         let value = |field: &[u8]| match distances.get(field) {
-            Datum::Null => {
-                let value = document.field(self.inquiry.definition.path(field));
-                value.map(|value| Datum::Text(value.into_owned()))
+            RowValue::Null => {
+                let value = document.field(self.request.definition.path(field));
+                value.map(|value| RowValue::Text(value.into_owned()))
             }
             distance => Some(distance),
         };
@@ -635,23 +661,27 @@ impl SearchRun {
             returned.iter().filter_map(|[field, name]| Some((name.clone(), value(field)?)));
         // A request may name a large field any number of times. Beyond the limit, the task fails.
         let mut bytes = 0;
-        let fits = |(_, value): &(Vec<u8>, Datum)| {
+        let fits = |(_, value): &(Vec<u8>, RowValue)| {
             let fitted = bytes <= self.memory_limit;
             bytes += value.bytes();
             fitted
         };
-        Row(fields.take_while(fits).collect())
+        ResultRow(fields.take_while(fits).collect())
     }
 
     /// The input row of `FT.AGGREGATE`. Numeric fields become numbers.
-    fn row(&self, rows: &Aggregation, document: &DocumentSource<'_>, distances: Row) -> Row {
-        let definition = &self.inquiry.definition;
+    fn aggregate_row(
+        &self,
+        rows: &AggregateOptions,
+        document: &DocumentSource<'_>,
+        distances: ResultRow,
+    ) -> ResultRow {
+        let definition = &self.request.definition;
         let typed = |field: &[u8], value: &[u8]| {
             let attribute = definition.attributes.iter().find(|known| known.path == field);
-            let is_number =
-                attribute.is_some_and(|known| matches!(known.kind, AttributeKind::Numeric));
+            let is_number = attribute.is_some_and(|known| matches!(known.kind, FieldType::Numeric));
             let number = eagle_resp::parse_f64(value).filter(|_| is_number);
-            number.map_or_else(|| Datum::Text(value.to_vec()), Datum::Number)
+            number.map_or_else(|| RowValue::Text(value.to_vec()), RowValue::Number)
         };
         let mut row = distances;
         if rows.loads_all {
@@ -661,7 +691,7 @@ impl SearchRun {
         for [field, name] in &rows.loaded {
             let path = definition.path(field);
             let value = match row.get(field) {
-                Datum::Null => document.field(path).map(|value| typed(path, &value)),
+                RowValue::Null => document.field(path).map(|value| typed(path, &value)),
                 known => Some(known),
             };
             if let Some(value) = value {
@@ -682,18 +712,18 @@ impl SearchRun {
 
 impl Shard {
     /// Whether another shard owns the slot of a document, and so returns it.
-    fn hides(&self, index: &DocumentIndex, document: u32) -> bool {
-        self.away.is_some()
-            && index.document(document).is_some_and(|known| self.is_away(&known.key))
+    fn is_foreign_doc(&self, index: &DocumentIndex, document: u32) -> bool {
+        self.foreign_slots.is_some()
+            && index.document(document).is_some_and(|known| self.is_foreign_key(&known.key))
     }
 }
 
 /// Keeps the best hits only.
-fn prune(hits: &mut Vec<Hit>, wanted: usize, order: RankOrder, index: &DocumentIndex) {
-    if hits.len() > wanted {
-        if wanted > 0 {
-            hits.select_nth_unstable_by(wanted - 1, |one, other| one.compare(other, order, index));
+fn prune(hits: &mut Vec<SearchHit>, limit: usize, order: RankOrder, index: &DocumentIndex) {
+    if hits.len() > limit {
+        if limit > 0 {
+            hits.select_nth_unstable_by(limit - 1, |one, other| one.compare(other, order, index));
         }
-        hits.truncate(wanted);
+        hits.truncate(limit);
     }
 }

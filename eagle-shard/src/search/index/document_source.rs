@@ -5,20 +5,20 @@
 
 use std::borrow::Cow;
 
-use super::column::NUMBERS_APART;
+use super::field_index::NUMBER_SEPARATOR;
 use crate::{
-    keyspace::Found,
+    keyspace::FoundKey,
     search::{
-        aggregate::datum::Datum,
-        schema::{Attribute, AttributeKind},
+        aggregate::row_value::RowValue,
+        schema::{FieldSchema, FieldType},
     },
     shard::Shard,
     value::{
-        Entries,
+        CollectionView,
         document::{
-            Document, Part, Token,
-            path::Path,
-            write::{Layout, write},
+            JsonDocument, JsonRef, JsonToken,
+            path::JsonPath,
+            write::{JsonLayout, write},
         },
     },
 };
@@ -28,16 +28,16 @@ const ROOT: &[u8] = b"$";
 
 /// The value of an indexed key.
 pub(crate) enum DocumentSource<'a> {
-    Hash(Entries<'a>),
-    Json(Document),
+    Hash(CollectionView<'a>),
+    Json(JsonDocument),
     /// A large JSON document, of which only the requested parts are read.
-    Long(&'a Shard, Found),
+    Long(&'a Shard, FoundKey),
 }
 
-fn text_of(part: Part<'_>) -> Vec<u8> {
-    match part.token() {
-        Token::String(text) => text.to_vec(),
-        _ => write(part, &Layout::default()),
+fn text_of(node: JsonRef<'_>) -> Vec<u8> {
+    match node.token() {
+        JsonToken::String(text) => text.to_vec(),
+        _ => write(node, &JsonLayout::default()),
     }
 }
 
@@ -47,13 +47,14 @@ impl DocumentSource<'_> {
     }
 
     /// The part of the JSON document that this path needs.
-    fn document(&self, path: &Path) -> Option<Cow<'_, Document>> {
+    fn document(&self, path: &JsonPath) -> Option<Cow<'_, JsonDocument>> {
         match self {
             Self::Hash(_) => None,
             Self::Json(document) => Some(Cow::Borrowed(document)),
             Self::Long(shard, found) => {
-                let part = shard.document_part(*found, path.way(), (usize::MAX, usize::MAX));
-                part.ok()?.map(Cow::Owned)
+                let node =
+                    shard.document_subtree(*found, path.static_prefix(), (usize::MAX, usize::MAX));
+                node.ok()?.map(Cow::Owned)
             }
         }
     }
@@ -63,65 +64,68 @@ impl DocumentSource<'_> {
         if let Self::Hash(fields) = self {
             return fields.get(path).map(Cow::Borrowed);
         }
-        let path = Path::read(path).ok()?;
+        let path = JsonPath::parse(path).ok()?;
         let document = self.document(&path)?;
         let first = *path.find(document.root()).ok()?.first()?;
         let text = match first.token() {
-            Token::Null => return None,
-            Token::Bool(yes) => vec![b'0' + u8::from(yes)],
-            Token::Float(number) => Datum::Number(number).text().into_owned(),
+            JsonToken::Null => return None,
+            JsonToken::Bool(flag) => vec![b'0' + u8::from(flag)],
+            JsonToken::Float(number) => RowValue::Number(number).text().into_owned(),
             _ => text_of(first),
         };
         Some(Cow::Owned(text))
     }
 
     /// Visits all fields for results.
-    pub(crate) fn for_each_field(&self, mut see: impl FnMut(&[u8], &[u8])) {
+    pub(crate) fn for_each_field(&self, mut visit: impl FnMut(&[u8], &[u8])) {
         match self {
-            Self::Hash(fields) => fields.for_each(|(field, value)| see(field, value)),
+            Self::Hash(fields) => fields.for_each(|(field, value)| visit(field, value)),
             Self::Json(_) | Self::Long(..) => {
-                if let Some(document) = Path::read(ROOT).ok().and_then(|root| self.document(&root))
+                if let Some(document) =
+                    JsonPath::parse(ROOT).ok().and_then(|root| self.document(&root))
                 {
-                    see(ROOT, &write(document.root(), &Layout::default()));
+                    visit(ROOT, &write(document.root(), &JsonLayout::default()));
                 }
             }
         }
     }
 
     /// The value of a field for indexing, in the form that a hash would have.
-    pub(crate) fn indexed(
+    pub(crate) fn indexed_value(
         &self,
         path: &[u8],
-        attribute: Option<&Attribute>,
+        attribute: Option<&FieldSchema>,
     ) -> Option<Cow<'_, [u8]>> {
         if let Self::Hash(fields) = self {
             return fields.get(path).map(Cow::Borrowed);
         }
-        let path = Path::read(path).ok()?;
+        let path = JsonPath::parse(path).ok()?;
         let document = self.document(&path)?;
-        let mut parts = Vec::new();
-        for part in path.find(document.root()).ok()? {
-            if part.is_array() {
-                parts.extend(part.children().map(|(_, part)| part));
+        let mut nodes = Vec::new();
+        for node in path.find(document.root()).ok()? {
+            if node.is_array() {
+                nodes.extend(node.children().map(|(_, node)| node));
             } else {
-                parts.push(part);
+                nodes.push(node);
             }
         }
-        parts.retain(|part| part.token() != Token::Null && !part.is_object() && !part.is_array());
-        if parts.is_empty() {
+        nodes.retain(|node| {
+            node.token() != JsonToken::Null && !node.is_object() && !node.is_array()
+        });
+        if nodes.is_empty() {
             return None;
         }
         let separator = match attribute.map(|attribute| &attribute.kind) {
-            Some(AttributeKind::Vector(form)) => {
-                let numbers = parts.iter().filter_map(|part| part.token().number());
-                return Some(Cow::Owned(form.kind.write(numbers)));
+            Some(FieldType::Vector(form)) => {
+                let numbers = nodes.iter().filter_map(|node| node.token().number());
+                return Some(Cow::Owned(form.kind.encode(numbers)));
             }
-            Some(AttributeKind::Tag { separator, .. }) => *separator,
-            Some(AttributeKind::Text { .. }) => b'\n',
-            Some(AttributeKind::Numeric) => NUMBERS_APART,
+            Some(FieldType::Tag { separator, .. }) => *separator,
+            Some(FieldType::Text { .. }) => b'\n',
+            Some(FieldType::Numeric) => NUMBER_SEPARATOR,
             _ => b',',
         };
-        let texts: Vec<Vec<u8>> = parts.into_iter().map(text_of).collect();
+        let texts: Vec<Vec<u8>> = nodes.into_iter().map(text_of).collect();
         Some(Cow::Owned(texts.join(&separator)))
     }
 }
@@ -137,7 +141,7 @@ mod tests {
         let text =
             br#"{"a":"x, y","b":["p","q"],"c":1.50,"d":true,"e":null,"f":[{"g":1},{"g":2}]}"#;
         let source = DocumentSource::Json(read(text).expect("a document"));
-        for (path, shown, indexed) in [
+        for (path, returned, indexed_value) in [
             ("$.a", Some("x, y"), Some("x, y")),
             ("$.b", Some("[\"p\",\"q\"]"), Some("p,q")),
             ("$.c", Some("1.5"), Some("1.5")),
@@ -150,13 +154,17 @@ mod tests {
             let text = |value: Option<Cow<'_, [u8]>>| {
                 value.map(|value| String::from_utf8(value.into_owned()).expect("text"))
             };
-            assert_eq!(text(source.field(path.as_bytes())).as_deref(), shown, "{path}");
-            assert_eq!(text(source.indexed(path.as_bytes(), None)).as_deref(), indexed, "{path}");
+            assert_eq!(text(source.field(path.as_bytes())).as_deref(), returned, "{path}");
+            assert_eq!(
+                text(source.indexed_value(path.as_bytes(), None)).as_deref(),
+                indexed_value,
+                "{path}"
+            );
         }
     }
 
     #[test]
-    fn numbers_become_vectors() {
+    fn json_numbers_are_encoded_as_vectors() {
         // They are rounded and encoded as in a hash.
         for (kind, expected) in [
             (VectorType::Float32, &[0, 0, 0x80, 0x3f, 0, 0, 0, 0xc0][..]),
@@ -164,7 +172,7 @@ mod tests {
             (VectorType::BFloat16, &[0x80, 0x3f, 0, 0xc0]),
             (VectorType::Int8, &[1, 0xfe]),
         ] {
-            assert_eq!(kind.write([1.0, -2.0].into_iter()), expected, "{}", kind.name());
+            assert_eq!(kind.encode([1.0, -2.0].into_iter()), expected, "{}", kind.name());
         }
     }
 }

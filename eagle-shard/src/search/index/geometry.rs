@@ -12,44 +12,44 @@
 
 use eagle_resp::parse_f64;
 
-type Corner = [f64; 2];
-type Ring = Box<[Corner]>;
+type PlanePoint = [f64; 2];
+type ShapeRing = Box<[PlanePoint]>;
 
 /// The spatial relation of a document's shape to that of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub(crate) enum ShapeRelation {
     Within,
     Contains,
     Intersects,
     Disjoint,
 }
 
-const RELATIONS: [(&str, Relation); 4] = [
-    ("WITHIN", Relation::Within),
-    ("CONTAINS", Relation::Contains),
-    ("INTERSECTS", Relation::Intersects),
-    ("DISJOINT", Relation::Disjoint),
+const RELATIONS: [(&str, ShapeRelation); 4] = [
+    ("WITHIN", ShapeRelation::Within),
+    ("CONTAINS", ShapeRelation::Contains),
+    ("INTERSECTS", ShapeRelation::Intersects),
+    ("DISJOINT", ShapeRelation::Disjoint),
 ];
 
 /// A polygon, as its outer ring followed by its holes, or a point, as a ring of one vertex.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GeoShape {
-    rings: Box<[Ring]>,
+    rings: Box<[ShapeRing]>,
     is_flat: bool,
 }
 
 /// The location of a point relative to a polygon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Side {
+enum PointLocation {
     Outside,
-    Edge,
+    Boundary,
     Inside,
 }
 
-impl Relation {
-    pub(crate) fn named(name: &[u8]) -> Option<Self> {
-        let is_it = |(known, _): &&(&str, Self)| name.eq_ignore_ascii_case(known.as_bytes());
-        RELATIONS.iter().find(is_it).map(|(_, relation)| *relation)
+impl ShapeRelation {
+    pub(crate) fn from_name(name: &[u8]) -> Option<Self> {
+        let is_match = |(known, _): &&(&str, Self)| name.eq_ignore_ascii_case(known.as_bytes());
+        RELATIONS.iter().find(is_match).map(|(_, relation)| *relation)
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -62,59 +62,61 @@ impl Relation {
         let (shape, other) = if shape.is_flat {
             (shape, other)
         } else {
-            let Some(projected) = on_plane(shape, other) else { return self == Self::Disjoint };
+            let Some(projected) = project_to_plane(shape, other) else {
+                return self == Self::Disjoint;
+            };
             planes = projected;
             (&planes[0], &planes[1])
         };
         match self {
             Self::Within => shape.is_within(other),
             Self::Contains => other.is_within(shape),
-            Self::Intersects => shape.meets(other),
-            Self::Disjoint => !shape.meets(other),
+            Self::Intersects => shape.intersects(other),
+            Self::Disjoint => !shape.intersects(other),
         }
     }
 }
 
 /// Parses `10 10, 20 20)`. Returns the vertices, and the text after the parenthesis.
-fn ring(text: &[u8]) -> Option<(Ring, &[u8])> {
+fn ring(text: &[u8]) -> Option<(ShapeRing, &[u8])> {
     let end = text.iter().position(|byte| *byte == b')')?;
-    let spot = |text: &[u8]| {
+    let coord = |text: &[u8]| {
         let mut numbers = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let spot = [parse_f64(numbers.next()?)?, parse_f64(numbers.next()?)?];
-        (numbers.next().is_none() && spot.iter().all(|number| number.is_finite())).then_some(spot)
+        let coord = [parse_f64(numbers.next()?)?, parse_f64(numbers.next()?)?];
+        (numbers.next().is_none() && coord.iter().all(|number| number.is_finite())).then_some(coord)
     };
-    let mut spots: Vec<Corner> =
-        text[..end].split(|byte| *byte == b',').map(spot).collect::<Option<_>>()?;
+    let mut vertices: Vec<PlanePoint> =
+        text[..end].split(|byte| *byte == b',').map(coord).collect::<Option<_>>()?;
     // The last vertex repeats the first.
-    if spots.len() > 1 && spots.first() == spots.last() {
-        spots.pop();
+    if vertices.len() > 1 && vertices.first() == vertices.last() {
+        vertices.pop();
     }
-    Some((spots.into(), text[end + 1..].trim_ascii_start()))
+    Some((vertices.into(), text[end + 1..].trim_ascii_start()))
 }
 
 impl GeoShape {
     /// Parses `POINT (10 10)` or `POLYGON ((0 0, 0 5, 5 5, 0 0), ...)`.
-    pub(crate) fn read(text: &[u8], is_flat: bool) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8], is_flat: bool) -> Option<Self> {
         let (name, rest) = text.split_at(text.iter().position(|byte| *byte == b'(')?);
         let (name, mut rest) = (name.trim_ascii(), rest[1..].trim_ascii_start());
         let mut rings = Vec::new();
         if name.eq_ignore_ascii_case(b"POINT") {
-            let (point, behind) = ring(rest)?;
-            (rest, rings) = (behind, vec![point]);
+            let (point, after) = ring(rest)?;
+            (rest, rings) = (after, vec![point]);
             if rings[0].len() != 1 {
                 return None;
             }
         } else if name.eq_ignore_ascii_case(b"POLYGON") {
             loop {
-                let (next, behind) = ring(rest.strip_prefix(b"(")?)?;
+                let (next, after) = ring(rest.strip_prefix(b"(")?)?;
                 if next.len() < 3 {
                     return None;
                 }
                 rings.push(next);
-                match behind.split_first()? {
-                    (b',', behind) => rest = behind.trim_ascii_start(),
-                    (b')', behind) => {
-                        rest = behind;
+                match after.split_first()? {
+                    (b',', after) => rest = after.trim_ascii_start(),
+                    (b')', after) => {
+                        rest = after;
                         break;
                     }
                     _ => return None,
@@ -126,22 +128,22 @@ impl GeoShape {
         rest.trim_ascii().is_empty().then(|| Self { rings: rings.into(), is_flat })
     }
 
-    fn spots(&self) -> impl Iterator<Item = Corner> {
+    fn vertices(&self) -> impl Iterator<Item = PlanePoint> {
         self.rings.iter().flatten().copied()
     }
 
     /// The number of vertices.
-    pub(crate) fn corners(&self) -> usize {
+    pub(crate) fn vertex_count(&self) -> usize {
         self.rings.iter().map(|ring| ring.len()).sum()
     }
 
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
-            + self.rings.len() * size_of::<Ring>()
-            + self.corners() * size_of::<Corner>()
+            + self.rings.len() * size_of::<ShapeRing>()
+            + self.vertex_count() * size_of::<PlanePoint>()
     }
 
-    fn point(&self) -> Option<Corner> {
+    fn point(&self) -> Option<PlanePoint> {
         match &self.rings[0][..] {
             [point] => Some(*point),
             _ => None,
@@ -149,7 +151,7 @@ impl GeoShape {
     }
 
     /// The edges of all rings.
-    fn sides(&self) -> impl Iterator<Item = [Corner; 2]> {
+    fn edges(&self) -> impl Iterator<Item = [PlanePoint; 2]> {
         self.rings.iter().flat_map(|ring| {
             let next = ring.iter().skip(1).chain(&ring[..1]);
             ring.iter().zip(next).map(|(from, to)| [*from, *to])
@@ -157,57 +159,58 @@ impl GeoShape {
     }
 
     /// Locates a point relative to a polygon.
-    fn side_of(&self, spot: Corner) -> Side {
+    fn locate(&self, coord: PlanePoint) -> PointLocation {
         let mut is_inside = false;
-        for [from, to] in self.sides() {
-            if is_on(spot, [from, to]) {
-                return Side::Edge;
+        for [from, to] in self.edges() {
+            if is_on_segment(coord, [from, to]) {
+                return PointLocation::Boundary;
             }
             // A ray to the right may cross this edge.
-            if (from[1] > spot[1]) != (to[1] > spot[1]) {
-                let part = (spot[1] - from[1]) / (to[1] - from[1]);
-                is_inside ^= spot[0] < from[0] + part * (to[0] - from[0]);
+            if (from[1] > coord[1]) != (to[1] > coord[1]) {
+                let part = (coord[1] - from[1]) / (to[1] - from[1]);
+                is_inside ^= coord[0] < from[0] + part * (to[0] - from[0]);
             }
         }
-        if is_inside { Side::Inside } else { Side::Outside }
+        if is_inside { PointLocation::Inside } else { PointLocation::Outside }
     }
 
     fn is_within(&self, other: &Self) -> bool {
         match (self.point(), other.point()) {
             (Some(point), Some(other)) => point == other,
-            (Some(point), None) => other.side_of(point) == Side::Inside,
+            (Some(point), None) => other.locate(point) == PointLocation::Inside,
             (None, Some(_)) => false,
             (None, None) => {
                 // No hole of the other shape may be inside this one.
-                let is_around = |hole: &Ring| self.side_of(spot_in(hole)) == Side::Inside;
-                self.sides().all(|side| other.covers(side))
+                let is_around =
+                    |hole: &ShapeRing| self.locate(interior_point(hole)) == PointLocation::Inside;
+                self.edges().all(|edge| other.covers(edge))
                     && !other.rings[1..].iter().any(is_around)
             }
         }
     }
 
     /// Whether no part of a line segment is outside.
-    fn covers(&self, line: [Corner; 2]) -> bool {
-        let mut cuts: Vec<f64> = self.sides().flat_map(|side| cuts(line, side)).collect();
+    fn covers(&self, line: [PlanePoint; 2]) -> bool {
+        let mut cuts: Vec<f64> = self.edges().flat_map(|edge| cuts(line, edge)).collect();
         cuts.extend([0.0, 1.0]);
         cuts.sort_by(f64::total_cmp);
         let [from, to] = line;
-        let spot = |part: f64| [0, 1].map(|at| from[at] + part * (to[at] - from[at]));
-        cuts.windows(2)
-            .filter(|ends| ends[1] - ends[0] > PRECISION)
-            .all(|ends| self.side_of(spot(f64::midpoint(ends[0], ends[1]))) != Side::Outside)
+        let coord = |part: f64| [0, 1].map(|at| from[at] + part * (to[at] - from[at]));
+        cuts.windows(2).filter(|ends| ends[1] - ends[0] > PRECISION).all(|ends| {
+            self.locate(coord(f64::midpoint(ends[0], ends[1]))) != PointLocation::Outside
+        })
     }
 
-    fn meets(&self, other: &Self) -> bool {
+    fn intersects(&self, other: &Self) -> bool {
         match (self.point(), other.point()) {
             (Some(point), Some(other)) => point == other,
-            (Some(point), None) => other.side_of(point) != Side::Outside,
-            (None, Some(point)) => self.side_of(point) != Side::Outside,
+            (Some(point), None) => other.locate(point) != PointLocation::Outside,
+            (None, Some(point)) => self.locate(point) != PointLocation::Outside,
             (None, None) => {
-                let crosses = |side| other.sides().any(|others| !cuts(side, others).is_empty());
-                self.side_of(other.rings[0][0]) != Side::Outside
-                    || other.side_of(self.rings[0][0]) != Side::Outside
-                    || self.sides().any(crosses)
+                let crosses = |edge| other.edges().any(|others| !cuts(edge, others).is_empty());
+                self.locate(other.rings[0][0]) != PointLocation::Outside
+                    || other.locate(self.rings[0][0]) != PointLocation::Outside
+                    || self.edges().any(crosses)
             }
         }
     }
@@ -219,25 +222,25 @@ const PRECISION: f64 = 1e-12;
 const ROUNDING: f64 = 1e-15;
 
 /// Twice the signed area of a triangle. The sign gives the side of the line that the point is on.
-fn area([from, to]: [Corner; 2], spot: Corner) -> f64 {
-    (to[0] - from[0]) * (spot[1] - from[1]) - (to[1] - from[1]) * (spot[0] - from[0])
+fn signed_area([from, to]: [PlanePoint; 2], coord: PlanePoint) -> f64 {
+    (to[0] - from[0]) * (coord[1] - from[1]) - (to[1] - from[1]) * (coord[0] - from[0])
 }
 
 /// Whether a point is on a segment, within floating-point tolerance.
-fn is_on(spot: Corner, line: [Corner; 2]) -> bool {
+fn is_on_segment(coord: PlanePoint, line: [PlanePoint; 2]) -> bool {
     let [from, to] = line;
     let len = (to[0] - from[0]).abs() + (to[1] - from[1]).abs();
-    let slack = ROUNDING + PRECISION * (len + spot[0].abs() + spot[1].abs());
+    let slack = ROUNDING + PRECISION * (len + coord[0].abs() + coord[1].abs());
     let is_between = |at: usize| {
-        spot[at] >= from[at].min(to[at]) - slack && spot[at] <= from[at].max(to[at]) + slack
+        coord[at] >= from[at].min(to[at]) - slack && coord[at] <= from[at].max(to[at]) + slack
     };
-    is_between(0) && is_between(1) && area(line, spot).abs() <= len * slack
+    is_between(0) && is_between(1) && signed_area(line, coord).abs() <= len * slack
 }
 
 /// Where an edge meets a segment, as fractions of the segment. If they overlap, both ends of the
 /// overlap.
-fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
-    let [[from, to], [begin, end]] = [line, side];
+fn cuts(line: [PlanePoint; 2], edge: [PlanePoint; 2]) -> Vec<f64> {
+    let [[from, to], [begin, end]] = [line, edge];
     let is_apart = |at: usize| {
         from[at].max(to[at]) < begin[at].min(end[at])
             || begin[at].max(end[at]) < from[at].min(to[at])
@@ -245,16 +248,17 @@ fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
     if is_apart(0) || is_apart(1) {
         return Vec::new();
     }
-    let (first, second) = (area(line, begin), area(line, end));
-    let (third, fourth) = (area(side, from), area(side, to));
+    let (first, second) = (signed_area(line, begin), signed_area(line, end));
+    let (third, fourth) = (signed_area(edge, from), signed_area(edge, to));
     if first == second || third == fourth {
         // They are parallel, and meet only if they overlap.
-        let part = |spot: Corner| {
+        let part = |coord: PlanePoint| {
             let at = usize::from((to[0] - from[0]).abs() < (to[1] - from[1]).abs());
-            (spot[at] - from[at]) / (to[at] - from[at])
+            (coord[at] - from[at]) / (to[at] - from[at])
         };
-        let ends = [begin, end].into_iter().filter(|spot| is_on(*spot, line)).map(part);
-        let own = [(from, 0.0), (to, 1.0)].into_iter().filter(|(spot, _)| is_on(*spot, side));
+        let ends = [begin, end].into_iter().filter(|coord| is_on_segment(*coord, line)).map(part);
+        let own =
+            [(from, 0.0), (to, 1.0)].into_iter().filter(|(coord, _)| is_on_segment(*coord, edge));
         return ends.chain(own.map(|(_, part)| part)).collect();
     }
     let crosses = first * second <= 0.0 && third * fourth <= 0.0;
@@ -262,26 +266,26 @@ fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
 }
 
 /// An interior point of a ring: midway between two of its edges.
-fn spot_in(ring: &Ring) -> Corner {
-    let mut heights: Vec<f64> = ring.iter().map(|spot| spot[1]).collect();
+fn interior_point(ring: &ShapeRing) -> PlanePoint {
+    let mut heights: Vec<f64> = ring.iter().map(|coord| coord[1]).collect();
     heights.sort_by(f64::total_cmp);
     heights.dedup();
     let height = f64::midpoint(heights[0], heights.get(1).copied().unwrap_or(heights[0]));
     let next = ring.iter().skip(1).chain(&ring[..1]);
     let crossing =
         ring.iter().zip(next).filter(|(from, to)| (from[1] > height) != (to[1] > height));
-    let mut places: Vec<f64> = crossing
+    let mut crossings: Vec<f64> = crossing
         .map(|(from, to)| from[0] + (height - from[1]) / (to[1] - from[1]) * (to[0] - from[0]))
         .collect();
-    places.sort_by(f64::total_cmp);
-    match places[..] {
+    crossings.sort_by(f64::total_cmp);
+    match crossings[..] {
         [first, second, ..] => [f64::midpoint(first, second), height],
         _ => ring[0],
     }
 }
 
 /// Converts coordinates to a point on the unit sphere.
-fn on_globe([longitude, latitude]: Corner) -> [f64; 3] {
+fn to_unit_sphere([longitude, latitude]: PlanePoint) -> [f64; 3] {
     let ((east, forth), (up, out)) =
         (longitude.to_radians().sin_cos(), latitude.to_radians().sin_cos());
     [out * forth, out * east, up]
@@ -289,29 +293,30 @@ fn on_globe([longitude, latitude]: Corner) -> [f64; 3] {
 
 /// Projects both shapes onto a plane tangent to the sphere between them. `None` if a vertex is
 /// beyond the horizon, so they are far apart.
-fn on_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]> {
+fn project_to_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]> {
     let dot =
         |one: [f64; 3], other: [f64; 3]| one[0] * other[0] + one[1] * other[1] + one[2] * other[2];
-    let all = shape.spots().chain(other.spots()).map(on_globe);
-    let sum = all.fold([0.0; 3], |sum, spot| [0, 1, 2].map(|at| sum[at] + spot[at]));
+    let all = shape.vertices().chain(other.vertices()).map(to_unit_sphere);
+    let sum = all.fold([0.0; 3], |sum, coord| [0, 1, 2].map(|at| sum[at] + coord[at]));
     let len = dot(sum, sum).sqrt();
-    let middle = sum.map(|number| number / len);
+    let center = sum.map(|number| number / len);
     // Two axes of the plane, perpendicular to its normal.
-    let flat = middle[0].hypot(middle[1]);
+    let flat = center[0].hypot(center[1]);
     let right =
-        if flat > 1e-9 { [-middle[1] / flat, middle[0] / flat, 0.0] } else { [1.0, 0.0, 0.0] };
+        if flat > 1e-9 { [-center[1] / flat, center[0] / flat, 0.0] } else { [1.0, 0.0, 0.0] };
     let up = [
-        middle[1] * right[2] - middle[2] * right[1],
-        middle[2] * right[0] - middle[0] * right[2],
-        middle[0] * right[1] - middle[1] * right[0],
+        center[1] * right[2] - center[2] * right[1],
+        center[2] * right[0] - center[0] * right[2],
+        center[0] * right[1] - center[1] * right[0],
     ];
-    let spot = |spot: &Corner| {
-        let place = on_globe(*spot);
-        let depth = dot(place, middle);
-        (depth > 1e-6).then(|| [dot(place, right) / depth, dot(place, up) / depth])
+    let coord = |coord: &PlanePoint| {
+        let on_sphere = to_unit_sphere(*coord);
+        let depth = dot(on_sphere, center);
+        (depth > 1e-6).then(|| [dot(on_sphere, right) / depth, dot(on_sphere, up) / depth])
     };
     let project = |shape: &GeoShape| {
-        let rings = shape.rings.iter().map(|ring| ring.iter().map(spot).collect::<Option<Ring>>());
+        let rings =
+            shape.rings.iter().map(|ring| ring.iter().map(coord).collect::<Option<ShapeRing>>());
         Some(GeoShape { rings: rings.collect::<Option<_>>()?, is_flat: true })
     };
     Some([project(shape)?, project(other)?])
@@ -322,14 +327,14 @@ mod tests {
     use super::*;
 
     fn relations(one: &str, other: &str, is_flat: bool) -> String {
-        let read = |text: &str| GeoShape::read(text.as_bytes(), is_flat).expect(text);
+        let read = |text: &str| GeoShape::parse(text.as_bytes(), is_flat).expect(text);
         let (one, other) = (read(one), read(other));
         let holding = RELATIONS.iter().filter(|(_, relation)| relation.holds(&one, &other));
         holding.map(|(name, _)| &name[..1]).collect()
     }
 
     #[test]
-    fn shapes_lie_to_each_other_as_they_should() {
+    fn planar_shapes_have_the_expected_relations() {
         // Tests within, contains, intersects and disjoint in a plane, including touching edges,
         // vertices on edges, and holes.
         let square = "POLYGON((0 0, 0 10, 10 10, 10 0, 0 0))";
@@ -358,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_are_great_circles_on_the_globe() {
+    fn spherical_edges_follow_great_circles() {
         // A long east-west edge bends to the north, and an edge may cross the date line.
         let far = "POLYGON((0 50, 90 50, 90 40, 0 40))";
         assert_eq!(relations("POINT (45 55)", far, false), "WI");
@@ -372,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_shapes() {
+    fn invalid_wkt_is_rejected() {
         // Empty, truncated, with a wrong number of coordinates, or not closed.
         for text in [
             "",
@@ -386,7 +391,7 @@ mod tests {
             "LINESTRING(1 1, 2 2)",
             "POINT(inf 0)",
         ] {
-            assert_eq!(GeoShape::read(text.as_bytes(), true), None, "{text}");
+            assert_eq!(GeoShape::parse(text.as_bytes(), true), None, "{text}");
         }
     }
 }

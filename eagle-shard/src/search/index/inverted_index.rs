@@ -20,21 +20,21 @@ const POSTING_BYTES: usize = 3;
 
 /// Terms by text and by ID, with their posting lists.
 #[derive(Debug, Default)]
-pub(crate) struct Dictionary {
-    numbers: BTreeMap<Arc<[u8]>, u32>,
-    terms: Vec<Term>,
+pub(crate) struct InvertedIndex {
+    ids: BTreeMap<Arc<[u8]>, u32>,
+    terms: Vec<TermEntry>,
     free: Vec<u32>,
     /// Changes made while searches were running, each with the ID of the newest search at the time.
     changes: VecDeque<(u64, TermChange)>,
     /// The number of changes that were dropped because no search needs them any more.
-    forgotten: u64,
-    searches: Searches,
+    dropped_changes: u64,
+    searches: ActiveSearches,
     bytes: usize,
 }
 
 /// The IDs of the searches running on a shard.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Searches {
+pub(crate) struct ActiveSearches {
     /// `None` if no search is running.
     pub(crate) oldest: Option<u64>,
     /// The last ID that was assigned.
@@ -45,127 +45,130 @@ pub(crate) struct Searches {
 #[derive(Clone, Copy, Debug)]
 enum TermChange {
     Added(u32),
-    Gone(u32),
+    Removed(u32),
 }
 
 #[derive(Debug)]
-struct Term {
+struct TermEntry {
     text: Arc<[u8]>,
-    documents: RoaringBitmap,
+    postings: RoaringBitmap,
 }
 
-impl Dictionary {
+impl InvertedIndex {
     /// Adds a document to the posting list of a term. Returns the term ID.
-    pub(crate) fn add(&mut self, text: &[u8], document: u32) -> u32 {
-        let number = match self.numbers.get(text) {
-            Some(number) => *number,
-            None => return self.add_term(text, document),
+    pub(crate) fn add(&mut self, text: &[u8], doc_id: u32) -> u32 {
+        let term_id = match self.ids.get(text) {
+            Some(term_id) => *term_id,
+            None => return self.add_term(text, doc_id),
         };
-        if self.terms[number as usize].documents.insert(document) {
+        if self.terms[term_id as usize].postings.insert(doc_id) {
             self.bytes += POSTING_BYTES;
         }
-        number
+        term_id
     }
 
-    fn add_term(&mut self, text: &[u8], document: u32) -> u32 {
+    fn add_term(&mut self, text: &[u8], doc_id: u32) -> u32 {
         let text: Arc<[u8]> = text.into();
         self.bytes += TERM_BYTES + text.len() + POSTING_BYTES;
         // Most terms stay in one document. A clone has no spare capacity, which saves 100 bytes.
-        let documents = RoaringBitmap::from([document]).clone();
-        let term = Term { text: Arc::clone(&text), documents };
-        let number = match self.free.pop() {
-            Some(number) => {
-                self.terms[number as usize] = term;
-                number
+        let postings = RoaringBitmap::from([doc_id]).clone();
+        let term = TermEntry { text: Arc::clone(&text), postings };
+        let term_id = match self.free.pop() {
+            Some(term_id) => {
+                self.terms[term_id as usize] = term;
+                term_id
             }
             None => {
                 self.terms.push(term);
                 (self.terms.len() - 1) as u32
             }
         };
-        self.numbers.insert(text, number);
+        self.ids.insert(text, term_id);
         if self.searches.oldest.is_some() {
-            self.changes.push_back((self.searches.last, TermChange::Added(number)));
+            self.changes.push_back((self.searches.last, TermChange::Added(term_id)));
         }
-        number
+        term_id
     }
 
     /// Updates the set of running searches. Call it before documents change.
-    pub(crate) fn heed(&mut self, searches: Searches) {
+    pub(crate) fn set_active_searches(&mut self, searches: ActiveSearches) {
         self.searches = searches;
-        let is_past = |began: u64| searches.oldest.is_none_or(|oldest| began < oldest);
-        while let Some((began, change)) = self.changes.front().copied()
-            && is_past(began)
+        let is_past = |search_id: u64| searches.oldest.is_none_or(|oldest| search_id < oldest);
+        while let Some((search_id, change)) = self.changes.front().copied()
+            && is_past(search_id)
         {
             self.changes.pop_front();
-            self.forgotten += 1;
-            if let TermChange::Gone(number) = change {
-                self.free.push(number);
+            self.dropped_changes += 1;
+            if let TermChange::Removed(term_id) = change {
+                self.free.push(term_id);
             }
         }
     }
 
     /// The total number of term changes made while searches were running.
-    pub(crate) fn changed(&self) -> u64 {
-        self.forgotten + self.changes.len() as u64
+    pub(crate) fn change_count(&self) -> u64 {
+        self.dropped_changes + self.changes.len() as u64
     }
 
-    /// The terms added since the change count was `changed`.
-    pub(crate) fn added_since(&self, changed: u64) -> impl Iterator<Item = (&[u8], u32)> {
-        let seen = changed.saturating_sub(self.forgotten) as usize;
+    /// The terms added since the change count was `change_count`.
+    pub(crate) fn added_since(&self, change_count: u64) -> impl Iterator<Item = (&[u8], u32)> {
+        let seen = change_count.saturating_sub(self.dropped_changes) as usize;
         self.changes.iter().skip(seen).filter_map(|(_, change)| match change {
-            TermChange::Added(number) => Some((self.text(*number), *number)),
-            TermChange::Gone(_) => None,
+            TermChange::Added(term_id) => Some((self.text(*term_id), *term_id)),
+            TermChange::Removed(_) => None,
         })
     }
 
     /// Removes a document from the posting list of a term.
-    pub(crate) fn remove(&mut self, number: u32, document: u32) {
-        let term = &mut self.terms[number as usize];
-        if !term.documents.remove(document) {
+    pub(crate) fn remove(&mut self, term_id: u32, doc_id: u32) {
+        let term = &mut self.terms[term_id as usize];
+        if !term.postings.remove(doc_id) {
             return;
         }
         self.bytes -= POSTING_BYTES;
-        if term.documents.is_empty() {
+        if term.postings.is_empty() {
             self.bytes -= TERM_BYTES + term.text.len();
-            self.numbers.remove(&term.text);
+            self.ids.remove(&term.text);
             if self.searches.oldest.is_some() {
-                self.changes.push_back((self.searches.last, TermChange::Gone(number)));
+                self.changes.push_back((self.searches.last, TermChange::Removed(term_id)));
             } else {
-                self.free.push(number);
+                self.free.push(term_id);
             }
         }
     }
 
     /// Frees up to `count` terms. Returns whether more remain.
-    pub(crate) fn shorten(&mut self, count: usize) -> bool {
+    pub(crate) fn free_some(&mut self, count: usize) -> bool {
         for _ in 0..count {
-            self.numbers.pop_first();
+            self.ids.pop_first();
         }
         self.terms.truncate(self.terms.len().saturating_sub(count));
-        !(self.numbers.is_empty() && self.terms.is_empty())
+        !(self.ids.is_empty() && self.terms.is_empty())
     }
 
-    pub(crate) fn number(&self, text: &[u8]) -> Option<u32> {
-        self.numbers.get(text).copied()
+    pub(crate) fn term_id(&self, text: &[u8]) -> Option<u32> {
+        self.ids.get(text).copied()
     }
 
-    pub(crate) fn text(&self, number: u32) -> &[u8] {
-        &self.terms[number as usize].text
+    pub(crate) fn text(&self, term_id: u32) -> &[u8] {
+        &self.terms[term_id as usize].text
     }
 
-    pub(crate) fn documents(&self, number: u32) -> &RoaringBitmap {
-        &self.terms[number as usize].documents
+    pub(crate) fn postings(&self, term_id: u32) -> &RoaringBitmap {
+        &self.terms[term_id as usize].postings
     }
 
     /// All terms from this text on, in sorted order.
-    pub(crate) fn from<'d>(&'d self, text: &'d [u8]) -> impl Iterator<Item = (&'d [u8], u32)> {
+    pub(crate) fn terms_from<'d>(
+        &'d self,
+        text: &'d [u8],
+    ) -> impl Iterator<Item = (&'d [u8], u32)> {
         let range = (Bound::Included(text), Bound::Unbounded);
-        self.numbers.range::<[u8], _>(range).map(|(text, number)| (&**text, *number))
+        self.ids.range::<[u8], _>(range).map(|(text, term_id)| (&**text, *term_id))
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.numbers.len()
+        self.ids.len()
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -180,35 +183,35 @@ mod tests {
     #[test]
     fn terms_live_as_long_as_documents_have_them() {
         // Removing the last document removes the term, and frees its ID and memory.
-        let mut dictionary = Dictionary::default();
-        let [ab, b] = [(&b"ab"[..], 1), (b"b", 1)].map(|(text, at)| dictionary.add(text, at));
-        dictionary.add(b"ab", 2);
-        assert_eq!(dictionary.from(b"").collect::<Vec<_>>(), [(&b"ab"[..], ab), (b"b", b)]);
-        assert_eq!(dictionary.documents(ab).iter().collect::<Vec<_>>(), [1, 2]);
-        dictionary.remove(ab, 1);
-        dictionary.remove(ab, 1);
-        assert_eq!(dictionary.number(b"ab"), Some(ab));
-        dictionary.remove(ab, 2);
-        dictionary.remove(b, 1);
-        assert_eq!((dictionary.number(b"ab"), dictionary.bytes()), (None, 0));
-        assert_eq!(dictionary.add(b"c", 1), b);
+        let mut index = InvertedIndex::default();
+        let [ab, b] = [(&b"ab"[..], 1), (b"b", 1)].map(|(text, at)| index.add(text, at));
+        index.add(b"ab", 2);
+        assert_eq!(index.terms_from(b"").collect::<Vec<_>>(), [(&b"ab"[..], ab), (b"b", b)]);
+        assert_eq!(index.postings(ab).iter().collect::<Vec<_>>(), [1, 2]);
+        index.remove(ab, 1);
+        index.remove(ab, 1);
+        assert_eq!(index.term_id(b"ab"), Some(ab));
+        index.remove(ab, 2);
+        index.remove(b, 1);
+        assert_eq!((index.term_id(b"ab"), index.bytes()), (None, 0));
+        assert_eq!(index.add(b"c", 1), b);
     }
 
     #[test]
-    fn searches_know_terms_by_their_numbers() {
+    fn term_ids_are_not_reused_during_a_search() {
         // While a search runs, IDs of removed terms are not reused, and it can list the new terms.
-        let mut dictionary = Dictionary::default();
-        let a = dictionary.add(b"a", 1);
-        dictionary.heed(Searches { oldest: Some(5), last: 5 });
-        let begun = dictionary.changed();
-        dictionary.remove(a, 1);
-        let b = dictionary.add(b"b", 1);
+        let mut index = InvertedIndex::default();
+        let a = index.add(b"a", 1);
+        index.set_active_searches(ActiveSearches { oldest: Some(5), last: 5 });
+        let start_count = index.change_count();
+        index.remove(a, 1);
+        let b = index.add(b"b", 1);
         assert_ne!(a, b);
-        assert_eq!(dictionary.added_since(begun).collect::<Vec<_>>(), [(&b"b"[..], b)]);
-        dictionary.heed(Searches { oldest: Some(6), last: 7 });
-        assert_eq!(dictionary.add(b"c", 1), a);
-        assert_eq!(dictionary.added_since(begun + 2).collect::<Vec<_>>(), [(&b"c"[..], a)]);
-        dictionary.heed(Searches::default());
-        assert_eq!((dictionary.changed(), dictionary.changes.len()), (begun + 3, 0));
+        assert_eq!(index.added_since(start_count).collect::<Vec<_>>(), [(&b"b"[..], b)]);
+        index.set_active_searches(ActiveSearches { oldest: Some(6), last: 7 });
+        assert_eq!(index.add(b"c", 1), a);
+        assert_eq!(index.added_since(start_count + 2).collect::<Vec<_>>(), [(&b"c"[..], a)]);
+        index.set_active_searches(ActiveSearches::default());
+        assert_eq!((index.change_count(), index.changes.len()), (start_count + 3, 0));
     }
 }

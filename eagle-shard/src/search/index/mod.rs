@@ -9,8 +9,8 @@
 //! Doc IDs are reused. Invariant: the posting list of a term has exactly the documents that contain
 //! it in any text field.
 
-pub(super) mod column;
 pub(super) mod document_source;
+pub(super) mod field_index;
 pub(super) mod geometry;
 pub(super) mod inverted_index;
 pub(super) mod shard_indexes;
@@ -22,17 +22,20 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    column::{Column, ColumnValues, IndexedText, Parsed},
-    inverted_index::{Dictionary, Searches},
+    field_index::{FieldIndex, FieldValues, IndexedText, ParsedField},
+    inverted_index::{ActiveSearches, InvertedIndex},
 };
 use super::{
-    aggregate::datum::Datum,
-    schema::{Attribute, AttributeKind, Definition},
+    aggregate::row_value::RowValue,
+    schema::{FieldSchema, FieldType, IndexDefinition},
     text::{
-        phonetics::sound,
-        tokenizer::{Language, SOUND, STEM, SYNONYM, each_word, marked},
+        phonetics::phonetic_code,
+        tokenizer::{
+            PHONETIC_PREFIX, STEM_PREFIX, SYNONYM_PREFIX, TextLanguage, for_each_token,
+            prefixed_term,
+        },
     },
-    vector::vector_index::Vectors,
+    vector::vector_index::VectorIndex,
 };
 use crate::call::UnixMs;
 
@@ -42,18 +45,18 @@ const DOCUMENT_BYTES: usize = 100;
 /// One search index on one shard.
 #[derive(Debug)]
 pub(crate) struct DocumentIndex {
-    pub(super) definition: Arc<Definition>,
+    pub(super) definition: Arc<IndexDefinition>,
     documents: Vec<Option<Box<IndexedDocument>>>,
     free: Vec<u32>,
-    numbers: HashTable<u32>,
-    pub(super) living: RoaringBitmap,
+    doc_ids: HashTable<u32>,
+    pub(super) live_docs: RoaringBitmap,
     /// The inverted index that all text fields share.
-    pub(super) words: Dictionary,
-    pub(super) columns: Vec<Column>,
-    due: BTreeSet<(UnixMs, u32)>,
-    changes: Changes,
+    pub(super) terms: InvertedIndex,
+    pub(super) fields: Vec<FieldIndex>,
+    expiries: BTreeSet<(UnixMs, u32)>,
+    changes: ChangedDocs,
     /// The total number of tokens in all documents.
-    pub(super) len_sum: u64,
+    pub(super) total_tokens: u64,
     /// The number of documents that were skipped because a field had an invalid value.
     pub(super) failures: u64,
     bytes: usize,
@@ -62,10 +65,10 @@ pub(crate) struct DocumentIndex {
 /// Documents that changed while searches were running. A search runs in slices, and must not miss a
 /// document that matches throughout.
 #[derive(Debug, Default)]
-struct Changes {
-    searches: Searches,
+struct ChangedDocs {
+    searches: ActiveSearches,
     /// `recent` has the changes since the search with this ID started.
-    begun: u64,
+    since_search: u64,
     recent: RoaringBitmap,
     /// Earlier changes, which older searches may still need.
     older: RoaringBitmap,
@@ -76,29 +79,29 @@ struct Changes {
 pub(super) struct IndexedDocument {
     pub(super) key: Box<[u8]>,
     /// When it was first indexed. Ties are broken in favor of older documents.
-    pub(super) born: UnixMs,
+    pub(super) indexed_at: UnixMs,
     /// When the document or one of its fields expires.
-    due: Option<UnixMs>,
+    expires_at: Option<UnixMs>,
     pub(super) score: f64,
     /// The number of tokens.
     pub(super) len: u32,
     /// The frequency of its most frequent term.
-    pub(super) most: u32,
+    pub(super) max_term_freq: u32,
     bytes: usize,
 }
 
 /// Returns the value of a field, converted for an attribute.
-pub(super) type FieldsOf<'v> = dyn Fn(&[u8], Option<&Attribute>) -> Option<Cow<'v, [u8]>> + 'v;
+pub(super) type FieldGetter<'v> = dyn Fn(&[u8], Option<&FieldSchema>) -> Option<Cow<'v, [u8]>> + 'v;
 
-impl Changes {
-    fn heed(&mut self, searches: Searches) {
+impl ChangedDocs {
+    fn set_active_searches(&mut self, searches: ActiveSearches) {
         self.searches = searches;
         match searches.oldest {
             None if self.recent.is_empty() && self.older.is_empty() => {}
-            None => *self = Self { searches, begun: searches.last, ..Self::default() },
-            Some(oldest) if oldest > self.begun => {
+            None => *self = Self { searches, since_search: searches.last, ..Self::default() },
+            Some(oldest) if oldest > self.since_search => {
                 self.older = std::mem::take(&mut self.recent);
-                self.begun = searches.last;
+                self.since_search = searches.last;
             }
             Some(_) => {}
         }
@@ -106,45 +109,46 @@ impl Changes {
 }
 
 impl DocumentIndex {
-    pub(super) fn new(definition: Arc<Definition>) -> Self {
+    pub(super) fn new(definition: Arc<IndexDefinition>) -> Self {
         Self {
-            columns: definition.attributes.iter().map(Column::new).collect(),
+            fields: definition.attributes.iter().map(FieldIndex::new).collect(),
             definition,
             documents: Vec::new(),
             free: Vec::new(),
-            numbers: HashTable::new(),
-            living: RoaringBitmap::new(),
-            words: Dictionary::default(),
-            due: BTreeSet::new(),
-            changes: Changes::default(),
-            len_sum: 0,
+            doc_ids: HashTable::new(),
+            live_docs: RoaringBitmap::new(),
+            terms: InvertedIndex::default(),
+            expiries: BTreeSet::new(),
+            changes: ChangedDocs::default(),
+            total_tokens: 0,
             failures: 0,
             bytes: 0,
         }
     }
 
     /// Adopts a definition with additional attributes.
-    pub(super) fn follow(&mut self, definition: Arc<Definition>) {
-        let added = definition.attributes.iter().skip(self.columns.len());
-        self.columns.extend(added.map(Column::new));
+    pub(super) fn update_definition(&mut self, definition: Arc<IndexDefinition>) {
+        let added = definition.attributes.iter().skip(self.fields.len());
+        self.fields.extend(added.map(FieldIndex::new));
         self.definition = definition;
     }
 
-    pub(super) fn number(&self, key: &[u8]) -> Option<u32> {
-        let is_it = |number: &u32| self.document(*number).is_some_and(|known| *known.key == *key);
-        self.numbers.find(xxh3_64(key), is_it).copied()
+    pub(super) fn doc_id(&self, key: &[u8]) -> Option<u32> {
+        let is_match =
+            |doc_id: &u32| self.document(*doc_id).is_some_and(|known| *known.key == *key);
+        self.doc_ids.find(xxh3_64(key), is_match).copied()
     }
 
-    pub(super) fn document(&self, number: u32) -> Option<&IndexedDocument> {
-        self.documents.get(number as usize)?.as_deref()
+    pub(super) fn document(&self, doc_id: u32) -> Option<&IndexedDocument> {
+        self.documents.get(doc_id as usize)?.as_deref()
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.living.len()
+        self.live_docs.len()
     }
 
     /// The number of doc IDs that were ever allocated.
-    pub(super) fn numbers_used(&self) -> usize {
+    pub(super) fn doc_ids_used(&self) -> usize {
         self.documents.len()
     }
 
@@ -153,26 +157,26 @@ impl DocumentIndex {
         &mut self,
         key: &[u8],
         now: UnixMs,
-        due: Option<UnixMs>,
-        fields: &FieldsOf<'v>,
+        expires_at: Option<UnixMs>,
+        fields: &FieldGetter<'v>,
     ) {
         let definition = Arc::clone(&self.definition);
-        if !is_wanted(&definition, key, fields) {
+        if !passes_filter(&definition, key, fields) {
             return self.remove(key);
         }
-        let known = self.number(key);
+        let known = self.doc_id(key);
         let language = language_of(&definition, fields);
         let mut changes = Vec::new();
         for (at, attribute) in definition.attributes.iter().enumerate() {
             let value = fields(&attribute.path, Some(attribute));
-            let hash = |value| hash_of(&definition, attribute, language, value);
+            let hash = |value| field_hash(&definition, attribute, language, value);
             let hash = value.as_deref().map_or(0, hash);
-            if known.map_or(0, |number| self.columns[at].hash(number)) == hash {
+            if known.map_or(0, |doc_id| self.fields[at].hash(doc_id)) == hash {
                 continue;
             }
             let parsed = match &value {
                 None => None,
-                Some(value) => match Parsed::of(attribute, value) {
+                Some(value) => match ParsedField::parse(attribute, value) {
                     Some(parsed) => Some(parsed),
                     None => {
                         self.failures += 1;
@@ -182,162 +186,164 @@ impl DocumentIndex {
             };
             changes.push((at, hash, value, parsed));
         }
-        let number = known.unwrap_or_else(|| self.add(key, now));
+        let doc_id = known.unwrap_or_else(|| self.add(key, now));
         if self.changes.searches.oldest.is_some() {
-            self.changes.recent.insert(number);
+            self.changes.recent.insert(doc_id);
         }
         for (at, hash, value, parsed) in changes {
             let attribute = &definition.attributes[at];
-            self.columns[at].note(attribute, number, hash, value.as_deref());
+            self.fields[at].set_metadata(attribute, doc_id, hash, value.as_deref());
             match parsed {
-                Some(Parsed::Text(text)) => self.put_text(at, number, Some(&text), language),
-                None if matches!(attribute.kind, AttributeKind::Text { .. }) => {
-                    self.put_text(at, number, None, language);
+                Some(ParsedField::Text(text)) => self.put_text(at, doc_id, Some(&text), language),
+                None if matches!(attribute.kind, FieldType::Text { .. }) => {
+                    self.put_text(at, doc_id, None, language);
                 }
-                parsed => self.columns[at].put(number, parsed),
+                parsed => self.fields[at].put(doc_id, parsed),
             }
         }
-        self.sum_up(number, due, score_of(&definition, fields));
+        self.update_metadata(doc_id, expires_at, score_of(&definition, fields));
     }
 
     fn add(&mut self, key: &[u8], now: UnixMs) -> u32 {
         let document = Box::new(IndexedDocument {
             key: key.into(),
-            born: now,
-            due: None,
+            indexed_at: now,
+            expires_at: None,
             score: 1.0,
             len: 0,
-            most: 0,
+            max_term_freq: 0,
             bytes: 0,
         });
-        let number = self.free.pop().unwrap_or_else(|| {
+        let doc_id = self.free.pop().unwrap_or_else(|| {
             self.documents.push(None);
             (self.documents.len() - 1) as u32
         });
-        self.documents[number as usize] = Some(document);
-        self.living.insert(number);
+        self.documents[doc_id as usize] = Some(document);
+        self.live_docs.insert(doc_id);
         let documents = &self.documents;
-        let hash = |number: &u32| {
-            documents[*number as usize].as_ref().map_or(0, |document| xxh3_64(&document.key))
+        let hash = |doc_id: &u32| {
+            documents[*doc_id as usize].as_ref().map_or(0, |document| xxh3_64(&document.key))
         };
-        self.numbers.insert_unique(xxh3_64(key), number, hash);
-        number
+        self.doc_ids.insert_unique(xxh3_64(key), doc_id, hash);
+        doc_id
     }
 
     /// Tokenizes a text, and replaces the document's previous text in that field.
-    fn put_text(&mut self, at: usize, number: u32, text: Option<&str>, language: Language) {
+    fn put_text(&mut self, at: usize, doc_id: u32, text: Option<&str>, language: TextLanguage) {
         let definition = Arc::clone(&self.definition);
         let attribute = &definition.attributes[at];
-        let text = text.map(|text| self.index_text(&definition, attribute, number, text, language));
-        if let Some(old) = self.columns[at].put_text(number, text) {
-            self.forget_words(number, &old);
+        let text = text.map(|text| self.index_text(&definition, attribute, doc_id, text, language));
+        if let Some(old) = self.fields[at].put_text(doc_id, text) {
+            self.remove_postings(doc_id, &old);
         }
     }
 
     fn index_text(
         &mut self,
-        definition: &Definition,
-        attribute: &Attribute,
-        number: u32,
+        definition: &IndexDefinition,
+        attribute: &FieldSchema,
+        doc_id: u32,
         text: &str,
-        language: Language,
+        language: TextLanguage,
     ) -> IndexedText {
-        let (mut found, mut place) = (Vec::new(), 0);
-        let AttributeKind::Text { stems, phonetic, .. } = &attribute.kind else {
+        let (mut found, mut position) = (Vec::new(), 0);
+        let FieldType::Text { stems, phonetic, .. } = &attribute.kind else {
             return IndexedText::default();
         };
         if text.is_empty() && attribute.indexes_empty {
-            found.push((self.words.add(b"", number), place));
+            found.push((self.terms.add(b"", doc_id), position));
         }
-        each_word(text, |word, _| {
+        for_each_token(text, |word, _| {
             if definition.is_stop_word(word) {
                 return;
             }
-            place += 1;
-            let mut add = |term: &[u8]| found.push((self.words.add(term, number), place));
+            position += 1;
+            let mut add = |term: &[u8]| found.push((self.terms.add(term, doc_id), position));
             add(word.as_bytes());
             if *stems && let Some(stem) = language.indexed_stem(word) {
-                add(&marked(STEM, stem.as_bytes()));
+                add(&prefixed_term(STEM_PREFIX, stem.as_bytes()));
             }
             if phonetic.is_some()
-                && let Some(sound) = sound(word)
+                && let Some(sound) = phonetic_code(word)
             {
-                add(&marked(SOUND, sound.as_bytes()));
+                add(&prefixed_term(PHONETIC_PREFIX, sound.as_bytes()));
             }
-            for group in definition.groups_of(word) {
-                add(&marked(SYNONYM, group));
+            for group in definition.synonym_groups(word) {
+                add(&prefixed_term(SYNONYM_PREFIX, group));
             }
         });
-        IndexedText::new(found, place)
+        IndexedText::new(found, position)
     }
 
     /// Removes a document from the posting lists of an old text, unless another of its texts has
     /// the term.
-    fn forget_words(&mut self, number: u32, old: &IndexedText) {
-        for word in old.words() {
-            let has = |column: &Column| {
-                column.text(number).is_some_and(|text| !text.places(word).is_empty())
+    fn remove_postings(&mut self, doc_id: u32, old: &IndexedText) {
+        for term in old.terms() {
+            let has = |field: &FieldIndex| {
+                field.text(doc_id).is_some_and(|text| !text.positions(term).is_empty())
             };
-            if !self.columns.iter().any(has) {
-                self.words.remove(word, number);
+            if !self.fields.iter().any(has) {
+                self.terms.remove(term, doc_id);
             }
         }
     }
 
     /// Updates the metadata of a document.
-    fn sum_up(&mut self, number: u32, due: Option<UnixMs>, score: f64) {
-        let texts = self.columns.iter().filter_map(|column| column.text(number));
-        let (len, most) = texts.fold((0, 0), |(len, most), text: &IndexedText| {
-            (len + text.len, most.max(text.most()))
-        });
-        let fields: usize = self.columns.iter().map(|column| column.bytes_of(number)).sum();
-        let Some(document) = self.documents[number as usize].as_mut() else { return };
-        let bytes = DOCUMENT_BYTES + document.key.len() + fields;
+    fn update_metadata(&mut self, doc_id: u32, expires_at: Option<UnixMs>, score: f64) {
+        let texts = self.fields.iter().filter_map(|field| field.text(doc_id));
+        let (len, max_term_freq) =
+            texts.fold((0, 0), |(len, max_term_freq), text: &IndexedText| {
+                (len + text.len, max_term_freq.max(text.max_term_freq()))
+            });
+        let field_bytes: usize = self.fields.iter().map(|field| field.bytes_of(doc_id)).sum();
+        let Some(document) = self.documents[doc_id as usize].as_mut() else { return };
+        let bytes = DOCUMENT_BYTES + document.key.len() + field_bytes;
         self.bytes = self.bytes + bytes - document.bytes;
-        self.len_sum = self.len_sum + u64::from(len) - u64::from(document.len);
-        if document.due != due {
-            if let Some(old) = document.due {
-                self.due.remove(&(old, number));
+        self.total_tokens = self.total_tokens + u64::from(len) - u64::from(document.len);
+        if document.expires_at != expires_at {
+            if let Some(old) = document.expires_at {
+                self.expiries.remove(&(old, doc_id));
             }
-            self.due.extend(due.map(|due| (due, number)));
+            self.expiries.extend(expires_at.map(|expires_at| (expires_at, doc_id)));
         }
-        (document.due, document.score, document.bytes) = (due, score, bytes);
-        (document.len, document.most) = (len, most);
+        (document.expires_at, document.score, document.bytes) = (expires_at, score, bytes);
+        (document.len, document.max_term_freq) = (len, max_term_freq);
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let Some(number) = self.number(key) else { return };
+        let Some(doc_id) = self.doc_id(key) else { return };
         let definition = Arc::clone(&self.definition);
         for (at, attribute) in definition.attributes.iter().enumerate() {
-            self.columns[at].note(attribute, number, 0, None);
-            if matches!(attribute.kind, AttributeKind::Text { .. }) {
-                self.put_text(at, number, None, definition.language);
+            self.fields[at].set_metadata(attribute, doc_id, 0, None);
+            if matches!(attribute.kind, FieldType::Text { .. }) {
+                self.put_text(at, doc_id, None, definition.language);
             } else {
-                self.columns[at].put(number, None);
+                self.fields[at].put(doc_id, None);
             }
         }
-        if let Ok(entry) = self.numbers.find_entry(xxh3_64(key), |known| *known == number) {
+        if let Ok(entry) = self.doc_ids.find_entry(xxh3_64(key), |known| *known == doc_id) {
             entry.remove();
         }
-        let document = self.documents[number as usize].take().expect("it was found");
-        if let Some(due) = document.due {
-            self.due.remove(&(due, number));
+        let document = self.documents[doc_id as usize].take().expect("it was found");
+        if let Some(expires_at) = document.expires_at {
+            self.expiries.remove(&(expires_at, doc_id));
         }
         self.bytes -= document.bytes;
-        self.len_sum -= u64::from(document.len);
-        self.living.remove(number);
-        self.free.push(number);
+        self.total_tokens -= u64::from(document.len);
+        self.live_docs.remove(doc_id);
+        self.free.push(doc_id);
     }
 
     /// Takes the keys of up to `count` documents that have expired or have an expired field.
-    pub(super) fn take_due(&mut self, now: UnixMs, count: usize) -> Vec<Box<[u8]>> {
+    pub(super) fn take_expired(&mut self, now: UnixMs, count: usize) -> Vec<Box<[u8]>> {
         let mut keys = Vec::new();
         while keys.len() < count
-            && let Some((due, number)) = self.due.first().copied().filter(|(due, _)| *due <= now)
+            && let Some((expires_at, doc_id)) =
+                self.expiries.first().copied().filter(|(expires_at, _)| *expires_at <= now)
         {
-            self.due.remove(&(due, number));
-            if let Some(document) = self.documents[number as usize].as_mut() {
-                document.due = None;
+            self.expiries.remove(&(expires_at, doc_id));
+            if let Some(document) = self.documents[doc_id as usize].as_mut() {
+                document.expires_at = None;
                 keys.push(document.key.clone());
             }
         }
@@ -345,136 +351,134 @@ impl DocumentIndex {
     }
 
     /// The sort key of a document. `None` if it must be read from the document.
-    pub(super) fn sorted(&self, at: usize, number: u32) -> Option<Datum> {
-        self.columns[at].sorted(&self.definition.attributes[at], number)
+    pub(super) fn sort_value(&self, at: usize, doc_id: u32) -> Option<RowValue> {
+        self.fields[at].sort_value(&self.definition.attributes[at], doc_id)
     }
 
     /// The inverted index of a tag field.
-    pub(super) fn tags(&self, at: usize) -> Option<&Dictionary> {
-        match &self.columns[at].values {
-            ColumnValues::Tag(dictionary, _) => Some(dictionary),
+    pub(super) fn tags(&self, at: usize) -> Option<&InvertedIndex> {
+        match &self.fields[at].values {
+            FieldValues::Tag(dictionary, _) => Some(dictionary),
             _ => None,
         }
     }
 
     /// Updates the set of running searches. Call it before documents change.
-    pub(super) fn heed(&mut self, searches: Searches) {
-        self.changes.heed(searches);
-        self.words.heed(searches);
-        for column in &mut self.columns {
-            if let ColumnValues::Tag(tags, _) = &mut column.values {
-                tags.heed(searches);
+    pub(super) fn set_active_searches(&mut self, searches: ActiveSearches) {
+        self.changes.set_active_searches(searches);
+        self.terms.set_active_searches(searches);
+        for field in &mut self.fields {
+            if let FieldValues::Tag(tags, _) = &mut field.values {
+                tags.set_active_searches(searches);
             }
         }
     }
 
     /// The documents that changed since the oldest running search started.
-    pub(super) fn changed(&self) -> RoaringBitmap {
+    pub(super) fn changed_docs(&self) -> RoaringBitmap {
         &self.changes.recent | &self.changes.older
     }
 
     /// The number of term and tag changes made while searches were running.
-    pub(super) fn terms_changed(&self) -> u64 {
-        let tags = (0..self.columns.len()).filter_map(|at| self.tags(at));
-        self.words.changed() + tags.map(Dictionary::changed).sum::<u64>()
+    pub(super) fn term_change_count(&self) -> u64 {
+        let tags = (0..self.fields.len()).filter_map(|at| self.tags(at));
+        self.terms.change_count() + tags.map(InvertedIndex::change_count).sum::<u64>()
     }
 
     /// Frees up to `count` documents of a dropped index. Returns whether more remains.
-    pub(super) fn shorten(&mut self, count: usize) -> bool {
+    pub(super) fn free_some(&mut self, count: usize) -> bool {
         self.documents.truncate(self.documents.len().saturating_sub(count));
         (0..count).for_each(|_| {
-            self.due.pop_first();
+            self.expiries.pop_first();
         });
-        let has_columns =
-            self.columns.iter_mut().fold(false, |has, column| column.shorten(count) | has);
+        let has_fields =
+            self.fields.iter_mut().fold(false, |has, field| field.free_some(count) | has);
         // A document usually has a few terms of its own.
-        let has_words = self.words.shorten(4 * count);
-        !self.documents.is_empty() || !self.due.is_empty() || has_columns || has_words
+        let has_terms = self.terms.free_some(4 * count);
+        !self.documents.is_empty() || !self.expiries.is_empty() || has_fields || has_terms
     }
 
     /// The frequency of a term in a document, with each field counted by its weight.
-    pub(super) fn frequency(&self, word: u32, number: u32) -> f64 {
-        let weigh = |(column, attribute): (&Column, &Attribute)| {
-            let AttributeKind::Text { weight, .. } = attribute.kind else { return 0.0 };
-            let places = column.text(number).map_or(0, |text| text.places(word).len());
-            places as f64 * weight.trunc().max(1.0)
+    pub(super) fn term_frequency(&self, term: u32, doc_id: u32) -> f64 {
+        let weigh = |(field, attribute): (&FieldIndex, &FieldSchema)| {
+            let FieldType::Text { weight, .. } = attribute.kind else { return 0.0 };
+            let occurrences = field.text(doc_id).map_or(0, |text| text.positions(term).len());
+            occurrences as f64 * weight.trunc().max(1.0)
         };
-        self.columns.iter().zip(&self.definition.attributes).map(weigh).sum()
+        self.fields.iter().zip(&self.definition.attributes).map(weigh).sum()
     }
 
     /// Whether any HNSW graph has pending work.
-    pub(super) fn links_vectors(&self) -> bool {
-        self.columns.iter().filter_map(Column::vectors).any(Vectors::has_work)
+    pub(super) fn has_graph_work(&self) -> bool {
+        self.fields.iter().filter_map(FieldIndex::vectors).any(VectorIndex::has_work)
     }
 
     /// Inserts vectors into their graphs. Returns the work done, in work units.
     pub(super) fn link_vectors(&mut self, work: usize) -> usize {
         let mut done = 0;
-        for column in &mut self.columns {
-            if let ColumnValues::Vector(vectors) = &mut column.values
+        for field in &mut self.fields {
+            if let FieldValues::Vector(vectors) = &mut field.values
                 && done < work
             {
-                done += vectors.tend(work - done);
+                done += vectors.maintain_graph(work - done);
             }
         }
         done
     }
 
     /// The number of vectors that are not in a graph yet.
-    pub(super) fn unlinked(&self) -> u64 {
-        let vectors = self.columns.iter().filter_map(Column::vectors);
-        vectors.filter(|vectors| vectors.has_work()).map(|vectors| vectors.waiting().len()).sum()
+    pub(super) fn unlinked_count(&self) -> u64 {
+        let vectors = self.fields.iter().filter_map(FieldIndex::vectors);
+        vectors.filter(|vectors| vectors.has_work()).map(|vectors| vectors.pending().len()).sum()
     }
 
     /// The approximate memory of the HNSW graphs.
     pub(super) fn link_bytes(&self) -> usize {
-        self.columns.iter().filter_map(Column::vectors).map(Vectors::bytes).sum()
+        self.fields.iter().filter_map(FieldIndex::vectors).map(VectorIndex::bytes).sum()
     }
 
     /// The approximate memory of the index.
     pub(super) fn bytes(&self) -> usize {
-        let tags = (0..self.columns.len()).filter_map(|at| self.tags(at));
-        let tags = tags.map(Dictionary::bytes).sum::<usize>();
-        self.bytes + self.words.bytes() + tags + self.link_bytes()
+        let tags = (0..self.fields.len()).filter_map(|at| self.tags(at));
+        let tags = tags.map(InvertedIndex::bytes).sum::<usize>();
+        self.bytes + self.terms.bytes() + tags + self.link_bytes()
     }
 }
 
 /// The hash that decides whether a field must be reindexed. For texts it also covers the language
 /// and the synonyms.
-fn hash_of(
-    definition: &Definition,
-    attribute: &Attribute,
-    language: Language,
+fn field_hash(
+    definition: &IndexDefinition,
+    attribute: &FieldSchema,
+    language: TextLanguage,
     value: &[u8],
 ) -> u64 {
     let terms = match attribute.kind {
-        AttributeKind::Text { .. } => {
-            xxh3_64(language.name().as_bytes()) ^ definition.synonyms_for_all
-        }
+        FieldType::Text { .. } => xxh3_64(language.name().as_bytes()) ^ definition.synonyms_version,
         _ => 0,
     };
     (xxh3_64(value) ^ terms).max(1)
 }
 
 /// Whether a document passes the filter of an index.
-fn is_wanted(definition: &Definition, key: &[u8], fields: &FieldsOf<'_>) -> bool {
+fn passes_filter(definition: &IndexDefinition, key: &[u8], fields: &FieldGetter<'_>) -> bool {
     let Some((_, filter)) = &definition.filter else { return true };
     let property = |name: &[u8]| match name {
-        b"__key" => Datum::Text(key.to_vec()),
+        b"__key" => RowValue::Text(key.to_vec()),
         name => {
             let value = fields(definition.path(name), None);
-            value.map_or(Datum::Null, |text| Datum::Text(text.into_owned()))
+            value.map_or(RowValue::Null, |text| RowValue::Text(text.into_owned()))
         }
     };
-    filter.value(&property).is_ok_and(|value| value.is_true())
+    filter.evaluate(&property).is_ok_and(|value| value.is_true())
 }
 
-fn language_of(definition: &Definition, fields: &FieldsOf<'_>) -> Language {
+fn language_of(definition: &IndexDefinition, fields: &FieldGetter<'_>) -> TextLanguage {
     let named = definition.language_field.as_ref().and_then(|field| fields(field, None));
-    named.and_then(|name| Language::named(&name)).unwrap_or(definition.language)
+    named.and_then(|name| TextLanguage::from_name(&name)).unwrap_or(definition.language)
 }
 
-fn score_of(definition: &Definition, fields: &FieldsOf<'_>) -> f64 {
-    let said = definition.score_field.as_ref().and_then(|field| fields(field, None));
-    said.and_then(|text| eagle_resp::parse_f64(&text)).unwrap_or(definition.score)
+fn score_of(definition: &IndexDefinition, fields: &FieldGetter<'_>) -> f64 {
+    let field_value = definition.score_field.as_ref().and_then(|field| fields(field, None));
+    field_value.and_then(|text| eagle_resp::parse_f64(&text)).unwrap_or(definition.score)
 }

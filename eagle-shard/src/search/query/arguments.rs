@@ -8,12 +8,12 @@ use crate::call::is;
 
 /// The arguments that remain to be parsed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Arguments<'a> {
+pub(crate) struct ArgReader<'a> {
     args: Args<'a>,
     at: usize,
 }
 
-impl<'a> Arguments<'a> {
+impl<'a> ArgReader<'a> {
     pub(crate) fn new(args: Args<'a>, at: usize) -> Self {
         Self { args, at }
     }
@@ -27,8 +27,8 @@ impl<'a> Arguments<'a> {
     }
 
     /// Consumes the next argument if it is this keyword.
-    pub(crate) fn takes(&mut self, word: &str) -> bool {
-        let is_next = self.peek().is_some_and(|next| is(next, word));
+    pub(crate) fn accept(&mut self, keyword: &str) -> bool {
+        let is_next = self.peek().is_some_and(|next| is(next, keyword));
         self.at += usize::from(is_next);
         is_next
     }
@@ -42,12 +42,12 @@ impl<'a> Arguments<'a> {
     pub(crate) fn number<T: FromStr>(&mut self, option: &str) -> Result<T, String> {
         let value = self.value(option)?;
         let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        number.ok_or_else(|| wrong(option, value))
+        number.ok_or_else(|| conversion_error(option, value))
     }
 
     pub(crate) fn double(&mut self, option: &str) -> Result<f64, String> {
         let value = self.value(option)?;
-        parse_f64(value).ok_or_else(|| wrong(option, value))
+        parse_f64(value).ok_or_else(|| conversion_error(option, value))
     }
 
     /// Parses a count followed by that many values.
@@ -60,11 +60,11 @@ impl<'a> Arguments<'a> {
     }
 }
 
-fn wrong(option: &str, value: &[u8]) -> String {
+fn conversion_error(option: &str, value: &[u8]) -> String {
     format!("ERR Bad arguments for {option}: could not convert `{}`", value.escape_ascii())
 }
 
-impl<'a> Iterator for Arguments<'a> {
+impl<'a> Iterator for ArgReader<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {

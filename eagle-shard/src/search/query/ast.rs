@@ -8,51 +8,52 @@
 use std::sync::Arc;
 
 use crate::search::{
-    index::geometry::{GeoShape, Relation},
-    schema::{Attribute, AttributeKind, Definition},
-    vector::distance::Vector,
+    index::geometry::{GeoShape, ShapeRelation},
+    schema::{FieldSchema, FieldType, IndexDefinition},
+    vector::distance::FloatVector,
 };
 
 /// The attributes that a term is restricted to. `None` means all.
-pub(crate) type Within = Option<Arc<[usize]>>;
+pub(crate) type FieldScope = Option<Arc<[usize]>>;
 
 /// A parsed query.
 #[derive(Clone, Debug)]
-pub(crate) struct Question {
-    pub(crate) clause: Clause,
-    pub(crate) nearest: Option<Nearest>,
+pub(crate) struct SearchQuery {
+    pub(crate) clause: QueryClause,
+    pub(crate) knn: Option<KnnClause>,
 }
 
 /// A `KNN` clause: selects the matching documents with the nearest vectors.
 #[derive(Clone, Debug)]
-pub(crate) struct Nearest {
+pub(crate) struct KnnClause {
     pub(crate) count: usize,
     pub(crate) attribute: usize,
-    pub(crate) vector: Vector,
+    pub(crate) vector: FloatVector,
     /// The name of the distance in the results.
     pub(crate) name: Vec<u8>,
     /// `EF_RUNTIME` of the HNSW search. `None` means the index's default.
-    pub(crate) effort: Option<usize>,
+    pub(crate) ef_runtime: Option<usize>,
     /// Compare all vectors, even if the index has a graph.
     pub(crate) is_exact: bool,
 }
 
-impl Nearest {
+impl KnnClause {
     /// Sets an option, such as `EF_RUNTIME`, or an attribute.
     pub(crate) fn apply(&mut self, option: &[u8], value: &[u8]) -> Result<(), String> {
-        let wrong = || {
+        let invalid = || {
             let (option, value) = (option.escape_ascii(), value.escape_ascii());
             format!("ERR Invalid value for `{option}`: {value}")
         };
         match option.to_ascii_lowercase().as_slice() {
             b"as" | b"yield_distance_as" => self.name = value.to_vec(),
             b"ef_runtime" => {
-                let effort = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-                self.effort = Some(effort.filter(|effort| *effort > 0).ok_or_else(wrong)?);
+                let ef_runtime = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+                self.ef_runtime =
+                    Some(ef_runtime.filter(|ef_runtime| *ef_runtime > 0).ok_or_else(invalid)?);
             }
             b"hybrid_policy" if value.eq_ignore_ascii_case(b"ADHOC_BF") => self.is_exact = true,
             b"hybrid_policy" if value.eq_ignore_ascii_case(b"BATCHES") => self.is_exact = false,
-            b"hybrid_policy" => return Err(wrong()),
+            b"hybrid_policy" => return Err(invalid()),
             // Other options are tuning hints that do not apply here.
             _ => {}
         }
@@ -62,9 +63,9 @@ impl Nearest {
 
 /// A pattern that selects terms or tags.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Pattern {
+pub(crate) enum TermPattern {
     /// This term, with its stem, phonetic and synonym variants.
-    Word(String),
+    Term(String),
     Exact(Vec<u8>),
     Prefix(Vec<u8>),
     Suffix(Vec<u8>),
@@ -77,7 +78,7 @@ pub(crate) enum Pattern {
 
 /// The proximity constraint on terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Nearness {
+pub(crate) struct TermProximity {
     /// The maximum number of tokens between them.
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
@@ -85,76 +86,76 @@ pub(crate) struct Nearness {
 
 /// A condition on documents, with its weight.
 #[derive(Clone, Debug)]
-pub(crate) struct Clause {
-    pub(crate) criterion: Criterion,
+pub(crate) struct QueryClause {
+    pub(crate) kind: ClauseKind,
     pub(crate) weight: f64,
 }
 
 /// The kinds of clauses.
 #[derive(Clone, Debug)]
-pub(crate) enum Criterion {
+pub(crate) enum ClauseKind {
     All,
     Nothing,
-    Word {
-        pattern: Pattern,
-        within: Within,
+    Term {
+        pattern: TermPattern,
+        within: FieldScope,
     },
     /// Consecutive terms.
     Phrase {
-        words: Vec<String>,
-        within: Within,
+        terms: Vec<String>,
+        within: FieldScope,
     },
     Tags {
         attribute: usize,
-        patterns: Vec<Pattern>,
+        patterns: Vec<TermPattern>,
     },
     /// A numeric range, and whether each bound is exclusive.
     Range {
         attribute: usize,
-        ends: [f64; 2],
-        without: [bool; 2],
+        bounds: [f64; 2],
+        exclusive: [bool; 2],
     },
-    Place {
+    GeoRadius {
         attribute: usize,
-        middle: [f64; 2],
+        center: [f64; 2],
         radius_m: f64,
     },
     /// Shapes that have this relation to a given shape.
     Shape {
         attribute: usize,
-        relation: Relation,
+        relation: ShapeRelation,
         shape: Arc<GeoShape>,
     },
     Missing {
         attribute: usize,
     },
     /// Vectors within a radius.
-    Near {
+    VectorRange {
         attribute: usize,
         radius: f64,
-        vector: Vector,
+        vector: FloatVector,
         name: Option<Vec<u8>>,
     },
-    And(Vec<Clause>, Nearness),
-    Or(Vec<Clause>),
-    Not(Box<Clause>),
+    And(Vec<QueryClause>, TermProximity),
+    Or(Vec<QueryClause>),
+    Not(Box<QueryClause>),
     /// It only adds to the score.
-    Optional(Box<Clause>),
+    Optional(Box<QueryClause>),
 }
 
-impl From<Criterion> for Clause {
-    fn from(criterion: Criterion) -> Self {
-        Self { criterion, weight: 1.0 }
+impl From<ClauseKind> for QueryClause {
+    fn from(kind: ClauseKind) -> Self {
+        Self { kind, weight: 1.0 }
     }
 }
 
-impl Clause {
+impl QueryClause {
     /// The intersection of the clauses.
     pub(crate) fn all(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
-            0 => Criterion::Nothing.into(),
+            0 => ClauseKind::Nothing.into(),
             1 => clauses.remove(0),
-            _ => Criterion::And(clauses, Nearness::default()).into(),
+            _ => ClauseKind::And(clauses, TermProximity::default()).into(),
         }
     }
 
@@ -162,39 +163,39 @@ impl Clause {
     pub(crate) fn any(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
             1 => clauses.remove(0),
-            _ => Criterion::Or(clauses).into(),
+            _ => ClauseKind::Or(clauses).into(),
         }
     }
 
     /// Sets an attribute of a clause, such as `$weight`.
     pub(crate) fn apply(&mut self, name: &str, value: &[u8]) -> Result<(), String> {
-        let wrong = || format!("ERR Invalid value for `{name}`: {}", value.escape_ascii());
+        let invalid = || format!("ERR Invalid value for `{name}`: {}", value.escape_ascii());
         let number = || eagle_resp::parse_f64(value);
         let flag = || match value.to_ascii_lowercase().as_slice() {
             b"true" | b"1" => Some(true),
             b"false" | b"0" => Some(false),
             _ => None,
         };
-        let nearness = match &mut self.criterion {
-            Criterion::And(_, nearness) => Some(nearness),
+        let proximity = match &mut self.kind {
+            ClauseKind::And(_, proximity) => Some(proximity),
             _ => None,
         };
         match name {
-            "weight" => self.weight = number().ok_or_else(wrong)?,
+            "weight" => self.weight = number().ok_or_else(invalid)?,
             "slop" => {
-                let slop = number().filter(|slop| *slop >= -1.0).ok_or_else(wrong)?;
-                if let Some(nearness) = nearness {
-                    nearness.slop = (slop >= 0.0).then_some(slop as u32);
+                let slop = number().filter(|slop| *slop >= -1.0).ok_or_else(invalid)?;
+                if let Some(proximity) = proximity {
+                    proximity.slop = (slop >= 0.0).then_some(slop as u32);
                 }
             }
             "inorder" => {
-                let in_order = flag().ok_or_else(wrong)?;
-                if let Some(nearness) = nearness {
-                    nearness.in_order = in_order;
+                let in_order = flag().ok_or_else(invalid)?;
+                if let Some(proximity) = proximity {
+                    proximity.in_order = in_order;
                 }
             }
-            "yield_distance_as" => match &mut self.criterion {
-                Criterion::Near { name, .. } => *name = Some(value.to_vec()),
+            "yield_distance_as" => match &mut self.kind {
+                ClauseKind::VectorRange { name, .. } => *name = Some(value.to_vec()),
                 _ => return Err("ERR Invalid attribute yield_distance_as".to_owned()),
             },
             // These are tuning hints that do not apply here.
@@ -205,26 +206,25 @@ impl Clause {
         Ok(())
     }
 
-    /// Calls `look` with this clause and those within it.
-    pub(crate) fn each<'c>(&'c self, look: &mut impl FnMut(&'c Self)) {
-        look(self);
-        match &self.criterion {
-            Criterion::And(clauses, _) | Criterion::Or(clauses) => {
-                clauses.iter().for_each(|clause| clause.each(look));
+    /// Calls `visit` with this clause and those within it.
+    pub(crate) fn visit_all<'c>(&'c self, visit: &mut impl FnMut(&'c Self)) {
+        visit(self);
+        match &self.kind {
+            ClauseKind::And(clauses, _) | ClauseKind::Or(clauses) => {
+                clauses.iter().for_each(|clause| clause.visit_all(visit));
             }
-            Criterion::Not(clause) | Criterion::Optional(clause) => clause.each(look),
+            ClauseKind::Not(clause) | ClauseKind::Optional(clause) => clause.visit_all(visit),
             _ => {}
         }
     }
 }
 
-impl Question {
+impl SearchQuery {
     /// The names under which the query yields distances.
-    pub(crate) fn distances(&self) -> Vec<Vec<u8>> {
-        let mut names: Vec<Vec<u8>> =
-            self.nearest.iter().map(|nearest| nearest.name.clone()).collect();
-        self.clause.each(&mut |clause| {
-            if let Criterion::Near { name: Some(name), .. } = &clause.criterion {
+    pub(crate) fn distance_names(&self) -> Vec<Vec<u8>> {
+        let mut names: Vec<Vec<u8>> = self.knn.iter().map(|knn| knn.name.clone()).collect();
+        self.clause.visit_all(&mut |clause| {
+            if let ClauseKind::VectorRange { name: Some(name), .. } = &clause.kind {
                 names.push(name.clone());
             }
         });
@@ -232,13 +232,13 @@ impl Question {
     }
 
     /// A vector range that all results must satisfy: its attribute, radius and center.
-    pub(crate) fn radius(&self) -> Option<(usize, f64, &Vector)> {
-        fn find(clause: &Clause) -> Option<(usize, f64, &Vector)> {
-            match &clause.criterion {
-                Criterion::Near { attribute, radius, vector, .. } => {
+    pub(crate) fn vector_range(&self) -> Option<(usize, f64, &FloatVector)> {
+        fn find(clause: &QueryClause) -> Option<(usize, f64, &FloatVector)> {
+            match &clause.kind {
+                ClauseKind::VectorRange { attribute, radius, vector, .. } => {
                     Some((*attribute, *radius, vector))
                 }
-                Criterion::And(clauses, _) => clauses.iter().find_map(find),
+                ClauseKind::And(clauses, _) => clauses.iter().find_map(find),
                 _ => None,
             }
         }
@@ -246,35 +246,35 @@ impl Question {
     }
 
     /// The literal terms of the query.
-    pub(crate) fn words(&self) -> Vec<String> {
+    pub(crate) fn terms(&self) -> Vec<String> {
         let mut found: Vec<String> = Vec::new();
-        self.clause.each(&mut |clause| match &clause.criterion {
-            Criterion::Word { pattern: Pattern::Word(word), .. } => found.push(word.clone()),
-            Criterion::Word { pattern: Pattern::Exact(word), .. } => {
-                found.push(String::from_utf8_lossy(word).into_owned());
+        self.clause.visit_all(&mut |clause| match &clause.kind {
+            ClauseKind::Term { pattern: TermPattern::Term(term), .. } => found.push(term.clone()),
+            ClauseKind::Term { pattern: TermPattern::Exact(term), .. } => {
+                found.push(String::from_utf8_lossy(term).into_owned());
             }
-            Criterion::Phrase { words, .. } => found.extend(words.iter().cloned()),
+            ClauseKind::Phrase { terms, .. } => found.extend(terms.iter().cloned()),
             _ => {}
         });
         found
     }
 
     /// Whether scores depend on term statistics.
-    pub(crate) fn has_words(&self) -> bool {
+    pub(crate) fn has_terms(&self) -> bool {
         let mut has = false;
-        self.clause.each(&mut |clause| {
-            has |= matches!(clause.criterion, Criterion::Word { .. } | Criterion::Phrase { .. });
+        self.clause.visit_all(&mut |clause| {
+            has |= matches!(clause.kind, ClauseKind::Term { .. } | ClauseKind::Phrase { .. });
         });
         has
     }
 
     /// The tree as `FT.EXPLAIN` shows it.
-    pub(crate) fn explain(&self, definition: &Definition) -> String {
+    pub(crate) fn explain(&self, definition: &IndexDefinition) -> String {
         let mut text = String::new();
-        match &self.nearest {
-            Some(nearest) => {
-                let field = name_of(definition, nearest.attribute);
-                text += &format!("VECTOR {{\n  K={} nearest vectors in @{field}\n", nearest.count);
+        match &self.knn {
+            Some(knn) => {
+                let field = name_of(definition, knn.attribute);
+                text += &format!("VECTOR {{\n  K={} nearest vectors in @{field}\n", knn.count);
                 explain(&self.clause, definition, 1, &mut text);
                 text += "}\n";
             }
@@ -284,91 +284,91 @@ impl Question {
     }
 }
 
-fn name_of(definition: &Definition, attribute: usize) -> String {
+fn name_of(definition: &IndexDefinition, attribute: usize) -> String {
     String::from_utf8_lossy(&definition.attributes[attribute].name).into_owned()
 }
 
-fn explain(clause: &Clause, definition: &Definition, depth: usize, text: &mut String) {
+fn explain(clause: &QueryClause, definition: &IndexDefinition, depth: usize, text: &mut String) {
     let indent = "  ".repeat(depth);
     let name = |attribute: usize| name_of(definition, attribute);
-    let within = |within: &Within| match within.as_deref() {
+    let within = |within: &FieldScope| match within.as_deref() {
         Some([]) => "@NULL:".to_owned(),
         Some(names) => {
             format!("@{}:", names.iter().map(|at| name(*at)).collect::<Vec<_>>().join("|"))
         }
         None => String::new(),
     };
-    let mut group = |title: &str, clauses: &[Clause]| {
+    let mut group = |title: &str, clauses: &[QueryClause]| {
         *text += &format!("{indent}{title} {{\n");
         clauses.iter().for_each(|clause| explain(clause, definition, depth + 1, text));
         *text += &format!("{indent}}}\n");
     };
-    let line = match &clause.criterion {
-        Criterion::And(clauses, _) => return group("INTERSECT", clauses),
-        Criterion::Or(clauses) => return group("UNION", clauses),
-        Criterion::Not(clause) => return group("NOT", std::slice::from_ref(clause)),
-        Criterion::Optional(clause) => return group("OPTIONAL", std::slice::from_ref(clause)),
-        Criterion::All => "<WILDCARD>".to_owned(),
-        Criterion::Nothing => "<empty>".to_owned(),
-        Criterion::Word { pattern: Pattern::Word(word), within: names }
+    let line = match &clause.kind {
+        ClauseKind::And(clauses, _) => return group("INTERSECT", clauses),
+        ClauseKind::Or(clauses) => return group("UNION", clauses),
+        ClauseKind::Not(clause) => return group("NOT", std::slice::from_ref(clause)),
+        ClauseKind::Optional(clause) => return group("OPTIONAL", std::slice::from_ref(clause)),
+        ClauseKind::All => "<WILDCARD>".to_owned(),
+        ClauseKind::Nothing => "<empty>".to_owned(),
+        ClauseKind::Term { pattern: TermPattern::Term(term), within: names }
             if definition.has_stems(names.as_deref()) =>
         {
-            let place = within(names);
-            let stem = definition.language.stem(word).unwrap_or_else(|| word.clone());
+            let scope = within(names);
+            let stem = definition.language.stem(term).unwrap_or_else(|| term.clone());
             let lines = format!(
-                "{indent}{place}UNION {{\n{indent}  {place}{word}\n{indent}  \
-                 {place}+{stem}(expanded)\n"
+                "{indent}{scope}UNION {{\n{indent}  {scope}{term}\n{indent}  \
+                 {scope}+{stem}(expanded)\n"
             );
             *text += &lines;
-            if stem != *word {
-                *text += &format!("{indent}  {place}{stem}(expanded)\n");
+            if stem != *term {
+                *text += &format!("{indent}  {scope}{stem}(expanded)\n");
             }
             "}".to_owned()
         }
-        Criterion::Word { pattern, within: names } => {
-            format!("{}{}", within(names), shown(pattern))
+        ClauseKind::Term { pattern, within: names } => {
+            format!("{}{}", within(names), format_pattern(pattern))
         }
-        Criterion::Phrase { words, within: names } => {
-            format!("{}EXACT {{ {} }}", within(names), words.join(" "))
+        ClauseKind::Phrase { terms, within: names } => {
+            format!("{}EXACT {{ {} }}", within(names), terms.join(" "))
         }
-        Criterion::Tags { attribute, patterns } => {
-            let tags: Vec<String> = patterns.iter().map(shown).collect();
+        ClauseKind::Tags { attribute, patterns } => {
+            let tags: Vec<String> = patterns.iter().map(format_pattern).collect();
             format!("TAG:@{} {{ {} }}", name(*attribute), tags.join(" | "))
         }
-        Criterion::Range { attribute, ends: [low, high], without } => {
-            let sign = |is_without: bool| if is_without { "<" } else { "<=" };
-            let (first, second) = (sign(without[0]), sign(without[1]));
+        ClauseKind::Range { attribute, bounds: [low, high], exclusive } => {
+            let sign = |is_exclusive: bool| if is_exclusive { "<" } else { "<=" };
+            let (first, second) = (sign(exclusive[0]), sign(exclusive[1]));
             format!("NUMERIC {{{low:.6} {first} @{} {second} {high:.6}}}", name(*attribute))
         }
-        Criterion::Place { attribute, middle: [longitude, latitude], radius_m } => {
+        ClauseKind::GeoRadius { attribute, center: [longitude, latitude], radius_m } => {
             let name = name(*attribute);
             format!("GEO {name}:{{{longitude:.6},{latitude:.6} --> {radius_m:.6} m}}")
         }
-        Criterion::Shape { attribute, relation, .. } => {
+        ClauseKind::Shape { attribute, relation, .. } => {
             format!("GEOSHAPE{{{} @{}}}", relation.name(), name(*attribute))
         }
-        Criterion::Missing { attribute } => format!("ISMISSING{{{}}}", name(*attribute)),
-        Criterion::Near { attribute, radius, .. } => {
+        ClauseKind::Missing { attribute } => format!("ISMISSING{{{}}}", name(*attribute)),
+        ClauseKind::VectorRange { attribute, radius, .. } => {
             format!("VECTOR {{Vectors within {radius} in @{}}}", name(*attribute))
         }
     };
     *text += &format!("{indent}{line}\n");
 }
 
-fn shown(pattern: &Pattern) -> String {
+fn format_pattern(pattern: &TermPattern) -> String {
     let text = |text: &[u8]| String::from_utf8_lossy(text).into_owned();
     match pattern {
-        Pattern::Word(word) => word.clone(),
-        Pattern::Exact(word) => text(word),
-        Pattern::Prefix(word) => format!("PREFIX{{{}*}}", text(word)),
-        Pattern::Suffix(word) => format!("SUFFIX{{*{}}}", text(word)),
-        Pattern::Infix(word) => format!("INFIX{{*{}*}}", text(word)),
-        Pattern::Glob(word) => format!("WILDCARD{{{}}}", text(word)),
-        Pattern::Fuzzy(word, _) => format!("FUZZY{{{word}}}"),
+        TermPattern::Term(term) => term.clone(),
+        TermPattern::Exact(term) => text(term),
+        TermPattern::Prefix(term) => format!("PREFIX{{{}*}}", text(term)),
+        TermPattern::Suffix(term) => format!("SUFFIX{{*{}}}", text(term)),
+        TermPattern::Infix(term) => format!("INFIX{{*{}*}}", text(term)),
+        TermPattern::Glob(term) => format!("WILDCARD{{{}}}", text(term)),
+        TermPattern::Fuzzy(term, _) => format!("FUZZY{{{term}}}"),
     }
 }
 
 /// Whether an attribute is a `TEXT` field.
-pub(crate) fn is_text(attribute: &Attribute) -> bool {
-    matches!(attribute.kind, AttributeKind::Text { .. })
+pub(crate) fn is_text(attribute: &FieldSchema) -> bool {
+    matches!(attribute.kind, FieldType::Text { .. })
 }

@@ -15,12 +15,15 @@ use std::sync::Arc;
 use ahash::AHashMap;
 use eagle_resp::parse_f64;
 
-use super::ast::{Clause, Criterion, Nearest, Nearness, Pattern, Question, Within, is_text};
+use super::ast::{
+    ClauseKind, FieldScope, KnnClause, QueryClause, SearchQuery, TermPattern, TermProximity,
+    is_text,
+};
 use crate::search::{
-    index::geometry::{GeoShape, Relation},
-    schema::{Attribute, AttributeKind, Definition},
-    text::tokenizer::{folded, words_of},
-    vector::distance::Vector,
+    index::geometry::{GeoShape, ShapeRelation},
+    schema::{FieldSchema, FieldType, IndexDefinition},
+    text::tokenizer::{fold_case, tokenize},
+    vector::distance::FloatVector,
 };
 
 /// The maximum nesting depth of clauses.
@@ -34,22 +37,22 @@ const BYTES_MAX: usize = 16 << 20;
 const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
 
 /// The schema and options that a query is parsed with.
-pub(super) struct QueryTerms<'a> {
-    pub(super) definition: &'a Definition,
+pub(super) struct ParseContext<'a> {
+    pub(super) definition: &'a IndexDefinition,
     pub(super) parameters: &'a [(&'a [u8], &'a [u8])],
     /// `VERBATIM`: no expansion to stems, phonetic codes or synonyms.
     pub(super) is_verbatim: bool,
     /// `NOSTOPWORDS`: stop words are kept.
     pub(super) keeps_stop_words: bool,
-    pub(super) within: Within,
+    pub(super) within: FieldScope,
 }
 
-struct QueryReader<'a> {
+struct QueryParser<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
-    within: Within,
-    terms: &'a QueryTerms<'a>,
+    within: FieldScope,
+    ctx: &'a ParseContext<'a>,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
     /// The running totals for [`TERMS_MAX`] and [`BYTES_MAX`].
     term_count: usize,
@@ -57,43 +60,43 @@ struct QueryReader<'a> {
 }
 
 /// Parses a query.
-pub(super) fn parse(text: &[u8], terms: &QueryTerms<'_>) -> Result<Question, String> {
-    let mut reader = QueryReader {
+pub(super) fn parse(text: &[u8], ctx: &ParseContext<'_>) -> Result<SearchQuery, String> {
+    let mut parser = QueryParser {
         text,
         at: 0,
         depth: 0,
-        within: terms.within.clone(),
-        terms,
+        within: ctx.within.clone(),
+        ctx,
         // If a name is repeated, the first value wins.
-        parameters: terms.parameters.iter().rev().copied().collect(),
+        parameters: ctx.parameters.iter().rev().copied().collect(),
         term_count: 0,
         byte_count: 0,
     };
-    reader.count_bytes(text.len())?;
-    let clause = reader.union()?;
-    let nearest = if reader.takes("=>") { Some(reader.nearest()?) } else { None };
-    reader.skip();
-    if reader.at < text.len() {
-        return Err(reader.error());
+    parser.count_bytes(text.len())?;
+    let clause = parser.union()?;
+    let knn = if parser.accept("=>") { Some(parser.knn()?) } else { None };
+    parser.skip_space();
+    if parser.at < text.len() {
+        return Err(parser.error());
     }
-    Ok(Question { clause, nearest })
+    Ok(SearchQuery { clause, knn })
 }
 
 /// Converts a radius to meters.
-pub(super) fn meters(radius: f64, unit: &[u8]) -> Option<f64> {
-    let is_it = |(name, _): &&(&str, f64)| unit.eq_ignore_ascii_case(name.as_bytes());
-    UNITS.iter().find(is_it).map(|(_, meters)| radius * meters)
+pub(super) fn to_meters(radius: f64, unit: &[u8]) -> Option<f64> {
+    let is_match = |(name, _): &&(&str, f64)| unit.eq_ignore_ascii_case(name.as_bytes());
+    UNITS.iter().find(is_match).map(|(_, scale)| radius * scale)
 }
 
 fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
 }
 
-impl<'a> QueryReader<'a> {
+impl<'a> QueryParser<'a> {
     fn error(&self) -> String {
         let at = self.at.min(self.text.len());
-        let near = String::from_utf8_lossy(&self.text[at..self.text.len().min(at + 20)]);
-        format!("ERR Syntax error at offset {at} near {near}")
+        let options = String::from_utf8_lossy(&self.text[at..self.text.len().min(at + 20)]);
+        format!("ERR Syntax error at offset {at} near {options}")
     }
 
     fn count_terms(&mut self, count: usize) -> Result<(), String> {
@@ -118,57 +121,57 @@ impl<'a> QueryReader<'a> {
         self.text.get(self.at).copied()
     }
 
-    fn skip(&mut self) {
+    fn skip_space(&mut self) {
         while self.peek().is_some_and(|byte| byte.is_ascii_whitespace() || byte < b' ') {
             self.at += 1;
         }
     }
 
     /// Consumes this token, ignoring case, if it comes next.
-    fn takes(&mut self, word: &str) -> bool {
-        self.skip();
-        let next = self.text.get(self.at..self.at + word.len());
-        let is_next = next.is_some_and(|next| next.eq_ignore_ascii_case(word.as_bytes()));
-        self.at += if is_next { word.len() } else { 0 };
+    fn accept(&mut self, token: &str) -> bool {
+        self.skip_space();
+        let next = self.text.get(self.at..self.at + token.len());
+        let is_next = next.is_some_and(|next| next.eq_ignore_ascii_case(token.as_bytes()));
+        self.at += if is_next { token.len() } else { 0 };
         is_next
     }
 
-    fn expect(&mut self, word: &str) -> Result<(), String> {
-        if self.takes(word) { Ok(()) } else { Err(self.error()) }
+    fn expect(&mut self, token: &str) -> Result<(), String> {
+        if self.accept(token) { Ok(()) } else { Err(self.error()) }
     }
 
-    fn union(&mut self) -> Result<Clause, String> {
+    fn union(&mut self) -> Result<QueryClause, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err("ERR The query is nested too deeply".to_owned());
         }
-        let mut clauses = vec![self.all()?];
-        while self.takes("|") {
-            let (terms_before, clause) = (self.term_count, self.all()?);
+        let mut clauses = vec![self.intersection()?];
+        while self.accept("|") {
+            let (terms_before, clause) = (self.term_count, self.intersection()?);
             // An empty alternative is a clause, too.
             self.count_terms(usize::from(self.term_count == terms_before))?;
             clauses.push(clause);
         }
         self.depth -= 1;
-        Ok(Clause::any(clauses))
+        Ok(QueryClause::any(clauses))
     }
 
-    fn all(&mut self) -> Result<Clause, String> {
+    fn intersection(&mut self) -> Result<QueryClause, String> {
         let mut clauses = Vec::new();
         loop {
-            self.skip();
+            self.skip_space();
             let is_end = self.text[self.at..].starts_with(b"=>");
             match self.peek() {
-                None | Some(b')' | b'|' | b'}' | b']') => return Ok(Clause::all(clauses)),
-                _ if is_end => return Ok(Clause::all(clauses)),
-                _ => clauses.extend(self.part()?),
+                None | Some(b')' | b'|' | b'}' | b']') => return Ok(QueryClause::all(clauses)),
+                _ if is_end => return Ok(QueryClause::all(clauses)),
+                _ => clauses.extend(self.clause()?),
             }
         }
     }
 
     /// Parses a clause with its sign and attributes. `None` for a stop word or an ignored
     /// character.
-    fn part(&mut self) -> Result<Option<Clause>, String> {
+    fn clause(&mut self) -> Result<Option<QueryClause>, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err("ERR The query is nested too deeply".to_owned());
@@ -176,19 +179,19 @@ impl<'a> QueryReader<'a> {
         let mut clause = match self.peek() {
             Some(sign @ (b'-' | b'~')) => {
                 self.at += 1;
-                self.skip();
+                self.skip_space();
                 self.count_terms(1)?;
-                let part = if self.peek().is_some() { self.part()? } else { None };
+                let part = if self.peek().is_some() { self.clause()? } else { None };
                 part.map(Box::new).map(|clause| match sign {
-                    b'-' => Criterion::Not(clause).into(),
-                    _ => Criterion::Optional(clause).into(),
+                    b'-' => ClauseKind::Not(clause).into(),
+                    _ => ClauseKind::Optional(clause).into(),
                 })
             }
-            _ => self.plain()?,
+            _ => self.atom()?,
         };
         let begin = self.at;
-        if self.takes("=>") {
-            if self.takes("{") {
+        if self.accept("=>") {
+            if self.accept("{") {
                 self.attributes(|name, value| match &mut clause {
                     Some(clause) => clause.apply(name, value),
                     None => Ok(()),
@@ -206,20 +209,20 @@ impl<'a> QueryReader<'a> {
         &mut self,
         mut apply: impl FnMut(&str, &[u8]) -> Result<(), String>,
     ) -> Result<(), String> {
-        while !self.takes("}") {
+        while !self.accept("}") {
             self.expect("$")?;
             let name = String::from_utf8_lossy(&self.name()?).to_lowercase();
             self.expect(":")?;
             let value = self.value(b";}")?;
             apply(&name, &value)?;
-            self.takes(";");
+            self.accept(";");
         }
         Ok(())
     }
 
     /// Parses a parameter, or a value up to whitespace or one of these characters.
     fn value(&mut self, ends: &[u8]) -> Result<Vec<u8>, String> {
-        self.skip();
+        self.skip_space();
         if self.peek() == Some(b'$') {
             self.at += 1;
             return self.parameter().map(<[u8]>::to_vec);
@@ -261,14 +264,14 @@ impl<'a> QueryReader<'a> {
         if name.is_empty() { Err(self.error()) } else { Ok(name) }
     }
 
-    fn plain(&mut self) -> Result<Option<Clause>, String> {
+    fn atom(&mut self) -> Result<Option<QueryClause>, String> {
         self.count_terms(1)?;
         for word in ["ismissing(", "isempty("] {
-            if self.takes(word) {
+            if self.accept(word) {
                 self.expect("@")?;
                 let attribute = self.attribute()?;
                 self.expect(")")?;
-                return self.absent(attribute, word == "ismissing(").map(Some);
+                return self.absence_clause(attribute, word == "ismissing(").map(Some);
             }
         }
         match self.peek() {
@@ -277,10 +280,10 @@ impl<'a> QueryReader<'a> {
                 let clause = self.union()?;
                 self.expect(")")?;
                 // A group of only stop words is not a condition.
-                Ok(Some(clause).filter(|clause| !matches!(clause.criterion, Criterion::Nothing)))
+                Ok(Some(clause).filter(|clause| !matches!(clause.kind, ClauseKind::Nothing)))
             }
             Some(b'"') => self.phrase(),
-            Some(b'\'') if self.is_at_quotes() => self.quoted_words(),
+            Some(b'\'') if self.is_at_quotes() => self.quoted_terms(),
             Some(b'@') => self.field().map(Some),
             Some(b'%') => self.fuzzy().map(Some),
             Some(b'*') => self.star().map(Some),
@@ -290,25 +293,25 @@ impl<'a> QueryReader<'a> {
                 let is_prefix = self.peek() == Some(b'*');
                 self.at += usize::from(is_prefix);
                 let pattern = |word| match is_prefix {
-                    true => Pattern::Prefix(word),
-                    false => Pattern::Word(String::from_utf8_lossy(&word).into_owned()),
+                    true => TermPattern::Prefix(word),
+                    false => TermPattern::Term(String::from_utf8_lossy(&word).into_owned()),
                 };
-                let words = words_of(&text).into_iter().map(String::into_bytes);
+                let words = tokenize(&text).into_iter().map(String::into_bytes);
                 self.count_terms(words.len())?;
-                let words = words.filter_map(|word| self.word(pattern(word)));
-                Ok(Some(Clause::all(words.collect())))
+                let words = words.filter_map(|word| self.term_clause(pattern(word)));
+                Ok(Some(QueryClause::all(words.collect())))
             }
             Some(b'w') if self.text.get(self.at + 1) == Some(&b'\'') => {
-                let pattern = folded(&self.glob()?);
-                Ok(self.word(Pattern::Glob(pattern)))
+                let pattern = fold_case(&self.glob()?);
+                Ok(self.term_clause(TermPattern::Glob(pattern)))
             }
             Some(byte) if is_letter(byte) || byte == b'\\' => {
-                let word = folded(&self.name()?);
+                let word = fold_case(&self.name()?);
                 if self.peek() == Some(b'*') {
                     self.at += 1;
-                    return Ok(self.word(Pattern::Prefix(word)));
+                    return Ok(self.term_clause(TermPattern::Prefix(word)));
                 }
-                Ok(self.word(Pattern::Word(String::from_utf8_lossy(&word).into_owned())))
+                Ok(self.term_clause(TermPattern::Term(String::from_utf8_lossy(&word).into_owned())))
             }
             Some(b'{' | b'[' | b':' | b'=' | b';') | None => Err(self.error()),
             Some(_) => {
@@ -320,62 +323,62 @@ impl<'a> QueryReader<'a> {
 
     /// Whether a single-quoted group comes next, and not an apostrophe within a word.
     fn is_at_quotes(&self) -> bool {
-        let (before, behind) = (&self.text[..self.at], &self.text[self.at + 1..]);
-        !before.last().is_some_and(|byte| is_letter(*byte)) && behind.contains(&b'\'')
+        let (before, after) = (&self.text[..self.at], &self.text[self.at + 1..]);
+        !before.last().is_some_and(|byte| is_letter(*byte)) && after.contains(&b'\'')
     }
 
     /// Parses terms in single quotes, which group like parentheses.
-    fn quoted_words(&mut self) -> Result<Option<Clause>, String> {
+    fn quoted_terms(&mut self) -> Result<Option<QueryClause>, String> {
         self.at += 1;
         if self.peek() == Some(b'\'') {
             self.at += 1;
-            return self.empty().map(Some);
+            return self.empty_clause().map(Some);
         }
         let mut clauses = Vec::new();
-        while !self.takes("'") {
-            clauses.extend(self.plain()?);
+        while !self.accept("'") {
+            clauses.extend(self.atom()?);
         }
-        Ok(Some(clauses).filter(|clauses| !clauses.is_empty()).map(Clause::all))
+        Ok(Some(clauses).filter(|clauses| !clauses.is_empty()).map(QueryClause::all))
     }
 
     /// The clause for a term. `None` for a stop word.
-    fn word(&self, pattern: Pattern) -> Option<Clause> {
+    fn term_clause(&self, pattern: TermPattern) -> Option<QueryClause> {
         let pattern = match pattern {
-            Pattern::Word(word) => {
-                if !self.terms.keeps_stop_words && self.terms.definition.is_stop_word(&word) {
+            TermPattern::Term(word) => {
+                if !self.ctx.keeps_stop_words && self.ctx.definition.is_stop_word(&word) {
                     return None;
                 }
-                match self.terms.is_verbatim {
-                    true => Pattern::Exact(word.into_bytes()),
-                    false => Pattern::Word(word),
+                match self.ctx.is_verbatim {
+                    true => TermPattern::Exact(word.into_bytes()),
+                    false => TermPattern::Term(word),
                 }
             }
             pattern => pattern,
         };
-        Some(Criterion::Word { pattern, within: self.within.clone() }.into())
+        Some(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
-    fn phrase(&mut self) -> Result<Option<Clause>, String> {
+    fn phrase(&mut self) -> Result<Option<QueryClause>, String> {
         let text = self.quoted(b'"')?;
         if text.is_empty() {
-            return self.empty().map(Some);
+            return self.empty_clause().map(Some);
         }
-        let mut words = words_of(&String::from_utf8_lossy(&text));
-        self.count_terms(words.len())?;
-        words.retain(|word| !self.terms.definition.is_stop_word(word));
-        Ok(match words.len() {
+        let mut terms = tokenize(&String::from_utf8_lossy(&text));
+        self.count_terms(terms.len())?;
+        terms.retain(|word| !self.ctx.definition.is_stop_word(word));
+        Ok(match terms.len() {
             0 => None,
             1 => {
-                let pattern = Pattern::Exact(words.remove(0).into_bytes());
-                Some(Criterion::Word { pattern, within: self.within.clone() }.into())
+                let pattern = TermPattern::Exact(terms.remove(0).into_bytes());
+                Some(ClauseKind::Term { pattern, within: self.within.clone() }.into())
             }
-            _ => Some(Criterion::Phrase { words, within: self.within.clone() }.into()),
+            _ => Some(ClauseKind::Phrase { terms, within: self.within.clone() }.into()),
         })
     }
 
     /// The clause that matches empty texts.
-    fn empty(&self) -> Result<Clause, String> {
-        let attributes = &self.terms.definition.attributes;
+    fn empty_clause(&self) -> Result<QueryClause, String> {
+        let attributes = &self.ctx.definition.attributes;
         let names = self.within.as_deref().unwrap_or_default();
         if names.iter().any(|at| !attributes[*at].indexes_empty) {
             return Err(format!(
@@ -384,8 +387,8 @@ impl<'a> QueryReader<'a> {
                 self.error()
             ));
         }
-        let pattern = Pattern::Exact(Vec::new());
-        Ok(Criterion::Word { pattern, within: self.within.clone() }.into())
+        let pattern = TermPattern::Exact(Vec::new());
+        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
     /// Parses the text between two quotes, keeping its backslashes.
@@ -419,7 +422,7 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    fn fuzzy(&mut self) -> Result<Clause, String> {
+    fn fuzzy(&mut self) -> Result<QueryClause, String> {
         let mut distance = 0;
         while self.peek() == Some(b'%') {
             self.at += 1;
@@ -428,9 +431,9 @@ impl<'a> QueryReader<'a> {
         let word = match self.peek() {
             Some(b'$') => {
                 self.at += 1;
-                folded(self.parameter()?)
+                fold_case(self.parameter()?)
             }
-            _ => folded(&self.name()?),
+            _ => fold_case(&self.name()?),
         };
         for _ in 0..distance {
             self.expect("%")?;
@@ -438,47 +441,47 @@ impl<'a> QueryReader<'a> {
         if distance > 3 {
             return Err(self.error());
         }
-        let pattern = Pattern::Fuzzy(String::from_utf8_lossy(&word).into_owned(), distance);
-        Ok(Criterion::Word { pattern, within: self.within.clone() }.into())
+        let pattern = TermPattern::Fuzzy(String::from_utf8_lossy(&word).into_owned(), distance);
+        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
     /// `*`, `*suffix` or `*infix*`.
-    fn star(&mut self) -> Result<Clause, String> {
+    fn star(&mut self) -> Result<QueryClause, String> {
         self.at += 1;
         let word = match self.peek() {
             Some(b'$') => {
                 self.at += 1;
-                folded(self.parameter()?)
+                fold_case(self.parameter()?)
             }
-            Some(byte) if is_letter(byte) || byte == b'\\' => folded(&self.name()?),
-            _ => return Ok(Criterion::All.into()),
+            Some(byte) if is_letter(byte) || byte == b'\\' => fold_case(&self.name()?),
+            _ => return Ok(ClauseKind::All.into()),
         };
         let is_infix = self.peek() == Some(b'*');
         self.at += usize::from(is_infix);
-        let pattern = if is_infix { Pattern::Infix(word) } else { Pattern::Suffix(word) };
-        Ok(Criterion::Word { pattern, within: self.within.clone() }.into())
+        let pattern = if is_infix { TermPattern::Infix(word) } else { TermPattern::Suffix(word) };
+        Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
     /// The attribute whose name comes next.
     fn attribute(&mut self) -> Result<usize, String> {
         let at = self.at;
         let name = self.name()?;
-        let found = self.terms.definition.attribute(&name);
+        let found = self.ctx.definition.attribute(&name);
         found
             .ok_or_else(|| format!("ERR Unknown field at offset {at} near {}", name.escape_ascii()))
     }
 
-    fn absent(&self, attribute: usize, is_missing: bool) -> Result<Clause, String> {
-        let known = &self.terms.definition.attributes[attribute];
+    fn absence_clause(&self, attribute: usize, is_missing: bool) -> Result<QueryClause, String> {
+        let known = &self.ctx.definition.attributes[attribute];
         let name = known.name.escape_ascii();
         if is_missing && known.indexes_missing {
-            return Ok(Criterion::Missing { attribute }.into());
+            return Ok(ClauseKind::Missing { attribute }.into());
         }
-        let pattern = Pattern::Exact(Vec::new());
+        let pattern = TermPattern::Exact(Vec::new());
         if !is_missing && known.indexes_empty {
             return Ok(match is_text(known) {
-                true => Criterion::Word { pattern, within: Some([attribute].into()) },
-                false => Criterion::Tags { attribute, patterns: vec![pattern] },
+                true => ClauseKind::Term { pattern, within: Some([attribute].into()) },
+                false => ClauseKind::Tags { attribute, patterns: vec![pattern] },
             }
             .into());
         }
@@ -488,54 +491,54 @@ impl<'a> QueryReader<'a> {
     }
 
     /// Parses a clause that starts with `@`.
-    fn field(&mut self) -> Result<Clause, String> {
+    fn field(&mut self) -> Result<QueryClause, String> {
         self.at += 1;
         let begin = self.at;
         let first = self.attribute()?;
-        for (sign, without, is_low) in
+        for (sign, open, is_low) in
             [(">=", false, true), ("<=", false, false), (">", true, true), ("<", true, false)]
         {
-            if self.takes(sign) {
+            if self.accept(sign) {
                 let number = self.number(b")|")?.0;
                 let ends = match is_low {
                     true => [number, f64::INFINITY],
                     false => [f64::NEG_INFINITY, number],
                 };
-                return self.range(first, ends, [without && is_low, without && !is_low]);
+                return self.range(first, ends, [open && is_low, open && !is_low]);
             }
         }
         for (sign, is_not) in [("==", false), ("!=", true)] {
-            if self.takes(sign) {
+            if self.accept(sign) {
                 let number = self.number(b")|")?.0;
                 let range = self.range(first, [number; 2], [false; 2])?;
                 return Ok(match is_not {
-                    true => Criterion::Not(Box::new(range)).into(),
+                    true => ClauseKind::Not(Box::new(range)).into(),
                     false => range,
                 });
             }
         }
         let mut names = vec![first];
-        while self.takes("|") {
-            self.takes("@");
+        while self.accept("|") {
+            self.accept("@");
             names.push(self.attribute()?);
         }
         self.expect(":")?;
-        self.skip();
-        let attribute = &self.terms.definition.attributes[first];
+        self.skip_space();
+        let attribute = &self.ctx.definition.attributes[first];
         match (self.peek(), &attribute.kind) {
-            (Some(b'{'), AttributeKind::Tag { .. }) => self.tags(first),
+            (Some(b'{'), FieldType::Tag { .. }) => self.tags(first),
             (Some(b'['), kind) if !is_text(attribute) => self.brackets(first, kind),
             (Some(b'{' | b'['), _) | (None, _) => Err(self.error()),
             _ => {
-                let is_word = |at: &usize| is_text(&self.terms.definition.attributes[*at]);
+                let is_word = |at: &usize| is_text(&self.ctx.definition.attributes[*at]);
                 if !names.iter().all(is_word) {
                     self.at = begin;
                     return Err(format!("{}: expected a TEXT field", self.error()));
                 }
                 let outer = self.within.replace(names.into());
-                let clause = self.part();
+                let clause = self.clause();
                 self.within = outer;
-                Ok(clause?.unwrap_or_else(|| Criterion::Nothing.into()))
+                Ok(clause?.unwrap_or_else(|| ClauseKind::Nothing.into()))
             }
         }
     }
@@ -543,18 +546,20 @@ impl<'a> QueryReader<'a> {
     fn range(
         &self,
         attribute: usize,
-        ends: [f64; 2],
-        without: [bool; 2],
-    ) -> Result<Clause, String> {
-        match self.terms.definition.attributes[attribute].kind {
-            AttributeKind::Numeric => Ok(Criterion::Range { attribute, ends, without }.into()),
+        bounds: [f64; 2],
+        open: [bool; 2],
+    ) -> Result<QueryClause, String> {
+        match self.ctx.definition.attributes[attribute].kind {
+            FieldType::Numeric => {
+                Ok(ClauseKind::Range { attribute, bounds, exclusive: open }.into())
+            }
             _ => Err(format!("{}: expected a NUMERIC field", self.error())),
         }
     }
 
     /// Parses a bound, and whether it is exclusive: `5`, `(5`, `-inf`, `$number`.
     fn number(&mut self, ends: &[u8]) -> Result<(f64, bool), String> {
-        let is_without = self.takes("(");
+        let is_open = self.accept("(");
         let is_minus = self.text[self.at..].starts_with(b"-$");
         self.at += usize::from(is_minus);
         let begin = self.at;
@@ -563,46 +568,46 @@ impl<'a> QueryReader<'a> {
             self.at = begin;
             return Err(format!("{}: expected a number", self.error()));
         };
-        Ok((if is_minus { -number } else { number }, is_without))
+        Ok((if is_minus { -number } else { number }, is_open))
     }
 
     /// `[1 (5]`, `[13.4 52.5 5 km]` or `[VECTOR_RANGE 0.2 $vector]`.
-    fn brackets(&mut self, attribute: usize, kind: &AttributeKind) -> Result<Clause, String> {
+    fn brackets(&mut self, attribute: usize, kind: &FieldType) -> Result<QueryClause, String> {
         const ENDS: &[u8] = b"],";
         self.expect("[")?;
         let clause = match kind {
-            AttributeKind::Numeric => {
-                let (low, without_low) = self.number(ENDS)?;
-                self.takes(",");
-                self.skip();
-                let (high, without_high) = match self.peek() {
-                    Some(b']') => (low, without_low),
+            FieldType::Numeric => {
+                let (low, open_low) = self.number(ENDS)?;
+                self.accept(",");
+                self.skip_space();
+                let (high, open_high) = match self.peek() {
+                    Some(b']') => (low, open_low),
                     _ => self.number(ENDS)?,
                 };
-                self.range(attribute, [low, high], [without_low, without_high])?
+                self.range(attribute, [low, high], [open_low, open_high])?
             }
-            AttributeKind::Geo => {
+            FieldType::Geo => {
                 let mut numbers = [0.0; 3];
                 for number in &mut numbers {
                     *number = self.number(ENDS)?.0;
-                    self.takes(",");
+                    self.accept(",");
                 }
                 let unit = self.value(ENDS)?;
-                let radius_m = meters(numbers[2], &unit).ok_or_else(|| {
+                let radius_m = to_meters(numbers[2], &unit).ok_or_else(|| {
                     format!("ERR Invalid GeoFilter unit: {}", unit.escape_ascii())
                 })?;
-                let middle = [numbers[0], numbers[1]];
-                Criterion::Place { attribute, middle, radius_m }.into()
+                let center = [numbers[0], numbers[1]];
+                ClauseKind::GeoRadius { attribute, center, radius_m }.into()
             }
-            AttributeKind::GeoShape { is_flat } => self.shape(attribute, *is_flat)?,
-            AttributeKind::Vector(_) => {
+            FieldType::GeoShape { is_flat } => self.shape(attribute, *is_flat)?,
+            FieldType::Vector(_) => {
                 self.expect("VECTOR_RANGE")?;
                 let radius = self.number(ENDS)?.0;
                 if radius < 0.0 {
                     return Err("ERR Invalid radius: it must not be negative".to_owned());
                 }
                 let vector = self.vector(attribute)?;
-                Criterion::Near { attribute, radius, vector, name: None }.into()
+                ClauseKind::VectorRange { attribute, radius, vector, name: None }.into()
             }
             _ => return Err(self.error()),
         };
@@ -611,9 +616,9 @@ impl<'a> QueryReader<'a> {
     }
 
     /// `WITHIN $shape`
-    fn shape(&mut self, attribute: usize, is_flat: bool) -> Result<Clause, String> {
+    fn shape(&mut self, attribute: usize, is_flat: bool) -> Result<QueryClause, String> {
         let begin = self.at;
-        let Some(relation) = Relation::named(&self.value(b"]")?) else {
+        let Some(relation) = ShapeRelation::from_name(&self.value(b"]")?) else {
             self.at = begin;
             return Err(format!(
                 "{}: expected WITHIN, CONTAINS, INTERSECTS or DISJOINT",
@@ -622,20 +627,20 @@ impl<'a> QueryReader<'a> {
         };
         self.expect("$")?;
         let text = self.parameter()?;
-        let shape = GeoShape::read(text, is_flat)
+        let shape = GeoShape::parse(text, is_flat)
             .ok_or_else(|| format!("ERR Error parsing shape: {}", text.escape_ascii()))?;
-        Ok(Criterion::Shape { attribute, relation, shape: Arc::new(shape) }.into())
+        Ok(ClauseKind::Shape { attribute, relation, shape: Arc::new(shape) }.into())
     }
 
     /// Parses a vector parameter.
-    fn vector(&mut self, attribute: usize) -> Result<Vector, String> {
+    fn vector(&mut self, attribute: usize) -> Result<FloatVector, String> {
         self.expect("$")?;
         let bytes = self.parameter()?;
-        let Attribute { kind, name, .. } = &self.terms.definition.attributes[attribute];
-        let AttributeKind::Vector(form) = kind else {
+        let FieldSchema { kind, name, .. } = &self.ctx.definition.attributes[attribute];
+        let FieldType::Vector(form) = kind else {
             return Err(format!("ERR Expected a VECTOR field: {}", name.escape_ascii()));
         };
-        form.read(bytes).ok_or_else(|| {
+        form.decode(bytes).ok_or_else(|| {
             format!(
                 "ERR Error parsing vector similarity query: query vector blob size ({}) does not \
                  match index's expected size ({}).",
@@ -646,18 +651,18 @@ impl<'a> QueryReader<'a> {
     }
 
     /// `{one | two words | pre*}`
-    fn tags(&mut self, attribute: usize) -> Result<Clause, String> {
+    fn tags(&mut self, attribute: usize) -> Result<QueryClause, String> {
         self.at += 1;
-        let kind = &self.terms.definition.attributes[attribute].kind;
-        let is_exact = matches!(kind, AttributeKind::Tag { is_case_sensitive: true, .. });
-        let fold = |text: &[u8]| if is_exact { text.to_vec() } else { folded(text) };
+        let kind = &self.ctx.definition.attributes[attribute].kind;
+        let is_exact = matches!(kind, FieldType::Tag { is_case_sensitive: true, .. });
+        let fold = |text: &[u8]| if is_exact { text.to_vec() } else { fold_case(text) };
         let mut patterns = Vec::new();
         loop {
-            self.skip();
+            self.skip_space();
             self.count_terms(1)?;
             if self.text[self.at..].starts_with(b"w'") {
-                patterns.push(Pattern::Glob(fold(&self.glob()?)));
-                self.skip();
+                patterns.push(TermPattern::Glob(fold(&self.glob()?)));
+                self.skip_space();
             } else {
                 patterns.push(self.tag(&fold)?);
             }
@@ -668,10 +673,10 @@ impl<'a> QueryReader<'a> {
             }
         }
         self.at += 1;
-        Ok(Criterion::Tags { attribute, patterns }.into())
+        Ok(ClauseKind::Tags { attribute, patterns }.into())
     }
 
-    fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<Pattern, String> {
+    fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<TermPattern, String> {
         // Trailing whitespace is dropped, unless it is escaped.
         let (mut tag, mut kept, mut stars) = (Vec::new(), 0, [false; 2]);
         while let Some(byte) = self.peek().filter(|byte| !b"|}".contains(byte)) {
@@ -708,15 +713,15 @@ impl<'a> QueryReader<'a> {
         tag.truncate(kept);
         let tag = fold(&tag);
         Ok(match stars {
-            [false, false] => Pattern::Exact(tag),
-            [false, true] => Pattern::Prefix(tag),
-            [true, false] => Pattern::Suffix(tag),
-            [true, true] => Pattern::Infix(tag),
+            [false, false] => TermPattern::Exact(tag),
+            [false, true] => TermPattern::Prefix(tag),
+            [true, false] => TermPattern::Suffix(tag),
+            [true, true] => TermPattern::Infix(tag),
         })
     }
 
     /// `[KNN 10 @picture $vector EF_RUNTIME 20 AS distance]`
-    fn nearest(&mut self) -> Result<Nearest, String> {
+    fn knn(&mut self) -> Result<KnnClause, String> {
         self.expect("[")?;
         self.expect("KNN")?;
         let count = self.number(b"@")?.0;
@@ -725,17 +730,18 @@ impl<'a> QueryReader<'a> {
         }
         self.expect("@")?;
         let attribute = self.attribute()?;
-        self.skip();
+        self.skip_space();
         let vector = self.vector(attribute)?;
-        let field = &self.terms.definition.attributes[attribute].name;
+        let field = &self.ctx.definition.attributes[attribute].name;
         let name = [b"__", &field[..], b"_score"].concat();
         let count = count as usize;
-        let mut nearest = Nearest { count, attribute, vector, name, effort: None, is_exact: false };
-        while !self.takes("]") {
+        let mut nearest =
+            KnnClause { count, attribute, vector, name, ef_runtime: None, is_exact: false };
+        while !self.accept("]") {
             let option = self.value(b"]")?;
             nearest.apply(&option, &self.value(b"]")?)?;
         }
-        if self.takes("=>") {
+        if self.accept("=>") {
             self.expect("{")?;
             self.attributes(|attribute, value| nearest.apply(attribute.as_bytes(), value))?;
         }
@@ -744,10 +750,10 @@ impl<'a> QueryReader<'a> {
 }
 
 /// Applies the request's `SLOP` and `INORDER` to the top-level intersection.
-pub(super) fn draw_near(question: &mut Question, near: Nearness) {
-    if let Criterion::And(_, nearness) = &mut question.clause.criterion {
-        nearness.slop = nearness.slop.or(near.slop);
-        nearness.in_order |= near.in_order;
+pub(super) fn apply_proximity(query: &mut SearchQuery, options: TermProximity) {
+    if let ClauseKind::And(_, proximity) = &mut query.clause.kind {
+        proximity.slop = proximity.slop.or(options.slop);
+        proximity.in_order |= options.in_order;
     }
 }
 

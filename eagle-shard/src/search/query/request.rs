@@ -7,19 +7,19 @@ use std::{collections::BTreeSet, sync::Arc};
 use eagle_resp::{Args, parse_f64};
 
 use super::{
-    arguments::Arguments,
-    ast::{Clause, Criterion, Nearness, Question, is_text},
-    matcher::Scorer,
-    parser::{QueryTerms, draw_near, meters, parse},
+    arguments::ArgReader,
+    ast::{ClauseKind, QueryClause, SearchQuery, TermProximity, is_text},
+    matcher::ScorerKind,
+    parser::{ParseContext, apply_proximity, parse, to_meters},
 };
 use crate::{
     call::is,
     search::{
-        aggregate::pipeline::Stage,
-        schema::{AttributeKind, Definition, catalog::Catalog},
+        aggregate::pipeline::PipelineStage,
+        schema::{FieldType, IndexDefinition, catalog::IndexCatalog},
         text::{
-            highlight::{Extract, Highlight, Summary},
-            tokenizer::Language,
+            highlight::{HighlightOptions, SnippetOptions, SummarizeOptions},
+            tokenizer::TextLanguage,
         },
     },
 };
@@ -29,33 +29,33 @@ pub(crate) const RESULTS_MAX: usize = 1_000_000;
 
 /// A parsed search or aggregation.
 #[derive(Clone, Debug)]
-pub(crate) struct Inquiry {
-    pub(crate) definition: Arc<Definition>,
-    pub(crate) question: Question,
-    pub(crate) scorer: Scorer,
+pub(crate) struct SearchRequest {
+    pub(crate) definition: Arc<IndexDefinition>,
+    pub(crate) query: SearchQuery,
+    pub(crate) scorer: ScorerKind,
     pub(crate) with_scores: bool,
     pub(crate) timeout_ms: u64,
     /// The request has its own `TIMEOUT`.
     pub(crate) has_timeout: bool,
     /// The search fails on timeout.
-    pub(crate) fails_late: bool,
+    pub(crate) fails_on_timeout: bool,
     /// `INKEYS`: only these keys can match.
     pub(crate) keys: Option<Vec<Vec<u8>>>,
     /// The field that results are sorted by, and whether the order is descending.
     pub(crate) sort: Option<(Vec<u8>, bool)>,
-    pub(crate) shape: InquiryShape,
+    pub(crate) output: RequestOutput,
 }
 
 /// The kind of output of a request.
 #[derive(Clone, Debug)]
-pub(crate) enum InquiryShape {
-    Documents(Listing),
-    Rows(Aggregation),
+pub(crate) enum RequestOutput {
+    Documents(ResultOptions),
+    Rows(AggregateOptions),
 }
 
 /// The output options of `FT.SEARCH`.
 #[derive(Clone, Debug)]
-pub(crate) struct Listing {
+pub(crate) struct ResultOptions {
     pub(crate) offset: usize,
     pub(crate) count: usize,
     pub(crate) has_content: bool,
@@ -64,16 +64,16 @@ pub(crate) struct Listing {
     pub(crate) explains: bool,
     /// The fields to return, each with its name in the results. `None` means all.
     pub(crate) returned: Option<Vec<[Vec<u8>; 2]>>,
-    pub(crate) extract: Extract,
+    pub(crate) snippets: SnippetOptions,
 }
 
 /// The options and pipeline of `FT.AGGREGATE`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Aggregation {
+pub(crate) struct AggregateOptions {
     pub(crate) loads_all: bool,
     /// The fields to load, each with its property name.
     pub(crate) loaded: Vec<[Vec<u8>; 2]>,
-    pub(crate) stages: Vec<Stage>,
+    pub(crate) stages: Vec<PipelineStage>,
     /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.
     pub(crate) cursor: Option<(usize, u64)>,
 }
@@ -85,25 +85,25 @@ struct CommonOptions<'a> {
     is_verbatim: bool,
     keeps_stop_words: bool,
     fields: Option<Vec<&'a [u8]>>,
-    filters: Vec<Clause>,
-    near: Nearness,
-    scorer: Option<Scorer>,
+    filters: Vec<QueryClause>,
+    proximity: TermProximity,
+    scorer: Option<ScorerKind>,
     with_scores: bool,
     timeout_ms: Option<u64>,
-    language: Option<Language>,
+    language: Option<TextLanguage>,
 }
 
 impl<'a> CommonOptions<'a> {
     /// Parses one option with its values. Returns whether it was a common option.
-    fn take(
+    fn parse_option(
         &mut self,
         word: &[u8],
-        arguments: &mut Arguments<'a>,
-        definition: &Definition,
+        arguments: &mut ArgReader<'a>,
+        definition: &IndexDefinition,
     ) -> Result<bool, String> {
         if is(word, "PARAMS") {
-            let words = arguments.list("PARAMS")?;
-            let (pairs, []) = words.as_chunks::<2>() else {
+            let values = arguments.list("PARAMS")?;
+            let (pairs, []) = values.as_chunks::<2>() else {
                 return Err("ERR Parameters must be specified in PARAM VALUE pairs".to_owned());
             };
             self.parameters.extend(pairs.iter().map(|[name, value]| (*name, *value)));
@@ -119,12 +119,12 @@ impl<'a> CommonOptions<'a> {
             self.filters.push(geo_filter(arguments, definition)?);
         } else if is(word, "SLOP") {
             let slop: i64 = arguments.number("SLOP")?;
-            self.near.slop = u32::try_from(slop).ok();
+            self.proximity.slop = u32::try_from(slop).ok();
         } else if is(word, "INORDER") {
-            self.near.in_order = true;
+            self.proximity.in_order = true;
         } else if is(word, "SCORER") {
             let name = arguments.value("SCORER")?;
-            let scorer = Scorer::named(name)
+            let scorer = ScorerKind::from_name(name)
                 .ok_or_else(|| format!("ERR No such scorer {}", name.escape_ascii()))?;
             self.scorer = Some(scorer);
         } else if is(word, "WITHSCORES") || is(word, "ADDSCORES") {
@@ -133,7 +133,7 @@ impl<'a> CommonOptions<'a> {
             self.timeout_ms = Some(arguments.number("TIMEOUT")?);
         } else if is(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
-            self.language = Some(Language::named(name).ok_or("ERR No such language")?);
+            self.language = Some(TextLanguage::from_name(name).ok_or("ERR No such language")?);
         } else if is(word, "DIALECT") {
             let dialect: u32 = arguments.number("DIALECT")?;
             if !(1..=4).contains(&dialect) {
@@ -147,73 +147,80 @@ impl<'a> CommonOptions<'a> {
         Ok(true)
     }
 
-    fn question(&self, text: &[u8], definition: &Definition) -> Result<Question, String> {
+    fn parse_query(
+        &self,
+        text: &[u8],
+        definition: &IndexDefinition,
+    ) -> Result<SearchQuery, String> {
         let is_named = |at: &usize| {
             let attribute = &definition.attributes[*at];
-            let is_it = |name: &&[u8]| attribute.name == **name;
-            is_text(attribute) && self.fields.iter().flatten().any(is_it)
+            let is_match = |name: &&[u8]| attribute.name == **name;
+            is_text(attribute) && self.fields.iter().flatten().any(is_match)
         };
         let within = self
             .fields
             .as_ref()
             .map(|_| (0..definition.attributes.len()).filter(is_named).collect::<Vec<_>>().into());
-        let terms = QueryTerms {
+        let context = ParseContext {
             definition,
             parameters: &self.parameters,
             is_verbatim: self.is_verbatim,
             keeps_stop_words: self.keeps_stop_words,
             within,
         };
-        let mut question = parse(text, &terms)?;
-        draw_near(&mut question, self.near);
+        let mut parsed = parse(text, &context)?;
+        apply_proximity(&mut parsed, self.proximity);
         if !self.filters.is_empty() {
             let mut clauses = self.filters.clone();
-            clauses.insert(0, question.clause);
-            question.clause = Clause::all(clauses);
+            clauses.insert(0, parsed.clause);
+            parsed.clause = QueryClause::all(clauses);
         }
-        Ok(question)
+        Ok(parsed)
     }
 }
 
 /// `FILTER price 1 (5`
 fn numeric_filter(
-    arguments: &mut Arguments<'_>,
-    definition: &Definition,
-) -> Result<Clause, String> {
+    arguments: &mut ArgReader<'_>,
+    definition: &IndexDefinition,
+) -> Result<QueryClause, String> {
     let name = arguments.value("FILTER")?;
-    let mut ends = [0.0; 2];
-    let mut without = [false; 2];
+    let mut bounds = [0.0; 2];
+    let mut exclusive = [false; 2];
     for side in 0..2 {
         let text = arguments.value("FILTER")?;
-        without[side] = text.starts_with(b"(");
+        exclusive[side] = text.starts_with(b"(");
         let number = parse_f64(text.strip_prefix(b"(").unwrap_or(text));
-        ends[side] = number.ok_or("ERR Bad range for FILTER")?;
+        bounds[side] = number.ok_or("ERR Bad range for FILTER")?;
     }
     let attribute = definition
         .attribute(name)
-        .filter(|at| matches!(definition.attributes[*at].kind, AttributeKind::Numeric));
+        .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Numeric));
     let attribute = attribute
         .ok_or_else(|| format!("ERR Unknown field for FILTER: {}", name.escape_ascii()))?;
-    Ok(Criterion::Range { attribute, ends, without }.into())
+    Ok(ClauseKind::Range { attribute, bounds, exclusive }.into())
 }
 
 /// `GEOFILTER at 13.4 52.5 5 km`
-fn geo_filter(arguments: &mut Arguments<'_>, definition: &Definition) -> Result<Clause, String> {
+fn geo_filter(
+    arguments: &mut ArgReader<'_>,
+    definition: &IndexDefinition,
+) -> Result<QueryClause, String> {
     let name = arguments.value("GEOFILTER")?;
-    let middle = [arguments.double("GEOFILTER")?, arguments.double("GEOFILTER")?];
+    let center = [arguments.double("GEOFILTER")?, arguments.double("GEOFILTER")?];
     let radius = arguments.double("GEOFILTER")?;
     let unit = arguments.value("GEOFILTER")?;
-    let radius_m = meters(radius, unit).ok_or("ERR Invalid GeoFilter unit")?;
+    let radius_m = to_meters(radius, unit).ok_or("ERR Invalid GeoFilter unit")?;
     let attribute = definition
         .attribute(name)
-        .filter(|at| matches!(definition.attributes[*at].kind, AttributeKind::Geo));
+        .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Geo));
     let attribute = attribute
         .ok_or_else(|| format!("ERR Unknown field for GEOFILTER: {}", name.escape_ascii()))?;
-    Ok(Criterion::Place { attribute, middle, radius_m }.into())
+    Ok(ClauseKind::GeoRadius { attribute, center, radius_m }.into())
 }
 
 /// Offset and count of `LIMIT`.
-pub(crate) fn limit(arguments: &mut Arguments<'_>) -> Result<[usize; 2], String> {
+pub(crate) fn parse_limit(arguments: &mut ArgReader<'_>) -> Result<[usize; 2], String> {
     let [offset, count] = [arguments.number("LIMIT")?, arguments.number("LIMIT")?];
     if offset > RESULTS_MAX || count > RESULTS_MAX {
         return Err(format!("ERR LIMIT exceeds maximum of {RESULTS_MAX}"));
@@ -222,97 +229,100 @@ pub(crate) fn limit(arguments: &mut Arguments<'_>) -> Result<[usize; 2], String>
 }
 
 /// The name of a property, without its `@`.
-pub(crate) fn property(name: &[u8]) -> Vec<u8> {
+pub(crate) fn property_name(name: &[u8]) -> Vec<u8> {
     name.strip_prefix(b"@").unwrap_or(name).to_vec()
 }
 
 /// Parses `LOAD 3 @title AS name` into fields, each with its name in the results.
-pub(crate) fn renamed(words: &[&[u8]]) -> Vec<[Vec<u8>; 2]> {
-    let (mut fields, mut words) = (Vec::<[Vec<u8>; 2]>::new(), words.iter());
-    while let Some(word) = words.next() {
-        match (fields.last_mut(), words.as_slice().first()) {
-            (Some(last), Some(name)) if is(word, "AS") => {
+pub(crate) fn parse_field_aliases(values: &[&[u8]]) -> Vec<[Vec<u8>; 2]> {
+    let (mut fields, mut values) = (Vec::<[Vec<u8>; 2]>::new(), values.iter());
+    while let Some(arg) = values.next() {
+        match (fields.last_mut(), values.as_slice().first()) {
+            (Some(last), Some(name)) if is(arg, "AS") => {
                 last[1] = name.to_vec();
-                words.next();
+                values.next();
             }
-            _ => fields.push([property(word), property(word)]),
+            _ => fields.push([property_name(arg), property_name(arg)]),
         }
     }
     fields
 }
 
-impl Inquiry {
+impl SearchRequest {
     /// Parses `FT.SEARCH` or, if `is_aggregation`, `FT.AGGREGATE`.
     pub(crate) fn parse(
         args: Args<'_>,
         is_aggregation: bool,
-        catalog: &Catalog,
+        catalog: &IndexCatalog,
     ) -> Result<Self, String> {
-        let mut arguments = Arguments::new(args, 1);
+        let mut arguments = ArgReader::new(args, 1);
         let name = arguments.value("the name of the index")?;
         let definition = catalog.find(name);
         let definition =
             definition.ok_or_else(|| format!("ERR {}: no such index", name.escape_ascii()))?;
-        let query = arguments.value("the query")?;
+        let query_text = arguments.value("the query")?;
         let mut common = CommonOptions::default();
-        let (keys, sort, shape) = if is_aggregation {
+        let (keys, sort, output) = if is_aggregation {
             let rows = aggregation(&mut arguments, &mut common, definition)?;
-            (None, None, InquiryShape::Rows(rows))
+            (None, None, RequestOutput::Rows(rows))
         } else {
             let (mut keys, mut sort) = (None, None);
-            let listing = listing(&mut arguments, &mut common, definition, &mut keys, &mut sort)?;
-            (keys, sort, InquiryShape::Documents(listing))
+            let result_options =
+                result_options(&mut arguments, &mut common, definition, &mut keys, &mut sort)?;
+            (keys, sort, RequestOutput::Documents(result_options))
         };
         let mut definition = Arc::clone(definition);
         if let Some(language) = common.language {
             Arc::make_mut(&mut definition).language = language;
         }
-        let question = common.question(query, &definition)?;
+        let parsed_query = common.parse_query(query_text, &definition)?;
         // KNN has no default timeout, because a partial result is wrong. Nor has a cursor, which is
         // meant to return all rows.
-        let is_whole = question.nearest.is_some()
-            || matches!(&shape, InquiryShape::Rows(rows) if rows.cursor.is_some());
-        let timeout_ms = if is_whole { 0 } else { catalog.timeout_ms() };
+        let needs_all_results = parsed_query.knn.is_some()
+            || matches!(&output, RequestOutput::Rows(rows) if rows.cursor.is_some());
+        let timeout_ms = if needs_all_results { 0 } else { catalog.timeout_ms() };
         Ok(Self {
-            question,
+            query: parsed_query,
             definition,
             scorer: common.scorer.unwrap_or_default(),
             with_scores: common.with_scores,
             timeout_ms: common.timeout_ms.unwrap_or(timeout_ms),
             has_timeout: common.timeout_ms.is_some(),
-            fails_late: catalog.fails_late(),
+            fails_on_timeout: catalog.fails_on_timeout(),
             keys,
             sort,
-            shape,
+            output,
         })
     }
 
     /// The maximum number of results that a shard returns.
-    pub(crate) fn wanted(&self) -> usize {
-        match (&self.question.nearest, &self.shape) {
+    pub(crate) fn result_limit(&self) -> usize {
+        match (&self.query.knn, &self.output) {
             (Some(nearest), _) => nearest.count,
-            (None, InquiryShape::Documents(listing)) => listing.offset + listing.count,
-            (None, InquiryShape::Rows(_)) => usize::MAX,
+            (None, RequestOutput::Documents(result_options)) => {
+                result_options.offset + result_options.count
+            }
+            (None, RequestOutput::Rows(_)) => usize::MAX,
         }
     }
 
     /// Whether scores are needed and depend on term statistics.
     pub(crate) fn needs_statistics(&self) -> bool {
         let is_sorted = self.sort.is_some()
-            || self.question.nearest.is_some()
-            || matches!(self.shape, InquiryShape::Rows(_));
-        (self.with_scores || !is_sorted) && self.question.has_words()
+            || self.query.knn.is_some()
+            || matches!(self.output, RequestOutput::Rows(_));
+        (self.with_scores || !is_sorted) && self.query.has_terms()
     }
 }
 
-fn listing<'a>(
-    arguments: &mut Arguments<'a>,
+fn result_options<'a>(
+    arguments: &mut ArgReader<'a>,
     common: &mut CommonOptions<'a>,
-    definition: &Definition,
+    definition: &IndexDefinition,
     keys: &mut Option<Vec<Vec<u8>>>,
     sort: &mut Option<(Vec<u8>, bool)>,
-) -> Result<Listing, String> {
-    let mut listing = Listing {
+) -> Result<ResultOptions, String> {
+    let mut result_options = ResultOptions {
         offset: 0,
         count: 10,
         has_content: true,
@@ -320,36 +330,36 @@ fn listing<'a>(
         with_sort_keys: false,
         explains: false,
         returned: None,
-        extract: Extract::default(),
+        snippets: SnippetOptions::default(),
     };
-    while let Some(word) = arguments.next() {
-        if is(word, "LIMIT") {
-            [listing.offset, listing.count] = limit(arguments)?;
-        } else if is(word, "NOCONTENT") {
-            listing.has_content = false;
-        } else if is(word, "RETURN") {
-            let mut fields = renamed(&arguments.list("RETURN")?);
+    while let Some(option) = arguments.next() {
+        if is(option, "LIMIT") {
+            [result_options.offset, result_options.count] = parse_limit(arguments)?;
+        } else if is(option, "NOCONTENT") {
+            result_options.has_content = false;
+        } else if is(option, "RETURN") {
+            let mut fields = parse_field_aliases(&arguments.list("RETURN")?);
             // Each name may appear only once, or redis-py mixes up the values.
             let mut names = BTreeSet::new();
             fields.retain(|[_, name]| names.insert(name.clone()));
-            listing.has_content &= !fields.is_empty();
-            listing.returned = Some(fields);
-        } else if is(word, "SORTBY") {
-            let name = property(arguments.value("SORTBY")?);
-            let is_descending = arguments.takes("DESC");
-            arguments.takes("ASC");
+            result_options.has_content &= !fields.is_empty();
+            result_options.returned = Some(fields);
+        } else if is(option, "SORTBY") {
+            let name = property_name(arguments.value("SORTBY")?);
+            let is_descending = arguments.accept("DESC");
+            arguments.accept("ASC");
             *sort = Some((name, is_descending));
-            let _counts = arguments.takes("WITHCOUNT") || arguments.takes("WITHOUTCOUNT");
-        } else if is(word, "INKEYS") {
+            let _counts = arguments.accept("WITHCOUNT") || arguments.accept("WITHOUTCOUNT");
+        } else if is(option, "INKEYS") {
             let named = arguments.list("INKEYS")?;
             *keys = Some(named.into_iter().map(<[u8]>::to_vec).collect());
-        } else if is(word, "WITHPAYLOADS") {
-            listing.with_payloads = true;
-        } else if is(word, "WITHSORTKEYS") {
-            listing.with_sort_keys = true;
-        } else if is(word, "EXPLAINSCORE") {
-            listing.explains = true;
-        } else if is(word, "SUMMARIZE") || is(word, "HIGHLIGHT") {
+        } else if is(option, "WITHPAYLOADS") {
+            result_options.with_payloads = true;
+        } else if is(option, "WITHSORTKEYS") {
+            result_options.with_sort_keys = true;
+        } else if is(option, "EXPLAINSCORE") {
+            result_options.explains = true;
+        } else if is(option, "SUMMARIZE") || is(option, "HIGHLIGHT") {
             if definition.has_option("NOOFFSETS") || definition.has_option("NOHL") {
                 return Err(
                     "ERR Cannot use highlight/summarize because NOOFSETS was specified at \
@@ -357,68 +367,68 @@ fn listing<'a>(
                         .to_owned(),
                 );
             }
-            if is(word, "SUMMARIZE") {
-                listing.extract.summary = Some(Summary::parse(arguments)?);
+            if is(option, "SUMMARIZE") {
+                result_options.snippets.summary = Some(SummarizeOptions::parse(arguments)?);
             } else {
-                listing.extract.highlight = Some(Highlight::parse(arguments)?);
+                result_options.snippets.highlight = Some(HighlightOptions::parse(arguments)?);
             }
-        } else if !common.take(word, arguments, definition)? {
-            return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
+        } else if !common.parse_option(option, arguments, definition)? {
+            return Err(format!("ERR Unknown argument `{}`", option.escape_ascii()));
         }
     }
-    if listing.explains && !common.with_scores {
+    if result_options.explains && !common.with_scores {
         return Err("ERR EXPLAINSCORE must be accompanied with WITHSCORES".to_owned());
     }
-    Ok(listing)
+    Ok(result_options)
 }
 
 fn aggregation<'a>(
-    arguments: &mut Arguments<'a>,
+    arguments: &mut ArgReader<'a>,
     common: &mut CommonOptions<'a>,
-    definition: &Definition,
-) -> Result<Aggregation, String> {
-    let mut aggregation = Aggregation::default();
-    while let Some(word) = arguments.next() {
-        if is(word, "LOAD") {
-            if arguments.takes("*") {
+    definition: &IndexDefinition,
+) -> Result<AggregateOptions, String> {
+    let mut aggregation = AggregateOptions::default();
+    while let Some(option) = arguments.next() {
+        if is(option, "LOAD") {
+            if arguments.accept("*") {
                 aggregation.loads_all = true;
             } else {
-                aggregation.loaded.extend(renamed(&arguments.list("LOAD")?));
+                aggregation.loaded.extend(parse_field_aliases(&arguments.list("LOAD")?));
             }
-        } else if is(word, "WITHCURSOR") {
+        } else if is(option, "WITHCURSOR") {
             let (mut count, mut idle_ms) = (1000, 300_000);
             loop {
-                if arguments.takes("COUNT") {
+                if arguments.accept("COUNT") {
                     count = arguments.number("COUNT")?;
-                } else if arguments.takes("MAXIDLE") {
+                } else if arguments.accept("MAXIDLE") {
                     idle_ms = arguments.number("MAXIDLE")?;
                 } else {
                     break;
                 }
             }
             aggregation.cursor = Some((count, idle_ms));
-        } else if let Some(stage) = Stage::parse(word, arguments)? {
+        } else if let Some(stage) = PipelineStage::parse(option, arguments)? {
             stage.append_to(&mut aggregation.stages)?;
-        } else if !common.take(word, arguments, definition)? {
-            return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
+        } else if !common.parse_option(option, arguments, definition)? {
+            return Err(format!("ERR Unknown argument `{}`", option.escape_ascii()));
         }
     }
-    aggregation.load_what_is_used();
+    aggregation.load_referenced_fields();
     Ok(aggregation)
 }
 
-impl Aggregation {
+impl AggregateOptions {
     /// Also loads the fields that stages read and no earlier stage produces.
-    pub(crate) fn load_what_is_used(&mut self) {
+    pub(crate) fn load_referenced_fields(&mut self) {
         let mut known: BTreeSet<Vec<u8>> =
             self.loaded.iter().map(|[_, name]| name.clone()).collect();
         for stage in &self.stages {
-            for name in stage.reads() {
+            for name in stage.input_properties() {
                 if known.insert(name.to_vec()) {
                     self.loaded.push([name.to_vec(), name.to_vec()]);
                 }
             }
-            known.extend(stage.makes());
+            known.extend(stage.output_properties());
             if stage.is_group() {
                 break;
             }

@@ -2,18 +2,18 @@
 //! `%eagel%`.
 //!
 //! The term dictionary is sorted, so a prefix is a range. For all other patterns every term is
-//! tested, in slices. Invariant: after [`Expansion::go_on`], all current matching terms are known,
-//! as far as the scan has come.
+//! tested, in slices. Invariant: after [`TermExpansion::advance`], all current matching terms are
+//! known, as far as the scan has come.
 
 use ahash::AHashMap;
 use roaring::RoaringBitmap;
 
-use super::ast::{Criterion, Pattern, Question};
+use super::ast::{ClauseKind, SearchQuery, TermPattern};
 use crate::{
-    glob::{self, Case},
+    glob::{self, MatchCase},
     search::{
-        index::{DocumentIndex, inverted_index::Dictionary},
-        text::tokenizer::{FIRST_WORD, distance},
+        index::{DocumentIndex, inverted_index::InvertedIndex},
+        text::tokenizer::{FIRST_PLAIN_TERM, edit_distance},
     },
 };
 
@@ -24,12 +24,12 @@ const FUZZY_WORK: usize = 100;
 
 /// Matching terms, and the union of their posting lists at the time each was tested.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Terms {
+pub(crate) struct ExpandedTerms {
     /// Sorted term IDs.
-    pub(crate) numbers: Vec<u32>,
+    pub(crate) ids: Vec<u32>,
     pub(crate) documents: RoaringBitmap,
     /// The change count of the inverted index at the last update.
-    changed: u64,
+    change_count: u64,
 }
 
 /// The inverted index that a pattern is expanded in: that of a tag attribute, or `None` for text.
@@ -37,31 +37,31 @@ type TermSource = Option<usize>;
 
 /// The patterns of a query with their matching terms.
 #[derive(Debug, Default)]
-pub(crate) struct Expansion {
+pub(crate) struct TermExpansion {
     /// Patterns that are still being expanded. The last one is next.
-    open: Vec<OpenPattern>,
-    known: AHashMap<(TermSource, Pattern), Terms>,
+    queue: Vec<PendingPattern>,
+    expanded: AHashMap<(TermSource, TermPattern), ExpandedTerms>,
     /// The term change count of the index at the last update.
-    changed: u64,
+    change_count: u64,
 }
 
 #[derive(Debug)]
-struct OpenPattern {
+struct PendingPattern {
     source: TermSource,
-    pattern: Pattern,
+    pattern: TermPattern,
     /// The first term that was not tested yet.
     next: Vec<u8>,
-    terms: Terms,
+    terms: ExpandedTerms,
 }
 
-impl Pattern {
+impl TermPattern {
     /// Whether the pattern must be expanded by scanning terms.
-    fn is_open(&self) -> bool {
-        !matches!(self, Self::Word(_) | Self::Exact(_))
+    fn needs_expansion(&self) -> bool {
+        !matches!(self, Self::Term(_) | Self::Exact(_))
     }
 
     /// The literal prefix of all matching terms.
-    fn beginning(&self) -> &[u8] {
+    fn literal_prefix(&self) -> &[u8] {
         match self {
             Self::Prefix(text) => text,
             Self::Glob(text) => {
@@ -72,65 +72,70 @@ impl Pattern {
         }
     }
 
-    fn means(&self, term: &[u8]) -> bool {
+    fn matches(&self, term: &[u8]) -> bool {
         match self {
-            Self::Word(word) => term == word.as_bytes(),
+            Self::Term(word) => term == word.as_bytes(),
             Self::Exact(text) => term == text,
             Self::Prefix(text) => term.starts_with(text),
             Self::Suffix(text) => term.ends_with(text),
             Self::Infix(text) => memchr::memmem::find(term, text).is_some(),
-            Self::Glob(pattern) => glob::matches(pattern, term, Case::Sensitive),
-            Self::Fuzzy(word, far) => {
-                std::str::from_utf8(term).is_ok_and(|term| distance(word, term, *far).is_some())
-            }
+            Self::Glob(pattern) => glob::matches(pattern, term, MatchCase::Sensitive),
+            Self::Fuzzy(word, edits_max) => std::str::from_utf8(term)
+                .is_ok_and(|term| edit_distance(word, term, *edits_max).is_some()),
         }
     }
 }
 
 /// The inverted index of the text fields, or of a tag attribute.
-fn dictionary(index: &DocumentIndex, source: TermSource) -> Option<&Dictionary> {
-    source.map_or(Some(&index.words), |attribute| index.tags(attribute))
+fn inverted_index(index: &DocumentIndex, source: TermSource) -> Option<&InvertedIndex> {
+    source.map_or(Some(&index.terms), |attribute| index.tags(attribute))
 }
 
-impl Terms {
-    fn add(&mut self, number: u32, dictionary: &Dictionary) {
-        self.numbers.push(number);
-        self.documents |= dictionary.documents(number);
+impl ExpandedTerms {
+    fn add(&mut self, term_id: u32, inverted_index: &InvertedIndex) {
+        self.ids.push(term_id);
+        self.documents |= inverted_index.postings(term_id);
     }
 
     /// Adds matching terms that are new since the last update.
-    fn follow(&mut self, source: TermSource, pattern: &Pattern, dictionary: &Dictionary) {
-        for (term, number) in dictionary.added_since(self.changed) {
-            if pattern.means(term) && (source.is_some() || term >= FIRST_WORD) {
-                self.add(number, dictionary);
+    fn catch_up(
+        &mut self,
+        source: TermSource,
+        pattern: &TermPattern,
+        inverted_index: &InvertedIndex,
+    ) {
+        for (term, term_id) in inverted_index.added_since(self.change_count) {
+            if pattern.matches(term) && (source.is_some() || term >= FIRST_PLAIN_TERM) {
+                self.add(term_id, inverted_index);
             }
         }
-        self.changed = dictionary.changed();
+        self.change_count = inverted_index.change_count();
     }
 
     fn sort(&mut self) {
-        self.numbers.sort_unstable();
-        self.numbers.dedup();
+        self.ids.sort_unstable();
+        self.ids.dedup();
     }
 }
 
-impl OpenPattern {
+impl PendingPattern {
     /// Tests some terms. Returns the work done, and whether more remain.
-    fn go_on(&mut self, dictionary: &Dictionary, work: usize) -> (usize, bool) {
-        let each = if matches!(self.pattern, Pattern::Fuzzy(..)) { FUZZY_WORK } else { TERM_WORK };
+    fn advance(&mut self, inverted_index: &InvertedIndex, work: usize) -> (usize, bool) {
+        let term_cost =
+            if matches!(self.pattern, TermPattern::Fuzzy(..)) { FUZZY_WORK } else { TERM_WORK };
         let (mut done, mut next) = (0, None);
-        for (term, number) in dictionary.from(&self.next) {
-            if !term.starts_with(self.pattern.beginning()) {
+        for (term, term_id) in inverted_index.terms_from(&self.next) {
+            if !term.starts_with(self.pattern.literal_prefix()) {
                 break;
             }
             if done >= work {
                 next = Some(term.to_vec());
                 break;
             }
-            done += each;
-            if self.pattern.means(term) {
-                self.terms.add(number, dictionary);
-                done += TERM_WORK + dictionary.documents(number).len() as usize / 8;
+            done += term_cost;
+            if self.pattern.matches(term) {
+                self.terms.add(term_id, inverted_index);
+                done += TERM_WORK + inverted_index.postings(term_id).len() as usize / 8;
             }
         }
         let has_more = next.is_some();
@@ -139,95 +144,97 @@ impl OpenPattern {
     }
 }
 
-impl Expansion {
+impl TermExpansion {
     /// Prepares the expansion of all patterns of a query.
-    pub(crate) fn new(question: &Question, index: &DocumentIndex) -> Self {
-        let mut expansion = Self { changed: index.terms_changed(), ..Self::default() };
-        question.clause.each(&mut |clause| match &clause.criterion {
-            Criterion::Word { pattern, .. } => expansion.open(None, pattern, index),
-            Criterion::Tags { attribute, patterns } => {
+    pub(crate) fn new(query: &SearchQuery, index: &DocumentIndex) -> Self {
+        let mut expansion = Self { change_count: index.term_change_count(), ..Self::default() };
+        query.clause.visit_all(&mut |clause| match &clause.kind {
+            ClauseKind::Term { pattern, .. } => expansion.queue(None, pattern, index),
+            ClauseKind::Tags { attribute, patterns } => {
                 let source = Some(*attribute);
-                patterns.iter().for_each(|pattern| expansion.open(source, pattern, index));
+                patterns.iter().for_each(|pattern| expansion.queue(source, pattern, index));
             }
             _ => {}
         });
         expansion
     }
 
-    fn open(&mut self, source: TermSource, pattern: &Pattern, index: &DocumentIndex) {
-        let Some(dictionary) = dictionary(index, source).filter(|_| pattern.is_open()) else {
+    fn queue(&mut self, source: TermSource, pattern: &TermPattern, index: &DocumentIndex) {
+        let Some(dictionary) = inverted_index(index, source).filter(|_| pattern.needs_expansion())
+        else {
             return;
         };
-        let first = if source.is_some() { &b""[..] } else { FIRST_WORD };
-        let next = first.max(pattern.beginning()).to_vec();
-        let terms = Terms { changed: dictionary.changed(), ..Terms::default() };
-        self.open.push(OpenPattern { source, pattern: pattern.clone(), next, terms });
+        let first = if source.is_some() { &b""[..] } else { FIRST_PLAIN_TERM };
+        let next = first.max(pattern.literal_prefix()).to_vec();
+        let terms =
+            ExpandedTerms { change_count: dictionary.change_count(), ..ExpandedTerms::default() };
+        self.queue.push(PendingPattern { source, pattern: pattern.clone(), next, terms });
     }
 
     /// Continues the expansion. Returns the work done, in work units.
-    pub(crate) fn go_on(&mut self, index: &DocumentIndex, work: usize) -> usize {
+    pub(crate) fn advance(&mut self, index: &DocumentIndex, work: usize) -> usize {
         let mut done = 0;
         while done < work
-            && let Some(mut open) = self.open.pop()
+            && let Some(mut pending) = self.queue.pop()
         {
-            let Some(dictionary) = dictionary(index, open.source) else { continue };
-            let (used, has_more) = open.go_on(dictionary, work - done);
+            let Some(dictionary) = inverted_index(index, pending.source) else { continue };
+            let (used, has_more) = pending.advance(dictionary, work - done);
             done += used;
             if has_more {
-                self.open.push(open);
+                self.queue.push(pending);
             } else {
-                self.close(open);
+                self.finish_pattern(pending);
             }
         }
         done
     }
 
-    fn close(&mut self, mut open: OpenPattern) {
-        open.terms.sort();
-        self.known.insert((open.source, open.pattern), open.terms);
+    fn finish_pattern(&mut self, mut pending: PendingPattern) {
+        pending.terms.sort();
+        self.expanded.insert((pending.source, pending.pattern), pending.terms);
     }
 
     /// Whether all patterns are expanded.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.open.is_empty()
+    pub(crate) fn is_complete(&self) -> bool {
+        self.queue.is_empty()
     }
 
     /// Whether any text pattern matches more than `count` terms.
-    pub(crate) fn has_more_words_than(&self, count: u64) -> bool {
-        let words = self.known.iter().filter(|((source, _), _)| source.is_none());
-        words.into_iter().any(|(_, terms)| terms.numbers.len() as u64 > count)
+    pub(crate) fn has_more_terms_than(&self, count: u64) -> bool {
+        let words = self.expanded.iter().filter(|((source, _), _)| source.is_none());
+        words.into_iter().any(|(_, terms)| terms.ids.len() as u64 > count)
     }
 
     /// Stops the expansion, omitting the terms that were not tested.
-    pub(crate) fn give_up(&mut self) {
-        while let Some(open) = self.open.pop() {
-            self.close(open);
+    pub(crate) fn stop_early(&mut self) {
+        while let Some(pending) = self.queue.pop() {
+            self.finish_pattern(pending);
         }
     }
 
     /// Catches up with terms that were added to the index meanwhile. Returns whether its terms
     /// changed.
-    pub(crate) fn follow(&mut self, index: &DocumentIndex) -> bool {
-        let changed = index.terms_changed();
-        if std::mem::replace(&mut self.changed, changed) == changed {
+    pub(crate) fn catch_up(&mut self, index: &DocumentIndex) -> bool {
+        let change_count = index.term_change_count();
+        if std::mem::replace(&mut self.change_count, change_count) == change_count {
             return false;
         }
-        for ((source, pattern), terms) in &mut self.known {
-            if let Some(dictionary) = dictionary(index, *source) {
-                terms.follow(*source, pattern, dictionary);
+        for ((source, pattern), terms) in &mut self.expanded {
+            if let Some(dictionary) = inverted_index(index, *source) {
+                terms.catch_up(*source, pattern, dictionary);
                 terms.sort();
             }
         }
-        for OpenPattern { source, pattern, terms, .. } in &mut self.open {
-            if let Some(dictionary) = dictionary(index, *source) {
-                terms.follow(*source, pattern, dictionary);
+        for PendingPattern { source, pattern, terms, .. } in &mut self.queue {
+            if let Some(dictionary) = inverted_index(index, *source) {
+                terms.catch_up(*source, pattern, dictionary);
             }
         }
         true
     }
 
     /// The terms that match a pattern.
-    pub(crate) fn terms(&self, source: TermSource, pattern: &Pattern) -> Terms {
-        self.known.get(&(source, pattern.clone())).cloned().unwrap_or_default()
+    pub(crate) fn terms(&self, source: TermSource, pattern: &TermPattern) -> ExpandedTerms {
+        self.expanded.get(&(source, pattern.clone())).cloned().unwrap_or_default()
     }
 }

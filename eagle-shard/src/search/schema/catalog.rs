@@ -11,19 +11,19 @@ use std::{
 use eagle_resp::{Args, OwnedArgs};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Definition, dry_run::try_out};
+use super::{IndexDefinition, dry_run::dry_run_definition};
 use crate::{
     call::is,
-    glob::{self, Case},
+    glob::{self, MatchCase},
     search::{
         aggregate::expression::TEXT_BYTES_MAX,
         exec::encoding::{WireReader, WireWriter},
-        query::arguments::Arguments,
+        query::arguments::ArgReader,
     },
 };
 
 /// The header of a stored catalog.
-const HEAD: &[u8] = b"eagle.search 1\n";
+const HEADER: &[u8] = b"eagle.search 1\n";
 
 /// The settings of `FT.CONFIG`, with their defaults.
 const SETTINGS: [(&str, u64); 7] = [
@@ -41,18 +41,18 @@ const POLICIES: [&str; 2] = ["return", "fail"];
 
 /// All definitions of a node.
 #[derive(Clone, Debug, Default)]
-pub struct Catalog {
+pub struct IndexCatalog {
     /// Increases with each change.
     version: u64,
     /// Identifies the definitions that the nodes of a cluster have agreed on, or 0.
     agreed: u64,
-    definitions: BTreeMap<Vec<u8>, Arc<Definition>>,
+    definitions: BTreeMap<Vec<u8>, Arc<IndexDefinition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
     dictionaries: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     settings: BTreeMap<&'static str, u64>,
 }
 
-impl Catalog {
+impl IndexCatalog {
     /// Increases with each change.
     #[must_use]
     pub fn version(&self) -> u64 {
@@ -69,30 +69,30 @@ impl Catalog {
     /// unchanged, or only gain attributes, keep their IDs and need not be rebuilt.
     #[must_use]
     pub fn adopt(&self, commands: &[OwnedArgs], agreed: u64) -> Self {
-        let Ok(mut next) = Self::of(commands) else {
+        let Ok(mut next) = Self::from_commands(commands) else {
             // A newer release has defined something that this one does not know.
             return Self { agreed, version: self.version + 1, ..self.clone() };
         };
         (next.agreed, next.version) = (agreed, self.version + 1);
         for definition in next.definitions.values_mut() {
             let known = self.definitions.get(&definition.name);
-            let number = match known.filter(|known| definition.continues(known)) {
-                Some(known) => known.number,
+            let number = match known.filter(|known| definition.extends(known)) {
+                Some(known) => known.id,
                 None => {
                     next.version += 1;
                     next.version
                 }
             };
-            Arc::make_mut(definition).number = number;
+            Arc::make_mut(definition).id = number;
         }
         next
     }
 
-    fn of(commands: &[OwnedArgs]) -> Result<Self, String> {
+    fn from_commands(commands: &[OwnedArgs]) -> Result<Self, String> {
         let mut catalog = Self::default();
         for command in commands {
-            let words = command.as_args();
-            match (words.get(0), words.get(1), words.get(2)) {
+            let args = command.as_args();
+            match (args.get(0), args.get(1), args.get(2)) {
                 // Earlier releases let a new index take the name of an alias.
                 (Some(b"ft.aliasupdate"), Some(alias), Some(name))
                     if catalog.definitions.contains_key(name) =>
@@ -100,7 +100,7 @@ impl Catalog {
                     catalog.version += 1;
                     catalog.aliases.insert(alias.to_vec(), name.to_vec());
                 }
-                _ => _ = catalog.apply(words)?,
+                _ => _ = catalog.apply(args)?,
             }
         }
         Ok(catalog)
@@ -108,7 +108,7 @@ impl Catalog {
 
     /// The catalog after all keys were flushed: only the settings remain.
     #[must_use]
-    pub fn flushed(&self) -> Self {
+    pub fn after_flush(&self) -> Self {
         Self { version: self.version + 1, settings: self.settings.clone(), ..Self::default() }
     }
 
@@ -118,12 +118,12 @@ impl Catalog {
         self.definitions.is_empty() && self.dictionaries.is_empty()
     }
 
-    pub(crate) fn definitions(&self) -> impl Iterator<Item = &Arc<Definition>> {
+    pub(crate) fn definitions(&self) -> impl Iterator<Item = &Arc<IndexDefinition>> {
         self.definitions.values()
     }
 
     /// The index with this name or alias.
-    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Definition>> {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<IndexDefinition>> {
         let name = self.aliases.get(name).map_or(name, |named| named);
         self.definitions.get(name)
     }
@@ -147,14 +147,14 @@ impl Catalog {
     pub fn settings(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         let matching = SETTINGS
             .into_iter()
-            .filter(|(name, _)| glob::matches(pattern, name.as_bytes(), Case::Ignore));
-        matching.map(|(name, _)| (name, shown(name, self.setting(name)))).collect()
+            .filter(|(name, _)| glob::matches(pattern, name.as_bytes(), MatchCase::Ignore));
+        matching.map(|(name, _)| (name, format_setting(name, self.setting(name)))).collect()
     }
 
     fn setting(&self, name: &str) -> u64 {
-        let usual =
+        let default =
             SETTINGS.iter().find(|(known, _)| *known == name).map_or(0, |(_, value)| *value);
-        self.settings.get(name).copied().unwrap_or(usual)
+        self.settings.get(name).copied().unwrap_or(default)
     }
 
     /// The default timeout of a search. 0 means none.
@@ -168,7 +168,7 @@ impl Catalog {
     }
 
     /// Whether a search that times out fails, instead of returning partial results.
-    pub(crate) fn fails_late(&self) -> bool {
+    pub(crate) fn fails_on_timeout(&self) -> bool {
         self.setting(POLICY) == 1
     }
 
@@ -177,22 +177,22 @@ impl Catalog {
     ///
     /// # Errors
     /// The error line.
-    pub fn after(&self, words: Args<'_>) -> Result<(Self, i64), String> {
-        let defines = matches!(words.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
-        if defines && words.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
+    pub fn with_command(&self, args: Args<'_>) -> Result<(Self, i64), String> {
+        let defines = matches!(args.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
+        if defines && args.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
             return Err(format!(
                 "ERR An argument of the index has more than {TEXT_BYTES_MAX} bytes"
             ));
         }
         let mut next = self.clone();
-        let number = next.apply(words)?;
+        let number = next.apply(args)?;
         for (name, definition) in next.definitions.iter().filter(|_| defines) {
             match self.definitions.get(name) {
                 Some(known) if Arc::ptr_eq(known, definition) => {}
                 None if self.aliases.contains_key(name) => {
                     return Err("ERR An alias of this name exists already".to_owned());
                 }
-                _ => try_out(definition)?,
+                _ => dry_run_definition(definition)?,
             }
         }
         Ok((next, number))
@@ -201,16 +201,16 @@ impl Catalog {
     /// Executes a command. After an error the catalog must be dropped.
     fn apply(&mut self, words: Args<'_>) -> Result<i64, String> {
         self.version += 1;
-        let mut arguments = Arguments::new(words, 1);
+        let mut arguments = ArgReader::new(words, 1);
         Ok(match words.get(0).unwrap_or_default() {
-            b"ft.create" => self.create(Definition::parse(words, self.version)?, false)?,
+            b"ft.create" => self.create(IndexDefinition::parse(words, self.version)?, false)?,
             b"ft._createifnx" => {
-                self.create(Definition::parse_stored(words, self.version)?, true)?
+                self.create(IndexDefinition::parse_stored(words, self.version)?, true)?
             }
             b"ft.alter" => self.alter(arguments)?,
             b"ft.dropindex" => self.drop_index(arguments.value("an index")?)?,
-            b"ft.aliasadd" => self.name(&mut arguments, false)?,
-            b"ft.aliasupdate" => self.name(&mut arguments, true)?,
+            b"ft.aliasadd" => self.add_alias(&mut arguments, false)?,
+            b"ft.aliasupdate" => self.add_alias(&mut arguments, true)?,
             b"ft.aliasdel" => {
                 let removed = self.aliases.remove(arguments.value("an alias")?);
                 removed.map(|_| 0).ok_or("Alias does not exist")?
@@ -230,12 +230,12 @@ impl Catalog {
                 removed
             }
             b"ft.synupdate" => self.add_synonyms(&mut arguments)?,
-            b"ft.config" | b"ft.config|set" => self.set(&mut arguments)?,
+            b"ft.config" | b"ft.config|set" => self.set_config(&mut arguments)?,
             _ => return Err("ERR syntax error".to_owned()),
         })
     }
 
-    fn create(&mut self, definition: Definition, may_exist: bool) -> Result<i64, String> {
+    fn create(&mut self, definition: IndexDefinition, may_exist: bool) -> Result<i64, String> {
         if self.definitions.contains_key(&definition.name) {
             return if may_exist { Ok(0) } else { Err("Index already exists".to_owned()) };
         }
@@ -244,10 +244,10 @@ impl Catalog {
     }
 
     /// `FT.ALTER index [SKIPINITIALSCAN] SCHEMA ADD field ...`
-    fn alter(&mut self, mut arguments: Arguments<'_>) -> Result<i64, String> {
-        let definition = self.change(arguments.value("an index")?)?;
-        arguments.takes("SKIPINITIALSCAN");
-        if !(arguments.takes("SCHEMA") && arguments.takes("ADD")) {
+    fn alter(&mut self, mut arguments: ArgReader<'_>) -> Result<i64, String> {
+        let definition = self.definition_mut(arguments.value("an index")?)?;
+        arguments.accept("SKIPINITIALSCAN");
+        if !(arguments.accept("SCHEMA") && arguments.accept("ADD")) {
             return Err("ERR ALTER must be followed by SCHEMA ADD".to_owned());
         }
         if arguments.is_empty() {
@@ -258,19 +258,19 @@ impl Catalog {
     }
 
     /// The index with this name or alias, for modification.
-    fn change(&mut self, name: &[u8]) -> Result<&mut Arc<Definition>, String> {
+    fn definition_mut(&mut self, name: &[u8]) -> Result<&mut Arc<IndexDefinition>, String> {
         let name = self.aliases.get(name).map_or(name, |named| named);
         self.definitions.get_mut(name).ok_or_else(|| "Unknown index name".to_owned())
     }
 
     fn drop_index(&mut self, name: &[u8]) -> Result<i64, String> {
-        let name = self.change(name)?.name.clone();
+        let name = self.definition_mut(name)?.name.clone();
         self.definitions.remove(&name);
         self.aliases.retain(|_, named| *named != name);
         Ok(0)
     }
 
-    fn name(&mut self, arguments: &mut Arguments<'_>, may_exist: bool) -> Result<i64, String> {
+    fn add_alias(&mut self, arguments: &mut ArgReader<'_>, may_exist: bool) -> Result<i64, String> {
         let alias = arguments.value("an alias")?;
         if self.aliases.contains_key(alias) && !may_exist || self.definitions.contains_key(alias) {
             return Err("Alias already exists".to_owned());
@@ -284,16 +284,16 @@ impl Catalog {
     }
 
     /// `FT.SYNUPDATE index group [SKIPINITIALSCAN] word ...`
-    fn add_synonyms(&mut self, arguments: &mut Arguments<'_>) -> Result<i64, String> {
-        let definition = self.change(arguments.value("an index")?)?;
+    fn add_synonyms(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, String> {
+        let definition = self.definition_mut(arguments.value("an index")?)?;
         let group = arguments.value("a group")?;
-        let is_for_all = !arguments.takes("SKIPINITIALSCAN");
-        arguments.for_each(|word| definition.add_synonym(group, word, is_for_all));
+        let reindexes = !arguments.accept("SKIPINITIALSCAN");
+        arguments.for_each(|word| definition.add_synonym(group, word, reindexes));
         Ok(0)
     }
 
     /// `FT.CONFIG SET TIMEOUT 100`
-    fn set(&mut self, arguments: &mut Arguments<'_>) -> Result<i64, String> {
+    fn set_config(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, String> {
         arguments.next();
         let name = arguments.value("an option")?;
         let known = SETTINGS.into_iter().find(|(known, _)| is(name, known));
@@ -316,32 +316,32 @@ impl Catalog {
     #[must_use]
     pub fn commands(&self) -> Vec<OwnedArgs> {
         let mut commands = Vec::new();
-        let mut add = |words: &[&[u8]]| commands.push(words.iter().copied().collect());
+        let mut add = |parts: &[&[u8]]| commands.push(parts.iter().copied().collect());
         for definition in self.definitions() {
             for command in definition.commands() {
                 add(&command.as_args().iter().collect::<Vec<_>>());
             }
             for (word, groups) in &definition.synonyms {
                 for group in groups {
-                    let mut words = vec![&b"ft.synupdate"[..], &definition.name, &group.name];
-                    words.extend((!group.is_for_all).then_some(&b"SKIPINITIALSCAN"[..]));
-                    words.push(word.as_bytes());
-                    add(&words);
+                    let mut parts = vec![&b"ft.synupdate"[..], &definition.name, &group.name];
+                    parts.extend((!group.reindexes).then_some(&b"SKIPINITIALSCAN"[..]));
+                    parts.push(word.as_bytes());
+                    add(&parts);
                 }
             }
         }
         for (alias, name) in self.aliases() {
             add(&[b"ft.aliasupdate", alias, name]);
         }
-        for (name, words) in &self.dictionaries {
-            let words: Vec<&[u8]> = [&b"ft.dictadd"[..], name]
+        for (name, parts) in &self.dictionaries {
+            let parts: Vec<&[u8]> = [&b"ft.dictadd"[..], name]
                 .into_iter()
-                .chain(words.iter().map(|word| &word[..]))
+                .chain(parts.iter().map(|word| &word[..]))
                 .collect();
-            add(&words);
+            add(&parts);
         }
         for (name, value) in &self.settings {
-            add(&[b"ft.config", b"SET", name.as_bytes(), shown(name, *value).as_bytes()]);
+            add(&[b"ft.config", b"SET", name.as_bytes(), format_setting(name, *value).as_bytes()]);
         }
         commands
     }
@@ -349,7 +349,7 @@ impl Catalog {
     /// Serializes the catalog.
     #[must_use]
     pub fn dump(&self) -> Vec<u8> {
-        let mut wire = WireWriter(HEAD.to_vec());
+        let mut wire = WireWriter(HEADER.to_vec());
         let commands = self.commands();
         wire.number(commands.len() as u64);
         for command in &commands {
@@ -370,10 +370,10 @@ impl Catalog {
         if u64::from_le_bytes(*sum) != xxh3_64(body) {
             return None;
         }
-        let mut wire = WireReader(body.strip_prefix(HEAD)?);
+        let mut wire = WireReader(body.strip_prefix(HEADER)?);
         wire.list(|wire| {
-            let words = wire.list(|wire| wire.text())?;
-            Some(words.into_iter().collect())
+            let args = wire.list(|wire| wire.text())?;
+            Some(args.into_iter().collect())
         })
     }
 
@@ -383,12 +383,12 @@ impl Catalog {
     /// It is corrupted, or contains something that this version does not know.
     pub fn load(bytes: &[u8]) -> Result<Self, String> {
         let commands = Self::stored_commands(bytes).ok_or("its checksum does not match")?;
-        Self::of(&commands)
+        Self::from_commands(&commands)
     }
 }
 
 /// Formats the value of a setting as clients write it.
-fn shown(name: &str, value: u64) -> String {
+fn format_setting(name: &str, value: u64) -> String {
     let policy = POLICIES.get(value as usize).filter(|_| name == POLICY);
     policy.map_or_else(|| value.to_string(), |policy| (*policy).to_owned())
 }
@@ -397,15 +397,15 @@ fn shown(name: &str, value: u64) -> String {
 mod tests {
     use super::*;
 
-    fn after(catalog: &Catalog, line: &str) -> Result<(Catalog, i64), String> {
+    fn after(catalog: &IndexCatalog, line: &str) -> Result<(IndexCatalog, i64), String> {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        catalog.after(args.as_args())
+        catalog.with_command(args.as_args())
     }
 
     #[test]
-    fn a_catalog_is_what_its_commands_make() {
+    fn a_catalog_round_trips_through_its_commands() {
         // Covers everything a catalog can contain, before and after a dump and load.
-        let mut catalog = Catalog::default();
+        let mut catalog = IndexCatalog::default();
         for (line, number) in [
             ("ft.create books PREFIX 1 book: SCHEMA title TEXT", 0),
             ("ft.alter books SCHEMA ADD price NUMERIC SORTABLE", 0),
@@ -421,15 +421,15 @@ mod tests {
             assert_eq!(replied, number, "{line}");
             catalog = next;
         }
-        for catalog in [Catalog::load(&catalog.dump()).unwrap(), catalog] {
+        for catalog in [IndexCatalog::load(&catalog.dump()).unwrap(), catalog] {
             let books = catalog.find(b"b").expect("by its alias");
             assert_eq!(books.attributes.len(), 2);
-            assert_eq!(books.groups_of("hawk").collect::<Vec<_>>(), [b"birds"]);
-            assert_eq!((books.synonyms.len(), books.synonyms_for_all), (3, 2));
+            assert_eq!(books.synonym_groups("hawk").collect::<Vec<_>>(), [b"birds"]);
+            assert_eq!((books.synonyms.len(), books.synonyms_version), (3, 2));
             assert_eq!(catalog.dictionary(b"words").map(BTreeSet::len), Some(1));
             assert_eq!(catalog.settings(b"time*"), [("TIMEOUT", "100".to_owned())]);
             assert_eq!(catalog.settings(b"on*"), [("ON_TIMEOUT", "fail".to_owned())]);
-            assert!(catalog.flushed().is_empty());
+            assert!(catalog.after_flush().is_empty());
         }
     }
 
@@ -437,11 +437,11 @@ mod tests {
     fn an_agreed_catalog_keeps_the_indexes() {
         // Indexes keep their IDs, even if an attribute was added. A redefined index gets a new ID.
         let lines = ["ft.create a SCHEMA t TEXT", "ft.create b SCHEMA t TEXT", "ft.dropindex a"];
-        let mut own = Catalog::default();
+        let mut own = IndexCatalog::default();
         for line in &lines[..2] {
             own = after(&own, line).expect(line).0;
         }
-        let number = |catalog: &Catalog, name: &[u8]| catalog.find(name).expect("there").number;
+        let number = |catalog: &IndexCatalog, name: &[u8]| catalog.find(name).expect("there").id;
         let (mut agreed, _) = after(&own, "ft.alter b SCHEMA ADD n NUMERIC").unwrap();
         agreed = after(&agreed, lines[2]).unwrap().0;
         agreed = after(&agreed, "ft.create a SCHEMA t TAG").unwrap().0;
@@ -452,9 +452,9 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_change_nothing() {
+    fn invalid_commands_and_files_are_rejected() {
         // Duplicate and unknown names are errors, and a corrupted file is rejected.
-        let (catalog, _) = after(&Catalog::default(), "ft.create i SCHEMA t TEXT").unwrap();
+        let (catalog, _) = after(&IndexCatalog::default(), "ft.create i SCHEMA t TEXT").unwrap();
         for (line, error) in [
             ("ft.create i SCHEMA t TEXT", "Index already exists"),
             ("ft.dropindex j", "Unknown index name"),
@@ -466,6 +466,6 @@ mod tests {
         }
         let mut stored = catalog.dump();
         stored[20] ^= 1;
-        assert!(Catalog::load(&stored).is_err());
+        assert!(IndexCatalog::load(&stored).is_err());
     }
 }

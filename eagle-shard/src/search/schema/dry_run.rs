@@ -6,8 +6,8 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use super::{Attribute, AttributeKind, Definition};
-use crate::{call::UnixMs, search::index::DocumentIndex, value::document::path::Path};
+use super::{FieldSchema, FieldType, IndexDefinition};
+use crate::{call::UnixMs, search::index::DocumentIndex, value::document::path::JsonPath};
 
 /// The key of the sample documents.
 const KEY: &[u8] = b"sample";
@@ -16,12 +16,12 @@ const KEY: &[u8] = b"sample";
 ///
 /// # Errors
 /// The error line for the client.
-pub(super) fn try_out(definition: &Definition) -> Result<(), String> {
-    let is_bad = |known: &&Attribute| definition.is_json && Path::read(&known.path).is_err();
+pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), String> {
+    let is_bad = |known: &&FieldSchema| definition.is_json && JsonPath::parse(&known.path).is_err();
     if let Some(attribute) = definition.attributes.iter().find(is_bad) {
         return Err(format!("ERR Invalid JSONPath `{}`", attribute.path.escape_ascii()));
     }
-    let stored = definition.read_back().ok_or("ERR The index definition cannot be stored")?;
+    let stored = definition.reparse().ok_or("ERR The index definition cannot be stored")?;
     // The filter may reject the samples before any field index has seen them.
     let unfiltered = stored.unfiltered();
     for definition in [stored, unfiltered] {
@@ -34,12 +34,12 @@ pub(super) fn try_out(definition: &Definition) -> Result<(), String> {
 }
 
 /// A sample value for a field. Vectors have none, because they may be too large for a dry run.
-fn sample(attribute: Option<&Attribute>) -> Option<&'static [u8]> {
+fn sample(attribute: Option<&FieldSchema>) -> Option<&'static [u8]> {
     Some(match attribute.map(|attribute| &attribute.kind) {
-        Some(AttributeKind::Text { .. } | AttributeKind::Tag { .. }) => b"sea eagles",
-        Some(AttributeKind::Geo) => b"13.4,52.5",
-        Some(AttributeKind::GeoShape { .. }) => b"POINT (13.4 52.5)",
-        Some(AttributeKind::Vector(_)) => return None,
-        Some(AttributeKind::Numeric) | None => b"1",
+        Some(FieldType::Text { .. } | FieldType::Tag { .. }) => b"sea eagles",
+        Some(FieldType::Geo) => b"13.4,52.5",
+        Some(FieldType::GeoShape { .. }) => b"POINT (13.4 52.5)",
+        Some(FieldType::Vector(_)) => return None,
+        Some(FieldType::Numeric) | None => b"1",
     })
 }

@@ -3,20 +3,20 @@
 
 use eagle_resp::Args;
 
-use super::{Definition, catalog::Catalog};
-use crate::{call::is, spec::Indexes};
+use super::{IndexDefinition, catalog::IndexCatalog};
+use crate::{call::is, spec::IndexAccess};
 
 /// The keys that a request accesses through indexes. All are in database 0.
 #[derive(Debug, Default)]
-pub struct IndexReach {
+pub struct IndexKeyAccess {
     /// It may read all keys with one of these prefixes.
     pub prefixes: Vec<Vec<u8>>,
     /// It may delete them, too.
     pub deletes: bool,
 }
 
-impl IndexReach {
-    fn add(&mut self, definition: &Definition) {
+impl IndexKeyAccess {
+    fn add(&mut self, definition: &IndexDefinition) {
         if definition.prefixes.is_empty() {
             self.prefixes.push(Vec::new());
         }
@@ -24,30 +24,30 @@ impl IndexReach {
     }
 }
 
-impl Catalog {
+impl IndexCatalog {
     /// The keys that a request may access. An unknown index or an invalid definition gives none.
     #[must_use]
-    pub fn reach(&self, indexes: Indexes, args: Args<'_>) -> IndexReach {
-        let mut reach = IndexReach::default();
-        let places = match indexes {
-            Indexes::None => &[],
-            Indexes::Named(places) => places,
-            Indexes::Dropped => {
-                reach.deletes = args.get(2).is_some_and(|word| is(word, "DD"));
+    pub fn key_access(&self, indexes: IndexAccess, args: Args<'_>) -> IndexKeyAccess {
+        let mut key_access = IndexKeyAccess::default();
+        let positions = match indexes {
+            IndexAccess::None => &[],
+            IndexAccess::Named(positions) => positions,
+            IndexAccess::Dropped => {
+                key_access.deletes = args.get(2).is_some_and(|arg| is(arg, "DD"));
                 &[1][..]
             }
-            Indexes::Created => {
-                if let Ok(definition) = Definition::parse(args, 0) {
+            IndexAccess::Created => {
+                if let Ok(definition) = IndexDefinition::parse(args, 0) {
                     // A temporary index deletes its documents when it expires.
-                    reach.deletes = definition.idle_seconds_max.is_some();
-                    reach.add(&definition);
+                    key_access.deletes = definition.idle_seconds_max.is_some();
+                    key_access.add(&definition);
                 }
                 &[]
             }
         };
-        for definition in places.iter().filter_map(|at| self.find(args.get(*at)?)) {
-            reach.add(definition);
+        for definition in positions.iter().filter_map(|at| self.find(args.get(*at)?)) {
+            key_access.add(definition);
         }
-        reach
+        key_access
     }
 }

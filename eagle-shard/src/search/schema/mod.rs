@@ -16,12 +16,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use eagle_resp::{Args, OwnedArgs, parse_f64};
 
 use super::{
-    aggregate::expression::Expression,
-    query::arguments::Arguments,
-    text::tokenizer::{Language, STOP_WORDS},
-    vector::distance::{Metric, VectorForm, VectorType},
+    aggregate::expression::RowExpression,
+    query::arguments::ArgReader,
+    text::tokenizer::{STOP_WORDS, TextLanguage},
+    vector::distance::{DistanceMetric, VectorParams, VectorType},
 };
-use crate::{call::is, value::document::path::Path};
+use crate::{call::is, value::document::path::JsonPath};
 
 /// The maximum number of attributes of an index.
 const ATTRIBUTES_MAX: usize = 1024;
@@ -46,26 +46,26 @@ const OPTIONS: [&str; 13] = [
     "NOINDEX",
 ];
 const AFTER_NAME: [&str; 7] = ["AS", "TEXT", "TAG", "NUMERIC", "GEO", "GEOSHAPE", "VECTOR"];
-/// The maximum number of positions at which [`Definition::parse_stored`] tries a split.
+/// The maximum number of positions at which [`IndexDefinition::parse_stored`] tries a split.
 const SPLITS_TRIED_MAX: usize = 16;
 
 /// An index as defined by `FT.CREATE`.
 #[derive(Clone, Debug)]
-pub(crate) struct Definition {
+pub(crate) struct IndexDefinition {
     pub(super) name: Vec<u8>,
     /// The arguments of `FT.CREATE`, followed by the attributes that were added since.
-    pub(super) words: OwnedArgs,
-    /// Positions in `words` at which a separate `FT.ALTER` must begin. An attribute named `weight`,
+    pub(super) args: OwnedArgs,
+    /// Positions in `args` at which a separate `FT.ALTER` must begin. An attribute named `weight`,
     /// for example, would otherwise be read as an option of the attribute before it.
     alter_starts: Vec<usize>,
     /// Distinguishes it from an earlier index of the same name.
-    pub(super) number: u64,
+    pub(super) id: u64,
     /// It indexes JSON documents instead of hashes.
     pub(super) is_json: bool,
     pub(super) prefixes: Vec<Vec<u8>>,
     /// Documents for which this is false are not indexed.
-    pub(super) filter: Option<(Vec<u8>, Expression)>,
-    pub(super) language: Language,
+    pub(super) filter: Option<(Vec<u8>, RowExpression)>,
+    pub(super) language: TextLanguage,
     pub(super) language_field: Option<Vec<u8>>,
     pub(super) score: f64,
     pub(super) score_field: Option<Vec<u8>>,
@@ -74,14 +74,14 @@ pub(crate) struct Definition {
     pub(super) stop_words: Option<Vec<String>>,
     /// `NOOFFSETS`, `NOHL` and others, as they were given.
     pub(super) options: Vec<&'static str>,
-    pub(super) attributes: Vec<Attribute>,
+    pub(super) attributes: Vec<FieldSchema>,
     /// `TEMPORARY`: after this many seconds without a search or a new document, it is dropped with
     /// its documents.
     pub(super) idle_seconds_max: Option<u64>,
     /// The synonym groups of each term.
     pub(super) synonyms: BTreeMap<String, Vec<SynonymGroup>>,
     /// Increases with each synonym that requires reindexing the existing documents.
-    pub(super) synonyms_for_all: u64,
+    pub(super) synonyms_version: u64,
 }
 
 /// The membership of a term in a synonym group.
@@ -89,17 +89,17 @@ pub(crate) struct Definition {
 pub(super) struct SynonymGroup {
     pub(super) name: Vec<u8>,
     /// It also applies to documents that were indexed earlier.
-    pub(super) is_for_all: bool,
+    pub(super) reindexes: bool,
 }
 
 /// The schema of one field.
 #[derive(Clone, Debug)]
-pub(crate) struct Attribute {
+pub(crate) struct FieldSchema {
     /// The field, or its path in a JSON document.
     pub(super) path: Vec<u8>,
     /// Its name in queries.
     pub(super) name: Vec<u8>,
-    pub(super) kind: AttributeKind,
+    pub(super) kind: FieldType,
     pub(super) is_sortable: bool,
     /// `UNF`: sorted without conversion to lower case.
     pub(super) is_unfolded: bool,
@@ -112,16 +112,16 @@ pub(crate) struct Attribute {
 
 /// The type of a field.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum AttributeKind {
+pub(super) enum FieldType {
     Text { weight: f64, stems: bool, phonetic: Option<Vec<u8>> },
     Tag { separator: u8, is_case_sensitive: bool },
     Numeric,
     Geo,
     GeoShape { is_flat: bool },
-    Vector(VectorForm),
+    Vector(VectorParams),
 }
 
-impl AttributeKind {
+impl FieldType {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Text { .. } => "TEXT",
@@ -135,27 +135,27 @@ impl AttributeKind {
 }
 
 /// Parses a longitude and latitude: `13.4,52.5`.
-pub(super) fn place_of(text: &[u8]) -> Option<[f64; 2]> {
+pub(super) fn parse_geo_point(text: &[u8]) -> Option<[f64; 2]> {
     let comma = text.iter().position(|byte| matches!(byte, b',' | b' '))?;
-    let place = [&text[..comma], &text[comma + 1..]].map(|text| parse_f64(text.trim_ascii()));
-    let [Some(longitude), Some(latitude)] = place else { return None };
+    let point = [&text[..comma], &text[comma + 1..]].map(|text| parse_f64(text.trim_ascii()));
+    let [Some(longitude), Some(latitude)] = point else { return None };
     let is_on_map = longitude.abs() <= 180.0 && latitude.abs() <= 90.0;
     is_on_map.then_some([longitude, latitude])
 }
 
-impl Definition {
+impl IndexDefinition {
     /// Parses `FT.CREATE`.
-    pub(super) fn parse(args: Args<'_>, number: u64) -> Result<Self, String> {
-        let mut arguments = Arguments::new(args, 1);
+    pub(super) fn parse(args: Args<'_>, id: u64) -> Result<Self, String> {
+        let mut arguments = ArgReader::new(args, 1);
         let mut definition = Self {
             name: arguments.value("the name of the index")?.to_vec(),
-            words: args.into(),
+            args: args.into(),
             alter_starts: Vec::new(),
-            number,
+            id,
             is_json: false,
             prefixes: Vec::new(),
             filter: None,
-            language: Language::default(),
+            language: TextLanguage::default(),
             language_field: None,
             score: 1.0,
             score_field: None,
@@ -165,7 +165,7 @@ impl Definition {
             attributes: Vec::new(),
             idle_seconds_max: None,
             synonyms: BTreeMap::new(),
-            synonyms_for_all: 0,
+            synonyms_version: 0,
         };
         while let Some(word) = arguments.next() {
             if is(word, "SCHEMA") {
@@ -175,37 +175,37 @@ impl Definition {
                 definition.add_attributes(&mut arguments)?;
                 return Ok(definition);
             }
-            definition.take_option(word, &mut arguments)?;
+            definition.parse_option(word, &mut arguments)?;
         }
         Err("ERR No schema found".to_owned())
     }
 
     /// Parses `FT._CREATEIFNX`. Earlier releases appended the arguments of each `FT.ALTER` to it,
     /// even if that made it unparsable. Such arguments are split again.
-    pub(super) fn parse_stored(args: Args<'_>, number: u64) -> Result<Self, String> {
-        Self::parse(args, number).or_else(|error| {
+    pub(super) fn parse_stored(args: Args<'_>, id: u64) -> Result<Self, String> {
+        Self::parse(args, id).or_else(|error| {
             let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
             let is_name = |at: &usize| is_among(*at, &OPTIONS) && is_among(at + 1, &AFTER_NAME);
             let starts: Vec<usize> = (1..args.len().saturating_sub(1)).filter(is_name).collect();
             let mut splits = starts.chunks(1).take(SPLITS_TRIED_MAX).chain([&starts[..]]);
-            splits.find_map(|starts| Self::parse_split(args, starts, number).ok()).ok_or(error)
+            splits.find_map(|starts| Self::parse_split(args, starts, id).ok()).ok_or(error)
         })
     }
 
     /// Parses `FT.CREATE`, with the attributes of an `FT.ALTER` starting at each of these
     /// positions.
-    fn parse_split(args: Args<'_>, starts: &[usize], number: u64) -> Result<Self, String> {
+    fn parse_split(args: Args<'_>, starts: &[usize], id: u64) -> Result<Self, String> {
         let parts = split_at(args, starts);
-        let mut definition = Self::parse(parts[0].as_args(), number)?;
+        let mut definition = Self::parse(parts[0].as_args(), id)?;
         for part in &parts[1..] {
-            definition.add_attributes(&mut Arguments::new(part.as_args(), 0))?;
+            definition.add_attributes(&mut ArgReader::new(part.as_args(), 0))?;
         }
-        Ok(Self { words: args.into(), alter_starts: starts.to_vec(), ..definition })
+        Ok(Self { args: args.into(), alter_starts: starts.to_vec(), ..definition })
     }
 
     /// Parses its stored form again, without synonyms. `None` if that gives different attributes.
-    pub(super) fn read_back(&self) -> Option<Self> {
-        let read = Self::parse_split(self.words.as_args(), &self.alter_starts, self.number).ok()?;
+    pub(super) fn reparse(&self) -> Option<Self> {
+        let read = Self::parse_split(self.args.as_args(), &self.alter_starts, self.id).ok()?;
         let names = |of: &Self| of.attributes.iter().map(|known| known.name.clone()).collect();
         let [own, others]: [Vec<Vec<u8>>; 2] = [names(self), names(&read)];
         (own == others).then_some(read)
@@ -213,7 +213,7 @@ impl Definition {
 
     /// The commands that recreate it, without synonyms.
     pub(super) fn commands(&self) -> Vec<OwnedArgs> {
-        let parts = split_at(self.words.as_args(), &self.alter_starts);
+        let parts = split_at(self.args.as_args(), &self.alter_starts);
         let create = [&b"ft._createifnx"[..]].into_iter().chain(parts[0].as_args().iter().skip(1));
         let alter = |part: &OwnedArgs| -> OwnedArgs {
             let head = [&b"ft.alter"[..], &self.name, b"SCHEMA", b"ADD"];
@@ -223,12 +223,12 @@ impl Definition {
     }
 
     /// A copy with the attributes of an `FT.ALTER` added.
-    pub(super) fn altered(&self, arguments: Arguments<'_>) -> Result<Self, String> {
+    pub(super) fn altered(&self, arguments: ArgReader<'_>) -> Result<Self, String> {
         let mut altered = self.clone();
         altered.add_attributes(&mut { arguments })?;
-        arguments.for_each(|word| altered.words.push(word));
-        if altered.read_back().is_none() {
-            altered.alter_starts.push(self.words.as_args().len());
+        arguments.for_each(|word| altered.args.push(word));
+        if altered.reparse().is_none() {
+            altered.alter_starts.push(self.args.as_args().len());
         }
         Ok(altered)
     }
@@ -238,7 +238,7 @@ impl Definition {
         Self { filter: None, ..self.clone() }
     }
 
-    fn take_option(&mut self, word: &[u8], arguments: &mut Arguments<'_>) -> Result<(), String> {
+    fn parse_option(&mut self, word: &[u8], arguments: &mut ArgReader<'_>) -> Result<(), String> {
         const PLAIN: [&str; 6] =
             ["NOOFFSETS", "NOHL", "NOFIELDS", "NOFREQS", "MAXTEXTFIELDS", "SKIPINITIALSCAN"];
         if let Some(option) = PLAIN.into_iter().find(|option| is(word, option)) {
@@ -253,10 +253,10 @@ impl Definition {
             self.prefixes = arguments.list("PREFIX")?.into_iter().map(<[u8]>::to_vec).collect();
         } else if is(word, "FILTER") {
             let text = arguments.value("FILTER")?;
-            self.filter = Some((text.to_vec(), Expression::parse_stored(text)?));
+            self.filter = Some((text.to_vec(), RowExpression::parse_stored(text)?));
         } else if is(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
-            self.language = Language::named(name).ok_or("ERR Invalid language")?;
+            self.language = TextLanguage::from_name(name).ok_or("ERR Invalid language")?;
         } else if is(word, "LANGUAGE_FIELD") {
             self.language_field = Some(arguments.value("LANGUAGE_FIELD")?.to_vec());
         } else if is(word, "SCORE") {
@@ -283,22 +283,22 @@ impl Definition {
     }
 
     /// Parses attributes up to the end of the arguments.
-    fn add_attributes(&mut self, arguments: &mut Arguments<'_>) -> Result<(), String> {
+    fn add_attributes(&mut self, arguments: &mut ArgReader<'_>) -> Result<(), String> {
         while let Some(path) = arguments.next() {
-            let name = if arguments.takes("AS") { arguments.value("AS")? } else { path };
+            let name = if arguments.accept("AS") { arguments.value("AS")? } else { path };
             // Earlier releases stored paths of any length. The dry run rejects new ones.
-            if self.is_json && Path::read(path).is_err_and(|mistake| !mistake.is_too_long()) {
+            if self.is_json && JsonPath::parse(path).is_err_and(|error| !error.is_too_long()) {
                 return Err(format!("ERR Invalid JSONPath `{}`", path.escape_ascii()));
             }
             // Tags of a JSON document are the elements of an array.
             let separator = if self.is_json { 0 } else { b',' };
-            let attribute = Attribute::parse(path, name, separator, arguments)?;
+            let attribute = FieldSchema::parse(path, name, separator, arguments)?;
             if self.attribute(name).is_some() {
                 return Err(format!("ERR Duplicate field in schema - {}", name.escape_ascii()));
             }
             self.attributes.push(attribute);
         }
-        let is_text = |attribute: &&Attribute| matches!(attribute.kind, AttributeKind::Text { .. });
+        let is_text = |attribute: &&FieldSchema| matches!(attribute.kind, FieldType::Text { .. });
         let texts = self.attributes.iter().filter(is_text).count();
         if self.attributes.len() > ATTRIBUTES_MAX
             || texts > TEXTS_MAX && !self.options.contains(&"MAXTEXTFIELDS")
@@ -312,8 +312,8 @@ impl Definition {
     }
 
     /// Whether it equals another definition, or only adds attributes to it.
-    pub(super) fn continues(&self, other: &Self) -> bool {
-        let (words, known) = (self.words.as_args(), other.words.as_args());
+    pub(super) fn extends(&self, other: &Self) -> bool {
+        let (words, known) = (self.args.as_args(), other.args.as_args());
         // The first argument is the command name.
         known.len() <= words.len() && (1..known.len()).all(|at| known[at] == words[at])
     }
@@ -329,7 +329,7 @@ impl Definition {
     }
 
     /// Whether this key matches the prefixes of the index.
-    pub(super) fn is_about(&self, key: &[u8]) -> bool {
+    pub(super) fn covers_key(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
@@ -345,35 +345,33 @@ impl Definition {
     }
 
     /// Adds a term to a synonym group.
-    pub(super) fn add_synonym(self: &mut Arc<Self>, group: &[u8], word: &[u8], is_for_all: bool) {
+    pub(super) fn add_synonym(self: &mut Arc<Self>, group: &[u8], word: &[u8], reindexes: bool) {
         let word = String::from_utf8_lossy(word).to_lowercase();
         let definition = Arc::make_mut(self);
         let groups = definition.synonyms.entry(word).or_default();
         match groups.iter_mut().find(|known| known.name == group) {
-            Some(known) if known.is_for_all || !is_for_all => return,
-            Some(known) => known.is_for_all = true,
-            None => groups.push(SynonymGroup { name: group.to_vec(), is_for_all }),
+            Some(known) if known.reindexes || !reindexes => return,
+            Some(known) => known.reindexes = true,
+            None => groups.push(SynonymGroup { name: group.to_vec(), reindexes }),
         }
-        definition.synonyms_for_all += u64::from(is_for_all);
+        definition.synonyms_version += u64::from(reindexes);
     }
 
     /// The synonym groups of a term.
-    pub(super) fn groups_of(&self, word: &str) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn synonym_groups(&self, word: &str) -> impl Iterator<Item = &[u8]> {
         self.synonyms.get(word).into_iter().flatten().map(|group| &group.name[..])
     }
 
     /// Whether any of these attributes uses stemming. `None` means all attributes.
     pub(super) fn has_stems(&self, within: Option<&[usize]>) -> bool {
-        let has = |at: &usize| {
-            matches!(self.attributes[*at].kind, AttributeKind::Text { stems: true, .. })
-        };
+        let has =
+            |at: &usize| matches!(self.attributes[*at].kind, FieldType::Text { stems: true, .. });
         within.is_none_or(|within| within.iter().any(has))
     }
 
     /// Whether any text attribute uses phonetic matching.
     pub(super) fn has_phonetics(&self) -> bool {
-        let has =
-            |kind: &AttributeKind| matches!(kind, AttributeKind::Text { phonetic: Some(_), .. });
+        let has = |kind: &FieldType| matches!(kind, FieldType::Text { phonetic: Some(_), .. });
         self.attributes.iter().any(|attribute| has(&attribute.kind))
     }
 }
@@ -387,31 +385,31 @@ fn split_at(args: Args<'_>, starts: &[usize]) -> Vec<OwnedArgs> {
         .collect()
 }
 
-impl Attribute {
+impl FieldSchema {
     fn parse(
         path: &[u8],
         name: &[u8],
         separator: u8,
-        arguments: &mut Arguments<'_>,
+        arguments: &mut ArgReader<'_>,
     ) -> Result<Self, String> {
-        let shown = name.escape_ascii().to_string();
+        let display_name = name.escape_ascii().to_string();
         let kind = arguments.value("a field")?;
         let kind = if is(kind, "TEXT") {
-            AttributeKind::Text { weight: 1.0, stems: true, phonetic: None }
+            FieldType::Text { weight: 1.0, stems: true, phonetic: None }
         } else if is(kind, "TAG") {
-            AttributeKind::Tag { separator, is_case_sensitive: false }
+            FieldType::Tag { separator, is_case_sensitive: false }
         } else if is(kind, "NUMERIC") {
-            AttributeKind::Numeric
+            FieldType::Numeric
         } else if is(kind, "GEO") {
-            AttributeKind::Geo
+            FieldType::Geo
         } else if is(kind, "VECTOR") {
-            AttributeKind::Vector(vector_form(arguments)?)
+            FieldType::Vector(parse_vector_params(arguments)?)
         } else if is(kind, "GEOSHAPE") {
-            let is_flat = arguments.takes("FLAT");
-            let _is_usual = !is_flat && arguments.takes("SPHERICAL");
-            AttributeKind::GeoShape { is_flat }
+            let is_flat = arguments.accept("FLAT");
+            let _is_spherical = !is_flat && arguments.accept("SPHERICAL");
+            FieldType::GeoShape { is_flat }
         } else {
-            return Err(format!("ERR Invalid field type for field `{shown}`"));
+            return Err(format!("ERR Invalid field type for field `{display_name}`"));
         };
         let mut attribute = Self {
             path: path.to_vec(),
@@ -424,39 +422,39 @@ impl Attribute {
             indexes_empty: false,
             has_suffixes: false,
         };
-        while attribute.take_option(arguments)? {}
-        if attribute.is_sortable && matches!(attribute.kind, AttributeKind::Vector(_)) {
-            return Err(format!("ERR Vector field `{shown}` cannot be SORTABLE"));
+        while attribute.parse_option(arguments)? {}
+        if attribute.is_sortable && matches!(attribute.kind, FieldType::Vector(_)) {
+            return Err(format!("ERR Vector field `{display_name}` cannot be SORTABLE"));
         }
         Ok(attribute)
     }
 
     /// Consumes the next argument if it is an option.
-    fn take_option(&mut self, arguments: &mut Arguments<'_>) -> Result<bool, String> {
+    fn parse_option(&mut self, arguments: &mut ArgReader<'_>) -> Result<bool, String> {
         match &mut self.kind {
-            AttributeKind::Text { weight, stems, phonetic } => {
-                if arguments.takes("WEIGHT") {
+            FieldType::Text { weight, stems, phonetic } => {
+                if arguments.accept("WEIGHT") {
                     *weight = arguments.double("WEIGHT")?;
                     return Ok(true);
                 }
-                if arguments.takes("NOSTEM") {
+                if arguments.accept("NOSTEM") {
                     *stems = false;
                     return Ok(true);
                 }
-                if arguments.takes("PHONETIC") {
+                if arguments.accept("PHONETIC") {
                     *phonetic = Some(arguments.value("PHONETIC")?.to_vec());
                     return Ok(true);
                 }
             }
-            AttributeKind::Tag { separator, is_case_sensitive } => {
-                if arguments.takes("SEPARATOR") {
+            FieldType::Tag { separator, is_case_sensitive } => {
+                if arguments.accept("SEPARATOR") {
                     let [byte] = arguments.value("SEPARATOR")? else {
                         return Err("ERR Tag separator must be a single character".to_owned());
                     };
                     *separator = *byte;
                     return Ok(true);
                 }
-                if arguments.takes("CASESENSITIVE") {
+                if arguments.accept("CASESENSITIVE") {
                     *is_case_sensitive = true;
                     return Ok(true);
                 }
@@ -471,32 +469,32 @@ impl Attribute {
             ("WITHSUFFIXTRIE", &mut self.has_suffixes),
         ];
         for (word, flag) in options {
-            if arguments.takes(word) {
+            if arguments.accept(word) {
                 *flag = true;
                 return Ok(true);
             }
         }
-        let is_hidden = arguments.takes("NOINDEX");
-        self.is_indexed &= !is_hidden;
-        Ok(is_hidden)
+        let is_noindex = arguments.accept("NOINDEX");
+        self.is_indexed &= !is_noindex;
+        Ok(is_noindex)
     }
 }
 
 /// Parses `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, after `VECTOR`.
-fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
+fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, String> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
     let word = arguments.value("VECTOR")?;
     let algorithm = ALGORITHMS.into_iter().find(|algorithm| is(word, algorithm));
     let algorithm =
         algorithm.ok_or("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")?;
-    let (mut kind, mut dimensions, mut metric, mut graph) = (None, None, None, [16, 200, 10]);
+    let (mut kind, mut dimensions, mut metric, mut hnsw) = (None, None, None, [16, 200, 10]);
     let words = arguments.list("VECTOR")?;
     let (pairs, []) = words.as_chunks::<2>() else {
         return Err("ERR Bad number of arguments for vector similarity index".to_owned());
     };
     for [name, value] in pairs {
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
-        let wrong = || {
+        let invalid = || {
             format!(
                 "ERR Bad arguments for vector similarity {}: {}",
                 name.escape_ascii(),
@@ -504,31 +502,31 @@ fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
             )
         };
         if is(name, "TYPE") {
-            kind = Some(VectorType::named(value).ok_or_else(wrong)?);
+            kind = Some(VectorType::from_name(value).ok_or_else(invalid)?);
         } else if is(name, "DIM") {
             let number = whole().map(|number| number as usize);
             let number = number.filter(|number| (1..=DIMENSIONS_MAX).contains(number));
-            dimensions = Some(number.ok_or_else(wrong)?);
+            dimensions = Some(number.ok_or_else(invalid)?);
         } else if is(name, "DISTANCE_METRIC") {
-            metric = Some(Metric::named(value).ok_or_else(wrong)?);
+            metric = Some(DistanceMetric::from_name(value).ok_or_else(invalid)?);
         } else if is(name, "M") {
-            graph[0] = whole().ok_or_else(wrong)?;
+            hnsw[0] = whole().ok_or_else(invalid)?;
         } else if is(name, "EF_CONSTRUCTION") {
-            graph[1] = whole().ok_or_else(wrong)?;
+            hnsw[1] = whole().ok_or_else(invalid)?;
         } else if is(name, "EF_RUNTIME") {
-            graph[2] = whole().ok_or_else(wrong)?;
+            hnsw[2] = whole().ok_or_else(invalid)?;
         }
         // Other options are tuning hints that do not apply here.
     }
     let missing = |name: &str| {
         format!("ERR Missing mandatory parameter: cannot create {algorithm} index without {name}")
     };
-    Ok(VectorForm {
+    Ok(VectorParams {
         algorithm,
         kind: kind.ok_or_else(|| missing("TYPE"))?,
         dimensions: dimensions.ok_or_else(|| missing("DIM"))?,
         metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
-        graph,
+        hnsw,
     })
 }
 
@@ -536,13 +534,13 @@ fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Definition, String> {
+    fn parse(line: &str) -> Result<IndexDefinition, String> {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        Definition::parse(args.as_args(), 1)
+        IndexDefinition::parse(args.as_args(), 1)
     }
 
     #[test]
-    fn a_schema_is_read_whole() {
+    fn a_schema_with_all_options_is_parsed() {
         // With options in any order, other names, and a vector.
         let definition = parse(
             "FT.CREATE idx ON HASH PREFIX 2 a: b: LANGUAGE german STOPWORDS 0 SCHEMA t AS title \
@@ -550,18 +548,18 @@ mod tests {
              HNSW 8 TYPE FLOAT32 DIM 3 DISTANCE_METRIC COSINE M 40",
         )
         .unwrap();
-        let text = AttributeKind::Text { weight: 5.0, stems: false, phonetic: None };
+        let text = FieldType::Text { weight: 5.0, stems: false, phonetic: None };
         assert_eq!(definition.attributes[0].kind, text);
         assert_eq!(definition.path(b"title"), b"t");
-        assert!(definition.is_about(b"b:1") && !definition.is_about(b"c:1"));
+        assert!(definition.covers_key(b"b:1") && !definition.covers_key(b"c:1"));
         assert!(definition.attributes[1].indexes_missing && definition.attributes[1].is_sortable);
-        let AttributeKind::Vector(form) = &definition.attributes[2].kind else { panic!() };
-        assert_eq!((form.dimensions, form.graph[0]), (3, 40));
+        let FieldType::Vector(form) = &definition.attributes[2].kind else { panic!() };
+        assert_eq!((form.dimensions, form.hnsw[0]), (3, 40));
         assert!(!definition.is_stop_word("a"));
     }
 
     #[test]
-    fn mistakes_are_refused() {
+    fn invalid_schemas_are_rejected() {
         // Each error line names the problem.
         for (line, words) in [
             ("FT.CREATE idx", "No schema found"),

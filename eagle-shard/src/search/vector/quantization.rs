@@ -14,7 +14,7 @@ use std::iter;
 use eagle_pmem::prefetch_slice;
 use fearless_simd::{Level, dispatch};
 
-use super::distance::{Metric, Vector};
+use super::distance::{DistanceMetric, FloatVector};
 
 /// Codes per block. A list that grows by blocks is never copied.
 const BLOCK: usize = 1024;
@@ -23,35 +23,35 @@ const LARGEST: f32 = 127.0;
 
 /// A quantized vector.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Code {
+pub(super) struct QuantizedVector {
     numbers: Vec<i8>,
-    size: CodeSize,
+    size: CodeScale,
 }
 
 /// The scale and norm that accompany the bytes of a code.
 #[derive(Clone, Copy, Debug, Default)]
-struct CodeSize {
+struct CodeScale {
     scale: f32,
     /// The squared norm. For the cosine metric, 1 is added for a zero vector, which cannot be
     /// normalized.
-    square: f32,
+    squared_norm: f32,
 }
 
 /// The codes of all graph nodes, by node ID.
 #[derive(Debug)]
-pub(super) struct Codes {
+pub(super) struct QuantizedVectors {
     dimensions: usize,
-    metric: Metric,
+    metric: DistanceMetric,
     /// Empty until there is a finite vector. Always empty for inner products, which depend on the
     /// offset.
     origin: Vec<f32>,
-    blocks: Vec<(Vec<i8>, Vec<CodeSize>)>,
+    blocks: Vec<(Vec<i8>, Vec<CodeScale>)>,
 }
 
 /// A borrowed code.
-type CodeView<'c> = (&'c [i8], CodeSize);
+type CodeView<'c> = (&'c [i8], CodeScale);
 
-impl Code {
+impl QuantizedVector {
     fn view(&self) -> CodeView<'_> {
         (&self.numbers, self.size)
     }
@@ -59,37 +59,38 @@ impl Code {
 
 /// The dot product, which is auto-vectorized where it is inlined.
 #[inline(always)]
-fn sum(one: &[i8], other: &[i8]) -> i32 {
+fn dot_product(one: &[i8], other: &[i8]) -> i32 {
     one.iter().zip(other).map(|(one, other)| i32::from(*one) * i32::from(*other)).sum()
 }
 
-impl Codes {
-    pub(super) fn new(dimensions: usize, metric: Metric) -> Self {
+impl QuantizedVectors {
+    pub(super) fn new(dimensions: usize, metric: DistanceMetric) -> Self {
         Self { dimensions, metric, origin: Vec::new(), blocks: Vec::new() }
     }
 
     /// Quantizes a vector that is being added. The first finite one becomes the origin.
-    pub(super) fn learn(&mut self, vector: &Vector) -> Code {
-        if self.origin.is_empty() && self.metric != Metric::InnerProduct {
-            let numbers: Vec<f32> = vector.numbers().map(|number| number as f32).collect();
+    pub(super) fn quantize_new(&mut self, vector: &FloatVector) -> QuantizedVector {
+        if self.origin.is_empty() && self.metric != DistanceMetric::InnerProduct {
+            let numbers: Vec<f32> = vector.components().map(|number| number as f32).collect();
             if numbers.iter().all(|number| number.is_finite()) {
                 self.origin = numbers;
             }
         }
-        self.code(vector)
+        self.quantize(vector)
     }
 
-    pub(super) fn code(&self, vector: &Vector) -> Code {
+    pub(super) fn quantize(&self, vector: &FloatVector) -> QuantizedVector {
         let origin = self.origin.iter().copied().chain(iter::repeat(0.0));
-        let numbers = vector.numbers().zip(origin);
+        let numbers = vector.components().zip(origin);
         let numbers: Vec<f32> =
             numbers.map(|(number, origin)| (number - f64::from(origin)) as f32).collect();
-        let mut square: f32 = numbers.iter().map(|number| number * number).sum();
-        if self.metric == Metric::Cosine {
-            square += 1.0 - vector.numbers().map(|number| number * number).sum::<f64>() as f32;
+        let mut squared_norm: f32 = numbers.iter().map(|number| number * number).sum();
+        if self.metric == DistanceMetric::Cosine {
+            squared_norm +=
+                1.0 - vector.components().map(|number| number * number).sum::<f64>() as f32;
         }
         let largest = numbers.iter().fold(0.0, |largest: f32, number| largest.max(number.abs()));
-        let scale = if square.is_nan() {
+        let scale = if squared_norm.is_nan() {
             f32::NAN
         } else if largest > 0.0 && largest.is_finite() {
             largest / LARGEST
@@ -97,24 +98,24 @@ impl Codes {
             1.0
         };
         let numbers = numbers.iter().map(|number| (number / scale).round() as i8).collect();
-        Code { numbers, size: CodeSize { scale, square } }
+        QuantizedVector { numbers, size: CodeScale { scale, squared_norm } }
     }
 
     /// The approximate memory of one code.
-    pub(super) fn bytes_each(&self) -> usize {
-        self.dimensions + size_of::<CodeSize>()
+    pub(super) fn bytes_per_code(&self) -> usize {
+        self.dimensions + size_of::<CodeScale>()
     }
 
     /// Stores the code of a node.
-    pub(super) fn set(&mut self, node: u32, code: &Code) {
+    pub(super) fn set(&mut self, node: u32, code: &QuantizedVector) {
         let (block, at) = (node as usize / BLOCK, node as usize % BLOCK);
         while self.blocks.len() <= block {
             let numbers = vec![0; BLOCK * self.dimensions];
-            self.blocks.push((numbers, vec![CodeSize::default(); BLOCK]));
+            self.blocks.push((numbers, vec![CodeScale::default(); BLOCK]));
         }
         let (numbers, sizes) = &mut self.blocks[block];
-        let place = at * self.dimensions..(at + 1) * self.dimensions;
-        numbers[place].copy_from_slice(&code.numbers);
+        let range = at * self.dimensions..(at + 1) * self.dimensions;
+        numbers[range].copy_from_slice(&code.numbers);
         sizes[at] = code.size;
     }
 
@@ -130,24 +131,24 @@ impl Codes {
     }
 
     /// The approximate distance between two nodes.
-    pub(super) fn between(&self, one: u32, other: u32) -> f32 {
+    pub(super) fn node_distance(&self, one: u32, other: u32) -> f32 {
         self.distance(self.view(one), self.view(other))
     }
 
     /// The approximate distance from a vector to a node.
-    pub(super) fn away(&self, code: &Code, node: u32) -> f32 {
+    pub(super) fn distance_to(&self, code: &QuantizedVector, node: u32) -> f32 {
         self.distance(code.view(), self.view(node))
     }
 
     fn distance(&self, (one, size): CodeView<'_>, (other, other_size): CodeView<'_>) -> f32 {
-        let sum = dispatch!(Level::new(), _simd => sum(one, other));
-        let product = sum as f32 * size.scale * other_size.scale;
-        let square = size.square + other_size.square - 2.0 * product;
+        let dot = dispatch!(Level::new(), _simd => dot_product(one, other));
+        let product = dot as f32 * size.scale * other_size.scale;
+        let squared = size.squared_norm + other_size.squared_norm - 2.0 * product;
         let distance = match self.metric {
-            Metric::L2 => square,
+            DistanceMetric::L2 => squared,
             // The vectors are normalized.
-            Metric::Cosine => square / 2.0,
-            Metric::InnerProduct => 1.0 - product,
+            DistanceMetric::Cosine => squared / 2.0,
+            DistanceMetric::InnerProduct => 1.0 - product,
         };
         if distance.is_nan() { f32::INFINITY } else { distance }
     }
@@ -158,81 +159,83 @@ mod tests {
     use super::*;
 
     /// Stores codes across a block boundary, and compares all pairs with the exact distances.
-    fn check(metric: Metric, vectors: &[Vec<f32>]) {
-        let (first, mut codes) = (BLOCK as u32 - 2, Codes::new(vectors[0].len(), metric));
+    fn check(metric: DistanceMetric, vectors: &[Vec<f32>]) {
+        let (first, mut codes) =
+            (BLOCK as u32 - 2, QuantizedVectors::new(vectors[0].len(), metric));
         // The first node previously held another vector.
-        let gone = codes.learn(&Vector::Single(vectors[1].clone().into()));
-        codes.set(first, &gone);
+        let replaced = codes.quantize_new(&FloatVector::Single(vectors[1].clone().into()));
+        codes.set(first, &replaced);
         for (node, numbers) in (first..).zip(vectors) {
-            let code = codes.learn(&Vector::Single(numbers.clone().into()));
+            let code = codes.quantize_new(&FloatVector::Single(numbers.clone().into()));
             codes.set(node, &code);
         }
         let origin = match metric {
-            Metric::InnerProduct => vec![0.0; vectors[0].len()],
+            DistanceMetric::InnerProduct => vec![0.0; vectors[0].len()],
             _ => vectors[1].clone(),
         };
-        let apart = |one: &[f32], other: &[f32]| -> f32 {
+        let squared_l2 = |one: &[f32], other: &[f32]| -> f32 {
             one.iter().zip(other).map(|(a, b)| (a - b) * (a - b)).sum()
         };
         for (node, one) in (first..).zip(vectors) {
             for (other_node, other) in (first..).zip(vectors) {
                 let exact: f32 = match metric {
-                    Metric::L2 => apart(one, other),
+                    DistanceMetric::L2 => squared_l2(one, other),
                     _ => 1.0 - one.iter().zip(other).map(|(a, b)| a * b).sum::<f32>(),
                 };
-                let size = apart(one, &origin).sqrt() + apart(other, &origin).sqrt();
-                let (slack, about) = (0.02 * size * size + 1e-5, codes.between(node, other_node));
+                let size = squared_l2(one, &origin).sqrt() + squared_l2(other, &origin).sqrt();
+                let (slack, approx) =
+                    (0.02 * size * size + 1e-5, codes.node_distance(node, other_node));
                 let pair = (node - first, other_node - first);
-                assert!((about - exact).abs() <= slack, "{metric:?} {pair:?}: {about}, {exact}");
+                assert!((approx - exact).abs() <= slack, "{metric:?} {pair:?}: {approx}, {exact}");
             }
         }
     }
 
     #[test]
-    fn codes_are_nearly_as_far_apart_as_their_vectors() {
+    fn quantized_distances_approximate_exact_ones() {
         // Covers very different norms, all metrics, and a zero vector.
         let mut rng = fastrand::Rng::with_seed(3);
         let mut make =
             |size: f32| -> Vec<f32> { (0..100).map(|_| size * (rng.f32() - 0.4)).collect() };
         let vectors = [make(1.0), make(20.0), make(0.001), vec![0.0; 100]];
-        check(Metric::L2, &vectors);
-        check(Metric::InnerProduct, &vectors);
+        check(DistanceMetric::L2, &vectors);
+        check(DistanceMetric::InnerProduct, &vectors);
         let units = vectors.map(|mut numbers| {
             let len = numbers.iter().map(|number| number * number).sum::<f32>().sqrt();
             numbers.iter_mut().for_each(|number| *number /= len.max(f32::MIN_POSITIVE));
             numbers
         });
-        check(Metric::Cosine, &units);
+        check(DistanceMetric::Cosine, &units);
     }
 
     #[test]
-    fn codes_tell_vectors_with_an_offset_apart() {
+    fn quantization_distinguishes_vectors_with_a_common_offset() {
         // All components are about 100, or about 0.1 in unit vectors.
         let mut rng = fastrand::Rng::with_seed(4);
         let mut make = |offset: f32, size: f32| -> Vec<f32> {
             (0..100).map(|_| offset + size * (rng.f32() - 0.5)).collect()
         };
         let vectors: Vec<Vec<f32>> = (0..6).map(|_| make(100.0, 1.0)).collect();
-        check(Metric::L2, &vectors);
+        check(DistanceMetric::L2, &vectors);
         let mut units: Vec<Vec<f32>> = (0..6).map(|_| make(0.1, 0.002)).collect();
         for numbers in &mut units {
             let len = numbers.iter().map(|number| number * number).sum::<f32>().sqrt();
             numbers.iter_mut().for_each(|number| *number /= len);
         }
-        check(Metric::Cosine, &units);
+        check(DistanceMetric::Cosine, &units);
     }
 
     #[test]
-    fn vectors_without_a_distance_are_far_away() {
+    fn nan_vectors_are_infinitely_far() {
         // One vector contains NaN. It does not become the origin either.
-        for metric in [Metric::L2, Metric::InnerProduct, Metric::Cosine] {
-            let mut codes = Codes::new(2, metric);
+        for metric in [DistanceMetric::L2, DistanceMetric::InnerProduct, DistanceMetric::Cosine] {
+            let mut codes = QuantizedVectors::new(2, metric);
             for (node, numbers) in [[f32::NAN, 1.0], [0.6, 0.8], [0.8, 0.6]].iter().enumerate() {
-                let code = codes.learn(&Vector::Single((*numbers).into()));
+                let code = codes.quantize_new(&FloatVector::Single((*numbers).into()));
                 codes.set(node as u32, &code);
             }
-            assert_eq!([codes.between(0, 1), codes.between(2, 0)], [f32::INFINITY; 2]);
-            assert!(codes.between(1, 2) < 0.1, "{metric:?}");
+            assert_eq!([codes.node_distance(0, 1), codes.node_distance(2, 0)], [f32::INFINITY; 2]);
+            assert!(codes.node_distance(1, 2) < 0.1, "{metric:?}");
         }
     }
 }

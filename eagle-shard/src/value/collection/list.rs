@@ -12,17 +12,17 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::entries::{Entries, Lies};
+use super::entries::{CollectionRepr, CollectionView};
 use crate::{
-    call::{DbId, Key},
+    call::{DbId, KeyRef},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
     value::{
         LIST, collection_of,
-        elements::{element_bytes_max, places::TAKEN_BYTES_MAX},
-        order::Order,
-        packed::{self, Packing},
+        elements::{element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        order::ElementOrder,
+        packed::{self, PackedEditor},
     },
 };
 
@@ -32,7 +32,7 @@ mod large;
 const PACKED_MAX: usize = 16 << 10;
 
 /// A range of items and its replacement.
-pub(in crate::value) struct Splice<'i> {
+pub(in crate::value) struct ListSplice<'i> {
     pub(in crate::value) range: Range<usize>,
     pub(in crate::value) items: &'i [&'i [u8]],
 }
@@ -49,12 +49,12 @@ impl Shard {
     pub fn splice_list(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         range: Range<usize>,
         items: &[&[u8]],
     ) -> Result<usize, Error> {
-        let splice = Splice { range, items };
+        let splice = ListSplice { range, items };
         let before =
             old.map_or(Ok(0), |found| self.entries(&LIST, found).map(|list| list.len()))?;
         let len = before + items.len() - splice.range.len();
@@ -81,32 +81,32 @@ impl Shard {
     pub fn replace_list(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         items: &[&[u8]],
     ) -> Result<(), Error> {
-        self.write_list((db, key), old, None, &Splice { range: 0..0, items })
+        self.write_list((db, key), old, None, &ListSplice { range: 0..0, items })
     }
 
     /// Applies a splice to the list of `base`, or an empty one, and writes it under a key,
     /// replacing `old`.
     fn write_list(
         &mut self,
-        (db, key): (DbId, Key<'_>),
-        old: Option<Found>,
-        base: Option<Found>,
-        splice: &Splice<'_>,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
+        base: Option<FoundKey>,
+        splice: &ListSplice<'_>,
     ) -> Result<(), Error> {
-        let mut packing = std::mem::take(&mut self.packing);
-        self.begin_packing(&mut packing, base);
+        let mut editor = std::mem::take(&mut self.packed_editor);
+        self.load_packed(&mut editor, base);
         let expiry = base.and_then(|found| self.expiry(found));
-        let done = if pack(&mut packing, splice) {
-            self.put_packed(db, key, old, LIST.form, &mut packing, expiry)
+        let done = if pack(&mut editor, splice) {
+            self.put_packed(db, key, old, LIST.form, &mut editor, expiry)
         } else {
-            self.begin_packing(&mut packing, base);
-            self.make_list_large(&LIST, (db, key), old, expiry, packing.packed(), splice)
+            self.load_packed(&mut editor, base);
+            self.make_list_large(&LIST, (db, key), old, expiry, editor.packed(), splice)
         };
-        self.packing = packing;
+        self.packed_editor = editor;
         done
     }
 
@@ -114,22 +114,22 @@ impl Shard {
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
-    pub fn cut_list(
+    pub fn remove_list_ranges(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         ranges: &[Range<usize>],
     ) -> Result<(), Error> {
-        let taken: usize = ranges.iter().map(Range::len).sum();
+        let removed: usize = ranges.iter().map(Range::len).sum();
         let list = self.entries(&LIST, found)?;
-        if taken == list.len() {
+        if removed == list.len() {
             self.remove(db, key, found);
             return Ok(());
         }
         if let Some(id) = collection_of(self.record(found)) {
             self.touch(db, found);
-            return self.take_items(id, ranges);
+            return self.remove_list_items(id, ranges);
         }
         let [first, .., last] = ranges else {
             return ranges.iter().try_for_each(|range| {
@@ -150,14 +150,14 @@ impl Shard {
     }
 
     /// The most that pushing or popping these items may append.
-    pub(crate) fn ends_bytes_max(
+    pub(crate) fn push_pop_bytes_max(
         &self,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         items: &[&[u8]],
     ) -> usize {
         let longest = items.iter().max_by_key(|item| item.len()).copied().unwrap_or_default();
-        let each = |item: &&[u8]| 2 * element_bytes_max(item, &[]) + TAKEN_BYTES_MAX;
+        let each = |item: &&[u8]| 2 * element_bytes_max(item, &[]) + REMOVAL_BYTES_MAX;
         let list = old.and_then(|found| self.entries(&LIST, found).ok());
         let packed = list.map_or(0, |list| list.packed_bytes_max(items));
         self.change_bytes_max(&LIST, key, old, longest)
@@ -169,65 +169,65 @@ impl Shard {
     fn patch_list(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
-        splice: &Splice<'_>,
+        key: KeyRef<'_>,
+        found: FoundKey,
+        splice: &ListSplice<'_>,
     ) -> Result<bool, Error> {
-        let mut patching = std::mem::take(&mut self.patching);
-        let is_patch = self.begin_patch(found, &mut patching).is_some_and(|base| {
-            let len = patching.patched(base).len() + splice.items.len() - splice.range.len();
+        let mut builder = std::mem::take(&mut self.patch_builder);
+        let is_patch = self.load_patch(found, &mut builder).is_some_and(|base| {
+            let len = builder.patched(base).len() + splice.items.len() - splice.range.len();
             let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
             if len > packed::ITEMS_MAX
-                || base.bytes_len() + patching.bytes_len() + bytes > PACKED_MAX
+                || base.bytes_len() + builder.bytes_len() + bytes > PACKED_MAX
             {
                 return false;
             }
-            patching.splice(base, splice.range.start, splice.range.len(), splice.items);
-            !patching.is_too_large(base)
+            builder.splice(base, splice.range.start, splice.range.len(), splice.items);
+            !builder.is_too_large(base)
         });
         let done = match is_patch {
             // It takes less space in the end.
             true if splice.items.is_empty() => {
-                self.put_patch(db, key, found, &mut patching, Self::make_privileged_room)
+                self.put_patch(db, key, found, &mut builder, Self::reserve_privileged)
             }
-            true => self.put_patch(db, key, found, &mut patching, Self::make_room),
+            true => self.put_patch(db, key, found, &mut builder, Self::reserve_space),
             false => Ok(false),
         };
-        self.patching = patching;
+        self.patch_builder = builder;
         done
     }
 }
 
 /// Splices a packed list. Returns false, leaving it in an unspecified state, if it must become
 /// large.
-fn pack(packing: &mut Packing, splice: &Splice<'_>) -> bool {
-    let len = packing.packed().len() + splice.items.len() - splice.range.len();
+fn pack(editor: &mut PackedEditor, splice: &ListSplice<'_>) -> bool {
+    let len = editor.packed().len() + splice.items.len() - splice.range.len();
     let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
-    if len > packed::ITEMS_MAX || packing.packed().bytes_len() + bytes > PACKED_MAX {
+    if len > packed::ITEMS_MAX || editor.packed().bytes_len() + bytes > PACKED_MAX {
         return false;
     }
-    let mut items = packing.packed().items();
+    let mut items = editor.packed().items();
     items.by_ref().take(splice.range.start).for_each(drop);
-    packing.splice_items(items.at(), splice.range.len(), splice.items);
+    editor.splice_items(items.at(), splice.range.len(), splice.items);
     true
 }
 
-impl Entries<'_> {
+impl CollectionView<'_> {
     /// Visits the items of a list from `index`, forwards or backwards, until `emit` breaks.
     pub fn items(
         &self,
         index: usize,
-        is_down: bool,
+        is_reverse: bool,
         mut emit: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) {
         let is_large = self.is_large();
-        self.walk(index, is_down, |(item, value)| emit(if is_large { value } else { item }));
+        self.walk(index, is_reverse, |(item, value)| emit(if is_large { value } else { item }));
     }
 
     /// Bytes of existing items that a push onto a large list may rewrite.
     fn packed_bytes_max(&self, items: &[&[u8]]) -> usize {
-        match self.place() {
-            Lies::Large(elements, log) if elements.order() == Order::Place => {
+        match self.repr() {
+            CollectionRepr::Large(elements, log) if elements.order() == ElementOrder::Position => {
                 elements.packed_bytes_max(log, items)
             }
             _ => 0,
@@ -279,16 +279,16 @@ pub(crate) const fn listpack_number_bytes(number: i64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Budget, call::UnixMs, shard::ShardConfig};
+    use crate::{WorkBudget, call::UnixMs, shard::ShardConfig};
 
     const DB: DbId = DbId(0);
 
     /// The items of a list, checked in both directions.
-    fn shown(shard: &Shard, found: Found) -> Vec<Vec<u8>> {
+    fn read_items(shard: &Shard, found: FoundKey) -> Vec<Vec<u8>> {
         let list = shard.entries(&LIST, found).expect("a list");
         let (mut up, mut down) = (Vec::new(), Vec::new());
-        for (is_down, to) in [(false, &mut up), (true, &mut down)] {
-            list.items(if is_down { list.len() - 1 } else { 0 }, is_down, |item| {
+        for (is_reverse, to) in [(false, &mut up), (true, &mut down)] {
+            list.items(if is_reverse { list.len() - 1 } else { 0 }, is_reverse, |item| {
                 to.push(item.to_vec());
                 ControlFlow::Continue(())
             });
@@ -322,7 +322,7 @@ mod tests {
                     _ => rng.usize(..=model.len()),
                 };
                 let shrinks = model.len() > items_max || rng.u8(..3) == 0;
-                let taken = if shrinks { rng.usize(..=(model.len() - at).min(12)) } else { 0 };
+                let removed = if shrinks { rng.usize(..=(model.len() - at).min(12)) } else { 0 };
                 let put = if shrinks && rng.bool() { 0 } else { rng.usize(..6) };
                 let items: Vec<Vec<u8>> = (0..put)
                     .map(|_| format!("{:0>1$}", step, rng.usize(1..30)).into_bytes())
@@ -331,12 +331,12 @@ mod tests {
                     continue;
                 }
                 let given: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
-                let len = shard.splice_list(DB, key, old, at..at + taken, &given).expect("room");
-                model.splice(at..at + taken, items);
+                let len = shard.splice_list(DB, key, old, at..at + removed, &given).expect("room");
+                model.splice(at..at + removed, items);
                 assert_eq!(len, model.len());
                 match rng.u32(..1000) {
                     0..300 => {
-                        shard.background(now, Budget { records: 200, is_idle: rng.bool() });
+                        shard.run_background(now, WorkBudget { records: 200, is_idle: rng.bool() });
                     }
                     300 => shard.reload(),
                     301..330 => drop(shard.commit()),
@@ -345,7 +345,7 @@ mod tests {
                 if step % 37 == 0
                     && let Some(found) = shard.find(DB, key, now)
                 {
-                    assert!(shown(&shard, found) == model, "step {step}");
+                    assert!(read_items(&shard, found) == model, "step {step}");
                 }
             }
             shard.check().expect("the log's accounts");
@@ -368,13 +368,13 @@ mod tests {
                 model.splice(range, items.iter().map(|item| item.to_vec()));
                 let found = shard.find(DB, key, now).expect("a list");
                 if let Some(id) = collection_of(shard.record(found)) {
-                    let records = shard.collections.get(id).tree().from(0).count();
+                    let records = shard.collections.get(id).tree().iter_from(0).count();
                     assert!(records <= model.len() / 48 + 17, "{records} for {}", model.len());
                 }
             }
             shard.reload();
             let found = shard.find(DB, key, now).expect("a list");
-            assert!(shown(&shard, found) == model);
+            assert!(read_items(&shard, found) == model);
             shard.check().expect("the log's accounts");
         }
     }

@@ -14,25 +14,25 @@
 
 use crate::value::{
     PackedLimits,
-    integer::{self, Integer},
-    packed::{self, Packed, Packing},
-    patch::Patching,
+    integer::{self, PackedInt},
+    packed::{self, PackedEditor, PackedView},
+    patch::PatchBuilder,
 };
 
 impl PackedLimits {
     /// Whether `count` members of a command may be put into a packed set.
-    fn allow_members(&self, count: usize, has_integers: bool) -> bool {
+    fn allows_members(&self, count: usize, has_integers: bool) -> bool {
         count <= if has_integers { self.integers_max } else { self.entries_max }
     }
 
     /// Whether a string may be added to `len` members that take `bytes`.
-    fn allow_text(&self, text: &[u8], len: usize, bytes: usize) -> bool {
+    fn allows_text(&self, text: &[u8], len: usize, bytes: usize) -> bool {
         let is_short = text.len() <= self.item_bytes_max && bytes + text.len() <= packed::BYTES_MAX;
         is_short && len < self.entries_max.min(packed::ITEMS_MAX)
     }
 
     /// Whether an integer may be added to `len` others.
-    fn allow_integer(&self, len: usize) -> bool {
+    fn allows_integer(&self, len: usize) -> bool {
         len < self.integers_max.min(packed::ITEMS_MAX)
     }
 }
@@ -40,52 +40,53 @@ impl PackedLimits {
 /// Adds members to a packed set. Returns false, leaving it in an unspecified state, if it must
 /// become large.
 pub(super) fn pack<'m>(
-    packing: &mut Packing,
+    editor: &mut PackedEditor,
     limits: &PackedLimits,
     members: impl Iterator<Item = &'m [u8]> + Clone,
 ) -> bool {
     let count = members.clone().count();
-    if packing.packed().len() == 0 {
-        let is_integer = members.clone().next().is_some_and(|first| Integer::of(first).is_some());
-        packing.begin_members(is_integer && limits.allow_members(count, true));
+    if editor.packed().len() == 0 {
+        let is_integer =
+            members.clone().next().is_some_and(|first| PackedInt::parse(first).is_some());
+        editor.begin_members(is_integer && limits.allows_members(count, true));
     }
-    if !limits.allow_members(count, packing.packed().has_integers()) {
+    if !limits.allows_members(count, editor.packed().has_integers()) {
         return false;
     }
     for member in members {
-        let packed = packing.packed();
+        let packed = editor.packed();
         if packed.find(member, 1).is_some() {
             continue;
         }
         if packed.has_integers() {
-            if let Some(integer) = Integer::of(member) {
-                if !limits.allow_integer(packed.len()) {
+            if let Some(integer) = PackedInt::parse(member) {
+                if !limits.allows_integer(packed.len()) {
                     return false;
                 }
-                packing.push(integer.item());
+                editor.push(integer.item());
                 continue;
             }
-            if !write_as_texts(packing, limits) {
+            if !convert_to_strings(editor, limits) {
                 return false;
             }
         }
-        if !limits.allow_text(member, packing.packed().len(), packing.packed().bytes_len()) {
+        if !limits.allows_text(member, editor.packed().len(), editor.packed().bytes_len()) {
             return false;
         }
-        packing.push(member);
+        editor.push(member);
     }
     true
 }
 
 /// Converts packed integers to strings. Returns false, leaving the set in an unspecified state, if
 /// one is too long.
-fn write_as_texts(packing: &mut Packing, limits: &PackedLimits) -> bool {
-    let integers = integer::sorted(packing.packed().items());
-    packing.begin_members(false);
+fn convert_to_strings(editor: &mut PackedEditor, limits: &PackedLimits) -> bool {
+    let integers = integer::sorted(editor.packed().items());
+    editor.begin_members(false);
     let mut digits = itoa::Buffer::new();
     integers.into_iter().all(|integer| {
         let text = digits.format(integer).as_bytes();
-        packing.push(text);
+        editor.push(text);
         text.len() <= limits.item_bytes_max
     })
 }
@@ -93,33 +94,33 @@ fn write_as_texts(packing: &mut Packing, limits: &PackedLimits) -> bool {
 /// Adds members to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
 /// needed.
 pub(super) fn patch<'m>(
-    patching: &mut Patching,
-    base: Packed<'_>,
+    builder: &mut PatchBuilder,
+    base: PackedView<'_>,
     limits: &PackedLimits,
     members: impl Iterator<Item = &'m [u8]> + Clone,
 ) -> Option<usize> {
     let has_integers = base.has_integers();
-    if !limits.allow_members(members.clone().count(), has_integers) {
+    if !limits.allows_members(members.clone().count(), has_integers) {
         return None;
     }
-    let before = patching.patched(base).len();
+    let before = builder.patched(base).len();
     for member in members {
-        let patched = patching.patched(base);
+        let patched = builder.patched(base);
         if patched.find(member, 1).is_some() {
             continue;
         }
         let len = patched.len();
         if has_integers {
-            let integer = Integer::of(member).filter(|_| limits.allow_integer(len))?;
-            patching.splice(base, len, 0, &[integer.item()]);
-        } else if limits.allow_text(member, len, base.bytes_len() + patching.bytes_len()) {
-            patching.splice(base, len, 0, &[member]);
+            let integer = PackedInt::parse(member).filter(|_| limits.allows_integer(len))?;
+            builder.splice(base, len, 0, &[integer.item()]);
+        } else if limits.allows_text(member, len, base.bytes_len() + builder.bytes_len()) {
+            builder.splice(base, len, 0, &[member]);
         } else {
             return None;
         }
-        if patching.is_too_large(base) {
+        if builder.is_too_large(base) {
             return None;
         }
     }
-    Some(patching.patched(base).len() - before)
+    Some(builder.patched(base).len() - before)
 }

@@ -11,11 +11,13 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use super::*;
 use crate::{
-    Budget, Copied, ExportCursor, Exported,
+    CopyProgress, ExportCursor, ExportedValue, WorkBudget,
     call::UnixMs,
-    dash::Cursor,
+    dash::DashCursor,
     shard::ShardConfig,
-    value::{Bound, Encoding, HASH, Limits, SET, SORTED_SET, ScoreBytes, decode_score},
+    value::{
+        EncodingLimits, HASH, RankBound, SET, SORTED_SET, ScoreBytes, StringEncoding, decode_score,
+    },
 };
 
 const DB: DbId = DbId(0);
@@ -25,7 +27,7 @@ const WIDE: PackedLimits = PackedLimits { entries_max: 200, item_bytes_max: 30, 
 
 /// The model's value for a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Model {
+struct ModelCollection {
     /// In insertion order.
     fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// Empty for a hash that is packed.
@@ -33,7 +35,7 @@ struct Model {
     expiry: Option<UnixMs>,
 }
 
-impl Model {
+impl ModelCollection {
     fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
         if let Some(pair) = self.fields.iter_mut().find(|pair| pair.0 == field) {
             pair.1 = value.to_vec();
@@ -76,17 +78,17 @@ impl Model {
     }
 }
 
-struct History {
+struct CollectionModelTest {
     shard: Shard,
-    shape: &'static Shape,
-    model: BTreeMap<Vec<u8>, Model>,
+    shape: &'static CollectionType,
+    model: BTreeMap<Vec<u8>, ModelCollection>,
     rng: fastrand::Rng,
     now: UnixMs,
     /// The number of distinct fields.
     fields: u32,
     /// One in this many of the eligible items is too long for a packed hash.
     long_every: u32,
-    refused: usize,
+    rejected: usize,
 }
 
 fn seed() -> u64 {
@@ -101,7 +103,7 @@ fn shard(in_place: bool, capacity_max: u64) -> Shard {
         extent_size: 256 << 10,
         capacity_max,
         in_place,
-        packed: Limits {
+        packed: EncodingLimits {
             hash: LIMITS,
             set: LIMITS,
             sorted_set: LIMITS,
@@ -113,8 +115,8 @@ fn shard(in_place: bool, capacity_max: u64) -> Shard {
     Shard::new(config).expect("a shard")
 }
 
-impl History {
-    fn new(shard: Shard, shape: &'static Shape, seed: u64, fields: u32) -> Self {
+impl CollectionModelTest {
+    fn new(shard: Shard, shape: &'static CollectionType, seed: u64, fields: u32) -> Self {
         let now = UnixMs(1_700_000_000_000);
         Self {
             shard,
@@ -124,7 +126,7 @@ impl History {
             now,
             fields,
             long_every: 1,
-            refused: 0,
+            rejected: 0,
         }
     }
 
@@ -132,8 +134,8 @@ impl History {
         for step in 0..steps {
             self.shard.now = self.now;
             // As before a command, which does not start without space for its tombstones.
-            if self.shard.make_tombstone_room(80 * 100).is_err() {
-                self.refused += 1;
+            if self.shard.reserve_tombstones(80 * 100).is_err() {
+                self.rejected += 1;
                 self.background();
                 continue;
             }
@@ -149,7 +151,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        let name = self.any_name();
+        let name = self.random_name();
         match self.rng.u32(0..1000) {
             0..400 => self.set(&name),
             400..560 => self.delete_fields(&name),
@@ -158,7 +160,7 @@ impl History {
             730..750 => self.remove(&name),
             750..790 => self.transfer(&name, true),
             790..820 => self.transfer(&name, false),
-            820..850 => self.carry(&name),
+            820..850 => self.export_and_import(&name),
             850..870 => self.put_string(&name),
             870..872 => self.flush(),
             872..880 => self.now.0 += self.rng.u64(0..2000),
@@ -168,14 +170,14 @@ impl History {
         }
     }
 
-    fn any_name(&mut self) -> Vec<u8> {
+    fn random_name(&mut self) -> Vec<u8> {
         format!("key:{}", self.rng.u32(0..20)).into_bytes()
     }
 
     /// A random hash field or member. For some sets it is nearly always an integer.
-    fn any_field(&mut self, name: &[u8]) -> Vec<u8> {
+    fn random_field(&mut self, name: &[u8]) -> Vec<u8> {
         let number = self.rng.u32(0..self.fields);
-        if self.shape.step == 1
+        if self.shape.items_per_entry == 1
             && name.ends_with(b"5")
             && self.rng.u32(0..self.fields * self.long_every) > 0
         {
@@ -184,7 +186,7 @@ impl History {
         // Some are too long for a packed hash.
         if number % 50 == 49 && self.rng.u32(0..self.long_every) == 0 {
             format!("{number:0>40}")
-        } else if self.shape.step == 1 || self.shape.order == Order::Score {
+        } else if self.shape.items_per_entry == 1 || self.shape.order == ElementOrder::Score {
             format!("member:{number:0>21}")
         } else {
             format!("f{number}")
@@ -192,11 +194,11 @@ impl History {
         .into_bytes()
     }
 
-    fn any_value(&mut self) -> Vec<u8> {
-        if self.shape.order == Order::Score {
+    fn random_value(&mut self) -> Vec<u8> {
+        if self.shape.order == ElementOrder::Score {
             let score =
                 f64::from(self.rng.i32(-300..300)) / if self.rng.u8(..8) == 0 { 7.0 } else { 1.0 };
-            return ScoreBytes::of(score).as_slice().to_vec();
+            return ScoreBytes::encode(score).as_slice().to_vec();
         }
         let len = match self.rng.u32(0..100) {
             0..60 => 8,
@@ -209,7 +211,7 @@ impl History {
     }
 
     /// The model's hash unless it has expired.
-    fn expected(&mut self, name: &[u8]) -> Option<Model> {
+    fn expected(&mut self, name: &[u8]) -> Option<ModelCollection> {
         let model = self.model.get(name)?;
         if model.expiry.is_some_and(|at| at <= self.now) {
             self.model.remove(name);
@@ -218,23 +220,23 @@ impl History {
         Some(model.clone())
     }
 
-    fn find(&mut self, name: &[u8]) -> Option<Found> {
+    fn find(&mut self, name: &[u8]) -> Option<FoundKey> {
         let found = self.shard.find(DB, self.shard.key(name), self.now);
         assert_eq!(found.is_some(), self.expected(name).is_some(), "{}", name.escape_ascii());
         found
     }
 
     /// Applies `change` to the model if the shard's operation succeeded.
-    fn settle<T>(
+    fn apply_if_ok<T>(
         &mut self,
         done: &Result<T, Error>,
-        change: impl FnOnce(&mut BTreeMap<Vec<u8>, Model>),
+        change: impl FnOnce(&mut BTreeMap<Vec<u8>, ModelCollection>),
     ) {
         match done {
             Ok(_) => change(&mut self.model),
             Err(error) => {
-                assert_eq!(*error, self.shard.no_room());
-                self.refused += 1;
+                assert_eq!(*error, self.shard.out_of_space_error());
+                self.rejected += 1;
             }
         }
     }
@@ -245,33 +247,33 @@ impl History {
             return;
         };
         let hash = self.shard.entries(self.shape, found).expect("its type");
-        let mut shown = Vec::new();
-        hash.for_each(|(field, value)| shown.push((field.to_vec(), value.to_vec())));
-        assert_eq!(hash.len(), shown.len());
+        let mut actual = Vec::new();
+        hash.for_each(|(field, value)| actual.push((field.to_vec(), value.to_vec())));
+        assert_eq!(hash.len(), actual.len());
         for (field, value) in &expected.fields {
             assert_eq!(hash.get(field), Some(value.as_slice()), "{}", field.escape_ascii());
         }
         assert_eq!(hash.get(b"none"), None);
         let mut scanned = Vec::new();
-        let mut cursor = Cursor::START;
+        let mut cursor = DashCursor::START;
         loop {
             cursor =
                 hash.scan(cursor, |(field, value)| scanned.push((field.to_vec(), value.to_vec())));
-            if cursor == Cursor::START {
+            if cursor == DashCursor::START {
                 break;
             }
         }
         let random = hash.random(&mut self.rng, |(field, value)| (field.to_vec(), value.to_vec()));
-        assert!(shown.contains(&random));
+        assert!(actual.contains(&random));
         let mut fields = expected.fields.clone();
-        if self.shape.order != Order::None {
+        if self.shape.order != ElementOrder::None {
             self.compare_order(hash, &fields);
         }
         if expected.encoding == self.shape.encodings[2] {
-            [&mut shown, &mut scanned, &mut fields].into_iter().for_each(|pairs| pairs.sort());
+            [&mut actual, &mut scanned, &mut fields].into_iter().for_each(|pairs| pairs.sort());
         }
         assert!(
-            shown == fields && scanned == fields,
+            actual == fields && scanned == fields,
             "all fields and no others, in their order while packed"
         );
         let encoding = if expected.encoding.is_empty() { "listpack" } else { expected.encoding };
@@ -282,16 +284,16 @@ impl History {
     }
 
     /// Ranks, bounds and walks in both directions.
-    fn compare_order(&self, set: Entries<'_>, fields: &[(Vec<u8>, Vec<u8>)]) {
+    fn compare_order(&self, set: CollectionView<'_>, fields: &[(Vec<u8>, Vec<u8>)]) {
         let mut rng = fastrand::Rng::with_seed(fields.len() as u64);
         let at = rng.usize(..fields.len());
-        for is_down in [false, true] {
+        for is_reverse in [false, true] {
             let mut walked = Vec::new();
-            set.walk(at, is_down, |(item, value)| {
+            set.walk(at, is_reverse, |(item, value)| {
                 walked.push((item.to_vec(), value.to_vec()));
                 ControlFlow::Continue(())
             });
-            let expected: Vec<_> = if is_down {
+            let expected: Vec<_> = if is_reverse {
                 fields[..=at].iter().rev().cloned().collect()
             } else {
                 fields[at..].to_vec()
@@ -302,19 +304,21 @@ impl History {
         assert_eq!(set.rank(item), Some((at, value.as_slice())));
         assert_eq!(set.rank(b"none"), None);
         let score = decode_score(value);
-        for bound in [Bound::Score(score), Bound::BehindScore(score), Bound::Score(score + 0.5)] {
+        for bound in
+            [RankBound::Score(score), RankBound::AfterScore(score), RankBound::Score(score + 0.5)]
+        {
             let before = fields
                 .iter()
-                .filter(|(item, value)| bound.is_behind_scored(item, decode_score(value)));
+                .filter(|(item, value)| bound.is_after_scored(item, decode_score(value)));
             assert_eq!(set.count_before(bound), before.count(), "{bound:?}");
         }
     }
 
     fn set(&mut self, name: &[u8]) {
         let count = [1, 1, 1, 2, 5, 40][self.rng.usize(0..6)];
-        let is_set = self.shape.step == 1;
-        let value = |history: &mut Self| if is_set { Vec::new() } else { history.any_value() };
-        let pairs: Vec<_> = (0..count).map(|_| (self.any_field(name), value(self))).collect();
+        let is_set = self.shape.items_per_entry == 1;
+        let value = |test: &mut Self| if is_set { Vec::new() } else { test.random_value() };
+        let pairs: Vec<_> = (0..count).map(|_| (self.random_field(name), value(self))).collect();
         let old = self.find(name);
         let key = self.shard.key(name);
         let given = pairs.iter().map(|(field, value)| (field.as_slice(), value.as_slice()));
@@ -337,30 +341,30 @@ impl History {
         if let Ok(new) = done {
             assert_eq!(new, added);
         }
-        if self.shape.order == Order::Score {
+        if self.shape.order == ElementOrder::Score {
             model.fields.sort_by(|a, b| {
                 decode_score(&a.1).total_cmp(&decode_score(&b.1)).then_with(|| a.0.cmp(&b.0))
             });
         }
-        self.settle(&done, |all| drop(all.insert(name.to_vec(), model)));
+        self.apply_if_ok(&done, |all| drop(all.insert(name.to_vec(), model)));
     }
 
     fn delete_fields(&mut self, name: &[u8]) {
         let count = [1, 1, 3, 30][self.rng.usize(0..4)];
-        let fields: Vec<_> = (0..count).map(|_| self.any_field(name)).collect();
+        let fields: Vec<_> = (0..count).map(|_| self.random_field(name)).collect();
         let Some(found) = self.find(name) else {
             return;
         };
         let key = self.shard.key(name);
         let done =
-            self.shard.take_entries(self.shape, DB, key, found, fields.iter().map(Vec::as_slice));
+            self.shard.remove_entries(self.shape, DB, key, found, fields.iter().map(Vec::as_slice));
         let mut model = self.expected(name).expect("the shard has it");
         let before = model.fields.len();
         model.fields.retain(|pair| !fields.contains(&pair.0));
         if let Ok(removed) = done {
             assert_eq!(removed, before - model.fields.len());
         }
-        self.settle(&done, |all| match model.fields.is_empty() {
+        self.apply_if_ok(&done, |all| match model.fields.is_empty() {
             true => drop(all.remove(name)),
             false => drop(all.insert(name.to_vec(), model)),
         });
@@ -371,7 +375,9 @@ impl History {
         if let Some(found) = self.find(name) {
             let key = self.shard.key(name);
             let done = self.shard.set_expiry(DB, key, found, expiry);
-            self.settle(&done, |all| all.get_mut(name).expect("the shard had it").expiry = expiry);
+            self.apply_if_ok(&done, |all| {
+                all.get_mut(name).expect("the shard had it").expiry = expiry
+            });
         }
     }
 
@@ -387,8 +393,8 @@ impl History {
     fn put_string(&mut self, name: &[u8]) {
         let old = self.find(name);
         let key = self.shard.key(name);
-        let value = self.any_value();
-        if self.shard.put_string(DB, key, old, &value, None, Encoding::Natural).is_ok() {
+        let value = self.random_value();
+        if self.shard.put_string(DB, key, old, &value, None, StringEncoding::Auto).is_ok() {
             let found = self.shard.find(DB, key, self.now).expect("it was put");
             assert!(matches!(self.shard.entries(self.shape, found), Err(Error::WrongType)));
             self.shard.remove(DB, key, found);
@@ -397,7 +403,7 @@ impl History {
     }
 
     fn transfer(&mut self, name: &[u8], is_move: bool) {
-        let to = self.any_name();
+        let to = self.random_name();
         let Some(found) = self.find(name).filter(|_| *name != *to) else {
             return;
         };
@@ -408,7 +414,7 @@ impl History {
             self.shard.copy_key(from, found, to_key)
         };
         let model = self.expected(name).expect("the shard has it");
-        self.settle(&done, |all| {
+        self.apply_if_ok(&done, |all| {
             if is_move {
                 all.remove(name);
             }
@@ -418,8 +424,8 @@ impl History {
 
     /// Exports and imports a hash slice by slice, as COPY across shards does, with background work
     /// in between. Sometimes aborts midway.
-    fn carry(&mut self, name: &[u8]) {
-        let to = self.any_name();
+    fn export_and_import(&mut self, name: &[u8]) {
+        let to = self.random_name();
         if self.find(name).is_none() || *name == *to {
             return;
         }
@@ -428,17 +434,17 @@ impl History {
         while let Some(cursor) = next {
             let found = self.find(name).expect("nothing happens to it meanwhile");
             let exported = self.shard.export(found, cursor);
-            next = Exported::next_slice(exported.as_bytes());
+            next = ExportedValue::next_slice(exported.as_bytes());
             let exported =
-                Exported::from_bytes(exported.as_bytes().to_vec()).expect("what was exported");
+                ExportedValue::from_bytes(exported.as_bytes().to_vec()).expect("what was exported");
             let done = self.shard.import(DB, to_key, &exported, true, self.now);
             if let Err(error) = done {
-                assert_eq!(error, self.shard.no_room());
-                self.refused += 1;
+                assert_eq!(error, self.shard.out_of_space_error());
+                self.rejected += 1;
                 return;
             }
             if next.is_some() && self.rng.u32(0..10) == 0 {
-                self.shard.abandon(DB, to_key);
+                self.shard.abort_import(DB, to_key);
                 return;
             }
             self.background();
@@ -449,12 +455,12 @@ impl History {
 
     fn flush(&mut self) {
         let done = self.shard.clear_all();
-        self.settle(&done, BTreeMap::clear);
+        self.apply_if_ok(&done, BTreeMap::clear);
     }
 
     fn background(&mut self) {
-        let budget = Budget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
-        self.shard.background(self.now, budget);
+        let budget = WorkBudget { records: self.rng.usize(0..300), is_idle: self.rng.bool() };
+        self.shard.run_background(self.now, budget);
     }
 }
 
@@ -468,12 +474,12 @@ fn a_collection_is_a_map_while_memory_is_plenty() {
             .into_iter()
             .flat_map(|shape| [(shape, 60, 30_000), (shape, 8_000, 10_000)])
         {
-            let mut history = History::new(shard(in_place, 1 << 30), shape, seed, fields);
+            let mut test = CollectionModelTest::new(shard(in_place, 1 << 30), shape, seed, fields);
             if fields > 1000 {
-                history.grow(3, 150);
+                test.grow(3, 150);
             }
-            history.run(steps);
-            assert_eq!(history.refused, 0, "there was room for everything");
+            test.run(steps);
+            assert_eq!(test.rejected, 0, "there was room for everything");
         }
     }
 }
@@ -497,22 +503,28 @@ fn a_patched_collection_is_a_map() {
             extent_size,
             capacity_max,
             in_place,
-            packed: Limits { hash: WIDE, set: WIDE, sorted_set: WIDE, list: WIDE, stream: WIDE },
+            packed: EncodingLimits {
+                hash: WIDE,
+                set: WIDE,
+                sorted_set: WIDE,
+                list: WIDE,
+                stream: WIDE,
+            },
             ..ShardConfig::default()
         };
         let shard = Shard::new(config).expect("a shard");
-        let mut history = History::new(shard, shape, seed, fields);
-        history.long_every = 100;
+        let mut test = CollectionModelTest::new(shard, shape, seed, fields);
+        test.long_every = 100;
         for _ in 0..4 {
-            history.grow(20, 12);
-            history.run(5_000);
+            test.grow(20, 12);
+            test.run(5_000);
         }
-        let stats = history.shard.stats;
+        let stats = test.shard.stats;
         eprintln!(
             "{} patches, {} folded, {} refused",
-            stats.patches, stats.folded, history.refused
+            stats.patches, stats.merged_patches, test.rejected
         );
-        assert!(stats.patches > 300 && stats.folded > 30, "{stats:?}");
+        assert!(stats.patches > 300 && stats.merged_patches > 30, "{stats:?}");
         moved += stats.moved;
     }
     assert!(moved > 1_000, "{moved} records were moved");
@@ -526,24 +538,24 @@ fn a_collection_is_a_map_while_memory_is_short() {
         .into_iter()
         .flat_map(|kind| [&HASH, &SET, &SORTED_SET].map(|shape| (kind, shape)))
     {
-        let mut history = History::new(
+        let mut test = CollectionModelTest::new(
             shard(in_place, if shape.name == "hash" { 2 << 20 } else { 1 << 20 }),
             shape,
             seed,
             8_000,
         );
-        history.grow(12, 400);
-        history.run(8_000);
+        test.grow(12, 400);
+        test.run(8_000);
         assert!(
-            history.refused > 0,
+            test.rejected > 0,
             "memory was short: {} {in_place} {:?}",
             shape.name,
-            history.shard.usage()
+            test.shard.usage()
         );
     }
 }
 
-impl History {
+impl CollectionModelTest {
     /// Sets fields of `keys` keys `times` times, to get tables with many segments.
     fn grow(&mut self, keys: usize, times: usize) {
         for key in 0..keys {
@@ -580,25 +592,28 @@ fn elements_take_few_bytes() {
                     .expect("room");
             }
             shard.commit();
-            shard.background(now, Budget { records: 1000, is_idle: true });
+            shard.run_background(now, WorkBudget { records: 1000, is_idle: true });
         }
         let usage = shard.usage();
         let bytes = usage.log_live_bytes as usize + usage.index_bytes + usage.other_bytes;
-        let an_element = bytes as f64 / f64::from(hashes * fields);
+        let per_element = bytes as f64 / f64::from(hashes * fields);
         let in_all = usage.memory as f64 / f64::from(hashes * fields);
         eprintln!(
-            "{fields} fields: {an_element:.1} B an element, {in_all:.1} with what is dead and \
+            "{fields} fields: {per_element:.1} B an element, {in_all:.1} with what is dead and \
              extents not full"
         );
-        assert!(an_element <= bytes_max, "{an_element}");
+        assert!(per_element <= bytes_max, "{per_element}");
         let found = shard.find(DB, shard.key(b"hash:00000"), now).expect("a hash");
-        let said = shard.memory_usage(found) as f64 / f64::from(fields);
-        assert!((said / an_element - 1.0).abs() < 0.2, "MEMORY USAGE says {said} an element");
+        let reported = shard.memory_usage(found) as f64 / f64::from(fields);
+        assert!(
+            (reported / per_element - 1.0).abs() < 0.2,
+            "MEMORY USAGE says {reported} an element"
+        );
     }
 }
 
 #[test]
-fn a_large_hash_goes_by_its_head() {
+fn removing_a_large_hash_touches_only_its_head() {
     // A rename, delete or expiry immediately touches only the head record, whatever the number of
     // fields. The elements are marked dead in slices, and then their memory is free.
     for in_place in [true, false] {
@@ -620,14 +635,14 @@ fn a_large_hash_goes_by_its_head() {
         };
         let sweep = |shard: &mut Shard, now: UnixMs| {
             let mut slices = 0;
-            while !shard.flushed.is_empty() {
-                shard.background(now, Budget { records: 100, is_idle: false });
+            while !shard.lazy_free.is_empty() {
+                shard.run_background(now, WorkBudget { records: 100, is_idle: false });
                 slices += 1;
             }
             shard.check().expect("the log's accounts");
             slices
         };
-        for way in ["delete", "expire", "overwrite"] {
+        for scenario in ["delete", "expire", "overwrite"] {
             fill(&mut shard);
             let (key, new) = (shard.key(b"key"), shard.key(b"new"));
             let found = shard.find(DB, key, now).expect("it was set");
@@ -635,7 +650,7 @@ fn a_large_hash_goes_by_its_head() {
             shard.move_key((DB, key), found, (DB, new)).expect("room");
             let found = shard.find(DB, new, now).expect("it was renamed");
             assert_eq!(shard.entries(&HASH, found).expect("a hash").len(), 50_000);
-            match way {
+            match scenario {
                 "delete" => shard.remove(DB, new, found),
                 "expire" => {
                     shard.set_expiry(DB, new, found, Some(UnixMs(now.0 + 1))).expect("room");
@@ -643,7 +658,7 @@ fn a_large_hash_goes_by_its_head() {
                 }
                 _ => {
                     shard
-                        .put_string(DB, new, Some(found), b"v", None, Encoding::Natural)
+                        .put_string(DB, new, Some(found), b"v", None, StringEncoding::Auto)
                         .expect("room");
                     let found = shard.find(DB, new, now).expect("a string");
                     shard.remove(DB, new, found);
@@ -652,18 +667,18 @@ fn a_large_hash_goes_by_its_head() {
             let after = shard.usage();
             assert!(
                 before.log_live_bytes.abs_diff(after.log_live_bytes) < 300,
-                "{way}: elements are not touched"
+                "{scenario}: elements are not touched"
             );
             assert!(
                 before.memory.abs_diff(after.memory) < 100_000,
-                "{way}: their memory still counts"
+                "{scenario}: their memory still counts"
             );
-            assert!(sweep(&mut shard, now) > 20, "{way}: in slices");
+            assert!(sweep(&mut shard, now) > 20, "{scenario}: in slices");
             let after = shard.usage();
             // The log frees its extents later; only that nothing in them is live is certain.
             assert!(
                 after.log_live_bytes < 1000 && after.other_bytes < before.other_bytes / 2,
-                "{way}: {after:?}"
+                "{scenario}: {after:?}"
             );
         }
     }
@@ -675,8 +690,9 @@ fn a_large_hash_is_copied_in_slices() {
     // invisible until complete, and then has every field and the expiry. If the source is deleted
     // or replaced meanwhile, nothing of the copy remains.
     let now = UnixMs(1_700_000_000_000);
-    for (in_place, way) in
-        [true, false].into_iter().flat_map(|in_place| (0..4).map(move |way| (in_place, way)))
+    for (in_place, scenario) in [true, false]
+        .into_iter()
+        .flat_map(|in_place| (0..4).map(move |scenario| (in_place, scenario)))
     {
         let mut shard = shard(in_place, 1 << 30);
         let (from, to) = ((DB, shard.key(b"from")), (DbId(1), shard.key(b"to")));
@@ -701,7 +717,7 @@ fn a_large_hash_is_copied_in_slices() {
         let (mut cursor, mut slices) = (ExportCursor::START, 0);
         let copied = loop {
             match shard.copy_slice(from, to, slices % 2 == 0, cursor, now).expect("room") {
-                Copied::Until(next) => cursor = next,
+                CopyProgress::Partial(next) => cursor = next,
                 copied => break copied,
             }
             slices += 1;
@@ -709,10 +725,10 @@ fn a_large_hash_is_copied_in_slices() {
             let other = shard.key(b"other");
             let old = shard.find(DB, other, now);
             shard
-                .put_string(DB, other, old, &vec![b'v'; 5_000], None, Encoding::Raw)
+                .put_string(DB, other, old, &vec![b'v'; 5_000], None, StringEncoding::Raw)
                 .expect("room");
-            shard.background(now, Budget { records: 500, is_idle: true });
-            match (way, slices) {
+            shard.run_background(now, WorkBudget { records: 500, is_idle: true });
+            match (scenario, slices) {
                 (1, 30) => shard.reload(),
                 (2, 30) => shard.clear(DB).expect("room"),
                 (3, 30) => {
@@ -722,8 +738,8 @@ fn a_large_hash_is_copied_in_slices() {
                 _ => {}
             }
         };
-        if way < 2 {
-            assert_eq!(copied, Copied::Whole);
+        if scenario < 2 {
+            assert_eq!(copied, CopyProgress::Complete);
             assert!((20_000 / 300..20_000 / 256).contains(&slices), "{slices} slices");
             let found = shard.find(to.0, to.1, now).expect("it was copied");
             assert_eq!(shard.expiry(found), Some(UnixMs(now.0 + 1_000)));
@@ -731,15 +747,15 @@ fn a_large_hash_is_copied_in_slices() {
             assert_eq!(hash.len(), fields.len());
             assert!(fields.iter().all(|field| hash.get(field) == Some(b"a value that is longer")));
         } else {
-            assert_eq!((copied, slices), (Copied::Nothing, 30));
-            assert!(shard.find(to.0, to.1, now).is_none() && shard.arrivals.is_empty());
+            assert_eq!((copied, slices), (CopyProgress::Nothing, 30));
+            assert!(shard.find(to.0, to.1, now).is_none() && shard.imports.is_empty());
         }
         shard.check().expect("the log's accounts");
     }
 }
 
 #[test]
-fn a_copy_that_finds_no_room_leaves_nothing() {
+fn copy_that_runs_out_of_memory_leaves_nothing() {
     // A hash fills more than half of a shard: a slice of its copy is rejected, and the earlier
     // slices are discarded.
     let (mut shard, now) = (shard(true, 4 << 20), UnixMs(1_700_000_000_000));
@@ -752,7 +768,7 @@ fn a_copy_that_finds_no_room_leaves_nothing() {
     }
     let found = shard.find(DB, from.1, now).expect("it was set");
     assert_eq!(shard.copy_key(from, found, to), Err(Error::OutOfMemory));
-    assert!(shard.find(DB, to.1, now).is_none() && shard.arrivals.is_empty());
+    assert!(shard.find(DB, to.1, now).is_none() && shard.imports.is_empty());
     let found = shard.find(DB, from.1, now).expect("it stays");
     assert_eq!(shard.entries(&HASH, found).expect("a hash").len(), 28_000);
     shard.check().expect("the log's accounts");

@@ -5,30 +5,31 @@
 //! in the ordered index. The other fields have the records of a plain hash, so a large hash of any
 //! size is converted by writing a new head record.
 //!
-//! Commands see neither the prefixes nor expired fields ([`Entries`]). A write command removes the
-//! expired fields that it names. Background work removes all of them: it schedules hashes when they
-//! get an expiry, and finds the others, for example after a restart, in its pass over all keys.
+//! Commands see neither the prefixes nor expired fields ([`CollectionView`]). A write command
+//! removes the expired fields that it names. Background work removes all of them: it schedules
+//! hashes when they get an expiry, and finds the others, for example after a restart, in its pass
+//! over all keys.
 //!
 //! For a command that a replica applies, no field has expired ([`Shard::field_clock`]).
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
 use ahash::AHashMap;
-use eagle_pmem::{Kind, PoolOffset, layout::record_bytes_max};
+use eagle_pmem::{PoolOffset, RecordKind, layout::record_bytes_max};
 use smallvec::SmallVec;
 
-use super::{Entries, Entry, tombstones_bytes_max};
+use super::{CollectionView, EntryRef, tombstones_bytes_max};
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, NewValue, change::Event},
+    keyspace::{FoundKey, NewValue, change::KeyEvent},
     rdb::TimedField,
     shard::Shard,
     value::{HASH, TIMED_HASH, collection_of},
 };
 
 /// Length of the expiry prefix of a value.
-pub(in crate::value) const TIME_LEN: usize = 8;
+pub(in crate::value) const EXPIRY_LEN: usize = 8;
 
 /// Maximum number of scheduled hashes.
 const DUE_MAX: usize = 1_000_000;
@@ -38,15 +39,15 @@ const RETRY_MS: u64 = 1000;
 
 /// The schedule on which background work checks hashes with expiring fields.
 #[derive(Debug, Default)]
-pub(crate) struct FieldTimes {
+pub(crate) struct FieldExpirySchedule {
     due: BTreeSet<(UnixMs, DbId, Box<[u8]>)>,
     /// The same by key, so that each hash is scheduled once.
     times: AHashMap<(DbId, Box<[u8]>), UnixMs>,
 }
 
-impl FieldTimes {
+impl FieldExpirySchedule {
     /// Schedules a hash for `time`, unless it is scheduled earlier.
-    fn look_at(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
+    fn schedule(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
         let (key, is_full) = (Box::<[u8]>::from(key), self.times.len() >= DUE_MAX);
         let known = self.times.get(&(db, key.clone())).copied();
         if known.is_some_and(|known| known <= time) || (known.is_none() && is_full) {
@@ -60,12 +61,12 @@ impl FieldTimes {
     }
 
     /// Whether a hash is scheduled.
-    fn knows(&self, db: DbId, key: &[u8]) -> bool {
+    fn is_scheduled(&self, db: DbId, key: &[u8]) -> bool {
         self.times.contains_key(&(db, Box::from(key)))
     }
 
     /// Removes and returns a hash that is due.
-    fn next(&mut self, now: UnixMs) -> Option<(DbId, Box<[u8]>)> {
+    fn pop_due(&mut self, now: UnixMs) -> Option<(DbId, Box<[u8]>)> {
         self.due.first().filter(|(time, ..)| *time <= now)?;
         let (_, db, key) = self.due.pop_first()?;
         let key = (db, key);
@@ -75,28 +76,28 @@ impl FieldTimes {
 }
 
 /// The sort key of a value's expiry prefix. Fields that never expire sort last.
-pub(in crate::value) fn time_key(value: &[u8]) -> u64 {
+pub(in crate::value) fn expiry_key(value: &[u8]) -> u64 {
     value.first_chunk().map_or(u64::MAX, |time| u64::from_le_bytes(*time))
 }
 
 /// The expiry in a value's prefix, if its field expires.
-pub(super) fn time_of(value: &[u8]) -> Option<UnixMs> {
-    Some(UnixMs(time_key(value))).filter(|time| *time < UnixMs::MAX)
+pub(super) fn parse_expiry(value: &[u8]) -> Option<UnixMs> {
+    Some(UnixMs(expiry_key(value))).filter(|time| *time < UnixMs::MAX)
 }
 
 /// A value prefixed with its field's expiry.
-pub(crate) fn with_time(value: &[u8], time: Option<UnixMs>) -> Vec<u8> {
+pub(crate) fn with_expiry_prefix(value: &[u8], time: Option<UnixMs>) -> Vec<u8> {
     [&time.unwrap_or(UnixMs::MAX).0.to_le_bytes(), value].concat()
 }
 
-fn pairs(fields: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = Entry<'_>> + Clone {
+fn pairs(fields: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = EntryRef<'_>> + Clone {
     fields.iter().map(|(field, value)| (&field[..], &value[..]))
 }
 
 impl Shard {
     /// Whether a key holds a hash whose fields may expire.
     #[inline]
-    pub fn is_timed(found: Found) -> bool {
+    pub fn is_timed(found: FoundKey) -> bool {
         found.form() == TIMED_HASH.form
     }
 
@@ -104,40 +105,40 @@ impl Shard {
     /// command long after its primary did, so it keeps each field until the primary deletes it.
     #[inline]
     pub(crate) fn field_clock(&self) -> UnixMs {
-        if self.manner.replays { UnixMs(0) } else { self.now }
+        if self.exec_options.is_replicated { UnixMs(0) } else { self.now }
     }
 
     /// A hash as clients see it now, whatever command ran last.
-    pub(crate) fn visible_hash(&self, found: Found) -> Result<Entries<'_>, Error> {
+    pub(crate) fn visible_hash(&self, found: FoundKey) -> Result<CollectionView<'_>, Error> {
         let hash = self.entries(&HASH, found)?;
-        Ok(if Self::is_timed(found) { hash.shown_at(self.now) } else { hash })
+        Ok(if Self::is_timed(found) { hash.visible_at(self.now) } else { hash })
     }
 
     /// Prepares a timed hash for a command that names `fields`: removes those that have expired, so
     /// that the command adds them as new. `None` if the whole hash has expired.
-    pub fn without_expired<'f>(
+    pub fn remove_expired_fields<'f>(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        found: Found,
+        key: KeyRef<'_>,
+        found: FoundKey,
         fields: impl Iterator<Item = &'f [u8]>,
-    ) -> Option<Found> {
+    ) -> Option<FoundKey> {
         let Ok(hash) = self.entries(&HASH, found) else { return Some(found) };
         let is_gone = hash.len() == 0;
-        if !self.manner.removes || (!is_gone && hash.expired() == 0) {
+        if !self.exec_options.removes_expired || (!is_gone && hash.expired_count() == 0) {
             return (!is_gone).then_some(found);
         }
         if is_gone {
-            self.stats.expired_fields += hash.expired() as u64;
+            self.stats.expired_fields += hash.expired_count() as u64;
             self.remove(db, key, found);
-            self.changed_or_gone(db, key, Event::HEXPIRED);
+            self.notify_removal(db, key, KeyEvent::HEXPIRED);
             return None;
         }
         let has_expired = |field: &&[u8]| {
             let time = self
                 .entries(&TIMED_HASH, found)
                 .ok()
-                .and_then(|hash| hash.shown_at(UnixMs(0)).time(field));
+                .and_then(|hash| hash.visible_at(UnixMs(0)).field_expiry(field));
             time.flatten().is_some_and(|time| time <= self.now)
         };
         let expired: SmallVec<[&[u8]; 4]> = fields.filter(has_expired).collect();
@@ -145,18 +146,24 @@ impl Shard {
             return Some(found);
         }
         // Without space for tombstones they stay, and are overwritten.
-        if self.take_entries(&TIMED_HASH, db, key, found, expired.iter().copied()).is_ok() {
-            self.changed_fields(db, key, expired.into_iter());
+        if self.remove_entries(&TIMED_HASH, db, key, found, expired.iter().copied()).is_ok() {
+            self.notify_fields_expired(db, key, expired.into_iter());
         }
         self.find(db, key, self.now)
     }
 
-    /// Removes up to `most` expired fields from a hash. Returns how many.
-    fn take_expired(&mut self, db: DbId, key: Key<'_>, found: Found, most: usize) -> usize {
+    /// Removes up to `limit` expired fields from a hash. Returns how many.
+    fn remove_due_fields(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        found: FoundKey,
+        limit: usize,
+    ) -> usize {
         let Ok(hash) = self.entries(&TIMED_HASH, found) else { return 0 };
         let mut expired = Vec::new();
-        hash.by_time(|(field, value)| {
-            if time_key(value) > self.now.0 || expired.len() == most {
+        hash.for_each_by_expiry(|(field, value)| {
+            if expiry_key(value) > self.now.0 || expired.len() == limit {
                 return ControlFlow::Break(());
             }
             expired.push(field.to_vec());
@@ -170,18 +177,18 @@ impl Shard {
         {
             return 0;
         }
-        let taken = self.take_entries(&TIMED_HASH, db, key, found, fields.clone()).unwrap_or(0);
-        if taken > 0 {
-            self.changed_fields(db, key, fields);
+        let removed = self.remove_entries(&TIMED_HASH, db, key, found, fields.clone()).unwrap_or(0);
+        if removed > 0 {
+            self.notify_fields_expired(db, key, fields);
         }
-        taken
+        removed
     }
 
     /// The earliest field expiry of a hash, which may be in the past.
-    fn next_time(&self, found: Found) -> Option<UnixMs> {
+    fn earliest_field_expiry(&self, found: FoundKey) -> Option<UnixMs> {
         let mut next = None;
-        self.entries(&TIMED_HASH, found).ok()?.by_time(|(_, value)| {
-            next = time_of(value);
+        self.entries(&TIMED_HASH, found).ok()?.for_each_by_expiry(|(_, value)| {
+            next = parse_expiry(value);
             ControlFlow::Break(())
         });
         next
@@ -189,8 +196,8 @@ impl Shard {
 
     /// When a field expires. `None` without such a field, `Some(None)` if it never does.
     #[must_use]
-    pub fn field_time(&self, found: Found, field: &[u8]) -> Option<Option<UnixMs>> {
-        self.entries(&HASH, found).ok()?.time(field)
+    pub fn field_expiry(&self, found: FoundKey, field: &[u8]) -> Option<Option<UnixMs>> {
+        self.entries(&HASH, found).ok()?.field_expiry(field)
     }
 
     /// Adds fields with their expiries to a hash, creating it if needed. Returns how many are new.
@@ -200,32 +207,35 @@ impl Shard {
     pub fn put_timed(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         fields: &[(&[u8], &[u8], Option<UnixMs>)],
     ) -> Result<usize, Error> {
-        let changed =
-            fields.iter().map(|(field, value, time)| (field.to_vec(), with_time(value, *time)));
+        let changed = fields
+            .iter()
+            .map(|(field, value, time)| (field.to_vec(), with_expiry_prefix(value, *time)));
         let plain = old.filter(|found| !Self::is_timed(*found));
         let id = plain.and_then(|found| collection_of(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
             // A packed hash is rewritten in the timed form.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
-            hash.for_each(|(field, value)| all.push((field.to_vec(), with_time(value, None))));
+            hash.for_each(|(field, value)| {
+                all.push((field.to_vec(), with_expiry_prefix(value, None)))
+            });
             let (before, expiry) = (all.len(), self.expiry(found));
             all.extend(changed);
-            self.pack_in(&TIMED_HASH, (db, key), old, (None, expiry), pairs(&all))?
+            self.rewrite_with_entries(&TIMED_HASH, (db, key), old, (None, expiry), pairs(&all))?
                 .saturating_sub(before)
         } else {
             let changed: Vec<_> = changed.collect();
             let old = match plain {
-                Some(found) => Some(self.begin_times(db, key, found)?),
+                Some(found) => Some(self.convert_to_timed(db, key, found)?),
                 None => old,
             };
             self.put_entries(&TIMED_HASH, db, key, old, pairs(&changed))?
         };
-        self.meet_times(db, key, fields.iter().filter_map(|(.., time)| *time));
+        self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(added)
     }
 
@@ -236,38 +246,59 @@ impl Shard {
     pub fn replace_timed(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         fields: &[TimedField],
     ) -> Result<(), Error> {
         let all: Vec<_> = fields
             .iter()
-            .map(|(field, value, time)| (field.clone(), with_time(value, *time)))
+            .map(|(field, value, time)| (field.clone(), with_expiry_prefix(value, *time)))
             .collect();
-        self.pack_in(&TIMED_HASH, (db, key), old, (None, None), pairs(&all))?;
-        self.meet_times(db, key, fields.iter().filter_map(|(.., time)| *time));
+        self.rewrite_with_entries(&TIMED_HASH, (db, key), old, (None, None), pairs(&all))?;
+        self.schedule_field_expiry(db, key, fields.iter().filter_map(|(.., time)| *time));
         Ok(())
     }
 
     /// Schedules a hash for the earliest of these times.
-    fn meet_times(&mut self, db: DbId, key: Key<'_>, times: impl Iterator<Item = UnixMs>) {
+    fn schedule_field_expiry(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        times: impl Iterator<Item = UnixMs>,
+    ) {
         if let Some(first) = times.min() {
-            self.field_times.look_at(first, db, key.bytes);
+            self.field_times.schedule(first, db, key.bytes);
         }
     }
 
     /// Converts a large hash to the timed form by writing a new head record. Its elements are
     /// unchanged.
-    fn begin_times(&mut self, db: DbId, key: Key<'_>, found: Found) -> Result<Found, Error> {
+    fn convert_to_timed(
+        &mut self,
+        db: DbId,
+        key: KeyRef<'_>,
+        found: FoundKey,
+    ) -> Result<FoundKey, Error> {
         self.entries(&HASH, found)?;
-        let moved = self.make_room(record_bytes_max(key.bytes.len(), 0))?;
+        let moved = self.reserve_space(record_bytes_max(key.bytes.len(), 0))?;
         let found = if moved { self.find_again(db, key) } else { found };
         let (form, expiry, id) = (TIMED_HASH.form, self.expiry(found), self.record(found).id());
-        let head =
-            NewValue { form, kind: Kind::Head, tag: form.collection_tag(), expiry, id, value: &[] };
-        let offset = self.log.append(&self.parts(db, key, head));
+        let head = NewValue {
+            form,
+            kind: RecordKind::Head,
+            tag: form.collection_tag(),
+            expiry,
+            id,
+            value: &[],
+        };
+        let offset = self.log.append(&self.record_parts(db, key, head));
         self.log.kill(found.offset());
-        self.repoint(db, found, found.word.with_tag(form.tag()).with_offset(offset.raw()), expiry);
+        self.update_entry(
+            db,
+            found,
+            found.word.with_tag(form.tag()).with_offset(offset.raw()),
+            expiry,
+        );
         Ok(self.find_again(db, key))
     }
 
@@ -278,14 +309,14 @@ impl Shard {
     pub fn change_field(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         field: &[u8],
         value: &[u8],
     ) -> Result<(), Error> {
         match old.filter(|found| Self::is_timed(*found)) {
             Some(found) => {
-                let time = self.field_time(found, field).flatten();
+                let time = self.field_expiry(found, field).flatten();
                 self.put_timed(db, key, old, &[(field, value, time)]).map(drop)
             }
             None => {
@@ -295,7 +326,7 @@ impl Shard {
     }
 
     /// Schedules those of these hashes that are not scheduled yet for `now`.
-    pub(crate) fn meet_timed(
+    pub(crate) fn schedule_timed_hashes(
         &mut self,
         db: DbId,
         hashes: impl Iterator<Item = PoolOffset>,
@@ -303,8 +334,8 @@ impl Shard {
     ) {
         for offset in hashes {
             let key = self.log.read(offset).key();
-            if !self.field_times.knows(db, key) {
-                self.field_times.look_at(now, db, key);
+            if !self.field_times.is_scheduled(db, key) {
+                self.field_times.schedule(now, db, key);
             }
         }
     }
@@ -314,10 +345,10 @@ impl Shard {
     pub(crate) fn expire_fields(&mut self, now: UnixMs, units: usize) -> usize {
         let mut done = 0;
         while done < units
-            && let Some((db, bytes)) = self.field_times.next(now)
+            && let Some((db, bytes)) = self.field_times.pop_due(now)
         {
-            if self.is_guarded(&bytes) {
-                self.field_times.look_at(UnixMs(now.0 + RETRY_MS), db, &bytes);
+            if self.is_protected(&bytes) {
+                self.field_times.schedule(UnixMs(now.0 + RETRY_MS), db, &bytes);
                 done += 1;
                 continue;
             }
@@ -326,12 +357,14 @@ impl Shard {
                 done += 1;
                 continue;
             };
-            let taken = self.take_expired(db, key, found, units - done);
-            done += taken + 1;
-            if let Some(next) = self.find(db, key, now).and_then(|found| self.next_time(found)) {
-                let has_no_room = taken == 0 && next <= now;
-                self.field_times.look_at(
-                    if has_no_room { UnixMs(now.0 + RETRY_MS) } else { next },
+            let removed = self.remove_due_fields(db, key, found, units - done);
+            done += removed + 1;
+            if let Some(next) =
+                self.find(db, key, now).and_then(|found| self.earliest_field_expiry(found))
+            {
+                let is_blocked = removed == 0 && next <= now;
+                self.field_times.schedule(
+                    if is_blocked { UnixMs(now.0 + RETRY_MS) } else { next },
                     db,
                     &bytes,
                 );

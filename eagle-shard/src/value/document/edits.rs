@@ -4,21 +4,21 @@
 
 use std::ops::Range;
 
-use super::{BYTES_MAX, Document, Excess, Part, TOKENS_MAX, Token};
+use super::{BYTES_MAX, DocumentError, JsonDocument, JsonRef, JsonToken, TOKENS_MAX};
 
 /// Changes to a document, addressed by the token indices before any change.
 #[derive(Clone, Debug, Default)]
-pub struct Edits {
+pub struct JsonEdits {
     /// Each edit: the range of removed tokens, and the range of new tokens that replaces it.
     list: Vec<(Range<usize>, Range<usize>)>,
     bytes: Vec<u8>,
     /// Where each token ends in `bytes`.
     ends: Vec<usize>,
     /// The limit that the new tokens exceeded, if any. The rest was dropped.
-    excess: Option<Excess>,
+    error: Option<DocumentError>,
 }
 
-impl Edits {
+impl JsonEdits {
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -26,7 +26,7 @@ impl Edits {
     }
 
     /// Starts an edit that removes these tokens. The tokens put next replace them.
-    pub fn take(&mut self, tokens: Range<usize>) -> &mut Self {
+    pub fn replace(&mut self, tokens: Range<usize>) -> &mut Self {
         let end = self.ends.len();
         self.list.push((tokens, end..end));
         self
@@ -36,8 +36,8 @@ impl Edits {
     ///
     /// # Panics
     /// If no edit was started.
-    pub fn put(&mut self, token: Token<'_>) -> &mut Self {
-        if self.has_room(1) {
+    pub fn put(&mut self, token: JsonToken<'_>) -> &mut Self {
+        if self.check_limits(1) {
             token.write(&mut self.bytes);
             self.end_put();
         }
@@ -47,10 +47,10 @@ impl Edits {
     /// Adds a value to the current edit.
     ///
     /// # Panics
-    /// As [`Edits::put`].
-    pub fn put_part(&mut self, part: Part<'_>) -> &mut Self {
-        if self.has_room(part.range().len()) {
-            for token in part.document.raws(part.range()) {
+    /// As [`JsonEdits::put`].
+    pub fn put_value(&mut self, value: JsonRef<'_>) -> &mut Self {
+        if self.check_limits(value.range().len()) {
+            for token in value.document.raw_tokens(value.range()) {
                 self.bytes.extend_from_slice(token);
                 self.end_put();
             }
@@ -60,13 +60,13 @@ impl Edits {
 
     /// Whether this many tokens can be added. A value that is inserted at many paths may exceed the
     /// limits.
-    fn has_room(&mut self, tokens: usize) -> bool {
+    fn check_limits(&mut self, tokens: usize) -> bool {
         if self.bytes.len() > BYTES_MAX {
-            self.excess = Some(Excess::Bytes);
+            self.error = Some(DocumentError::TooLarge);
         } else if self.ends.len() + tokens > TOKENS_MAX {
-            self.excess = Some(Excess::Tokens);
+            self.error = Some(DocumentError::TooManyTokens);
         }
-        self.excess.is_none()
+        self.error.is_none()
     }
 
     fn end_put(&mut self) {
@@ -80,7 +80,7 @@ impl Edits {
     }
 
     /// Whether the edits only remove tokens.
-    pub(super) fn only_takes(&self) -> bool {
+    pub(super) fn only_removes(&self) -> bool {
         self.ends.is_empty()
     }
 
@@ -88,19 +88,19 @@ impl Edits {
     ///
     /// # Errors
     /// The limit that it would exceed.
-    pub fn applied(mut self, document: &Document) -> Result<Document, Excess> {
-        self.settle();
+    pub fn into_applied(mut self, document: &JsonDocument) -> Result<JsonDocument, DocumentError> {
+        self.normalize();
         self.apply(document)
     }
 
     /// Sorts the edits, and drops those inside a removed range.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn normalize(&mut self) {
         // An insertion before a value precedes that value's own edit.
-        self.list.sort_by_key(|(taken, _)| (taken.start, !taken.is_empty()));
+        self.list.sort_by_key(|(removed, _)| (removed.start, !removed.is_empty()));
         let mut free = 0;
-        self.list.retain(|(taken, _)| {
-            let is_outside = taken.start >= free;
-            free = if is_outside { taken.end } else { free };
+        self.list.retain(|(removed, _)| {
+            let is_outside = removed.start >= free;
+            free = if is_outside { removed.end } else { free };
             is_outside
         });
     }
@@ -109,16 +109,16 @@ impl Edits {
     pub(super) fn iter(
         &self,
     ) -> impl DoubleEndedIterator<Item = (Range<usize>, Vec<&[u8]>)> + Clone {
-        self.list.iter().map(|(taken, put)| {
-            (taken.clone(), put.clone().map(|token| self.token(token)).collect())
+        self.list.iter().map(|(removed, put)| {
+            (removed.clone(), put.clone().map(|token| self.token(token)).collect())
         })
     }
 
     /// Converts token indices in a partial document to indices in the whole.
     pub(super) fn renumber(&mut self, numbers: &[u32]) {
-        for (taken, _) in &mut self.list {
-            let start = numbers[taken.start] as usize;
-            *taken = start..start + taken.len();
+        for (removed, _) in &mut self.list {
+            let start = numbers[removed.start] as usize;
+            *removed = start..start + removed.len();
         }
     }
 
@@ -142,17 +142,17 @@ impl Edits {
     ///
     /// # Errors
     /// The limit that it would exceed.
-    pub(super) fn apply(&self, document: &Document) -> Result<Document, Excess> {
-        if let Some(excess) = self.excess {
-            return Err(excess);
+    pub(super) fn apply(&self, document: &JsonDocument) -> Result<JsonDocument, DocumentError> {
+        if let Some(error) = self.error {
+            return Err(error);
         }
-        let (mut changed, mut next) = (Document::default(), 0);
-        for (taken, put) in self.iter() {
-            let kept = document.raws(next..taken.start);
+        let (mut changed, mut next) = (JsonDocument::default(), 0);
+        for (removed, put) in self.iter() {
+            let kept = document.raw_tokens(next..removed.start);
             kept.chain(put).try_for_each(|token| changed.push_raw(token))?;
-            next = taken.end;
+            next = removed.end;
         }
-        document.raws(next..document.len()).try_for_each(|token| changed.push_raw(token))?;
-        if changed.is_one() { Ok(changed) } else { Err(Excess::Order) }
+        document.raw_tokens(next..document.len()).try_for_each(|token| changed.push_raw(token))?;
+        if changed.is_complete() { Ok(changed) } else { Err(DocumentError::Malformed) }
     }
 }

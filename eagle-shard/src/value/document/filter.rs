@@ -19,11 +19,11 @@ use std::cmp::Ordering;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{
-    Document, Part, Token,
-    path::{PathMistake, PathReader, Search, Step, WALKED},
+    JsonDocument, JsonRef, JsonToken,
+    path::{PathError, PathEvaluator, PathParser, PathStep, SKIPPED_PER_STEP},
     read::read,
 };
-use function::Function;
+use function::FilterFunction;
 
 /// The cost of compiling a regex, in evaluation steps.
 const PATTERN_STEPS: u64 = 1000;
@@ -41,30 +41,30 @@ const COMPILED_PATTERNS_MAX: usize = 256;
 const BYTES_PER_STEP: u64 = 64;
 
 /// Comparison operators by their tokens. A token comes after any longer one that starts with it.
-const RELATIONS: [(&str, Relation); 15] = [
-    (">=", Relation::GreaterOrSame),
-    ("<=", Relation::LessOrSame),
-    ("==", Relation::Same),
-    ("!=", Relation::Other),
-    ("=~", Relation::Matches),
-    (">", Relation::Greater),
-    ("<", Relation::Less),
-    ("in", Relation::In),
-    ("nin", Relation::NotIn),
-    ("subsetof", Relation::SubsetOf),
-    ("anyof", Relation::AnyOf),
-    ("noneof", Relation::NoneOf),
-    ("sizeof", Relation::SizeOf),
-    ("size", Relation::SizeOf),
-    ("empty", Relation::Empty),
+const RELATIONS: [(&str, FilterOp); 15] = [
+    (">=", FilterOp::GreaterOrEqual),
+    ("<=", FilterOp::LessOrEqual),
+    ("==", FilterOp::Equal),
+    ("!=", FilterOp::NotEqual),
+    ("=~", FilterOp::Matches),
+    (">", FilterOp::Greater),
+    ("<", FilterOp::Less),
+    ("in", FilterOp::In),
+    ("nin", FilterOp::NotIn),
+    ("subsetof", FilterOp::SubsetOf),
+    ("anyof", FilterOp::AnyOf),
+    ("noneof", FilterOp::NoneOf),
+    ("sizeof", FilterOp::SizeOf),
+    ("size", FilterOp::SizeOf),
+    ("empty", FilterOp::Empty),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Relation {
-    GreaterOrSame,
-    LessOrSame,
-    Same,
-    Other,
+enum FilterOp {
+    GreaterOrEqual,
+    LessOrEqual,
+    Equal,
+    NotEqual,
     Matches,
     Greater,
     Less,
@@ -79,69 +79,69 @@ enum Relation {
 
 /// A filter expression or subexpression.
 #[derive(Debug)]
-pub enum Condition {
+pub enum FilterExpr {
     /// The values at a path from the current value or the root.
     Values {
         /// Whether the path starts at the root.
         from_root: bool,
         /// The path.
-        steps: Vec<Step>,
+        steps: Vec<PathStep>,
     },
     /// A literal.
-    Literal(Document),
+    Literal(JsonDocument),
     /// A function call.
-    Call(Function, Vec<Condition>),
+    Call(FilterFunction, Vec<FilterExpr>),
     /// `+ - * / %`
-    Calculation(u8, Box<[Condition; 2]>),
+    Arithmetic(u8, Box<[FilterExpr; 2]>),
     /// Unary minus.
-    Negative(Box<Condition>),
+    Negative(Box<FilterExpr>),
     /// A comparison. `pattern` is the right side if that is a literal regex.
     Comparison {
         /// The operator, as an index into `RELATIONS`.
         relation: u8,
         /// The operands.
-        sides: Box<[Condition; 2]>,
+        operands: Box<[FilterExpr; 2]>,
         /// The compiled pattern.
         pattern: Option<Regex>,
     },
     /// `!`
-    Not(Box<Condition>),
+    Not(Box<FilterExpr>),
     /// `&&`
-    And(Vec<Condition>),
+    And(Vec<FilterExpr>),
     /// `||`
-    Or(Vec<Condition>),
+    Or(Vec<FilterExpr>),
 }
 
 /// The value of an expression.
 #[derive(Clone, Debug)]
-pub(super) enum Outcome<'d> {
+pub(super) enum FilterValue<'d> {
     Nothing,
     Bool(bool),
     Integer(i64),
     Float(f64),
     Text(Vec<u8>),
     /// A literal, or a value that a function selected.
-    Part(Part<'d>),
+    Json(JsonRef<'d>),
     /// The matches of a path.
-    Parts(Vec<Part<'d>>),
+    JsonList(Vec<JsonRef<'d>>),
 }
 
-impl<'d> Outcome<'d> {
+impl<'d> FilterValue<'d> {
     /// Reduces it to a single value in its simplest form.
     pub(super) fn single(self) -> Self {
         let part = match self {
-            Self::Parts(parts) if parts.len() == 1 => parts[0],
-            Self::Parts(_) => return Self::Nothing,
-            Self::Part(part) => part,
+            Self::JsonList(parts) if parts.len() == 1 => parts[0],
+            Self::JsonList(_) => return Self::Nothing,
+            Self::Json(part) => part,
             other => return other,
         };
         match part.token() {
-            Token::Bool(yes) => Self::Bool(yes),
-            Token::Integer(number) => Self::Integer(number),
-            Token::Unsigned(number) => Self::Float(number as f64),
-            Token::Float(number) => Self::Float(number),
-            Token::String(text) => Self::Text(text.to_vec()),
-            _ => Self::Part(part),
+            JsonToken::Bool(flag) => Self::Bool(flag),
+            JsonToken::Integer(number) => Self::Integer(number),
+            JsonToken::Unsigned(number) => Self::Float(number as f64),
+            JsonToken::Float(number) => Self::Float(number),
+            JsonToken::String(text) => Self::Text(text.to_vec()),
+            _ => Self::Json(part),
         }
     }
 
@@ -154,17 +154,17 @@ impl<'d> Outcome<'d> {
     }
 
     /// Whether two single values are equal. Integers and floats compare by value.
-    fn is_same(&self, other: &Self) -> bool {
+    fn equals(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Integer(a), Self::Integer(b)) => a == b,
             (Self::Bool(a), Self::Bool(b)) => a == b,
             (Self::Text(a), Self::Text(b)) => a == b,
-            (Self::Part(a), Self::Part(b)) => a.is_same(*b),
+            (Self::Json(a), Self::Json(b)) => a.equals(*b),
             _ => self.number().is_some_and(|number| Some(number) == other.number()),
         }
     }
 
-    fn order(&self, other: &Self) -> Option<Ordering> {
+    fn compare(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Integer(a), Self::Integer(b)) => Some(a.cmp(b)),
             (Self::Text(a), Self::Text(b)) => Some(a.cmp(b)),
@@ -173,182 +173,190 @@ impl<'d> Outcome<'d> {
     }
 
     /// The array, if it is a single one.
-    pub(super) fn array(&self) -> Option<Part<'d>> {
+    pub(super) fn array(&self) -> Option<JsonRef<'d>> {
         match self {
-            Self::Part(part) if part.is_array() => Some(*part),
+            Self::Json(part) if part.is_array() => Some(*part),
             _ => None,
         }
     }
 }
 
-impl Condition {
+impl FilterExpr {
     /// Parses a filter expression.
-    pub(super) fn read(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        let mut either = vec![Self::both(reader)?];
-        while reader.skip(b"||") {
-            either.push(Self::both(reader)?);
+    pub(super) fn parse(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        let mut either = vec![Self::parse_and(parser)?];
+        while parser.skip(b"||") {
+            either.push(Self::parse_and(parser)?);
         }
         Ok(if either.len() > 1 { Self::Or(either) } else { either.remove(0) })
     }
 
-    fn both(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        let mut all = vec![Self::one(reader)?];
-        while reader.skip(b"&&") {
-            all.push(Self::one(reader)?);
+    fn parse_and(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        let mut all = vec![Self::parse_not(parser)?];
+        while parser.skip(b"&&") {
+            all.push(Self::parse_not(parser)?);
         }
         Ok(if all.len() > 1 { Self::And(all) } else { all.remove(0) })
     }
 
-    fn one(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        if reader.skip(b"!") {
-            reader.enter()?;
-            let within = Self::one(reader)?;
-            reader.leave();
-            return Ok(Self::Not(Box::new(within)));
+    fn parse_not(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        if parser.skip(b"!") {
+            parser.enter_nested()?;
+            let inner = Self::parse_not(parser)?;
+            parser.leave_nested();
+            return Ok(Self::Not(Box::new(inner)));
         }
-        let left = Self::sum(reader)?;
-        let Some(relation) = relation(reader) else { return Ok(left) };
-        let right = Self::sum(reader)?;
+        let left = Self::parse_sum(parser)?;
+        let Some(relation) = relation(parser) else { return Ok(left) };
+        let right = Self::parse_sum(parser)?;
         let pattern = match &right {
-            Self::Literal(text) if RELATIONS[relation].1 == Relation::Matches => {
-                let text = text.root().text().and_then(|text| std::str::from_utf8(text).ok());
-                reader.patterns += 1;
-                text.filter(|_| reader.patterns <= COMPILED_PATTERNS_MAX).and_then(compile)
+            Self::Literal(text) if RELATIONS[relation].1 == FilterOp::Matches => {
+                let text = text.root().as_str().and_then(|text| std::str::from_utf8(text).ok());
+                parser.patterns += 1;
+                text.filter(|_| parser.patterns <= COMPILED_PATTERNS_MAX).and_then(compile)
             }
             _ => None,
         };
-        let (relation, sides) = (relation as u8, Box::new([left, right]));
-        Ok(Self::Comparison { relation, sides, pattern })
+        let (relation, operands) = (relation as u8, Box::new([left, right]));
+        Ok(Self::Comparison { relation, operands, pattern })
     }
 
-    fn sum(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        let mut sum = Self::product(reader)?;
-        while let Some(sign) = sign(reader, b"+-") {
-            reader.count_sign()?;
-            sum = Self::Calculation(sign, Box::new([sum, Self::product(reader)?]));
+    fn parse_sum(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        let mut sum = Self::parse_product(parser)?;
+        while let Some(sign) = operator(parser, b"+-") {
+            parser.count_operator()?;
+            sum = Self::Arithmetic(sign, Box::new([sum, Self::parse_product(parser)?]));
         }
         Ok(sum)
     }
 
-    fn product(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        let mut product = Self::factor(reader)?;
-        while let Some(sign) = sign(reader, b"*/%") {
-            reader.count_sign()?;
-            product = Self::Calculation(sign, Box::new([product, Self::factor(reader)?]));
+    fn parse_product(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        let mut product = Self::parse_factor(parser)?;
+        while let Some(sign) = operator(parser, b"*/%") {
+            parser.count_operator()?;
+            product = Self::Arithmetic(sign, Box::new([product, Self::parse_factor(parser)?]));
         }
         Ok(product)
     }
 
-    fn factor(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        reader.skip(b"");
-        reader.count_item()?;
-        let next = reader.text.get(reader.at).copied().unwrap_or_default();
+    fn parse_factor(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        parser.skip(b"");
+        parser.count_item()?;
+        let next = parser.text.get(parser.at).copied().unwrap_or_default();
         match next {
             b'(' => {
-                reader.at += 1;
-                reader.enter()?;
-                let within = Self::read(reader)?;
-                reader.leave();
-                if reader.skip(b")") { Ok(within) } else { reader.fail(")") }
+                parser.at += 1;
+                parser.enter_nested()?;
+                let inner = Self::parse(parser)?;
+                parser.leave_nested();
+                if parser.skip(b")") { Ok(inner) } else { parser.fail(")") }
             }
             b'@' | b'$' => {
-                reader.at += 1;
-                let may_begin_bare = relation_at(reader).is_none();
-                let steps = reader.steps(may_begin_bare)?;
+                parser.at += 1;
+                let allows_bare_name = peek_relation(parser).is_none();
+                let steps = parser.parse_steps(allows_bare_name)?;
                 Ok(Self::Values { from_root: next == b'$', steps })
             }
-            b'+' | b'-' if !reader.text.get(reader.at + 1).is_some_and(u8::is_ascii_digit) => {
-                reader.at += 1;
-                reader.enter()?;
-                let within = Self::factor(reader)?;
-                reader.leave();
-                Ok(if next == b'-' { Self::Negative(Box::new(within)) } else { within })
+            b'+' | b'-' if !parser.text.get(parser.at + 1).is_some_and(u8::is_ascii_digit) => {
+                parser.at += 1;
+                parser.enter_nested()?;
+                let inner = Self::parse_factor(parser)?;
+                parser.leave_nested();
+                Ok(if next == b'-' { Self::Negative(Box::new(inner)) } else { inner })
             }
             b'\'' | b'"' => {
-                let text = reader.string()?.expect("a quote is next");
-                let mut literal = Document::default();
-                match literal.push(Token::String(&text)) {
+                let text = parser.string()?.expect("a quote is next");
+                let mut literal = JsonDocument::default();
+                match literal.push(JsonToken::String(&text)) {
                     Ok(()) => Ok(Self::Literal(literal)),
-                    Err(_) => reader.fail("a shorter string"),
+                    Err(_) => parser.fail("a shorter string"),
                 }
             }
-            _ => Self::word(reader),
+            _ => Self::parse_call_or_literal(parser),
         }
     }
 
     /// Parses a function call or a JSON literal.
-    fn word(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
-        let rest = &reader.text[reader.at.min(reader.text.len())..];
-        let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || **byte == b'_';
-        let len = rest.iter().take_while(is_of_name).count();
+    fn parse_call_or_literal(parser: &mut PathParser<'_>) -> Result<Self, PathError> {
+        let rest = &parser.text[parser.at.min(parser.text.len())..];
+        let is_name_byte = |byte: &&u8| byte.is_ascii_alphanumeric() || **byte == b'_';
+        let len = rest.iter().take_while(is_name_byte).count();
         if rest.get(len) == Some(&b'(') {
-            let Some(function) = Function::named(&rest[..len]) else {
-                return reader.fail("a function that is known");
+            let Some(function) = FilterFunction::from_name(&rest[..len]) else {
+                return parser.fail("a function that is known");
             };
-            reader.at += len + 1;
-            reader.enter()?;
+            parser.at += len + 1;
+            parser.enter_nested()?;
             let mut arguments = Vec::new();
-            while !reader.skip(b")") {
-                if !arguments.is_empty() && !reader.skip(b",") {
-                    return reader.fail(", or )");
+            while !parser.skip(b")") {
+                if !arguments.is_empty() && !parser.skip(b",") {
+                    return parser.fail(", or )");
                 }
-                arguments.push(Self::sum(reader)?);
+                arguments.push(Self::parse_sum(parser)?);
             }
-            reader.leave();
+            parser.leave_nested();
             return Ok(Self::Call(function, arguments));
         }
         let end = literal_len(rest);
         match read(&rest[..end]) {
             Ok(literal) => {
-                reader.at += end;
+                parser.at += end;
                 Ok(Self::Literal(literal))
             }
-            Err(_) => reader.fail("a path, a literal or a function"),
+            Err(_) => parser.fail("a path, a literal or a function"),
         }
     }
 
     /// Whether it is true for a value.
-    pub(super) fn holds<'d>(&'d self, search: &mut Search<'d>, value: Part<'d>) -> bool {
-        match self.outcome(search, value) {
-            Outcome::Nothing => false,
-            Outcome::Bool(yes) => yes,
-            Outcome::Parts(parts) => !parts.is_empty(),
-            Outcome::Part(part) => part.token() != Token::Bool(false),
+    pub(super) fn is_true<'d>(&'d self, eval: &mut PathEvaluator<'d>, value: JsonRef<'d>) -> bool {
+        match self.evaluate(eval, value) {
+            FilterValue::Nothing => false,
+            FilterValue::Bool(flag) => flag,
+            FilterValue::JsonList(parts) => !parts.is_empty(),
+            FilterValue::Json(part) => part.token() != JsonToken::Bool(false),
             _ => true,
         }
     }
 
     /// Evaluates it for a value.
-    pub(super) fn outcome<'d>(&'d self, search: &mut Search<'d>, value: Part<'d>) -> Outcome<'d> {
-        if !search.spend(1) {
-            return Outcome::Nothing;
+    pub(super) fn evaluate<'d>(
+        &'d self,
+        eval: &mut PathEvaluator<'d>,
+        value: JsonRef<'d>,
+    ) -> FilterValue<'d> {
+        if !eval.spend(1) {
+            return FilterValue::Nothing;
         }
         match self {
             Self::Values { from_root, steps } => {
-                let from = if *from_root { search.root } else { value };
-                Outcome::Parts(search.follow(from, steps))
+                let from = if *from_root { eval.root } else { value };
+                FilterValue::JsonList(eval.select(from, steps))
             }
-            Self::Literal(literal) => Outcome::Part(literal.root()),
-            Self::Call(function, arguments) => function.call(arguments, search, value),
-            Self::Negative(within) => match within.outcome(search, value).single() {
-                Outcome::Integer(number) => {
-                    number.checked_neg().map_or(Outcome::Nothing, Outcome::Integer)
+            Self::Literal(literal) => FilterValue::Json(literal.root()),
+            Self::Call(function, arguments) => function.call(arguments, eval, value),
+            Self::Negative(inner) => match inner.evaluate(eval, value).single() {
+                FilterValue::Integer(number) => {
+                    number.checked_neg().map_or(FilterValue::Nothing, FilterValue::Integer)
                 }
-                Outcome::Float(number) => Outcome::Float(-number),
-                _ => Outcome::Nothing,
+                FilterValue::Float(number) => FilterValue::Float(-number),
+                _ => FilterValue::Nothing,
             },
-            Self::Calculation(sign, sides) => {
-                let [a, b] = [0, 1].map(|side| sides[side].outcome(search, value).single());
-                calculate(*sign, &a, &b).unwrap_or(Outcome::Nothing)
+            Self::Arithmetic(operator, operands) => {
+                let [a, b] = [0, 1].map(|side| operands[side].evaluate(eval, value).single());
+                calculate(*operator, &a, &b).unwrap_or(FilterValue::Nothing)
             }
-            Self::Comparison { relation, sides, pattern } => {
-                let [a, b] = [0, 1].map(|side| sides[side].outcome(search, value).single());
+            Self::Comparison { relation, operands, pattern } => {
+                let [a, b] = [0, 1].map(|side| operands[side].evaluate(eval, value).single());
                 let relation = RELATIONS[usize::from(*relation)].1;
-                Outcome::Bool(compare(relation, &a, &b, pattern.as_ref(), search))
+                FilterValue::Bool(compare(relation, &a, &b, pattern.as_ref(), eval))
             }
-            Self::Not(within) => Outcome::Bool(!within.holds(search, value)),
-            Self::And(all) => Outcome::Bool(all.iter().all(|one| one.holds(search, value))),
-            Self::Or(all) => Outcome::Bool(all.iter().any(|one| one.holds(search, value))),
+            Self::Not(inner) => FilterValue::Bool(!inner.is_true(eval, value)),
+            Self::And(all) => {
+                FilterValue::Bool(all.iter().all(|operand| operand.is_true(eval, value)))
+            }
+            Self::Or(all) => {
+                FilterValue::Bool(all.iter().any(|operand| operand.is_true(eval, value)))
+            }
         }
     }
 }
@@ -379,130 +387,137 @@ fn literal_len(text: &[u8]) -> usize {
 }
 
 /// The comparison operator that comes next, if any.
-fn relation_at(reader: &mut PathReader<'_>) -> Option<usize> {
-    reader.skip(b"");
-    let rest = &reader.text[reader.at.min(reader.text.len())..];
+fn peek_relation(parser: &mut PathParser<'_>) -> Option<usize> {
+    parser.skip(b"");
+    let rest = &parser.text[parser.at.min(parser.text.len())..];
     RELATIONS.iter().position(|(word, _)| {
-        let behind = rest.get(word.len());
+        let next_byte = rest.get(word.len());
         let is_letters = word.as_bytes()[0].is_ascii_alphabetic();
-        let ends = !is_letters || !behind.is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
+        let ends =
+            !is_letters || !next_byte.is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
         rest.starts_with(word.as_bytes()) && ends
     })
 }
 
-fn relation(reader: &mut PathReader<'_>) -> Option<usize> {
-    let found = relation_at(reader)?;
-    reader.at += RELATIONS[found].0.len();
+fn relation(parser: &mut PathParser<'_>) -> Option<usize> {
+    let found = peek_relation(parser)?;
+    parser.at += RELATIONS[found].0.len();
     Some(found)
 }
 
-fn sign(reader: &mut PathReader<'_>, signs: &[u8]) -> Option<u8> {
-    reader.skip(b"");
-    let sign = reader.text.get(reader.at).copied().filter(|byte| signs.contains(byte))?;
-    reader.at += 1;
-    Some(sign)
+fn operator(parser: &mut PathParser<'_>, operators: &[u8]) -> Option<u8> {
+    parser.skip(b"");
+    let operator = parser.text.get(parser.at).copied().filter(|byte| operators.contains(byte))?;
+    parser.at += 1;
+    Some(operator)
 }
 
 /// Applies an arithmetic operator. `None` if there is no result.
-fn calculate<'d>(sign: u8, a: &Outcome<'d>, b: &Outcome<'d>) -> Option<Outcome<'d>> {
-    if let (Outcome::Integer(a), Outcome::Integer(b)) = (a, b) {
-        let whole = match sign {
+fn calculate<'d>(
+    operator: u8,
+    a: &FilterValue<'d>,
+    b: &FilterValue<'d>,
+) -> Option<FilterValue<'d>> {
+    if let (FilterValue::Integer(a), FilterValue::Integer(b)) = (a, b) {
+        let whole = match operator {
             b'+' => a.checked_add(*b),
             b'-' => a.checked_sub(*b),
             b'*' => a.checked_mul(*b),
-            b'%' => return a.checked_rem(*b).map(Outcome::Integer),
+            b'%' => return a.checked_rem(*b).map(FilterValue::Integer),
             _ => None,
         };
         if let Some(whole) = whole {
-            return Some(Outcome::Integer(whole));
+            return Some(FilterValue::Integer(whole));
         }
     }
     let (a, b) = (a.number()?, b.number()?);
-    let result = match sign {
+    let result = match operator {
         b'+' => a + b,
         b'-' => a - b,
         b'*' => a * b,
         b'/' => a / b,
         _ => a % b,
     };
-    result.is_finite().then_some(Outcome::Float(result))
+    result.is_finite().then_some(FilterValue::Float(result))
 }
 
 fn compare<'d>(
-    relation: Relation,
-    a: &Outcome<'d>,
-    b: &Outcome<'d>,
+    relation: FilterOp,
+    a: &FilterValue<'d>,
+    b: &FilterValue<'d>,
     pattern: Option<&Regex>,
-    search: &mut Search<'d>,
+    eval: &mut PathEvaluator<'d>,
 ) -> bool {
-    let order = || a.order(b);
-    let mut any = |all: Part<'d>, is_it: &dyn Fn(Part<'d>) -> bool| {
-        if search.left == 0 {
+    let order = || a.compare(b);
+    let mut any = |all: JsonRef<'d>, is_match: &dyn Fn(JsonRef<'d>) -> bool| {
+        if eval.budget == 0 {
             return false;
         }
         let mut walked = 0;
-        let found = all.children().inspect(|_| walked += 1).any(|(_, value)| is_it(value));
-        search.spend(1 + walked / WALKED);
+        let found = all.children().inspect(|_| walked += 1).any(|(_, value)| is_match(value));
+        eval.spend(1 + walked / SKIPPED_PER_STEP);
         found
     };
-    let mut among = |value: Part<'d>, all| any(all, &|other| other.is_same(value));
+    let mut among = |value: JsonRef<'d>, all| any(all, &|other| other.equals(value));
     let arrays = a.array().zip(b.array());
     match relation {
-        Relation::Same => a.is_same(b),
-        Relation::Other => !a.is_same(b),
-        Relation::Greater => order() == Some(Ordering::Greater),
-        Relation::Less => order() == Some(Ordering::Less),
-        Relation::GreaterOrSame => order().is_some_and(Ordering::is_ge),
-        Relation::LessOrSame => order().is_some_and(Ordering::is_le),
-        Relation::Matches => matches(a, b, pattern, search),
-        Relation::In | Relation::NotIn => {
-            let is_it = |other| Outcome::Part(other).single().is_same(a);
-            (relation == Relation::In) == b.array().is_some_and(|array| any(array, &is_it))
+        FilterOp::Equal => a.equals(b),
+        FilterOp::NotEqual => !a.equals(b),
+        FilterOp::Greater => order() == Some(Ordering::Greater),
+        FilterOp::Less => order() == Some(Ordering::Less),
+        FilterOp::GreaterOrEqual => order().is_some_and(Ordering::is_ge),
+        FilterOp::LessOrEqual => order().is_some_and(Ordering::is_le),
+        FilterOp::Matches => matches(a, b, pattern, eval),
+        FilterOp::In | FilterOp::NotIn => {
+            let is_match = |other| FilterValue::Json(other).single().equals(a);
+            (relation == FilterOp::In) == b.array().is_some_and(|array| any(array, &is_match))
         }
-        Relation::SubsetOf => {
+        FilterOp::SubsetOf => {
             arrays.is_some_and(|(a, b)| a.children().all(|(_, value)| among(value, b)))
         }
-        Relation::AnyOf => {
+        FilterOp::AnyOf => {
             arrays.is_some_and(|(a, b)| a.children().any(|(_, value)| among(value, b)))
         }
-        Relation::NoneOf => {
+        FilterOp::NoneOf => {
             arrays.is_some_and(|(a, b)| !a.children().any(|(_, value)| among(value, b)))
         }
-        Relation::SizeOf => {
+        FilterOp::SizeOf => {
             size(a).is_some_and(|size| b.number().is_some_and(|b| b.trunc() == size as f64))
         }
-        Relation::Empty => {
-            size(a).is_some_and(|size| matches!(b, Outcome::Bool(yes) if *yes == (size == 0)))
+        FilterOp::Empty => {
+            size(a).is_some_and(|size| matches!(b, FilterValue::Bool(flag) if *flag == (size == 0)))
         }
     }
 }
 
 /// The number of elements of an array, or of characters of a string.
-fn size(value: &Outcome<'_>) -> Option<usize> {
+fn size(value: &FilterValue<'_>) -> Option<usize> {
     match value {
-        Outcome::Text(text) => Some(String::from_utf8_lossy(text).chars().count()),
-        _ => value.array().map(Part::len),
+        FilterValue::Text(text) => Some(String::from_utf8_lossy(text).chars().count()),
+        _ => value.array().map(JsonRef::len),
     }
 }
 
 /// Whether a regex matches anywhere in a text.
 pub(super) fn matches(
-    text: &Outcome<'_>,
-    pattern: &Outcome<'_>,
+    text: &FilterValue<'_>,
+    pattern: &FilterValue<'_>,
     compiled: Option<&Regex>,
-    search: &mut Search<'_>,
+    eval: &mut PathEvaluator<'_>,
 ) -> bool {
-    let (Outcome::Text(text), Outcome::Text(pattern)) = (text, pattern) else { return false };
-    search.spend(text.len() as u64 / BYTES_PER_STEP);
+    let (FilterValue::Text(text), FilterValue::Text(pattern)) = (text, pattern) else {
+        return false;
+    };
+    eval.spend(text.len() as u64 / BYTES_PER_STEP);
     if let Some(compiled) = compiled {
         return compiled.is_match(text);
     }
-    if search.pattern.as_ref().is_none_or(|(known, _)| known != pattern) {
-        search.spend(PATTERN_STEPS);
+    if eval.pattern.as_ref().is_none_or(|(known, _)| known != pattern) {
+        eval.spend(PATTERN_STEPS);
         let compiled = std::str::from_utf8(pattern).ok().and_then(compile);
-        search.pattern = Some((pattern.clone(), compiled));
+        eval.pattern = Some((pattern.clone(), compiled));
     }
-    let compiled = search.pattern.as_ref().and_then(|(_, compiled)| compiled.as_ref());
+    let compiled = eval.pattern.as_ref().and_then(|(_, compiled)| compiled.as_ref());
     compiled.is_some_and(|compiled| compiled.is_match(text))
 }
 

@@ -7,14 +7,14 @@
 //!
 //! Tokens are stored like the items of a list ([`super::collection::list`]): in one record, perhaps
 //! with a patch, or in nodes. So setting a field of a 20 KB document writes a few dozen bytes of
-//! log. A command reads all tokens of its document into a [`Document`], and addresses values by
-//! token index. Its changes are [`Edits`] of tokens (`store`).
+//! log. A command reads all tokens of its document into a [`JsonDocument`], and addresses values by
+//! token index. Its changes are [`JsonEdits`] of tokens (`store`).
 //!
 //! - [`read`] parses JSON text into tokens, and [`mod@write`] serializes them;
 //! - [`path`] evaluates JSONPath expressions, with the filters of [`filter`].
 //!
 //! Invariants: containers are closed, members have a key and a value, and an object has no
-//! duplicate keys. No document exceeds the limits in [`Excess`].
+//! duplicate keys. No document exceeds the limits in [`DocumentError`].
 
 use std::{collections::HashMap, ops::Range};
 
@@ -22,13 +22,13 @@ pub mod edits;
 pub mod filter;
 pub mod path;
 pub mod read;
-pub(crate) mod reading;
 pub(crate) mod store;
+pub(crate) mod subtree;
 pub mod token;
 pub mod write;
 
-pub use edits::Edits;
-pub use token::Token;
+pub use edits::JsonEdits;
+pub use token::JsonToken;
 
 /// Maximum nesting depth of containers.
 pub const DEPTH_MAX: usize = 128;
@@ -38,63 +38,63 @@ pub const TOKENS_MAX: usize = 1 << 23;
 pub const BYTES_MAX: usize = 512 << 20;
 
 /// Up to this many member lookups use a linear search. More use a hash table.
-const SEARCHED_MAX: usize = 20;
+const LINEAR_LOOKUPS_MAX: usize = 20;
 
 /// The limit that a document exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Excess {
+pub enum DocumentError {
     /// [`DEPTH_MAX`]
-    Depth,
+    TooDeep,
     /// [`TOKENS_MAX`]
-    Tokens,
+    TooManyTokens,
     /// [`BYTES_MAX`]
-    Bytes,
+    TooLarge,
     /// The token sequence is malformed, which only corruption can cause.
-    Order,
+    Malformed,
 }
 
-impl Excess {
+impl DocumentError {
     /// The error reply for it.
     #[must_use]
-    pub const fn line(self) -> &'static str {
+    pub const fn message(self) -> &'static str {
         match self {
-            Self::Depth => "ERR recursion limit exceeded: more than 128 levels",
-            Self::Tokens => "ERR the document has more than 8388608 keys and values",
-            Self::Bytes => "ERR the document takes more than 536870912 bytes",
-            Self::Order => "ERR the document is damaged",
+            Self::TooDeep => "ERR recursion limit exceeded: more than 128 levels",
+            Self::TooManyTokens => "ERR the document has more than 8388608 keys and values",
+            Self::TooLarge => "ERR the document takes more than 536870912 bytes",
+            Self::Malformed => "ERR the document is damaged",
         }
     }
 }
 
 /// The byte offset of a token, and the index of the token after its value.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Mark {
+struct TokenSpan {
     at: u32,
-    behind: u32,
+    end: u32,
 }
 
 /// The tokens of one or several values.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Document {
+pub struct JsonDocument {
     bytes: Vec<u8>,
-    marks: Vec<Mark>,
+    spans: Vec<TokenSpan>,
     /// The containers that are still open.
     open: Vec<u32>,
     /// If this is part of a document, each token's index in the whole.
-    numbers: Vec<u32>,
+    whole_indices: Vec<u32>,
 }
 
-impl Document {
+impl JsonDocument {
     /// The number of tokens.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.marks.len()
+        self.spans.len()
     }
 
     /// Whether there are no tokens.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.marks.is_empty()
+        self.spans.is_empty()
     }
 
     /// The total size of the tokens in bytes.
@@ -110,30 +110,30 @@ impl Document {
 
     /// Whether it holds exactly one complete value.
     #[must_use]
-    pub fn is_one(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.open.is_empty()
-            && self.marks.first().is_some_and(|root| root.behind as usize == self.marks.len())
+            && self.spans.first().is_some_and(|root| root.end as usize == self.spans.len())
     }
 
     /// The bytes of a token in stored form.
     #[inline]
     #[must_use]
-    pub fn raw(&self, token: usize) -> &[u8] {
-        let end = self.marks.get(token + 1).map_or(self.bytes.len(), |next| next.at as usize);
-        &self.bytes[self.marks[token].at as usize..end]
+    pub fn token_bytes(&self, token: usize) -> &[u8] {
+        let end = self.spans.get(token + 1).map_or(self.bytes.len(), |next| next.at as usize);
+        &self.bytes[self.spans[token].at as usize..end]
     }
 
     /// The bytes of each token in a range.
-    pub fn raws(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> + Clone {
-        range.map(|token| self.raw(token))
+    pub fn raw_tokens(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> + Clone {
+        range.map(|token| self.token_bytes(token))
     }
 
     /// The value that begins with this token.
     #[inline]
     #[must_use]
-    pub fn part(&self, token: usize) -> Part<'_> {
+    pub fn value_at(&self, token: usize) -> JsonRef<'_> {
         debug_assert!(token < self.len(), "a value has a token");
-        Part { document: self, at: token }
+        JsonRef { document: self, at: token }
     }
 
     /// The root value.
@@ -141,29 +141,33 @@ impl Document {
     /// # Panics
     /// If the document is empty.
     #[must_use]
-    pub fn root(&self) -> Part<'_> {
+    pub fn root(&self) -> JsonRef<'_> {
         assert!(!self.is_empty(), "a document has a value");
-        self.part(0)
+        self.value_at(0)
     }
 
     /// Each token's index in the whole document. `None` if this is the whole.
-    pub(crate) fn whole_numbers(&self) -> Option<&[u32]> {
-        (!self.numbers.is_empty()).then_some(&self.numbers)
+    pub(crate) fn indices_in_whole(&self) -> Option<&[u32]> {
+        (!self.whole_indices.is_empty()).then_some(&self.whole_indices)
     }
 
     /// Builds a document, or part of one, from token bytes and their end offsets.
     ///
     /// # Errors
-    /// As [`Document::push`].
-    fn of_tokens(bytes: Vec<u8>, ends: &[u32], numbers: Vec<u32>) -> Result<Self, Excess> {
-        let marks = Vec::with_capacity(ends.len());
-        let mut document = Self { bytes, marks, open: Vec::new(), numbers };
+    /// As [`JsonDocument::push`].
+    fn from_tokens(
+        bytes: Vec<u8>,
+        ends: &[u32],
+        whole_indices: Vec<u32>,
+    ) -> Result<Self, DocumentError> {
+        let spans = Vec::with_capacity(ends.len());
+        let mut document = Self { bytes, spans, open: Vec::new(), whole_indices };
         let mut begin = 0;
         for end in ends.iter().map(|end| *end as usize) {
-            document.enter(begin..end)?;
+            document.index_token(begin..end)?;
             begin = end;
         }
-        if document.is_one() { Ok(document) } else { Err(Excess::Order) }
+        if document.is_complete() { Ok(document) } else { Err(DocumentError::Malformed) }
     }
 
     /// Adds a token.
@@ -171,64 +175,64 @@ impl Document {
     /// # Errors
     /// The limit that it would exceed.
     #[inline]
-    pub fn push(&mut self, token: Token<'_>) -> Result<(), Excess> {
+    pub fn push(&mut self, token: JsonToken<'_>) -> Result<(), DocumentError> {
         let begin = self.bytes.len();
         token.write(&mut self.bytes);
-        self.enter(begin..self.bytes.len())
+        self.index_token(begin..self.bytes.len())
     }
 
     /// Adds a token in stored form.
     ///
     /// # Errors
-    /// As [`Document::push`].
+    /// As [`JsonDocument::push`].
     #[inline]
-    pub fn push_raw(&mut self, token: &[u8]) -> Result<(), Excess> {
+    pub fn push_raw(&mut self, token: &[u8]) -> Result<(), DocumentError> {
         let begin = self.bytes.len();
         self.bytes.extend_from_slice(token);
-        self.enter(begin..self.bytes.len())
+        self.index_token(begin..self.bytes.len())
     }
 
     /// Adds a value of another document.
     ///
     /// # Errors
-    /// As [`Document::push`].
-    pub fn push_part(&mut self, part: Part<'_>) -> Result<(), Excess> {
-        part.document.raws(part.range()).try_for_each(|token| self.push_raw(token))
+    /// As [`JsonDocument::push`].
+    pub fn push_value(&mut self, value: JsonRef<'_>) -> Result<(), DocumentError> {
+        value.document.raw_tokens(value.range()).try_for_each(|token| self.push_raw(token))
     }
 
-    /// Validates and indexes the token at the byte range `place`, as the last one.
+    /// Validates and indexes the token at the byte range `range`, as the last one.
     #[inline]
-    fn enter(&mut self, place: Range<usize>) -> Result<(), Excess> {
-        let number = self.marks.len();
-        if place.end > BYTES_MAX {
-            return Err(Excess::Bytes);
+    fn index_token(&mut self, range: Range<usize>) -> Result<(), DocumentError> {
+        let number = self.spans.len();
+        if range.end > BYTES_MAX {
+            return Err(DocumentError::TooLarge);
         }
         if number == TOKENS_MAX {
-            return Err(Excess::Tokens);
+            return Err(DocumentError::TooManyTokens);
         }
-        let token = &self.bytes[place.clone()];
-        let kind = *token.first().ok_or(Excess::Order)?;
-        let is_behind_key = number > 0 && self.kind(number - 1) == token::KEY;
+        let token = &self.bytes[range.clone()];
+        let kind = *token.first().ok_or(DocumentError::Malformed)?;
+        let is_after_key = number > 0 && self.kind(number - 1) == token::KEY;
         let is_in_object =
             self.open.last().is_some_and(|open| self.kind(*open as usize) == token::OBJECT);
-        let wants_key = is_in_object && !is_behind_key;
-        let is_due = match kind {
-            token::END => !self.open.is_empty() && !is_behind_key,
+        let wants_key = is_in_object && !is_after_key;
+        let is_expected = match kind {
+            token::END => !self.open.is_empty() && !is_after_key,
             token::KEY => wants_key,
             _ => !wants_key,
         };
-        if !is_due || !token::is_sound(token) {
-            return Err(Excess::Order);
+        if !is_expected || !token::is_valid(token) {
+            return Err(DocumentError::Malformed);
         }
-        self.marks.push(Mark { at: place.start as u32, behind: number as u32 + 1 });
+        self.spans.push(TokenSpan { at: range.start as u32, end: number as u32 + 1 });
         match kind {
             token::OBJECT | token::ARRAY if self.open.len() == DEPTH_MAX => {
-                return Err(Excess::Depth);
+                return Err(DocumentError::TooDeep);
             }
             token::OBJECT | token::ARRAY => self.open.push(number as u32),
             token::END => {
                 let open = self.open.pop().expect("seen above");
-                self.marks[open as usize].behind = number as u32 + 1;
+                self.spans[open as usize].end = number as u32 + 1;
             }
             _ => {}
         }
@@ -237,27 +241,27 @@ impl Document {
 
     #[inline]
     fn kind(&self, token: usize) -> u8 {
-        self.bytes[self.marks[token].at as usize]
+        self.bytes[self.spans[token].at as usize]
     }
 
     /// Removes the tokens from this one on. They must not close a container that was opened
     /// earlier.
     pub(super) fn truncate(&mut self, token: usize) {
-        if let Some(mark) = self.marks.get(token) {
-            self.bytes.truncate(mark.at as usize);
-            self.marks.truncate(token);
+        if let Some(span) = self.spans.get(token) {
+            self.bytes.truncate(span.at as usize);
+            self.spans.truncate(token);
         }
     }
 }
 
 /// A reference to a value in a document.
 #[derive(Clone, Copy, Debug)]
-pub struct Part<'d> {
-    document: &'d Document,
+pub struct JsonRef<'d> {
+    document: &'d JsonDocument,
     at: usize,
 }
 
-impl<'d> Part<'d> {
+impl<'d> JsonRef<'d> {
     /// The index of its first token.
     #[must_use]
     pub const fn at(self) -> usize {
@@ -268,14 +272,14 @@ impl<'d> Part<'d> {
     #[inline]
     #[must_use]
     pub fn range(self) -> Range<usize> {
-        self.at..self.document.marks[self.at].behind as usize
+        self.at..self.document.spans[self.at].end as usize
     }
 
     /// Its first token, which is the whole value unless it is a container.
     #[inline]
     #[must_use]
-    pub fn token(self) -> Token<'d> {
-        Token::read(self.document.raw(self.at))
+    pub fn token(self) -> JsonToken<'d> {
+        JsonToken::read(self.document.token_bytes(self.at))
     }
 
     /// Whether it is an array.
@@ -292,19 +296,19 @@ impl<'d> Part<'d> {
 
     /// Its contents, if it is a string.
     #[must_use]
-    pub fn text(self) -> Option<&'d [u8]> {
+    pub fn as_str(self) -> Option<&'d [u8]> {
         match self.token() {
-            Token::String(text) => Some(text),
+            JsonToken::String(text) => Some(text),
             _ => None,
         }
     }
 
     /// The values in a container, each with its key if it has one. Empty for a scalar.
     #[must_use]
-    pub fn children(self) -> Children<'d> {
+    pub fn children(self) -> ChildIter<'d> {
         let range = self.range();
         let end = if range.len() > 1 { range.end - 1 } else { range.end };
-        Children { document: self.document, next: range.start + 1, end }
+        ChildIter { document: self.document, next: range.start + 1, end }
     }
 
     /// The number of values in a container.
@@ -327,10 +331,10 @@ impl<'d> Part<'d> {
 
     /// Prepares for `wanted` member lookups in an object.
     #[must_use]
-    pub fn members(self, wanted: usize) -> Members<'d> {
-        let all = (wanted > SEARCHED_MAX)
+    pub fn members(self, wanted: usize) -> MemberLookup<'d> {
+        let all = (wanted > LINEAR_LOOKUPS_MAX)
             .then(|| self.children().filter_map(|(key, value)| Some((key?, value))).collect());
-        Members { object: self, all }
+        MemberLookup { object: self, all }
     }
 
     /// The size of its tokens in bytes.
@@ -339,9 +343,9 @@ impl<'d> Part<'d> {
         let range = self.range();
         let begin = |token: usize| {
             self.document
-                .marks
+                .spans
                 .get(token)
-                .map_or(self.document.bytes.len(), |mark| mark.at as usize)
+                .map_or(self.document.bytes.len(), |span| span.at as usize)
         };
         begin(range.end) - begin(range.start)
     }
@@ -349,12 +353,12 @@ impl<'d> Part<'d> {
     /// Whether it equals another value. Member order does not matter; a float never equals an
     /// integer.
     #[must_use]
-    pub fn is_same(self, other: Part<'_>) -> bool {
+    pub fn equals(self, other: JsonRef<'_>) -> bool {
         if self.is_object() && other.is_object() {
             let (len, members) = (self.len(), other.members(self.len()));
             return len == other.len()
                 && self.children().all(|(key, value)| {
-                    key.and_then(|key| members.get(key)).is_some_and(|other| value.is_same(other))
+                    key.and_then(|key| members.get(key)).is_some_and(|other| value.equals(other))
                 });
         }
         if self.is_array() && other.is_array() {
@@ -362,7 +366,7 @@ impl<'d> Part<'d> {
             return loop {
                 match (own.next(), others.next()) {
                     (None, None) => break true,
-                    (Some((_, own)), Some((_, other))) if own.is_same(other) => {}
+                    (Some((_, own)), Some((_, other))) if own.equals(other) => {}
                     _ => break false,
                 }
             };
@@ -373,16 +377,16 @@ impl<'d> Part<'d> {
 
 /// Looks up the members of an object by key.
 #[derive(Debug)]
-pub struct Members<'d> {
-    object: Part<'d>,
+pub struct MemberLookup<'d> {
+    object: JsonRef<'d>,
     /// A table of all members, if there are many lookups.
-    all: Option<HashMap<&'d [u8], Part<'d>>>,
+    all: Option<HashMap<&'d [u8], JsonRef<'d>>>,
 }
 
-impl<'d> Members<'d> {
+impl<'d> MemberLookup<'d> {
     /// The member with this key.
     #[must_use]
-    pub fn get(&self, key: &[u8]) -> Option<Part<'d>> {
+    pub fn get(&self, key: &[u8]) -> Option<JsonRef<'d>> {
         match &self.all {
             Some(all) => all.get(key).copied(),
             None => self.object.member(key),
@@ -392,14 +396,14 @@ impl<'d> Members<'d> {
 
 /// Iterator over the values in a container.
 #[derive(Clone, Debug)]
-pub struct Children<'d> {
-    document: &'d Document,
+pub struct ChildIter<'d> {
+    document: &'d JsonDocument,
     next: usize,
     end: usize,
 }
 
-impl<'d> Iterator for Children<'d> {
-    type Item = (Option<&'d [u8]>, Part<'d>);
+impl<'d> Iterator for ChildIter<'d> {
+    type Item = (Option<&'d [u8]>, JsonRef<'d>);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -409,11 +413,11 @@ impl<'d> Iterator for Children<'d> {
         let key = match self.document.kind(self.next) {
             token::KEY => {
                 self.next += 1;
-                Some(&self.document.raw(self.next - 1)[1..])
+                Some(&self.document.token_bytes(self.next - 1)[1..])
             }
             _ => None,
         };
-        let value = self.document.part(self.next);
+        let value = self.document.value_at(self.next);
         self.next = value.range().end;
         Some((key, value))
     }

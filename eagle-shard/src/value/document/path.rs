@@ -21,24 +21,24 @@ use std::fmt;
 
 use regex::bytes::Regex;
 
-use super::{Part, filter::Condition};
+use super::{JsonRef, filter::FilterExpr};
 
 /// Maximum number of values that an evaluation visits: a few hundred milliseconds.
 pub const STEPS_MAX: u64 = 1 << 23;
 
 /// This many skipped values count as one visited value.
-pub(super) const WALKED: u64 = 8;
+pub(super) const SKIPPED_PER_STEP: u64 = 8;
 
 /// Characters allowed in an unquoted name, besides letters and digits.
-const NAME: &[u8] = b"-_`~+#%$^/:";
+const NAME_CHARS: &[u8] = b"-_`~+#%$^/:";
 
 /// Maximum nesting depth of filters.
 const NESTED_MAX: usize = 32;
 /// Maximum number of arithmetic operators in a path. Each deepens its expression tree.
-const SIGNS_MAX: usize = 100;
+const OPERATORS_MAX: usize = 100;
 /// Maximum recursion depth of an evaluation. With nested filters it can exceed the document's
 /// depth. Each level takes a few hundred bytes of stack.
-const WITHIN_MAX: usize = 600;
+const RECURSION_MAX: usize = 600;
 /// Maximum number of steps and operands in a path. Each takes a few hundred bytes.
 const ITEMS_MAX: usize = 1 << 20;
 /// The "expected" text of the error for too many items.
@@ -46,11 +46,11 @@ const FEWER_ITEMS: &str = "a shorter path";
 
 /// One step of a path.
 #[derive(Debug)]
-pub enum Step {
+pub enum PathStep {
     /// The members with these keys.
     Names(Vec<Vec<u8>>),
     /// The elements at these indices.
-    Places(Vec<i64>),
+    Indices(Vec<i64>),
     /// Every nth element of a range.
     Slice {
         /// The first index.
@@ -61,19 +61,19 @@ pub enum Step {
         step: usize,
     },
     /// All values in a container.
-    All,
+    Wildcard,
     /// The values that pass this filter.
-    If(Condition),
+    Filter(FilterExpr),
     /// Recursive descent: the next step also applies to all descendants.
-    Within,
+    Descend,
 }
 
-impl Step {
-    /// Clones a step of [`Path::way`].
-    pub(crate) fn copy_of_way(&self) -> Self {
+impl PathStep {
+    /// Clones a step of [`JsonPath::static_prefix`].
+    pub(crate) fn clone_prefix_step(&self) -> Self {
         match self {
             Self::Names(names) => Self::Names(names.clone()),
-            Self::Places(places) => Self::Places(places.clone()),
+            Self::Indices(indices) => Self::Indices(indices.clone()),
             _ => unreachable!("it leads to one value"),
         }
     }
@@ -81,20 +81,20 @@ impl Step {
 
 /// A parsed JSONPath.
 #[derive(Debug)]
-pub struct Path {
-    steps: Vec<Step>,
+pub struct JsonPath {
+    steps: Vec<PathStep>,
     /// Whether it does not start with `$`. Commands then reply with a single value.
     pub is_legacy: bool,
 }
 
 /// A syntax error in a path, with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PathMistake {
+pub struct PathError {
     at: usize,
     expected: &'static str,
 }
 
-impl PathMistake {
+impl PathError {
     /// Whether the path has too many steps and operands.
     #[must_use]
     pub fn is_too_long(&self) -> bool {
@@ -102,7 +102,7 @@ impl PathMistake {
     }
 }
 
-impl fmt::Display for PathMistake {
+impl fmt::Display for PathError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Error occurred at position {}, expected {}", self.at, self.expected)
     }
@@ -110,24 +110,24 @@ impl fmt::Display for PathMistake {
 
 /// An evaluation visited too many values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Endless;
+pub struct StepLimitExceeded;
 
-impl Path {
+impl JsonPath {
     /// Parses a path in either syntax.
     ///
     /// # Errors
     /// The path has a syntax error.
-    pub fn read(text: &[u8]) -> Result<Self, PathMistake> {
+    pub fn parse(text: &[u8]) -> Result<Self, PathError> {
         // `$id` is a key, as in the legacy syntax.
         let is_legacy = !matches!(text, [b'$'] | [b'$', b'.' | b'[', ..]);
         if text == b"." {
             return Ok(Self { steps: Vec::new(), is_legacy });
         }
         let at = usize::from(!is_legacy);
-        let mut reader = PathReader { text, at, nested: 0, signs: 0, items: 0, patterns: 0 };
-        let steps = reader.steps(true)?;
-        if reader.at < text.len() || is_legacy && steps.is_empty() {
-            return reader.fail("a key, a bracket or the end");
+        let mut parser = PathParser { text, at, nested: 0, operators: 0, items: 0, patterns: 0 };
+        let steps = parser.parse_steps(true)?;
+        if parser.at < text.len() || is_legacy && steps.is_empty() {
+            return parser.fail("a key, a bracket or the end");
         }
         Ok(Self { steps, is_legacy })
     }
@@ -139,14 +139,14 @@ impl Path {
     }
 
     /// The leading steps that each select at most one value. Only that subtree has to be read.
-    pub(crate) fn way(&self) -> &[Step] {
-        let is_single = |step: &&Step| match step {
-            Step::Names(names) => names.len() == 1,
-            Step::Places(places) => places.len() == 1 && places[0] >= 0,
+    pub(crate) fn static_prefix(&self) -> &[PathStep] {
+        let is_single = |step: &&PathStep| match step {
+            PathStep::Names(names) => names.len() == 1,
+            PathStep::Indices(indices) => indices.len() == 1 && indices[0] >= 0,
             _ => false,
         };
         // A filter may refer to other values of the document.
-        let has_condition = self.steps.iter().any(|step| matches!(step, Step::If(_)));
+        let has_condition = self.steps.iter().any(|step| matches!(step, PathStep::Filter(_)));
         let len = self.steps.iter().take_while(is_single).count();
         if has_condition { &[] } else { &self.steps[..len] }
     }
@@ -155,10 +155,10 @@ impl Path {
     ///
     /// # Errors
     /// The evaluation exceeded the step limit.
-    pub fn find<'d>(&'d self, root: Part<'d>) -> Result<Vec<Part<'d>>, Endless> {
-        let mut search = Search::new(root);
-        let found = search.follow(root, &self.steps);
-        if search.left == 0 { Err(Endless) } else { Ok(found) }
+    pub fn find<'d>(&'d self, root: JsonRef<'d>) -> Result<Vec<JsonRef<'d>>, StepLimitExceeded> {
+        let mut eval = PathEvaluator::new(root);
+        let found = eval.select(root, &self.steps);
+        if eval.budget == 0 { Err(StepLimitExceeded) } else { Ok(found) }
     }
 
     /// The parent in which a member would be created at this path, if it exists, and the member's
@@ -168,19 +168,19 @@ impl Path {
     /// The path does not end with a key, or a step may select several values.
     pub fn parent<'d>(
         &'d self,
-        root: Part<'d>,
-    ) -> Result<Option<(Part<'d>, &'d [u8])>, &'static str> {
-        let is_static = |step: &Step| match step {
-            Step::Names(names) => names.len() == 1,
-            Step::Places(places) => places.len() == 1,
+        root: JsonRef<'d>,
+    ) -> Result<Option<(JsonRef<'d>, &'d [u8])>, &'static str> {
+        let is_static = |step: &PathStep| match step {
+            PathStep::Names(names) => names.len() == 1,
+            PathStep::Indices(indices) => indices.len() == 1,
             _ => false,
         };
         if !self.steps.iter().all(is_static) {
             return Err("Err wrong static path");
         }
         match self.steps.split_last() {
-            Some((Step::Names(names), before)) => {
-                let found = Search::new(root).follow(root, before);
+            Some((PathStep::Names(names), before)) => {
+                let found = PathEvaluator::new(root).select(root, before);
                 Ok(found.first().map(|parent| (*parent, &names[0][..])))
             }
             Some(_) => Err("ERR array index out of range"),
@@ -190,83 +190,83 @@ impl Path {
 }
 
 /// The state of a path evaluation.
-pub(super) struct Search<'d> {
-    pub(super) root: Part<'d>,
+pub(super) struct PathEvaluator<'d> {
+    pub(super) root: JsonRef<'d>,
     /// The remaining budget, in values visited.
-    pub(super) left: u64,
+    pub(super) budget: u64,
     /// The current recursion depth.
-    within: usize,
+    depth: usize,
     /// The pattern that was compiled last.
     pub(super) pattern: Option<(Vec<u8>, Option<Regex>)>,
 }
 
-impl<'d> Search<'d> {
-    fn new(root: Part<'d>) -> Self {
-        Self { root, left: STEPS_MAX, within: 0, pattern: None }
+impl<'d> PathEvaluator<'d> {
+    fn new(root: JsonRef<'d>) -> Self {
+        Self { root, budget: STEPS_MAX, depth: 0, pattern: None }
     }
 
     /// The values that the steps select, starting at `from`.
-    pub(super) fn follow(&mut self, from: Part<'d>, steps: &'d [Step]) -> Vec<Part<'d>> {
+    pub(super) fn select(&mut self, from: JsonRef<'d>, steps: &'d [PathStep]) -> Vec<JsonRef<'d>> {
         let mut found = Vec::new();
-        self.go(from, steps, &mut found);
+        self.visit(from, steps, &mut found);
         found
     }
 
     /// Spends budget on visited values. Returns false if none is left.
     pub(super) fn spend(&mut self, values: u64) -> bool {
-        self.left = self.left.saturating_sub(values);
-        self.left > 0
+        self.budget = self.budget.saturating_sub(values);
+        self.budget > 0
     }
 
-    fn go(&mut self, from: Part<'d>, steps: &'d [Step], found: &mut Vec<Part<'d>>) {
+    fn visit(&mut self, from: JsonRef<'d>, steps: &'d [PathStep], found: &mut Vec<JsonRef<'d>>) {
         if !self.spend(1) {
             return;
         }
         let Some((step, rest)) = steps.split_first() else { return found.push(from) };
-        if self.within == WITHIN_MAX {
-            self.left = 0;
+        if self.depth == RECURSION_MAX {
+            self.budget = 0;
             return;
         }
-        self.within += 1;
-        self.step(from, (step, steps, rest), found);
-        self.within -= 1;
+        self.depth += 1;
+        self.apply_step(from, (step, steps, rest), found);
+        self.depth -= 1;
     }
 
     /// Applies the first of the steps, then the rest.
-    fn step(
+    fn apply_step(
         &mut self,
-        from: Part<'d>,
-        (step, steps, rest): (&'d Step, &'d [Step], &'d [Step]),
-        found: &mut Vec<Part<'d>>,
+        from: JsonRef<'d>,
+        (step, steps, rest): (&'d PathStep, &'d [PathStep], &'d [PathStep]),
+        found: &mut Vec<JsonRef<'d>>,
     ) {
         match step {
-            Step::Within => {
-                self.go(from, rest, found);
-                from.children().for_each(|(_, child)| self.go(child, steps, found));
+            PathStep::Descend => {
+                self.visit(from, rest, found);
+                from.children().for_each(|(_, child)| self.visit(child, steps, found));
             }
-            Step::Names(names) if from.is_object() => {
+            PathStep::Names(names) if from.is_object() => {
                 for name in names {
                     let mut walked = 0;
                     let mut members = from.children().inspect(|_| walked += 1);
                     let member = members.find(|(key, _)| *key == Some(name));
-                    self.spend(walked / WALKED);
-                    member.into_iter().for_each(|(_, value)| self.go(value, rest, found));
+                    self.spend(walked / SKIPPED_PER_STEP);
+                    member.into_iter().for_each(|(_, value)| self.visit(value, rest, found));
                 }
             }
-            Step::Places(places) if from.is_array() => {
-                let len = if places.iter().any(|place| *place < 0) { from.len() } else { 0 };
-                for place in places {
-                    let place = if *place < 0 { len as i64 + place } else { *place };
-                    let walked = u64::try_from(place).unwrap_or(0).min(from.range().len() as u64);
-                    if !self.spend(walked / WALKED) {
+            PathStep::Indices(indices) if from.is_array() => {
+                let len = if indices.iter().any(|index| *index < 0) { from.len() } else { 0 };
+                for index in indices {
+                    let index = if *index < 0 { len as i64 + index } else { *index };
+                    let walked = u64::try_from(index).unwrap_or(0).min(from.range().len() as u64);
+                    if !self.spend(walked / SKIPPED_PER_STEP) {
                         return;
                     }
                     let child =
-                        usize::try_from(place).ok().and_then(|place| from.children().nth(place));
-                    child.into_iter().for_each(|(_, value)| self.go(value, rest, found));
+                        usize::try_from(index).ok().and_then(|index| from.children().nth(index));
+                    child.into_iter().for_each(|(_, value)| self.visit(value, rest, found));
                 }
             }
-            Step::Slice { start, end, step } if from.is_array() => {
+            PathStep::Slice { start, end, step } if from.is_array() => {
                 let len = from.len();
                 let bound = |bound: Option<i64>, otherwise| match bound {
                     Some(bound @ ..0) => len.saturating_sub(bound.unsigned_abs() as usize),
@@ -275,34 +275,36 @@ impl<'d> Search<'d> {
                 };
                 let (start, end) = (bound(*start, 0), bound(*end, len));
                 let slice = from.children().take(end).skip(start).step_by(*step);
-                slice.for_each(|(_, value)| self.go(value, rest, found));
+                slice.for_each(|(_, value)| self.visit(value, rest, found));
             }
-            Step::All => from.children().for_each(|(_, value)| self.go(value, rest, found)),
-            Step::If(condition) => from.children().for_each(|(_, value)| {
-                if condition.holds(self, value) {
-                    self.go(value, rest, found);
+            PathStep::Wildcard => {
+                from.children().for_each(|(_, value)| self.visit(value, rest, found))
+            }
+            PathStep::Filter(condition) => from.children().for_each(|(_, value)| {
+                if condition.is_true(self, value) {
+                    self.visit(value, rest, found);
                 }
             }),
-            Step::Names(_) | Step::Places(_) | Step::Slice { .. } => {}
+            PathStep::Names(_) | PathStep::Indices(_) | PathStep::Slice { .. } => {}
         }
     }
 }
 
 /// The parser for paths.
-pub(super) struct PathReader<'t> {
+pub(super) struct PathParser<'t> {
     pub(super) text: &'t [u8],
     pub(super) at: usize,
     nested: usize,
-    signs: usize,
+    operators: usize,
     items: usize,
     /// The number of literal regexes so far.
     pub(super) patterns: usize,
 }
 
-impl PathReader<'_> {
+impl PathParser<'_> {
     #[cold]
-    pub(super) fn fail<T>(&self, expected: &'static str) -> Result<T, PathMistake> {
-        Err(PathMistake { at: self.at + 1, expected })
+    pub(super) fn fail<T>(&self, expected: &'static str) -> Result<T, PathError> {
+        Err(PathError { at: self.at + 1, expected })
     }
 
     /// Skips spaces, and then these bytes if they are next.
@@ -310,24 +312,27 @@ impl PathReader<'_> {
         while self.text.get(self.at) == Some(&b' ') {
             self.at += 1;
         }
-        let is_there = self.text[self.at.min(self.text.len())..].starts_with(word);
-        self.at += if is_there { word.len() } else { 0 };
-        is_there
+        let is_next = self.text[self.at.min(self.text.len())..].starts_with(word);
+        self.at += if is_next { word.len() } else { 0 };
+        is_next
     }
 
-    fn expect(&mut self, word: &'static str) -> Result<(), PathMistake> {
+    fn expect(&mut self, word: &'static str) -> Result<(), PathError> {
         if self.skip(word.as_bytes()) { Ok(()) } else { self.fail(word) }
     }
 
     /// Parses as many steps as there are. The first needs no dot.
-    pub(super) fn steps(&mut self, may_begin_bare: bool) -> Result<Vec<Step>, PathMistake> {
+    pub(super) fn parse_steps(
+        &mut self,
+        allows_bare_name: bool,
+    ) -> Result<Vec<PathStep>, PathError> {
         let mut steps = Vec::new();
-        if may_begin_bare && let Some(step) = self.bare() {
+        if allows_bare_name && let Some(step) = self.bare_name() {
             steps.push(step);
         }
         loop {
             if self.skip(b"..") {
-                steps.push(Step::Within);
+                steps.push(PathStep::Descend);
                 let is_bracket = self.skip(b"[");
                 steps.push(if is_bracket { self.bracket()? } else { self.after_dot()? });
             } else if self.skip(b"[") {
@@ -342,37 +347,37 @@ impl PathReader<'_> {
         }
     }
 
-    fn after_dot(&mut self) -> Result<Step, PathMistake> {
-        match self.bare() {
+    fn after_dot(&mut self) -> Result<PathStep, PathError> {
+        match self.bare_name() {
             Some(step) => Ok(step),
             None => self.fail("a key"),
         }
     }
 
     /// Parses an unquoted name or a star.
-    fn bare(&mut self) -> Option<Step> {
+    fn bare_name(&mut self) -> Option<PathStep> {
         if self.skip(b"*") {
-            return Some(Step::All);
+            return Some(PathStep::Wildcard);
         }
         let rest = &self.text[self.at.min(self.text.len())..];
-        let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || NAME.contains(byte);
-        let len = rest.iter().take_while(|byte| is_of_name(byte)).count();
+        let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || NAME_CHARS.contains(byte);
+        let len = rest.iter().take_while(|byte| is_name_byte(byte)).count();
         self.at += len;
-        (len > 0).then(|| Step::Names(vec![rest[..len].to_vec()]))
+        (len > 0).then(|| PathStep::Names(vec![rest[..len].to_vec()]))
     }
 
     /// Parses the contents of brackets, and the closing bracket.
-    fn bracket(&mut self) -> Result<Step, PathMistake> {
+    fn bracket(&mut self) -> Result<PathStep, PathError> {
         let step = if self.skip(b"*") {
-            Step::All
+            PathStep::Wildcard
         } else if self.skip(b"?") {
             self.nested += 1;
             if self.nested > NESTED_MAX {
                 return self.fail("fewer conditions within each other");
             }
-            let condition = Condition::read(self)?;
+            let condition = FilterExpr::parse(self)?;
             self.nested -= 1;
-            Step::If(condition)
+            PathStep::Filter(condition)
         } else if let Some(first) = self.string()? {
             let mut names = vec![first];
             while self.skip(b",") {
@@ -382,7 +387,7 @@ impl PathReader<'_> {
                     None => return self.fail("a string"),
                 }
             }
-            Step::Names(names)
+            PathStep::Names(names)
         } else {
             self.numbers()?
         };
@@ -390,27 +395,27 @@ impl PathReader<'_> {
         Ok(step)
     }
 
-    fn numbers(&mut self) -> Result<Step, PathMistake> {
+    fn numbers(&mut self) -> Result<PathStep, PathError> {
         let start = self.integer();
         if self.skip(b":") {
             let end = self.integer();
             let step = if self.skip(b":") { self.integer() } else { None };
             return match step.unwrap_or(1) {
-                step @ 1.. => Ok(Step::Slice { start, end, step: step as usize }),
+                step @ 1.. => Ok(PathStep::Slice { start, end, step: step as usize }),
                 _ => self.fail("a positive number"),
             };
         }
         let Some(first) = start else {
             return self.fail("a number, a string, `*`, `:` or `?`");
         };
-        let mut places = vec![first];
+        let mut indices = vec![first];
         while self.skip(b",") {
             match self.integer() {
-                Some(place) => places.push(place),
+                Some(index) => indices.push(index),
                 None => return self.fail("a number"),
             }
         }
-        Ok(Step::Places(places))
+        Ok(PathStep::Indices(indices))
     }
 
     fn integer(&mut self) -> Option<i64> {
@@ -425,7 +430,7 @@ impl PathReader<'_> {
     }
 
     /// Parses a string in single or double quotes, if one is next.
-    pub(super) fn string(&mut self) -> Result<Option<Vec<u8>>, PathMistake> {
+    pub(super) fn string(&mut self) -> Result<Option<Vec<u8>>, PathError> {
         let quote = if self.skip(b"\"") {
             b'"'
         } else if self.skip(b"'") {
@@ -453,7 +458,7 @@ impl PathReader<'_> {
     }
 
     /// Enters a nested expression, within the depth limit.
-    pub(super) fn enter(&mut self) -> Result<(), PathMistake> {
+    pub(super) fn enter_nested(&mut self) -> Result<(), PathError> {
         self.nested += 1;
         if self.nested > NESTED_MAX {
             self.fail("fewer parentheses within each other")
@@ -463,19 +468,19 @@ impl PathReader<'_> {
     }
 
     /// Counts an arithmetic operator against its limit.
-    pub(super) fn count_sign(&mut self) -> Result<(), PathMistake> {
-        self.signs += 1;
-        if self.signs > SIGNS_MAX { self.fail("fewer calculations") } else { Ok(()) }
+    pub(super) fn count_operator(&mut self) -> Result<(), PathError> {
+        self.operators += 1;
+        if self.operators > OPERATORS_MAX { self.fail("fewer calculations") } else { Ok(()) }
     }
 
     /// Counts a step or an operand against their limit.
-    pub(super) fn count_item(&mut self) -> Result<(), PathMistake> {
+    pub(super) fn count_item(&mut self) -> Result<(), PathError> {
         self.items += 1;
         if self.items > ITEMS_MAX { self.fail(FEWER_ITEMS) } else { Ok(()) }
     }
 
     /// Leaves a nested expression.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn leave_nested(&mut self) {
         self.nested -= 1;
     }
 }

@@ -10,25 +10,25 @@ use std::{
     fmt,
 };
 
-use super::{Document, Excess, Token, token};
+use super::{DocumentError, JsonDocument, JsonToken, token};
 
 /// Up to this many members, duplicate keys are detected by linear search.
-const COMPARED_MAX: usize = 24;
+const LINEAR_SEARCH_MAX: usize = 24;
 
 /// A JSON syntax error, with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mistake {
-    what: &'static str,
+pub struct JsonError {
+    message: &'static str,
     line: usize,
     column: usize,
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for JsonError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, line, column } = self;
+        let Self { message, line, column } = self;
         match line {
-            0 => write!(out, "{what}"),
-            _ => write!(out, "{what} at line {line} column {column}"),
+            0 => write!(out, "{message}"),
+            _ => write!(out, "{message} at line {line} column {column}"),
         }
     }
 }
@@ -37,27 +37,28 @@ impl fmt::Display for Mistake {
 ///
 /// # Errors
 /// The text is not valid JSON, or exceeds a limit.
-pub fn read(text: &[u8]) -> Result<Document, Mistake> {
+pub fn read(text: &[u8]) -> Result<JsonDocument, JsonError> {
     if std::str::from_utf8(text).is_err() {
-        return Err(Mistake { what: "Couldn't parse as UTF-8 string", line: 0, column: 0 });
+        return Err(JsonError { message: "Couldn't parse as UTF-8 string", line: 0, column: 0 });
     }
-    let mut reader = TextReader { text, at: 0, document: Document::default(), scratch: Vec::new() };
-    reader.value()?;
-    match reader.peek() {
-        None => Ok(reader.document),
-        Some(_) => reader.fail_next("trailing characters"),
+    let mut parser =
+        JsonParser { text, at: 0, document: JsonDocument::default(), scratch: Vec::new() };
+    parser.value()?;
+    match parser.peek() {
+        None => Ok(parser.document),
+        Some(_) => parser.fail_next("trailing characters"),
     }
 }
 
-struct TextReader<'t> {
+struct JsonParser<'t> {
     text: &'t [u8],
     at: usize,
-    document: Document,
+    document: JsonDocument,
     /// The current string, if it has escapes.
     scratch: Vec<u8>,
 }
 
-impl TextReader<'_> {
+impl JsonParser<'_> {
     /// The next byte that is not whitespace.
     #[inline]
     fn peek(&mut self) -> Option<u8> {
@@ -69,51 +70,51 @@ impl TextReader<'_> {
 
     /// Fails at the last byte read.
     #[cold]
-    fn fail<T>(&self, what: &'static str) -> Result<T, Mistake> {
+    fn fail<T>(&self, message: &'static str) -> Result<T, JsonError> {
         let before = &self.text[..self.at.min(self.text.len())];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         let begin = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        Err(Mistake { what, line, column: before.len() - begin })
+        Err(JsonError { message, line, column: before.len() - begin })
     }
 
     /// Fails at the next byte.
     #[cold]
-    fn fail_next<T>(&mut self, what: &'static str) -> Result<T, Mistake> {
+    fn fail_next<T>(&mut self, message: &'static str) -> Result<T, JsonError> {
         self.at += 1;
-        self.fail(what)
+        self.fail(message)
     }
 
     #[inline]
-    fn push(&mut self, token: Token<'_>) -> Result<(), Mistake> {
+    fn push(&mut self, token: JsonToken<'_>) -> Result<(), JsonError> {
         match self.document.push(token) {
             Ok(()) => Ok(()),
-            Err(excess) => self.exceed(excess),
+            Err(error) => self.fail_limit(error),
         }
     }
 
     #[cold]
-    fn exceed(&self, excess: Excess) -> Result<(), Mistake> {
-        self.fail(match excess {
-            Excess::Depth => "recursion limit exceeded",
-            other => other.line().trim_start_matches("ERR "),
+    fn fail_limit(&self, error: DocumentError) -> Result<(), JsonError> {
+        self.fail(match error {
+            DocumentError::TooDeep => "recursion limit exceeded",
+            other => other.message().trim_start_matches("ERR "),
         })
     }
 
-    fn value(&mut self) -> Result<(), Mistake> {
+    fn value(&mut self) -> Result<(), JsonError> {
         match self.peek() {
             None => self.fail("EOF while parsing a value"),
             Some(b'"') => self.string(false),
             Some(b'{') => self.object(),
             Some(b'[') => self.array(),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            Some(b't') => self.word("true", Token::Bool(true)),
-            Some(b'f') => self.word("false", Token::Bool(false)),
-            Some(b'n') => self.word("null", Token::Null),
+            Some(b't') => self.literal("true", JsonToken::Bool(true)),
+            Some(b'f') => self.literal("false", JsonToken::Bool(false)),
+            Some(b'n') => self.literal("null", JsonToken::Null),
             Some(_) => self.fail_next("expected value"),
         }
     }
 
-    fn word(&mut self, word: &str, token: Token<'_>) -> Result<(), Mistake> {
+    fn literal(&mut self, word: &str, token: JsonToken<'_>) -> Result<(), JsonError> {
         for expected in word.bytes() {
             match self.text.get(self.at) {
                 None => return self.fail("EOF while parsing a value"),
@@ -133,16 +134,16 @@ impl TextReader<'_> {
     }
 
     fn skip(&mut self, bytes: &[u8]) -> bool {
-        let is_there = self.text.get(self.at).is_some_and(|byte| bytes.contains(byte));
-        self.at += usize::from(is_there);
-        is_there
+        let is_found = self.text.get(self.at).is_some_and(|byte| bytes.contains(byte));
+        self.at += usize::from(is_found);
+        is_found
     }
 
-    fn number(&mut self) -> Result<(), Mistake> {
+    fn number(&mut self) -> Result<(), JsonError> {
         let begin = self.at;
         let is_negative = self.skip(b"-");
         let has_zero = self.text.get(self.at) == Some(&b'0');
-        let mut is_whole = true;
+        let mut is_integer = true;
         match self.digits() {
             0 => return self.fail_number(),
             1 => {}
@@ -153,13 +154,13 @@ impl TextReader<'_> {
             _ => {}
         }
         if self.skip(b".") {
-            is_whole = false;
+            is_integer = false;
             if self.digits() == 0 {
                 return self.fail_number();
             }
         }
         if self.skip(b"eE") {
-            is_whole = false;
+            is_integer = false;
             self.skip(b"+-");
             if self.digits() == 0 {
                 return self.fail_number();
@@ -167,36 +168,36 @@ impl TextReader<'_> {
         }
         let text = std::str::from_utf8(&self.text[begin..self.at]).expect("digits are ASCII");
         // -0 is a float, since an integer zero has no sign.
-        if is_whole && text != "-0" {
+        if is_integer && text != "-0" {
             if let Ok(number) = text.parse() {
-                return self.push(Token::Integer(number));
+                return self.push(JsonToken::Integer(number));
             }
             if let Ok(number) = text.parse() {
-                return self.push(Token::Unsigned(number));
+                return self.push(JsonToken::Unsigned(number));
             }
         }
         match text.parse::<f64>() {
-            Ok(number) if number.is_finite() => self.push(Token::Float(number)),
+            Ok(number) if number.is_finite() => self.push(JsonToken::Float(number)),
             _ => self.fail("number out of range"),
         }
     }
 
     #[cold]
-    fn fail_number(&mut self) -> Result<(), Mistake> {
+    fn fail_number(&mut self) -> Result<(), JsonError> {
         match self.text.get(self.at) {
             None => self.fail("EOF while parsing a value"),
             Some(_) => self.fail_next("invalid number"),
         }
     }
 
-    fn array(&mut self) -> Result<(), Mistake> {
+    fn array(&mut self) -> Result<(), JsonError> {
         self.at += 1;
-        self.push(Token::Array)?;
+        self.push(JsonToken::Array)?;
         match self.peek() {
             None => return self.fail("EOF while parsing a list"),
             Some(b']') => {
                 self.at += 1;
-                return self.push(Token::End);
+                return self.push(JsonToken::End);
             }
             Some(_) => {}
         }
@@ -207,7 +208,7 @@ impl TextReader<'_> {
                 Some(b',') => self.at += 1,
                 Some(b']') => {
                     self.at += 1;
-                    return self.push(Token::End);
+                    return self.push(JsonToken::End);
                 }
                 Some(_) => return self.fail_next("expected `,` or `]`"),
             }
@@ -217,15 +218,15 @@ impl TextReader<'_> {
         }
     }
 
-    fn object(&mut self) -> Result<(), Mistake> {
+    fn object(&mut self) -> Result<(), JsonError> {
         let begin = self.document.len();
         self.at += 1;
-        self.push(Token::Object)?;
+        self.push(JsonToken::Object)?;
         match self.peek() {
             None => return self.fail("EOF while parsing an object"),
             Some(b'}') => {
                 self.at += 1;
-                return self.push(Token::End);
+                return self.push(JsonToken::End);
             }
             Some(_) => {}
         }
@@ -247,7 +248,7 @@ impl TextReader<'_> {
                 Some(b',') => self.at += 1,
                 Some(b'}') => {
                     self.at += 1;
-                    self.push(Token::End)?;
+                    self.push(JsonToken::End)?;
                     return self.merge_members(begin);
                 }
                 Some(_) => return self.fail_next("expected `,` or `}`"),
@@ -256,34 +257,34 @@ impl TextReader<'_> {
     }
 
     /// Merges members with the same key: the last value is kept, at the position of the first.
-    fn merge_members(&mut self, object: usize) -> Result<(), Mistake> {
-        if !has_twins(&self.document, object) {
+    fn merge_members(&mut self, object: usize) -> Result<(), JsonError> {
+        if !has_duplicate_keys(&self.document, object) {
             return Ok(());
         }
-        let mut merged = Document::default();
-        let members = self.document.part(object).children();
+        let mut merged = JsonDocument::default();
+        let members = self.document.value_at(object).children();
         let last: HashMap<_, _> = members.clone().collect();
         let mut done = HashSet::new();
         let build = || {
-            merged.push(Token::Object)?;
+            merged.push(JsonToken::Object)?;
             for (key, _) in members.filter(|(key, _)| done.insert(*key)) {
-                merged.push(Token::Key(key.expect("a member has a key")))?;
-                merged.push_part(last[&key])?;
+                merged.push(JsonToken::Key(key.expect("a member has a key")))?;
+                merged.push_value(last[&key])?;
             }
-            merged.push(Token::End)
+            merged.push(JsonToken::End)
         };
-        if let Err(excess) = build() {
-            return self.exceed(excess);
+        if let Err(error) = build() {
+            return self.fail_limit(error);
         }
         self.document.truncate(object);
-        match self.document.push_part(merged.root()) {
+        match self.document.push_value(merged.root()) {
             Ok(()) => Ok(()),
-            Err(excess) => self.exceed(excess),
+            Err(error) => self.fail_limit(error),
         }
     }
 
     /// Parses a string or a key.
-    fn string(&mut self, is_key: bool) -> Result<(), Mistake> {
+    fn string(&mut self, is_key: bool) -> Result<(), JsonError> {
         self.at += 1;
         let begin = self.at;
         let mut plain = begin;
@@ -316,13 +317,13 @@ impl TextReader<'_> {
             whole = [&scratch[..], rest].concat();
             &whole
         };
-        let done = self.push(if is_key { Token::Key(text) } else { Token::String(text) });
+        let done = self.push(if is_key { JsonToken::Key(text) } else { JsonToken::String(text) });
         self.scratch = scratch;
         done
     }
 
     /// Parses an escape after its backslash.
-    fn escape(&mut self) -> Result<(), Mistake> {
+    fn escape(&mut self) -> Result<(), JsonError> {
         let Some(byte) = self.text.get(self.at) else {
             return self.fail("EOF while parsing a string");
         };
@@ -341,7 +342,7 @@ impl TextReader<'_> {
     }
 
     /// Parses four hex digits, or a surrogate pair.
-    fn unicode(&mut self) -> Result<(), Mistake> {
+    fn unicode(&mut self) -> Result<(), JsonError> {
         let mut code = self.hex()?;
         if (0xdc00..0xe000).contains(&code) {
             return self.fail("lone leading surrogate in hex escape");
@@ -365,7 +366,7 @@ impl TextReader<'_> {
         Ok(())
     }
 
-    fn hex(&mut self) -> Result<u32, Mistake> {
+    fn hex(&mut self) -> Result<u32, JsonError> {
         let Some(digits) = self.text.get(self.at..self.at + 4) else {
             self.at = self.text.len();
             return self.fail("EOF while parsing a string");
@@ -380,15 +381,15 @@ impl TextReader<'_> {
 }
 
 /// Whether two members of an object have the same key.
-fn has_twins(document: &Document, object: usize) -> bool {
+fn has_duplicate_keys(document: &JsonDocument, object: usize) -> bool {
     debug_assert_eq!(document.kind(object), token::OBJECT);
     let mut few: Vec<&[u8]> = Vec::new();
     let mut many = HashSet::new();
-    document.part(object).children().filter_map(|(key, _)| key).any(|key| {
-        if few.len() < COMPARED_MAX {
-            let is_there = few.contains(&key);
+    document.value_at(object).children().filter_map(|(key, _)| key).any(|key| {
+        if few.len() < LINEAR_SEARCH_MAX {
+            let is_found = few.contains(&key);
             few.push(key);
-            return is_there;
+            return is_found;
         }
         if many.is_empty() {
             many.extend(few.iter().copied());
@@ -400,18 +401,18 @@ fn has_twins(document: &Document, object: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::write::{Layout, write},
+        super::write::{JsonLayout, write},
         *,
     };
 
     /// A document's text in compact form, or the error.
-    fn shown(text: &str) -> String {
+    fn reformat(text: &str) -> String {
         match read(text.as_bytes()) {
             Ok(document) => {
-                assert!(document.is_one());
-                String::from_utf8(write(document.root(), &Layout::default())).expect("UTF-8")
+                assert!(document.is_complete());
+                String::from_utf8(write(document.root(), &JsonLayout::default())).expect("UTF-8")
             }
-            Err(mistake) => mistake.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 
@@ -430,15 +431,15 @@ mod tests {
             (r#"{"a":1,"b":{"c":[]},"a":[2,{}],"b":null}"#, r#"{"a":[2,{}],"b":null}"#),
             ("true", "true"),
         ] {
-            assert_eq!(shown(text), expected, "{text}");
+            assert_eq!(reformat(text), expected, "{text}");
         }
         let many: String = (0..100).map(|key| format!("\"{key}\":1,")).collect();
         let text = format!("{{{many}\"99\":2}}");
-        assert!(shown(&text).ends_with("\"98\":1,\"99\":2}"));
+        assert!(reformat(&text).ends_with("\"98\":1,\"99\":2}"));
     }
 
     #[test]
-    fn mistakes_are_told_with_their_place() {
+    fn errors_report_line_and_column() {
         // The messages were recorded from serde_json.
         for (text, expected) in [
             ("", "EOF while parsing a value at line 1 column 0"),
@@ -458,10 +459,10 @@ mod tests {
             ("{\"a\":1,", "EOF while parsing a value at line 1 column 7"),
             (r#""\ud800x""#, "unexpected end of hex escape at line 1 column 8"),
         ] {
-            assert_eq!(shown(text), expected, "{text}");
+            assert_eq!(reformat(text), expected, "{text}");
         }
-        assert!(shown(&"[".repeat(200)).starts_with("recursion limit exceeded"));
-        assert_eq!(shown(&format!("{}{}", "[".repeat(128), "]".repeat(128))).len(), 256);
+        assert!(reformat(&"[".repeat(200)).starts_with("recursion limit exceeded"));
+        assert_eq!(reformat(&format!("{}{}", "[".repeat(128), "]".repeat(128))).len(), 256);
         assert_eq!(read(b"\"\xff\"").unwrap_err().to_string(), "Couldn't parse as UTF-8 string");
     }
 }

@@ -21,14 +21,14 @@ pub(super) const END: u8 = b'}';
 
 /// A token of a JSON document.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Token<'d> {
+pub enum JsonToken<'d> {
     /// `null`
     Null,
     /// `true` or `false`
     Bool(bool),
     /// An integer.
     Integer(i64),
-    /// The same, too large for [`Token::Integer`].
+    /// The same, too large for [`JsonToken::Integer`].
     Unsigned(u64),
     /// A number with a point or an exponent.
     Float(f64),
@@ -44,7 +44,7 @@ pub enum Token<'d> {
     End,
 }
 
-impl<'d> Token<'d> {
+impl<'d> JsonToken<'d> {
     /// Decodes a token from bytes that are known to be valid.
     #[inline]
     pub(super) fn read(bytes: &'d [u8]) -> Self {
@@ -53,9 +53,9 @@ impl<'d> Token<'d> {
             NULL => Self::Null,
             TRUE => Self::Bool(true),
             FALSE => Self::Bool(false),
-            INTEGER => Self::Integer(integer(rest)),
-            UNSIGNED => Self::Unsigned(u64::from_le_bytes(word(rest))),
-            FLOAT => Self::Float(f64::from_le_bytes(word(rest))),
+            INTEGER => Self::Integer(decode_integer(rest)),
+            UNSIGNED => Self::Unsigned(u64::from_le_bytes(eight_bytes(rest))),
+            FLOAT => Self::Float(f64::from_le_bytes(eight_bytes(rest))),
             STRING => Self::String(rest),
             KEY => Self::Key(rest),
             ARRAY => Self::Array,
@@ -69,10 +69,10 @@ impl<'d> Token<'d> {
     pub(super) fn write(self, out: &mut Vec<u8>) {
         match self {
             Self::Null => out.push(NULL),
-            Self::Bool(yes) => out.push(if yes { TRUE } else { FALSE }),
+            Self::Bool(flag) => out.push(if flag { TRUE } else { FALSE }),
             Self::Integer(number) => {
                 let bytes = number.to_le_bytes();
-                let len = (0..8).find(|len| integer(&bytes[..*len]) == number).unwrap_or(8);
+                let len = (0..8).find(|len| decode_integer(&bytes[..*len]) == number).unwrap_or(8);
                 out.push(INTEGER);
                 out.extend_from_slice(&bytes[..len]);
             }
@@ -126,7 +126,7 @@ impl<'d> Token<'d> {
 
 /// Whether untrusted bytes are a valid token.
 #[inline]
-pub(super) fn is_sound(bytes: &[u8]) -> bool {
+pub(super) fn is_valid(bytes: &[u8]) -> bool {
     match (bytes[0], bytes.len() - 1) {
         (STRING | KEY, _) | (INTEGER, 0..=8) | (UNSIGNED | FLOAT, 8) => true,
         (NULL | TRUE | FALSE | ARRAY | OBJECT | END, len) => len == 0,
@@ -136,14 +136,14 @@ pub(super) fn is_sound(bytes: &[u8]) -> bool {
 
 /// Decodes a little-endian integer with sign extension.
 #[inline]
-fn integer(bytes: &[u8]) -> i64 {
+fn decode_integer(bytes: &[u8]) -> i64 {
     let is_negative = bytes.last().is_some_and(|last| *last > 0x7f);
     let mut whole = [if is_negative { 0xff } else { 0 }; 8];
     whole[..bytes.len()].copy_from_slice(bytes);
     i64::from_le_bytes(whole)
 }
 
-fn word(bytes: &[u8]) -> [u8; 8] {
+fn eight_bytes(bytes: &[u8]) -> [u8; 8] {
     bytes.try_into().expect("such a number has 8 bytes")
 }
 
@@ -155,26 +155,26 @@ mod tests {
     fn a_token_is_read_as_it_was_written() {
         // Integers of every length, and one token of each other kind.
         let mut tokens = vec![
-            Token::Null,
-            Token::Bool(true),
-            Token::Bool(false),
-            Token::Unsigned(u64::MAX),
-            Token::Float(-0.1),
-            Token::String("ä".as_bytes()),
-            Token::Key(b""),
-            Token::Array,
-            Token::Object,
-            Token::End,
+            JsonToken::Null,
+            JsonToken::Bool(true),
+            JsonToken::Bool(false),
+            JsonToken::Unsigned(u64::MAX),
+            JsonToken::Float(-0.1),
+            JsonToken::String("ä".as_bytes()),
+            JsonToken::Key(b""),
+            JsonToken::Array,
+            JsonToken::Object,
+            JsonToken::End,
         ];
         let edges = (0..63).flat_map(|bit| [(1_i64 << bit) - 1, 1 << bit, -(1 << bit)]);
-        tokens.extend(edges.chain([i64::MIN, i64::MAX]).map(Token::Integer));
+        tokens.extend(edges.chain([i64::MIN, i64::MAX]).map(JsonToken::Integer));
         for token in tokens {
             let mut bytes = Vec::new();
             token.write(&mut bytes);
-            assert!(is_sound(&bytes) && Token::read(&bytes) == token, "{token:?}");
+            assert!(is_valid(&bytes) && JsonToken::read(&bytes) == token, "{token:?}");
         }
         let mut zero = Vec::new();
-        Token::Integer(0).write(&mut zero);
+        JsonToken::Integer(0).write(&mut zero);
         assert_eq!(zero.len(), 1);
     }
 }

@@ -1,10 +1,10 @@
 //! The JSON serializer.
 
-use super::{BYTES_MAX, Excess, Part, Token};
+use super::{BYTES_MAX, DocumentError, JsonRef, JsonToken};
 
 /// The whitespace to insert in JSON output.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Layout<'a> {
+pub struct JsonLayout<'a> {
     /// Before each value in a container, once per level.
     pub indent: &'a [u8],
     /// After each comma and bracket.
@@ -15,109 +15,109 @@ pub struct Layout<'a> {
 
 /// Serializes a value, without a length limit.
 #[must_use]
-pub fn write(part: Part<'_>, layout: &Layout<'_>) -> Vec<u8> {
-    write_within(part, layout, usize::MAX)
+pub fn write(value: JsonRef<'_>, layout: &JsonLayout<'_>) -> Vec<u8> {
+    write_limited(value, layout, usize::MAX)
 }
 
-/// Serializes a value. The text is incomplete if it has more than `most` bytes.
+/// Serializes a value. The text is incomplete if it has more than `bytes_max` bytes.
 #[must_use]
-pub fn write_within(part: Part<'_>, layout: &Layout<'_>, most: usize) -> Vec<u8> {
-    let mut writer = TextWriter { most, ..TextWriter::new(layout) };
-    writer.part(part);
+pub fn write_limited(value: JsonRef<'_>, layout: &JsonLayout<'_>, bytes_max: usize) -> Vec<u8> {
+    let mut writer = JsonWriter { bytes_max, ..JsonWriter::new(layout) };
+    writer.write_value(value);
     writer.out
 }
 
 /// Writes JSON text.
 #[derive(Debug)]
-pub struct TextWriter<'a> {
-    layout: &'a Layout<'a>,
+pub struct JsonWriter<'a> {
+    layout: &'a JsonLayout<'a>,
     /// The text so far.
     out: Vec<u8>,
     /// Output stops after this many bytes, since a long indent may precede each value.
-    most: usize,
+    bytes_max: usize,
     /// The closing bracket of each open container.
     open: Vec<u8>,
     /// Whether the current container is still empty.
     is_first: bool,
-    is_behind_key: bool,
+    is_after_key: bool,
 }
 
-impl<'a> TextWriter<'a> {
+impl<'a> JsonWriter<'a> {
     /// Begins a text.
     #[must_use]
-    pub fn new(layout: &'a Layout<'a>) -> Self {
+    pub fn new(layout: &'a JsonLayout<'a>) -> Self {
         let (out, open) = (Vec::new(), Vec::new());
-        Self { layout, out, most: BYTES_MAX, open, is_first: true, is_behind_key: false }
+        Self { layout, out, bytes_max: BYTES_MAX, open, is_first: true, is_after_key: false }
     }
 
     /// Stops the text once it has more than `bytes` bytes. For a reply that is truncated there
     /// anyway.
     #[must_use]
-    pub fn cut_after(self, bytes: usize) -> Self {
-        Self { most: self.most.min(bytes), ..self }
+    pub fn with_limit(self, bytes: usize) -> Self {
+        Self { bytes_max: self.bytes_max.min(bytes), ..self }
     }
 
     /// Ends the text.
     ///
     /// # Errors
     /// It would be longer than a string may be.
-    pub fn end(self) -> Result<Vec<u8>, Excess> {
-        if self.out.len() > BYTES_MAX { Err(Excess::Bytes) } else { Ok(self.out) }
+    pub fn finish(self) -> Result<Vec<u8>, DocumentError> {
+        if self.out.len() > BYTES_MAX { Err(DocumentError::TooLarge) } else { Ok(self.out) }
     }
 
     /// Adds a value.
-    pub fn part(&mut self, part: Part<'_>) {
-        for token in part.range() {
-            if self.out.len() > self.most {
+    pub fn write_value(&mut self, value: JsonRef<'_>) {
+        for token in value.range() {
+            if self.out.len() > self.bytes_max {
                 return;
             }
-            self.token(part.document.part(token).token());
+            self.write_token(value.document.value_at(token).token());
         }
     }
 
     /// Adds a token.
-    pub fn token(&mut self, token: Token<'_>) {
-        if self.out.len() > self.most {
+    pub fn write_token(&mut self, token: JsonToken<'_>) {
+        if self.out.len() > self.bytes_max {
             return;
         }
-        if token == Token::End {
+        if token == JsonToken::End {
             let close = self.open.pop().expect("a container is open");
             if !self.is_first {
-                self.line();
+                self.write_newline();
             }
             self.out.push(close);
             self.is_first = false;
             return;
         }
-        if !std::mem::take(&mut self.is_behind_key) && !self.open.is_empty() {
+        if !std::mem::take(&mut self.is_after_key) && !self.open.is_empty() {
             if !self.is_first {
                 self.out.push(b',');
             }
-            self.line();
+            self.write_newline();
         }
         self.is_first = false;
         match token {
-            Token::Null => self.out.extend_from_slice(b"null"),
-            Token::Bool(yes) => {
-                self.out.extend_from_slice(if yes { b"true" } else { b"false" });
+            JsonToken::Null => self.out.extend_from_slice(b"null"),
+            JsonToken::Bool(flag) => {
+                self.out.extend_from_slice(if flag { b"true" } else { b"false" });
             }
-            Token::Integer(number) => {
+            JsonToken::Integer(number) => {
                 self.out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
             }
-            Token::Unsigned(number) => {
+            JsonToken::Unsigned(number) => {
                 self.out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
             }
-            Token::Float(number) => self.out.extend_from_slice(float(number).as_bytes()),
-            Token::String(text) => self.string(text),
-            Token::Key(text) => {
+            JsonToken::Float(number) => self.out.extend_from_slice(format_float(number).as_bytes()),
+            JsonToken::String(text) => self.string(text),
+            JsonToken::Key(text) => {
                 self.string(text);
                 self.out.push(b':');
                 self.out.extend_from_slice(self.layout.space);
-                self.is_behind_key = true;
+                self.is_after_key = true;
             }
-            Token::Array => self.begin(b'[', b']'),
-            Token::Object => self.begin(b'{', b'}'),
-            Token::End => unreachable!("seen above"),
+            JsonToken::Array => self.begin(b'[', b']'),
+            JsonToken::Object => self.begin(b'{', b'}'),
+            JsonToken::End => unreachable!("seen above"),
         }
     }
 
@@ -127,10 +127,10 @@ impl<'a> TextWriter<'a> {
         self.is_first = true;
     }
 
-    fn line(&mut self) {
+    fn write_newline(&mut self) {
         self.out.extend_from_slice(self.layout.newline);
         for _ in &self.open {
-            if self.out.len() <= self.most {
+            if self.out.len() <= self.bytes_max {
                 self.out.extend_from_slice(self.layout.indent);
             }
         }
@@ -162,7 +162,7 @@ impl<'a> TextWriter<'a> {
 
 /// Formats a float in the fewest digits, as Redis does: always with a point or an exponent.
 #[must_use]
-pub fn float(number: f64) -> String {
+pub fn format_float(number: f64) -> String {
     if (1e-5..1e-4).contains(&number.abs()) { format!("{number}") } else { format!("{number:?}") }
 }
 
@@ -171,10 +171,10 @@ mod tests {
     use super::{super::read::read, *};
 
     #[test]
-    fn a_layout_stands_between_the_words() {
+    fn layout_inserts_whitespace_between_tokens() {
         // As in RedisJSON's own test: INDENT, NEWLINE and SPACE, and nothing inside empty
         // containers.
-        let layout = Layout { indent: b"\t", newline: b"\n", space: b" " };
+        let layout = JsonLayout { indent: b"\t", newline: b"\n", space: b" " };
         let document = read(br#"{"obj":{"f":"v"},"arr":[0,1],"none":[]}"#).expect("a text");
         let text = String::from_utf8(write(document.root(), &layout)).expect("UTF-8");
         assert_eq!(
@@ -185,9 +185,9 @@ mod tests {
 
         // Oversized output is rejected.
         let indent = vec![b' '; BYTES_MAX / 4];
-        let layout = Layout { indent: &indent, ..Layout::default() };
-        let mut writer = TextWriter::new(&layout);
-        writer.part(document.root());
-        assert_eq!(writer.end(), Err(Excess::Bytes));
+        let layout = JsonLayout { indent: &indent, ..JsonLayout::default() };
+        let mut writer = JsonWriter::new(&layout);
+        writer.write_value(document.root());
+        assert_eq!(writer.finish(), Err(DocumentError::TooLarge));
     }
 }

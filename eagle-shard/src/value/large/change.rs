@@ -1,23 +1,25 @@
 //! Writes to large strings: whole chunks, or only patches for small changes.
 
-use eagle_pmem::{CollectionId, Edit, Kind, PoolOffset, RecordParts, layout::record_bytes_max};
+use eagle_pmem::{
+    CollectionId, PoolOffset, RecordEdit, RecordKind, RecordParts, layout::record_bytes_max,
+};
 use smallvec::SmallVec;
 
 use super::{
-    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkPlace, HEAD_BYTES, HOLE, PATCH, id_of, large_bytes_max,
-    patch::{Patch, apply},
-    stamp_of,
+    CHUNK_BYTES, CHUNK_KEY_BYTES, ChunkId, HEAD_BYTES, HOLE, PATCH_TAG, hash_chunk, id_of,
+    large_bytes_max,
+    patch::{ChunkPatch, apply},
 };
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::{Found, NewValue, flush::Dead},
+    keyspace::{FoundKey, NewValue, flush::LazyFreeItem},
     shard::Shard,
-    value::{Encoding, Form, string::splice_value},
+    value::{StringEncoding, ValueForm, string::splice_value},
 };
 
 /// A removed string with more chunks and patches than this is freed in the background.
-const DROPPED_AT_ONCE_MAX: usize = 16;
+const SYNC_FREE_MAX: usize = 16;
 
 /// The writes to one chunk.
 struct ChunkWrite<'a> {
@@ -48,26 +50,26 @@ impl Shard {
     pub(crate) fn put_large(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         value: &[u8],
         expiry: Option<UnixMs>,
     ) -> Result<(), Error> {
         let count = value.len().div_ceil(CHUNK_BYTES);
         let bytes = large_bytes_max(key.bytes.len(), count);
-        let moved = self.begin_group_with_room(bytes)?;
+        let moved = self.reserve_and_start_group(bytes)?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
-        self.put_large_of_group(db, key, old, value, expiry);
+        self.put_large_in_group(db, key, old, value, expiry);
         self.log.end_group();
         Ok(())
     }
 
     /// The same within a group whose space is reserved.
-    pub(in crate::value) fn put_large_of_group(
+    pub(in crate::value) fn put_large_in_group(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         value: &[u8],
         expiry: Option<UnixMs>,
     ) {
@@ -81,16 +83,16 @@ impl Shard {
     /// Writes a chunk that does not exist yet.
     pub(in crate::value) fn append_chunk(&mut self, id: CollectionId, index: usize, chunk: &[u8]) {
         if let Some(offset) = self.reuse_chunk(id, index, chunk.len()) {
-            self.log.fill_value(offset, |place| {
-                place.copy_from_slice(chunk);
+            self.log.fill_value(offset, |buffer| {
+                buffer.copy_from_slice(chunk);
                 chunk.len()
             });
             return self.set_chunk(id, index, offset);
         }
         let key = (index as u32).to_le_bytes();
-        let parts = RecordParts { id: Some(id), ..RecordParts::new(Kind::Chunk, &key, &[]) };
+        let parts = RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &key, &[]) };
         let offset =
-            self.log.append_long(&parts, chunk.len(), |place| place.copy_from_slice(chunk));
+            self.log.append_long(&parts, chunk.len(), |buffer| buffer.copy_from_slice(chunk));
         self.set_chunk(id, index, offset);
     }
 
@@ -99,31 +101,31 @@ impl Shard {
     pub(crate) fn splice_large(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         len: usize,
         ranges: &[(usize, &[u8])],
     ) -> Result<(), Error> {
-        let id = old.filter(|found| found.form() == Form::LargeString);
+        let id = old.filter(|found| found.form() == ValueForm::LargeString);
         let id = id.map(|found| id_of(self.record(found)));
         let is_small = id.is_none() && old.is_some();
-        let mut changes = by_chunks(ranges);
+        let mut changes = split_by_chunk(ranges);
         if is_small && changes[0].index > 0 {
             changes.insert(0, ChunkWrite { index: 0, ranges: SmallVec::new(), patch: None });
         }
         for change in &mut changes {
             // The string's single record becomes its first chunk.
-            let is_made = is_small && change.index == 0;
-            change.patch = if is_made { None } else { self.patch_with(id, change) };
+            let is_converted = is_small && change.index == 0;
+            change.patch = if is_converted { None } else { self.build_patch(id, change) };
         }
-        let room = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
+        let bytes_max = changes.iter().map(ChunkWrite::bytes_max).sum::<usize>()
             + record_bytes_max(key.bytes.len(), HEAD_BYTES);
-        let moved = self.begin_group_with_room(room)?;
+        let moved = self.reserve_and_start_group(bytes_max)?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
         let expiry = old.and_then(|found| self.expiry(found));
         let id = id.unwrap_or_else(|| self.add_large(0));
         self.large.extend(id, len.div_ceil(CHUNK_BYTES));
-        let small = old.filter(|_| is_small).map(Found::offset);
+        let small = old.filter(|_| is_small).map(FoundKey::offset);
         for change in &changes {
             match &change.patch {
                 Some(patch) => self.append_patch(id, change.index, patch),
@@ -140,23 +142,29 @@ impl Shard {
 
     /// The patch that applies a change to a chunk of an existing or new string. `None` if the chunk
     /// must be written whole.
-    fn patch_with(&self, id: Option<CollectionId>, change: &ChunkWrite<'_>) -> Option<Vec<u8>> {
+    fn build_patch(&self, id: Option<CollectionId>, change: &ChunkWrite<'_>) -> Option<Vec<u8>> {
         if self.config.in_place {
             return None;
         }
-        let value = |place| Some(self.log.read(self.large.offset(place)?).value());
-        let chunk = id.and_then(|id| value(ChunkPlace::chunk(id, change.index)));
-        let patch = id.and_then(|id| value(ChunkPlace::patch(id, change.index)));
-        patch.map_or(Patch::NONE, Patch::new).with(chunk.unwrap_or_default(), &change.ranges)
+        let value = |chunk_id| Some(self.log.read(self.large.offset(chunk_id)?).value());
+        let chunk = id.and_then(|id| value(ChunkId::chunk(id, change.index)));
+        let patch = id.and_then(|id| value(ChunkId::patch(id, change.index)));
+        patch
+            .map_or(ChunkPatch::NONE, ChunkPatch::new)
+            .with_changes(chunk.unwrap_or_default(), &change.ranges)
     }
 
     /// Writes the patch of a chunk, replacing the previous one.
     fn append_patch(&mut self, id: CollectionId, index: usize, patch: &[u8]) {
-        let (place, number) = (ChunkPlace::patch(id, index), (index as u32).to_le_bytes());
+        let (chunk_id, number) = (ChunkId::patch(id, index), (index as u32).to_le_bytes());
         let (id, value): (_, &[&[u8]]) = (Some(id), &[patch]);
-        let parts = RecordParts { id, tag: PATCH, ..RecordParts::new(Kind::Chunk, &number, value) };
+        let parts = RecordParts {
+            id,
+            tag: PATCH_TAG,
+            ..RecordParts::new(RecordKind::Chunk, &number, value)
+        };
         let offset = self.log.append(&parts);
-        if let Some(before) = self.large.set(place, offset, stamp_of(place, patch)) {
+        if let Some(before) = self.large.set(chunk_id, offset, hash_chunk(chunk_id, patch)) {
             self.log.kill(before);
         }
         self.stats.patches += 1;
@@ -171,7 +179,7 @@ impl Shard {
         source: Option<PoolOffset>,
         ranges: &[(usize, &[u8])],
     ) {
-        let current = self.large.offset(ChunkPlace::chunk(id, index));
+        let current = self.large.offset(ChunkId::chunk(id, index));
         let end = ranges.last().map_or(0, |(at, bytes)| at + bytes.len());
         let ranges = || ranges.iter().copied();
         if let Some(offset) = current
@@ -181,14 +189,15 @@ impl Shard {
             return;
         }
         let patch = self.large.take_patch(id, index);
-        let folded = patch.map(|patch| self.log.read(patch).value().to_vec());
-        let folded = folded.as_deref().map_or(Patch::NONE, Patch::new);
+        let merged = patch.map(|patch| self.log.read(patch).value().to_vec());
+        let merged = merged.as_deref().map_or(ChunkPatch::NONE, ChunkPatch::new);
         let number = (index as u32).to_le_bytes();
-        let parts = RecordParts { id: Some(id), ..RecordParts::new(Kind::Chunk, &number, &[]) };
+        let parts =
+            RecordParts { id: Some(id), ..RecordParts::new(RecordKind::Chunk, &number, &[]) };
         let source = source.or(current);
         let source_len = source.map_or(0, |source| self.log.read(source).value().len());
-        let len = end.max(folded.end()).max(source_len);
-        let change = |value: &mut [u8]| apply(folded.ranges().chain(ranges()), 0, value);
+        let len = end.max(merged.end()).max(source_len);
+        let change = |value: &mut [u8]| apply(merged.ranges().chain(ranges()), 0, value);
         let offset = match source {
             Some(source) => self.log.append_from(source, &parts, len, |old, value| {
                 splice_value(old, value, &[]);
@@ -200,7 +209,7 @@ impl Shard {
             }),
         };
         self.set_chunk(id, index, offset);
-        self.stats.folded += u64::from(patch.is_some());
+        self.stats.merged_patches += u64::from(patch.is_some());
         current.into_iter().chain(patch).for_each(|dead| self.log.kill(dead));
     }
 
@@ -211,10 +220,11 @@ impl Shard {
         index: usize,
         offset: PoolOffset,
     ) {
-        let place = ChunkPlace::chunk(id, index);
+        let chunk_id = ChunkId::chunk(id, index);
         let is_replayed = self.log.is_replayed();
-        let stamp = if is_replayed { stamp_of(place, self.log.read(offset).value()) } else { 0 };
-        self.large.set(place, offset, stamp);
+        let hash =
+            if is_replayed { hash_chunk(chunk_id, self.log.read(offset).value()) } else { 0 };
+        self.large.set(chunk_id, offset, hash);
     }
 
     /// Adds a string of `count` chunks, all holes.
@@ -228,25 +238,25 @@ impl Shard {
     pub(in crate::value) fn put_head(
         &mut self,
         db: DbId,
-        key: Key<'_>,
-        old: Option<Found>,
+        key: KeyRef<'_>,
+        old: Option<FoundKey>,
         id: CollectionId,
         len: usize,
         expiry: Option<UnixMs>,
     ) {
-        let sum = self.large.sum(id);
-        let value: &[&[u8]] = &[&(len as u64).to_le_bytes(), &sum.to_le_bytes()];
-        let form = Form::LargeString;
+        let checksum = self.large.checksum(id);
+        let value: &[&[u8]] = &[&(len as u64).to_le_bytes(), &checksum.to_le_bytes()];
+        let form = ValueForm::LargeString;
         let new = NewValue {
             form,
-            kind: Kind::Head,
-            tag: Encoding::Raw as u8,
+            kind: RecordKind::Head,
+            tag: StringEncoding::Raw as u8,
             expiry,
             id: Some(id),
             value,
         };
-        let parts = self.parts(db, key, new);
-        let is_same = |found: &Found| found.form() == form && id_of(self.record(*found)) == id;
+        let parts = self.record_parts(db, key, new);
+        let is_same = |found: &FoundKey| found.form() == form && id_of(self.record(*found)) == id;
         if let Some(found) = old.filter(is_same) {
             if !self.log.overwrite(found.offset(), &parts) {
                 let offset = self.log.append(&parts);
@@ -256,7 +266,7 @@ impl Shard {
             return;
         }
         let offset = self.log.append(&parts);
-        self.point(db, key, old, offset, form, expiry);
+        self.link_record(db, key, old, offset, form, expiry);
     }
 
     /// Copies the chunks and patches of the string with this head under a new id. Their space must
@@ -266,10 +276,12 @@ impl Shard {
         let count = self.large.chunks_of(source).len();
         let id = self.add_large(count);
         for index in 0..count {
-            for place in [ChunkPlace::chunk(source, index), ChunkPlace::patch(source, index)] {
-                let Some(offset) = self.large.offset(place) else { continue };
-                let copy = self.log.append_copy(offset, &Edit { id: Some(id), ..Edit::default() });
-                self.large.set(ChunkPlace { id, ..place }, copy, self.large.stamp(place));
+            for chunk_id in [ChunkId::chunk(source, index), ChunkId::patch(source, index)] {
+                let Some(offset) = self.large.offset(chunk_id) else { continue };
+                let copy = self
+                    .log
+                    .append_copy(offset, &RecordEdit { id: Some(id), ..RecordEdit::default() });
+                self.large.set(ChunkId { id, ..chunk_id }, copy, self.large.chunk_hash(chunk_id));
             }
         }
         id
@@ -293,23 +305,23 @@ impl Shard {
     /// The same for the string with this id.
     pub(in crate::value) fn drop_chunks(&mut self, id: CollectionId) {
         let records = self.large.remove(id);
-        if records.len() > DROPPED_AT_ONCE_MAX {
-            self.flushed.push(Dead::Chunks(records));
+        if records.len() > SYNC_FREE_MAX {
+            self.lazy_free.push(LazyFreeItem::Chunks(records));
             return;
         }
         for raw in records.into_iter().filter(|raw| *raw != HOLE) {
-            self.spare_chunk(PoolOffset::from_raw(raw));
+            self.recycle_chunk(PoolOffset::from_raw(raw));
         }
     }
 }
 
 /// Groups ascending ranges of a string by chunk.
-fn by_chunks<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<[ChunkWrite<'a>; 2]> {
+fn split_by_chunk<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<[ChunkWrite<'a>; 2]> {
     let mut changes: SmallVec<[ChunkWrite<'a>; 2]> = SmallVec::new();
     for &(mut at, mut rest) in ranges {
         while !rest.is_empty() {
             let (index, within) = (at / CHUNK_BYTES, at % CHUNK_BYTES);
-            let (bytes, behind) = rest.split_at(rest.len().min(CHUNK_BYTES - within));
+            let (bytes, tail) = rest.split_at(rest.len().min(CHUNK_BYTES - within));
             match changes.last_mut().filter(|change| change.index == index) {
                 Some(change) => change.ranges.push((within, bytes)),
                 None => {
@@ -317,7 +329,7 @@ fn by_chunks<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<[ChunkWrite<'a>; 2]> 
                     changes.push(ChunkWrite { index, ranges, patch: None });
                 }
             }
-            (at, rest) = (at + bytes.len(), behind);
+            (at, rest) = (at + bytes.len(), tail);
         }
     }
     changes

@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use eagle_pmem::layout::record_bytes_max;
 
-use super::{super::packed::half_word, CHUNK_BYTES, CHUNK_KEY_BYTES};
+use super::{super::packed::read_u16, CHUNK_BYTES, CHUNK_KEY_BYTES};
 
 const RANGES: usize = 4;
 const TABLE: usize = 6;
@@ -34,18 +34,18 @@ const RANGE_BYTES: usize = 4;
 const WHOLE_BYTES_MAX: usize = 1 << 10;
 
 /// A patch may take at most its chunk's size divided by this.
-const PATCHED_PART: usize = 4;
+const PATCH_SIZE_DIVISOR: usize = 4;
 
 /// The value of a patch.
 #[derive(Clone, Copy)]
-pub(super) struct Patch<'a>(&'a [u8]);
+pub(super) struct ChunkPatch<'a>(&'a [u8]);
 
-impl Patch<'static> {
+impl ChunkPatch<'static> {
     /// The empty patch of an unchanged chunk.
     pub(super) const NONE: Self = Self(&[0; TABLE]);
 }
 
-impl<'a> Patch<'a> {
+impl<'a> ChunkPatch<'a> {
     /// Wraps a value that is known to be valid.
     #[inline]
     pub(super) const fn new(value: &'a [u8]) -> Self {
@@ -55,7 +55,7 @@ impl<'a> Patch<'a> {
     /// The number of ranges.
     #[inline]
     fn len(self) -> usize {
-        half_word(self.0, RANGES)
+        read_u16(self.0, RANGES)
     }
 
     /// A range's offset in the chunk, and its bytes.
@@ -63,8 +63,8 @@ impl<'a> Patch<'a> {
     pub(super) fn range(self, nth: usize) -> Option<(usize, &'a [u8])> {
         (nth < self.len()).then(|| {
             let (entry, bytes) = (TABLE + nth * RANGE_BYTES, TABLE + self.len() * RANGE_BYTES);
-            let start = if nth == 0 { 0 } else { half_word(self.0, entry - 2) };
-            (half_word(self.0, entry), &self.0[bytes + start..bytes + half_word(self.0, entry + 2)])
+            let start = if nth == 0 { 0 } else { read_u16(self.0, entry - 2) };
+            (read_u16(self.0, entry), &self.0[bytes + start..bytes + read_u16(self.0, entry + 2)])
         })
     }
 
@@ -100,19 +100,19 @@ impl<'a> Patch<'a> {
     }
 
     /// This patch with further sorted, disjoint changes. `None` if the chunk must be written whole.
-    pub(super) fn with(self, chunk: &[u8], changes: &[(usize, &[u8])]) -> Option<Vec<u8>> {
+    pub(super) fn with_changes(self, chunk: &[u8], changes: &[(usize, &[u8])]) -> Option<Vec<u8>> {
         let len = chunk.len().max(self.end()).max(changes.last().copied().map_or(0, end_of));
-        let most = len / PATCHED_PART;
+        let bytes_max = len / PATCH_SIZE_DIVISOR;
         let changed: usize = changes.iter().map(|(_, bytes)| bytes.len()).sum();
-        if len <= WHOLE_BYTES_MAX || changed > most {
+        if len <= WHOLE_BYTES_MAX || changed > bytes_max {
             return None;
         }
         let mut patch = self.0.to_vec();
         for (at, bytes) in changes {
-            patch = Patch(&patch).splice(chunk, *at, bytes);
+            patch = ChunkPatch(&patch).splice(chunk, *at, bytes);
         }
         let written = self.written() + record_bytes_max(CHUNK_KEY_BYTES, patch.len());
-        if patch.len() > most || written > record_bytes_max(CHUNK_KEY_BYTES, len) {
+        if patch.len() > bytes_max || written > record_bytes_max(CHUNK_KEY_BYTES, len) {
             return None;
         }
         patch[..RANGES].copy_from_slice(&(written as u32).to_le_bytes());
@@ -124,8 +124,8 @@ impl<'a> Patch<'a> {
         let end = at + bytes.len();
         // Ranges this close take no less space than one that includes the gap.
         let first = self.partition(|range| range.end + RANGE_BYTES < at);
-        let behind = self.partition(|range| range.start <= end + RANGE_BYTES).max(first);
-        let joined = (first..behind).filter_map(|nth| self.range(nth));
+        let next_index = self.partition(|range| range.start <= end + RANGE_BYTES).max(first);
+        let joined = (first..next_index).filter_map(|nth| self.range(nth));
         let from = joined.clone().next().map_or(at, |(start, _)| start.min(at));
         let to = joined.clone().next_back().map_or(end, |last| end_of(last).max(end));
 
@@ -134,7 +134,7 @@ impl<'a> Patch<'a> {
         range[..kept.len()].copy_from_slice(kept);
         apply(joined.chain([(at, bytes)]), from, &mut range);
 
-        let (before, after) = (0..first, behind..self.len());
+        let (before, after) = (0..first, next_index..self.len());
         let count = before.len() + 1 + after.len();
         let ranges = before
             .filter_map(|nth| self.range(nth))
@@ -170,19 +170,19 @@ fn end_of((at, bytes): (usize, &[u8])) -> usize {
 }
 
 /// Whether a record's value is a valid patch, for any chunk.
-pub(super) fn is_sound(value: &[u8]) -> bool {
+pub(super) fn is_valid(value: &[u8]) -> bool {
     let Some(rest) = value.get(TABLE..) else { return false };
-    let Some((table, bytes)) = rest.split_at_checked(half_word(value, RANGES) * RANGE_BYTES) else {
+    let Some((table, bytes)) = rest.split_at_checked(read_u16(value, RANGES) * RANGE_BYTES) else {
         return false;
     };
     let (mut free, mut start) = (0, 0);
-    let are_apart = table.chunks(RANGE_BYTES).all(|range| {
-        let (at, end) = (half_word(range, 0), half_word(range, 2));
-        let is_behind = at >= free && end > start;
+    let are_disjoint = table.chunks(RANGE_BYTES).all(|range| {
+        let (at, end) = (read_u16(range, 0), read_u16(range, 2));
+        let is_after = at >= free && end > start;
         (free, start) = (at + end.saturating_sub(start), end);
-        is_behind
+        is_after
     });
-    are_apart && start > 0 && start == bytes.len() && free <= CHUNK_BYTES
+    are_disjoint && start > 0 && start == bytes.len() && free <= CHUNK_BYTES
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     /// The contents of a chunk with its patch applied.
-    fn shown(chunk: &[u8], patch: Patch<'_>) -> Vec<u8> {
+    fn patched_bytes(chunk: &[u8], patch: ChunkPatch<'_>) -> Vec<u8> {
         let mut bytes = chunk.to_vec();
         bytes.resize(chunk.len().max(patch.end()), 0);
         apply(patch.ranges(), 0, &mut bytes);
@@ -226,14 +226,14 @@ mod tests {
                 }
                 model.resize(model.len().max(changes.last().copied().map_or(0, end_of)), 0);
                 apply(changes.iter().copied(), 0, &mut model);
-                let before = patch.as_deref().map_or(Patch::NONE, Patch::new);
-                patch = before.with(&chunk, &changes);
+                let before = patch.as_deref().map_or(ChunkPatch::NONE, ChunkPatch::new);
+                patch = before.with_changes(&chunk, &changes);
                 if let Some(patch) = &patch {
-                    assert!(is_sound(patch) && shown(&chunk, Patch(patch)) == model);
+                    assert!(is_valid(patch) && patched_bytes(&chunk, ChunkPatch(patch)) == model);
                     written += patch.len();
                     assert!(patch.len() <= model.len() / 4 && written <= model.len() + 100);
                     let byte = rng.usize(0..model.len());
-                    let found = Patch(patch).range(Patch(patch).first_from(byte));
+                    let found = ChunkPatch(patch).range(ChunkPatch(patch).first_from(byte));
                     let patched =
                         found.filter(|(at, _)| *at <= byte).map(|(at, bytes)| bytes[byte - at]);
                     let whole = chunk.get(byte).copied().unwrap_or(0);
@@ -249,17 +249,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_patch_is_refused() {
+    fn invalid_patches_are_rejected() {
         // Truncated, with unsorted ranges, with ranges past the end of a chunk, or with no ranges.
         let far = [(3, &b"ab"[..]), (100, b"c"), (65_533, b"def")];
-        let patch = Patch::NONE.with(&[1; CHUNK_BYTES], &far).unwrap();
-        assert!(is_sound(&patch) && patch.len() == TABLE + 3 * RANGE_BYTES + 6);
-        assert!((0..patch.len()).all(|len| !is_sound(&patch[..len])));
-        assert!(!is_sound(&[0; TABLE]) && !is_sound(&[&patch[..], b"+"].concat()));
+        let patch = ChunkPatch::NONE.with_changes(&[1; CHUNK_BYTES], &far).unwrap();
+        assert!(is_valid(&patch) && patch.len() == TABLE + 3 * RANGE_BYTES + 6);
+        assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
+        assert!(!is_valid(&[0; TABLE]) && !is_valid(&[&patch[..], b"+"].concat()));
         for (at, byte) in [(TABLE, 200), (TABLE + 2, 0), (TABLE + 6, 2), (TABLE + 8, 254)] {
             let mut other = patch.clone();
             other[at] = byte;
-            assert!(!is_sound(&other), "byte {at}");
+            assert!(!is_valid(&other), "byte {at}");
         }
     }
 }

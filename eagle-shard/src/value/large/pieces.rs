@@ -2,7 +2,7 @@
 
 use eagle_pmem::{Log, PoolOffset};
 
-use super::{CHUNK_BYTES, HOLE, patch::Patch};
+use super::{CHUNK_BYTES, HOLE, patch::ChunkPatch};
 
 /// The contents of a hole.
 pub(crate) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
@@ -15,7 +15,7 @@ pub(crate) fn is_hole(piece: &[u8]) -> bool {
 
 /// A range of a large string, to be read piece by piece.
 #[derive(Clone, Copy)]
-pub struct Pieces<'a> {
+pub struct ChunkedSlice<'a> {
     pub(super) log: &'a Log,
     /// The offsets of the chunks, and of their patches, which may be fewer.
     pub(super) chunks: &'a [u64],
@@ -24,7 +24,7 @@ pub struct Pieces<'a> {
     pub(super) end: usize,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> ChunkedSlice<'a> {
     pub(crate) fn len(&self) -> usize {
         self.end - self.start
     }
@@ -64,7 +64,7 @@ impl<'a> Pieces<'a> {
             let raw = table.get(index).copied().filter(|raw| *raw != HOLE)?;
             Some(self.log.read(PoolOffset::from_raw(raw)).value())
         };
-        let patch = value(self.patches).map_or(Patch::NONE, Patch::new);
+        let patch = value(self.patches).map_or(ChunkPatch::NONE, ChunkPatch::new);
         let bytes = value(self.chunks).unwrap_or_default();
         PatchedChunk { bytes, patch, next: patch.first_from(from) }
     }
@@ -74,7 +74,7 @@ impl<'a> Pieces<'a> {
 #[derive(Clone, Copy)]
 struct PatchedChunk<'a> {
     bytes: &'a [u8],
-    patch: Patch<'a>,
+    patch: ChunkPatch<'a>,
     /// The next range of the patch.
     next: usize,
 }

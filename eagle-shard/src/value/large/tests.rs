@@ -6,10 +6,10 @@
 )]
 
 use crate::{
-    Budget, ExportCursor, Exported,
+    ExportCursor, ExportedValue, WorkBudget,
     call::{DbId, UnixMs},
     shard::{Shard, ShardConfig},
-    value::Encoding,
+    value::StringEncoding,
 };
 
 const DB: DbId = DbId(0);
@@ -31,7 +31,7 @@ fn setting_bits_of_a_long_bitmap_writes_little() {
     let mut shard = shard(&ShardConfig { extent_size: 1 << 20, ..ShardConfig::default() });
     let (mut model, mut rng) = (vec![0x55; 1_250_000], fastrand::Rng::with_seed(1));
     let key = shard.key(b"users");
-    shard.put_string(DB, key, None, &model, None, Encoding::Natural).unwrap();
+    shard.put_string(DB, key, None, &model, None, StringEncoding::Auto).unwrap();
     for (bits, bytes_max) in [(400, 70_000), (40_000, 40_000 * 900)] {
         let before = shard.position().raw();
         for _ in 0..bits {
@@ -50,13 +50,13 @@ fn setting_bits_of_a_long_bitmap_writes_little() {
 }
 
 #[test]
-fn a_bit_far_behind_takes_a_small_record() {
+fn bit_at_a_large_offset_takes_a_small_record() {
     // In a missing string, in a short one, and in a hole of a long one.
     let mut shard = shard(&ShardConfig::default());
     for (name, old) in [(NAMES[0], &b""[..]), (NAMES[1], b"short")] {
         let key = shard.key(name);
         if !old.is_empty() {
-            shard.put_string(DB, key, None, old, None, Encoding::Natural).unwrap();
+            shard.put_string(DB, key, None, old, None, StringEncoding::Auto).unwrap();
         }
         let mut model = old.to_vec();
         for at in [10_000_000, 5_000_000] {
@@ -74,7 +74,7 @@ fn a_bit_far_behind_takes_a_small_record() {
 }
 
 #[test]
-fn strings_that_change_in_small_places_are_vectors() {
+fn strings_with_small_changes_match_a_vector() {
     // Three strings of several chunks get random single writes, multiple writes and appends. In
     // between they are copied, renamed and exported, records move, and the index is rebuilt.
     let seed = std::env::var("EAGLE_SEED")
@@ -95,7 +95,7 @@ fn strings_that_change_in_small_places_are_vectors() {
             0..2 => {
                 models[one] = vec![rng.u8(..); rng.usize(1..250_000)];
                 let value = &models[one];
-                shard.put_string(DB, key, old, value, None, Encoding::Natural).unwrap();
+                shard.put_string(DB, key, old, value, None, StringEncoding::Auto).unwrap();
             }
             2..60 => {
                 let long = if rng.u8(0..50) == 0 { 12_000 } else { 20 };
@@ -128,25 +128,25 @@ fn strings_that_change_in_small_places_are_vectors() {
             }
             75..77 if one != other && old.is_some() => {
                 let exported = shard.export(old.unwrap(), ExportCursor::START);
-                let exported = Exported::from_bytes(exported.as_bytes().to_vec()).unwrap();
+                let exported = ExportedValue::from_bytes(exported.as_bytes().to_vec()).unwrap();
                 assert_eq!(shard.import(DB, other_key, &exported, true, NOW), Ok(true));
                 models[other] = models[one].clone();
             }
             77 => shard.reload(),
             _ => {
-                let budget = Budget { records: rng.usize(0..300), is_idle: rng.bool() };
+                let budget = WorkBudget { records: rng.usize(0..300), is_idle: rng.bool() };
                 shard.commit();
-                shard.background(NOW, budget);
+                shard.run_background(NOW, budget);
             }
         }
         for name in [one, other] {
             let (found, model) = (shard.find(DB, shard.key(NAMES[name]), NOW), &models[name]);
-            let shown = found.map(|found| shard.string(found).unwrap());
-            assert_eq!(shown.map_or(0, |shown| shown.len()), model.len());
-            if let Some(shown) = shown {
+            let actual = found.map(|found| shard.string(found).unwrap());
+            assert_eq!(actual.map_or(0, |actual| actual.len()), model.len());
+            if let Some(actual) = actual {
                 let (a, b) = (rng.usize(0..=model.len()), rng.usize(0..=model.len()));
                 let part = if step % 10 == 0 { 0..model.len() } else { a.min(b)..a.max(b) };
-                assert!(shown.slice(part.start, part.end).to_vec() == model[part], "step {step}");
+                assert!(actual.slice(part.start, part.end).to_vec() == model[part], "step {step}");
             }
         }
         if step % 500 == 0 {
@@ -155,5 +155,5 @@ fn strings_that_change_in_small_places_are_vectors() {
     }
     shard.check().unwrap();
     let stats = shard.stats;
-    assert!(stats.patches > 3000 && stats.folded > 30 && stats.moved > 500, "{stats:?}");
+    assert!(stats.patches > 3000 && stats.merged_patches > 30 && stats.moved > 500, "{stats:?}");
 }

@@ -11,24 +11,24 @@
 //! From: `t_stream.c` of Redis, whose nodes share names with their first entry too.
 
 use crate::value::{
-    packed::{Items, is_items, write_item},
+    packed::{PackedItems, items_end, write_item},
     stream::StreamId,
 };
 
 /// An entry as stored in a node.
 #[derive(Clone, Copy)]
-pub(super) struct Packed<'a> {
+pub(super) struct NodeEntry<'a> {
     pub(super) id: StreamId,
     /// The shared field names; `None` if the entry stores its own.
     names: Option<&'a [u8]>,
     fields: &'a [u8],
 }
 
-impl Packed<'_> {
+impl NodeEntry<'_> {
     /// Appends its fields and values, encoded as in a standalone record.
     pub(super) fn write(self, out: &mut Vec<u8>) {
         let Some(names) = self.names else { return out.extend_from_slice(self.fields) };
-        for (name, value) in Items::from(names, 0).zip(Items::from(self.fields, 0)) {
+        for (name, value) in PackedItems::from(names, 0).zip(PackedItems::from(self.fields, 0)) {
             write_item(out, name);
             write_item(out, value);
         }
@@ -37,45 +37,45 @@ impl Packed<'_> {
 
 /// Iterator over the entries of a node.
 #[derive(Clone)]
-pub(super) struct Entries<'a> {
+pub(super) struct NodeEntries<'a> {
     names: &'a [u8],
     rest: &'a [u8],
     last: StreamId,
 }
 
-impl<'a> Entries<'a> {
+impl<'a> NodeEntries<'a> {
     /// The entries of a node with this key. `bytes` is its value after the count.
     pub(super) fn new(key: &[u8], bytes: &'a [u8]) -> Self {
-        let mut items = Items::from(bytes, 0);
+        let mut items = PackedItems::from(bytes, 0);
         let names = items.next().unwrap_or_default();
         Self { names, rest: &bytes[items.at()..], last: StreamId::from_bytes(key) }
     }
 
     /// Whether untrusted bytes are `count` valid entries.
-    pub(super) fn are_sound(key: &[u8], bytes: &'a [u8], count: usize) -> bool {
-        let Some(behind) = is_items(bytes, 0, 1) else { return false };
+    pub(super) fn are_valid(key: &[u8], bytes: &'a [u8], count: usize) -> bool {
+        let Some(names_end) = items_end(bytes, 0, 1) else { return false };
         let mut entries = Self::new(key, bytes);
         let count_of = |items: &[u8]| {
             let mut at = 0;
             let mut count = 0;
             while at < items.len() {
-                (at, count) = (is_items(items, at, 1)?, count + 1);
+                (at, count) = (items_end(items, at, 1)?, count + 1);
             }
             Some(count)
         };
         let Some(names) = count_of(entries.names) else { return false };
-        let mut at = behind;
+        let mut at = names_end;
         for _ in 0..count {
             let (ms, seq) = (number(bytes, &mut at), number(bytes, &mut at));
-            let Some(end) = ms.zip(seq).and_then(|_| is_items(bytes, at, 1)) else { return false };
+            let Some(end) = ms.zip(seq).and_then(|_| items_end(bytes, at, 1)) else { return false };
             at = end;
             let Some(entry) = entries.next() else { return false };
-            let is_whole = match (entry.names, count_of(entry.fields)) {
+            let is_complete = match (entry.names, count_of(entry.fields)) {
                 (Some(_), Some(values)) => values == names,
                 (None, Some(items)) => items % 2 == 0,
                 (_, None) => false,
             };
-            if !is_whole {
+            if !is_complete {
                 return false;
             }
         }
@@ -83,11 +83,11 @@ impl<'a> Entries<'a> {
     }
 }
 
-impl<'a> Iterator for Entries<'a> {
-    type Item = Packed<'a>;
+impl<'a> Iterator for NodeEntries<'a> {
+    type Item = NodeEntry<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Packed<'a>> {
+    fn next(&mut self) -> Option<NodeEntry<'a>> {
         if self.rest.is_empty() {
             return None;
         }
@@ -99,10 +99,10 @@ impl<'a> Iterator for Entries<'a> {
             ms: before.ms.wrapping_add(ms),
             seq: if ms == 0 { before.seq.wrapping_add(seq) } else { seq },
         };
-        let mut items = Items::from(self.rest, at);
+        let mut items = PackedItems::from(self.rest, at);
         let fields = items.next()?;
         self.rest = &self.rest[items.at()..];
-        Some(Packed { id: self.last, names: (!has_names).then_some(self.names), fields })
+        Some(NodeEntry { id: self.last, names: (!has_names).then_some(self.names), fields })
     }
 }
 
@@ -116,16 +116,16 @@ pub(super) fn write(
     fields: &[u8],
     is_first: bool,
 ) {
-    let every_second = |first: usize| Items::from(fields, 0).skip(first).step_by(2);
+    let every_second = |first: usize| PackedItems::from(fields, 0).skip(first).step_by(2);
     if is_first {
         names.clear();
         every_second(0).for_each(|name| write_item(names, name));
         write_item(out, names);
     }
-    let has_names = !every_second(0).eq(Items::from(names, 0));
+    let has_names = !every_second(0).eq(PackedItems::from(names, 0));
     let ms = id.ms - last.ms;
-    write_number(out, u128::from(ms) << 1 | u128::from(!has_names));
-    write_number(out, u128::from(if ms == 0 { id.seq - last.seq } else { id.seq }));
+    write_varint(out, u128::from(ms) << 1 | u128::from(!has_names));
+    write_varint(out, u128::from(if ms == 0 { id.seq - last.seq } else { id.seq }));
     if has_names {
         return write_item(out, fields);
     }
@@ -134,7 +134,7 @@ pub(super) fn write(
     write_item(out, &values);
 }
 
-fn write_number(out: &mut Vec<u8>, mut number: u128) {
+fn write_varint(out: &mut Vec<u8>, mut number: u128) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -184,18 +184,18 @@ mod tests {
             last = *id;
         }
         let key = entries[0].0.to_bytes();
-        let read = Entries::new(&key, &bytes).map(|entry| {
+        let read = NodeEntries::new(&key, &bytes).map(|entry| {
             let mut fields = Vec::new();
             entry.write(&mut fields);
             (entry.id, fields)
         });
         assert!(read.eq(entries.iter().cloned()));
-        assert!(Entries::are_sound(&key, &bytes, entries.len()));
+        assert!(NodeEntries::are_valid(&key, &bytes, entries.len()));
         assert!(
-            !Entries::are_sound(&key, &bytes, entries.len() - 1)
-                && !Entries::are_sound(&key, &bytes, 7)
+            !NodeEntries::are_valid(&key, &bytes, entries.len() - 1)
+                && !NodeEntries::are_valid(&key, &bytes, 7)
         );
-        assert!((0..bytes.len()).all(|len| !Entries::are_sound(
+        assert!((0..bytes.len()).all(|len| !NodeEntries::are_valid(
             &key,
             &bytes[..len],
             entries.len()

@@ -4,22 +4,22 @@
 //! lookup key. A read consults this one table for the whole shard, which has no more entries than
 //! there are recently changed bases.
 
-use eagle_pmem::{CheckpointBlocks, CollectionId, Kind, Log, PoolOffset, Record};
+use eagle_pmem::{CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordKind};
 
-use super::{super::packed::Packed, Patched};
+use super::{super::packed::PackedView, PatchedView};
 use crate::{
-    dash::{Dash, Hashed, KeyHash, Located, Place, Word},
+    dash::{Dash, EntryPos, HashedKey, IndexWord, KeyHash, LookupHint},
     keyspace::offset_of,
-    persistence::checkpoint::{Cut, PATCHES},
+    persistence::checkpoint::{CheckpointCut, PATCHES},
 };
 
 /// The newest patch of each base, by the base's id.
-pub(crate) struct Patches {
+pub(crate) struct PatchTable {
     seed: u64,
     table: Dash,
 }
 
-impl Patches {
+impl PatchTable {
     pub(crate) fn new(seed: u64) -> Self {
         Self { seed, table: Dash::new() }
     }
@@ -37,17 +37,17 @@ impl Patches {
     /// The patch of a base, if it has one.
     #[inline]
     pub(crate) fn get<'l>(&self, log: &'l Log, base: Record<'_>) -> Option<Record<'l>> {
-        debug_assert_eq!(base.kind(), Kind::Packed);
+        debug_assert_eq!(base.kind(), RecordKind::Packed);
         self.offset(log, base.id()?).map(|offset| log.read(offset))
     }
 
     /// The offset of the patch for an id.
     pub(crate) fn offset(&self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
-        self.find(log, id).map(|place| offset_of(self.table.word(place)))
+        self.find(log, id).map(|pos| offset_of(self.table.word(pos)))
     }
 
     #[inline]
-    fn find(&self, log: &Log, id: CollectionId) -> Option<Place> {
+    fn find(&self, log: &Log, id: CollectionId) -> Option<EntryPos> {
         self.table.find(hashed(self.seed, id), |word| log.read(offset_of(word)).id() == Some(id))
     }
 
@@ -58,29 +58,29 @@ impl Patches {
         id: CollectionId,
         offset: PoolOffset,
     ) -> Option<PoolOffset> {
-        let Some(place) = self.find(log, id) else {
+        let Some(pos) = self.find(log, id) else {
             let seed = self.seed;
             let rehash = |word| hashed(seed, id_of(log.read(offset_of(word)))).hash;
-            self.table.insert(hashed(seed, id), Word::new(offset.raw(), 0), rehash);
+            self.table.insert(hashed(seed, id), IndexWord::new(offset.raw(), 0), rehash);
             return None;
         };
-        let word = self.table.word(place);
-        self.table.set(place, word.with_offset(offset.raw()));
+        let word = self.table.word(pos);
+        self.table.set(pos, word.with_offset(offset.raw()));
         Some(offset_of(word))
     }
 
     /// Removes the patch for an id. The caller must mark the returned record as dead.
     pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
-        let place = self.find(log, id)?;
-        Some(offset_of(self.table.remove(place, hashed(self.seed, id))))
+        let pos = self.find(log, id)?;
+        Some(offset_of(self.table.remove(pos, hashed(self.seed, id))))
     }
 
     /// Removes the patches that `keep` rejects, and returns their raw offsets for
-    /// [`crate::keyspace::flush::Dead`].
+    /// [`crate::keyspace::flush::LazyFreeItem`].
     pub(crate) fn retain(&mut self, log: &Log, keep: impl Fn(CollectionId) -> bool) -> Vec<u64> {
         let ids = self.offsets().map(|offset| id_of(log.read(offset)));
-        let gone: Vec<CollectionId> = ids.filter(|id| !keep(*id)).collect();
-        gone.into_iter().filter_map(|id| self.remove(log, id)).map(PoolOffset::raw).collect()
+        let dropped: Vec<CollectionId> = ids.filter(|id| !keep(*id)).collect();
+        dropped.into_iter().filter_map(|id| self.remove(log, id)).map(PoolOffset::raw).collect()
     }
 
     /// The offsets of all patches.
@@ -93,19 +93,23 @@ impl Patches {
         &self.table
     }
 
-    /// As [`Dash::begin_image`].
-    pub(crate) fn begin_image(&mut self, cut: Cut) {
-        self.table.begin_image(cut.number, PATCHES);
+    /// As [`Dash::start_image`].
+    pub(crate) fn start_image(&mut self, cut: CheckpointCut) {
+        self.table.start_image(cut.number, PATCHES);
     }
 
-    /// As [`Dash::image_slice`].
-    pub(crate) fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
-        self.table.image_slice(segments, to)
+    /// As [`Dash::write_image_slice`].
+    pub(crate) fn write_image_slice(
+        &mut self,
+        segments: usize,
+        to: &mut CheckpointBlocks,
+    ) -> usize {
+        self.table.write_image_slice(segments, to)
     }
 
-    /// As [`Dash::is_imaging`].
-    pub(crate) fn is_imaging(&self) -> bool {
-        self.table.is_imaging()
+    /// As [`Dash::is_writing_image`].
+    pub(crate) fn is_writing_image(&self) -> bool {
+        self.table.is_writing_image()
     }
 
     /// As [`Dash::end_image`].
@@ -127,36 +131,38 @@ impl Patches {
     }
 
     /// The lookup hint for a patch record.
-    pub(crate) fn locate(&self, patch: Record<'_>) -> Located {
+    pub(crate) fn locate(&self, patch: Record<'_>) -> LookupHint {
         self.table.locate(hashed(self.seed, id_of(patch)))
     }
 
     /// Prefetches the index words for a hint.
-    pub(crate) fn prefetch_words(&self, at: Located) {
+    pub(crate) fn prefetch_words(&self, at: LookupHint) {
         self.table.prefetch_words(at);
     }
 
     /// The entry that points at `offset`.
-    pub(crate) fn place_of(&self, at: Located, offset: PoolOffset) -> Option<Place> {
+    pub(crate) fn find_offset(&self, at: LookupHint, offset: PoolOffset) -> Option<EntryPos> {
         self.table.find_at(at, |word| word.offset() == offset.raw())
     }
 
     /// Updates a patch whose record was relocated.
-    pub(crate) fn moved(&mut self, place: Place, offset: PoolOffset) {
-        let word = self.table.word(place);
-        self.table.set(place, word.with_offset(offset.raw()));
+    pub(crate) fn on_moved(&mut self, pos: EntryPos, offset: PoolOffset) {
+        let word = self.table.word(pos);
+        self.table.set(pos, word.with_offset(offset.raw()));
     }
 
     /// Whether a base's patch, if any, matches it.
-    pub(crate) fn fit(&self, log: &Log, base: Record<'_>, step: usize) -> bool {
+    pub(crate) fn matches_base(&self, log: &Log, base: Record<'_>, step: usize) -> bool {
         let patch = self.get(log, base);
-        patch.is_none_or(|patch| Patched::new(Packed::new(base.value()), patch.value()).fits(step))
+        patch.is_none_or(|patch| {
+            PatchedView::new(PackedView::new(base.value()), patch.value()).fits(step)
+        })
     }
 }
 
 #[inline]
-fn hashed(seed: u64, id: CollectionId) -> Hashed {
-    Hashed::of_element(KeyHash::of(seed, &id.raw().to_le_bytes()))
+fn hashed(seed: u64, id: CollectionId) -> HashedKey {
+    HashedKey::of_element(KeyHash::of(seed, &id.raw().to_le_bytes()))
 }
 
 fn id_of(patch: Record<'_>) -> CollectionId {

@@ -8,17 +8,17 @@
 
 use super::*;
 use crate::{
-    Budget,
+    WorkBudget,
     call::UnixMs,
     shard::ShardConfig,
-    value::{HASH, packed::Packing},
+    value::{HASH, packed::PackedEditor},
 };
 
 const DB: DbId = DbId(0);
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
-fn packing(items: &[Vec<u8>]) -> Packing {
-    let mut packing = Packing::default();
+fn packing(items: &[Vec<u8>]) -> PackedEditor {
+    let mut packing = PackedEditor::default();
     packing.begin(None);
     items.iter().for_each(|item| packing.push(item));
     packing
@@ -39,24 +39,24 @@ fn a_patched_collection_is_a_list() {
         };
         let mut list: Vec<Vec<u8>> = (0..rng.usize(1..60)).map(|_| any_item(&mut rng)).collect();
         let packing = packing(&list);
-        let (base, mut patching) = (packing.packed(), Patching::default());
-        patching.begin(base, None);
+        let (base, mut builder) = (packing.packed(), PatchBuilder::default());
+        builder.begin(base, None);
         for _ in 0..rng.usize(0..40) {
             let at = rng.usize(..=list.len());
-            let taken = rng.usize(..=(list.len() - at).min(4));
+            let removed = rng.usize(..=(list.len() - at).min(4));
             let items: Vec<Vec<u8>> = (0..rng.usize(0..4)).map(|_| any_item(&mut rng)).collect();
-            patching.splice(base, at, taken, &items.iter().map(Vec::as_slice).collect::<Vec<_>>());
-            list.splice(at..at + taken, items);
-            let patched = patching.patched(base);
+            builder.splice(base, at, removed, &items.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            list.splice(at..at + removed, items);
+            let patched = builder.patched(base);
             assert_eq!((patched.len(), patched.items().count()), (list.len(), list.len()));
             assert!(patched.items().eq(list.iter().map(Vec::as_slice)));
-            assert!(is_sound(&patching.bytes) && (list.is_empty() || patched.fits(1)));
-            let mut folded = Packing::default();
-            folded.begin_folded(patched);
+            assert!(is_valid(&builder.bytes) && (list.is_empty() || patched.fits(1)));
+            let mut folded = PackedEditor::default();
+            folded.begin_patched(patched);
             assert!(folded.packed().items().eq(list.iter().map(Vec::as_slice)));
             // Reloading the patch does not change it.
-            let bytes = patching.bytes.clone();
-            patching.begin(base, Some(&bytes));
+            let bytes = builder.bytes.clone();
+            builder.begin(base, Some(&bytes));
         }
     }
 }
@@ -75,22 +75,22 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
         };
         let mut list: Vec<Vec<u8>> = (0..rng.usize(1..20)).flat_map(|_| entry(&mut rng)).collect();
         let packing = packing(&list);
-        let (base, mut patching) = (packing.packed(), Patching::default());
-        patching.begin(base, None);
+        let (base, mut builder) = (packing.packed(), PatchBuilder::default());
+        builder.begin(base, None);
         for _ in 0..rng.usize(1..30) {
             let at = if list.is_empty() { 0 } else { 2 * rng.usize(..list.len() / 2) };
             match rng.u8(0..3) {
                 0 if list.len() > 2 => {
-                    patching.splice(base, at, 2, &[]);
+                    builder.splice(base, at, 2, &[]);
                     list.drain(at..at + 2);
                 }
                 1 if !list.is_empty() => {
                     list[at + 1] = rng.u32(1..50).to_string().into_bytes();
-                    patching.splice(base, at + 1, 1, &[&list[at + 1]]);
+                    builder.splice(base, at + 1, 1, &[&list[at + 1]]);
                 }
                 _ => {
                     let [field, value] = entry(&mut rng);
-                    patching.splice(base, list.len(), 0, &[&field, &value]);
+                    builder.splice(base, list.len(), 0, &[&field, &value]);
                     list.extend([field, value]);
                 }
             }
@@ -98,25 +98,25 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
                 let name = name.to_string().into_bytes();
                 let number = (0..list.len()).step_by(2).find(|at| list[*at] == name);
                 let expected = number.map(|number| (number, Some(&list[number + 1][..])));
-                assert_eq!(patching.patched(base).find(&name, 2), expected);
+                assert_eq!(builder.patched(base).find(&name, 2), expected);
             }
         }
     }
 }
 
 #[test]
-fn only_what_was_patched_is_sound() {
+fn corrupt_patches_are_rejected() {
     // Every truncated patch is rejected, as is one whose splices overlap, are empty or have wrong
     // item counts. A patch does not match another base.
     let packing = packing(&(0..8).map(|number| vec![b'a' + number]).collect::<Vec<_>>());
-    let (base, mut patching) = (packing.packed(), Patching::default());
-    patching.begin(base, None);
-    patching.splice(base, 1, 1, &[b"changed"]);
-    patching.splice(base, 4, 2, &[]);
-    patching.splice(base, 6, 0, &[b"field", &[7; 300]]);
-    let patch = patching.bytes.clone();
-    assert!(is_sound(&patch) && patching.patched(base).fits(2) && !patching.patched(base).fits(3));
-    assert!((0..patch.len()).all(|len| !is_sound(&patch[..len])));
+    let (base, mut builder) = (packing.packed(), PatchBuilder::default());
+    builder.begin(base, None);
+    builder.splice(base, 1, 1, &[b"changed"]);
+    builder.splice(base, 4, 2, &[]);
+    builder.splice(base, 6, 0, &[b"field", &[7; 300]]);
+    let patch = builder.bytes.clone();
+    assert!(is_valid(&patch) && builder.patched(base).fits(2) && !builder.patched(base).fits(3));
+    assert!((0..patch.len()).all(|len| !is_valid(&patch[..len])));
     let second = SPLICES + SPLICE_BYTES + 8;
     for (at, byte) in [
         (SPLICES_AT, 2),
@@ -129,10 +129,10 @@ fn only_what_was_patched_is_sound() {
         let mut changed = patch.clone();
         assert_ne!(changed[at], byte);
         changed[at] = byte;
-        assert!(!is_sound(&changed), "byte {at} as {byte}");
+        assert!(!is_valid(&changed), "byte {at} as {byte}");
     }
     let shorter = self::packing(&(0..6).map(|number| vec![b'a' + number]).collect::<Vec<_>>());
-    assert!(!patching.patched(shorter.packed()).fits(2));
+    assert!(!builder.patched(shorter.packed()).fits(2));
 }
 
 fn shard() -> Shard {
@@ -171,9 +171,9 @@ fn a_change_writes_little_of_a_hash() {
         let bytes = (shard.log.usage().bytes_used - before) / 1000;
         eprintln!(
             "{fields} fields: {bytes} B a change, {} patches, {} folded",
-            shard.stats.patches, shard.stats.folded
+            shard.stats.patches, shard.stats.merged_patches
         );
-        (bytes, shard.stats.patches, shard.stats.folded)
+        (bytes, shard.stats.patches, shard.stats.merged_patches)
     };
     let any = |number: u32| number * 37 % 100;
     assert!(matches!(appended(100, &any), (250..360, 900.., 50..100)));
@@ -182,10 +182,10 @@ fn a_change_writes_little_of_a_hash() {
 }
 
 #[test]
-fn what_belongs_to_a_patched_hash_goes_with_it() {
+fn patch_is_merged_or_dropped_with_its_hash() {
     // On rename, expiry change, flush, overwrite, delete and expiry, the patch is merged or dies
     // with its base, also after the table is rebuilt. MEMORY USAGE counts it.
-    for way in ["delete", "expire", "overwrite", "flush", "fold", "rename over"] {
+    for scenario in ["delete", "expire", "overwrite", "flush", "fold", "rename over"] {
         let mut shard = shard();
         shard.now = NOW;
         fill(&mut shard, "hash", 100);
@@ -213,12 +213,19 @@ fn what_belongs_to_a_patched_hash_goes_with_it() {
         assert_eq!([hash.get(b"0007"), hash.get(b"0010")], [Some(&b"first"[..]), Some(b"fourth")]);
         shard.copy_key((DB, new), found, (DbId(1), key)).expect("room");
         assert_eq!(shard.patches.len(), 1, "a copy is folded");
-        match way {
+        match scenario {
             "delete" => shard.remove(DB, new, found),
             "expire" => assert!(shard.find(DB, new, UnixMs(NOW.0 + 10)).is_none()),
             "overwrite" => {
                 shard
-                    .put_string(DB, new, Some(found), b"v", None, crate::value::Encoding::Natural)
+                    .put_string(
+                        DB,
+                        new,
+                        Some(found),
+                        b"v",
+                        None,
+                        crate::value::StringEncoding::Auto,
+                    )
                     .expect("room");
             }
             "flush" => shard.clear(DB).expect("room"),
@@ -231,9 +238,9 @@ fn what_belongs_to_a_patched_hash_goes_with_it() {
             }
         }
         shard.check().expect("the log's accounts");
-        while shard.background(NOW, Budget { records: 100, is_idle: true }).more {}
+        while shard.run_background(NOW, WorkBudget { records: 100, is_idle: true }).has_more_work {}
         shard.check().expect("the log's accounts");
-        assert_eq!(shard.patches.len(), usize::from(way == "fold"), "{way}");
+        assert_eq!(shard.patches.len(), usize::from(scenario == "fold"), "{scenario}");
         let copy = shard.find(DbId(1), key, NOW).expect("it was copied");
         let copy = shard.entries(&HASH, copy).expect("a hash");
         assert_eq!((copy.len(), copy.get(b"0010")), (100, Some(&b"fourth"[..])));

@@ -14,7 +14,7 @@ use std::{
 
 use eagle_pmem::CollectionId;
 
-use super::{Changes, Group, Pending, Stream, StreamId, item};
+use super::{ConsumerGroup, PendingEntry, StreamChanges, StreamId, StreamView, item};
 use crate::value::node;
 
 /// A window has this fraction of the pending entries, so that a claim costs 16 steps of a scan.
@@ -35,7 +35,7 @@ struct DeliveryOrder {
 }
 
 impl DeliveryOrder {
-    fn new(id: StreamId, pending: Pending) -> Self {
+    fn new(id: StreamId, pending: PendingEntry) -> Self {
         Self { delivered_ms: pending.delivered_ms, release: pending.release, id }
     }
 }
@@ -52,13 +52,13 @@ struct DeliveryWindow {
 }
 
 impl DeliveryWindow {
-    fn scan(stream: &Stream<'_>, group: Group, capacity: usize) -> Self {
+    fn scan(stream: &StreamView<'_>, group: ConsumerGroup, capacity: usize) -> Self {
         let (mut oldest, mut deleted_max) = (BinaryHeap::new(), StreamId::ZERO);
-        stream.pendings(group, StreamId::ZERO, |id, pending| {
+        stream.for_each_pending(group, StreamId::ZERO, |id, pending| {
             let order = DeliveryOrder::new(id, pending);
             // Only an entry that gets in is looked up.
             if oldest.len() <= capacity || oldest.peek().is_some_and(|last| order < *last) {
-                match stream.has(id) {
+                match stream.contains(id) {
                     true => oldest.push(order),
                     false => deleted_max = deleted_max.max(id),
                 }
@@ -81,19 +81,20 @@ impl DeliveryWindow {
         }
     }
 
-    /// As [`Stream::oldest_pending`]. `None` if entries after the window's end are needed.
+    /// As [`StreamView::oldest_pending`]. `None` if entries after the window's end are needed.
     fn oldest(
         &mut self,
-        stream: &Stream<'_>,
-        group: Group,
+        stream: &StreamView<'_>,
+        group: ConsumerGroup,
         until_ms: u64,
         count: usize,
-    ) -> Option<Vec<(StreamId, Pending)>> {
+    ) -> Option<Vec<(StreamId, PendingEntry)>> {
         let (mut found, mut stale) = (Vec::new(), Vec::new());
         for order in self.entries.iter().take_while(|order| order.delivered_ms <= until_ms) {
-            let is_current = |pending: &Pending| DeliveryOrder::new(order.id, *pending) == *order;
+            let is_current =
+                |pending: &PendingEntry| DeliveryOrder::new(order.id, *pending) == *order;
             match stream.pending(group, order.id).filter(is_current) {
-                Some(pending) if stream.has(order.id) => found.push((order.id, pending)),
+                Some(pending) if stream.contains(order.id) => found.push((order.id, pending)),
                 Some(_) => {
                     self.deleted_max = self.deleted_max.max(order.id);
                     stale.push(*order);
@@ -118,7 +119,7 @@ pub(crate) struct DeliveryIndex(BTreeMap<(CollectionId, u64), DeliveryWindow>);
 
 impl DeliveryIndex {
     /// Keeps the windows of a stream valid for changes that are about to be written.
-    pub(super) fn update(&mut self, stream: CollectionId, changes: &Changes) {
+    pub(super) fn update(&mut self, stream: CollectionId, changes: &StreamChanges) {
         let groups = (stream, 0)..=(stream, u64::MAX);
         if self.0.range(groups.clone()).next().is_none() {
             return;
@@ -127,10 +128,11 @@ impl DeliveryIndex {
             let Some(value) = value else { continue };
             if let Some((group, id)) = item::parse_pending_key(key) {
                 if let Some(window) = self.0.get_mut(&(stream, group)) {
-                    window.insert(DeliveryOrder::new(id, Pending::read(value)));
+                    window.insert(DeliveryOrder::new(id, PendingEntry::read(value)));
                 }
             } else if node::is_entry(key) {
-                // After `XSETID`, the ID of a deleted entry that is still pending can be used again.
+                // After `XSETID`, the ID of a deleted entry that is still pending can be used
+                // again.
                 let id = StreamId::from_bytes(key);
                 self.0.extract_if(groups.clone(), |_, window| id <= window.deleted_max).count();
             }
@@ -149,16 +151,16 @@ impl DeliveryIndex {
     }
 }
 
-impl Stream<'_> {
+impl StreamView<'_> {
     /// Up to `count` pending entries that were delivered at `until_ms` or before, oldest first.
     /// Deleted entries are left out. The command must not have changed pending entries yet.
     #[must_use]
     pub fn oldest_pending(
         &self,
-        group: Group,
+        group: ConsumerGroup,
         until_ms: u64,
         count: usize,
-    ) -> Vec<(StreamId, Pending)> {
+    ) -> Vec<(StreamId, PendingEntry)> {
         let pending_count = self.pending_count(group);
         let is_cached = pending_count > WINDOW_LEN_MIN;
         let mut index =

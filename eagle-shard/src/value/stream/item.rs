@@ -20,7 +20,7 @@
 
 use smallvec::SmallVec;
 
-use super::{Producers, StreamId};
+use super::{ProducerStats, StreamId};
 
 /// A key within a stream.
 pub type ItemKey = SmallVec<[u8; 56]>;
@@ -35,7 +35,7 @@ const SENT_BY_ID: u8 = 7;
 
 /// The metadata of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct StreamMeta {
     /// The highest ID ever used.
     pub last: StreamId,
     /// The number of entries ever added.
@@ -45,12 +45,12 @@ pub struct Facts {
     /// The number of groups ever created.
     pub groups: u64,
     /// Settings and counters for idempotent producers.
-    pub producers: Producers,
+    pub producers: ProducerStats,
 }
 
 /// A consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct ConsumerGroup {
     /// Its number.
     pub number: u64,
     /// The last ID that was delivered.
@@ -65,7 +65,7 @@ pub struct Group {
 
 /// A consumer of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Consumer {
+pub struct StreamConsumer {
     /// Its number in the group.
     pub number: u64,
     /// When it last tried to read or claim, in Unix milliseconds.
@@ -76,7 +76,7 @@ pub struct Consumer {
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingEntry {
     /// The number of the consumer that owns it.
     pub consumer: u64,
     /// When it was last delivered, in Unix milliseconds.
@@ -87,16 +87,16 @@ pub struct Pending {
     pub release: u64,
 }
 
-impl Pending {
+impl PendingEntry {
     /// The `consumer` of an entry that was released, so that any consumer may claim it.
-    pub const NOBODY: u64 = u64::MAX;
+    pub const NO_CONSUMER: u64 = u64::MAX;
     /// The maximum delivery count, which marks an entry that cannot be processed.
     pub const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
     /// Whether it was released.
     #[must_use]
     pub const fn is_released(&self) -> bool {
-        self.consumer == Self::NOBODY
+        self.consumer == Self::NO_CONSUMER
     }
 
     /// The delivery count after `more` further deliveries.
@@ -124,7 +124,7 @@ pub(super) fn entry_key(id: StreamId) -> ItemKey {
 }
 
 /// The key of the stream's metadata.
-pub(super) fn facts_key() -> ItemKey {
+pub(super) fn metadata_key() -> ItemKey {
     entry_key(StreamId::ZERO)
 }
 
@@ -145,7 +145,7 @@ pub(super) fn pending_key(group: u64, id: StreamId) -> ItemKey {
 
 /// The group number and the ID in the key of a pending entry. `None` for any other key.
 pub(super) fn parse_pending_key(key: &[u8]) -> Option<(u64, StreamId)> {
-    let mut numbers = Numbers(key.strip_prefix(&[0; 16])?.strip_prefix(&[PENDING])?);
+    let mut numbers = NumberReader(key.strip_prefix(&[0; 16])?.strip_prefix(&[PENDING])?);
     Some((numbers.next(), numbers.id()))
 }
 
@@ -189,14 +189,14 @@ pub(super) fn sent_by_id_key(producer: &[u8], id: StreamId) -> ItemKey {
 }
 
 /// Whether a key belongs to the producer state.
-pub(super) fn is_of_producers(key: &[u8]) -> bool {
+pub(super) fn is_producer_key(key: &[u8]) -> bool {
     key.len() > 16 && key[..16] == [0; 16] && (PRODUCER..=SENT_BY_ID).contains(&key[16])
 }
 
 /// Reads the numbers of a value. Missing ones are 0.
-struct Numbers<'a>(&'a [u8]);
+struct NumberReader<'a>(&'a [u8]);
 
-impl Numbers<'_> {
+impl NumberReader<'_> {
     fn next(&mut self) -> u64 {
         let (number, rest) = self.0.split_first_chunk().unwrap_or((&[0; 8], &[]));
         self.0 = rest;
@@ -213,17 +213,17 @@ fn value(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
 }
 
-impl Facts {
+impl StreamMeta {
     pub(super) fn read(bytes: &[u8]) -> Self {
-        let mut numbers = Numbers(bytes);
+        let mut numbers = NumberReader(bytes);
         Self {
             last: numbers.id(),
             added: numbers.next(),
             max_deleted: numbers.id(),
             groups: numbers.next(),
-            producers: Producers {
+            producers: ProducerStats {
                 duration_s: numbers.next(),
-                names_max: numbers.next(),
+                ids_max: numbers.next(),
                 added: numbers.next(),
                 duplicates: numbers.next(),
             },
@@ -232,18 +232,18 @@ impl Facts {
 
     pub(super) fn value(&self) -> Vec<u8> {
         let (last, deleted) = (self.last, self.max_deleted);
-        let facts = [last.ms, last.seq, self.added, deleted.ms, deleted.seq, self.groups];
-        let Producers { duration_s, names_max, added, duplicates } = self.producers;
-        match [duration_s, names_max, added, duplicates] {
-            [0, 0, 0, 0] => value(&facts),
-            more => value(&[&facts[..], &more].concat()),
+        let fields = [last.ms, last.seq, self.added, deleted.ms, deleted.seq, self.groups];
+        let ProducerStats { duration_s, ids_max, added, duplicates } = self.producers;
+        match [duration_s, ids_max, added, duplicates] {
+            [0, 0, 0, 0] => value(&fields),
+            more => value(&[&fields[..], &more].concat()),
         }
     }
 }
 
-impl Group {
+impl ConsumerGroup {
     pub(super) fn read(bytes: &[u8]) -> Self {
-        let mut numbers = Numbers(bytes);
+        let mut numbers = NumberReader(bytes);
         let (number, last, read) = (numbers.next(), numbers.id(), numbers.next());
         Self {
             number,
@@ -256,14 +256,14 @@ impl Group {
 
     pub(super) fn value(&self) -> Vec<u8> {
         let (last, read) = (self.last, self.read.unwrap_or(NONE));
-        let facts = [self.number, last.ms, last.seq, read, self.consumers, self.releases];
-        value(if self.releases == 0 { &facts[..5] } else { &facts })
+        let fields = [self.number, last.ms, last.seq, read, self.consumers, self.releases];
+        value(if self.releases == 0 { &fields[..5] } else { &fields })
     }
 }
 
-impl Consumer {
+impl StreamConsumer {
     pub(super) fn read(bytes: &[u8]) -> Self {
-        let mut numbers = Numbers(bytes);
+        let mut numbers = NumberReader(bytes);
         let (number, seen_ms, active_ms) = (numbers.next(), numbers.next(), numbers.next());
         Self { number, seen_ms, active_ms: Some(active_ms).filter(|ms| *ms != NONE) }
     }
@@ -273,9 +273,9 @@ impl Consumer {
     }
 }
 
-impl Pending {
+impl PendingEntry {
     pub(super) fn read(bytes: &[u8]) -> Self {
-        let mut numbers = Numbers(bytes);
+        let mut numbers = NumberReader(bytes);
         Self {
             consumer: numbers.next(),
             delivered_ms: numbers.next(),
@@ -285,7 +285,7 @@ impl Pending {
     }
 
     pub(super) fn value(&self) -> Vec<u8> {
-        let facts = [self.consumer, self.delivered_ms, self.deliveries, self.release];
-        value(if self.release == 0 { &facts[..3] } else { &facts })
+        let fields = [self.consumer, self.delivered_ms, self.deliveries, self.release];
+        value(if self.release == 0 { &fields[..3] } else { &fields })
     }
 }

@@ -22,8 +22,8 @@ use std::{
 use eagle_pmem::CollectionId;
 
 use super::{
-    Bound, Entries,
-    packed::{Items, write_item},
+    CollectionView, RankBound,
+    packed::{PackedItems, write_item},
 };
 
 mod change;
@@ -36,11 +36,11 @@ mod tests;
 
 pub(crate) use delivery_index::DeliveryIndex;
 pub use id::{IdText, StreamId};
-pub use item::{Consumer, Facts, Group, ItemKey, Pending};
-pub use producers::{Producers, Sent};
+pub use item::{ConsumerGroup, ItemKey, PendingEntry, StreamConsumer, StreamMeta};
+pub use producers::{IdempotencyKey, ProducerStats};
 
 /// Pending changes by item key: a new value, or `None` for a removal.
-pub type Changes = BTreeMap<ItemKey, Option<Vec<u8>>>;
+pub type StreamChanges = BTreeMap<ItemKey, Option<Vec<u8>>>;
 
 /// Maximum total size of an entry's fields and values.
 pub const FIELDS_BYTES_MAX: usize = (1 << 30) - (1 << 16);
@@ -49,33 +49,33 @@ pub const FIELDS_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 ///
 /// Lookups by key see the pending changes. Counts and iteration see the stream as it was before the
 /// command.
-pub struct Stream<'a> {
-    entries: Option<Entries<'a>>,
-    changes: Changes,
+pub struct StreamView<'a> {
+    entries: Option<CollectionView<'a>>,
+    changes: StreamChanges,
     /// For a large stream: its ID, and the shard's index of delivery times.
     deliveries: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
 }
 
 /// The alternating fields and values of an entry.
 #[derive(Clone)]
-pub struct Fields<'a>(Cow<'a, [u8]>);
+pub struct EntryFields<'a>(Cow<'a, [u8]>);
 
-impl Fields<'_> {
+impl EntryFields<'_> {
     /// Iterates over the fields and values.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
-        Items::from(&self.0, 0)
+        PackedItems::from(&self.0, 0)
     }
 }
 
-impl<'a> Stream<'a> {
+impl<'a> StreamView<'a> {
     /// A view of a stored stream, or of a new one for `None`.
-    pub(crate) fn new(entries: Option<Entries<'a>>) -> Self {
-        Self { entries, changes: Changes::new(), deliveries: None }
+    pub(crate) fn new(entries: Option<CollectionView<'a>>) -> Self {
+        Self { entries, changes: StreamChanges::new(), deliveries: None }
     }
 
     /// The command's changes.
     #[must_use]
-    pub fn into_changes(self) -> Changes {
+    pub fn into_changes(self) -> StreamChanges {
         self.changes
     }
 
@@ -87,7 +87,7 @@ impl<'a> Stream<'a> {
     }
 
     fn count_before(&self, key: &[u8]) -> usize {
-        self.entries.as_ref().map_or(0, |entries| entries.count_before(Bound::Place(key)))
+        self.entries.as_ref().map_or(0, |entries| entries.count_before(RankBound::Position(key)))
     }
 
     /// The number of items whose keys start with `prefix`.
@@ -97,15 +97,15 @@ impl<'a> Stream<'a> {
 
     /// The ranks of the items whose keys begin with `prefix`.
     fn ranks(&self, prefix: &[u8]) -> Range<usize> {
-        let mut behind = ItemKey::from_slice(prefix);
+        let mut upper = ItemKey::from_slice(prefix);
         // The first key after all of them.
-        while let Some(last) = behind.pop() {
+        while let Some(last) = upper.pop() {
             if last < u8::MAX {
-                behind.push(last + 1);
+                upper.push(last + 1);
                 break;
             }
         }
-        self.count_before(prefix)..self.count_before(&behind)
+        self.count_before(prefix)..self.count_before(&upper)
     }
 
     /// Visits the items from a key on, while their keys start with `prefix`.
@@ -127,17 +127,19 @@ impl<'a> Stream<'a> {
 
     /// The stream's metadata.
     #[must_use]
-    pub fn facts(&self) -> Facts {
-        match self.get(&item::facts_key()) {
-            Some(value) => Facts::read(value),
+    pub fn metadata(&self) -> StreamMeta {
+        match self.get(&item::metadata_key()) {
+            Some(value) => StreamMeta::read(value),
             // It was lost to corruption, but IDs must still increase.
-            None => Facts { last: self.last(), added: self.len() as u64, ..Facts::default() },
+            None => {
+                StreamMeta { last: self.last(), added: self.len() as u64, ..StreamMeta::default() }
+            }
         }
     }
 
     /// Sets the stream's metadata.
-    pub fn set_facts(&mut self, facts: Facts) {
-        self.changes.insert(item::facts_key(), Some(facts.value()));
+    pub fn set_metadata(&mut self, meta: StreamMeta) {
+        self.changes.insert(item::metadata_key(), Some(meta.value()));
     }
 
     /// The number of entries.
@@ -156,7 +158,7 @@ impl<'a> Stream<'a> {
     fn rank(&self, id: Option<StreamId>) -> usize {
         match id {
             Some(id) => self.count_before(&id.to_bytes()),
-            None => self.entries.as_ref().map_or(0, Entries::len),
+            None => self.entries.as_ref().map_or(0, CollectionView::len),
         }
     }
 
@@ -178,9 +180,9 @@ impl<'a> Stream<'a> {
         self.edge(true)
     }
 
-    fn edge(&self, is_down: bool) -> StreamId {
+    fn edge(&self, is_reverse: bool) -> StreamId {
         let mut edge = StreamId::ZERO;
-        self.range(StreamId::ZERO, StreamId::MAX, is_down, |id, _| {
+        self.range(StreamId::ZERO, StreamId::MAX, is_reverse, |id, _| {
             edge = id;
             ControlFlow::Break(())
         });
@@ -192,21 +194,21 @@ impl<'a> Stream<'a> {
         &self,
         from: StreamId,
         to: StreamId,
-        is_down: bool,
-        mut emit: impl FnMut(StreamId, Fields<'_>) -> ControlFlow<()>,
+        is_reverse: bool,
+        mut emit: impl FnMut(StreamId, EntryFields<'_>) -> ControlFlow<()>,
     ) {
         let Some(entries) = &self.entries else { return };
         let range = from.max(StreamId { ms: 0, seq: 1 })..=to;
-        let begin = if is_down {
+        let begin = if is_reverse {
             self.rank(to.next()).checked_sub(1)
         } else {
             Some(self.rank(Some(*range.start())))
         };
         let Some(begin) = begin.filter(|_| !range.is_empty()) else { return };
-        entries.walk(begin, is_down, |(key, value)| {
+        entries.walk(begin, is_reverse, |(key, value)| {
             let id = StreamId::from_bytes(key);
             if range.contains(&id) {
-                emit(id, Fields(Cow::Borrowed(value)))
+                emit(id, EntryFields(Cow::Borrowed(value)))
             } else {
                 ControlFlow::Break(())
             }
@@ -215,18 +217,18 @@ impl<'a> Stream<'a> {
 
     /// The fields of an entry.
     #[must_use]
-    pub fn entry(&self, id: StreamId) -> Option<Fields<'_>> {
+    pub fn entry(&self, id: StreamId) -> Option<EntryFields<'_>> {
         let key = id.to_bytes();
         match self.changes.get(&key[..]) {
             _ if id == StreamId::ZERO => None,
-            Some(change) => change.as_deref().map(|fields| Fields(Cow::Borrowed(fields))),
-            None => self.entries.as_ref()?.entry(&key).map(Fields),
+            Some(change) => change.as_deref().map(|fields| EntryFields(Cow::Borrowed(fields))),
+            None => self.entries.as_ref()?.entry(&key).map(EntryFields),
         }
     }
 
     /// Whether there is an entry with this ID.
     #[must_use]
-    pub fn has(&self, id: StreamId) -> bool {
+    pub fn contains(&self, id: StreamId) -> bool {
         let key = id.to_bytes();
         match self.changes.get(&key[..]) {
             _ if id == StreamId::ZERO => false,
@@ -244,11 +246,11 @@ impl<'a> Stream<'a> {
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, id: StreamId) -> bool {
-        let is_there = self.has(id);
-        if is_there {
+        let exists = self.contains(id);
+        if exists {
             self.changes.insert(item::entry_key(id), None);
         }
-        is_there
+        exists
     }
 
     /// Removes the first entries of the stream as it was before the command.
@@ -262,13 +264,13 @@ impl<'a> Stream<'a> {
             ControlFlow::Continue(())
         });
         // Appending a whole map is faster than inserting each entry.
-        let mut removed = Changes::from_iter(removed);
+        let mut removed = StreamChanges::from_iter(removed);
         self.changes.append(&mut removed);
     }
 }
 
 /// Groups, consumers and pending entries.
-impl Stream<'_> {
+impl StreamView<'_> {
     /// How many groups there are.
     #[must_use]
     pub fn group_count(&self) -> usize {
@@ -276,54 +278,57 @@ impl Stream<'_> {
     }
 
     /// Visits the groups in name order.
-    pub fn groups(&self, mut emit: impl FnMut(&[u8], Group)) {
+    pub fn for_each_group(&self, mut emit: impl FnMut(&[u8], ConsumerGroup)) {
         let prefix = item::group_key(&[]);
         self.walk(&prefix, &prefix, |name, value| {
-            emit(name, Group::read(value));
+            emit(name, ConsumerGroup::read(value));
             ControlFlow::Continue(())
         });
     }
 
     /// All groups with their names.
     #[must_use]
-    pub fn all_groups(&self) -> Vec<(Vec<u8>, Group)> {
+    pub fn all_groups(&self) -> Vec<(Vec<u8>, ConsumerGroup)> {
         let mut all = Vec::new();
-        self.groups(|name, group| all.push((name.to_vec(), group)));
+        self.for_each_group(|name, group| all.push((name.to_vec(), group)));
         all
     }
 
     /// Whether one of these groups has not read an entry yet, or has it pending.
     #[must_use]
-    pub fn is_needed(&self, id: StreamId, groups: &[(Vec<u8>, Group)]) -> bool {
+    pub fn is_needed(&self, id: StreamId, groups: &[(Vec<u8>, ConsumerGroup)]) -> bool {
         groups.iter().any(|(_, group)| id > group.last || self.pending(*group, id).is_some())
     }
 
     /// How many pending entries of a group were released.
     #[must_use]
-    pub fn released_count(&self, group: Group) -> usize {
-        self.count(&item::owned_prefix(group.number, Pending::NOBODY))
+    pub fn released_count(&self, group: ConsumerGroup) -> usize {
+        self.count(&item::owned_prefix(group.number, PendingEntry::NO_CONSUMER))
     }
 
     /// The group of this name.
     #[must_use]
-    pub fn group(&self, name: &[u8]) -> Option<Group> {
-        self.get(&item::group_key(name)).map(Group::read)
+    pub fn group(&self, name: &[u8]) -> Option<ConsumerGroup> {
+        self.get(&item::group_key(name)).map(ConsumerGroup::read)
     }
 
     /// Changes a group, or adds it.
-    pub fn set_group(&mut self, name: &[u8], group: Group) {
+    pub fn set_group(&mut self, name: &[u8], group: ConsumerGroup) {
         self.changes.insert(item::group_key(name), Some(group.value()));
     }
 
     /// Adds a group.
     pub fn add_group(&mut self, name: &[u8], last: StreamId, read: Option<u64>) {
-        let facts = self.facts();
-        self.set_facts(Facts { groups: facts.groups + 1, ..facts });
-        self.set_group(name, Group { number: facts.groups, last, read, ..Group::default() });
+        let meta = self.metadata();
+        self.set_metadata(StreamMeta { groups: meta.groups + 1, ..meta });
+        self.set_group(
+            name,
+            ConsumerGroup { number: meta.groups, last, read, ..ConsumerGroup::default() },
+        );
     }
 
     /// Removes a group with its consumers and pending entries.
-    pub fn remove_group(&mut self, name: &[u8], group: Group) {
+    pub fn remove_group(&mut self, name: &[u8], group: ConsumerGroup) {
         let mut keys = vec![item::group_key(name)];
         for prefix in [
             item::consumer_key(group.number, &[]),
@@ -343,32 +348,36 @@ impl Stream<'_> {
 
     /// How many consumers a group has.
     #[must_use]
-    pub fn consumer_count(&self, group: Group) -> usize {
+    pub fn consumer_count(&self, group: ConsumerGroup) -> usize {
         self.count(&item::consumer_key(group.number, &[]))
     }
 
     /// Visits the consumers of a group in name order.
-    pub fn consumers(&self, group: Group, mut emit: impl FnMut(&[u8], Consumer)) {
-        self.consumers_until(group, |name, consumer| {
+    pub fn for_each_consumer(
+        &self,
+        group: ConsumerGroup,
+        mut emit: impl FnMut(&[u8], StreamConsumer),
+    ) {
+        self.try_for_each_consumer(group, |name, consumer| {
             emit(name, consumer);
             ControlFlow::Continue(())
         });
     }
 
     /// The same, until `emit` breaks.
-    pub fn consumers_until(
+    pub fn try_for_each_consumer(
         &self,
-        group: Group,
-        mut emit: impl FnMut(&[u8], Consumer) -> ControlFlow<()>,
+        group: ConsumerGroup,
+        mut emit: impl FnMut(&[u8], StreamConsumer) -> ControlFlow<()>,
     ) {
         let prefix = item::consumer_key(group.number, &[]);
-        self.walk(&prefix, &prefix, |name, value| emit(name, Consumer::read(value)));
+        self.walk(&prefix, &prefix, |name, value| emit(name, StreamConsumer::read(value)));
     }
 
     /// The numbers of the consumers that have pending entries, ascending, each with its count.
     /// Idle consumers cost nothing.
     #[must_use]
-    pub fn owned_counts(&self, group: Group) -> Vec<(u64, usize)> {
+    pub fn owned_counts(&self, group: ConsumerGroup) -> Vec<(u64, usize)> {
         let (all, mut counts) = (item::all_owned_prefix(group.number), Vec::new());
         let mut next = 0;
         loop {
@@ -377,7 +386,7 @@ impl Stream<'_> {
                 owner = rest.first_chunk().copied().map(u64::from_be_bytes);
                 ControlFlow::Break(())
             });
-            let Some(owner) = owner.filter(|owner| *owner != Pending::NOBODY) else {
+            let Some(owner) = owner.filter(|owner| *owner != PendingEntry::NO_CONSUMER) else {
                 return counts;
             };
             counts.push((owner, self.count(&item::owned_prefix(group.number, owner))));
@@ -387,23 +396,23 @@ impl Stream<'_> {
 
     /// The consumer of this name.
     #[must_use]
-    pub fn consumer(&self, group: Group, name: &[u8]) -> Option<Consumer> {
-        self.get(&item::consumer_key(group.number, name)).map(Consumer::read)
+    pub fn consumer(&self, group: ConsumerGroup, name: &[u8]) -> Option<StreamConsumer> {
+        self.get(&item::consumer_key(group.number, name)).map(StreamConsumer::read)
     }
 
     /// Changes a consumer.
-    pub fn set_consumer(&mut self, group: Group, name: &[u8], consumer: Consumer) {
+    pub fn set_consumer(&mut self, group: ConsumerGroup, name: &[u8], consumer: StreamConsumer) {
         self.changes.insert(item::consumer_key(group.number, name), Some(consumer.value()));
     }
 
     /// Adds a consumer to a group that was looked up.
     pub fn add_consumer(
         &mut self,
-        (group_name, group): (&[u8], &mut Group),
+        (group_name, group): (&[u8], &mut ConsumerGroup),
         name: &[u8],
         now_ms: u64,
-    ) -> Consumer {
-        let consumer = Consumer { number: group.consumers, seen_ms: now_ms, active_ms: None };
+    ) -> StreamConsumer {
+        let consumer = StreamConsumer { number: group.consumers, seen_ms: now_ms, active_ms: None };
         group.consumers += 1;
         self.set_group(group_name, *group);
         self.set_consumer(*group, name, consumer);
@@ -411,9 +420,14 @@ impl Stream<'_> {
     }
 
     /// Removes a consumer with its pending entries. Returns their number.
-    pub fn remove_consumer(&mut self, group: Group, name: &[u8], consumer: Consumer) -> usize {
+    pub fn remove_consumer(
+        &mut self,
+        group: ConsumerGroup,
+        name: &[u8],
+        consumer: StreamConsumer,
+    ) -> usize {
         let mut ids = Vec::new();
-        self.owned(group, consumer, StreamId::ZERO, |id| {
+        self.for_each_owned(group, consumer, StreamId::ZERO, |id| {
             ids.push(id);
             ControlFlow::Continue(())
         });
@@ -426,9 +440,13 @@ impl Stream<'_> {
     }
 
     /// The ranks of the items for a consumer's pending entries, ascending.
-    fn ranks_of(&self, group: Group, consumer: Consumer) -> Vec<Range<usize>> {
+    fn consumer_pending_ranks(
+        &self,
+        group: ConsumerGroup,
+        consumer: StreamConsumer,
+    ) -> Vec<Range<usize>> {
         /// A search for the consumer's next entry costs about as much as scanning this many others.
-        const PASSED_MAX: usize = 32;
+        const SKIPPED_MAX: usize = 32;
         let Some(entries) = &self.entries else { return Vec::new() };
         let owned = self.ranks(&item::owned_prefix(group.number, consumer.number));
         let all = self.ranks(&item::pending_prefix(group.number));
@@ -444,13 +462,13 @@ impl Stream<'_> {
                     return ControlFlow::Break(());
                 }
                 passed += 1;
-                if Pending::read(value).consumer == consumer.number {
+                if PendingEntry::read(value).consumer == consumer.number {
                     passed = 0;
                     match ranks.last_mut().filter(|last| last.end == rank) {
                         Some(last) => last.end += 1,
                         None => ranks.push(rank..rank + 1),
                     }
-                } else if passed == PASSED_MAX {
+                } else if passed == SKIPPED_MAX {
                     next = key.last_chunk::<16>().and_then(|id| StreamId::from_bytes(id).next());
                     return ControlFlow::Break(());
                 }
@@ -463,9 +481,14 @@ impl Stream<'_> {
     }
 
     /// A consumer's first pending ID at or after `from`.
-    fn first_owned(&self, group: Group, consumer: Consumer, from: StreamId) -> Option<StreamId> {
+    fn first_owned(
+        &self,
+        group: ConsumerGroup,
+        consumer: StreamConsumer,
+        from: StreamId,
+    ) -> Option<StreamId> {
         let mut first = None;
-        self.owned(group, consumer, from, |id| {
+        self.for_each_owned(group, consumer, from, |id| {
             first = Some(id);
             ControlFlow::Break(())
         });
@@ -474,36 +497,36 @@ impl Stream<'_> {
 
     /// How many pending entries a group has.
     #[must_use]
-    pub fn pending_count(&self, group: Group) -> usize {
+    pub fn pending_count(&self, group: ConsumerGroup) -> usize {
         self.count(&item::pending_prefix(group.number))
     }
 
     /// How many pending entries a consumer has.
     #[must_use]
-    pub fn owned_count(&self, group: Group, consumer: Consumer) -> usize {
+    pub fn owned_count(&self, group: ConsumerGroup, consumer: StreamConsumer) -> usize {
         self.count(&item::owned_prefix(group.number, consumer.number))
     }
 
     /// Visits the pending entries of a group from an ID on, until `emit` breaks.
-    pub fn pendings(
+    pub fn for_each_pending(
         &self,
-        group: Group,
+        group: ConsumerGroup,
         from: StreamId,
-        mut emit: impl FnMut(StreamId, Pending) -> ControlFlow<()>,
+        mut emit: impl FnMut(StreamId, PendingEntry) -> ControlFlow<()>,
     ) {
         self.walk(
             &item::pending_key(group.number, from),
             &item::pending_prefix(group.number),
-            |id, value| emit(StreamId::from_bytes(id), Pending::read(value)),
+            |id, value| emit(StreamId::from_bytes(id), PendingEntry::read(value)),
         );
     }
 
     /// The last ID that is pending in a group.
     #[must_use]
-    pub fn last_pending(&self, group: Group) -> Option<StreamId> {
+    pub fn last_pending(&self, group: ConsumerGroup) -> Option<StreamId> {
         let (mut last, prefix) = (None, item::pending_prefix(group.number));
-        let behind = self.count_before(&prefix) + self.count(&prefix);
-        self.entries.as_ref()?.walk(behind.checked_sub(1)?, true, |(key, _)| {
+        let upper = self.count_before(&prefix) + self.count(&prefix);
+        self.entries.as_ref()?.walk(upper.checked_sub(1)?, true, |(key, _)| {
             last = key.strip_prefix(&prefix[..]).map(StreamId::from_bytes);
             ControlFlow::Break(())
         });
@@ -511,10 +534,10 @@ impl Stream<'_> {
     }
 
     /// Visits a consumer's pending IDs from `from` on, until `emit` breaks.
-    pub fn owned(
+    pub fn for_each_owned(
         &self,
-        group: Group,
-        consumer: Consumer,
+        group: ConsumerGroup,
+        consumer: StreamConsumer,
         from: StreamId,
         mut emit: impl FnMut(StreamId) -> ControlFlow<()>,
     ) {
@@ -526,12 +549,12 @@ impl Stream<'_> {
 
     /// The pending entry of this ID.
     #[must_use]
-    pub fn pending(&self, group: Group, id: StreamId) -> Option<Pending> {
-        self.get(&item::pending_key(group.number, id)).map(Pending::read)
+    pub fn pending(&self, group: ConsumerGroup, id: StreamId) -> Option<PendingEntry> {
+        self.get(&item::pending_key(group.number, id)).map(PendingEntry::read)
     }
 
     /// Changes a pending entry, or adds it.
-    pub fn set_pending(&mut self, group: Group, id: StreamId, pending: Pending) {
+    pub fn set_pending(&mut self, group: ConsumerGroup, id: StreamId, pending: PendingEntry) {
         let before = self.pending(group, id).map(|before| before.consumer);
         if before != Some(pending.consumer) {
             if let Some(consumer) = before {
@@ -544,7 +567,7 @@ impl Stream<'_> {
     }
 
     /// Removes a pending entry, if it exists.
-    pub fn remove_pending(&mut self, group: Group, id: StreamId) {
+    pub fn remove_pending(&mut self, group: ConsumerGroup, id: StreamId) {
         if let Some(pending) = self.pending(group, id) {
             self.changes.insert(item::owned_key(group.number, pending.consumer, id), None);
             self.changes.insert(item::pending_key(group.number, id), None);

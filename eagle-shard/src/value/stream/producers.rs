@@ -13,41 +13,41 @@ use std::ops::ControlFlow;
 
 use sha1::{Digest as _, Sha1};
 
-use super::{Stream, StreamId, item};
+use super::{StreamId, StreamView, item};
 
 /// A digest in a key.
 type NameDigest = [u8; 16];
 
 /// Limit on the pruning of another producer's IDs for one entry.
-const FORGOTTEN_MAX: usize = 100;
+const PRUNED_MAX: usize = 100;
 
 /// A stream's settings and counters for idempotent producers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Producers {
-    /// How long IDs are kept, in seconds. 0 means [`Self::USUAL`].
+pub struct ProducerStats {
+    /// How long IDs are kept, in seconds. 0 means [`Self::DEFAULT_LIMIT`].
     pub duration_s: u64,
-    /// Maximum IDs per producer. 0 means [`Self::USUAL`].
-    pub names_max: u64,
+    /// Maximum IDs per producer. 0 means [`Self::DEFAULT_LIMIT`].
+    pub ids_max: u64,
     /// The number of entries ever added with an idempotency ID.
     pub added: u64,
     /// The number of duplicates that were skipped.
     pub duplicates: u64,
 }
 
-impl Producers {
+impl ProducerStats {
     /// The default for both the duration and the maximum.
-    pub const USUAL: u64 = 100;
+    pub const DEFAULT_LIMIT: u64 = 100;
 
     /// How long IDs are kept, in seconds.
     #[must_use]
     pub fn duration_s(&self) -> u64 {
-        if self.duration_s == 0 { Self::USUAL } else { self.duration_s }
+        if self.duration_s == 0 { Self::DEFAULT_LIMIT } else { self.duration_s }
     }
 
     /// Maximum IDs per producer.
     #[must_use]
-    pub fn names_max(&self) -> u64 {
-        if self.names_max == 0 { Self::USUAL } else { self.names_max }
+    pub fn ids_max(&self) -> u64 {
+        if self.ids_max == 0 { Self::DEFAULT_LIMIT } else { self.ids_max }
     }
 
     /// The time of the oldest IDs that are still valid, in Unix milliseconds.
@@ -58,11 +58,11 @@ impl Producers {
 
 /// A producer's name and an entry's idempotency ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sent<'a> {
+pub struct IdempotencyKey<'a> {
     /// The producer.
     pub producer: &'a [u8],
     /// The idempotency ID.
-    pub name: &'a [u8],
+    pub id: &'a [u8],
 }
 
 fn digest_of(name: &[u8]) -> NameDigest {
@@ -71,7 +71,7 @@ fn digest_of(name: &[u8]) -> NameDigest {
 
 /// Derives an idempotency ID from an entry's fields, independent of their order.
 #[must_use]
-pub fn name_of<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 16] {
+pub fn derive_idempotency_id<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 16] {
     let digest = |(field, value): (&[u8], &[u8])| {
         let pair = Sha1::new().chain_update((field.len() as u64).to_le_bytes());
         pair.chain_update(field).chain_update(value).finalize()
@@ -81,11 +81,11 @@ pub fn name_of<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 1
     digest_of(&pairs.concat())
 }
 
-impl Stream<'_> {
+impl StreamView<'_> {
     /// Whether the stream has any producer state.
     #[must_use]
     pub fn has_producers(&self) -> bool {
-        self.facts().producers != Producers::default() || self.producer_count() > 0
+        self.metadata().producers != ProducerStats::default() || self.producer_count() > 0
     }
 
     /// How many producers there are.
@@ -96,44 +96,44 @@ impl Stream<'_> {
 
     /// The number of tracked idempotency IDs.
     #[must_use]
-    pub fn name_count(&self) -> usize {
+    pub fn idempotency_id_count(&self) -> usize {
         self.count(&item::sent_key(&[], &[]))
     }
 
     /// The ID of the entry that a producer has sent with this idempotency ID.
     #[must_use]
-    pub fn sent(&self, sent: Sent<'_>, now_ms: u64) -> Option<StreamId> {
-        let key = item::sent_key(&digest_of(sent.producer), &digest_of(sent.name));
+    pub fn find_duplicate(&self, sent: IdempotencyKey<'_>, now_ms: u64) -> Option<StreamId> {
+        let key = item::sent_key(&digest_of(sent.producer), &digest_of(sent.id));
         let (id, name) = self.get(&key)?.split_first_chunk::<16>()?;
         let id = StreamId::from_bytes(id);
-        let is_it = name == sent.name && id.ms >= self.facts().producers.oldest_ms(now_ms);
-        is_it.then_some(id)
+        let is_match = name == sent.id && id.ms >= self.metadata().producers.oldest_ms(now_ms);
+        is_match.then_some(id)
     }
 
     /// Tracks an entry that a producer has sent, and prunes old ones.
-    pub fn remember(&mut self, sent: Sent<'_>, id: StreamId, now_ms: u64) {
-        let (producer, name) = (digest_of(sent.producer), digest_of(sent.name));
-        let facts = self.facts().producers;
-        let most = usize::try_from(facts.names_max()).unwrap_or(usize::MAX) - 1;
-        self.forget(&producer, facts.oldest_ms(now_ms), most, usize::MAX);
-        if let Some(other) = self.producer_behind(&producer) {
-            let left = self.forget(&other, facts.oldest_ms(now_ms), usize::MAX, FORGOTTEN_MAX);
+    pub fn track_idempotent(&mut self, sent: IdempotencyKey<'_>, id: StreamId, now_ms: u64) {
+        let (producer, name) = (digest_of(sent.producer), digest_of(sent.id));
+        let facts = self.metadata().producers;
+        let keep_max = usize::try_from(facts.ids_max()).unwrap_or(usize::MAX) - 1;
+        self.prune_producer(&producer, facts.oldest_ms(now_ms), keep_max, usize::MAX);
+        if let Some(other) = self.next_producer(&producer) {
+            let left = self.prune_producer(&other, facts.oldest_ms(now_ms), usize::MAX, PRUNED_MAX);
             if left == 0 {
                 self.changes.insert(item::producer_key(&other), None);
             }
         }
         self.changes.insert(item::producer_key(&producer), Some(sent.producer.to_vec()));
         self.changes
-            .insert(item::sent_key(&producer, &name), Some([&id.to_bytes(), sent.name].concat()));
+            .insert(item::sent_key(&producer, &name), Some([&id.to_bytes(), sent.id].concat()));
         self.changes.insert(item::sent_by_id_key(&producer, id), Some(name.to_vec()));
     }
 
     /// Removes all producers.
-    pub fn forget_producers(&mut self) {
+    pub fn clear_producers(&mut self) {
         let (mut keys, first) = (Vec::new(), item::producer_key(&[]));
         // Everything from the first producer up to the entries is producer state.
         self.walk(&first, &[], |key, _| {
-            if !item::is_of_producers(key) {
+            if !item::is_producer_key(key) {
                 return ControlFlow::Break(());
             }
             keys.push(item::ItemKey::from_slice(key));
@@ -143,7 +143,7 @@ impl Stream<'_> {
     }
 
     /// Visits the tracked entries, oldest first for each producer.
-    pub fn for_each_sent(&self, mut emit: impl FnMut(Sent<'_>, StreamId)) {
+    pub fn for_each_idempotent(&self, mut emit: impl FnMut(IdempotencyKey<'_>, StreamId)) {
         let prefix = item::sent_by_id_key(&[], StreamId::ZERO);
         let prefix = &prefix[..prefix.len() - 16];
         self.walk(prefix, prefix, |key, name| {
@@ -153,41 +153,42 @@ impl Stream<'_> {
             if let (Some(producer_name), Some(value)) =
                 (self.get(&item::producer_key(producer)), self.get(&item::sent_key(producer, name)))
             {
-                let sent = Sent { producer: producer_name, name: value.get(16..).unwrap_or(&[]) };
+                let sent =
+                    IdempotencyKey { producer: producer_name, id: value.get(16..).unwrap_or(&[]) };
                 emit(sent, StreamId::from_bytes(id));
             }
             ControlFlow::Continue(())
         });
     }
 
-    /// Removes a producer's IDs that are older than `oldest_ms`, and the oldest beyond `most`.
+    /// Removes a producer's IDs that are older than `oldest_ms`, and the oldest beyond `keep_max`.
     /// Returns how many are left.
-    fn forget(
+    fn prune_producer(
         &mut self,
         producer: &NameDigest,
         oldest_ms: u64,
-        most: usize,
+        keep_max: usize,
         limit: usize,
     ) -> usize {
         let prefix = item::sent_by_id_key(producer, StreamId::ZERO);
         let prefix = &prefix[..prefix.len() - 16];
-        let (mut left, mut gone) = (self.count(prefix), Vec::new());
+        let (mut left, mut removed) = (self.count(prefix), Vec::new());
         self.walk(prefix, prefix, |id, name| {
             let id = StreamId::from_bytes(id);
-            if gone.len() == limit || id.ms >= oldest_ms && left <= most {
+            if removed.len() == limit || id.ms >= oldest_ms && left <= keep_max {
                 return ControlFlow::Break(());
             }
             left -= 1;
-            gone.push(item::sent_by_id_key(producer, id));
-            gone.push(item::sent_key(producer, name));
+            removed.push(item::sent_by_id_key(producer, id));
+            removed.push(item::sent_key(producer, name));
             ControlFlow::Continue(())
         });
-        self.changes.extend(gone.into_iter().map(|key| (key, None)));
+        self.changes.extend(removed.into_iter().map(|key| (key, None)));
         left
     }
 
     /// The next producer after this one, wrapping around.
-    fn producer_behind(&self, producer: &NameDigest) -> Option<NameDigest> {
+    fn next_producer(&self, producer: &NameDigest) -> Option<NameDigest> {
         let prefix = item::producer_key(&[]);
         let mut found = None;
         for from in [item::producer_key(producer), prefix.clone()] {

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use super::{item::entry_key, *};
 use crate::{
-    Budget,
+    WorkBudget,
     call::{DbId, UnixMs},
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::{Shard, ShardConfig},
     value::STREAM,
 };
@@ -22,11 +22,11 @@ fn shard(in_place: bool) -> Shard {
 }
 
 /// All items, checked in both directions.
-fn shown(shard: &Shard, found: Found) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn read_items(shard: &Shard, found: FoundKey) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = shard.entries(&STREAM, found).expect("a stream");
     let (mut up, mut down) = (Vec::new(), Vec::new());
-    for (is_down, to) in [(false, &mut up), (true, &mut down)] {
-        entries.walk(if is_down { entries.len() - 1 } else { 0 }, is_down, |(key, value)| {
+    for (is_reverse, to) in [(false, &mut up), (true, &mut down)] {
+        entries.walk(if is_reverse { entries.len() - 1 } else { 0 }, is_reverse, |(key, value)| {
             to.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         });
@@ -48,7 +48,7 @@ fn a_stream_is_an_ordered_map() {
         for step in 0..8_000 {
             let key = shard.key(b"stream");
             let old = shard.find(DB, key, NOW);
-            let mut changes = Changes::new();
+            let mut changes = StreamChanges::new();
             changes.insert(entry_key(StreamId::ZERO), Some(vec![b'f'; 48]));
             for _ in 0..if rng.u8(..20) == 0 { rng.usize(..40) } else { rng.usize(..4) } {
                 let id = StreamId { ms: rng.u64(..items_max / 2), seq: rng.u64(1..4) };
@@ -69,7 +69,9 @@ fn a_stream_is_an_ordered_map() {
                 }
             }
             match rng.u32(..1000) {
-                0..300 => drop(shard.background(NOW, Budget { records: 200, is_idle: rng.bool() })),
+                0..300 => drop(
+                    shard.run_background(NOW, WorkBudget { records: 200, is_idle: rng.bool() }),
+                ),
                 300 => shard.reload(),
                 301..330 => drop(shard.commit()),
                 _ => {}
@@ -77,7 +79,7 @@ fn a_stream_is_an_ordered_map() {
             if step % 31 == 0 {
                 let key = shard.key(b"stream");
                 let found = shard.find(DB, key, NOW).expect("a stream stays");
-                assert!(shown(&shard, found).into_iter().eq(model.clone()), "step {step}");
+                assert!(read_items(&shard, found).into_iter().eq(model.clone()), "step {step}");
                 let id = StreamId { ms: rng.u64(..items_max / 2), seq: rng.u64(..4) };
                 let stream = shard.stream(Some(found)).expect("a stream");
                 let before = model.keys().skip(1).filter(|key| key[..] < id.to_bytes()[..]).count();
@@ -89,7 +91,7 @@ fn a_stream_is_an_ordered_map() {
 }
 
 #[test]
-fn groups_know_what_is_pending() {
+fn groups_track_their_pending_entries() {
     // Groups with a common name prefix, and consumers that claim entries, packed and large.
     for pending in [3, 300] {
         let mut shard = shard(false);
@@ -104,7 +106,7 @@ fn groups_know_what_is_pending() {
                 for ms in 1..=pending {
                     // The second claims half of them from the first.
                     if consumer.number == 0 || ms % 2 == 0 {
-                        let pending = Pending {
+                        let pending = PendingEntry {
                             consumer: consumer.number,
                             delivered_ms: ms,
                             deliveries: 1,
@@ -121,7 +123,7 @@ fn groups_know_what_is_pending() {
         let found = shard.find(DB, key, NOW);
         let mut stream = shard.stream(found).expect("a stream");
         let mut names = Vec::new();
-        stream.groups(|name, group| {
+        stream.for_each_group(|name, group| {
             names.push((name.to_vec(), stream.pending_count(group), stream.consumer_count(group)));
         });
         let all = pending as usize;
@@ -150,25 +152,25 @@ fn groups_know_what_is_pending() {
 }
 
 #[test]
-fn a_consumer_takes_its_pending_entries_with_it() {
+fn removing_a_consumer_removes_its_pending_entries() {
     // One of a group's three consumers is removed, with many pending entries among those of others.
     // The result equals removing each of its items by key. Then the group is removed.
     let mut rng = fastrand::Rng::with_seed(9);
     // The last number is the percentage of entries that are pending at that consumer.
     let cases =
         [(true, 40, 30), (false, 3000, 30), (true, 3000, 2), (false, 3000, 100), (true, 3000, 0)];
-    for (in_place, entries, share) in cases {
+    for (in_place, entries, percent) in cases {
         let mut shard = shard(in_place);
-        let (name, mut group) = (&b"group"[..], Group::default());
+        let (name, mut group) = (&b"group"[..], ConsumerGroup::default());
         let mut stream = shard.stream(None).expect("a new stream");
-        stream.set_facts(stream.facts());
+        stream.set_metadata(stream.metadata());
         stream.set_group(name, group);
         let consumers = [&b"a"[..], b"b", b"c"]
             .map(|consumer| (consumer, stream.add_consumer((name, &mut group), consumer, 1)));
         for ms in 1..entries {
-            let owner = if rng.u8(..100) < share { 1 } else { 2 * rng.usize(..2) };
-            let (_, Consumer { number, .. }) = consumers[owner];
-            let pending = Pending { consumer: number, ..Pending::default() };
+            let owner = if rng.u8(..100) < percent { 1 } else { 2 * rng.usize(..2) };
+            let (_, StreamConsumer { number, .. }) = consumers[owner];
+            let pending = PendingEntry { consumer: number, ..PendingEntry::default() };
             stream.set_pending(group, StreamId { ms, seq: 0 }, pending);
         }
         let changes = stream.into_changes();
@@ -176,16 +178,16 @@ fn a_consumer_takes_its_pending_entries_with_it() {
         for key in keys {
             shard.change_stream(DB, key, None, &changes).expect("room");
         }
-        let (goes, consumer) = consumers[1];
+        let (removed_name, consumer) = consumers[1];
         let found = shard.find(DB, keys[0], NOW).expect("a stream");
-        let count = shard.remove_consumer((DB, keys[0]), found, group, (goes, consumer));
+        let count = shard.remove_consumer((DB, keys[0]), found, group, (removed_name, consumer));
         let found = shard.find(DB, keys[1], NOW).expect("a stream");
         let mut stream = shard.stream(Some(found)).expect("a stream");
-        assert_eq!(count, Ok(stream.remove_consumer(group, goes, consumer)));
+        assert_eq!(count, Ok(stream.remove_consumer(group, removed_name, consumer)));
         let changes = stream.into_changes();
         shard.change_stream(DB, keys[1], Some(found), &changes).expect("room");
         let [one, other] = keys.map(|key| shard.find(DB, key, NOW).expect("a stream"));
-        assert!(shown(&shard, one) == shown(&shard, other));
+        assert!(read_items(&shard, one) == read_items(&shard, other));
         let mut stream = shard.stream(Some(other)).expect("a stream");
         stream.remove_group(name, group);
         let changes = stream.into_changes();
@@ -193,24 +195,25 @@ fn a_consumer_takes_its_pending_entries_with_it() {
         let found = shard.find(DB, keys[0], NOW).expect("a stream");
         shard.remove_group((DB, keys[0]), found, (name, group)).expect("room");
         let [one, other] = keys.map(|key| shard.find(DB, key, NOW).expect("a stream"));
-        assert!(shown(&shard, one) == shown(&shard, other));
+        assert!(read_items(&shard, one) == read_items(&shard, other));
         shard.check().expect("the log's accounts");
     }
 }
 
 #[test]
 fn the_oldest_pending_entries_are_those_that_a_full_scan_finds() {
-    // Random deliveries at any time, acknowledgements, and entries that are deleted and added again.
+    // Random deliveries at any time, acknowledgements, and entries that are deleted and added
+    // again.
     let (mut rng, mut shard) = (fastrand::Rng::with_seed(9), shard(false));
     let (mut pending, mut deleted) = (BTreeMap::new(), std::collections::BTreeSet::new());
-    let (key, group) = (shard.key(b"stream"), Group::default());
+    let (key, group) = (shard.key(b"stream"), ConsumerGroup::default());
     for step in 0..12_000 {
         let found = shard.find(DB, key, NOW);
         let mut stream = shard.stream(found).expect("a stream");
         let until_ms = [u64::MAX, rng.u64(..=step)][rng.usize(..2)];
         let count = [1, 1, 5, 100, usize::MAX][rng.usize(..5)];
         let oldest = stream.oldest_pending(group, until_ms, count);
-        let mut expected: Vec<(StreamId, Pending)> = pending.clone().into_iter().collect();
+        let mut expected: Vec<(StreamId, PendingEntry)> = pending.clone().into_iter().collect();
         expected.retain(|(id, one)| one.delivered_ms <= until_ms && !deleted.contains(id));
         expected.sort_by_key(|(id, one)| (one.delivered_ms, *id));
         expected.truncate(count);
@@ -224,12 +227,12 @@ fn the_oldest_pending_entries_are_those_that_a_full_scan_finds() {
             }
             1 if stream.remove(id) => drop(deleted.insert(id)),
             choice => {
-                if !stream.has(id) {
+                if !stream.contains(id) {
                     stream.add(id, [&b"field"[..], b"value"].into_iter());
                 }
                 if !deleted.remove(&id) {
                     let delivered_ms = if choice == 2 { rng.u64(..=step) } else { step };
-                    let one = Pending { delivered_ms, ..Pending::default() };
+                    let one = PendingEntry { delivered_ms, ..PendingEntry::default() };
                     stream.set_pending(group, id, one);
                     pending.insert(id, one);
                 }

@@ -10,26 +10,26 @@
 //!
 //! Each leaf names its successor, so they may be written in any order. Branches are rebuilt.
 //!
-//! As for an element table (`dash::image`), an image is written either all at once or while the
-//! tree changes. After [`Tree::begin_image`], each leaf is written as it was at that time: in
-//! slices, or early, just before it changes. Leaves created later are excluded.
+//! As for an element table (`dash::write_leaf`), an image is written either all at once or while
+//! the tree changes. After [`RankTree::start_image`], each leaf is written as it was at that time:
+//! in slices, or early, just before it changes. Leaves created later are excluded.
 
 use std::collections::{HashMap, HashSet};
 
 use eagle_pmem::{CheckpointBlocks, CollectionId};
 
-use super::{Leaf, Leaves, NONE, Ranked, Tree, weight_of};
-use crate::{persistence::checkpoint::ORDER, value::order::Order};
+use super::{LeafArena, NONE, RankTree, TreeEntry, TreeLeaf, weight_of};
+use crate::{persistence::checkpoint::ORDER, value::order::ElementOrder};
 
 /// Leaves that take as long to write as one table segment.
-const LEAVES_A_SEGMENT: usize = 16;
+const LEAVES_PER_SEGMENT: usize = 16;
 /// Bytes before the entries of a leaf.
 const HEADER_BYTES: usize = 24;
 /// Bytes of an entry.
 const ENTRY_BYTES: usize = 16;
 
 /// The state of an image that is written while the tree changes.
-pub(super) struct Imaging {
+pub(super) struct TreeImageWriter {
     /// The number of the checkpoint that it is for.
     number: u32,
     id: CollectionId,
@@ -40,25 +40,25 @@ pub(super) struct Imaging {
     blocks: CheckpointBlocks,
 }
 
-impl Imaging {
+impl TreeImageWriter {
     /// Writes a leaf, unless it was already written.
-    fn image(&mut self, number: usize, leaf: &mut Leaf) {
-        if leaf.imaged != self.number {
-            leaf.imaged = self.number;
+    fn write_leaf(&mut self, number: usize, leaf: &mut TreeLeaf) {
+        if leaf.imaged_for != self.number {
+            leaf.imaged_for = self.number;
             if !leaf.entries.is_empty() {
-                self.blocks.block(ORDER, &[&leaf.to_bytes(number, self.id, self.order)]);
+                self.blocks.add_block(ORDER, &[&leaf.to_bytes(number, self.id, self.order)]);
             }
         }
     }
 }
 
-impl Leaf {
+impl TreeLeaf {
     fn to_bytes(&self, number: usize, id: CollectionId, order: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + self.entries.len() * ENTRY_BYTES);
         bytes.extend_from_slice(&id.raw().to_le_bytes());
         bytes.extend_from_slice(&order.to_le_bytes());
         bytes.extend_from_slice(&(number as u32).to_le_bytes());
-        bytes.extend_from_slice(&self.behind.to_le_bytes());
+        bytes.extend_from_slice(&self.next.to_le_bytes());
         for entry in &self.entries {
             bytes.extend_from_slice(&entry.key.to_le_bytes());
             bytes.extend_from_slice(&entry.word.to_le_bytes());
@@ -67,64 +67,69 @@ impl Leaf {
     }
 }
 
-impl Leaves {
+impl LeafArena {
     /// Must be called before a leaf is changed or removed.
     #[inline]
     pub(super) fn before_change(&mut self, leaf: usize) {
-        if let Some(imaging) = &mut self.imaging {
-            imaging.image(leaf, &mut self.all[leaf]);
+        if let Some(image_writer) = &mut self.image_writer {
+            image_writer.write_leaf(leaf, &mut self.all[leaf]);
         }
     }
 
     /// The checkpoint number for a new leaf, which excludes it from the image in progress.
     #[inline]
-    pub(super) fn mark_of_new(&self) -> u32 {
-        self.imaging.as_ref().map_or(0, |imaging| imaging.number)
+    pub(super) fn current_checkpoint(&self) -> u32 {
+        self.image_writer.as_ref().map_or(0, |image_writer| image_writer.number)
     }
 }
 
 /// Packs an order and an item count into one word.
-fn order_word(order: Order, len: usize) -> u64 {
+fn order_word(order: ElementOrder, len: usize) -> u64 {
     u64::from(order.tag()) | (len as u64) << 8
 }
 
-impl Tree {
+impl RankTree {
     /// Starts an image of the current entries, for the checkpoint with this number.
-    pub(crate) fn begin_image(&mut self, number: u32, id: CollectionId, order: Order) {
+    pub(crate) fn start_image(&mut self, number: u32, id: CollectionId, order: ElementOrder) {
         let (blocks, order) = (CheckpointBlocks::default(), order_word(order, self.len()));
-        self.leaves.imaging = Some(Box::new(Imaging { number, id, order, next: 0, blocks }));
+        self.leaves.image_writer =
+            Some(Box::new(TreeImageWriter { number, id, order, next: 0, blocks }));
     }
 
     /// Writes more leaves, with a budget of `segments` table segments, and appends all blocks
     /// written since the last slice to `to`. Returns the budget used; less than given means that
     /// the image is complete. Does nothing if no image is in progress.
-    pub(crate) fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
-        let Leaves { all, imaging, .. } = &mut self.leaves;
-        let Some(under_way) = imaging else { return 0 };
-        let most = segments.saturating_mul(LEAVES_A_SEGMENT);
+    pub(crate) fn write_image_slice(
+        &mut self,
+        segments: usize,
+        to: &mut CheckpointBlocks,
+    ) -> usize {
+        let LeafArena { all, image_writer, .. } = &mut self.leaves;
+        let Some(writer) = image_writer else { return 0 };
+        let leaves_max = segments.saturating_mul(LEAVES_PER_SEGMENT);
         let mut done = 0;
-        while done < most
-            && let Some(leaf) = all.get_mut(under_way.next)
+        while done < leaves_max
+            && let Some(leaf) = all.get_mut(writer.next)
         {
-            under_way.image(under_way.next, leaf);
-            under_way.next += 1;
+            writer.write_leaf(writer.next, leaf);
+            writer.next += 1;
             done += 1;
         }
-        to.append(&mut under_way.blocks);
-        if done < most {
-            *imaging = None;
+        to.append(&mut writer.blocks);
+        if done < leaves_max {
+            *image_writer = None;
         }
-        done / LEAVES_A_SEGMENT
+        done / LEAVES_PER_SEGMENT
     }
 
     /// Aborts the image in progress.
     pub(crate) fn end_image(&mut self) {
-        self.leaves.imaging = None;
+        self.leaves.image_writer = None;
     }
 
     /// Whether an image is in progress.
-    pub(crate) fn is_imaging(&self) -> bool {
-        self.leaves.imaging.is_some()
+    pub(crate) fn is_writing_image(&self) -> bool {
+        self.leaves.image_writer.is_some()
     }
 
     /// Passes each leaf's image to `write`.
@@ -134,7 +139,7 @@ impl Tree {
     pub(crate) fn write_images<E>(
         &self,
         id: CollectionId,
-        order: Order,
+        order: ElementOrder,
         mut write: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let order = order_word(order, self.len());
@@ -145,47 +150,50 @@ impl Tree {
 }
 
 /// Rebuilds the entries of a tree from the images of its leaves.
-pub(crate) struct TreeImages<'a> {
-    pub(crate) order: Order,
+pub(crate) struct TreeImageLoader<'a> {
+    pub(crate) order: ElementOrder,
     /// The number of items.
     len: usize,
     /// By leaf number: its successor and its entries.
     leaves: HashMap<u32, (u32, &'a [u8])>,
 }
 
-impl<'a> TreeImages<'a> {
+impl<'a> TreeImageLoader<'a> {
     /// Adds a leaf image to those of its collection. `None` if it is invalid.
     pub(crate) fn add(all: &mut HashMap<u64, Self>, image: &'a [u8]) -> Option<()> {
         let (header, entries) = image.split_first_chunk::<HEADER_BYTES>()?;
         let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
-        let order = Order::of_tag(word(8) as u8).filter(|order| *order != Order::None)?;
+        let order =
+            ElementOrder::from_tag(word(8) as u8).filter(|order| *order != ElementOrder::None)?;
         let len = usize::try_from(word(8) >> 8).ok()?;
-        let (leaf, behind) = (word(16) as u32, (word(16) >> 32) as u32);
+        let (leaf, successor) = (word(16) as u32, (word(16) >> 32) as u32);
         let images =
             all.entry(word(0)).or_insert_with(|| Self { order, len, leaves: HashMap::new() });
-        let is_of_it = (images.order, images.len) == (order, len);
-        let is_one = entries.len().is_multiple_of(ENTRY_BYTES) && !entries.is_empty() && is_of_it;
-        (is_one && images.leaves.insert(leaf, (behind, entries)).is_none()).then_some(())
+        let is_consistent = (images.order, images.len) == (order, len);
+        let is_valid =
+            entries.len().is_multiple_of(ENTRY_BYTES) && !entries.is_empty() && is_consistent;
+        (is_valid && images.leaves.insert(leaf, (successor, entries)).is_none()).then_some(())
     }
 
     /// All entries in their order. `None` if leaves are missing, or entries out of order.
-    pub(crate) fn into_entries(self) -> Option<Vec<Ranked>> {
-        let behind: HashSet<u32> = self.leaves.values().map(|(behind, _)| *behind).collect();
-        let mut firsts = self.leaves.keys().filter(|leaf| !behind.contains(leaf));
+    pub(crate) fn into_entries(self) -> Option<Vec<TreeEntry>> {
+        let successor: HashSet<u32> =
+            self.leaves.values().map(|(successor, _)| *successor).collect();
+        let mut firsts = self.leaves.keys().filter(|leaf| !successor.contains(leaf));
         let (Some(mut next), None) = (firsts.next().copied(), firsts.next()) else { return None };
         let bytes: usize = self.leaves.values().map(|(_, entries)| entries.len()).sum();
         let mut entries = Vec::with_capacity(bytes / ENTRY_BYTES);
         for _ in 0..self.leaves.len() {
-            let (behind, leaf) = self.leaves.get(&next)?;
+            let (successor, leaf) = self.leaves.get(&next)?;
             for entry in leaf.as_chunks::<ENTRY_BYTES>().0 {
                 let [key, word] = [0, 8]
                     .map(|at| u64::from_le_bytes(entry[at..at + 8].try_into().expect("8 bytes")));
-                entries.push(Ranked { key, word });
+                entries.push(TreeEntry { key, word });
             }
-            next = *behind;
+            next = *successor;
         }
-        let is_whole = next == NONE && weight_of(&entries) == self.len;
-        (is_whole && entries.is_sorted_by_key(|entry| entry.key)).then_some(entries)
+        let is_complete = next == NONE && weight_of(&entries) == self.len;
+        (is_complete && entries.is_sorted_by_key(|entry| entry.key)).then_some(entries)
     }
 }
 
@@ -193,18 +201,19 @@ impl<'a> TreeImages<'a> {
 mod tests {
     use eagle_pmem::PoolOffset;
 
-    use super::{super::Spot, *};
+    use super::{super::TreeProbe, *};
 
     /// Reads a tree's entries back from checkpoint blocks.
-    fn read(blocks: &mut CheckpointBlocks) -> Option<Vec<Ranked>> {
-        let mut file = CheckpointBlocks::begin(1);
+    fn read(blocks: &mut CheckpointBlocks) -> Option<Vec<TreeEntry>> {
+        let mut file = CheckpointBlocks::with_header(1);
         file.append(blocks);
-        file.end();
-        let checkpoint = eagle_pmem::Checkpoint::of_bytes(&file.take(), 1).expect("it is whole");
+        file.add_end_block();
+        let checkpoint =
+            eagle_pmem::MappedCheckpoint::from_bytes(&file.take(), 1).expect("it is whole");
         let mut images = HashMap::new();
         for (kind, payload) in checkpoint.blocks() {
             assert_eq!(kind, ORDER);
-            TreeImages::add(&mut images, payload)?;
+            TreeImageLoader::add(&mut images, payload)?;
         }
         images.remove(&7)?.into_entries()
     }
@@ -216,27 +225,28 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(3);
         let id = CollectionId::from_raw(7);
         for round in 1..60 {
-            let entry = |number: u64| Ranked::new(number, PoolOffset::from_raw(number));
+            let entry = |number: u64| TreeEntry::new(number, PoolOffset::from_raw(number));
             let compare = |number: u64| move |other: PoolOffset| other.raw().cmp(&number);
             let mut model: Vec<u64> = (1..rng.u64(2..6000)).map(|number| number * 3).collect();
-            let mut tree =
-                Tree::of_sorted(&model.iter().map(|number| entry(*number)).collect::<Vec<_>>());
+            let mut tree = RankTree::from_sorted(
+                &model.iter().map(|number| entry(*number)).collect::<Vec<_>>(),
+            );
             for _ in 0..rng.u32(0..3000) {
                 let at = rng.usize(..model.len());
                 if model.len() > 1 {
-                    tree.remove(Spot { key: model[at], compare: &compare(model[at]) });
+                    tree.remove(TreeProbe { key: model[at], compare: &compare(model[at]) });
                     model.remove(at);
                 }
             }
-            let expected: Vec<Ranked> = model.iter().map(|number| entry(*number)).collect();
-            tree.begin_image(round, id, Order::Score);
+            let expected: Vec<TreeEntry> = model.iter().map(|number| entry(*number)).collect();
+            tree.start_image(round, id, ElementOrder::Score);
             let (mut blocks, mut is_done) = (CheckpointBlocks::default(), false);
             while !is_done {
                 for _ in 0..rng.u32(0..400) {
                     let number = rng.u64(1..20_000);
                     match model.binary_search(&number) {
                         Ok(at) if rng.bool() => {
-                            tree.remove(Spot { key: number, compare: &compare(number) });
+                            tree.remove(TreeProbe { key: number, compare: &compare(number) });
                             model.remove(at);
                         }
                         Err(at) => {
@@ -244,8 +254,8 @@ mod tests {
                             model.insert(at, number);
                         }
                         Ok(_) => {
-                            tree.moved(
-                                Spot { key: number, compare: &compare(number) },
+                            tree.on_moved(
+                                TreeProbe { key: number, compare: &compare(number) },
                                 PoolOffset::from_raw(number),
                             );
                         }
@@ -253,34 +263,34 @@ mod tests {
                 }
                 if rng.u8(0..20) == 0 {
                     while tree.free(rng.usize(1..40)) > 0 {}
-                    tree.image_slice(usize::MAX, &mut blocks);
+                    tree.write_image_slice(usize::MAX, &mut blocks);
                     break;
                 }
-                is_done = tree.image_slice(1, &mut blocks) == 0;
+                is_done = tree.write_image_slice(1, &mut blocks) == 0;
             }
             assert!(read(&mut blocks).as_ref() == Some(&expected), "round {round}");
         }
     }
 
     #[test]
-    fn an_image_without_a_leaf_is_none() {
+    fn image_with_a_missing_leaf_is_rejected() {
         // Any missing leaf is detected. With all of them, the tree is restored.
-        let entries: Vec<Ranked> =
-            (1..200).map(|number| Ranked::new(number, PoolOffset::from_raw(number))).collect();
-        let tree = Tree::of_sorted(&entries);
+        let entries: Vec<TreeEntry> =
+            (1..200).map(|number| TreeEntry::new(number, PoolOffset::from_raw(number))).collect();
+        let tree = RankTree::from_sorted(&entries);
         let mut images = Vec::new();
         let write = |image: &[u8]| -> Result<(), ()> {
             images.push(image.to_vec());
             Ok(())
         };
-        tree.write_images(CollectionId::from_raw(7), Order::Place, write)
+        tree.write_images(CollectionId::from_raw(7), ElementOrder::Position, write)
             .expect("it does not fail");
         for missing in 0..=images.len() {
             let mut all = HashMap::new();
             for (_, image) in images.iter().enumerate().filter(|(at, _)| *at != missing) {
-                TreeImages::add(&mut all, image).expect("an image");
+                TreeImageLoader::add(&mut all, image).expect("an image");
             }
-            let read = all.remove(&7).and_then(TreeImages::into_entries);
+            let read = all.remove(&7).and_then(TreeImageLoader::into_entries);
             assert_eq!(
                 read,
                 (missing == images.len()).then(|| entries.clone()),

@@ -12,190 +12,202 @@
 
 use std::collections::BTreeSet;
 
-use eagle_node::origin::{ConnId, Peer};
-use eagle_resp::Value;
+use eagle_node::origin::{ConnId, PeerAddr};
+use eagle_resp::RespValue;
 
-use super::{Group, member::Member};
-use crate::wire::encode;
+use super::{SimGroup, member::GroupMember};
+use crate::raw_client::encode;
 
 /// Clients per node. The last one is the reader.
-const OF_A_NODE: usize = 3;
+const CLIENTS_PER_NODE: usize = 3;
 
 /// The two kinds of data of a writer. Both only grow.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum DataKind {
     List,
     Accounts,
 }
 
 /// A request that awaits its reply.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     /// The writer whose data it accesses.
-    of: usize,
-    kind: Kind,
+    owner: usize,
+    kind: DataKind,
     /// The sequence number, if it is a write.
-    writes: Option<u64>,
+    write_id: Option<u64>,
     /// The minimum valid result.
-    least: u64,
+    result_min: u64,
     /// When the client gives up.
-    until_ms: u64,
+    deadline_ms: u64,
 }
 
 #[derive(Debug, Default)]
-struct Caller {
+struct GroupClient {
     /// Its connection, and the node's start count when it connected.
-    at: Option<((usize, ConnId), u64)>,
-    asked: Option<Asked>,
+    conn: Option<((usize, ConnId), u64)>,
+    request: Option<PendingRequest>,
     next: u64,
     /// The acknowledged numbers, each with the resulting list length.
     appended: Vec<(u64, u64)>,
     /// The highest results seen for its list and for its accounts.
-    known: [u64; 2],
+    highest_seen: [u64; 2],
 }
 
 /// All clients of a group.
 #[derive(Debug)]
-pub struct Clients {
-    clients: Vec<Caller>,
+pub struct GroupClients {
+    clients: Vec<GroupClient>,
     rng: fastrand::Rng,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
     /// Reads that got a reply.
     pub read: u64,
     /// Whether the writers are paused.
-    pub(super) is_lull: bool,
+    pub(super) are_writes_paused: bool,
 }
 
 /// With two cores, the keys of a node's writers are on both shards.
-fn key(of: usize, what: &str) -> String {
-    format!("{{{}}}{of}:{what}", ["a", "b"][of % 2])
+fn key(owner: usize, suffix: &str) -> String {
+    format!("{{{}}}{owner}:{suffix}", ["a", "b"][owner % 2])
 }
 
-impl Asked {
-    fn requests(self) -> Vec<u8> {
-        let [list, from, to] = ["list", "from", "to"].map(|what| key(self.of, what));
-        let line = |words: &[&str]| encode(&words.iter().map(|w| w.as_bytes()).collect::<Vec<_>>());
-        match (self.kind, self.writes) {
-            (Kind::List, Some(number)) => line(&["RPUSH", &list, &number.to_string()]),
-            (Kind::List, None) => line(&["LLEN", &list]),
-            (Kind::Accounts, Some(_)) => {
+impl PendingRequest {
+    fn encode_commands(self) -> Vec<u8> {
+        let [list, from, to] = ["list", "from", "to"].map(|suffix| key(self.owner, suffix));
+        let line = |args: &[&str]| encode(&args.iter().map(|w| w.as_bytes()).collect::<Vec<_>>());
+        match (self.kind, self.write_id) {
+            (DataKind::List, Some(number)) => line(&["RPUSH", &list, &number.to_string()]),
+            (DataKind::List, None) => line(&["LLEN", &list]),
+            (DataKind::Accounts, Some(_)) => {
                 [&["MULTI"][..], &["DECR", &from], &["INCR", &to], &["EXEC"]].map(line).concat()
             }
-            (Kind::Accounts, None) => line(&["MGET", &from, &to]),
+            (DataKind::Accounts, None) => line(&["MGET", &from, &to]),
         }
     }
 
     /// The last reply, once all have arrived.
-    fn reply(self, mut bytes: &[u8]) -> Option<Value> {
-        let before = if let (Kind::Accounts, Some(_)) = (self.kind, self.writes) { 3 } else { 0 };
+    fn reply(self, mut bytes: &[u8]) -> Option<RespValue> {
+        let before =
+            if let (DataKind::Accounts, Some(_)) = (self.kind, self.write_id) { 3 } else { 0 };
         for _ in 0..before {
-            bytes = &bytes[Value::parse(bytes).expect("well-formed")?.1..];
+            bytes = &bytes[RespValue::parse(bytes).expect("well-formed")?.1..];
         }
-        Value::parse(bytes).expect("well-formed").map(|(reply, _)| reply)
+        RespValue::parse(bytes).expect("well-formed").map(|(reply, _)| reply)
     }
 }
 
-fn number(value: &Value) -> Option<i64> {
+fn number(value: &RespValue) -> Option<i64> {
     match value {
-        Value::Integer(number) => Some(*number),
-        Value::Bulk(text) => String::from_utf8_lossy(text).parse().ok(),
-        Value::Null => Some(0),
+        RespValue::Integer(number) => Some(*number),
+        RespValue::Bulk(text) => String::from_utf8_lossy(text).parse().ok(),
+        RespValue::Null => Some(0),
         _ => None,
     }
 }
 
 /// The list length or the transferred amount, or `None` if the reply is invalid.
-fn shown(reply: &Value) -> Option<u64> {
-    let shown = match reply {
-        Value::Array(both) => {
+fn parse_result(reply: &RespValue) -> Option<u64> {
+    let result = match reply {
+        RespValue::Array(both) => {
             let [from, to] = &both[..] else { return None };
             number(to).filter(|to| number(from) == Some(-to))
         }
         length => number(length),
     };
-    shown?.try_into().ok()
+    result?.try_into().ok()
 }
 
-impl Clients {
+impl GroupClients {
     /// Creates the clients of all members.
     #[must_use]
-    pub fn new(seed: u64, group: &Group) -> Self {
-        let clients = (0..OF_A_NODE * group.members.len()).map(|_| Caller::default()).collect();
+    pub fn new(seed: u64, group: &SimGroup) -> Self {
+        let clients =
+            (0..CLIENTS_PER_NODE * group.members.len()).map(|_| GroupClient::default()).collect();
         let rng = fastrand::Rng::with_seed(seed ^ 0xC11E);
-        Self { clients, rng, acknowledged: 0, read: 0, is_lull: false }
+        Self { clients, rng, acknowledged: 0, read: 0, are_writes_paused: false }
     }
 
     /// Each client sends its next request, or reads a reply.
     ///
     /// # Errors
     /// If a reply violates an invariant.
-    pub(super) fn step(&mut self, group: &mut Group) -> Result<(), String> {
+    pub(super) fn step(&mut self, group: &mut SimGroup) -> Result<(), String> {
         for client in 0..self.clients.len() {
-            let (node, caller) = (client / OF_A_NODE, &mut self.clients[client]);
+            let (node, state) = (client / CLIENTS_PER_NODE, &mut self.clients[client]);
             let member = &mut group.members[node];
-            if !member.is_up() || caller.at.is_some_and(|(_, start)| start != member.starts) {
-                (caller.at, caller.asked) = (None, None);
-            } else if let (Some(asked), Some((at, _))) = (caller.asked, caller.at) {
-                let connection = member.sim.connection(at);
-                if let Some(reply) = asked.reply(&connection.received) {
-                    caller.asked = None;
-                    self.take(asked, &reply).map_err(|why| format!("node {node} {why}"))?;
-                } else if connection.closed || group.ms >= asked.until_ms {
-                    member.sim.vanish(at);
-                    (caller.at, caller.asked) = (None, None);
+            if !member.is_up() || state.conn.is_some_and(|(_, start)| start != member.starts) {
+                (state.conn, state.request) = (None, None);
+            } else if let (Some(request), Some((conn, _))) = (state.request, state.conn) {
+                let connection = member.sim.connection(conn);
+                if let Some(reply) = request.reply(&connection.received) {
+                    state.request = None;
+                    self.check_reply(request, &reply)
+                        .map_err(|reason| format!("node {node} {reason}"))?;
+                } else if connection.closed || group.ms >= request.deadline_ms {
+                    member.sim.disconnect(conn);
+                    (state.conn, state.request) = (None, None);
                 }
             } else {
-                self.ask(member, client, group.ms);
+                self.maybe_send(member, client, group.ms);
             }
         }
         Ok(())
     }
 
-    fn ask(&mut self, member: &mut Member, client: usize, ms: u64) {
-        let reads = client % OF_A_NODE == OF_A_NODE - 1;
+    fn maybe_send(&mut self, member: &mut GroupMember, client: usize, ms: u64) {
+        let reads = client % CLIENTS_PER_NODE == CLIENTS_PER_NODE - 1;
         // Error replies prove nothing, so clients rarely use a node that seems not to serve.
-        let pause = match (member.serves(), reads) {
+        let pause = match (member.is_serving(), reads) {
             (true, true) => 3,
             (true, false) => 8,
             (false, _) => 100,
         };
-        if self.is_lull && !reads || self.rng.u8(..pause) > 0 {
+        if self.are_writes_paused && !reads || self.rng.u8(..pause) > 0 {
             return;
         }
-        let writers = self.rng.usize(..self.clients.len() / OF_A_NODE) * OF_A_NODE;
-        let of = if reads { writers + self.rng.usize(..OF_A_NODE - 1) } else { client };
-        let kind = if self.rng.u8(..4) == 0 { Kind::Accounts } else { Kind::List };
-        let least = self.clients[of].known[kind as usize] + u64::from(!reads);
+        let writers = self.rng.usize(..self.clients.len() / CLIENTS_PER_NODE) * CLIENTS_PER_NODE;
+        let owner = if reads { writers + self.rng.usize(..CLIENTS_PER_NODE - 1) } else { client };
+        let kind = if self.rng.u8(..4) == 0 { DataKind::Accounts } else { DataKind::List };
+        let result_min = self.clients[owner].highest_seen[kind as usize] + u64::from(!reads);
         // A writer waits for delayed replies. A reader soon tries another key.
-        let until_ms = ms + if reads { self.rng.u64(30..200) } else { self.rng.u64(200..5_000) };
-        let caller = &mut self.clients[client];
-        caller.next += 1;
-        let asked = Asked { of, kind, writes: (!reads).then_some(caller.next), least, until_ms };
-        let open = caller.at.map(|(at, _)| at).filter(|at| !member.sim.connection(*at).closed);
+        let deadline_ms = ms + if reads { self.rng.u64(30..200) } else { self.rng.u64(200..5_000) };
+        let state = &mut self.clients[client];
+        state.next += 1;
+        let request = PendingRequest {
+            owner,
+            kind,
+            write_id: (!reads).then_some(state.next),
+            result_min,
+            deadline_ms,
+        };
+        let open =
+            state.conn.map(|(conn, _)| conn).filter(|conn| !member.sim.connection(*conn).closed);
         let core = self.rng.usize(..member.sim.cores.len());
-        let at = open.unwrap_or_else(|| member.sim.connect(core));
-        (caller.at, caller.asked) = (Some((at, member.starts)), Some(asked));
-        member.sim.forget_received(at);
-        member.sim.send(at, &asked.requests());
+        let conn = open.unwrap_or_else(|| member.sim.connect(core));
+        (state.conn, state.request) = (Some((conn, member.starts)), Some(request));
+        member.sim.clear_received(conn);
+        member.sim.send(conn, &request.encode_commands());
     }
 
-    fn take(&mut self, asked: Asked, reply: &Value) -> Result<(), String> {
-        if matches!(reply, Value::Error(_)) {
+    fn check_reply(&mut self, request: PendingRequest, reply: &RespValue) -> Result<(), String> {
+        if matches!(reply, RespValue::Error(_)) {
             return Ok(());
         }
-        let Asked { of, kind, writes, least, .. } = asked;
-        let Some(shown) = shown(reply).filter(|shown| *shown >= least) else {
-            let what = if writes.is_some() { "a write" } else { "a read" };
-            return Err(format!("returns {reply:?} to {what} of {kind:?} {of}, not {least}"));
+        let PendingRequest { owner, kind, write_id, result_min, .. } = request;
+        let Some(result) = parse_result(reply).filter(|result| *result >= result_min) else {
+            let access = if write_id.is_some() { "a write" } else { "a read" };
+            return Err(format!(
+                "returns {reply:?} to {access} of {kind:?} {owner}, not {result_min}"
+            ));
         };
-        let writer = &mut self.clients[of];
-        writer.known[kind as usize] = writer.known[kind as usize].max(shown);
-        if let (Kind::List, Some(number)) = (kind, writes) {
-            writer.appended.push((number, shown));
+        let writer = &mut self.clients[owner];
+        writer.highest_seen[kind as usize] = writer.highest_seen[kind as usize].max(result);
+        if let (DataKind::List, Some(number)) = (kind, write_id) {
+            writer.appended.push((number, result));
         }
-        self.acknowledged += u64::from(writes.is_some());
-        self.read += u64::from(writes.is_none());
+        self.acknowledged += u64::from(write_id.is_some());
+        self.read += u64::from(write_id.is_none());
         Ok(())
     }
 
@@ -203,28 +215,33 @@ impl Clients {
     ///
     /// # Errors
     /// If an acknowledged write is lost, or a write is duplicated.
-    pub fn compare(&mut self, group: &mut Group) -> Result<(), String> {
-        self.is_lull = true;
-        group.pass(self, 1_000)?;
+    pub fn verify_data(&mut self, group: &mut SimGroup) -> Result<(), String> {
+        self.are_writes_paused = true;
+        group.run_for(self, 1_000)?;
         for node in 0..group.members.len() {
-            for of in 0..self.clients.len() {
-                self.compare_writer(&mut group.members[node], of)
-                    .map_err(|why| format!("node {node}, client {of}: {why}{group:?}"))?;
+            for owner in 0..self.clients.len() {
+                self.verify_writer(&mut group.members[node], owner)
+                    .map_err(|reason| format!("node {node}, client {owner}: {reason}{group:?}"))?;
             }
         }
         Ok(())
     }
 
-    fn compare_writer(&self, member: &mut Member, of: usize) -> Result<(), String> {
-        let (sim, writer) = (&mut member.sim, &self.clients[of]);
-        let at = sim.connect_as(0, Peer::Node { holds: false });
-        let accounts = sim.ask(at, &["MGET", &key(of, "from"), &key(of, "to")]);
-        if shown(&accounts).is_none_or(|moved| moved < writer.known[Kind::Accounts as usize]) {
-            return Err(format!("the accounts have {accounts:?}, and {:?} is known", writer.known));
+    fn verify_writer(&self, member: &mut GroupMember, owner: usize) -> Result<(), String> {
+        let (sim, writer) = (&mut member.sim, &self.clients[owner]);
+        let conn = sim.connect_as(0, PeerAddr::Node { holds_locks: false });
+        let accounts = sim.request(conn, &["MGET", &key(owner, "from"), &key(owner, "to")]);
+        if parse_result(&accounts)
+            .is_none_or(|moved| moved < writer.highest_seen[DataKind::Accounts as usize])
+        {
+            return Err(format!(
+                "the accounts have {accounts:?}, and {:?} is known",
+                writer.highest_seen
+            ));
         }
-        let reply = sim.ask(at, &["LRANGE", &key(of, "list"), "0", "-1"]);
-        let Value::Array(found) = reply else { return Err(format!("{reply:?}")) };
-        let found: Vec<u64> = found.iter().filter_map(shown).collect();
+        let reply = sim.request(conn, &["LRANGE", &key(owner, "list"), "0", "-1"]);
+        let RespValue::Array(found) = reply else { return Err(format!("{reply:?}")) };
+        let found: Vec<u64> = found.iter().filter_map(parse_result).collect();
         if found.iter().collect::<BTreeSet<_>>().len() < found.len() {
             return Err(format!("a number is there twice: {found:?}"));
         }

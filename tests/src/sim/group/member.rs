@@ -10,26 +10,26 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::{Lease, Plane, PoolReport, Standing},
+    cluster::{ControlPlane, NodeStatus, PoolReport, PrimaryLease},
     config::Config,
-    core::event::{Event, Storage},
+    core::event::{CoreEvent, StorageOp},
     origin::ConnId,
     replication::{
-        primary::{Replicas, Told, Written, probe::ReplicaFeatures},
-        replica::cluster_role::Roles,
+        primary::{ReplEvent, ReplicationSource, WrittenRdb, probe::ReplicaFeatures},
+        replica::cluster_role::RoleTracker,
     },
     shared::{
-        Shared,
-        replication::{replicas::Copies, replication_id::History},
+        SharedState,
+        replication::{replicas::SyncFormats, replication_id::ReplicationId},
     },
 };
 
-use super::follower::{Follower, Line};
-use crate::sim::{Plan, Sim};
+use super::replica_link::{SimPrimaryConn, SimReplicaLink};
+use crate::sim::{SimNode, SimParams};
 
 /// The kind of crash, which determines the data that survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum CrashKind {
     /// All completed writes survive.
     Killed,
     /// Only synced writes survive.
@@ -43,38 +43,38 @@ pub(super) enum Fate {
     Unmounted,
 }
 
-impl Fate {
+impl CrashKind {
     /// A random kind of crash.
-    pub(super) fn any(rng: &mut fastrand::Rng) -> Self {
+    pub(super) fn random(rng: &mut fastrand::Rng) -> Self {
         [Self::Killed, Self::Killed, Self::PowerLost, Self::Emptied][rng.usize(..4)]
     }
 }
 
 /// A member of the group. See the [module](self).
-pub(super) struct Member {
-    pub(super) sim: Sim,
+pub(super) struct GroupMember {
+    pub(super) sim: SimNode,
     /// `None` while the node is down.
-    replicas: Option<Replicas>,
-    pub(super) follower: Follower,
+    replicas: Option<ReplicationSource>,
+    pub(super) replica_link: SimReplicaLink,
     config: Config,
     /// Its cores and threads are suspended until this time. The control plane may still run.
     pub(super) wakes_ms: u64,
-    roles: Roles,
-    lease: Lease,
+    roles: RoleTracker,
+    lease: PrimaryLease,
     /// `None` if the node runs from a backup and does not know it yet.
     pub(super) incarnation: Option<u64>,
     /// The generation of its directory.
     generation: u64,
     /// Its unmounted pools, with their incarnation and generation.
-    unmounted: Option<(Sim, u64, u64)>,
-    fate: Fate,
+    unmounted: Option<(SimNode, u64, u64)>,
+    crash: CrashKind,
     /// How often it has started.
     pub(super) starts: u64,
     /// The number of snapshot files handed to replicas.
-    given: usize,
+    snapshots_sent: usize,
     /// The time of its last step.
     stepped_ms: u64,
-    begun: Instant,
+    started_at: Instant,
 }
 
 /// The generation of a restored directory.
@@ -84,41 +84,41 @@ const STOPPED_MS: u64 = 50;
 /// The maximum number of core turns per step.
 const TURNS_MAX: usize = 4;
 
-fn plan(seed: u64) -> Plan {
+fn sim_params(seed: u64) -> SimParams {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x64_0A9);
-    Plan { seed, cores: rng.u16(1..=2), credit: 8, ring: 16, commits: true, delay_max: 3 }
+    SimParams { seed, cores: rng.u16(1..=2), credit: 8, ring: 16, is_durable: true, delay_max: 3 }
 }
 
-fn written(bytes: &[u8]) -> Written {
+fn snapshot_file(bytes: &[u8]) -> WrittenRdb {
     let mut file: File = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).and_then(|()| file.rewind()).expect("a small file can be written");
-    Written {
-        good_as: Copies::WITH_KEYS,
+    WrittenRdb {
+        formats: SyncFormats::WITH_KEYS,
         file,
         len: bytes.len() as u64,
         needs: ReplicaFeatures::default(),
     }
 }
 
-impl Member {
-    pub(super) fn new(seed: u64, node: usize, config: Config, begun: Instant) -> Self {
-        let sim = Sim::with_config(plan(seed + 7 * node as u64), config.clone());
+impl GroupMember {
+    pub(super) fn new(seed: u64, node: usize, config: Config, started_at: Instant) -> Self {
+        let sim = SimNode::with_config(sim_params(seed + 7 * node as u64), config.clone());
         Self {
             sim,
             replicas: None,
-            follower: Follower::default(),
+            replica_link: SimReplicaLink::default(),
             config,
             wakes_ms: 0,
-            roles: Roles::default(),
-            lease: Lease::default(),
+            roles: RoleTracker::default(),
+            lease: PrimaryLease::default(),
             incarnation: Some(node as u64),
             generation: BACKUP_GENERATION,
             unmounted: None,
-            fate: Fate::Emptied,
+            crash: CrashKind::Emptied,
             starts: 0,
-            given: 0,
+            snapshots_sent: 0,
             stepped_ms: 0,
-            begun,
+            started_at,
         }
     }
 
@@ -126,34 +126,34 @@ impl Member {
         self.replicas.is_some()
     }
 
-    pub(super) fn replicas(&mut self) -> &mut Replicas {
+    pub(super) fn replicas(&mut self) -> &mut ReplicationSource {
         self.replicas.as_mut().expect("the node is up")
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<SharedState> {
         self.sim.cores[0].shared()
     }
 
-    pub(super) fn history(&self) -> History {
-        self.shared().history.get()
+    pub(super) fn replication_id(&self) -> ReplicationId {
+        self.shared().replication_id.get()
     }
 
     /// Crashes the node, which restarts with this incarnation. Returns its connections.
-    pub(super) fn die(&mut self, fate: Fate, incarnation: u64) -> Vec<Line> {
-        if fate == Fate::Unmounted {
-            let empty = Sim::with_config(self.sim.plan.clone(), self.config.clone());
+    pub(super) fn crash_now(&mut self, crash: CrashKind, incarnation: u64) -> Vec<SimPrimaryConn> {
+        if crash == CrashKind::Unmounted {
+            let empty = SimNode::with_config(self.sim.params.clone(), self.config.clone());
             let pools = std::mem::replace(&mut self.sim, empty);
             self.unmounted = self.incarnation.map(|before| (pools, before, self.generation));
         }
-        if fate == Fate::Restored {
+        if crash == CrashKind::Restored {
             self.generation = BACKUP_GENERATION;
         }
         // The next start discards a partly loaded full sync.
-        self.fate = if self.follower.is_loading() { Fate::Emptied } else { fate };
-        let is_backup = fate == Fate::Restored || self.incarnation.is_none();
+        self.crash = if self.replica_link.is_loading() { CrashKind::Emptied } else { crash };
+        let is_backup = crash == CrashKind::Restored || self.incarnation.is_none();
         self.incarnation = Some(incarnation).filter(|_| !is_backup);
         self.replicas = None;
-        self.follower.die()
+        self.replica_link.crash()
     }
 
     /// The incarnation of the unmounted pools.
@@ -164,7 +164,7 @@ impl Member {
     /// Gives a stopped node its pools back.
     pub(super) fn remount(&mut self) {
         if let Some((pools, incarnation, generation)) = self.unmounted.take() {
-            (self.sim, self.fate) = (pools, Fate::Killed);
+            (self.sim, self.crash) = (pools, CrashKind::Killed);
             (self.incarnation, self.generation) = (Some(incarnation), generation);
         }
     }
@@ -177,62 +177,68 @@ impl Member {
     /// Starts the node with the data that survived.
     pub(super) fn start(
         &mut self,
-        plane: &Plane,
+        control_plane: &ControlPlane,
         ms: u64,
         rng: &mut fastrand::Rng,
     ) -> Result<(), String> {
         self.starts += 1;
-        let plan = Plan { seed: rng.u64(..), ..self.sim.plan.clone() };
-        match self.fate {
-            Fate::Emptied | Fate::Restored | Fate::Unmounted => {
-                self.sim = Sim::with_config(plan, self.config.clone());
+        let sim_params = SimParams { seed: rng.u64(..), ..self.sim.params.clone() };
+        match self.crash {
+            CrashKind::Emptied | CrashKind::Restored | CrashKind::Unmounted => {
+                self.sim = SimNode::with_config(sim_params, self.config.clone());
             }
-            fate => self.sim.restart(&self.config, fate == Fate::Killed, rng)?,
+            crash => self.sim.restart(&self.config, crash == CrashKind::Killed, rng)?,
         }
         self.sim.process.writes_files = true;
         (self.sim.turn, self.stepped_ms) = (ms, ms);
-        (self.given, self.lease) = (0, Lease::default());
+        (self.snapshots_sent, self.lease) = (0, PrimaryLease::default());
         let shared = Arc::clone(self.shared());
-        shared.cluster.publish(plane.view());
-        self.roles = Roles::at_start(&shared, None, false);
-        self.replicas = Some(Replicas::new(shared, Box::new(|| ()), None, self.begun));
+        shared.cluster.publish(control_plane.view());
+        self.roles = RoleTracker::at_start(&shared, None, false);
+        self.replicas =
+            Some(ReplicationSource::new(shared, Box::new(|| ()), None, self.started_at));
         Ok(())
     }
 
     /// Reports the node's status to the control plane, before a tick.
-    pub(super) fn stand(&mut self, plane: &mut Plane, timeout: u64, ms: u64) {
+    pub(super) fn report_status(
+        &mut self,
+        control_plane: &mut ControlPlane,
+        timeout: u64,
+        ms: u64,
+    ) {
         if !self.is_up() {
             return;
         }
-        if let Some(incarnation) = plane.checked_incarnation() {
+        if let Some(incarnation) = control_plane.checked_incarnation() {
             self.incarnation = Some(incarnation);
             self.generation += 1;
         }
         let generation = Some(self.generation);
-        plane.report_pools(PoolReport { generation, ..PoolReport::default() });
-        plane.stand(self.standing(plane), timeout);
-        self.lease.ask(plane.member().now() + 1, 1000 * ms);
-        if let Some(wish) = self.shared().cluster.wish() {
-            plane.want(&wish);
+        control_plane.report_pools(PoolReport { generation, ..PoolReport::default() });
+        control_plane.report_own_status(self.node_status(control_plane), timeout);
+        self.lease.record_request_time(control_plane.member().now() + 1, 1000 * ms);
+        if let Some(proposal) = self.shared().cluster.proposal() {
+            control_plane.propose_once(&proposal);
         }
     }
 
-    fn standing(&self, plane: &Plane) -> Option<Standing> {
-        plane.standing(self.shared().replicas.offset(), self.roles.waits())
+    fn node_status(&self, control_plane: &ControlPlane) -> Option<NodeStatus> {
+        control_plane.own_status(self.shared().replicas.offset(), self.roles.awaits_election())
     }
 
     /// Applies the control plane's decisions. Returns the status to send to other nodes.
-    pub(super) fn learn(&mut self, plane: &mut Plane) -> Option<Standing> {
-        let mut view = plane.view();
-        view.raft.lease_us = self.lease.renew(plane.last_answer());
+    pub(super) fn apply_view(&mut self, control_plane: &mut ControlPlane) -> Option<NodeStatus> {
+        let mut view = control_plane.view();
+        view.raft.lease_us = self.lease.renew(control_plane.last_lease_tick());
         let shared = Arc::clone(self.shared());
         if shared.cluster.view().is_none_or(|known| *known != view) {
             shared.cluster.publish(view.clone());
         }
-        if let Some((role, _)) = self.roles.tend(&view, &shared.config().1) {
-            self.follower.wish(role);
+        if let Some((role, _)) = self.roles.poll_change(&view, &shared.config().1) {
+            self.replica_link.request_role(role);
         }
-        self.standing(plane)
+        self.node_status(control_plane)
     }
 
     /// Steps the cores, the thread that serves replicas, and the role change.
@@ -254,56 +260,66 @@ impl Member {
                 break;
             }
         }
-        if let Some(why) = self.sim.broken.take() {
-            return Err(why);
+        if let Some(reason) = self.sim.fatal_error.take() {
+            return Err(reason);
         }
         let replicas = self.replicas.as_mut().expect("the node is up");
-        for part in self.sim.told.drain(..) {
-            replicas.hear(Told::StreamPart(part), now);
+        for part in self.sim.propagated.drain(..) {
+            replicas.handle_event(ReplEvent::StreamPart(part), now);
         }
-        for number in self.sim.process.failed_copies.drain(..) {
-            replicas.hear(Told::Copied(number, None), now);
+        for number in self.sim.process.failed_full_syncs.drain(..) {
+            replicas.handle_event(ReplEvent::SnapshotWritten(number, None), now);
         }
-        for file in &self.sim.process.files[self.given..] {
-            let copies = vec![written(&file.bytes)];
-            replicas.hear(Told::Copied(file.number, Some(copies)), now);
+        for file in &self.sim.process.files[self.snapshots_sent..] {
+            let snapshots = vec![snapshot_file(&file.bytes)];
+            replicas.handle_event(ReplEvent::SnapshotWritten(file.number, Some(snapshots)), now);
         }
-        self.given = self.sim.process.files.len();
-        self.follower.step(&mut self.sim, replicas, ms, now)?;
-        replicas.turn(now);
+        self.snapshots_sent = self.sim.process.files.len();
+        self.replica_link.step(&mut self.sim, replicas, ms, now)?;
+        replicas.poll(now);
         Ok(())
     }
 
     /// The epoch of the node's election, if it believes that it is the primary.
-    pub(super) fn leads_since(&self) -> Option<u64> {
+    pub(super) fn primary_epoch(&self) -> Option<u64> {
         let (view, _) = self.sim.cores[0].cluster().filter(|_| self.is_up())?;
         let group = view.topology.group_of(view.me)?;
         (group.primary == view.me).then_some(group.since)
     }
 
     /// Whether the node serves keys.
-    pub(super) fn serves(&self) -> bool {
-        self.leads_since().is_some() && self.sim.cores[0].cluster().is_some_and(|(_, is_up)| is_up)
+    pub(super) fn is_serving(&self) -> bool {
+        self.primary_epoch().is_some()
+            && self.sim.cores[0].cluster().is_some_and(|(_, is_up)| is_up)
     }
 
     /// Connects to the primary, which has this replication ID.
-    pub(super) fn connect(&mut self, to: (usize, u64), history: &History) -> Told {
+    pub(super) fn connect(
+        &mut self,
+        to: (usize, u64),
+        replication_id: &ReplicationId,
+    ) -> ReplEvent {
         let shared = Arc::clone(self.shared());
-        self.follower.connect(to, history, &shared)
+        self.replica_link.connect(to, replication_id, &shared)
     }
 
-    /// Reads up to `most` bytes from the primary. Returns the messages to send back.
-    pub(super) fn hear(&mut self, most: usize, now: Instant) -> Result<Vec<Told>, String> {
+    /// Reads up to `bytes_max` bytes from the primary. Returns the messages to send back.
+    pub(super) fn receive(
+        &mut self,
+        bytes_max: usize,
+        now: Instant,
+    ) -> Result<Vec<ReplEvent>, String> {
         let replicas = self.replicas.as_mut().expect("the node is up");
-        self.follower.hear(&mut self.sim, replicas, most, now)
+        self.replica_link.receive(&mut self.sim, replicas, bytes_max, now)
     }
 }
 
-impl Sim {
+impl SimNode {
     /// Delivers all client input at once. Fragmented requests take many turns, which would leave
     /// few requests per seed.
     fn receive_all(&mut self) {
-        let waiting = self.connections.iter().filter(|(_, of)| !of.is_read() && !of.paused);
+        let waiting =
+            self.connections.iter().filter(|(_, of)| !of.is_input_drained() && !of.paused);
         let mut waiting: Vec<(usize, ConnId)> = waiting.map(|(at, _)| *at).collect();
         waiting.sort_unstable();
         let now = self.now();
@@ -313,20 +329,20 @@ impl Sim {
             };
             let mut bytes: Vec<u8> = std::mem::take(&mut connection.pending).into();
             self.cores[core].check_lease(now.mono_us + 1000 * self.stopped_ms);
-            let event = Event::Received { conn, bytes: &mut bytes };
+            let event = CoreEvent::Received { conn, bytes: &mut bytes };
             self.cores[core].step(event, now, &mut self.actions);
             self.cores[core].end_turn(now, &mut self.actions);
-            self.carry_out(core);
+            self.execute_actions(core);
         }
     }
 
     /// Grows pools immediately. Writing megabytes of zeros sector by sector would take half of a
     /// seed's time.
     fn grow_at_once(&mut self) {
-        for (medium, all) in self.media.iter_mut().zip(&mut self.storage) {
-            for under_way in all {
-                if let Storage::Grow(ranges) = &mut under_way.action {
-                    ranges.retain(|range| !medium.grow_now(range));
+        for (file, all) in self.files.iter_mut().zip(&mut self.storage) {
+            for io in all {
+                if let StorageOp::Grow(ranges) = &mut io.action {
+                    ranges.retain(|range| !file.grow_now(range));
                 }
             }
         }
@@ -335,24 +351,24 @@ impl Sim {
     /// Whether a message or a write is in flight.
     fn is_busy(&self) -> bool {
         self.links.values().any(|link| !link.is_empty())
-            || self.storage.iter().any(|under_way| !under_way.is_empty())
+            || self.storage.iter().any(|io| !io.is_empty())
     }
 }
 
 /// Sets the node's primary in its configuration.
-pub(super) fn configure(shared: &Shared, of: &str) {
+pub(super) fn set_primary(shared: &SharedState, primary: &str) {
     let change = |config: &Config| {
         let mut config = config.clone();
-        of.clone_into(&mut config.replica.of);
+        primary.clone_into(&mut config.replica.primary);
         Ok::<_, Infallible>(config)
     };
     let Ok(()) = shared.change_config(change);
 }
 
-impl std::fmt::Debug for Member {
+impl std::fmt::Debug for GroupMember {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let of = &self.shared().config().1.replica.of;
+        let of = &self.shared().config().1.replica.primary;
         let is_up = self.is_up();
-        write!(out, "up {is_up}, start {}, follows '{of}', {:?}", self.starts, self.follower)
+        write!(out, "up {is_up}, start {}, follows '{of}', {:?}", self.starts, self.replica_link)
     }
 }

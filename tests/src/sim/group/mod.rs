@@ -18,9 +18,9 @@
 
 pub mod clients;
 pub mod faults;
-mod follower;
 mod member;
-mod plots;
+mod replica_link;
+mod scenarios;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,27 +33,27 @@ use eagle_node::{
     config::Config,
     core::{
         jobs::ClusterChange,
-        replication::{StreamEvent, StreamPart},
+        replication::{StreamBatch, StreamEvent},
     },
-    replication::primary::Told,
-    topology::{self, Entry, Proposal, SlotSet, Topology},
+    replication::primary::ReplEvent,
+    topology::{self, SlotSet, Topology, TopologyEntry, TopologyProposal},
 };
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 
 use self::{
-    clients::Clients,
-    follower::Line,
-    member::{BACKUP_GENERATION, Fate, Member},
+    clients::GroupClients,
+    member::{BACKUP_GENERATION, CrashKind, GroupMember},
+    replica_link::SimPrimaryConn,
 };
-use super::nodes::{Planted, Trouble, World};
+use super::cluster::{LinkFault, RaftBug, SimCluster};
 
 /// The interval of control plane ticks, and of node steps, in milliseconds.
 const TICK_MS: u64 = 100;
 const STEP_MS: u64 = 5;
 /// Ticks between two heartbeats.
-const ALIVE: u64 = 3;
+const HEARTBEAT_TICKS: u64 = 3;
 /// The time within which a group without faults must be healthy.
-const CALM_MS: u64 = 60_000;
+const RECOVERY_MS: u64 = 60_000;
 /// Pairs of group size and cluster size. Extra nodes preserve the majority when several members
 /// fail.
 const SIZES: [(usize, usize); 5] = [(2, 3), (3, 3), (3, 5), (2, 2), (3, 5)];
@@ -63,42 +63,42 @@ const SIZES: [(usize, usize); 5] = [(2, 3), (3, 3), (3, 5), (2, 2), (3, 5)];
 const TIMEOUTS_MS: [u64; 2] = [1_000, 6_000];
 
 /// A message in flight from a replica to its primary.
-struct Parcel {
+struct UpstreamMessage {
     due_ms: u64,
     /// The primary's start count. After a restart it does not know the connection.
     start: u64,
-    told: Told,
+    event: ReplEvent,
     /// The sender's end of the connection, if it has closed it.
-    _closed: Option<Line>,
+    _closed: Option<SimPrimaryConn>,
 }
 
 /// A simulated replication group. See the [module](self).
-pub struct Group {
+pub struct SimGroup {
     /// The control planes, and the network between them.
-    world: World,
+    world: SimCluster,
     nodes: usize,
-    members: Vec<Member>,
+    members: Vec<GroupMember>,
     /// Each node's `cluster-node-timeout`, and the longest of them.
     timeouts_ms: Vec<u64>,
     timeout_ms: u64,
     /// Network faults on the replication stream and its acknowledgements.
-    troubles: BTreeMap<(usize, usize), Trouble>,
+    link_faults: BTreeMap<(usize, usize), LinkFault>,
     /// Keyed by sender and receiver.
-    parcels: BTreeMap<(usize, usize), VecDeque<Parcel>>,
+    upstream: BTreeMap<(usize, usize), VecDeque<UpstreamMessage>>,
     ms: u64,
     /// The newest topology that any node has seen.
     newest: Arc<Topology>,
     /// Proposals of primaries that may still commit.
-    undecided: Vec<Proposal>,
+    uncommitted: Vec<TopologyProposal>,
     /// The instant of simulated time 0.
-    begun: Instant,
+    started_at: Instant,
     /// The remaining scenarios, with the next one last.
-    plots: Vec<&'static [faults::Blow]>,
+    scenarios: Vec<&'static [faults::FaultStep]>,
     /// A log of the faults so far, one line each.
-    story: Vec<String>,
+    fault_log: Vec<String>,
 }
 
-impl Group {
+impl SimGroup {
     /// Creates nodes that have not met yet.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -108,15 +108,15 @@ impl Group {
         let is_long = |node: usize| seed % 3 == 2 || seed % 3 == 1 && node.is_multiple_of(2);
         let timeouts_ms: Vec<u64> =
             (0..nodes).map(|node| TIMEOUTS_MS[usize::from(is_long(node))]).collect();
-        let mut world = World::new(seed, nodes, Planted::Nothing);
+        let mut world = SimCluster::new(seed, nodes, RaftBug::Nothing);
         world.checks_pools = true;
         (0..nodes).for_each(|node| world.set_timeout(node, timeouts_ms[node]));
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let member = |node: usize| {
             let mut config = Config::default();
             (config.cluster.is_enabled, config.cluster.node_timeout_ms) = (true, timeouts_ms[node]);
             config.scrub_mb_per_second = 0;
-            Member::new(seed, node, config, begun)
+            GroupMember::new(seed, node, config, started_at)
         };
         Self {
             world,
@@ -124,14 +124,14 @@ impl Group {
             members: (0..members).map(member).collect(),
             timeout_ms: timeouts_ms[0],
             timeouts_ms,
-            troubles: BTreeMap::new(),
-            parcels: BTreeMap::new(),
+            link_faults: BTreeMap::new(),
+            upstream: BTreeMap::new(),
             ms: 0,
             newest: Arc::default(),
-            undecided: Vec::new(),
-            begun,
-            plots: Vec::new(),
-            story: Vec::new(),
+            uncommitted: Vec::new(),
+            started_at,
+            scenarios: Vec::new(),
+            fault_log: Vec::new(),
         }
     }
 
@@ -139,99 +139,112 @@ impl Group {
     ///
     /// # Errors
     /// If an invariant is violated, or on timeout.
-    pub fn form(&mut self, clients: &mut Clients) -> Result<(), String> {
-        self.pass(clients, TICK_MS)?;
-        let of = self.world.id(0);
+    pub fn bootstrap(&mut self, clients: &mut GroupClients) -> Result<(), String> {
+        self.run_for(clients, TICK_MS)?;
+        let primary = self.world.id(0);
         let slots: SlotSet = (0..SLOT_COUNT as u16).filter_map(SlotId::new).collect();
         let change = ClusterChange::Change;
-        self.world.wish(0, 1, change(Entry::SlotAssign { slots, from: None, to: Some(of) }))?;
+        self.world.propose(
+            0,
+            1,
+            change(TopologyEntry::SlotAssign { slots, from: None, to: Some(primary) }),
+        )?;
         for node in 1..self.nodes {
             self.world.meet(node, 1, 0)?;
-            self.expect(clients, "the nodes meet", |group, _| {
-                let known = |node| group.world.topology(node).map_or(0, |of| of.nodes().count());
+            self.require(clients, "the nodes meet", |group, _| {
+                let known =
+                    |node| group.world.topology(node).map_or(0, |primary| primary.nodes().count());
                 known(0) > node && known(node) > node
             })?;
         }
         for node in 1..self.members.len() {
-            self.world.wish(0, 1, change(Entry::Replicate { node: self.world.id(node), of }))?;
+            self.world.propose(
+                0,
+                1,
+                change(TopologyEntry::Replicate { node: self.world.id(node), of: primary }),
+            )?;
         }
-        self.expect(clients, "nodes vote", |group, _| {
-            let voters = group.world.plane(0).map(|plane| plane.view().raft.voters.len());
+        self.require(clients, "nodes vote", |group, _| {
+            let voters = group
+                .world
+                .control_plane(0)
+                .map(|control_plane| control_plane.view().raft.voters.len());
             voters.is_some_and(|voters| voters + 1 >= group.nodes)
         })?;
-        self.settle(clients)
+        self.wait_until_healthy(clients)
     }
 
     /// Runs until all members are in sync and a write has been acknowledged.
     ///
     /// # Errors
-    /// As with [`Self::form`].
-    pub fn settle(&mut self, clients: &mut Clients) -> Result<(), String> {
-        self.expect(clients, "all are in sync", |group, _| group.is_whole())?;
+    /// As with [`Self::bootstrap`].
+    pub fn wait_until_healthy(&mut self, clients: &mut GroupClients) -> Result<(), String> {
+        self.require(clients, "all are in sync", |group, _| group.is_healthy())?;
         let before = clients.acknowledged;
-        self.expect(clients, "all are in sync, and writes succeed", |group, clients| {
-            clients.acknowledged > before && group.is_whole()
+        self.require(clients, "all are in sync, and writes succeed", |group, clients| {
+            clients.acknowledged > before && group.is_healthy()
         })
     }
 
     /// The group in the newest topology.
-    fn agreed(&self) -> Option<&topology::Group> {
+    fn committed_group(&self) -> Option<&topology::ReplicaGroup> {
         self.newest.group_of(self.world.id(0))
     }
 
     /// The primary in the newest topology.
     fn primary(&self) -> usize {
-        let primary = self.agreed().map(|group| group.primary);
+        let primary = self.committed_group().map(|group| group.primary);
         (0..self.members.len()).find(|node| Some(self.world.id(*node)) == primary).unwrap_or(0)
     }
 
     /// Whether all members are in sync and all replicas are connected to the primary.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let primary = self.primary();
         let link = Some((primary, self.members[primary].starts));
         let mut members = self.members.iter().enumerate();
-        self.agreed().is_some_and(|group| group.in_sync.len() == self.members.len())
-            && members.all(|(node, member)| node == primary || member.follower.linked() == link)
+        self.committed_group().is_some_and(|group| group.in_sync.len() == self.members.len())
+            && members
+                .all(|(node, member)| node == primary || member.replica_link.connected_to() == link)
     }
 
     /// Runs for `ms` milliseconds.
     ///
     /// # Errors
     /// If an invariant is violated.
-    pub fn pass(&mut self, clients: &mut Clients, ms: u64) -> Result<(), String> {
-        self.wait(clients, ms, |_, _| false).map(drop)
+    pub fn run_for(&mut self, clients: &mut GroupClients, ms: u64) -> Result<(), String> {
+        self.run_until(clients, ms, |_, _| false).map(drop)
     }
 
-    /// Runs until a condition holds, for at most `most_ms`. Returns whether it holds.
-    fn wait(
+    /// Runs until a condition holds, for at most `timeout_ms`. Returns whether it holds.
+    fn run_until(
         &mut self,
-        clients: &mut Clients,
-        most_ms: u64,
-        mut is_so: impl FnMut(&Self, &Clients) -> bool,
+        clients: &mut GroupClients,
+        timeout_ms: u64,
+        mut condition: impl FnMut(&Self, &GroupClients) -> bool,
     ) -> Result<bool, String> {
-        let until_ms = self.ms + most_ms;
-        while !is_so(self, clients) {
+        let until_ms = self.ms + timeout_ms;
+        while !condition(self, clients) {
             if self.ms >= until_ms {
                 return Ok(false);
             }
-            self.step(clients).map_err(|why| format!("{why}{self:?}"))?;
+            self.step(clients).map_err(|reason| format!("{reason}{self:?}"))?;
         }
         Ok(true)
     }
 
     /// Runs until a condition holds, and fails on timeout.
-    fn expect(
+    fn require(
         &mut self,
-        clients: &mut Clients,
-        what: &str,
-        is_so: impl FnMut(&Self, &Clients) -> bool,
+        clients: &mut GroupClients,
+        label: &str,
+        condition: impl FnMut(&Self, &GroupClients) -> bool,
     ) -> Result<(), String> {
-        let has_come = self.wait(clients, CALM_MS, is_so)?;
-        has_come.then_some(()).ok_or_else(|| format!("{what}: not within {CALM_MS} ms{self:?}"))
+        let is_met = self.run_until(clients, RECOVERY_MS, condition)?;
+        is_met.then_some(()).ok_or_else(|| format!("{label}: not within {RECOVERY_MS} ms{self:?}"))
     }
 
     /// Steps all members and clients, and ticks the control planes when due.
-    fn step(&mut self, clients: &mut Clients) -> Result<(), String> {
+    fn step(&mut self, clients: &mut GroupClients) -> Result<(), String> {
         if self.ms.is_multiple_of(TICK_MS) {
             self.tick()?;
         }
@@ -247,57 +260,62 @@ impl Group {
         for node in 0..self.nodes {
             let timeout = self.timeouts_ms[node] / TICK_MS;
             if !self.world.is_paused(node)
-                && let Some(plane) = self.world.plane_mut(node)
+                && let Some(control_plane) = self.world.control_plane_mut(node)
             {
                 match self.members.get_mut(node) {
-                    Some(member) => member.stand(plane, timeout, self.ms),
+                    Some(member) => member.report_status(control_plane, timeout, self.ms),
                     None => {
-                        plane.report_pools(PoolReport::default());
-                        plane.stand(None, timeout);
+                        control_plane.report_pools(PoolReport::default());
+                        control_plane.report_own_status(None, timeout);
                     }
                 }
             }
         }
-        let wishes = self.members.iter().filter_map(|member| member.shared().cluster.wish());
-        for wish in wishes {
-            if !self.undecided.contains(&wish) {
-                self.undecided.push(wish);
+        let proposals = self.members.iter().filter_map(|member| member.shared().cluster.proposal());
+        for proposal in proposals {
+            if !self.uncommitted.contains(&proposal) {
+                self.uncommitted.push(proposal);
             }
         }
         self.world.step()?;
-        for plane in (0..self.nodes).filter_map(|node| self.world.plane(node)) {
-            if plane.topology().version() > self.newest.version() {
-                self.newest = Arc::clone(plane.topology());
+        for control_plane in (0..self.nodes).filter_map(|node| self.world.control_plane(node)) {
+            if control_plane.topology().version() > self.newest.version() {
+                self.newest = Arc::clone(control_plane.topology());
             }
         }
-        self.undecided.retain(|wish| !self.newest.has_decided(wish.request));
-        (0..self.members.len()).try_for_each(|node| self.follow_world(node))
+        self.uncommitted.retain(|proposal| !self.newest.has_decided(proposal.request));
+        (0..self.members.len()).try_for_each(|node| self.apply_control_plane(node))
     }
 
     /// Applies the control plane's decisions to a member. Starts the member once its control plane
     /// runs.
-    fn follow_world(&mut self, node: usize) -> Result<(), String> {
+    fn apply_control_plane(&mut self, node: usize) -> Result<(), String> {
         let (is_paused, mut rng) = (self.world.is_paused(node), self.world.rng.fork());
-        let Some(plane) = self.world.plane_mut(node).filter(|_| !is_paused) else { return Ok(()) };
+        let Some(control_plane) = self.world.control_plane_mut(node).filter(|_| !is_paused) else {
+            return Ok(());
+        };
         if !self.members[node].is_up() {
-            self.members[node].start(plane, self.ms, &mut rng)?;
+            self.members[node].start(control_plane, self.ms, &mut rng)?;
         }
-        let standing = self.members[node].learn(plane);
-        if let Some(standing) = standing.filter(|_| self.world.now.is_multiple_of(ALIVE)) {
-            self.world.tell_standing(node, standing);
+        let status = self.members[node].apply_view(control_plane);
+        if let Some(status) = status.filter(|_| self.world.now.is_multiple_of(HEARTBEAT_TICKS)) {
+            self.world.broadcast_status(node, status);
         }
         Ok(())
     }
 
     /// Whether another node will stay in sync, with all acknowledged writes. Losing the disk of the
     /// last one loses writes.
-    fn has_heir(&self, node: usize) -> bool {
-        let Some(group) = self.agreed() else { return false };
-        let present = self.members.iter().filter_map(|member| member.shared().cluster.wish());
-        let leaving = present.chain(self.undecided.iter().cloned()).map(|wish| match wish.entry {
-            Entry::InSync { node, since, is_in: false, .. } if since == group.since => Some(node),
-            _ => None,
-        });
+    fn has_candidate(&self, node: usize) -> bool {
+        let Some(group) = self.committed_group() else { return false };
+        let present = self.members.iter().filter_map(|member| member.shared().cluster.proposal());
+        let leaving =
+            present.chain(self.uncommitted.iter().cloned()).map(|proposal| match proposal.entry {
+                TopologyEntry::InSync { node, since, is_in: false, .. } if since == group.since => {
+                    Some(node)
+                }
+                _ => None,
+            });
         let leaving: Vec<_> = leaving.flatten().collect();
         (0..self.members.len()).filter(|other| *other != node).any(|other| {
             let id = self.world.id(other);
@@ -315,7 +333,7 @@ impl Group {
     }
 
     /// Whether the group can recover from this kind of crash without an operator's `TAKEOVER`.
-    fn can_bear(&self, node: usize, fate: Fate) -> bool {
+    fn can_recover_from(&self, node: usize, crash: CrashKind) -> bool {
         let is_noticed = |other: usize| {
             self.world.watermark(other, self.world.id(node)).is_some_and(|watermark| {
                 Some(watermark.incarnation) == self.members[node].incarnation
@@ -323,62 +341,65 @@ impl Group {
             })
         };
         let member = &self.members[node];
-        match fate {
+        match crash {
             _ if member.unmounted_incarnation().is_some() => false,
-            Fate::Unmounted => {
-                !member.follower.is_loading()
+            CrashKind::Unmounted => {
+                !member.replica_link.is_loading()
                     && (0..self.members.len()).all(|other| self.is_announced(other))
             }
-            Fate::Restored => {
-                self.has_heir(node)
+            CrashKind::Restored => {
+                self.has_candidate(node)
                     && self.is_announced(node)
                     && (0..self.nodes).filter(|other| *other != node).all(is_noticed)
             }
-            _ => self.has_heir(node),
+            _ => self.has_candidate(node),
         }
     }
 
     /// Restarts a member with its unmounted pools, if the cluster still expects them.
     fn remount(&mut self, node: usize) {
-        let Some(before) = self.members.get(node).and_then(Member::unmounted_incarnation) else {
+        let Some(before) = self.members.get(node).and_then(GroupMember::unmounted_incarnation)
+        else {
             return;
         };
         if self.known_incarnation(node) != Some(before) {
             return self.members[node].discard_unmounted();
         }
-        self.stop(node, 0, Fate::Killed);
+        self.crash_node(node, 0, CrashKind::Killed);
         self.members[node].remount();
         self.world.set_incarnation(node, before);
     }
 
     /// Crashes a node. It restarts after `ticks`, with the data that survives this kind of crash.
-    fn stop(&mut self, node: usize, ticks: u64, fate: Fate) {
+    fn crash_node(&mut self, node: usize, ticks: u64, crash: CrashKind) {
         self.world.stop(node, ticks);
-        if !self.members.get(node).is_some_and(Member::is_up) {
+        if !self.members.get(node).is_some_and(GroupMember::is_up) {
             return;
         }
-        let fate = if self.can_bear(node, fate) { fate } else { Fate::Killed };
+        let crash = if self.can_recover_from(node, crash) { crash } else { CrashKind::Killed };
         let before = self.world.incarnation(node);
-        let incarnation = match fate {
-            Fate::Killed | Fate::Restored => before,
-            Fate::PowerLost => incarnation::successor(before, self.world.rng.u64(..)),
-            Fate::Emptied | Fate::Unmounted => self.world.lose_data(node),
+        let incarnation = match crash {
+            CrashKind::Killed | CrashKind::Restored => before,
+            CrashKind::PowerLost => incarnation::successor(before, self.world.rng.u64(..)),
+            CrashKind::Emptied | CrashKind::Unmounted => self.world.lose_data(node),
         };
         self.world.set_incarnation(node, incarnation);
-        let lines = self.members[node].die(fate, incarnation);
-        self.close(node, lines);
+        let links = self.members[node].crash_now(crash, incarnation);
+        self.close_links(node, links);
         for member in &mut self.members {
-            if member.follower.linked().is_some_and(|(to, _)| to == node) && self.world.rng.bool() {
-                member.follower.lose_rest();
+            if member.replica_link.connected_to().is_some_and(|(to, _)| to == node)
+                && self.world.rng.bool()
+            {
+                member.replica_link.drop_in_flight();
             }
         }
     }
 
-    fn close(&mut self, node: usize, lines: Vec<Line>) {
-        for line in lines {
-            let list = vec![(StreamEvent::ReplicaGone(line.client), 0)];
-            let told = Told::StreamPart(StreamPart { list, ..StreamPart::default() });
-            self.post(node, line.to, told, Some(line));
+    fn close_links(&mut self, node: usize, links: Vec<SimPrimaryConn>) {
+        for link in links {
+            let events = vec![(StreamEvent::ReplicaDisconnected(link.client), 0)];
+            let event = ReplEvent::StreamPart(StreamBatch { events, ..StreamBatch::default() });
+            self.send_upstream(node, link.to, event, Some(link));
         }
     }
 
@@ -387,8 +408,8 @@ impl Group {
     }
 
     /// Whether replication traffic flows from one member to another. Otherwise it is queued.
-    fn is_open(&self, from: usize, to: usize) -> bool {
-        !matches!(self.troubles.get(&(from, to)), Some(Trouble::Lost | Trouble::Held))
+    fn is_link_open(&self, from: usize, to: usize) -> bool {
+        !matches!(self.link_faults.get(&(from, to)), Some(LinkFault::Lost | LinkFault::Held))
     }
 
     /// Steps a member: its cores, its replicas and its link to a primary.
@@ -398,67 +419,77 @@ impl Group {
         }
         let now = self.now();
         self.members[node].step(self.ms, now)?;
-        let lines = self.members[node].follower.take_ended();
-        self.close(node, lines);
-        let primary = self.members[node].follower.seeks().and_then(|host| self.world.host_at(host));
+        let links = self.members[node].replica_link.take_closed();
+        self.close_links(node, links);
+        let primary = self.members[node]
+            .replica_link
+            .connect_target()
+            .and_then(|host| self.world.host_at(host));
         if let Some(to) = primary
             && self.is_awake(to)
-            && self.is_open(node, to)
-            && self.is_open(to, node)
+            && self.is_link_open(node, to)
+            && self.is_link_open(to, node)
         {
-            let (history, start) = (self.members[to].history(), self.members[to].starts);
-            let told = self.members[node].connect((to, start), &history);
-            self.post(node, (to, start), told, None);
+            let (replication_id, start) =
+                (self.members[to].replication_id(), self.members[to].starts);
+            let event = self.members[node].connect((to, start), &replication_id);
+            self.send_upstream(node, (to, start), event, None);
         }
-        if let Some((to, start)) = self.members[node].follower.linked() {
-            let most = match self.troubles.get(&(to, node)) {
-                Some(Trouble::Lost | Trouble::Held) => 0,
-                Some(Trouble::Lossy | Trouble::Late(_)) => self.world.rng.usize(..16),
+        if let Some((to, start)) = self.members[node].replica_link.connected_to() {
+            let bytes_max = match self.link_faults.get(&(to, node)) {
+                Some(LinkFault::Lost | LinkFault::Held) => 0,
+                Some(LinkFault::Lossy | LinkFault::Late(_)) => self.world.rng.usize(..16),
                 None if self.world.rng.bool() => 0,
                 None => usize::MAX,
             };
-            for told in self.members[node].hear(most, now)? {
-                self.post(node, (to, start), told, None);
+            for event in self.members[node].receive(bytes_max, now)? {
+                self.send_upstream(node, (to, start), event, None);
             }
         }
         Ok(())
     }
 
     fn now(&self) -> Instant {
-        self.begun + Duration::from_millis(self.ms)
+        self.started_at + Duration::from_millis(self.ms)
     }
 
-    fn post(&mut self, from: usize, (to, start): (usize, u64), told: Told, _closed: Option<Line>) {
-        let lag_ms = match self.troubles.get(&(from, to)) {
-            Some(Trouble::Late(ticks)) => ticks * TICK_MS,
-            Some(Trouble::Lossy) => self.world.rng.u64(..3 * TICK_MS),
+    fn send_upstream(
+        &mut self,
+        from: usize,
+        (to, start): (usize, u64),
+        event: ReplEvent,
+        _closed: Option<SimPrimaryConn>,
+    ) {
+        let lag_ms = match self.link_faults.get(&(from, to)) {
+            Some(LinkFault::Late(ticks)) => ticks * TICK_MS,
+            Some(LinkFault::Lossy) => self.world.rng.u64(..3 * TICK_MS),
             _ => self.world.rng.u64(..10),
         };
-        let parcel = Parcel { due_ms: self.ms + lag_ms, start, told, _closed };
-        self.parcels.entry((from, to)).or_default().push_back(parcel);
+        let message = UpstreamMessage { due_ms: self.ms + lag_ms, start, event, _closed };
+        self.upstream.entry((from, to)).or_default().push_back(message);
     }
 
     fn deliver(&mut self) {
-        let (now, mut all) = (self.now(), std::mem::take(&mut self.parcels));
-        for (&(from, to), parcels) in &mut all {
-            let waits = self.members[to].wakes_ms > self.ms || !self.is_open(from, to);
-            while parcels.front().is_some_and(|parcel| !waits && parcel.due_ms <= self.ms) {
-                let Some(parcel) = parcels.pop_front() else { break };
+        let (now, mut all) = (self.now(), std::mem::take(&mut self.upstream));
+        for (&(from, to), upstream) in &mut all {
+            let waits = self.members[to].wakes_ms > self.ms || !self.is_link_open(from, to);
+            while upstream.front().is_some_and(|message| !waits && message.due_ms <= self.ms) {
+                let Some(message) = upstream.pop_front() else { break };
                 let member = &mut self.members[to];
-                if member.is_up() && member.starts == parcel.start {
-                    member.replicas().hear(parcel.told, now);
+                if member.is_up() && member.starts == message.start {
+                    member.replicas().handle_event(message.event, now);
                 }
             }
         }
-        self.parcels = all;
+        self.upstream = all;
     }
 }
 
-impl std::fmt::Debug for Group {
+impl std::fmt::Debug for SimGroup {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { nodes, timeouts_ms, ms, story, .. } = self;
+        let Self { nodes, timeouts_ms, ms, fault_log, .. } = self;
         write!(out, "\n{nodes} nodes, cluster-node-timeout {timeouts_ms:?}")?;
-        story.iter().try_for_each(|line| write!(out, "\n{line}"))?;
+        fault_log.iter().try_for_each(|entry| write!(out, "\n{entry}"))?;
         write!(out, "\n{ms} ms: now")?;
         for (node, member) in self.members.iter().enumerate() {
             let topology = self.world.topology(node);

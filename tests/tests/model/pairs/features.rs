@@ -4,7 +4,7 @@ use fastrand::Rng;
 
 /// A feature that is active in a node while clients use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Feature {
+pub(super) enum NodeFeature {
     /// Keys get values of all types.
     Types,
     /// Clients block on keys.
@@ -16,15 +16,15 @@ pub(super) enum Feature {
     /// Transactions and scripts take several turns of a core.
     Slices,
     /// `FLUSHALL`, `FLUSHDB`, `SWAPDB`.
-    Everything,
+    Flushes,
     /// `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`.
-    Looks,
+    Scans,
     /// A replica is attached from the start.
     Replica,
     /// A replica attaches mid-run.
-    Joins,
+    LateReplica,
     /// A node that has clients of its own becomes a replica.
-    Follows,
+    Demotion,
     /// Scripts that never finish.
     Busy,
     /// `CLIENT PAUSE`.
@@ -32,86 +32,87 @@ pub(super) enum Feature {
     /// `SAVE` and `BGSAVE`.
     Saves,
     /// `maxmemory` is low.
-    Limit,
+    MaxMemory,
     /// Clients disconnect without waiting for replies.
-    Leaves,
+    Disconnects,
     /// Keys expire soon.
     Expires,
     /// Strings of 100 KB.
-    Long,
+    LongStrings,
     /// There is a pool, and replies wait for it.
     Pool,
     /// Clients pipeline.
-    Ahead,
+    Pipelining,
     /// Other clients send node-level commands.
-    Own,
+    NodeCommands,
     /// All hashes are indexed, and searched.
     Search,
 }
 
-use Feature::{
-    Ahead, Busy, Everything, Expires, Follows, Joins, Leaves, Limit, Long, Looks, Own, Pauses,
-    Pool, Replica, Saves, Scripts, Search, Slices, Transactions, Types, Waits,
+use NodeFeature::{
+    Busy, Demotion, Disconnects, Expires, Flushes, LateReplica, LongStrings, MaxMemory,
+    NodeCommands, Pauses, Pipelining, Pool, Replica, Saves, Scans, Scripts, Search, Slices,
+    Transactions, Types, Waits,
 };
 
-const ALL: [Feature; 21] = [
+const ALL: [NodeFeature; 21] = [
     Types,
     Waits,
     Transactions,
     Scripts,
     Slices,
-    Everything,
-    Looks,
+    Flushes,
+    Scans,
     Replica,
-    Joins,
-    Follows,
+    LateReplica,
+    Demotion,
     Busy,
     Pauses,
     Saves,
-    Limit,
-    Leaves,
+    MaxMemory,
+    Disconnects,
     Expires,
-    Long,
+    LongStrings,
     Pool,
-    Ahead,
-    Own,
+    Pipelining,
+    NodeCommands,
     Search,
 ];
 
 /// Features that currently conflict, with the reason: `(&[Busy, Saves], "BGSAVE has no reply")`. If
 /// all of them are selected, the last is disabled.
-const KNOWN: &[(&[Feature], &str)] = &[];
+const KNOWN_CONFLICTS: &[(&[NodeFeature], &str)] = &[];
 
 /// A set of features.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mix(u32);
+pub(super) struct FeatureSet(u32);
 
-impl Mix {
+impl FeatureSet {
     /// Selects a different pair of features for each seed, plus some random ones.
-    pub(super) fn of(seed: u64, rng: &mut Rng) -> Self {
+    pub(super) fn from_seed(seed: u64, rng: &mut Rng) -> Self {
         let pairs =
             (0..ALL.len()).flat_map(|one| (one + 1..ALL.len()).map(move |other| (one, other)));
         let count = ALL.len() * (ALL.len() - 1) / 2;
         // 79 is coprime to the number of pairs, so every pair is selected and consecutive seeds
         // differ widely.
         let (one, other) = pairs.clone().nth((seed as usize * 79) % count).expect("counted");
-        let mut mix = Self(1 << one | 1 << other);
+        let mut features = Self(1 << one | 1 << other);
         for at in 0..ALL.len() {
-            mix.0 |= u32::from(rng.u8(..4) == 0) << at;
+            features.0 |= u32::from(rng.u8(..4) == 0) << at;
         }
-        mix.choose(&std::env::var("EAGLE_FEATURES").unwrap_or_default());
-        for (together, _) in KNOWN {
-            if together.iter().all(|feature| mix.has(*feature)) {
-                mix.0 &= !(1 << *together.last().expect("a feature") as u32);
+        features.apply_override(&std::env::var("EAGLE_FEATURES").unwrap_or_default());
+        for (together, _) in KNOWN_CONFLICTS {
+            if together.iter().all(|feature| features.has(*feature)) {
+                features.0 &= !(1 << *together.last().expect("a feature") as u32);
             }
         }
-        mix
+        features
     }
 
     /// Enables only the named features, and disables those with a leading minus.
-    fn choose(&mut self, names: &str) {
+    fn apply_override(&mut self, names: &str) {
         let all = |names: &[&str]| {
-            let is_named = |feature: &&Feature| names.contains(&&*format!("{feature:?}"));
+            let is_named = |feature: &&NodeFeature| names.contains(&&*format!("{feature:?}"));
             ALL.iter().filter(is_named).map(|feature| 1 << *feature as u32).sum::<u32>()
         };
         let (off, on): (Vec<&str>, Vec<&str>) = names
@@ -123,12 +124,12 @@ impl Mix {
     }
 
     /// Whether the set contains a feature.
-    pub(super) fn has(self, feature: Feature) -> bool {
+    pub(super) fn has(self, feature: NodeFeature) -> bool {
         self.0 >> feature as u32 & 1 == 1
     }
 }
 
-impl std::fmt::Debug for Mix {
+impl std::fmt::Debug for FeatureSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(ALL.iter().filter(|feature| self.has(**feature))).finish()
     }

@@ -5,8 +5,8 @@
 //!  the source ─▶ a copy, with each mutation behind a switch ─▶ one build ─▶ one run per mutation
 //! ```
 //!
-//! [`errors::ERRORS`] and [`replicas::ERRORS`] list the mutations. In the copy, `EAGLE_PLANTED`
-//! names the active one.
+//! [`errors::MUTATIONS`] and [`replicas::MUTATIONS`] list the mutations. In the copy,
+//! `EAGLE_PLANTED` names the active one.
 
 mod errors;
 mod replicas;
@@ -18,7 +18,7 @@ use std::{
     time::Instant,
 };
 
-use errors::{Planted, Test};
+use errors::{DetectingTest, SourceMutation};
 
 /// The switch that is added to the copy.
 const SWITCH: &str = r#"
@@ -32,48 +32,49 @@ pub fn is_planted(name: &str) -> bool {
 "#;
 
 /// Directories that are not copied.
-const LEFT_OUT: [&str; 3] = [".git", "target", "data"];
+const EXCLUDED_DIRS: [&str; 3] = [".git", "target", "data"];
 
-fn all() -> impl Iterator<Item = &'static Planted> {
-    errors::ERRORS.iter().chain(replicas::ERRORS)
+fn all_mutations() -> impl Iterator<Item = &'static SourceMutation> {
+    errors::MUTATIONS.iter().chain(replicas::MUTATIONS)
 }
 
-fn source() -> &'static Path {
+fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
 }
 
-impl Planted {
+impl SourceMutation {
     /// Returns the source text with this mutation behind its switch.
-    fn plant(&self, text: &str) -> String {
-        let Self { name, now, then, .. } = self;
-        let choice = format!("if ::eagle_pmem::is_planted({name:?}) {{ {then} }} else {{ {now} }}");
-        let is_statement = now.ends_with([';', '}']);
-        text.replacen(now, &if is_statement { choice } else { format!("({choice})") }, 1)
+    fn apply(&self, text: &str) -> String {
+        let Self { name, original, mutated, .. } = self;
+        let choice =
+            format!("if ::eagle_pmem::is_planted({name:?}) {{ {mutated} }} else {{ {original} }}");
+        let is_statement = original.ends_with([';', '}']);
+        text.replacen(original, &if is_statement { choice } else { format!("({choice})") }, 1)
     }
 }
 
 /// Copies a directory and applies all mutations. Unchanged files are not rewritten, so that they
 /// are not rebuilt.
-fn copy(from: &Path, to: &Path) {
+fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder for the copy");
     for entry in fs::read_dir(from).expect("a folder of the repository") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().expect("a name");
         if path.is_dir() {
-            if !LEFT_OUT.iter().any(|left_out| path.ends_with(left_out)) {
-                copy(&path, &to.join(name));
+            if !EXCLUDED_DIRS.iter().any(|left_out| path.ends_with(left_out)) {
+                copy_tree(&path, &to.join(name));
             }
             continue;
         }
-        let place = path.strip_prefix(source()).expect("below the top");
+        let relative = path.strip_prefix(workspace_root()).expect("below the top");
         let mut bytes = fs::read(&path).expect("a file of the repository");
-        for error in all().filter(|error| place == Path::new(error.file)) {
-            bytes = error.plant(&String::from_utf8(bytes).expect("text")).into_bytes();
+        for mutation in all_mutations().filter(|mutation| relative == Path::new(mutation.file)) {
+            bytes = mutation.apply(&String::from_utf8(bytes).expect("text")).into_bytes();
         }
-        if place == Path::new("eagle-pmem/src/lib.rs") {
+        if relative == Path::new("eagle-pmem/src/lib.rs") {
             bytes.extend_from_slice(SWITCH.as_bytes());
         }
-        if place == Path::new("Cargo.toml") {
+        if relative == Path::new("Cargo.toml") {
             // Change the version, so that cargo never confuses the copy's artifacts with ours.
             let (text, version) = (String::from_utf8(bytes).expect("text"), "\nversion = \"0.");
             assert_eq!(text.matches(version).count(), 1, "all crates have one version");
@@ -85,21 +86,22 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Runs a test in the copy with one mutation active, and returns whether it passes. With `hunts` it
-/// runs ten times as many seeds, as `deploy/test.sh --long` does.
-fn pass(copy: &Path, planted: &str, test: &Test, hunts: bool) -> bool {
+/// Runs a test in the copy with one mutation active, and returns whether it passes. With `is_long`
+/// it runs ten times as many seeds, as `deploy/test.sh --long` does.
+fn test_passes(tree: &Path, planted: &str, test: &DetectingTest, is_long: bool) -> bool {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.current_dir(copy).args(["test", "--quiet"]).args(test.target.split(' '));
+    cargo.current_dir(tree).args(["test", "--quiet"]).args(test.target.split(' '));
     cargo.args(["--", "--exact", test.name]);
     cargo.env("CARGO_TARGET_DIR", target.parent().expect("the target folder"));
     cargo.env("EAGLE_PLANTED", planted).env_remove("EAGLE_LONG").env_remove("EAGLE_SEED");
-    if hunts {
+    if is_long {
         cargo.env("EAGLE_LONG", "1");
     }
     // The variables that cargo set for this test would make dependencies rebuild.
-    let ours = |name: &String| name.starts_with("CARGO_PKG") || name.starts_with("CARGO_MANIFEST");
-    for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
+    let is_package_var =
+        |name: &String| name.starts_with("CARGO_PKG") || name.starts_with("CARGO_MANIFEST");
+    for (name, _) in std::env::vars().filter(|(name, _)| is_package_var(name)) {
         cargo.env_remove(name);
     }
     let output = cargo.output().expect("cargo runs");
@@ -109,45 +111,47 @@ fn pass(copy: &Path, planted: &str, test: &Test, hunts: bool) -> bool {
 }
 
 #[test]
-fn each_planted_error_has_its_place() {
+fn each_mutation_matches_the_source() {
     // The text that a mutation replaces occurs exactly once in its file, and the test that detects
     // it exists.
-    for Planted { name, file, now, then, found_by } in all() {
-        let text = fs::read_to_string(source().join(file)).expect("a file of the source");
-        assert_eq!(text.matches(now).count(), 1, "{name}: {file} has once\n{now}");
-        assert_ne!(now, then, "{name}");
-        let tests = fs::read_to_string(source().join(found_by.file)).expect("a file of tests");
+    for SourceMutation { name, file, original, mutated, found_by } in all_mutations() {
+        let text = fs::read_to_string(workspace_root().join(file)).expect("a file of the source");
+        assert_eq!(text.matches(original).count(), 1, "{name}: {file} has once\n{original}");
+        assert_ne!(original, mutated, "{name}");
+        let tests =
+            fs::read_to_string(workspace_root().join(found_by.file)).expect("a file of tests");
         let test = found_by.name.rsplit("::").next().expect("a name");
         assert!(tests.contains(&format!("fn {test}()")), "{name}: {} has {test}", found_by.file);
     }
 }
 
 #[test]
-fn each_planted_error_is_found() {
+fn each_mutation_is_detected() {
     // The tests pass without mutations, and each mutation fails its test. This takes minutes, so it
     // only runs with EAGLE_LONG=1. EAGLE_PLANTED=words selects mutations by name.
     if std::env::var_os("EAGLE_LONG").is_none() {
         return println!("skipped: planted errors are only run with EAGLE_LONG=1");
     }
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted");
-    copy(source(), &folder);
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted");
+    copy_tree(workspace_root(), &dir);
     let chosen = std::env::var("EAGLE_PLANTED").unwrap_or_default();
-    let chosen: Vec<&Planted> = all().filter(|error| error.name.contains(&chosen)).collect();
+    let chosen: Vec<&SourceMutation> =
+        all_mutations().filter(|mutation| mutation.name.contains(&chosen)).collect();
     assert!(!chosen.is_empty(), "EAGLE_PLANTED is a part of a name");
     let mut missed = Vec::new();
-    let mut passed: Vec<&Test> = Vec::new();
-    for error in chosen {
-        let test = &error.found_by;
+    let mut passed: Vec<&DetectingTest> = Vec::new();
+    for mutation in chosen {
+        let test = &mutation.found_by;
         if !passed.contains(&test) {
-            assert!(pass(&folder, "", test, false), "without an error {} passes", test.name);
+            assert!(test_passes(&dir, "", test, false), "without an error {} passes", test.name);
             passed.push(test);
         }
-        let begun = Instant::now();
-        let is_found =
-            !pass(&folder, error.name, test, false) || !pass(&folder, error.name, test, true);
-        let what = if is_found { "found" } else { "NOT FOUND" };
-        println!("{what:<9} {:>5.1} s  {}", begun.elapsed().as_secs_f32(), error.name);
-        missed.extend((!is_found).then_some(error.name));
+        let started = Instant::now();
+        let is_found = !test_passes(&dir, mutation.name, test, false)
+            || !test_passes(&dir, mutation.name, test, true);
+        let verdict = if is_found { "found" } else { "NOT FOUND" };
+        println!("{verdict:<9} {:>5.1} s  {}", started.elapsed().as_secs_f32(), mutation.name);
+        missed.extend((!is_found).then_some(mutation.name));
     }
     assert!(missed.is_empty(), "no test fails by {missed:#?}");
 }

@@ -1,211 +1,213 @@
 //! Mutations of the rules that protect the writes of a replication group. The group simulator
 //! detects most of them through its clients.
 
-use super::errors::{Planted, Test};
+use super::errors::{DetectingTest, SourceMutation};
 
-const FAULTS: Test = Test {
+const FAULTS: DetectingTest = DetectingTest {
     file: "tests/tests/model/failover.rs",
     target: "--test model",
     name: "failover::no_acknowledged_write_dies_with_a_simulated_node",
 };
-const REPLACED: Test = Test {
+const REPLACED: DetectingTest = DetectingTest {
     name: "failover::a_primary_that_is_replaced_during_a_transaction_can_still_write",
     ..FAULTS
 };
-const NEW_DATA: Test =
-    Test { name: "failover::a_node_with_new_data_takes_no_role_before_its_group_knows", ..FAULTS };
-const NEW_LEADER: Test = Test {
+const NEW_DATA: DetectingTest = DetectingTest {
+    name: "failover::a_node_with_new_data_takes_no_role_before_its_group_knows",
+    ..FAULTS
+};
+const NEW_LEADER: DetectingTest = DetectingTest {
     name: "failover::a_new_leader_outlasts_the_lease_that_the_old_one_has_granted",
     ..FAULTS
 };
 
 /// The mutations.
-pub(crate) const ERRORS: &[Planted] = &[
-    Planted {
+pub(crate) const MUTATIONS: &[SourceMutation] = &[
+    SourceMutation {
         name: "replies do not wait for replicas",
         file: "eagle-node/src/core/replication/replica_gate.rs",
-        now: "if self.is_on() { self.kept } else { u64::MAX }",
-        then: "u64::MAX",
+        original: "if self.is_on() { self.acked } else { u64::MAX }",
+        mutated: "u64::MAX",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "reads do not wait for replicas",
         file: "eagle-node/src/core/dispatch/execute.rs",
-        now: "self.durability.gate.copies.shows(context.hashes(self.hash_seed), reads_all)",
-        then: "0",
+        original: "self.durability.gate.replicas.batch_for_read(context.key_hashes(self.hash_seed), reads_all)",
+        mutated: "0",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "replies wait for a new replica only when the primary has learned that it is in sync",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "wish.is_in",
-        then: "false",
+        original: "pending.is_in",
+        mutated: "false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "replies do not wait for a replica that the primary has asked to take out",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "self.awaited().try_fold(end, |all, node| Some(all.min(place(node)?)))",
-        then: "self.awaited()
-                   .filter(|node| !self.wish.iter().any(|wish| !wish.is_in && wish.node == *node))
-                   .try_fold(end, |all, node| Some(all.min(place(node)?)))",
+        original: "self.awaited().try_fold(end, |all, node| Some(all.min(offset(node)?)))",
+        mutated: "self.awaited()
+                   .filter(|node| !self.proposed_change.iter().any(|pending| !pending.is_in && pending.node == *node))
+                   .try_fold(end, |all, node| Some(all.min(offset(node)?)))",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a replica joins before it has all that was acknowledged",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "place >= self.shown.max(self.begins.unwrap_or(u64::MAX))",
-        then: "place >= self.begins.unwrap_or(u64::MAX)",
+        original: "offset >= self.exposed_offset.max(self.initial_offset.unwrap_or(u64::MAX))",
+        mutated: "offset >= self.initial_offset.unwrap_or(u64::MAX)",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a replica in sync removes its data for a copy",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "!is_named && !self.awaited().any(|other| other == node)",
-        then: "true",
+        original: "!is_named && !self.awaited().any(|other| other == node)",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a replica out of sync is elected",
         file: "eagle-node/src/topology/replicas.rs",
-        now: "!is_forced",
-        then: "false",
+        original: "!is_forced",
+        mutated: "false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a replica joins by a request of an earlier primary",
         file: "eagle-node/src/topology/replicas.rs",
-        now: "group.since == since",
-        then: "true",
+        original: "group.since == since",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "an election takes the old primary out of sync",
         file: "eagle-node/src/topology/replicas.rs",
-        now: "group.replicas.insert(old, member);",
-        then: "group.replicas.insert(old, member);
+        original: "group.replicas.insert(old, member);",
+        mutated: "group.replicas.insert(old, member);
                group.in_sync.remove(&old);",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a new primary serves before all in sync have what it had",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        now: "group.since == confirmed",
-        then: "true",
+        original: "group.since == confirmed",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "an old primary continues the stream with writes that the new one lacks",
         file: "eagle-node/src/shared/replication/replication_id.rs",
-        now: "place <= *end",
-        then: "true",
+        original: "offset <= *end",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a primary that starts again leads without an election",
         file: "eagle-node/src/replication/replica/cluster_role.rs",
-        now: "self.found == present",
-        then: "false",
+        original: "self.initial_election == current",
+        mutated: "false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a node that has lost its data stays in sync",
         file: "eagle-node/src/topology/apply.rs",
-        now: "self.forget_data(node.id);",
-        then: "",
+        original: "self.remove_from_in_sync(node.id);",
+        mutated: "",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a node that has lost its data joins by its old link",
         file: "eagle-node/src/replication/primary/group.rs",
-        now: "members.in_sync.is_anew(&view.topology, node)",
-        then: "members.in_sync.is_anew(&view.topology, node) && false",
+        original: "group_state.in_sync.is_reincarnated(&view.topology, node)",
+        mutated: "group_state.in_sync.is_reincarnated(&view.topology, node) && false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a node that has lost its data leads before its group knows of the loss",
         file: "eagle-node/src/cluster/control_plane.rs",
-        now: "pools == PoolState::Current",
-        then: "true",
+        original: "pools == PoolState::Current",
+        mutated: "true",
         found_by: NEW_DATA,
     },
-    Planted {
+    SourceMutation {
         name: "the last node in sync is elected with stale pools",
         file: "eagle-node/src/cluster/failover/pool_check.rs",
-        now: "incarnation::is_stale(self.home.incarnation, known)",
-        then: "incarnation::is_stale(self.home.incarnation, known) && false",
+        original: "incarnation::is_stale(self.local_node.incarnation, known)",
+        mutated: "incarnation::is_stale(self.local_node.incarnation, known) && false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a node that was restored from a backup ignores the watermarks of others",
         file: "eagle-node/src/cluster/failover/pool_check.rs",
-        now: "generation < watermark.generation",
-        then: "generation < watermark.generation && false",
+        original: "generation < watermark.generation",
+        mutated: "generation < watermark.generation && false",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a primary chooses the length of its lease",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        now: "granted_ms.unwrap_or(config.failover_ms() / 2)",
-        then: "granted_ms.unwrap_or_default().max(config.failover_ms() / 2)",
+        original: "granted_ms.unwrap_or(config.failover_ms() / 2)",
+        mutated: "granted_ms.unwrap_or_default().max(config.failover_ms() / 2)",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a primary after a failover by hand waits only for a lease of its own length",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "topology.longest_lease_ms(group)",
-        then: "topology.longest_lease_ms(group).min(1)",
+        original: "topology.longest_lease_ms(group)",
+        mutated: "topology.longest_lease_ms(group).min(1)",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a new leader waits only for a lease of its own length",
         file: "eagle-node/src/cluster/failover/election.rs",
-        now: "ticks_to_outlast(bound_ms)",
-        then: "ticks_to_outlast(bound_ms.min(1))",
+        original: "ticks_to_outlast(bound_ms)",
+        mutated: "ticks_to_outlast(bound_ms.min(1))",
         found_by: NEW_LEADER,
     },
-    Planted {
+    SourceMutation {
         name: "the lease never ends",
         file: "eagle-node/src/core/cluster/redirect.rs",
-        now: "asked_us + half_us",
-        then: "u64::MAX - 1",
+        original: "requested_us + half_us",
+        mutated: "u64::MAX - 1",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "the lease begins with the answer",
         file: "eagle-node/src/cluster/failover/lease.rs",
-        now: "asked.map_or(self.last_us, |(_, us)| *us)",
-        then: "asked.filter(|(_, us)| *us > self.last_us)
-                   .and(self.asked.back())
+        original: "request_time.map_or(self.last_us, |(_, us)| *us)",
+        mutated: "request_time.filter(|(_, us)| *us > self.last_us)
+                   .and(self.request_times.back())
                    .map_or(self.last_us, |(_, us)| *us)",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "an election does not wait for the lease",
         file: "eagle-node/src/cluster/failover/election.rs",
-        now: "self.now >= ends",
-        then: "self.now >= heard + 5",
+        original: "self.now >= ends",
+        mutated: "self.now >= last_heard + 5",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a second failover by hand does not wait for the lease of the first primary",
         file: "eagle-node/src/replication/primary/in_sync.rs",
-        now: "!self.may_serve(*node, now_ms)",
-        then: "true",
+        original: "!self.may_serve(*node, now_ms)",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "an election after a failover by hand does not wait for the lease of the first primary",
         file: "eagle-node/src/cluster/failover/election.rs",
-        now: "self.elections.have_ended(&topology, group, now)",
-        then: "true",
+        original: "self.elections.have_leases_ended(&topology, group, now)",
+        mutated: "true",
         found_by: FAULTS,
     },
-    Planted {
+    SourceMutation {
         name: "a primary that is replaced during a transaction takes its disk for broken",
         file: "eagle-node/src/core/rpc/gated.rs",
-        now: "self.durability.gate.failed()",
-        then: "true",
+        original: "self.durability.gate.has_failed()",
+        mutated: "true",
         found_by: REPLACED,
     },
 ];

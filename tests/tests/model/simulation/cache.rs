@@ -5,15 +5,15 @@ use eagle_node::{
     config::{Config, EvictionPolicy},
     origin::ConnId,
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 use fastrand::Rng;
 
-use super::{plan, tag_of};
+use super::{params, tag_of};
 
 /// `maxmemory`, or the size of each shard's pool.
 const LIMIT: u64 = 8 << 20;
@@ -30,13 +30,13 @@ const SET_MANY: &str =
 
 /// The limit that triggers eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bound {
+enum CacheLimit {
     Memory,
     Pool,
 }
 
 /// Generates random requests.
-struct Workload {
+struct CacheWorkload {
     rng: Rng,
     /// The prefix of all keys. A hash tag puts them on one shard.
     prefix: String,
@@ -44,7 +44,7 @@ struct Workload {
     flushes: bool,
 }
 
-impl Workload {
+impl CacheWorkload {
     /// A new key of a type.
     fn new_key(&mut self, kind: &str) -> String {
         self.keys += 1;
@@ -66,7 +66,7 @@ impl Workload {
         let (value, new, other) = (self.value(), self.new_key("any"), self.new_key("any"));
         let [string, set, list] = ["string", "set", "list"].map(|kind| self.hot_key(kind));
         let short = &value[..value.len().min(20_000)];
-        let words: &[&str] = match self.rng.u8(..18) {
+        let args: &[&str] = match self.rng.u8(..18) {
             0 => &["SET", &string, &value],
             1 => &["MSET", &new, &value, &other, short],
             2 => &["MSETNX", &new, &value, &other, short],
@@ -85,12 +85,12 @@ impl Workload {
             15 => &["LMOVE", &list, &new, "LEFT", "LEFT"],
             _ => &["SET", &new, &value],
         };
-        words.iter().map(|word| (*word).to_owned()).collect()
+        args.iter().map(|word| (*word).to_owned()).collect()
     }
 
     /// The requests of one client operation.
     fn requests(&mut self) -> Vec<Vec<String>> {
-        let one = |words: &[&str]| vec![words.iter().map(|word| (*word).to_owned()).collect()];
+        let one = |args: &[&str]| vec![args.iter().map(|word| (*word).to_owned()).collect()];
         let (key, value) = (self.new_key("any"), self.value());
         match self.rng.u16(..400) {
             0 if self.flushes => one(&[["FLUSHALL", "FLUSHDB"][self.rng.usize(..2)]]),
@@ -114,35 +114,35 @@ impl Workload {
 }
 
 /// A client, and the names of the commands whose replies it awaits.
-struct Writer {
+struct CacheClient {
     at: (usize, ConnId),
     awaited: Vec<String>,
 }
 
-impl Writer {
+impl CacheClient {
     /// Sends a pipeline. Returns its length in bytes.
-    fn send(&mut self, sim: &mut Sim, workload: &mut Workload) -> usize {
+    fn send(&mut self, sim: &mut SimNode, workload: &mut CacheWorkload) -> usize {
         let mut bytes = Vec::new();
-        for words in (0..sim.rng.usize(1..3)).flat_map(|_| workload.requests()) {
-            bytes.extend(encode(&words.iter().map(String::as_bytes).collect::<Vec<_>>()));
-            self.awaited.push(words[0].clone());
+        for args in (0..sim.rng.usize(1..3)).flat_map(|_| workload.requests()) {
+            bytes.extend(encode(&args.iter().map(String::as_bytes).collect::<Vec<_>>()));
+            self.awaited.push(args[0].clone());
         }
         sim.deliver_in_turn(self.at, &bytes);
         bytes.len()
     }
 
     /// Checks the received replies. Returns whether there were any.
-    fn check_replies(&mut self, sim: &mut Sim, case: &str) -> bool {
+    fn check_replies(&mut self, sim: &mut SimNode, case: &str) -> bool {
         let (received, mut done) = (&sim.connection(self.at).received, 0);
-        while let Some((reply, len)) = Value::parse(&received[done..]).expect("well-formed") {
+        while let Some((reply, len)) = RespValue::parse(&received[done..]).expect("well-formed") {
             let name = self.awaited.remove(0);
-            let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
+            let parts = if let RespValue::Array(parts) = &reply { &parts[..] } else { &[] };
             for part in parts.iter().chain([&reply]) {
-                if let (Value::Error(line), false) = (part, name == "BGSAVE") {
+                if let (RespValue::Error(line), false) = (part, name == "BGSAVE") {
                     panic!("{case}: {name} gets {}", String::from_utf8_lossy(line));
                 }
             }
-            let is_last = [Value::Null, Value::Bulk(b"last".to_vec())].contains(&reply);
+            let is_last = [RespValue::Null, RespValue::Bulk(b"last".to_vec())].contains(&reply);
             assert!(name != "GET" || is_last, "{case}: a write was overtaken");
             done += len;
         }
@@ -152,59 +152,65 @@ impl Writer {
     }
 }
 
-fn new_cache(plan: Plan, bound: Bound, policy: EvictionPolicy) -> Sim {
+fn new_cache(params: SimParams, bound: CacheLimit, policy: EvictionPolicy) -> SimNode {
     let config = Config {
-        maxmemory: if bound == Bound::Memory { LIMIT } else { 0 },
-        pool_size_max: if bound == Bound::Pool { LIMIT * u64::from(plan.cores) } else { 1 << 30 },
+        maxmemory: if bound == CacheLimit::Memory { LIMIT } else { 0 },
+        pool_size_max: if bound == CacheLimit::Pool {
+            LIMIT * u64::from(params.cores)
+        } else {
+            1 << 30
+        },
         maxmemory_policy: policy,
         ..Config::default()
     };
-    let mut sim = Sim::with_config(plan, config);
+    let mut sim = SimNode::with_config(params, config);
     sim.process.writes_files = true;
     sim
 }
 
-fn live_bytes(sim: &Sim) -> Vec<u64> {
+fn live_bytes(sim: &SimNode) -> Vec<u64> {
     sim.cores.iter().map(|core| core.shard().usage().log_live_bytes).collect()
 }
 
-fn evicted(sim: &Sim) -> Vec<u64> {
+fn evicted(sim: &SimNode) -> Vec<u64> {
     sim.cores.iter().map(|core| core.shard().stats.evicted).collect()
 }
 
 /// Runs one turn, and checks that a shard evicts only if much of the cache is live data.
-fn step(sim: &mut Sim, bound: Bound, case: &str) {
+fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
     let (evicted_before, live_before) = (evicted(sim), live_bytes(sim));
     sim.step();
     for (core, evicted) in evicted(sim).into_iter().enumerate() {
-        let live = if bound == Bound::Pool { live_before[core] } else { live_before.iter().sum() };
+        let live =
+            if bound == CacheLimit::Pool { live_before[core] } else { live_before.iter().sum() };
         // In a pool of 32 extents, large values leave extents half empty and need several
         // consecutive ones.
-        let least = if bound == Bound::Pool { LIMIT / 8 } else { LIMIT / 2 };
+        let least = if bound == CacheLimit::Pool { LIMIT / 8 } else { LIMIT / 2 };
         assert!(
             evicted == evicted_before[core] || live > least,
             "{case}: core {core} evicts while {live} bytes are live"
         );
     }
     let shards = sim.cores.iter().map(eagle_node::core::Core::shard);
-    let taken: u64 = shards.map(|shard| shard.memory() - shard.memory_awaiting()).sum();
-    assert!(bound == Bound::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
+    let taken: u64 = shards.map(|shard| shard.memory() - shard.memory_awaiting_sync()).sum();
+    assert!(bound == CacheLimit::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
 }
 
 /// Writes several times the capacity of the cache.
-fn overfill(seed: u64, bound: Bound) {
+fn overfill(seed: u64, bound: CacheLimit) {
     let mut rng = Rng::with_seed(seed ^ 0xCAC4E);
-    let plan = Plan { commits: bound == Bound::Pool || rng.u8(..4) > 0, ..plan(seed) };
+    let params =
+        SimParams { is_durable: bound == CacheLimit::Pool || rng.u8(..4) > 0, ..params(seed) };
     let policies =
         [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysLfu, EvictionPolicy::AllKeysRandom];
     let policy = policies[rng.usize(..3)];
-    let case = format!("EAGLE_SEED={seed}, {policy:?}, {plan:?}");
-    let cores = usize::from(plan.cores);
-    let mut sim = new_cache(plan, bound, policy);
-    let writer = |client| Writer { at: sim.connect(client % cores), awaited: Vec::new() };
-    let mut writers: Vec<Writer> = (0..CLIENTS).map(writer).collect();
-    let mut workload = Workload { rng, prefix: String::new(), keys: 0, flushes: false };
-    let all_bytes = LIMIT as usize * if bound == Bound::Pool { cores } else { 1 };
+    let case = format!("EAGLE_SEED={seed}, {policy:?}, {params:?}");
+    let cores = usize::from(params.cores);
+    let mut sim = new_cache(params, bound, policy);
+    let writer = |client| CacheClient { at: sim.connect(client % cores), awaited: Vec::new() };
+    let mut writers: Vec<CacheClient> = (0..CLIENTS).map(writer).collect();
+    let mut workload = CacheWorkload { rng, prefix: String::new(), keys: 0, flushes: false };
+    let all_bytes = LIMIT as usize * if bound == CacheLimit::Pool { cores } else { 1 };
     let skewed = [0, 1].map(|core| format!("{{{}}}", tag_of(core)));
     for (phase, prefix) in ["", &skewed[0], &skewed[1], ""].into_iter().enumerate() {
         (workload.prefix, workload.flushes) = (prefix.to_owned(), phase == 3);
@@ -231,30 +237,30 @@ fn overfill(seed: u64, bound: Bound) {
 fn a_cache_at_maxmemory_refuses_no_write() {
     // Commands, transactions and scripts of all sizes, on all shards or on one, beside flushes and
     // snapshots.
-    seeds(0..30).for_each(|seed| overfill(seed, Bound::Memory));
+    seeds(0..30).for_each(|seed| overfill(seed, CacheLimit::Memory));
 }
 
 #[test]
 fn a_cache_with_a_full_pool_refuses_no_write() {
     // The same with the pool as the limit, where space is reclaimed only after syncs and epochs.
-    seeds(0..30).for_each(|seed| overfill(seed, Bound::Pool));
+    seeds(0..30).for_each(|seed| overfill(seed, CacheLimit::Pool));
 }
 
 #[test]
-fn a_shard_without_its_share_keeps_its_new_keys() {
+fn a_nearly_empty_shard_keeps_its_new_keys() {
     // Old keys of one shard fill the memory. A burst of new keys on the other shard evicts the old
     // ones, although their core is idle.
     for seed in seeds(0..10) {
-        let plan = Plan { cores: 2, delay_max: 2, ..plan(seed) };
-        let mut sim = new_cache(plan, Bound::Memory, EvictionPolicy::AllKeysLru);
+        let params = SimParams { cores: 2, delay_max: 2, ..params(seed) };
+        let mut sim = new_cache(params, CacheLimit::Memory, EvictionPolicy::AllKeysLru);
         let value = [b'v'; 10_000];
         for (core, count) in [(0, 1_000), (1, 200)] {
             let (at, tag) = (sim.connect(core), tag_of(core as u16));
             let set = |nth| encode(&[b"SET", format!("{{{tag}}}:{nth}").as_bytes(), &value]);
             for batch in (0..count).step_by(50) {
-                sim.forget_received(at);
+                sim.clear_received(at);
                 sim.deliver_in_turn(at, &(batch..batch + 50).flat_map(set).collect::<Vec<u8>>());
-                let is_done = |sim: &Sim| sim.connection(at).received == b"+OK\r\n".repeat(50);
+                let is_done = |sim: &SimNode| sim.connection(at).received == b"+OK\r\n".repeat(50);
                 assert!(sim.run_until(STALL_TURNS_MAX, is_done), "EAGLE_SEED={seed}");
             }
         }

@@ -1,49 +1,49 @@
 //! Tests node-wide flushes while keys move between shards.
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    wire::encode,
+    sim::{SimNode, SimParams},
 };
 
-use super::{ask, plan};
+use super::{params, request};
 
-/// Counts the outcomes of [`flushed_while_others_move_keys`].
+/// Counts the outcomes of [`flush_during_key_moves`].
 #[derive(Debug, Default)]
-struct Seen {
+struct FlushStats {
     /// Moves, copies and MSETNX that succeeded.
     done: usize,
     /// Reads that found a key, and reads that found none.
-    there: usize,
-    gone: usize,
+    hits: usize,
+    misses: usize,
 }
 
 /// Flushes a node while clients on all cores move and copy keys between shards, another client
 /// reads, and a third pauses writes.
-fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
+fn flush_during_key_moves(seed: u64, flush: &[&str], seen: &mut FlushStats) {
     const KEYS: usize = 8;
-    let plan = plan(seed);
+    let params = params(seed);
     // Requests blocked by a pause consume credit.
-    let (pauses, credit) = if seed.is_multiple_of(2) { (true, 64) } else { (false, plan.credit) };
-    let mut sim = Sim::new(Plan { cores: 3, credit, ..plan });
-    let (operator, flusher, looker) =
+    let (pauses, credit) = if seed.is_multiple_of(2) { (true, 64) } else { (false, params.credit) };
+    let mut sim = SimNode::new(SimParams { cores: 3, credit, ..params });
+    let (operator, flusher, reader) =
         (sim.connect(0), sim.connect(seed as usize % 3), sim.connect(1));
     let movers: Vec<_> = (0..6).map(|client| sim.connect(client % 3)).collect();
     let quiet: Vec<String> = (0..KEYS).map(|n| format!("quiet{n}")).collect();
     for (n, quiet) in quiet.iter().enumerate() {
-        ask(&mut sim, operator, &["MSET", &format!("place{n}"), "v", quiet, "v"]);
+        request(&mut sim, operator, &["MSET", &format!("place{n}"), "v", quiet, "v"]);
     }
     for at in &movers {
         for _ in 0..sim.rng.usize(2..12) {
             let [from, to] = [0; 2].map(|_| format!("place{}", sim.rng.usize(0..2 * KEYS)));
-            let words = match sim.rng.u8(0..3) {
+            let args = match sim.rng.u8(0..3) {
                 0 => vec!["RENAME", &from, &to],
                 1 => vec!["RENAMENX", &from, &to],
                 _ => vec!["COPY", &from, &to],
             };
-            let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-            sim.send(*at, &encode(&words));
+            let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+            sim.send(*at, &encode(&args));
         }
     }
     let several: Vec<String> = (0..KEYS).map(|n| format!("several{n}")).collect();
@@ -54,19 +54,19 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
     }
     sim.send(flusher, &encode(&flush.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
     let mut is_gone = false;
-    for look in 0..40 {
-        if pauses && look == 3 {
+    for read in 0..40 {
+        if pauses && read == 3 {
             assert_eq!(
-                ask(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]),
-                Value::Simple(b"OK".to_vec())
+                request(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]),
+                RespValue::Simple(b"OK".to_vec())
             );
         }
         let flushed = !sim.connection(flusher).received.is_empty();
         let key = quiet[sim.rng.usize(0..KEYS)].clone();
-        match ask(&mut sim, looker, &["GET", &key]) {
-            Value::Null => {
+        match request(&mut sim, reader, &["GET", &key]) {
+            RespValue::Null => {
                 is_gone = true;
-                seen.gone += 1;
+                seen.misses += 1;
             }
             _ => {
                 assert!(!is_gone, "EAGLE_SEED={seed}: {key} is there after another key was gone");
@@ -74,7 +74,7 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
                     !flushed,
                     "EAGLE_SEED={seed}: {key} is there after the flush was acknowledged"
                 );
-                seen.there += 1;
+                seen.hits += 1;
             }
         }
         for _ in 0..sim.rng.usize(0..4) {
@@ -82,7 +82,7 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
         }
     }
     if pauses {
-        ask(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
+        request(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
     }
     assert!(
         sim.run_until(100_000, |sim| sim.connection(flusher).received == b"+OK\r\n"),
@@ -101,37 +101,37 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
     }
     // Moves and copies create no new values, so none survives the flush. MSETNX ran entirely before
     // or after it.
-    let there =
+    let existing =
         std::iter::once("EXISTS").chain(several.iter().map(String::as_str)).collect::<Vec<_>>();
-    let there = ask(&mut sim, looker, &there);
+    let existing = request(&mut sim, reader, &existing);
     assert!(
-        [Value::Integer(0), Value::Integer(KEYS as i64)].contains(&there),
-        "EAGLE_SEED={seed}: {there:?} of MSETNX"
+        [RespValue::Integer(0), RespValue::Integer(KEYS as i64)].contains(&existing),
+        "EAGLE_SEED={seed}: {existing:?} of MSETNX"
     );
-    let keys = ask(&mut sim, looker, &["KEYS", "*"]);
+    let keys = request(&mut sim, reader, &["KEYS", "*"]);
     assert_eq!(
-        ask(&mut sim, looker, &["DBSIZE"]),
-        there,
+        request(&mut sim, reader, &["DBSIZE"]),
+        existing,
         "EAGLE_SEED={seed}: {keys:?} have outlived the flush"
     );
     sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
 }
 
 #[test]
-fn a_flush_comes_before_or_after_whatever_moves_keys_between_shards() {
+fn a_flush_is_serialized_with_cross_shard_commands() {
     // Cross-shard RENAME, COPY and MSETNX race with a flush or SWAPDB. Surviving keys must match
     // one of the two orders, no client sees a partial flush, and reads continue while a write pause
     // delays the flush.
-    let (mut seen, mut count) = (Seen::default(), 0);
+    let (mut seen, mut count) = (FlushStats::default(), 0);
     for seed in seeds(0..400) {
         count += 1;
         let flush: &[&str] =
             [&["FLUSHALL"][..], &["FLUSHDB"], &["SWAPDB", "0", "1"]][seed as usize % 3];
-        flushed_while_others_move_keys(seed, flush, &mut seen);
+        flush_during_key_moves(seed, flush, &mut seen);
     }
     let least = 5 * count / 2;
     assert!(
-        seen.done > least && seen.there > least && seen.gone > least,
+        seen.done > least && seen.hits > least && seen.misses > least,
         "reads cover both sides of the flush: {seen:?} of {count} seeds"
     );
 }

@@ -1,36 +1,36 @@
 //! Tests of complete nodes in the simulator. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
 mod cache;
-mod copying;
 mod flush;
+mod full_sync;
 mod offload;
 mod scan;
 
-use eagle_node::core::{Core, event::Stored};
-use eagle_resp::Value;
+use eagle_node::core::{Core, event::StorageOpKind};
+use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim, client::Client},
-    wire::encode,
+    sim::{SimNode, SimParams, client::ModelClient},
 };
 
-fn plan(seed: u64) -> Plan {
+fn params(seed: u64) -> SimParams {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x51a7);
-    Plan {
+    SimParams {
         seed,
         cores: rng.u16(1..=4),
         credit: if rng.bool() { 1 } else { rng.u32(1..=64) },
         ring: if rng.bool() { 1 } else { 16 },
-        commits: rng.bool(),
+        is_durable: rng.bool(),
         delay_max: rng.u64(0..=20),
     }
 }
 
 /// Two clients per core, each with its own keys.
-fn two_a_core(sim: &mut Sim) -> Vec<Client> {
-    let cores = usize::from(sim.plan.cores);
-    (0..2 * cores).map(|name| Client::new(sim, name % cores, name, 6)).collect()
+fn two_clients_per_core(sim: &mut SimNode) -> Vec<ModelClient> {
+    let cores = usize::from(sim.params.cores);
+    (0..2 * cores).map(|name| ModelClient::new(sim, name % cores, name, 6)).collect()
 }
 
 #[test]
@@ -38,28 +38,28 @@ fn each_connection_sees_its_own_commands_in_order() {
     // Clients pipeline at random depth on their own keys while shards reply late, and each reply is
     // checked against a model. Some seeds have rings and credits of one.
     for seed in seeds(0..300) {
-        let plan = plan(seed);
-        let mut sim = Sim::new(plan.clone());
-        let mut clients = two_a_core(&mut sim);
+        let params = params(seed);
+        let mut sim = SimNode::new(params.clone());
+        let mut clients = two_clients_per_core(&mut sim);
         for _ in 0..40 {
             for client in &mut clients {
                 if sim.rng.u8(0..3) == 0 {
                     let depth = sim.rng.usize(1..30);
-                    client.pipeline(&mut sim, depth);
+                    client.send_pipeline(&mut sim, depth);
                 }
             }
             for _ in 0..sim.rng.usize(1..60) {
                 sim.step();
             }
             for client in &mut clients {
-                client.check(&sim);
+                client.check_replies(&sim);
             }
         }
         let mut rest = 20_000;
-        while clients.iter().any(|client| !client.is_quiet()) {
+        while clients.iter().any(|client| !client.is_idle()) {
             sim.step();
             for client in &mut clients {
-                client.check(&sim);
+                client.check_replies(&sim);
             }
             rest -= 1;
             assert!(rest > 0, "seed {seed}: every request is answered");
@@ -68,7 +68,7 @@ fn each_connection_sees_its_own_commands_in_order() {
 }
 
 /// Counts the complete replies in `bytes`.
-fn replies(mut bytes: &[u8]) -> usize {
+fn count_replies(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while let Some(len) = eagle_resp::value::skip(bytes).expect("well-formed") {
         bytes = &bytes[len..];
@@ -78,39 +78,41 @@ fn replies(mut bytes: &[u8]) -> usize {
 }
 
 /// Sends one command and returns its reply.
-fn ask(sim: &mut Sim, at: (usize, eagle_node::origin::ConnId), words: &[&str]) -> Value {
-    sim.ask(at, words)
+fn request(sim: &mut SimNode, at: (usize, eagle_node::origin::ConnId), args: &[&str]) -> RespValue {
+    sim.request(at, args)
 }
 
 #[test]
-fn renames_against_each_other_neither_lose_nor_double() {
+fn concurrent_renames_neither_lose_nor_duplicate_keys() {
     // Many clients concurrently move tokens between keys of several shards with RENAMENX. At the
     // end each token exists exactly once.
     for seed in seeds(0..150) {
-        let plan = Plan { cores: 3, ..plan(seed) };
-        let mut sim = Sim::new(plan);
+        let params = SimParams { cores: 3, ..params(seed) };
+        let mut sim = SimNode::new(params);
         let first = sim.connect(0);
         for token in 0..4 {
-            ask(&mut sim, first, &["SET", &format!("place{token}"), &format!("token{token}")]);
+            request(&mut sim, first, &["SET", &format!("place{token}"), &format!("token{token}")]);
         }
         let clients: Vec<_> = (0..6).map(|client| sim.connect(client % 3)).collect();
         for _ in 0..30 {
             for at in &clients {
                 let (from, to) = (sim.rng.u8(0..8), sim.rng.u8(0..8));
-                let words = ["RENAMENX".into(), format!("place{from}"), format!("place{to}")];
-                let words: Vec<&[u8]> = words.iter().map(|word: &String| word.as_bytes()).collect();
-                sim.send(*at, &encode(&words));
+                let args = ["RENAMENX".into(), format!("place{from}"), format!("place{to}")];
+                let args: Vec<&[u8]> = args.iter().map(|word: &String| word.as_bytes()).collect();
+                sim.send(*at, &encode(&args));
             }
             for _ in 0..20 {
                 sim.step();
             }
         }
-        let answered = |sim: &Sim, at| replies(&sim.connection(at).received) == 30;
-        let all = |sim: &Sim| clients.iter().all(|at| answered(sim, *at));
+        let answered = |sim: &SimNode, at| count_replies(&sim.connection(at).received) == 30;
+        let all = |sim: &SimNode| clients.iter().all(|at| answered(sim, *at));
         assert!(sim.run_until(50_000, all), "seed {seed}: every rename is answered");
         let mut tokens: Vec<String> = Vec::new();
-        for place in 0..8 {
-            if let Value::Bulk(token) = ask(&mut sim, first, &["GET", &format!("place{place}")]) {
+        for index in 0..8 {
+            if let RespValue::Bulk(token) =
+                request(&mut sim, first, &["GET", &format!("place{index}")])
+            {
                 tokens.push(String::from_utf8(token).expect("a token"));
             }
         }
@@ -125,39 +127,39 @@ fn a_pause_stops_all_writes_and_loses_none() {
     // commands that had already locked their keys. After UNPAUSE all replies arrive in order and as
     // expected.
     for seed in seeds(0..100) {
-        let plan = plan(seed);
-        let mut sim = Sim::new(plan.clone());
-        let mut clients = two_a_core(&mut sim);
+        let params = params(seed);
+        let mut sim = SimNode::new(params.clone());
+        let mut clients = two_clients_per_core(&mut sim);
         let operator = sim.connect(0);
         for round in 0..4 {
             for client in &mut clients {
                 let depth = sim.rng.usize(1..60);
-                client.pipeline(&mut sim, depth);
+                client.send_pipeline(&mut sim, depth);
             }
             for _ in 0..sim.rng.usize(0..40) {
                 sim.step();
             }
-            let pause = ask(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]);
-            assert_eq!(pause, Value::Simple(b"OK".to_vec()), "seed {seed}");
+            let pause = request(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]);
+            assert_eq!(pause, RespValue::Simple(b"OK".to_vec()), "seed {seed}");
             // Let commands that already hold their locks finish.
             for _ in 0..3_000 {
                 sim.step();
             }
-            let writes = |sim: &Sim| {
+            let writes = |sim: &SimNode| {
                 sim.cores.iter().map(|core| core.shard().position()).collect::<Vec<_>>()
             };
-            let sizes = |sim: &Sim| {
+            let sizes = |sim: &SimNode| {
                 sim.cores.iter().map(|core| core.shard().usage().keys).collect::<Vec<_>>()
             };
             let before = (writes(&sim), sizes(&sim));
             for client in &mut clients {
                 let depth = sim.rng.usize(1..20);
-                client.pipeline(&mut sim, depth);
+                client.send_pipeline(&mut sim, depth);
             }
             for _ in 0..1_000 {
                 sim.step();
             }
-            if !plan.commits {
+            if !params.is_durable {
                 assert_eq!(
                     before.1,
                     sizes(&sim),
@@ -170,13 +172,13 @@ fn a_pause_stops_all_writes_and_loses_none() {
                     "seed {seed}, round {round}: nothing is written"
                 );
             }
-            let unpause = ask(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
-            assert_eq!(unpause, Value::Simple(b"OK".to_vec()), "seed {seed}");
+            let unpause = request(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
+            assert_eq!(unpause, RespValue::Simple(b"OK".to_vec()), "seed {seed}");
             let mut rest = 50_000;
-            while clients.iter().any(|client| !client.is_quiet()) {
+            while clients.iter().any(|client| !client.is_idle()) {
                 sim.step();
                 for client in &mut clients {
-                    client.check(&sim);
+                    client.check_replies(&sim);
                 }
                 rest -= 1;
                 assert!(rest > 0, "seed {seed}: every request is answered");
@@ -186,12 +188,12 @@ fn a_pause_stops_all_writes_and_loses_none() {
 }
 
 #[test]
-fn an_acknowledged_pause_holds_back_what_is_under_way() {
+fn an_acknowledged_pause_holds_back_writes_in_flight() {
     // Clients on all cores set keys, mostly on other cores. Once PAUSE WRITE has replied no key is
     // added, although requests are still in flight. After UNPAUSE all keys exist.
     for seed in seeds(0..100) {
-        let plan = Plan { cores: 3, credit: 64, ring: 16, ..plan(seed) };
-        let mut sim = Sim::new(plan);
+        let params = SimParams { cores: 3, credit: 64, ring: 16, ..params(seed) };
+        let mut sim = SimNode::new(params);
         let operator = sim.connect(0);
         let clients: Vec<_> = (0..6).map(|client| sim.connect(client % 3)).collect();
         for (client, at) in clients.iter().enumerate() {
@@ -203,17 +205,18 @@ fn an_acknowledged_pause_holds_back_what_is_under_way() {
             sim.step();
         }
         let keys =
-            |sim: &Sim| sim.cores.iter().map(|core| core.shard().usage().keys).sum::<usize>();
-        ask(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]);
+            |sim: &SimNode| sim.cores.iter().map(|core| core.shard().usage().keys).sum::<usize>();
+        request(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]);
         let paused = keys(&sim);
         for _ in 0..2_000 {
             sim.step();
             assert_eq!(keys(&sim), paused, "seed {seed}");
         }
-        ask(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
+        request(&mut sim, operator, &["CLIENT", "UNPAUSE"]);
         assert!(sim.run_until(50_000, |sim| keys(sim) == 600), "seed {seed}: {} keys", keys(&sim));
-        let answered =
-            |sim: &Sim| clients.iter().all(|at| replies(&sim.connection(*at).received) == 100);
+        let answered = |sim: &SimNode| {
+            clients.iter().all(|at| count_replies(&sim.connection(*at).received) == 100)
+        };
         assert!(sim.run_until(50_000, answered), "seed {seed}: every SET is answered");
     }
 }
@@ -223,13 +226,13 @@ fn clients_of_all_cores_are_listed_and_killed_at_once() {
     // With any delay between cores, each client is listed once, and KILL closes and counts all
     // others before it replies. Their commands may or may not execute, but the node keeps serving.
     for seed in seeds(0..100) {
-        let plan = plan(seed);
-        let cores = usize::from(plan.cores);
-        let mut sim = Sim::new(plan);
+        let params = params(seed);
+        let cores = usize::from(params.cores);
+        let mut sim = SimNode::new(params);
         let operator = sim.connect(seed as usize % cores);
         let clients: Vec<_> = (0..7).map(|client| sim.connect(client % cores)).collect();
-        let listed = |sim: &mut Sim| match ask(sim, operator, &["CLIENT", "LIST"]) {
-            Value::Bulk(text) => {
+        let listed = |sim: &mut SimNode| match request(sim, operator, &["CLIENT", "LIST"]) {
+            RespValue::Bulk(text) => {
                 text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count()
             }
             other => panic!("a list, not {other:?}"),
@@ -241,21 +244,26 @@ fn clients_of_all_cores_are_listed_and_killed_at_once() {
         for _ in 0..sim.rng.usize(0..20) {
             sim.step();
         }
-        let killed = ask(&mut sim, operator, &["CLIENT", "KILL", "TYPE", "normal"]);
-        assert_eq!(killed, Value::Integer(7), "seed {seed}");
+        let killed = request(&mut sim, operator, &["CLIENT", "KILL", "TYPE", "normal"]);
+        assert_eq!(killed, RespValue::Integer(7), "seed {seed}");
         assert!(
             clients.iter().all(|at| sim.connection(*at).closed),
             "seed {seed}: closed before the reply"
         );
         assert_eq!(listed(&mut sim), 1, "seed {seed}");
-        assert_eq!(ask(&mut sim, operator, &["DEL", "x"]), Value::Integer(0), "seed {seed}");
+        assert_eq!(
+            request(&mut sim, operator, &["DEL", "x"]),
+            RespValue::Integer(0),
+            "seed {seed}"
+        );
     }
 }
 
 /// Whether a write gets a reply while its commit is stalled, from a client of the same or another
 /// core.
-fn leaks_before_commit(commits: bool) -> bool {
-    let mut sim = Sim::new(Plan { seed: 7, cores: 2, credit: 8, ring: 4, commits, delay_max: 0 });
+fn leaks_before_commit(is_durable: bool) -> bool {
+    let mut sim =
+        SimNode::new(SimParams { seed: 7, cores: 2, credit: 8, ring: 4, is_durable, delay_max: 0 });
     let clients = [sim.connect(0), sim.connect(1)];
     sim.stalled = vec![true; 2];
     for (index, at) in clients.iter().enumerate() {
@@ -271,7 +279,7 @@ fn leaks_before_commit(commits: bool) -> bool {
 }
 
 #[test]
-fn no_reply_leaves_before_its_commit() {
+fn no_reply_is_sent_before_its_commit() {
     // While commits are stalled no client gets OK. The canary is a core that treats commits as
     // immediate, and does reply.
     assert!(!leaks_before_commit(true));
@@ -279,19 +287,25 @@ fn no_reply_leaves_before_its_commit() {
 }
 
 #[test]
-fn a_read_promises_what_it_shows() {
+fn a_read_waits_for_the_commit_of_its_value() {
     // Another connection's GET of an uncommitted write waits for that commit. A GET of a committed
     // key does not.
-    let mut sim =
-        Sim::new(Plan { seed: 9, cores: 1, credit: 8, ring: 4, commits: true, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 9,
+        cores: 1,
+        credit: 8,
+        ring: 4,
+        is_durable: true,
+        delay_max: 0,
+    });
     let (writer, reader) = (sim.connect(0), sim.connect(0));
-    ask(&mut sim, writer, &["SET", "old", "1"]);
+    request(&mut sim, writer, &["SET", "old", "1"]);
     sim.stalled[0] = true;
     sim.send(writer, &encode(&[b"SET", b"new", b"2"]));
     for _ in 0..200 {
         sim.step();
     }
-    assert_eq!(ask(&mut sim, reader, &["GET", "old"]), Value::Bulk(b"1".to_vec()));
+    assert_eq!(request(&mut sim, reader, &["GET", "old"]), RespValue::Bulk(b"1".to_vec()));
     let before = sim.connection(reader).received.len();
     sim.send(reader, &encode(&[b"GET", b"new"]));
     for _ in 0..200 {
@@ -303,10 +317,16 @@ fn a_read_promises_what_it_shows() {
 }
 
 #[test]
-fn a_reply_does_not_wait_for_ever_for_those_behind_it() {
+fn a_reply_does_not_wait_for_later_commands() {
     // A PING is followed by writes to each core that never commit. The PONG is still sent.
-    let mut sim =
-        Sim::new(Plan { seed: 10, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 10,
+        cores: 2,
+        credit: 8,
+        ring: 4,
+        is_durable: true,
+        delay_max: 0,
+    });
     sim.stalled = vec![true; 2];
     let client = sim.connect(0);
     let mut pipeline = encode(&[b"PING"]);
@@ -318,7 +338,7 @@ fn a_reply_does_not_wait_for_ever_for_those_behind_it() {
 }
 
 /// A key that this core owns, slightly longer than `len`.
-fn key_of(sim: &Sim, core: usize, len: usize) -> String {
+fn key_of(sim: &SimNode, core: usize, len: usize) -> String {
     let keys = (0..).map(|nth: u32| format!("{nth}{}", "k".repeat(len)));
     keys.into_iter()
         .find(|key| sim.cores[core].owns(key.as_bytes()))
@@ -326,17 +346,17 @@ fn key_of(sim: &Sim, core: usize, len: usize) -> String {
 }
 
 #[test]
-fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
+fn unlocking_a_long_key_blocks_no_other_client() {
     // Unlocking a 5 MB key after RENAME fills the outbox with a message that has no response.
     // Another client that finds the outbox full must still proceed on an otherwise idle node. This
     // takes over 30 s, because the key goes through 40 simulations.
     for delay in 0..40 {
-        let mut sim = Sim::new(Plan {
+        let mut sim = SimNode::new(SimParams {
             seed: delay,
             cores: 2,
             credit: 8,
             ring: 4,
-            commits: false,
+            is_durable: false,
             delay_max: 0,
         });
         let (renamer, other) = (sim.connect(0), sim.connect(0));
@@ -344,7 +364,7 @@ fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
             (key_of(&sim, 1, 5 << 20), key_of(&sim, 0, 1), key_of(&sim, 1, 1));
         sim.deliver(renamer, &encode(&[b"RENAME", long.as_bytes(), here.as_bytes()]));
         let get = encode(&[b"GET", there.as_bytes()]);
-        let answered = |sim: &Sim| sim.connection(other).received.len();
+        let answered = |sim: &SimNode| sim.connection(other).received.len();
         for _ in 0..40 {
             // The rest arrives in a later turn, after that turn's messages.
             sim.deliver(other, &get[..get.len() - 1]);
@@ -360,33 +380,45 @@ fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
 }
 
 #[test]
-fn a_command_of_very_many_keys_of_several_shards_takes_no_more_than_their_number() {
+fn a_cross_shard_command_takes_linear_time_in_its_keys() {
     // Redis handles 100,000 keys in milliseconds. A quadratic step would take minutes.
-    let mut sim =
-        Sim::new(Plan { seed: 3, cores: 2, credit: 8, ring: 4, commits: false, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 3,
+        cores: 2,
+        credit: 8,
+        ring: 4,
+        is_durable: false,
+        delay_max: 0,
+    });
     let client = sim.connect(0);
     let keys: Vec<String> = (0..100_000).map(|key| format!("key:{key}")).collect();
     let pairs = keys.iter().flat_map(|key| [key.as_bytes(), b"v"]);
-    let words: Vec<&[u8]> = std::iter::once(&b"MSETNX"[..]).chain(pairs).collect();
-    let begin = std::time::Instant::now();
-    sim.deliver(client, &encode(&words));
+    let args: Vec<&[u8]> = std::iter::once(&b"MSETNX"[..]).chain(pairs).collect();
+    let started = std::time::Instant::now();
+    sim.deliver(client, &encode(&args));
     assert!(
         sim.run_until(20_000, |sim| sim.connection(client).received == b":1\r\n"),
         "MSETNX is answered"
     );
-    assert!(begin.elapsed().as_secs() < 20, "{:?}", begin.elapsed());
+    assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());
 }
 
 #[test]
-fn who_never_reads_is_disconnected_after_the_timeout() {
+fn a_client_that_never_reads_is_disconnected_after_the_timeout() {
     // A client that reads none of its replies counts as idle. One that reads, however slowly, does
     // not.
-    let mut sim =
-        Sim::new(Plan { seed: 4, cores: 1, credit: 8, ring: 4, commits: false, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 4,
+        cores: 1,
+        credit: 8,
+        ring: 4,
+        is_durable: false,
+        delay_max: 0,
+    });
     let operator = sim.connect(0);
     assert_eq!(
-        ask(&mut sim, operator, &["CONFIG", "SET", "timeout", "10"]),
-        Value::Simple(b"OK".to_vec())
+        request(&mut sim, operator, &["CONFIG", "SET", "timeout", "10"]),
+        RespValue::Simple(b"OK".to_vec())
     );
     let (stuck, slow) = (sim.connect(0), sim.connect(0));
     for at in [stuck, slow] {
@@ -407,11 +439,17 @@ fn who_never_reads_is_disconnected_after_the_timeout() {
 fn a_failed_commit_acknowledges_nothing() {
     // Connections with pending replies are closed. Later writes are rejected, and committed keys
     // stay readable.
-    let mut sim =
-        Sim::new(Plan { seed: 11, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
+    let mut sim = SimNode::new(SimParams {
+        seed: 11,
+        cores: 2,
+        credit: 8,
+        ring: 4,
+        is_durable: true,
+        delay_max: 0,
+    });
     let settled = sim.connect(0);
     for key in 0..8 {
-        ask(&mut sim, settled, &["SET", &format!("old{key}"), "1"]);
+        request(&mut sim, settled, &["SET", &format!("old{key}"), "1"]);
     }
     sim.stalled = vec![true; 2];
     let writers = [sim.connect(0), sim.connect(1)];
@@ -424,7 +462,7 @@ fn a_failed_commit_acknowledges_nothing() {
     for _ in 0..400 {
         sim.step();
     }
-    let fail = |sim: &mut Sim, core| sim.fail(core, Stored::Write, 5);
+    let fail = |sim: &mut SimNode, core| sim.fail_io(core, StorageOpKind::Write, 5);
     assert!(fail(&mut sim, 0) && fail(&mut sim, 1), "both shards had a commit in flight");
     assert!(sim.run_until(400, |sim| { writers.iter().all(|at| sim.connection(*at).closed) }));
     for at in &writers {
@@ -433,10 +471,11 @@ fn a_failed_commit_acknowledges_nothing() {
     let later = sim.connect(1);
     for key in 0..8 {
         assert_eq!(
-            ask(&mut sim, later, &["GET", &format!("old{key}")]),
-            Value::Bulk(b"1".to_vec())
+            request(&mut sim, later, &["GET", &format!("old{key}")]),
+            RespValue::Bulk(b"1".to_vec())
         );
-        let Value::Error(line) = ask(&mut sim, later, &["SET", &format!("old{key}"), "2"]) else {
+        let RespValue::Error(line) = request(&mut sim, later, &["SET", &format!("old{key}"), "2"])
+        else {
             panic!("a writer is refused");
         };
         assert!(line.starts_with(b"MISCONF"));
@@ -444,51 +483,51 @@ fn a_failed_commit_acknowledges_nothing() {
 }
 
 #[test]
-fn a_command_on_several_shards_is_refused_whole_or_done_whole() {
+fn a_cross_shard_command_is_atomic_at_maxmemory() {
     // Clients on three cores write near the memory limit, including cross-shard MSET and COPY, and
     // sometimes delete. An MSET that fails with OOM has set no key, and one that succeeds has set
     // all.
     for seed in seeds(0..60) {
-        let mut sim = Sim::new(Plan { cores: 3, ..plan(seed) });
+        let mut sim = SimNode::new(SimParams { cores: 3, ..params(seed) });
         let clients: Vec<_> = (0..3).map(|client| sim.connect(client)).collect();
         assert_eq!(
-            ask(&mut sim, clients[0], &["CONFIG", "SET", "maxmemory", "600kb"]),
-            Value::Simple(b"OK".to_vec())
+            request(&mut sim, clients[0], &["CONFIG", "SET", "maxmemory", "600kb"]),
+            RespValue::Simple(b"OK".to_vec())
         );
         let value = "v".repeat(3_000);
-        let (mut refused, mut done) = (0, 0);
+        let (mut rejected, mut done) = (0, 0);
         for round in 0..150 {
             let at = clients[sim.rng.usize(0..3)];
             if sim.rng.u8(0..8) == 0 {
                 let key = format!("{}a", sim.rng.u32(0..150));
-                ask(&mut sim, at, &["DEL", &key]);
+                request(&mut sim, at, &["DEL", &key]);
             }
             let keys: Vec<String> =
                 ["a", "b", "c", "d"].map(|part| format!("{round}{part}")).into();
-            let words: Vec<&str> = std::iter::once("MSET")
+            let args: Vec<&str> = std::iter::once("MSET")
                 .chain(keys.iter().flat_map(|key| [key, value.as_str()]))
                 .collect();
-            let reply = ask(&mut sim, at, &words);
+            let reply = request(&mut sim, at, &args);
             let there: Vec<&str> =
                 std::iter::once("EXISTS").chain(keys.iter().map(String::as_str)).collect();
-            let there = ask(&mut sim, at, &there);
+            let there = request(&mut sim, at, &there);
             match reply {
-                Value::Simple(_) => {
+                RespValue::Simple(_) => {
                     done += 1;
-                    assert_eq!(there, Value::Integer(4), "seed {seed} round {round}");
+                    assert_eq!(there, RespValue::Integer(4), "seed {seed} round {round}");
                 }
                 reply => {
-                    refused += 1;
+                    rejected += 1;
                     let oom = b"OOM command not allowed when used memory > 'maxmemory'.";
                     assert_eq!(
                         (reply, there),
-                        (Value::Error(oom.to_vec()), Value::Integer(0)),
+                        (RespValue::Error(oom.to_vec()), RespValue::Integer(0)),
                         "seed {seed} round {round}"
                     );
                 }
             }
         }
-        assert!(done > 20 && refused > 20, "seed {seed}: {done} done, {refused} refused");
+        assert!(done > 20 && rejected > 20, "seed {seed}: {done} done, {rejected} refused");
     }
 }
 
@@ -499,40 +538,40 @@ fn tag_of(core: u16) -> String {
 }
 
 #[test]
-fn what_comes_after_a_flush_does_not_leave_for_room() {
+fn keys_written_after_a_flush_are_not_evicted() {
     // Until just before the flush only one shard evicted, so the other has an eviction debt. The
     // flushed data also still occupies memory.
     for seed in seeds(0..20) {
-        let mut sim = Sim::new(Plan { cores: 2, delay_max: 2, ..plan(seed) });
+        let mut sim = SimNode::new(SimParams { cores: 2, delay_max: 2, ..params(seed) });
         let client = sim.connect(0);
         let set = ["CONFIG", "SET", "maxmemory", "3mb", "maxmemory-policy", "allkeys-lru"];
-        assert_eq!(ask(&mut sim, client, &set), Value::Simple(b"OK".to_vec()));
+        assert_eq!(request(&mut sim, client, &set), RespValue::Simple(b"OK".to_vec()));
         let (tags, value) = ([0, 1].map(tag_of), "v".repeat(5_000));
         for round in 0..900 {
             let key = format!("{{{}}}:{round}", tags[round / 600]);
             assert_eq!(
-                ask(&mut sim, client, &["SET", &key, &value]),
-                Value::Simple(b"OK".to_vec()),
+                request(&mut sim, client, &["SET", &key, &value]),
+                RespValue::Simple(b"OK".to_vec()),
                 "seed {seed}"
             );
         }
         let evicted =
-            |sim: &Sim| sim.cores.iter().map(|core| core.shard().stats.evicted).sum::<u64>();
+            |sim: &SimNode| sim.cores.iter().map(|core| core.shard().stats.evicted).sum::<u64>();
         assert!(evicted(&sim) > 0, "seed {seed}");
-        assert_eq!(ask(&mut sim, client, &["FLUSHALL"]), Value::Simple(b"OK".to_vec()));
+        assert_eq!(request(&mut sim, client, &["FLUSHALL"]), RespValue::Simple(b"OK".to_vec()));
         let names: Vec<String> =
             (0..40).map(|nth| format!("{{{}}}:{nth}", tags[nth % 2])).collect();
         for name in &names {
             assert_eq!(
-                ask(&mut sim, client, &["SET", name, &value]),
-                Value::Simple(b"OK".to_vec()),
+                request(&mut sim, client, &["SET", name, &value]),
+                RespValue::Simple(b"OK".to_vec()),
                 "seed {seed}"
             );
         }
         sim.run_until(1_000, |_| false);
         let exists: Vec<&str> =
             std::iter::once("EXISTS").chain(names.iter().map(String::as_str)).collect();
-        assert_eq!(ask(&mut sim, client, &exists), Value::Integer(40), "seed {seed}");
+        assert_eq!(request(&mut sim, client, &exists), RespValue::Integer(40), "seed {seed}");
     }
 }
 
@@ -543,23 +582,28 @@ fn memory_goes_to_the_shard_that_needs_it() {
     // turn, and dead data may wait for a sync).
     const LIMIT: u64 = 3 << 20;
     for seed in seeds(0..12) {
-        let mut sim = Sim::new(Plan { cores: 2, delay_max: 2, ..plan(seed) });
+        let mut sim = SimNode::new(SimParams { cores: 2, delay_max: 2, ..params(seed) });
         let clients: Vec<_> = (0..2).map(|client| sim.connect(client)).collect();
         let set = ["CONFIG", "SET", "maxmemory", "3mb", "maxmemory-policy", "allkeys-lru"];
-        assert_eq!(ask(&mut sim, clients[0], &set), Value::Simple(b"OK".to_vec()));
+        assert_eq!(request(&mut sim, clients[0], &set), RespValue::Simple(b"OK".to_vec()));
         let tags = [0, 1].map(tag_of);
         let value = "v".repeat(500);
-        let keys = |sim: &Sim| [0, 1].map(|core: usize| sim.cores[core].shard().usage().keys);
+        let keys = |sim: &SimNode| [0, 1].map(|core: usize| sim.cores[core].shard().usage().keys);
         for (phase, rounds) in [(0, 400), (1, 2_000)] {
             for round in 0..rounds {
                 let names: Vec<String> =
                     (0..20).map(|nth| format!("{{{}}}:{round}:{nth}", tags[phase])).collect();
-                let words: Vec<&str> = std::iter::once("MSET")
+                let args: Vec<&str> = std::iter::once("MSET")
                     .chain(names.iter().flat_map(|key| [key, value.as_str()]))
                     .collect();
                 let at = clients[sim.rng.usize(0..2)];
-                assert_eq!(ask(&mut sim, at, &words), Value::Simple(b"OK".to_vec()), "seed {seed}");
-                let taken = |core: &Core| core.shard().memory() - core.shard().memory_awaiting();
+                assert_eq!(
+                    request(&mut sim, at, &args),
+                    RespValue::Simple(b"OK".to_vec()),
+                    "seed {seed}"
+                );
+                let taken =
+                    |core: &Core| core.shard().memory() - core.shard().memory_awaiting_sync();
                 let taken: u64 = sim.cores.iter().map(taken).sum();
                 assert!(taken < LIMIT * 103 / 100, "seed {seed} round {round}: {taken} taken");
             }
@@ -579,97 +623,112 @@ fn a_large_hash_moves_whole_between_cores() {
     // name or not at all. In the end it has its new name, all fields and both field expiries.
     const FIELDS: usize = 3000;
     for seed in seeds(0..10) {
-        let mut sim = Sim::new(Plan {
+        let mut sim = SimNode::new(SimParams {
             seed,
             cores: 2,
             credit: 2,
             ring: 2,
-            commits: seed % 2 == 0,
+            is_durable: seed % 2 == 0,
             delay_max: 3,
         });
         let (owner, other) = (sim.connect(0), sim.connect(1));
         for first in (0..FIELDS).step_by(500) {
             let fields: Vec<String> =
                 (first..first + 500).flat_map(|n| [format!("f{n}"), format!("v{n}")]).collect();
-            let mut words = vec!["HSET", "k0"];
-            words.extend(fields.iter().map(String::as_str));
-            assert_eq!(ask(&mut sim, owner, &words), Value::Integer(500));
+            let mut args = vec!["HSET", "k0"];
+            args.extend(fields.iter().map(String::as_str));
+            assert_eq!(request(&mut sim, owner, &args), RespValue::Integer(500));
         }
         let time = "70000000000000";
-        let timed = ask(&mut sim, owner, &["HPEXPIREAT", "k0", time, "FIELDS", "2", "f7", "f2998"]);
-        assert_eq!(timed, Value::Array(vec![Value::Integer(1); 2]));
+        let expiry_reply =
+            request(&mut sim, owner, &["HPEXPIREAT", "k0", time, "FIELDS", "2", "f7", "f2998"]);
+        assert_eq!(expiry_reply, RespValue::Array(vec![RespValue::Integer(1); 2]));
         let slots: Vec<String> = (0..20).map(|n| format!("k{n}")).collect();
         let (mut from, mut moves) = (0, 0);
         for to in 1..20 {
             let before = sim.connection(owner).received.len();
             sim.send(owner, &encode(&[b"RENAME", slots[from].as_bytes(), slots[to].as_bytes()]));
-            let mut looks = 0;
+            let mut reads = 0;
             while sim.connection(owner).received.len() == before {
                 let names = [slots[from].as_str(), slots[to].as_str()];
-                let lens = names.map(|name| ask(&mut sim, other, &["HLEN", name]));
+                let lens = names.map(|name| request(&mut sim, other, &["HLEN", name]));
                 assert!(
-                    lens.iter().all(|len| [0, FIELDS as i64].map(Value::Integer).contains(len)),
+                    lens.iter().all(|len| [0, FIELDS as i64].map(RespValue::Integer).contains(len)),
                     "EAGLE_SEED={seed}: {lens:?} of {names:?}"
                 );
-                looks += 1;
-                assert!(looks < 10_000, "EAGLE_SEED={seed}: the move ends");
+                reads += 1;
+                assert!(reads < 10_000, "EAGLE_SEED={seed}: the move ends");
             }
             moves += 1;
             from = to;
         }
         assert_eq!(moves, 19);
-        assert_eq!(ask(&mut sim, other, &["HLEN", &slots[from]]), Value::Integer(FIELDS as i64));
         assert_eq!(
-            ask(&mut sim, other, &["HGET", &slots[from], "f2999"]),
-            Value::Bulk(b"v2999".to_vec())
+            request(&mut sim, other, &["HLEN", &slots[from]]),
+            RespValue::Integer(FIELDS as i64)
         );
-        let times = ask(
+        assert_eq!(
+            request(&mut sim, other, &["HGET", &slots[from], "f2999"]),
+            RespValue::Bulk(b"v2999".to_vec())
+        );
+        let times = request(
             &mut sim,
             other,
             &["HPEXPIRETIME", &slots[from], "FIELDS", "3", "f7", "f8", "f2998"],
         );
         assert_eq!(
             times,
-            Value::Array([70_000_000_000_000, -1, 70_000_000_000_000].map(Value::Integer).to_vec())
+            RespValue::Array(
+                [70_000_000_000_000, -1, 70_000_000_000_000].map(RespValue::Integer).to_vec()
+            )
         );
-        assert_eq!(ask(&mut sim, other, &["EXISTS", "k0", "k1", "k2", "k18"]), Value::Integer(0));
+        assert_eq!(
+            request(&mut sim, other, &["EXISTS", "k0", "k1", "k2", "k18"]),
+            RespValue::Integer(0)
+        );
         sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
     }
 }
 
 #[test]
-fn a_large_hash_is_copied_beside_others() {
+fn copying_a_large_hash_does_not_block_other_clients() {
     // A COPY within a shard, sent to its core or another, runs in slices. Meanwhile the core serves
     // other clients, which see all of the copy or nothing. A FLUSHALL in between removes both keys.
     const FIELDS: usize = 12_000;
     for seed in seeds(0..12) {
         let (cores, flushes) = (1 + (seed % 2) as u16, seed % 3 == 2);
-        let mut sim =
-            Sim::new(Plan { seed, cores, credit: 2, ring: 2, commits: seed % 4 < 2, delay_max: 3 });
+        let mut sim = SimNode::new(SimParams {
+            seed,
+            cores,
+            credit: 2,
+            ring: 2,
+            is_durable: seed % 4 < 2,
+            delay_max: 3,
+        });
         let far = usize::from(cores) - 1;
         for (nth, home) in [0, far].into_iter().enumerate() {
-            let (copier, other, looker) = (sim.connect(home), sim.connect(0), sim.connect(far));
+            let (copier, other, reader) = (sim.connect(home), sim.connect(0), sim.connect(far));
             for first in (0..FIELDS).step_by(1000) {
                 let fields: Vec<String> = (first..first + 1000)
                     .flat_map(|n| [format!("f{n}"), format!("v{n}")])
                     .collect();
-                let mut words = vec!["HSET", "{k}from"];
-                words.extend(fields.iter().map(String::as_str));
-                ask(&mut sim, copier, &words);
+                let mut args = vec!["HSET", "{k}from"];
+                args.extend(fields.iter().map(String::as_str));
+                request(&mut sim, copier, &args);
             }
-            let (before, looked) =
-                (sim.connection(copier).received.len(), sim.connection(looker).received.len());
+            let (before, seen_len) =
+                (sim.connection(copier).received.len(), sim.connection(reader).received.len());
             sim.send(copier, &encode(&[b"COPY", b"{k}from", b"{k}to", b"REPLACE"]));
-            sim.send(looker, &encode(&[b"HLEN", b"{k}to"]));
+            sim.send(reader, &encode(&[b"HLEN", b"{k}to"]));
             let mut served = 0;
             while sim.connection(copier).received.len() == before {
                 assert_eq!(
-                    ask(&mut sim, other, &["SET", "{k}beside", "v"]),
-                    Value::Simple("OK".into())
+                    request(&mut sim, other, &["SET", "{k}beside", "v"]),
+                    RespValue::Simple("OK".into())
                 );
                 served += 1;
                 if flushes && served == 3 {
-                    ask(&mut sim, other, &["FLUSHALL"]);
+                    request(&mut sim, other, &["FLUSHALL"]);
                 }
                 assert!(served < 10_000, "EAGLE_SEED={seed}: the copy ends");
             }
@@ -677,20 +736,20 @@ fn a_large_hash_is_copied_beside_others() {
                 served >= 3,
                 "EAGLE_SEED={seed}: {served} commands beside a copy of some forty slices"
             );
-            let seen = String::from_utf8(sim.connection(looker).received[looked..].to_vec())
+            let seen = String::from_utf8(sim.connection(reader).received[seen_len..].to_vec())
                 .expect("a number");
             assert!([":0\r\n", ":12000\r\n", ""].contains(&&*seen), "EAGLE_SEED={seed}: {seen}");
-            let lens = ["{k}from", "{k}to"].map(|name| ask(&mut sim, copier, &["HLEN", name]));
-            let all = Value::Integer(if flushes { 0 } else { FIELDS as i64 });
+            let lens = ["{k}from", "{k}to"].map(|name| request(&mut sim, copier, &["HLEN", name]));
+            let all = RespValue::Integer(if flushes { 0 } else { FIELDS as i64 });
             assert_eq!(lens, [all.clone(), all], "EAGLE_SEED={seed} {nth}");
-            ask(&mut sim, copier, &["FLUSHALL"]);
+            request(&mut sim, copier, &["FLUSHALL"]);
             sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
         }
     }
 }
 
 #[test]
-fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
+fn the_largest_clients_are_evicted_across_all_cores() {
     // Clients on all cores leave replies unread, with a node-wide limit of 2 MB. The remaining
     // clients stay below the limit, no client is evicted before a much larger idle one, and
     // NO-EVICT clients stay.
@@ -698,24 +757,24 @@ fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
     let (mut evicted_ever, mut nodes) = (0, 0);
     for seed in seeds(0..60) {
         nodes += 1;
-        let mut sim = Sim::new(Plan { commits: false, ..plan(seed) });
-        let cores = usize::from(sim.plan.cores);
+        let mut sim = SimNode::new(SimParams { is_durable: false, ..params(seed) });
+        let cores = usize::from(sim.params.cores);
         let operator = sim.connect(0);
-        ask(&mut sim, operator, &["CLIENT", "NO-EVICT", "ON"]);
+        request(&mut sim, operator, &["CLIENT", "NO-EVICT", "ON"]);
         let limit = ["CONFIG", "SET", "maxmemory-clients", &LIMIT.to_string()];
-        assert_eq!(ask(&mut sim, operator, &limit), Value::Simple(b"OK".to_vec()));
+        assert_eq!(request(&mut sim, operator, &limit), RespValue::Simple(b"OK".to_vec()));
         let clients: Vec<_> = (0..12).map(|nth| sim.connect(nth % cores)).collect();
         for at in &clients[..2] {
-            ask(&mut sim, *at, &["CLIENT", "NO-EVICT", "ON"]);
+            request(&mut sim, *at, &["CLIENT", "NO-EVICT", "ON"]);
         }
-        let mut took: Vec<usize> = vec![0; clients.len()];
+        let mut used: Vec<usize> = vec![0; clients.len()];
         let mut changed = vec![0; clients.len()];
-        let mut gone = vec![false; clients.len()];
-        let mut step = |sim: &mut Sim, took: &[usize], changed: &[u64]| {
+        let mut closed = vec![false; clients.len()];
+        let mut step = |sim: &mut SimNode, used: &[usize], changed: &[u64]| {
             sim.step();
             for nth in 0..clients.len() {
-                if std::mem::replace(&mut gone[nth], sim.connection(clients[nth]).closed)
-                    || !gone[nth]
+                if std::mem::replace(&mut closed[nth], sim.connection(clients[nth]).closed)
+                    || !closed[nth]
                 {
                     continue;
                 }
@@ -725,10 +784,10 @@ fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
                     .filter(|other| {
                         !sim.connection(clients[*other]).closed && changed[*other] + 100 < sim.turn
                     })
-                    .find(|other| took[*other] > 4 * took[nth] + (128 << 10));
+                    .find(|other| used[*other] > 4 * used[nth] + (128 << 10));
                 assert_eq!(
                     larger, None,
-                    "EAGLE_SEED={seed}: {nth} goes before that one of {took:?}"
+                    "EAGLE_SEED={seed}: {nth} goes before that one of {used:?}"
                 );
             }
         };
@@ -740,28 +799,28 @@ fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
                 1 << sim.rng.usize(12..16)
             };
             if !sim.connection(clients[nth]).closed && (nth > 1 || round < 3) {
-                if took[nth] == 0 {
+                if used[nth] == 0 {
                     sim.stop_reading(clients[nth]);
                 }
-                took[nth] += len;
+                used[nth] += len;
                 changed[nth] = sim.turn;
                 let echo = encode(&[b"ECHO", &vec![b'x'; len]]);
                 sim.deliver(clients[nth], &echo);
             }
             for _ in 0..sim.rng.usize(0..30) {
-                step(&mut sim, &took, &changed);
+                step(&mut sim, &used, &changed);
             }
         }
-        (0..3_000).for_each(|_| step(&mut sim, &took, &changed));
-        let stay = clients.iter().zip(&took).filter(|(at, _)| !sim.connection(**at).closed);
-        let taken: usize = stay.map(|(_, took)| took).sum();
+        (0..3_000).for_each(|_| step(&mut sim, &used, &changed));
+        let stay = clients.iter().zip(&used).filter(|(at, _)| !sim.connection(**at).closed);
+        let taken: usize = stay.map(|(_, used)| used).sum();
         assert!(taken < LIMIT, "EAGLE_SEED={seed}: {taken} is taken");
-        let gone: Vec<bool> = clients.iter().map(|at| sim.connection(*at).closed).collect();
-        assert!(!gone[0] && !gone[1], "EAGLE_SEED={seed}: NO-EVICT clients stay");
-        let Value::Bulk(info) = ask(&mut sim, operator, &["INFO", "stats"]) else {
+        let closed: Vec<bool> = clients.iter().map(|at| sim.connection(*at).closed).collect();
+        assert!(!closed[0] && !closed[1], "EAGLE_SEED={seed}: NO-EVICT clients stay");
+        let RespValue::Bulk(info) = request(&mut sim, operator, &["INFO", "stats"]) else {
             panic!("a text")
         };
-        let count = gone.iter().filter(|gone| **gone).count();
+        let count = closed.iter().filter(|closed| **closed).count();
         let line = format!("evicted_clients:{count}\r\n");
         assert!(String::from_utf8_lossy(&info).contains(&line), "EAGLE_SEED={seed}: {line}");
         evicted_ever += count;

@@ -2,27 +2,27 @@
 
 use std::fmt::Write as _;
 
-use eagle_resp::{OwnedArgs, Value};
+use eagle_resp::{OwnedArgs, RespValue};
 use eagle_shard::shard::ShardConfig;
 use eagle_tests::{
+    raw_client::encode,
     seeds,
-    sim::{Plan, Sim},
-    transcript::{Target, shard::ShardTarget},
-    wire::encode,
+    sim::{SimNode, SimParams},
+    transcript::{TranscriptTarget, shard::ShardTarget},
 };
 use fastrand::Rng;
 
-use super::plan;
+use super::params;
 
 /// The size of a document.
-const LONG: usize = 1_200_000;
+const DOCUMENT_BYTES: usize = 1_200_000;
 /// The document bytes that a core may process in one turn: less than half a document.
 const WORK_MAX: u64 = 550_000;
 
 /// A document with a name, a number, an array, and as many texts as fit.
 fn document(rng: &mut Rng) -> String {
     let mut text = format!("{{\"name\":\"n\",\"count\":{},\"list\":[1,2],\"texts\":{{", rng.u8(..));
-    while text.len() < LONG {
+    while text.len() < DOCUMENT_BYTES {
         let _ = write!(text, "\"{}\":\"{}\",", text.len(), "x".repeat(rng.usize(0..3000)));
     }
     text + "\"last\":{\"n\":7}}}"
@@ -57,52 +57,52 @@ fn command(rng: &mut Rng, dumped: &[u8]) -> Vec<Vec<u8>> {
         27 => format!("PEXPIRE {key} 9000000"),
         28 => "COPY a b REPLACE".to_owned(),
         _ => {
-            let words: [&[u8]; 5] = [b"RESTORE", key.as_bytes(), b"0", dumped, b"REPLACE"];
-            return words.map(<[u8]>::to_vec).to_vec();
+            let argv: [&[u8]; 5] = [b"RESTORE", key.as_bytes(), b"0", dumped, b"REPLACE"];
+            return argv.map(<[u8]>::to_vec).to_vec();
         }
     };
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
 /// The document bytes that each core has processed.
-fn work(sim: &Sim) -> Vec<u64> {
+fn work(sim: &SimNode) -> Vec<u64> {
     sim.cores.iter().map(|core| core.shard().document_work()).collect()
 }
 
 #[test]
-fn long_documents_delay_nobody() {
+fn large_documents_do_not_delay_other_clients() {
     // Random, partly pipelined commands get the same replies as from a shard that runs each inline.
     // No core exceeds the work limit in a turn, and another client of the same core keeps getting
     // replies.
     for seed in seeds(0..10) {
         // With little credit, the other client would leave none to the first.
         let cores = 1 + (seed % 2) as u16;
-        let mut sim = Sim::new(Plan { cores, credit: 64, ..plan(seed) });
-        let mut whole = ShardTarget::new(ShardConfig::default());
+        let mut sim = SimNode::new(SimParams { cores, credit: 64, ..params(seed) });
+        let mut reference = ShardTarget::new(ShardConfig::default());
         let (mut rng, mut dumped) = (Rng::with_seed(seed), Vec::new());
         let [at, other] = [sim.connect(0), sim.connect(0)];
         let (mut served, mut long) = (0, 0);
         for _ in 0..5 {
             let (mut sent, mut expected) = (Vec::new(), Vec::new());
             for _ in 0..rng.usize(1..4) {
-                let words = command(&mut rng, &dumped);
-                let args: OwnedArgs = words.iter().map(Vec::as_slice).collect();
-                sent.extend(encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()));
-                let reply = whole.ask(&args);
-                if words[0] == b"DUMP"
-                    && let Ok(Some((Value::Bulk(payload), _))) = Value::parse(&reply)
+                let argv = command(&mut rng, &dumped);
+                let args: OwnedArgs = argv.iter().map(Vec::as_slice).collect();
+                sent.extend(encode(&argv.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+                let reply = reference.request(&args);
+                if argv[0] == b"DUMP"
+                    && let Ok(Some((RespValue::Bulk(payload), _))) = RespValue::parse(&reply)
                 {
                     dumped = payload;
                 }
                 expected.extend(reply);
             }
-            sim.forget_received(at);
+            sim.clear_received(at);
             sim.deliver(at, &sent);
             let mut turns = 0;
             while sim.connection(at).received.len() < expected.len() {
                 if !sim.connection(other).received.is_empty() || turns == 0 {
                     served += usize::from(turns > 0);
-                    sim.forget_received(other);
+                    sim.clear_received(other);
                     sim.deliver(other, &encode(&[b"GET", b"c"]));
                 }
                 let before = work(&sim);

@@ -11,41 +11,43 @@ use std::{
     thread,
 };
 
-use eagle_resp::{Value, value::skip};
-use eagle_tests::{oracles, process::Process, wire::Wire};
+use eagle_resp::{RespValue, value::skip};
+use eagle_tests::{oracles, process::ServerProcess, raw_client::RawClient};
 use tempfile::TempDir;
 
 use super::{
-    ask, await_field, await_link, connect, eagledb, field, other, other_programs, replicaof,
-    replicate, request, show, silent_port, until,
+    await_field, await_link, connect, eagledb, field, other_programs, replicaof, replicate,
+    request, send_command, show, silent_port, start_other, wait_until,
 };
 
 const STATE: &str = "master_failover_state";
-const BOTH: &str = "redis.call('INCR', KEYS[2]) return redis.call('INCR', KEYS[1])";
+const INCR_BOTH: &str = "redis.call('INCR', KEYS[2]) return redis.call('INCR', KEYS[1])";
 
 /// Fails over while clients increment counters until they are rejected. The new primary must have
 /// every count.
-fn swap_under_load(old: &Process, new: &Process, command: &str) {
+fn swap_under_load(old: &ServerProcess, new: &ServerProcess, command: &str) {
     let counts = [(); 3].map(|()| AtomicU64::new(0));
     let prefix = field(old, "master_replid");
     thread::scope(|scope| {
         for (client, count) in counts.iter().enumerate() {
-            let (mut wire, key) = (connect(old), format!("{prefix}:{client}"));
-            let words: &[&str] = if client == 0 { &["EVAL", BOTH, "2"] } else { &["INCR"] };
+            let (mut conn, key) = (connect(old), format!("{prefix}:{client}"));
+            let args: &[&str] = if client == 0 { &["EVAL", INCR_BOTH, "2"] } else { &["INCR"] };
             scope.spawn(move || {
                 let keys = [&key, "shared"];
-                let words = [words, &keys[..if client == 0 { 2 } else { 1 }]].concat();
+                let args = [args, &keys[..if client == 0 { 2 } else { 1 }]].concat();
                 loop {
-                    match wire.text(&words) {
-                        Value::Integer(value) => count.store(value as u64, Ordering::Relaxed),
-                        refusal => {
-                            return assert!(show(&refusal).contains("READONLY"), "{refusal:?}");
+                    match conn.call(&args) {
+                        RespValue::Integer(value) => count.store(value as u64, Ordering::Relaxed),
+                        error => {
+                            return assert!(show(&error).contains("READONLY"), "{error:?}");
                         }
                     }
                 }
             });
         }
-        until("clients write", || counts.iter().all(|count| count.load(Ordering::Relaxed) > 20));
+        wait_until("clients write", || {
+            counts.iter().all(|count| count.load(Ordering::Relaxed) > 20)
+        });
         assert_eq!(request(old, command), "OK");
     });
     await_field(old, STATE, "no-failover");
@@ -56,10 +58,10 @@ fn swap_under_load(old: &Process, new: &Process, command: &str) {
         assert_eq!(stored, count.load(Ordering::Relaxed).to_string());
     }
     assert_eq!(request(new, &format!("SET after {prefix}")), "OK");
-    until("the old primary replicates", || request(old, "GET after") == prefix);
+    wait_until("the old primary replicates", || request(old, "GET after") == prefix);
 }
 
-fn to(target: &Process) -> String {
+fn failover_to(target: &ServerProcess) -> String {
     format!("FAILOVER TO 127.0.0.1 {}", target.port())
 }
 
@@ -67,10 +69,10 @@ fn to(target: &Process) -> String {
 fn eagledbs_swap_roles_without_a_full_sync() {
     // There and back, with different numbers of shards.
     let (first, second) =
-        (Process::eagledb(&["--shards", "1"]), Process::eagledb(&["--shards", "8"]));
+        (ServerProcess::eagledb(&["--shards", "1"]), ServerProcess::eagledb(&["--shards", "8"]));
     replicate(&second, &first);
     swap_under_load(&first, &second, "FAILOVER");
-    swap_under_load(&second, &first, &to(&first));
+    swap_under_load(&second, &first, &failover_to(&first));
     assert_eq!([&first, &second].map(|server| field(server, "sync_full")), ["1", "0"]);
 }
 
@@ -78,10 +80,10 @@ fn eagledbs_swap_roles_without_a_full_sync() {
 fn redis_and_valkey_hand_over_and_take_back() {
     // EagleDB is the target of their FAILOVER, and they are the target of its own.
     for program in other_programs() {
-        let (theirs, ours) = (other(&program), eagledb(&[]));
+        let (theirs, ours) = (start_other(&program), eagledb(&[]));
         replicate(&ours, &theirs);
-        swap_under_load(&theirs, &ours, &to(&ours));
-        swap_under_load(&ours, &theirs, &to(&theirs));
+        swap_under_load(&theirs, &ours, &failover_to(&ours));
+        swap_under_load(&ours, &theirs, &failover_to(&theirs));
         assert_eq!([&theirs, &ours].map(|server| field(server, "sync_full")), ["1", "0"]);
     }
 }
@@ -92,38 +94,38 @@ fn a_target_with_its_own_replica_is_promoted() {
     let (primary, target, last) = (eagledb(&[]), eagledb(&[]), eagledb(&[]));
     replicate(&target, &primary);
     replicate(&last, &target);
-    swap_under_load(&primary, &target, &to(&target));
-    until("the last has all", || request(&last, "GET after") == request(&target, "GET after"));
+    swap_under_load(&primary, &target, &failover_to(&target));
+    wait_until("the last has all", || request(&last, "GET after") == request(&target, "GET after"));
 }
 
 #[test]
-fn paused_writes_go_on_after_a_timeout_or_an_abort() {
+fn paused_writes_resume_after_a_timeout_or_an_abort() {
     // The target is suspended. Reads are served meanwhile.
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
     replica.signal("STOP");
     let (mut operator, mut writer) = (connect(&primary), connect(&primary));
-    assert_eq!(ask(&mut writer, "INCR count"), "1");
-    assert_eq!(ask(&mut operator, "FAILOVER TIMEOUT 100"), "OK");
+    assert_eq!(send_command(&mut writer, "INCR count"), "1");
+    assert_eq!(send_command(&mut operator, "FAILOVER TIMEOUT 100"), "OK");
     await_field(&primary, STATE, "no-failover");
-    let forced = format!("{} TIMEOUT 1 FORCE", to(&replica));
-    assert_eq!(ask(&mut operator, "FAILOVER"), "OK");
+    let forced = format!("{} TIMEOUT 1 FORCE", failover_to(&replica));
+    assert_eq!(send_command(&mut operator, "FAILOVER"), "OK");
     assert_eq!(field(&primary, STATE), "waiting-for-sync");
     writer.send(&[b"INCR", b"count"]);
     await_field(&primary, "blocked_clients", "1");
-    assert_eq!(ask(&mut operator, "GET count"), "1");
-    assert_eq!(ask(&mut operator, "FAILOVER"), "ERR FAILOVER already in progress.");
-    let refusal = ask(&mut operator, "REPLICAOF NO ONE");
-    assert_eq!(refusal, "ERR REPLICAOF not allowed while failing over.");
-    assert_eq!(ask(&mut operator, "FAILOVER ABORT"), "OK");
-    assert_eq!(writer.reply().expect("a reply"), Value::Integer(2));
-    assert_eq!(ask(&mut operator, &forced), "OK");
+    assert_eq!(send_command(&mut operator, "GET count"), "1");
+    assert_eq!(send_command(&mut operator, "FAILOVER"), "ERR FAILOVER already in progress.");
+    let error = send_command(&mut operator, "REPLICAOF NO ONE");
+    assert_eq!(error, "ERR REPLICAOF not allowed while failing over.");
+    assert_eq!(send_command(&mut operator, "FAILOVER ABORT"), "OK");
+    assert_eq!(writer.reply().expect("a reply"), RespValue::Integer(2));
+    assert_eq!(send_command(&mut operator, &forced), "OK");
     await_field(&primary, "role", "slave");
     assert_eq!(field(&primary, STATE), "failover-in-progress");
-    assert_eq!(ask(&mut operator, "FAILOVER ABORT"), "OK");
-    assert_eq!(ask(&mut writer, "INCR count"), "3");
+    assert_eq!(send_command(&mut operator, "FAILOVER ABORT"), "OK");
+    assert_eq!(send_command(&mut writer, "INCR count"), "3");
     replica.signal("CONT");
-    until("the replica catches up", || request(&replica, "GET count") == "3");
+    wait_until("the replica catches up", || request(&replica, "GET count") == "3");
     assert_eq!(field(&replica, "role"), "slave");
 }
 
@@ -134,7 +136,7 @@ fn a_forced_failover_promotes_a_target_that_lags() {
     replicate(&replica, &primary);
     assert_eq!(request(&replica, "CLIENT PAUSE 600000 WRITE"), "OK");
     request(&primary, "SET key late");
-    assert_eq!(request(&primary, &format!("{} FORCE TIMEOUT 50", to(&replica))), "OK");
+    assert_eq!(request(&primary, &format!("{} FORCE TIMEOUT 50", failover_to(&replica))), "OK");
     await_field(&primary, "role", "slave");
     request(&replica, "CLIENT UNPAUSE");
     await_link(&primary, &replica);
@@ -150,21 +152,21 @@ fn the_primary_stays_if_the_target_refuses() {
     for wrong in ["FAILOVER TO 127.0.0.1 0", "FAILOVER FORCE TIMEOUT 1"] {
         assert!(request(&primary, wrong).starts_with("ERR FAILOVER "));
     }
-    assert_eq!(request(&primary, &to(&replica)), "OK");
+    assert_eq!(request(&primary, &failover_to(&replica)), "OK");
     await_field(&primary, STATE, "no-failover");
     assert_eq!(request(&primary, "SET key value"), "OK");
-    until("the replica continues", || request(&replica, "GET key") == "value");
+    wait_until("the replica continues", || request(&replica, "GET key") == "value");
     assert_eq!(field(&primary, "sync_full"), "1");
     request(&replica, "ACL SETUSER default +psync");
-    let refusal = request(&replica, "PSYNC other 1 FAILOVER");
-    assert_eq!(refusal, "ERR PSYNC FAILOVER replid must match my replid.");
+    let error = request(&replica, "PSYNC other 1 FAILOVER");
+    assert_eq!(error, "ERR PSYNC FAILOVER replid must match my replid.");
     assert_eq!(field(&replica, "role"), "slave");
 }
 
 /// Accepts a connection and relays its handshake to a server. Returns the connection and the
 /// withheld reply to `PSYNC`.
-fn relay_handshake(listener: &TcpListener, server: &Process) -> (TcpStream, Vec<u8>) {
-    let (mut client, mut wire) = (listener.accept().expect("a client").0, connect(server));
+fn relay_handshake(listener: &TcpListener, server: &ServerProcess) -> (TcpStream, Vec<u8>) {
+    let (mut client, mut conn) = (listener.accept().expect("a client").0, connect(server));
     loop {
         let mut request = Vec::new();
         while skip(&request).expect("a request").is_none() {
@@ -172,8 +174,8 @@ fn relay_handshake(listener: &TcpListener, server: &Process) -> (TcpStream, Vec<
             client.read_exact(&mut byte).expect("a request");
             request.extend(byte);
         }
-        wire.write(&request).expect("the server reads");
-        let reply = wire.reply_bytes().expect("a reply");
+        conn.write(&request).expect("the server reads");
+        let reply = conn.reply_bytes().expect("a reply");
         if request.windows(5).any(|word| word == b"PSYNC") {
             return (client, reply);
         }
@@ -210,15 +212,20 @@ fn sentinel_of_valkey_coordinates_a_failover() {
     let file = dir.path().join("sentinel.conf");
     let monitor = format!("sentinel monitor main 127.0.0.1 {} 1\n", primary.port());
     fs::write(&file, monitor).expect("a file");
-    let sentinel = Process::start_in(&valkey, &dir, &[file.to_str().expect("text"), "--sentinel"]);
-    let mut wire = Wire::connect(sentinel.address());
+    let sentinel =
+        ServerProcess::start_in(&valkey, &dir, &[file.to_str().expect("text"), "--sentinel"]);
+    let mut conn = RawClient::connect(sentinel.address());
     request(&primary, "SET before 1");
-    until("it begins", || ask(&mut wire, "SENTINEL FAILOVER main COORDINATED") == "OK");
+    wait_until("it begins", || {
+        send_command(&mut conn, "SENTINEL FAILOVER main COORDINATED") == "OK"
+    });
     let expected = format!("[127.0.0.1, {}]", replica.port());
-    until("it ends", || ask(&mut wire, "SENTINEL GET-MASTER-ADDR-BY-NAME main") == expected);
+    wait_until("it ends", || {
+        send_command(&mut conn, "SENTINEL GET-MASTER-ADDR-BY-NAME main") == expected
+    });
     drop(sentinel);
     await_field(&primary, "master_link_status", "up");
     assert_eq!(request(&replica, "INCR before"), "2");
-    until("the old primary replicates", || request(&primary, "GET before") == "2");
+    wait_until("the old primary replicates", || request(&primary, "GET before") == "2");
     assert_eq!(field(&replica, "sync_full"), "0");
 }

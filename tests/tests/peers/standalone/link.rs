@@ -2,8 +2,8 @@
 //! recovers.
 
 use super::{
-    ask, await_field, await_link, connect, eagledb, field, replicaof, replicate, request,
-    silent_port, until,
+    await_field, await_link, connect, eagledb, field, replicaof, replicate, request, send_command,
+    silent_port, wait_until,
 };
 
 #[test]
@@ -15,7 +15,7 @@ fn a_replica_announces_its_address() {
     request(&replica, &format!("CONFIG SET replica-announce-port {port}"));
     replicaof(&replica, primary.port());
     let expected = format!("ip=localhost,port={port},state=online");
-    until("it is announced", || field(&primary, "slave0").starts_with(&expected));
+    wait_until("it is announced", || field(&primary, "slave0").starts_with(&expected));
     assert_eq!(field(&replica, "replica_announced"), "0");
 }
 
@@ -24,17 +24,21 @@ fn clients_see_and_kill_the_link_to_the_primary() {
     // The filters that Sentinel uses leave it alone. After a kill it continues where it was.
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
-    let mut wire = connect(&replica);
-    let line = ask(&mut wire, "CLIENT LIST TYPE master");
+    let mut conn = connect(&replica);
+    let line = send_command(&mut conn, "CLIENT LIST TYPE master");
     assert_eq!(line.lines().count(), 1, "{line}");
     assert!(line.contains(&format!(" addr={} ", primary.address())) && line.contains(" flags=M "));
-    assert!(!ask(&mut wire, "CLIENT LIST TYPE normal").contains("flags=M"));
-    ask(&mut wire, "CLIENT KILL TYPE normal");
-    ask(&mut wire, "CLIENT KILL USER default");
+    assert!(!send_command(&mut conn, "CLIENT LIST TYPE normal").contains("flags=M"));
+    send_command(&mut conn, "CLIENT KILL TYPE normal");
+    send_command(&mut conn, "CLIENT KILL USER default");
     let id = line.split(' ').next().expect("an ID");
-    assert!(ask(&mut wire, "CLIENT LIST").lines().any(|line| line.split(' ').next() == Some(id)));
+    assert!(
+        send_command(&mut conn, "CLIENT LIST")
+            .lines()
+            .any(|line| line.split(' ').next() == Some(id))
+    );
     for (resyncs, filter) in [("1", "TYPE master"), ("2", &format!("ADDR {}", primary.address()))] {
-        assert_eq!(ask(&mut wire, &format!("CLIENT KILL {filter}")), "1");
+        assert_eq!(send_command(&mut conn, &format!("CLIENT KILL {filter}")), "1");
         await_field(&replica, "eagle_link_resumptions", resyncs);
     }
     assert_eq!(field(&primary, "sync_full"), "1");
@@ -50,7 +54,7 @@ fn a_replica_that_diverges_syncs_again() {
     replicate(&replica, &primary);
     assert_eq!(request(&replica, "SET key text"), "OK");
     assert_eq!(request(&primary, "RPUSH key item"), "1");
-    until("it has the list", || request(&replica, "LRANGE key 0 -1") == "[item]");
+    wait_until("it has the list", || request(&replica, "LRANGE key 0 -1") == "[item]");
     await_link(&replica, &primary);
     assert_eq!(field(&replica, "eagle_link_divergences"), "1");
     assert_eq!(field(&replica, "eagle_link_failed_full_syncs"), "0");
@@ -60,16 +64,16 @@ fn a_replica_that_diverges_syncs_again() {
 fn a_replica_backs_off_while_full_syncs_fail() {
     // It lacks a database. REPLICAOF ends the back-off.
     let (primary, replica) = (eagledb(&[]), eagledb(&["--databases", "2"]));
-    let mut wire = connect(&primary);
-    ask(&mut wire, "SELECT 5");
-    ask(&mut wire, "SET key value");
+    let mut conn = connect(&primary);
+    send_command(&mut conn, "SELECT 5");
+    send_command(&mut conn, "SET key value");
     replicaof(&replica, primary.port());
-    until("the back-off has grown", || {
+    wait_until("the back-off has grown", || {
         field(&replica, "eagle_link_backoff_ms").parse::<u64>().expect("a number") > 2000
     });
     let failed: u64 = field(&replica, "eagle_link_failed_full_syncs").parse().expect("a number");
     assert!(failed >= 3, "{}", replica.log());
-    ask(&mut wire, "FLUSHDB");
+    send_command(&mut conn, "FLUSHDB");
     assert!(
         request(&replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())).starts_with("OK")
     );

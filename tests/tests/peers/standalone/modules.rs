@@ -2,12 +2,12 @@
 
 use std::io::{BufRead, BufReader, Read};
 
-use eagle_resp::Value;
-use eagle_tests::{process::Process, wire::Wire};
+use eagle_resp::RespValue;
+use eagle_tests::{process::ServerProcess, raw_client::RawClient};
 
 use super::{
-    ask, await_field, await_link, connect, eagledb, field, other, other_programs, replicaof,
-    replicate, request, show, silent_port, until,
+    await_field, await_link, connect, eagledb, field, other_programs, replicaof, replicate,
+    request, send_command, show, silent_port, start_other, wait_until,
 };
 
 #[test]
@@ -18,18 +18,18 @@ fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
         ("0", "BF.ADD key item", "lacks the module for Bloom"),
         ("20", "SET key value", "needs 'databases 21'"),
     ];
-    for (program, (db, write, why)) in other_programs().iter().cycle().zip(cases) {
-        let (primary, replica) = (eagledb(&["--databases", "32"]), other(program));
-        let mut wire = connect(&primary);
+    for (program, (db, write, reason)) in other_programs().iter().cycle().zip(cases) {
+        let (primary, replica) = (eagledb(&["--databases", "32"]), start_other(program));
+        let mut conn = connect(&primary);
         for line in ["SET plain 1", &format!("SELECT {db}"), write] {
-            ask(&mut wire, line);
+            send_command(&mut conn, line);
         }
         request(&replica, "SET own 1");
         replicaof(&replica, primary.port());
-        assert!(replica.says(why), "{}{}", replica.log(), primary.log());
+        assert!(replica.wait_for_log(reason), "{}{}", replica.log(), primary.log());
         assert_eq!(request(&replica, "MGET own plain"), "[1, Null]");
         assert_eq!(field(&primary, "sync_full"), "0");
-        ask(&mut wire, "DEL key");
+        send_command(&mut conn, "DEL key");
         await_link(&replica, &primary);
         assert_eq!(request(&replica, "MGET own plain"), "[Null, 1]");
     }
@@ -41,48 +41,50 @@ fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
     // completely.
     let source = eagledb(&[]);
     request(&source, "JSON.SET key $ 1");
-    let Value::Bulk(payload) = connect(&source).text(&["DUMP", "key"]) else { panic!("a payload") };
+    let RespValue::Bulk(payload) = connect(&source).call(&["DUMP", "key"]) else {
+        panic!("a payload")
+    };
     let writes: [&[&[u8]]; 3] = [
         &[b"RESTORE", b"key", b"0", &payload],
         &[b"JSON.SET", b"key", b"$", b"1"],
         &[b"BF.ADD", b"key", b"item"],
     ];
     for (program, write) in other_programs().iter().cycle().zip(writes) {
-        let (primary, replica) = (eagledb(&[]), other(program));
+        let (primary, replica) = (eagledb(&[]), start_other(program));
         replicate(&replica, &primary);
-        let mut wire = connect(&primary);
+        let mut conn = connect(&primary);
         // Longer than a backlog block, and its contents resemble a command that needs a module.
-        wire.text(&["SET", "before", &"*1\r\n$8\r\njson.set\r\n".repeat(9000)]);
-        ask(&mut wire, "FT.CREATE index SCHEMA title TEXT");
-        assert_eq!(ask(&mut wire, "WAIT 1 0"), "1");
-        ask(&mut wire, "MULTI");
-        ask(&mut wire, "SET within 1");
-        wire.command(write);
-        ask(&mut wire, "EXEC");
-        assert_eq!(ask(&mut wire, "WAIT 1 300"), "0");
-        assert!(replica.says("lacks the module"), "{}{}", replica.log(), primary.log());
+        conn.call(&["SET", "before", &"*1\r\n$8\r\njson.set\r\n".repeat(9000)]);
+        send_command(&mut conn, "FT.CREATE index SCHEMA title TEXT");
+        assert_eq!(send_command(&mut conn, "WAIT 1 0"), "1");
+        send_command(&mut conn, "MULTI");
+        send_command(&mut conn, "SET within 1");
+        conn.command(write);
+        send_command(&mut conn, "EXEC");
+        assert_eq!(send_command(&mut conn, "WAIT 1 300"), "0");
+        assert!(replica.wait_for_log("lacks the module"), "{}{}", replica.log(), primary.log());
         assert_eq!(request(&replica, "EXISTS before within"), "1");
         assert_eq!(field(&primary, "sync_partial_ok"), "0");
-        ask(&mut wire, "DEL key");
-        until("it syncs again", || request(&replica, "GET within") == "1");
+        send_command(&mut conn, "DEL key");
+        wait_until("it syncs again", || request(&replica, "GET within") == "1");
     }
 }
 
 /// Sends the handshake of a Redis that listens on this port. Returns the reply to `PSYNC`.
-fn handshake(wire: &mut Wire, port: u16) -> String {
-    ask(wire, &format!("REPLCONF listening-port {port}"));
-    ask(wire, "REPLCONF capa eof capa psync2");
-    wire.send(&[b"PSYNC", b"?", b"-1"]);
+fn handshake(conn: &mut RawClient, port: u16) -> String {
+    send_command(conn, &format!("REPLCONF listening-port {port}"));
+    send_command(conn, "REPLCONF capa eof capa psync2");
+    conn.send(&[b"PSYNC", b"?", b"-1"]);
     let mut line = String::new();
     while line.trim().is_empty() {
-        let read = BufReader::with_capacity(1, wire.stream()).read_line(&mut line);
+        let read = BufReader::with_capacity(1, conn.stream()).read_line(&mut line);
         assert!(read.expect("a reply") > 0, "the connection is closed");
     }
     line.trim().to_owned()
 }
 
 /// An EagleDB that stands in for a Redis with modules, because its `INFO` reports the same ones.
-fn replica_with_modules(primary_port: u16, arguments: &[&str]) -> Process {
+fn replica_with_modules(primary_port: u16, arguments: &[&str]) -> ServerProcess {
     eagledb(&[&["--replicaof", "127.0.0.1", &primary_port.to_string()], arguments].concat())
 }
 
@@ -93,12 +95,12 @@ fn a_replica_with_the_modules_gets_documents() {
     let (password, (_listener, silent)) = (["--requirepass", "secret"], silent_port());
     let (primary, replica) = (eagledb(&password), replica_with_modules(silent, &password));
     let (mut client, mut link) = (connect(&primary), connect(&primary));
-    for wire in [&mut client, &mut link] {
-        ask(wire, "AUTH secret");
+    for conn in [&mut client, &mut link] {
+        send_command(conn, "AUTH secret");
     }
-    ask(&mut client, "JSON.SET document $ 1");
+    send_command(&mut client, "JSON.SET document $ 1");
     assert!(handshake(&mut link, replica.port()).starts_with("+FULLRESYNC"), "{}", primary.log());
-    ask(&mut client, "BF.ADD filter last-item");
+    send_command(&mut client, "BF.ADD filter last-item");
     let mut received = Vec::new();
     while !received.windows(9).any(|word| word == b"last-item") {
         let mut chunk = [0; 4096];
@@ -115,11 +117,11 @@ fn a_replica_that_cannot_be_asked_needs_the_operator() {
     let primary = eagledb(&["--masterauth", "secret"]);
     let locked = replica_with_modules(silent, &["--requirepass", "secret"]);
     request(&primary, "JSON.SET document $ 1");
-    for (port, why) in [(primary.port(), "is no replica"), (locked.port(), "NOAUTH")] {
+    for (port, reason) in [(primary.port(), "is no replica"), (locked.port(), "NOAUTH")] {
         let reply = handshake(&mut connect(&primary), port);
-        assert!(reply.contains(why) && reply.contains("replicas-have-modules"), "{reply}");
+        assert!(reply.contains(reason) && reply.contains("replicas-have-modules"), "{reply}");
     }
-    let set = connect(&primary).text(&["CONFIG", "SET", "replicas-have-modules", "yes"]);
+    let set = connect(&primary).call(&["CONFIG", "SET", "replicas-have-modules", "yes"]);
     assert_eq!(show(&set), "OK");
     assert!(handshake(&mut connect(&primary), locked.port()).starts_with("+FULLRESYNC"));
     await_field(&primary, "sync_full", "1");

@@ -3,18 +3,23 @@
 
 use std::{fs, sync::Arc};
 
-use eagle_tests::process::{Process, eagledb_path};
+use eagle_tests::process::{ServerProcess, eagledb_path};
 use tempfile::TempDir;
 
-use super::{WAIT, await_link, eagledb, field, replicaof, request, silent_port};
+use super::{TIMEOUT, await_link, eagledb, field, replicaof, request, silent_port};
 
 /// Kills a server and restarts it in the same directory.
-fn restart(server: &mut Process, arguments: &[&str]) {
+fn restart(server: &mut ServerProcess, arguments: &[&str]) {
     server.signal("KILL");
-    server.wait(WAIT).expect("it ends");
+    server.wait(TIMEOUT).expect("it ends");
     let arguments = [arguments, &["--shards", "2"]].concat();
-    let started =
-        Process::start_at(&eagledb_path(), &server.folder(), server.port(), &[], &arguments);
+    let started = ServerProcess::start_at(
+        &eagledb_path(),
+        &server.dir_handle(),
+        server.port(),
+        &[],
+        &arguments,
+    );
     *server = started.expect("it starts");
 }
 
@@ -45,7 +50,7 @@ fn the_last_change_of_the_role_wins() {
         |port| fs::write(&file, format!("replicaof 127.0.0.1 {port}\n")).expect("a file");
     configure(ports[0]);
     let path = file.to_str().expect("text");
-    let mut server = Process::start_in(&eagledb_path(), &dir, &[path, "--shards", "2"]);
+    let mut server = ServerProcess::start_in(&eagledb_path(), &dir, &[path, "--shards", "2"]);
     let mut change_and_restart = |lines: &[&str], edit: Option<u16>, arguments: &[&str]| {
         for line in lines {
             assert_eq!(request(&server, line), "OK", "{line}");

@@ -1,8 +1,10 @@
 //! Scripts and functions obey `min-replicas-to-write` and the role of the server.
 
-use eagle_tests::{oracles, process::Process};
+use eagle_tests::{oracles, process::ServerProcess};
 
-use super::{ask, await_field, connect, eagledb, other, replicate, request, show, silent_port};
+use super::{
+    await_field, connect, eagledb, replicate, request, send_command, show, silent_port, start_other,
+};
 
 const SCRIPTS: [&str; 9] = [
     "#!lua\nreturn 1",
@@ -20,10 +22,10 @@ const LIBRARY: &str = "#!lua name=lib\nredis.register_function('write', function
                        callback=function() return 1 end}";
 
 /// The replies to all scripts, alone and in a transaction, in each state that rejects some.
-fn replies(server: &Process, silent: u16) -> Vec<String> {
-    let mut wire = connect(server);
-    wire.text(&["FUNCTION", "LOAD", LIBRARY]);
-    let name = show(&wire.text(&["SCRIPT", "LOAD", SCRIPTS[0]]));
+fn replies(server: &ServerProcess, silent: u16) -> Vec<String> {
+    let mut conn = connect(server);
+    conn.call(&["FUNCTION", "LOAD", LIBRARY]);
+    let name = show(&conn.call(&["SCRIPT", "LOAD", SCRIPTS[0]]));
     let mut calls = SCRIPTS.map(|script| ["EVAL", script]).to_vec();
     calls.extend([["EVALSHA", &name], ["FCALL", "write"], ["FCALL", "read"]]);
     let mut replies = Vec::new();
@@ -32,16 +34,18 @@ fn replies(server: &Process, silent: u16) -> Vec<String> {
         &format!("REPLICAOF 127.0.0.1 {silent}"),
         "CONFIG SET replica-serve-stale-data no",
     ] {
-        assert_eq!(ask(&mut wire, state), "OK");
+        assert_eq!(send_command(&mut conn, state), "OK");
         for call in &calls {
-            let words = [call[0], call[1], "2", "a", "b"];
-            let alone = show(&wire.text(&words));
-            ask(&mut wire, "MULTI");
-            let queued = show(&wire.text(&words));
-            replies
-                .push(format!("{state}: {call:?}: {alone}, {queued}, {}", ask(&mut wire, "EXEC")));
+            let args = [call[0], call[1], "2", "a", "b"];
+            let alone = show(&conn.call(&args));
+            send_command(&mut conn, "MULTI");
+            let queued = show(&conn.call(&args));
+            replies.push(format!(
+                "{state}: {call:?}: {alone}, {queued}, {}",
+                send_command(&mut conn, "EXEC")
+            ));
         }
-        replies.push(ask(&mut wire, "EXISTS a b"));
+        replies.push(send_command(&mut conn, "EXISTS a b"));
     }
     replies
 }
@@ -51,9 +55,9 @@ fn scripts_are_refused_as_by_redis() {
     // Scripts with flags are rejected before they start, and others at their first write.
     let Some(redis) = oracles::redis8() else { return };
     let (_listener, silent) = silent_port();
-    let expected = replies(&other(&redis), silent);
+    let expected = replies(&start_other(&redis), silent);
     for shards in ["1", "8"] {
-        let ours = replies(&Process::eagledb(&["--shards", shards]), silent);
+        let ours = replies(&ServerProcess::eagledb(&["--shards", shards]), silent);
         ours.iter().zip(&expected).for_each(|(ours, expected)| assert_eq!(ours, expected));
     }
 }
@@ -64,20 +68,21 @@ fn nothing_is_written_once_the_replica_is_gone() {
     let (primary, replica) = (eagledb(&["--min-replicas-to-write", "1"]), eagledb(&[]));
     replicate(&replica, &primary);
     await_field(&primary, "min_slaves_good_slaves", "1");
-    let (mut wire, mut queued) = (connect(&primary), connect(&primary));
+    let (mut conn, mut queued) = (connect(&primary), connect(&primary));
     let write = ["EVAL", SCRIPTS[7], "1", "a"];
-    assert_eq!(show(&wire.text(&write)), "OK");
-    ask(&mut queued, "MULTI");
-    queued.text(&["EVAL", "#!lua\nreturn redis.call('DEL', KEYS[1])", "1", "a"]);
+    assert_eq!(show(&conn.call(&write)), "OK");
+    send_command(&mut queued, "MULTI");
+    queued.call(&["EVAL", "#!lua\nreturn redis.call('DEL', KEYS[1])", "1", "a"]);
     drop(replica);
     await_field(&primary, "min_slaves_good_slaves", "0");
-    assert!(show(&wire.text(&write)).starts_with("NOREPLICAS"));
+    assert!(show(&conn.call(&write)).starts_with("NOREPLICAS"));
     assert!(
-        ask(&mut queued, "EXEC").starts_with("EXECABORT Transaction discarded because of: NOREPL")
+        send_command(&mut queued, "EXEC")
+            .starts_with("EXECABORT Transaction discarded because of: NOREPL")
     );
     let migrate = format!("MIGRATE 127.0.0.1 {} a 1 1000", primary.port());
     for line in [&migrate, "FT.CREATE i SCHEMA t TEXT", "FUNCTION FLUSH", "BLPOP list 0"] {
-        assert!(ask(&mut wire, line).starts_with("NOREPLICAS"), "{line}");
+        assert!(send_command(&mut conn, line).starts_with("NOREPLICAS"), "{line}");
     }
     assert_eq!(request(&primary, "GET a"), "1");
 }

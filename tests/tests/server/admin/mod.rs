@@ -20,42 +20,42 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    http::{self, exchange},
+    http::{self, send_raw},
     ports::free_port,
-    process::{NO_ADMIN_PORT, Process, run_eagledb},
-    wire::{Wire, encode},
+    process::{NO_ADMIN_PORT, ServerProcess, run_eagledb},
+    raw_client::{RawClient, encode},
 };
 
 /// The timeout of any step, long enough for a loaded machine.
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server and its admin port.
-fn node(arguments: &[&str]) -> (Process, SocketAddr) {
+fn node(arguments: &[&str]) -> (ServerProcess, SocketAddr) {
     let port = free_port();
     let named = port.to_string();
     let all = [&["--admin-port", &named, "--enable-debug-command", "yes"], arguments].concat();
-    (Process::eagledb(&all), SocketAddr::from(([127, 0, 0, 1], port)))
+    (ServerProcess::eagledb(&all), SocketAddr::from(([127, 0, 0, 1], port)))
 }
 
-fn get(address: SocketAddr, path: &str) -> http::Answer {
+fn get(address: SocketAddr, path: &str) -> http::HttpResponse {
     http::get(address, path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 fn metrics(address: SocketAddr) -> String {
-    let answer = get(address, "/metrics");
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    answer.body
+    let response = get(address, "/metrics");
+    assert_eq!(response.status, 200, "{}", response.body);
+    response.body
 }
 
 /// The value of the metric with exactly these labels.
-fn number(metrics: &str, metric: &str) -> Option<f64> {
+fn metric_value(metrics: &str, metric: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
 }
 
-fn info(wire: &mut Wire) -> String {
-    let Value::Bulk(text) = wire.text(&["INFO", "everything"]) else { panic!("a text") };
+fn info(conn: &mut RawClient) -> String {
+    let RespValue::Bulk(text) = conn.call(&["INFO", "everything"]) else { panic!("a text") };
     String::from_utf8(text).expect("text")
 }
 
@@ -70,31 +70,31 @@ fn lines(fixture: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Mixed traffic: writes, hits, misses, expiries, and failed and rejected commands.
-fn some_traffic(wire: &mut Wire) {
+fn send_traffic(conn: &mut RawClient) {
     for key in 0..50 {
         let key = format!("key{key}");
-        assert_eq!(wire.text(&["SET", &key, "value"]), Value::Simple(b"OK".to_vec()));
-        assert_eq!(wire.text(&["GET", &key]), Value::Bulk(b"value".to_vec()));
+        assert_eq!(conn.call(&["SET", &key, "value"]), RespValue::Simple(b"OK".to_vec()));
+        assert_eq!(conn.call(&["GET", &key]), RespValue::Bulk(b"value".to_vec()));
     }
-    assert_eq!(wire.text(&["GET", "none"]), Value::Null);
-    assert_eq!(wire.text(&["PEXPIRE", "key7", "100000"]), Value::Integer(1));
-    assert!(matches!(wire.text(&["INCR", "key1"]), Value::Error(_)));
-    assert!(matches!(wire.text(&["GET"]), Value::Error(_)));
-    assert!(matches!(wire.text(&["NOSUCH"]), Value::Error(_)));
+    assert_eq!(conn.call(&["GET", "none"]), RespValue::Null);
+    assert_eq!(conn.call(&["PEXPIRE", "key7", "100000"]), RespValue::Integer(1));
+    assert!(matches!(conn.call(&["INCR", "key1"]), RespValue::Error(_)));
+    assert!(matches!(conn.call(&["GET"]), RespValue::Error(_)));
+    assert!(matches!(conn.call(&["NOSUCH"]), RespValue::Error(_)));
 }
 
 /// Waits until a condition holds.
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT;
-    while !holds() {
-        assert!(Instant::now() < end, "not in time: {what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
 fn ready(address: SocketAddr) -> (u16, serde_json::Value) {
-    let answer = get(address, "/ready");
-    (answer.status, serde_json::from_str(&answer.body).expect("JSON"))
+    let response = get(address, "/ready");
+    (response.status, serde_json::from_str(&response.body).expect("JSON"))
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
     // Covers all metrics of redis_exporter and of its dashboards' queries. Each has help and type,
     // and none is duplicated.
     let (node, admin) = node(&["--shards", "2"]);
-    some_traffic(&mut Wire::connect(node.address()));
+    send_traffic(&mut RawClient::connect(node.address()));
     let text = metrics(admin);
     let sampled: BTreeSet<&str> = text
         .lines()
@@ -113,8 +113,8 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
         assert!(sampled.contains(name), "{name} of {sampled:?}");
     }
     for query in lines(include_str!("../../../fixtures/dashboard-queries.txt")) {
-        let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        for name in words.filter(|word| word.starts_with("redis_") || word.starts_with("eagle_")) {
+        let args = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        for name in args.filter(|word| word.starts_with("redis_") || word.starts_with("eagle_")) {
             assert!(sampled.contains(name), "{name} of {query}");
         }
     }
@@ -135,10 +135,10 @@ fn metrics_agree_with_info() {
     // After traffic on two cores, compares the counters, keys, commands, errors and histograms that
     // do not change between the two reads.
     let (node, admin) = node(&["--shards", "2"]);
-    let mut wire = Wire::connect(node.address());
-    some_traffic(&mut wire);
+    let mut conn = RawClient::connect(node.address());
+    send_traffic(&mut conn);
     let text = metrics(admin);
-    let info = info(&mut wire);
+    let info = info(&mut conn);
     for (metric, name) in [
         ("redis_keyspace_hits_total", "keyspace_hits"),
         ("redis_keyspace_misses_total", "keyspace_misses"),
@@ -150,13 +150,18 @@ fn metrics_agree_with_info() {
         ("redis_process_id", "process_id"),
         ("eagle_shards", "shards"),
     ] {
-        assert_eq!(number(&text, metric), field(&info, name).parse().ok(), "{metric} and {name}");
+        assert_eq!(
+            metric_value(&text, metric),
+            field(&info, name).parse().ok(),
+            "{metric} and {name}"
+        );
     }
     assert!(info.contains("db0:keys=50,expires=1,"), "{info}");
-    assert_eq!(number(&text, "redis_db_keys{db=\"db0\"}"), Some(50.0));
-    assert_eq!(number(&text, "redis_db_keys_expiring{db=\"db0\"}"), Some(1.0));
-    let keys =
-        |shard| number(&text, &format!("eagle_keys_total{{shard=\"{shard}\"}}")).expect("a shard");
+    assert_eq!(metric_value(&text, "redis_db_keys{db=\"db0\"}"), Some(50.0));
+    assert_eq!(metric_value(&text, "redis_db_keys_expiring{db=\"db0\"}"), Some(1.0));
+    let keys = |shard| {
+        metric_value(&text, &format!("eagle_keys_total{{shard=\"{shard}\"}}")).expect("a shard")
+    };
     assert!(keys(0) > 0.0 && keys(1) > 0.0 && keys(0) + keys(1) == 50.0);
     for cmd in ["get", "set", "incr", "pexpire"] {
         let stats: Vec<(&str, f64)> = field(&info, &format!("cmdstat_{cmd}"))
@@ -165,7 +170,7 @@ fn metrics_agree_with_info() {
             .filter_map(|(name, value)| Some((name, value.parse().ok()?)))
             .collect();
         let stat = |wanted| stats.iter().find(|(name, _)| *name == wanted).map(|(_, value)| *value);
-        let of = |metric: &str| number(&text, &format!("{metric}{{cmd=\"{cmd}\"}}"));
+        let of = |metric: &str| metric_value(&text, &format!("{metric}{{cmd=\"{cmd}\"}}"));
         assert_eq!(of("redis_commands_total"), stat("calls"), "{cmd}");
         assert_eq!(of("redis_commands_failed_calls_total"), stat("failed_calls"), "{cmd}");
         assert_eq!(of("redis_commands_rejected_calls_total"), stat("rejected_calls"), "{cmd}");
@@ -176,12 +181,13 @@ fn metrics_agree_with_info() {
         assert!((us - summed).abs() < 1e-3, "{cmd}: {us} and {summed}");
     }
     let errors = |cmd: &str| {
-        number(&text, &format!("eagle_command_errors_total{{cmd=\"{cmd}\",error=\"ERR\"}}"))
+        metric_value(&text, &format!("eagle_command_errors_total{{cmd=\"{cmd}\",error=\"ERR\"}}"))
     };
     assert_eq!([errors("incr"), errors("get"), errors("")], [Some(1.0); 3]);
-    assert_eq!(number(&text, "redis_errors_total{err=\"ERR\"}"), Some(3.0));
-    let waits =
-        |core| number(&text, &format!("eagle_core_message_wait_seconds_count{{core=\"{core}\"}}"));
+    assert_eq!(metric_value(&text, "redis_errors_total{err=\"ERR\"}"), Some(3.0));
+    let waits = |core| {
+        metric_value(&text, &format!("eagle_core_message_wait_seconds_count{{core=\"{core}\"}}"))
+    };
     assert!(
         waits(0) > Some(0.0) && waits(1) > Some(0.0),
         "keys of both cores were asked for through one"
@@ -201,63 +207,69 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
     // spike.
     let (node, admin) =
         node(&["--slowlog-log-slower-than", "1000", "--latency-monitor-threshold", "1"]);
-    let mut wire = Wire::connect(node.address());
-    assert_eq!(number(&metrics(admin), "redis_slowlog_length"), Some(0.0));
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(metric_value(&metrics(admin), "redis_slowlog_length"), Some(0.0));
     let keys: Vec<String> = (0..50_000).map(|key| format!("{{1}}{key}")).collect();
-    let words: Vec<&str> = std::iter::once("DEL").chain(keys.iter().map(String::as_str)).collect();
-    assert_eq!(wire.text(&words), Value::Integer(0));
-    let Value::Array(entries) = wire.text(&["SLOWLOG", "GET", "1"]) else { panic!("entries") };
-    let Some(Value::Array(newest)) = entries.first() else { panic!("it was slow: {entries:?}") };
-    let (Value::Integer(id), Value::Integer(us)) = (&newest[0], &newest[2]) else {
+    let args: Vec<&str> = std::iter::once("DEL").chain(keys.iter().map(String::as_str)).collect();
+    assert_eq!(conn.call(&args), RespValue::Integer(0));
+    let RespValue::Array(entries) = conn.call(&["SLOWLOG", "GET", "1"]) else { panic!("entries") };
+    let Some(RespValue::Array(newest)) = entries.first() else {
+        panic!("it was slow: {entries:?}")
+    };
+    let (RespValue::Integer(id), RespValue::Integer(us)) = (&newest[0], &newest[2]) else {
         panic!("numbers: {newest:?}")
     };
-    until("the cores have reported it", || {
-        number(&metrics(admin), "redis_slowlog_length") > Some(0.0)
+    wait_until("the cores have reported it", || {
+        metric_value(&metrics(admin), "redis_slowlog_length") > Some(0.0)
     });
     let metrics = metrics(admin);
-    assert_eq!(number(&metrics, "redis_slowlog_last_id"), Some(*id as f64));
+    assert_eq!(metric_value(&metrics, "redis_slowlog_last_id"), Some(*id as f64));
     assert_eq!(
-        number(&metrics, "redis_last_slow_execution_duration_seconds"),
+        metric_value(&metrics, "redis_last_slow_execution_duration_seconds"),
         Some(*us as f64 / 1e6)
     );
-    let Value::Array(spikes) = wire.text(&["LATENCY", "LATEST"]) else { panic!("events") };
-    let Some(Value::Array(spike)) = spikes.first() else { panic!("a spike: {spikes:?}") };
-    let (Value::Bulk(event), Value::Integer(unix_s)) = (&spike[0], &spike[1]) else {
+    let RespValue::Array(spikes) = conn.call(&["LATENCY", "LATEST"]) else { panic!("events") };
+    let Some(RespValue::Array(spike)) = spikes.first() else { panic!("a spike: {spikes:?}") };
+    let (RespValue::Bulk(event), RespValue::Integer(unix_s)) = (&spike[0], &spike[1]) else {
         panic!("a spike: {spike:?}")
     };
     let name =
         format!("redis_latency_spike_last{{event_name=\"{}\"}}", String::from_utf8_lossy(event));
-    assert_eq!(number(&metrics, &name), Some(*unix_s as f64), "{metrics}");
+    assert_eq!(metric_value(&metrics, &name), Some(*unix_s as f64), "{metrics}");
 }
 
 #[test]
-fn ready_while_writes_are_taken() {
+fn ready_only_while_writes_are_accepted() {
     // The node is not ready while the pool cannot grow, or after a failed write or sync until a
     // restart. It stays live throughout.
     let (node, admin) = node(&["--shards", "2", "--sync", "always"]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     assert_eq!(ready(admin).0, 200);
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]), Value::Simple(b"OK".to_vec()));
+    assert_eq!(
+        conn.call(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]),
+        RespValue::Simple(b"OK".to_vec())
+    );
     let value = "v".repeat(1 << 20);
     let mut count = 0;
-    while !matches!(wire.text(&["SET", &format!("key{count}"), &value]), Value::Error(_)) {
+    while !matches!(conn.call(&["SET", &format!("key{count}"), &value]), RespValue::Error(_)) {
         count += 1;
         assert!(count < 10_000, "a pool that does not grow fills up");
     }
-    until("it says that there is no space", || ready(admin).0 == 503);
-    let (_, said) = ready(admin);
+    wait_until("it says that there is no space", || ready(admin).0 == 503);
+    let (_, report) = ready(admin);
     assert!(
-        said["state"] == "refusing_writes" && said["reasons"].to_string().contains("cannot grow"),
-        "{said}"
+        report["state"] == "refusing_writes"
+            && report["reasons"].to_string().contains("cannot grow"),
+        "{report}"
     );
     assert_eq!(get(admin, "/live").status, 200);
-    assert_eq!(wire.text(&["DEBUG", "STORAGE", "OFF"]), Value::Simple(b"OK".to_vec()));
-    until("there is space again", || ready(admin).0 == 200);
+    assert_eq!(conn.call(&["DEBUG", "STORAGE", "OFF"]), RespValue::Simple(b"OK".to_vec()));
+    wait_until("there is space again", || ready(admin).0 == 200);
     assert_eq!(
-        wire.text(&["DEBUG", "STORAGE", "FAIL-SYNC", "5", "1"]),
-        Value::Simple(b"OK".to_vec())
+        conn.call(&["DEBUG", "STORAGE", "FAIL-SYNC", "5", "1"]),
+        RespValue::Simple(b"OK".to_vec())
     );
-    let mut writer = Wire::connect(node.address());
+    let mut writer = RawClient::connect(node.address());
     for key in 0..20 {
         // The failed sync may end the connection before all requests are sent.
         let request = encode(&[b"SET", format!("key{key}").as_bytes(), b"v"]);
@@ -265,9 +277,9 @@ fn ready_while_writes_are_taken() {
             break;
         }
     }
-    until("a sync has failed", || ready(admin).0 == 503);
-    let (_, said) = ready(admin);
-    assert!(said["reasons"].to_string().contains("core 1 cannot write"), "{said}");
+    wait_until("a sync has failed", || ready(admin).0 == 503);
+    let (_, report) = ready(admin);
+    assert!(report["reasons"].to_string().contains("core 1 cannot write"), "{report}");
     assert!(metrics(admin).contains("\neagle_pool_failed{shard=\"1\"} 1\n"));
     assert_eq!([get(admin, "/livez").status, get(admin, "/healthz").status], [200, 200]);
 }
@@ -278,46 +290,48 @@ fn not_ready_while_its_cluster_is_down() {
     // reads are allowed when down or full coverage is not required.
     let port = free_port().to_string();
     let (node, admin) = node(&["--cluster-enabled", "yes", "--cluster-port", &port]);
-    let mut wire = Wire::connect(node.address());
-    let mut tell = |words: &[&str]| {
-        assert_eq!(wire.text(words), Value::Simple(b"OK".to_vec()), "{words:?}");
+    let mut conn = RawClient::connect(node.address());
+    let mut expect_ok = |args: &[&str]| {
+        assert_eq!(conn.call(args), RespValue::Simple(b"OK".to_vec()), "{args:?}");
     };
     let probe = |path: &str| get(admin, path).status;
-    let answers = |expected: [u16; 3]| {
-        until("the probes follow", || ["/ready", "/serving", "/live"].map(probe) == expected);
+    let expect_statuses = |expected: [u16; 3]| {
+        wait_until("the probes follow", || ["/ready", "/serving", "/live"].map(probe) == expected);
     };
-    answers([503, 503, 200]);
-    let (_, said) = ready(admin);
-    assert_eq!(said["state"], "not_serving");
-    assert!(said["reasons"].to_string().contains("0 of 16384 slots have an owner"), "{said}");
-    tell(&["CLUSTER", "ADDSLOTSRANGE", "0", "16382"]);
-    tell(&["CONFIG", "SET", "cluster-allow-reads-when-down", "yes"]);
-    answers([503, 200, 200]);
-    tell(&["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
-    answers([200; 3]);
-    tell(&["CONFIG", "SET", "cluster-require-full-coverage", "yes"]);
-    answers([503, 200, 200]);
-    tell(&["CLUSTER", "ADDSLOTS", "16383"]);
-    answers([200; 3]);
+    expect_statuses([503, 503, 200]);
+    let (_, report) = ready(admin);
+    assert_eq!(report["state"], "not_serving");
+    assert!(report["reasons"].to_string().contains("0 of 16384 slots have an owner"), "{report}");
+    expect_ok(&["CLUSTER", "ADDSLOTSRANGE", "0", "16382"]);
+    expect_ok(&["CONFIG", "SET", "cluster-allow-reads-when-down", "yes"]);
+    expect_statuses([503, 200, 200]);
+    expect_ok(&["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
+    expect_statuses([200; 3]);
+    expect_ok(&["CONFIG", "SET", "cluster-require-full-coverage", "yes"]);
+    expect_statuses([503, 200, 200]);
+    expect_ok(&["CLUSTER", "ADDSLOTS", "16383"]);
+    expect_statuses([200; 3]);
 }
 
 #[test]
 fn not_ready_while_memory_is_full() {
     // From the first rejected write until memory is available again.
     let (node, admin) = node(&["--shards", "2", "--maxmemory", "16mb"]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let value = "v".repeat(10_000);
-    let full = (0..10_000)
-        .find(|key| matches!(wire.text(&["SET", &format!("key{key}"), &value]), Value::Error(_)));
+    let full = (0..10_000).find(|key| {
+        matches!(conn.call(&["SET", &format!("key{key}"), &value]), RespValue::Error(_))
+    });
     assert!(full.is_some(), "a limit of 16 MB holds");
-    until("it says that memory is full", || ready(admin).0 == 503);
-    let (_, said) = ready(admin);
+    wait_until("it says that memory is full", || ready(admin).0 == 503);
+    let (_, report) = ready(admin);
     assert!(
-        said["state"] == "refusing_writes" && said["reasons"].to_string().contains("'maxmemory'"),
-        "{said}"
+        report["state"] == "refusing_writes"
+            && report["reasons"].to_string().contains("'maxmemory'"),
+        "{report}"
     );
-    assert_eq!(wire.text(&["FLUSHALL"]), Value::Simple(b"OK".to_vec()));
-    until("there is space again", || ready(admin).0 == 200);
+    assert_eq!(conn.call(&["FLUSHALL"]), RespValue::Simple(b"OK".to_vec()));
+    wait_until("there is space again", || ready(admin).0 == 200);
 }
 
 /// The total number of commands in the samples of the history.
@@ -336,7 +350,7 @@ fn commands_of(history: &serde_json::Value) -> f64 {
 }
 
 #[test]
-fn the_history_has_what_happened_before_anybody_looked() {
+fn the_history_is_recorded_before_the_first_request() {
     // After 3000 writes, a later request sees them in the commands, latency, keys and memory.
     const WRITES: usize = 3000;
     let (node, admin) = node(&["--shards", "2"]);
@@ -344,19 +358,19 @@ fn the_history_has_what_happened_before_anybody_looked() {
         serde_json::from_str(&get(admin, "/history").body).expect("JSON")
     };
     let samples = |history: &serde_json::Value| history["unix_ms"].as_array().map_or(0, Vec::len);
-    until("the history begins", || samples(&history()) > 0);
-    let mut wire = Wire::connect(node.address());
+    wait_until("the history begins", || samples(&history()) > 0);
+    let mut conn = RawClient::connect(node.address());
     for key in 0..WRITES {
-        let reply = wire.text(&["SET", &format!("key{key}"), "value"]);
-        assert_eq!(reply, Value::Simple(b"OK".to_vec()));
+        let reply = conn.call(&["SET", &format!("key{key}"), "value"]);
+        assert_eq!(reply, RespValue::Simple(b"OK".to_vec()));
     }
     let known = WRITES as f64;
-    until("the writes are in the history", || commands_of(&history()) > 0.9 * known);
+    wait_until("the writes are in the history", || commands_of(&history()) > 0.9 * known);
     // The last tenth of the writes may be in the next sample.
     let last_keys = || history()["keys"].as_array().and_then(|all| all.last()?.as_u64());
-    until("a sample has all keys", || last_keys() == Some(WRITES as u64));
+    wait_until("a sample has all keys", || last_keys() == Some(WRITES as u64));
     let written = samples(&history());
-    until("some time passes", || samples(&history()) > written);
+    wait_until("some time passes", || samples(&history()) > written);
     let history = history();
     let commands = commands_of(&history);
     assert!(commands < 1.1 * known, "{commands} commands, not {known}: {history}");
@@ -379,11 +393,11 @@ fn the_history_has_what_happened_before_anybody_looked() {
 fn not_ready_while_a_pool_is_as_large_as_it_may_be() {
     // The same for 'pool-size-max'. The error names that limit, not maxmemory.
     let (node, admin) = node(&["--pool", "file", "--shards", "1", "--pool-size-max", "64mb"]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let value = "v".repeat(100_000);
     let refused =
-        (0..10_000).find_map(|key| match wire.text(&["SET", &format!("key{key}"), &value]) {
-            Value::Error(line) => Some(String::from_utf8(line).expect("text")),
+        (0..10_000).find_map(|key| match conn.call(&["SET", &format!("key{key}"), &value]) {
+            RespValue::Error(line) => Some(String::from_utf8(line).expect("text")),
             _ => None,
         });
     let refused = refused.expect("64 MB hold no 1000 MB");
@@ -391,13 +405,13 @@ fn not_ready_while_a_pool_is_as_large_as_it_may_be() {
     // A finished checkpoint may free some space, so keep writing. Use new keys, because compaction
     // can keep up with overwrites of one key.
     let mut more = 0;
-    until("it says that the pool is full", || {
+    wait_until("it says that the pool is full", || {
         more += 1;
-        wire.text(&["SET", &format!("more{more}"), &value]);
+        conn.call(&["SET", &format!("more{more}"), &value]);
         ready(admin).0 == 503
     });
-    assert_eq!(wire.text(&["FLUSHALL"]), Value::Simple(b"OK".to_vec()));
-    until("there is space again", || ready(admin).0 == 200);
+    assert_eq!(conn.call(&["FLUSHALL"]), RespValue::Simple(b"OK".to_vec()));
+    wait_until("there is space again", || ready(admin).0 == 200);
 }
 
 #[test]
@@ -405,35 +419,36 @@ fn not_ready_while_it_drains_and_while_it_loads() {
     // A client that does not read its reply delays shutdown, and the node reports that it is
     // draining. The next start reports its loading progress.
     let (mut node, admin) = node(&["--shards", "1", "--shutdown-timeout", "3600"]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     let value = vec![b'v'; 64 << 20];
-    wire.send(&[b"SET", b"key", &value]);
-    assert_eq!(wire.reply().expect("a reply"), Value::Simple(b"OK".to_vec()));
-    wire.send(&[b"GET", b"key"]);
-    let unread = |text: &str| number(text, "redis_client_recent_max_output_buffer_bytes");
-    until("the reply is on its way", || unread(&metrics(admin)) > Some(1e6));
+    conn.send(&[b"SET", b"key", &value]);
+    assert_eq!(conn.reply().expect("a reply"), RespValue::Simple(b"OK".to_vec()));
+    conn.send(&[b"GET", b"key"]);
+    let unread = |text: &str| metric_value(text, "redis_client_recent_max_output_buffer_bytes");
+    wait_until("the reply is on its way", || unread(&metrics(admin)) > Some(1e6));
     node.signal("TERM");
-    until("it drains", || ready(admin).0 == 503);
-    let (code, said) = ready(admin);
-    assert_eq!((code, &said["state"]), (503, &"draining".into()));
+    wait_until("it drains", || ready(admin).0 == 503);
+    let (code, report) = ready(admin);
+    assert_eq!((code, &report["state"]), (503, &"draining".into()));
     assert_eq!(get(admin, "/live").status, 200);
     assert!(metrics(admin).contains("\neagle_state{state=\"draining\"} 1\n"));
-    assert!(wire.reply().expect("answered before the end") == Value::Bulk(value.clone()));
-    node.wait(WAIT).expect("it ends");
-    let folder = node.folder();
+    assert!(conn.reply().expect("answered before the end") == RespValue::Bulk(value.clone()));
+    node.wait(TIMEOUT).expect("it ends");
+    let data_dir = node.dir_handle();
     let mut seen = BTreeSet::new();
     // A client that polls from before the start sees the node come up, with a consistent status in
     // every response.
     let stop = Arc::new(AtomicBool::new(false));
-    let asks = thread::spawn({
+    let poller = thread::spawn({
         let stop = Arc::clone(&stop);
         move || {
             while !stop.load(Ordering::Relaxed) {
-                if let Ok(answer) = http::get(admin, "/ready") {
-                    let said: serde_json::Value = serde_json::from_str(&answer.body).expect("JSON");
+                if let Ok(response) = http::get(admin, "/ready") {
+                    let report: serde_json::Value =
+                        serde_json::from_str(&response.body).expect("JSON");
                     seen.insert((
-                        answer.status,
-                        said["state"].as_str().expect("a text").to_owned(),
+                        response.status,
+                        report["state"].as_str().expect("a text").to_owned(),
                     ));
                 }
             }
@@ -442,14 +457,15 @@ fn not_ready_while_it_drains_and_while_it_loads() {
     });
     let port = admin.port().to_string();
     let binary = eagle_tests::process::eagledb_path();
-    let again = Process::start_in(&binary, &folder, &["--admin-port", &port, "--shards", "1"]);
-    until("it is ready", || ready(admin).0 == 200);
+    let again =
+        ServerProcess::start_in(&binary, &data_dir, &["--admin-port", &port, "--shards", "1"]);
+    wait_until("it is ready", || ready(admin).0 == 200);
     stop.store(true, Ordering::Relaxed);
-    let seen = asks.join().expect("the polling thread");
+    let seen = poller.join().expect("the polling thread");
     let ok = |(code, state): &(u16, String)| (*code == 200) == (state == "ready");
     assert!(seen.iter().all(ok), "{seen:?}");
-    let mut wire = Wire::connect(again.address());
-    assert!(wire.text(&["GET", "key"]) == Value::Bulk(value));
+    let mut conn = RawClient::connect(again.address());
+    assert!(conn.call(&["GET", "key"]) == RespValue::Bulk(value));
     let loading = &serde_json::from_str::<serde_json::Value>(&get(admin, "/health").body)
         .expect("JSON")["loading"];
     assert_eq!(
@@ -459,31 +475,31 @@ fn not_ready_while_it_drains_and_while_it_loads() {
 }
 
 #[test]
-fn who_hangs_holds_nobody() {
+fn stalled_http_clients_block_nobody() {
     // More clients than the connection limit send nothing or half a request. Others are served once
     // those time out, and commands throughout. Oversized headers and other methods are rejected.
     let (node, admin) = node(&["--shards", "1"]);
-    let mut wire = Wire::connect(node.address());
+    let mut conn = RawClient::connect(node.address());
     assert_eq!(
-        exchange(admin, "POST /metrics HTTP/1.1\r\nHost: e\r\nContent-Length: 0\r\n\r\n")
+        send_raw(admin, "POST /metrics HTTP/1.1\r\nHost: e\r\nContent-Length: 0\r\n\r\n")
             .expect("405")
             .status,
         405
     );
     let head = format!("GET / HTTP/1.1\r\nHost: e\r\nX: {}\r\n\r\n", "x".repeat(7000));
-    assert_eq!(exchange(admin, &head).expect("fits").status, 200);
+    assert_eq!(send_raw(admin, &head).expect("fits").status, 200);
     let mut large = TcpStream::connect(admin).expect("accepted");
-    large.set_read_timeout(Some(WAIT)).expect("a read timeout");
+    large.set_read_timeout(Some(TIMEOUT)).expect("a read timeout");
     // It may be closed before all of it is sent.
     let _ = large.write_all(
         format!("GET / HTTP/1.1\r\nHost: e\r\nX: {}\r\n\r\n", "x".repeat(1 << 20)).as_bytes(),
     );
-    let mut refusal = Vec::new();
-    let _ = large.read_to_end(&mut refusal);
+    let mut response = Vec::new();
+    let _ = large.read_to_end(&mut response);
     assert!(
-        refusal.is_empty() || refusal.starts_with(b"HTTP/1.1 431 "),
+        response.is_empty() || response.starts_with(b"HTTP/1.1 431 "),
         "{}",
-        String::from_utf8_lossy(&refusal)
+        String::from_utf8_lossy(&response)
     );
     let mut hung: Vec<TcpStream> =
         (0..40).map(|_| TcpStream::connect(admin).expect("accepted")).collect();
@@ -491,11 +507,11 @@ fn who_hangs_holds_nobody() {
         // Connections beyond the limit are already closed.
         let _ = stream.write_all(b"GET /metrics HTTP/1.1\r\nHos");
     }
-    assert_eq!(wire.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
-    until("the hung ones are closed", || {
-        http::get(admin, "/ready").is_ok_and(|answer| answer.status == 200)
+    assert_eq!(conn.call(&["PING"]), RespValue::Simple(b"PONG".to_vec()));
+    wait_until("the hung ones are closed", || {
+        http::get(admin, "/ready").is_ok_and(|response| response.status == 200)
     });
-    let head = exchange(admin, "GET / HTTP/1.1\r\nHost: e\r\n\r\n")
+    let head = send_raw(admin, "GET / HTTP/1.1\r\nHost: e\r\n\r\n")
         .expect("an answer")
         .head
         .to_lowercase();
@@ -511,15 +527,15 @@ fn servers_on_one_host_have_ports_of_their_own() {
     // Without a configured port, each server takes the next free one, logs it and reports it in
     // CONFIG GET.
     let servers = [0, 1, 2].map(|_| {
-        let server = Process::eagledb_with(&[(NO_ADMIN_PORT.0, "")], &["--shards", "1"]);
-        let Value::Array(pair) =
-            Wire::connect(server.address()).text(&["CONFIG", "GET", "admin-port"])
+        let server = ServerProcess::eagledb_with(&[(NO_ADMIN_PORT.0, "")], &["--shards", "1"]);
+        let RespValue::Array(pair) =
+            RawClient::connect(server.address()).call(&["CONFIG", "GET", "admin-port"])
         else {
             panic!("a name and a value")
         };
-        let Value::Bulk(port) = &pair[1] else { panic!("a text") };
+        let RespValue::Bulk(port) = &pair[1] else { panic!("a text") };
         let port: u16 = String::from_utf8_lossy(port).parse().expect("a port");
-        assert!(server.says(&format!("http://127.0.0.1:{port}/")), "{}", server.log());
+        assert!(server.wait_for_log(&format!("http://127.0.0.1:{port}/")), "{}", server.log());
         assert_eq!(get(SocketAddr::from(([127, 0, 0, 1], port)), "/live").status, 200);
         assert!(port >= 9121 && (port == 9121 || server.log().contains("Port 9121 is taken")));
         (port, server)
@@ -529,22 +545,22 @@ fn servers_on_one_host_have_ports_of_their_own() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_one_sentence() {
+fn a_used_admin_port_gives_a_one_line_error() {
     // The error says what is wrong, where, and what to do. Port 0 disables it, and a foreign
     // address is named.
     let (_node, admin) = node(&["--shards", "1"]);
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("text");
     let port = admin.port().to_string();
-    let (code, said) = run_eagledb(&["--port", "0", "--dir", dir, "--admin-port", &port]);
-    let last = said.lines().last().unwrap_or_default();
-    assert_eq!(code, 1, "{said}");
+    let (code, report) = run_eagledb(&["--port", "0", "--dir", dir, "--admin-port", &port]);
+    let last = report.lines().last().unwrap_or_default();
+    assert_eq!(code, 1, "{report}");
     let wanted = format!(
         "command line: 'admin-port': Somebody already listens on {admin}, where metrics and health \
          are to be: give each node of a host its own"
     );
-    assert!(last.starts_with(&wanted) && last.contains("--admin-port 0"), "{said}");
-    let (code, said) = run_eagledb(&[
+    assert!(last.starts_with(&wanted) && last.contains("--admin-port 0"), "{report}");
+    let (code, report) = run_eagledb(&[
         "--port",
         "0",
         "--dir",
@@ -555,17 +571,19 @@ fn a_port_that_is_taken_is_one_sentence() {
         "192.0.2.1",
     ]);
     assert!(
-        code == 1 && said.contains("192.0.2.1") && said.contains("correct --admin-bind"),
-        "{said}"
+        code == 1 && report.contains("192.0.2.1") && report.contains("correct --admin-bind"),
+        "{report}"
     );
     assert!(
-        !Process::eagledb(&["--admin-port", "0", "--shards", "1"]).log().contains("Status page")
+        !ServerProcess::eagledb(&["--admin-port", "0", "--shards", "1"])
+            .log()
+            .contains("Status page")
     );
 }
 
 /// The path in an environment variable. Prints a skip message if it is unset.
 #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
-fn installed(variable: &str, what: &str) -> Option<PathBuf> {
+fn optional_path(variable: &str, what: &str) -> Option<PathBuf> {
     let found = std::env::var_os(variable).map(PathBuf::from);
     if found.is_none() {
         eprintln!("passed over: {variable} names no {what}");
@@ -574,9 +592,9 @@ fn installed(variable: &str, what: &str) -> Option<PathBuf> {
 }
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // It may have exited already.
         if self.0.try_wait().is_ok_and(|status| status.is_none()) {
@@ -590,10 +608,10 @@ impl Drop for Running {
 fn promtool_reads_the_metrics() {
     // The format parses. The only lint warnings are about names that others chose (redis_exporter,
     // and eagle_keys_total).
-    let Some(folder) = installed("EAGLE_PROMETHEUS", "folder with promtool") else { return };
+    let Some(data_dir) = optional_path("EAGLE_PROMETHEUS", "folder with promtool") else { return };
     let (node, admin) = node(&["--shards", "2"]);
-    some_traffic(&mut Wire::connect(node.address()));
-    let mut promtool = Command::new(folder.join("promtool"))
+    send_traffic(&mut RawClient::connect(node.address()));
+    let mut promtool = Command::new(data_dir.join("promtool"))
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -602,13 +620,13 @@ fn promtool_reads_the_metrics() {
         .expect("promtool runs");
     promtool.stdin.take().expect("piped").write_all(metrics(admin).as_bytes()).expect("it reads");
     let output = promtool.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned()
+    let report = String::from_utf8_lossy(&output.stderr).into_owned()
         + &String::from_utf8_lossy(&output.stdout);
     assert!(
         matches!(output.status.code(), Some(0 | 3)),
-        "3: it is read, and there are remarks: {said}"
+        "3: it is read, and there are remarks: {report}"
     );
-    for remark in said.lines() {
+    for remark in report.lines() {
         assert!(
             remark.starts_with("redis_") || remark.starts_with("eagle_keys_total "),
             "{remark}"
@@ -619,7 +637,9 @@ fn promtool_reads_the_metrics() {
 #[test]
 fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
     // A real Prometheus scrapes every second under traffic, and each query returns a number.
-    let Some(folder) = installed("EAGLE_PROMETHEUS", "folder with prometheus") else { return };
+    let Some(data_dir) = optional_path("EAGLE_PROMETHEUS", "folder with prometheus") else {
+        return;
+    };
     let (node, admin) = node(&["--shards", "2", "--maxmemory", "1gb"]);
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("prometheus.yml");
@@ -630,7 +650,7 @@ fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
     fs::write(&config, scrape).expect("written");
     let web = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let log = fs::File::create(dir.path().join("log")).expect("a log");
-    let prometheus = Command::new(folder.join("prometheus"))
+    let prometheus = Command::new(data_dir.join("prometheus"))
         .arg(format!("--config.file={}", config.display()))
         .arg(format!("--storage.tsdb.path={}", dir.path().join("data").display()))
         .arg(format!("--web.listen-address={web}"))
@@ -638,31 +658,31 @@ fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
         .stderr(Stdio::from(log))
         .spawn()
         .expect("prometheus runs");
-    let _prometheus = Running(prometheus);
-    let mut wire = Wire::connect(node.address());
-    let ask = |query: &str| -> Vec<f64> {
+    let _prometheus = ChildGuard(prometheus);
+    let mut conn = RawClient::connect(node.address());
+    let run_query = |query: &str| -> Vec<f64> {
         let query = query.replace("$i", &admin.to_string());
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        let Ok(answer) = http::get(web, &format!("/api/v1/query?query={escaped}")) else {
+        let Ok(response) = http::get(web, &format!("/api/v1/query?query={escaped}")) else {
             return Vec::new();
         };
-        let body: serde_json::Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        if answer.status == 503 {
+        let body: serde_json::Value = serde_json::from_str(&response.body).unwrap_or_default();
+        if response.status == 503 {
             // It is still starting.
             return Vec::new();
         }
         assert_eq!(body["status"], "success", "{query}: {body}");
         let value = |one: &serde_json::Value| {
-            one["value"][1].as_str().and_then(|number| number.parse().ok())
+            one["value"][1].as_str().and_then(|sample| sample.parse().ok())
         };
         body["data"]["result"].as_array().expect("a vector").iter().filter_map(value).collect()
     };
     for query in lines(include_str!("../../../fixtures/dashboard-queries.txt")) {
-        until(query, || {
-            some_traffic(&mut wire);
-            ask(query).iter().any(|number| number.is_finite())
+        wait_until(query, || {
+            send_traffic(&mut conn);
+            run_query(query).iter().any(|sample| sample.is_finite())
         });
     }
-    assert_eq!(ask("redis_up"), [1.0]);
-    assert_eq!(ask("sum(redis_db_keys)"), [50.0]);
+    assert_eq!(run_query("redis_up"), [1.0]);
+    assert_eq!(run_query("sum(redis_db_keys)"), [50.0]);
 }

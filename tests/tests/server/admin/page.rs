@@ -12,10 +12,10 @@ use std::{
     thread,
 };
 
-use eagle_tests::wire::Wire;
+use eagle_tests::raw_client::RawClient;
 use serde_json::Value;
 
-use super::{get, installed, node, some_traffic, until};
+use super::{get, node, optional_path, send_traffic, wait_until};
 
 /// The DOM of a URL after a few seconds, from a fresh browser.
 fn browse(browser: &Path, url: &str) -> String {
@@ -43,7 +43,7 @@ fn page(browser: &Path, admin: SocketAddr) -> String {
 }
 
 /// The text of the element with this id.
-fn shown<'a>(page: &'a str, id: &str) -> &'a str {
+fn element_text<'a>(page: &'a str, id: &str) -> &'a str {
     let begin = page.find(&format!("id=\"{id}\"")).unwrap_or_else(|| panic!("{id}: {page}"));
     let begin = begin + page[begin..].find('>').expect("a tag ends") + 1;
     &page[begin..begin + page[begin..].find('<').expect("the text ends")]
@@ -52,41 +52,44 @@ fn shown<'a>(page: &'a str, id: &str) -> &'a str {
 #[test]
 fn the_page_shows_the_node_in_a_browser() {
     // First idle, then under load: the page refreshes itself and shows the node's current state.
-    let Some(browser) = installed("EAGLE_CHROMIUM", "browser") else { return };
+    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
     let (node, admin) = node(&["--shards", "2"]);
     // The readiness PING affects the rate for a while.
     let health = || serde_json::from_str::<Value>(&get(admin, "/health").body).expect("JSON");
-    until("it is idle", || health()["throughput"]["commands_per_s"] == 0.0);
+    wait_until("it is idle", || health()["throughput"]["commands_per_s"] == 0.0);
     let idle = page(&browser, admin);
     let refreshes = |page: &str| -> u32 {
         let (_, rest) = page.split_once("data-refreshes=\"").expect("the page counts");
         rest.split('"').next().and_then(|count| count.parse().ok()).expect("a count")
     };
     assert!(refreshes(&idle) >= 3, "{idle}");
-    assert_eq!(["state", "ops", "keys"].map(|id| shown(&idle, id)), ["ready", "0", "0"]);
+    assert_eq!(["state", "ops", "keys"].map(|id| element_text(&idle, id)), ["ready", "0", "0"]);
     let stop = Arc::new(AtomicBool::new(false));
     let load = thread::spawn({
         let (stop, address) = (Arc::clone(&stop), node.address());
         move || {
-            let mut wire = Wire::connect(address);
+            let mut conn = RawClient::connect(address);
             while !stop.load(Ordering::Relaxed) {
-                some_traffic(&mut wire);
+                send_traffic(&mut conn);
             }
         }
     });
     // Wait until the node itself reports the load.
-    until("there is load", || get(admin, "/health").body.contains("\"keys\": 50,"));
+    wait_until("there is load", || get(admin, "/health").body.contains("\"keys\": 50,"));
     // Charts have no line before the first sample, which a fast browser could miss.
     let history = || serde_json::from_str::<Value>(&get(admin, "/history").body).expect("JSON");
-    until("the history begins", || history()["unix_ms"] != serde_json::json!([]));
+    wait_until("the history begins", || history()["unix_ms"] != serde_json::json!([]));
     let busy = page(&browser, admin);
     stop.store(true, Ordering::Relaxed);
     load.join().expect("the load");
     assert!(refreshes(&busy) >= 3, "{busy}");
-    assert_eq!(["state", "keys", "clients"].map(|id| shown(&busy, id)), ["ready", "50", "1"]);
-    assert_ne!(shown(&busy, "ops"), "0");
+    assert_eq!(
+        ["state", "keys", "clients"].map(|id| element_text(&busy, id)),
+        ["ready", "50", "1"]
+    );
+    assert_ne!(element_text(&busy, "ops"), "0");
     assert!(
-        shown(&busy, "p99").ends_with("s")
+        element_text(&busy, "p99").ends_with("s")
             && busy.contains(">set</td>")
             && busy.contains("<path class=\"line\""),
         "{busy}"
@@ -121,11 +124,11 @@ fn enlarge(value: &mut Value) {
 #[test]
 fn everything_fits_into_its_card() {
     // At laptop and phone widths, with this node's stats and with the largest.
-    let Some(browser) = installed("EAGLE_CHROMIUM", "browser") else { return };
+    let Some(browser) = optional_path("EAGLE_CHROMIUM", "browser") else { return };
     let (node, admin) = node(&["--shards", "2"]);
-    some_traffic(&mut Wire::connect(node.address()));
+    send_traffic(&mut RawClient::connect(node.address()));
     let json = |path: &str| serde_json::from_str::<Value>(&get(admin, path).body).expect("JSON");
-    until("the history begins", || json("/history")["unix_ms"] != serde_json::json!([]));
+    wait_until("the history begins", || json("/history")["unix_ms"] != serde_json::json!([]));
     let (health, history) = (json("/health"), json("/history"));
     let (mut large, mut busy) = (health.clone(), history.clone());
     enlarge(&mut large);
@@ -148,8 +151,8 @@ fn everything_fits_into_its_card() {
                 .replace("HISTORY", &script(history))
                 .replace("PAGE", &script(&get(admin, "/").body.into()));
             fs::write(&file, frame).expect("written");
-            let shown = browse(&browser, &format!("file://{}", file.display()));
-            assert_eq!(self::shown(&shown, "found"), "", "{width} pixels");
+            let dom = browse(&browser, &format!("file://{}", file.display()));
+            assert_eq!(self::element_text(&dom, "found"), "", "{width} pixels");
         }
     }
 }

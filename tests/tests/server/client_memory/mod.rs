@@ -1,27 +1,27 @@
 //! Tests that memory used on behalf of clients is limited and evicts no keys.
 //!
-//! [`crowd`] has the table of commands that retain or copy data. The tests here check what a client
-//! sees at each limit.
+//! [`many_clients`] has the table of commands that retain or copy data. The tests here check what a
+//! client sees at each limit.
 
-mod crowd;
+mod many_clients;
 
 use std::{
     io::{Read, Write},
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    process::Process,
-    wire::{Wire, encode},
+    process::ServerProcess,
+    raw_client::{RawClient, encode},
 };
 
 /// How long a condition may take on a busy machine.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-fn text(value: &Value) -> String {
+fn text(value: &RespValue) -> String {
     match value {
-        Value::Bulk(bytes) | Value::Simple(bytes) | Value::Error(bytes) => {
+        RespValue::Bulk(bytes) | RespValue::Simple(bytes) | RespValue::Error(bytes) => {
             String::from_utf8_lossy(bytes).into_owned()
         }
         other => format!("{other:?}"),
@@ -29,33 +29,33 @@ fn text(value: &Value) -> String {
 }
 
 /// Sends a space-separated command.
-fn run(wire: &mut Wire, line: &str) -> Value {
-    wire.text(&line.split(' ').collect::<Vec<_>>())
+fn run(conn: &mut RawClient, line: &str) -> RespValue {
+    conn.call(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// The number that follows `name` in the reply to a command.
-fn number_in(wire: &mut Wire, command: &str, name: &str) -> usize {
-    let reply = text(&run(wire, command));
+fn number_in(conn: &mut RawClient, command: &str, name: &str) -> usize {
+    let reply = text(&run(conn, command));
     let (_, rest) = reply.split_once(name).unwrap_or_else(|| panic!("no {name} in {reply}"));
     rest.split_whitespace().next().and_then(|digits| digits.parse().ok()).expect("a number")
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + WAIT_MAX;
-    while !holds() {
-        assert!(Instant::now() < until, "{what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Sends commands in one pipeline. None may fail.
-fn load(wire: &mut Wire, commands: impl IntoIterator<Item = String>) {
+fn run_pipeline(conn: &mut RawClient, commands: impl IntoIterator<Item = String>) {
     let encoded = |line: String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     let requests: Vec<Vec<u8>> = commands.into_iter().map(encoded).collect();
-    wire.write(&requests.concat()).expect("the server reads");
+    conn.write(&requests.concat()).expect("the server reads");
     for _ in &requests {
-        let reply = wire.reply().expect("a reply");
-        assert!(!matches!(reply, Value::Error(_)), "{}", text(&reply));
+        let reply = conn.reply().expect("a reply");
+        assert!(!matches!(reply, RespValue::Error(_)), "{}", text(&reply));
     }
 }
 
@@ -67,10 +67,10 @@ fn indexed_hashes(count: usize, bytes: usize) -> Vec<String> {
 }
 
 /// The number of rows in a cursor reply, and the cursor ID.
-fn page(reply: &Value) -> (usize, i64) {
+fn page(reply: &RespValue) -> (usize, i64) {
     match reply {
-        Value::Array(parts) => match &parts[..] {
-            [Value::Array(rows), Value::Integer(cursor)] => (rows.len() - 1, *cursor),
+        RespValue::Array(parts) => match &parts[..] {
+            [RespValue::Array(rows), RespValue::Integer(cursor)] => (rows.len() - 1, *cursor),
             _ => panic!("no cursor: {parts:?}"),
         },
         other => panic!("no cursor: {}", text(other)),
@@ -82,33 +82,37 @@ fn cursors_have_a_limit_and_count_for_their_client() {
     // Further cursors are rejected. Open ones still return all rows, even to another connection,
     // and release their memory when they are exhausted, deleted or idle.
     const OPEN: &str = "FT.AGGREGATE items * LOAD * WITHCURSOR COUNT 10";
-    let node = Process::eagledb(&["--maxmemory-clients", "8mb"]);
-    let (mut wire, mut other) = (Wire::connect(node.address()), Wire::connect(node.address()));
-    load(&mut wire, indexed_hashes(1000, 1000));
-    let cursors: Vec<i64> = (0..3).map(|_| page(&run(&mut wire, OPEN)).1).collect();
-    assert!(text(&run(&mut wire, OPEN)).starts_with("OOM open cursors"));
-    assert!(number_in(&mut wire, "CLIENT INFO", "tot-mem=") > 3_000_000);
+    let node = ServerProcess::eagledb(&["--maxmemory-clients", "8mb"]);
+    let (mut conn, mut other) =
+        (RawClient::connect(node.address()), RawClient::connect(node.address()));
+    run_pipeline(&mut conn, indexed_hashes(1000, 1000));
+    let cursors: Vec<i64> = (0..3).map(|_| page(&run(&mut conn, OPEN)).1).collect();
+    assert!(text(&run(&mut conn, OPEN)).starts_with("OOM open cursors"));
+    assert!(number_in(&mut conn, "CLIENT INFO", "tot-mem=") > 3_000_000);
     assert!(number_in(&mut other, "CLIENT INFO", "tot-mem=") < 100_000);
 
     let read = format!("FT.CURSOR READ items {} COUNT 500", cursors[0]);
     assert_eq!(page(&run(&mut other, &read)), (500, cursors[0]));
     assert_eq!(page(&run(&mut other, &read)), (490, 0));
-    load(&mut other, cursors[1..].iter().map(|cursor| format!("FT.CURSOR DEL items {cursor}")));
-    assert!(number_in(&mut wire, "CLIENT INFO", "tot-mem=") < 100_000);
+    run_pipeline(
+        &mut other,
+        cursors[1..].iter().map(|cursor| format!("FT.CURSOR DEL items {cursor}")),
+    );
+    assert!(number_in(&mut conn, "CLIENT INFO", "tot-mem=") < 100_000);
 
-    run(&mut wire, "FT.CONFIG SET CURSOR_MAX_IDLE 1");
-    assert_ne!(page(&run(&mut wire, &format!("{OPEN} MAXIDLE 100000000"))).1, 0);
-    wait_until("the cursor stays", || number_in(&mut wire, "CLIENT INFO", "tot-mem=") < 100_000);
+    run(&mut conn, "FT.CONFIG SET CURSOR_MAX_IDLE 1");
+    assert_ne!(page(&run(&mut conn, &format!("{OPEN} MAXIDLE 100000000"))).1, 0);
+    wait_until("the cursor stays", || number_in(&mut conn, "CLIENT INFO", "tot-mem=") < 100_000);
 }
 
 #[test]
 fn a_search_that_needs_too_much_memory_fails() {
     // The memory may go to results, groups or one huge row. The client stays connected, and a
     // cheaper search over the same documents works.
-    let node = Process::eagledb(&["--maxmemory-clients", "2mb"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--maxmemory-clients", "2mb"]);
+    let mut conn = RawClient::connect(node.address());
     for hashes in indexed_hashes(3000, 1000).chunks(500) {
-        load(&mut wire, hashes.to_vec());
+        run_pipeline(&mut conn, hashes.to_vec());
     }
     let doubled = " APPLY format(\"%s%s\",@body,@body) AS body".repeat(50);
     let aliases: String = (0..2500).map(|n| format!(" body AS b{n}")).collect();
@@ -120,24 +124,24 @@ fn a_search_that_needs_too_much_memory_fails() {
         format!("FT.AGGREGATE items * LOAD 1 @body{doubled}"),
         format!("FT.SEARCH items * RETURN 7500{aliases}"),
     ] {
-        let reply = text(&run(&mut wire, &search));
+        let reply = text(&run(&mut conn, &search));
         assert!(reply.starts_with("OOM the search"), "{search:.60}: {reply:.100}");
     }
-    let sorted = run(&mut wire, "FT.AGGREGATE items * LOAD 1 @body SORTBY 1 @body MAX 3");
-    assert!(matches!(&sorted, Value::Array(rows) if rows.len() == 4), "{:.100}", text(&sorted));
+    let sorted = run(&mut conn, "FT.AGGREGATE items * LOAD 1 @body SORTBY 1 @body MAX 3");
+    assert!(matches!(&sorted, RespValue::Array(rows) if rows.len() == 4), "{:.100}", text(&sorted));
 }
 
 #[test]
 fn readers_of_one_document_get_their_own_results() {
     // They share copies and a few threads, use equal and different paths, and see each write in
     // between.
-    let node = Process::eagledb(&[]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&[]);
+    let mut conn = RawClient::connect(node.address());
     let nodes: Vec<String> =
         (0..20_000).map(|n| format!(r#"{{"id":{n},"v":{}}}"#, n + 1)).collect();
     let nodes = nodes.join(",");
-    load(&mut wire, [format!(r#"JSON.SET doc $ {{"a":[{nodes}],"b":[{nodes}]}}"#)]);
-    let mut readers: Vec<Wire> = (0..30).map(|_| Wire::connect(node.address())).collect();
+    run_pipeline(&mut conn, [format!(r#"JSON.SET doc $ {{"a":[{nodes}],"b":[{nodes}]}}"#)]);
+    let mut readers: Vec<RawClient> = (0..30).map(|_| RawClient::connect(node.address())).collect();
     for round in 1..3 {
         for (n, reader) in readers.iter_mut().enumerate() {
             let path = format!("$.{}[?(@.id=={n})].v", ["a", "b", "*"][n % 3]);
@@ -148,7 +152,7 @@ fn readers_of_one_document_get_their_own_results() {
             let expected = &[format!("[{a}]"), format!("[{b}]"), format!("[{a},{b}]")][n % 3];
             assert_eq!(&text(&reader.reply().expect("a reply")), expected);
         }
-        load(&mut wire, ["JSON.NUMINCRBY doc $.a[?(@.id<30)].v 1".to_owned()]);
+        run_pipeline(&mut conn, ["JSON.NUMINCRBY doc $.a[?(@.id<30)].v 1".to_owned()]);
     }
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).expect("a process");
     let name = |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("comm")).ok();
@@ -160,18 +164,19 @@ fn readers_of_one_document_get_their_own_results() {
 fn a_client_without_a_password_keeps_few_unread_replies() {
     // It is disconnected if it does not read. A client that reads its errors stays, as does one
     // that logs out with a large reply unread.
-    let node = Process::eagledb(&["--requirepass", "word"]);
-    let [mut admin, mut reader, mut stranger] = [(); 3].map(|()| Wire::connect(node.address()));
+    let node = ServerProcess::eagledb(&["--requirepass", "word"]);
+    let [mut admin, mut reader, mut anonymous] =
+        [(); 3].map(|()| RawClient::connect(node.address()));
     let requests = b"GET a\r\n".repeat(1000);
     for _ in 0..10 {
         reader.write(&requests).expect("the server reads");
         (0..1000).for_each(|_| assert!(text(&reader.reply().expect("a reply")).contains("NOAUTH")));
     }
     // The socket buffers absorb a few megabytes first.
-    let is_closed = (0..3000).any(|_| stranger.write(&requests).is_err());
+    let is_closed = (0..3000).any(|_| anonymous.write(&requests).is_err());
     assert!(is_closed, "100 MB of errors wait for a client that has no password");
 
-    load(&mut admin, ["AUTH word".to_owned(), "SETRANGE large 20000000 x".to_owned()]);
+    run_pipeline(&mut admin, ["AUTH word".to_owned(), "SETRANGE large 20000000 x".to_owned()]);
     admin.stream().write_all(b"GET large\r\nRESET\r\nQUIT\r\n").expect("the server reads");
     let mut replies = Vec::new();
     admin.stream().read_to_end(&mut replies).expect("all replies");
@@ -181,52 +186,55 @@ fn a_client_without_a_password_keeps_few_unread_replies() {
 #[test]
 fn the_script_cache_has_a_limit() {
     // EVAL scripts are evicted for new ones. Loaded scripts stay, and further loads are rejected.
-    let node = Process::eagledb(&["--maxmemory-clients", "16mb"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--maxmemory-clients", "16mb"]);
+    let mut conn = RawClient::connect(node.address());
     let script = |n: usize| format!("return({n})--{}", "x".repeat(1 << 20));
-    let mut load_script = |n| text(&wire.text(&["SCRIPT", "LOAD", &script(n)]));
+    let mut load_script = |n| text(&conn.call(&["SCRIPT", "LOAD", &script(n)]));
     let names: Vec<String> = (0..7).map(&mut load_script).collect();
     assert!(load_script(7).starts_with("OOM loaded scripts"));
     assert_eq!(load_script(0), names[0]);
     for n in 10..20 {
-        assert_eq!(wire.text(&["EVAL", &script(n), "0"]), Value::Integer(n as i64));
+        assert_eq!(conn.call(&["EVAL", &script(n), "0"]), RespValue::Integer(n as i64));
     }
-    assert_eq!(number_in(&mut wire, "INFO memory", "number_of_cached_scripts:"), 8);
-    assert_eq!(wire.text(&["EVALSHA", &names[6], "0"]), Value::Integer(6));
-    run(&mut wire, "SCRIPT FLUSH");
-    assert_eq!(text(&wire.text(&["SCRIPT", "LOAD", &script(7)])).len(), 40);
+    assert_eq!(number_in(&mut conn, "INFO memory", "number_of_cached_scripts:"), 8);
+    assert_eq!(conn.call(&["EVALSHA", &names[6], "0"]), RespValue::Integer(6));
+    run(&mut conn, "SCRIPT FLUSH");
+    assert_eq!(text(&conn.call(&["SCRIPT", "LOAD", &script(7)])).len(), 40);
 }
 
 #[test]
-fn sparse_values_take_little_room_in_a_snapshot() {
+fn sparse_values_take_little_space_in_a_snapshot() {
     // A nearly empty Bloom filter and a sparse bitmap are compressed, unless rdbcompression is off.
     // Another server loads the same data, and the filter's DUMP is small too.
-    let node = Process::eagledb(&["--enable-debug-command", "yes"]);
-    let mut wire = Wire::connect(node.address());
+    let node = ServerProcess::eagledb(&["--enable-debug-command", "yes"]);
+    let mut conn = RawClient::connect(node.address());
     let items = (0..100).map(|n| format!("BF.ADD filter {n}"));
     let bits = (1..=100).map(|n| format!("SETBIT bitmap {} 1", n * 800_001));
-    load(
-        &mut wire,
+    run_pipeline(
+        &mut conn,
         ["BF.RESERVE filter 0.001 5000000".to_owned()].into_iter().chain(items).chain(bits),
     );
     let file = node.dir().join("snapshots/dump.rdb");
     let mut saved_bytes = |compresses: &str| {
-        load(&mut wire, [format!("CONFIG SET rdbcompression {compresses}"), "SAVE".to_owned()]);
+        run_pipeline(
+            &mut conn,
+            [format!("CONFIG SET rdbcompression {compresses}"), "SAVE".to_owned()],
+        );
         std::fs::metadata(&file).expect("a snapshot").len()
     };
     assert!(saved_bytes("no") > 19_000_000);
     assert!(saved_bytes("yes") < 400_000);
 
     let path = file.to_str().expect("a path");
-    let copy = Process::eagledb(&["--enable-debug-command", "yes", "--load-snapshot", path]);
-    let mut copy_wire = Wire::connect(copy.address());
-    assert_eq!(run(&mut copy_wire, "DEBUG DIGEST"), run(&mut wire, "DEBUG DIGEST"));
+    let copy = ServerProcess::eagledb(&["--enable-debug-command", "yes", "--load-snapshot", path]);
+    let mut copy_conn = RawClient::connect(copy.address());
+    assert_eq!(run(&mut copy_conn, "DEBUG DIGEST"), run(&mut conn, "DEBUG DIGEST"));
 
-    let Value::Bulk(payload) = run(&mut wire, "DUMP filter") else { panic!("no payload") };
+    let RespValue::Bulk(payload) = run(&mut conn, "DUMP filter") else { panic!("no payload") };
     assert!(payload.len() < 200_000, "{} bytes", payload.len());
-    copy_wire.command(&[b"RESTORE", b"restored", b"0", &payload]);
+    copy_conn.command(&[b"RESTORE", b"restored", b"0", &payload]);
     assert_eq!(
-        run(&mut copy_wire, "DEBUG DIGEST-VALUE restored"),
-        run(&mut wire, "DEBUG DIGEST-VALUE filter")
+        run(&mut copy_conn, "DEBUG DIGEST-VALUE restored"),
+        run(&mut conn, "DEBUG DIGEST-VALUE filter")
     );
 }

@@ -10,10 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{PATIENCE, text},
-    wire::encode,
+    cluster::{CLUSTER_TIMEOUT, text},
+    raw_client::encode,
 };
 
 /// The hash tags of all keys.
@@ -23,15 +23,15 @@ const KEYS: usize = 40;
 /// The short TTL that clients later extend, in milliseconds.
 const SHORT_MS: u64 = 700;
 /// Errors after which a command has certainly not run.
-const REFUSALS: [&str; 4] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY"];
+const REJECTIONS: [&str; 4] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY"];
 
 /// A connection that may break.
-pub(super) struct Connection {
+pub(super) struct FallibleConnection {
     stream: TcpStream,
     received: Vec<u8>,
 }
 
-impl Connection {
+impl FallibleConnection {
     pub(super) fn open(node: SocketAddr, timeout: Duration) -> Option<Self> {
         let stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
         stream.set_read_timeout(Some(timeout)).ok()?;
@@ -39,12 +39,12 @@ impl Connection {
     }
 
     /// Returns `None` on timeout, after which the connection is unusable.
-    pub(super) fn ask(&mut self, words: &[&str]) -> Option<Value> {
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        self.stream.write_all(&encode(&words)).ok()?;
+    pub(super) fn request(&mut self, args: &[&str]) -> Option<RespValue> {
+        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+        self.stream.write_all(&encode(&args)).ok()?;
         let mut chunk = [0; 16 << 10];
         loop {
-            if let Some((reply, len)) = Value::parse(&self.received).expect("RESP") {
+            if let Some((reply, len)) = RespValue::parse(&self.received).expect("RESP") {
                 self.received.drain(..len);
                 return Some(reply);
             }
@@ -56,7 +56,7 @@ impl Connection {
 
 /// The expected state of a key.
 #[derive(Clone, Debug)]
-enum Expected {
+enum ExpectedValue {
     Absent,
     Value(String),
     /// The value, at least until this time.
@@ -68,10 +68,10 @@ pub(super) struct CheckingClient<'n> {
     nodes: &'n [SocketAddr],
     name: usize,
     rng: fastrand::Rng,
-    connections: BTreeMap<SocketAddr, Connection>,
+    connections: BTreeMap<SocketAddr, FallibleConnection>,
     /// The node that replied last.
     last: SocketAddr,
-    keys: Vec<(String, Expected)>,
+    keys: Vec<(String, ExpectedValue)>,
     /// For each tag, the numbers that were appended to its list.
     appended: [Vec<String>; TAGS.len()],
     pub(super) acknowledged: usize,
@@ -79,7 +79,7 @@ pub(super) struct CheckingClient<'n> {
 
 impl<'n> CheckingClient<'n> {
     pub(super) fn new(nodes: &'n [SocketAddr], name: usize, seed: u64) -> Self {
-        let key = |at: usize| (format!("{}{name}:first{at}", TAGS[at % 2]), Expected::Absent);
+        let key = |at: usize| (format!("{}{name}:first{at}", TAGS[at % 2]), ExpectedValue::Absent);
         Self {
             nodes,
             name,
@@ -94,29 +94,30 @@ impl<'n> CheckingClient<'n> {
 
     /// Sends a command, retrying briefly while it is rejected. `None` means that it may or may not
     /// have run, or may still run.
-    fn ask(&mut self, words: &[&str]) -> Option<Value> {
+    fn request(&mut self, args: &[&str]) -> Option<RespValue> {
         let (mut node, mut is_asking) = (self.last, false);
         for _ in 0..20 {
             self.last = self.nodes[self.rng.usize(..self.nodes.len())];
             let known = self.connections.remove(&node);
             let timeout = Duration::from_secs(2);
-            if let Some(mut connection) = known.or_else(|| Connection::open(node, timeout)) {
+            if let Some(mut connection) = known.or_else(|| FallibleConnection::open(node, timeout))
+            {
                 if is_asking {
-                    connection.ask(&["ASKING"])?;
+                    connection.request(&["ASKING"])?;
                 }
-                let reply = connection.ask(words)?;
+                let reply = connection.request(args)?;
                 self.connections.insert(node, connection);
-                if !matches!(reply, Value::Error(_)) {
+                if !matches!(reply, RespValue::Error(_)) {
                     self.last = node;
                     return Some(reply);
                 }
                 let line = text(&reply);
                 match line.split(' ').collect::<Vec<_>>()[..] {
-                    [code @ ("MOVED" | "ASK"), _, there] => {
-                        (node, is_asking) = (there.parse().ok()?, code == "ASK");
+                    [code @ ("MOVED" | "ASK"), _, target] => {
+                        (node, is_asking) = (target.parse().ok()?, code == "ASK");
                         continue;
                     }
-                    [code, ..] if REFUSALS.contains(&code) => {}
+                    [code, ..] if REJECTIONS.contains(&code) => {}
                     _ => return None,
                 }
             }
@@ -129,11 +130,15 @@ impl<'n> CheckingClient<'n> {
     /// Reads and checks a key. Returns false if no node replies.
     fn check_key(&mut self, at: usize) -> bool {
         let (key, expected) = self.keys[at].clone();
-        let Some(reply) = self.ask(&["GET", &key]) else { return false };
+        let Some(reply) = self.request(&["GET", &key]) else { return false };
         let is_right = match &expected {
-            Expected::Absent => reply == Value::Null,
-            Expected::Expiring(_, until) if reply == Value::Null => Instant::now() >= *until,
-            Expected::Value(value) | Expected::Expiring(value, _) => text(&reply) == *value,
+            ExpectedValue::Absent => reply == RespValue::Null,
+            ExpectedValue::Expiring(_, deadline) if reply == RespValue::Null => {
+                Instant::now() >= *deadline
+            }
+            ExpectedValue::Value(value) | ExpectedValue::Expiring(value, _) => {
+                text(&reply) == *value
+            }
         };
         assert!(is_right, "{key} is {} at {}, not {expected:?}", text(&reply), self.last);
         true
@@ -142,26 +147,26 @@ impl<'n> CheckingClient<'n> {
     /// Sets or deletes a key, or extends its time to live.
     fn change_key(&mut self, at: usize, number: &str) {
         let (key, expected) = self.keys[at].clone();
-        let (short, set) = (SHORT_MS.to_string(), Expected::Value(number.to_owned()));
+        let (short, set) = (SHORT_MS.to_string(), ExpectedValue::Value(number.to_owned()));
         // Servers round their clocks.
-        let until = Instant::now() + Duration::from_millis(SHORT_MS - 20);
+        let deadline = Instant::now() + Duration::from_millis(SHORT_MS - 20);
         let next = match (expected, self.rng.u8(..3)) {
-            (Expected::Expiring(value, until), _) => {
-                self.ask(&["PEXPIRE", &key, "36000000"]).map(|reply| match reply {
-                    Value::Integer(1) => Expected::Value(value),
-                    _ if Instant::now() >= until => Expected::Absent,
+            (ExpectedValue::Expiring(value, deadline), _) => {
+                self.request(&["PEXPIRE", &key, "36000000"]).map(|reply| match reply {
+                    RespValue::Integer(1) => ExpectedValue::Value(value),
+                    _ if Instant::now() >= deadline => ExpectedValue::Absent,
                     _ => panic!("{key} is gone before its time"),
                 })
             }
-            (_, 0) => self.ask(&["SET", &key, number]).map(|_| set),
-            (_, 1) => self.ask(&["DEL", &key]).map(|_| Expected::Absent),
+            (_, 0) => self.request(&["SET", &key, number]).map(|_| set),
+            (_, 1) => self.request(&["DEL", &key]).map(|_| ExpectedValue::Absent),
             _ => self
-                .ask(&["SET", &key, number, "PX", &short])
-                .map(|_| Expected::Expiring(number.to_owned(), until)),
+                .request(&["SET", &key, number, "PX", &short])
+                .map(|_| ExpectedValue::Expiring(number.to_owned(), deadline)),
         };
         self.acknowledged += usize::from(next.is_some());
         // The old key's state is unknown now, so switch to a new key.
-        let other = || (format!("{}{}:{number}", TAGS[at % 2], self.name), Expected::Absent);
+        let other = || (format!("{}{}:{number}", TAGS[at % 2], self.name), ExpectedValue::Absent);
         self.keys[at] = next.map_or_else(other, |next| (key, next));
     }
 
@@ -170,15 +175,15 @@ impl<'n> CheckingClient<'n> {
     }
 
     /// Writes and reads until stopped.
-    pub(super) fn run(&mut self, is_over: &AtomicBool) {
-        for number in (0_u64..).take_while(|_| !is_over.load(Ordering::Acquire)) {
+    pub(super) fn run(&mut self, stop: &AtomicBool) {
+        for number in (0_u64..).take_while(|_| !stop.load(Ordering::Acquire)) {
             let (number, at) = (number.to_string(), self.rng.usize(..KEYS));
             if !self.check_key(at) {
                 continue;
             }
             self.change_key(at, &number);
             let (tag, list) = (at % 2, self.list(at % 2));
-            if let Some(Value::Integer(len)) = self.ask(&["RPUSH", &list, &number]) {
+            if let Some(RespValue::Integer(len)) = self.request(&["RPUSH", &list, &number]) {
                 self.appended[tag].push(number);
                 self.acknowledged += 1;
                 assert!(len >= self.appended[tag].len() as i64, "{list} has only {len} items");
@@ -189,19 +194,19 @@ impl<'n> CheckingClient<'n> {
 
     /// Checks all keys, once the cluster has healed.
     pub(super) fn check_all(&mut self) {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         for at in 0..KEYS {
             while !self.check_key(at) {
-                assert!(Instant::now() < until, "no node serves {}", self.keys[at].0);
+                assert!(Instant::now() < deadline, "no node serves {}", self.keys[at].0);
             }
         }
         for tag in 0..TAGS.len() {
             let list = self.list(tag);
             let items = loop {
-                if let Some(Value::Array(items)) = self.ask(&["LRANGE", &list, "0", "-1"]) {
+                if let Some(RespValue::Array(items)) = self.request(&["LRANGE", &list, "0", "-1"]) {
                     break items;
                 }
-                assert!(Instant::now() < until, "no node serves {list}");
+                assert!(Instant::now() < deadline, "no node serves {list}");
             };
             // Unacknowledged writes may appear anywhere between the others.
             let mut items: Vec<String> = items.iter().map(text).collect();

@@ -10,40 +10,40 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_tests::cluster::{Cluster, PATIENCE, text};
+use eagle_tests::cluster::{CLUSTER_TIMEOUT, TestCluster, text};
 
 /// Waits until a condition holds, and panics with the logs of all nodes if it does not.
-fn wait_until(cluster: &Cluster, what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
+fn wait_until(cluster: &TestCluster, what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}: {}", logs(cluster));
         thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn logs(cluster: &Cluster) -> String {
+fn logs(cluster: &TestCluster) -> String {
     let logs = cluster.nodes.iter().map(|node| node.process.log());
     logs.collect::<Vec<_>>().join("\n-----\n")
 }
 
 /// Sends a space-separated command to a node and returns the reply.
-fn request(cluster: &Cluster, node: usize, line: &str) -> String {
-    text(&cluster.wire(node).text(&line.split(' ').collect::<Vec<_>>()))
+fn request(cluster: &TestCluster, node: usize, line: &str) -> String {
+    text(&cluster.connect(node).call(&line.split(' ').collect::<Vec<_>>()))
 }
 
-fn expect_ok(cluster: &Cluster, node: usize, line: &str) {
+fn expect_ok(cluster: &TestCluster, node: usize, line: &str) {
     assert_eq!(request(cluster, node, line), "OK", "{line}: {}", logs(cluster));
 }
 
 /// All nodes join the first, one after the other.
-fn join(cluster: &Cluster) {
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+fn join(cluster: &TestCluster) {
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
     (1..cluster.nodes.len()).for_each(|node| expect_ok(cluster, node, &meet));
 }
 
 /// Starts three nodes. The first has all slots, and `replicas` of the others replicate it.
-fn start_group(replicas: usize, arguments: &[&str]) -> Cluster {
-    let cluster = Cluster::start(3, &[&["--enable-debug-command", "yes"], arguments].concat());
+fn start_group(replicas: usize, arguments: &[&str]) -> TestCluster {
+    let cluster = TestCluster::start(3, &[&["--enable-debug-command", "yes"], arguments].concat());
     expect_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");
     join(&cluster);
     for node in 1..=replicas {
@@ -53,12 +53,12 @@ fn start_group(replicas: usize, arguments: &[&str]) -> Cluster {
     cluster
 }
 
-fn has_in_sync(cluster: &Cluster, node: usize, replicas: usize) -> bool {
-    cluster.field(node, "eagle_replicas_in_sync") == replicas.to_string()
+fn has_in_sync(cluster: &TestCluster, node: usize, replicas: usize) -> bool {
+    cluster.info_field(node, "eagle_replicas_in_sync") == replicas.to_string()
 }
 
 /// Waits until one of these nodes serves `key`, and returns it.
-fn find_primary(cluster: &Cluster, nodes: &[usize]) -> usize {
+fn find_primary(cluster: &TestCluster, nodes: &[usize]) -> usize {
     let mut found = None;
     wait_until(cluster, "a node serves", || {
         let serves = |node: &usize| request(cluster, *node, "EXISTS key").starts_with("Integer");

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
-use eagle_node::topology::{Addresses, Entry, GroupId, NodeId, Proposal, Topology};
+use eagle_node::topology::{
+    GroupId, NodeEndpoints, NodeId, Topology, TopologyEntry, TopologyProposal,
+};
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{Cluster, Node},
+    cluster::{ClusterNode, TestCluster},
     http,
     ports::free_port,
     process::run_eagledb,
@@ -16,13 +18,13 @@ use super::{expect_ok, join, request, wait_until};
 const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
 
 /// The output of `eagle-node cluster status` for a node.
-fn status(cluster: &Cluster, node: usize) -> String {
-    let bus = cluster.nodes[node].bus.to_string();
+fn status(cluster: &TestCluster, node: usize) -> String {
+    let bus = cluster.nodes[node].bus_port.to_string();
     run_eagledb(&["cluster", "status", "--cluster-port", &bus]).1
 }
 
 /// For each of these texts, how many voters have it in their line of the status.
-fn count_voters<const N: usize>(cluster: &Cluster, texts: [&str; N]) -> [usize; N] {
+fn count_voters<const N: usize>(cluster: &TestCluster, texts: [&str; N]) -> [usize; N] {
     let status = status(cluster, 0);
     let voters = || status.lines().filter(|line| line.contains(" votes "));
     texts.map(|text| voters().filter(|line| line.contains(text)).count())
@@ -33,15 +35,15 @@ fn a_majority_of_the_voters_outlives_any_host() {
     // The nodes join host by host. With 3, 1 and 1 nodes only three can vote, and with 3, 2 and 1
     // five can. After the first host is lost, the others can still change the cluster.
     let start = |host: &str| {
-        let words = ["--bind", "127.0.0.1", host, "--cluster-announce-ip", host];
-        Node::start(&[&SMALL[..], &words].concat())
+        let args = ["--bind", "127.0.0.1", host, "--cluster-announce-ip", host];
+        ClusterNode::start(&[&SMALL[..], &args].concat())
     };
     let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
-    let mut cluster = Cluster { nodes: [0, 0, 0, 1, 2].map(|host| start(hosts[host])).into() };
+    let mut cluster = TestCluster { nodes: [0, 0, 0, 1, 2].map(|host| start(hosts[host])).into() };
     join(&cluster);
     wait_until(&cluster, "one votes on each host", || count_voters(&cluster, hosts) == [1, 1, 1]);
     cluster.nodes.push(start(hosts[1]));
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
     expect_ok(&cluster, 5, &meet);
     wait_until(&cluster, "five vote", || count_voters(&cluster, hosts) == [2, 2, 1]);
     // The voter change is complete once a later entry has committed.
@@ -51,34 +53,38 @@ fn a_majority_of_the_voters_outlives_any_host() {
     cluster.nodes[..3].iter().for_each(|node| node.process.signal("KILL"));
     wait_until(&cluster, "the rest decides", || {
         request(&cluster, 3, "CLUSTER ADDSLOTS 3");
-        cluster.nodes[3].info("slots_assigned") == "3"
+        cluster.nodes[3].cluster_info("slots_assigned") == "3"
     });
 }
 
 #[test]
-fn voters_are_spread_over_zones_or_a_warning_says_that_they_are_not() {
+fn voters_are_spread_over_zones_or_a_warning_is_shown() {
     // All nodes are on one host. With two zones one has a majority. `CONFIG SET` adds a third.
     let admin = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let start = |(node, zone): (usize, &str)| {
         let port = if node == 0 { admin.port() } else { 0 }.to_string();
-        Node::start(&[&SMALL[..], &["--cluster-zone", zone, "--admin-port", &port]].concat())
+        ClusterNode::start(&[&SMALL[..], &["--cluster-zone", zone, "--admin-port", &port]].concat())
     };
     let zones = ["a", "a", "a", "a", "b", "b"];
-    let cluster = Cluster { nodes: zones.into_iter().enumerate().map(start).collect() };
+    let cluster = TestCluster { nodes: zones.into_iter().enumerate().map(start).collect() };
     join(&cluster);
     let zones = [" in a", " in b", " in c"];
     wait_until(&cluster, "both of b vote", || count_voters(&cluster, zones) == [3, 2, 0]);
     let page = |path| http::get(admin, path).expect("an answer").body;
     let warning = "The zone a has 3 of 5 voters";
-    assert!(cluster.nodes[0].process.says(warning));
+    assert!(cluster.nodes[0].process.wait_for_log(warning));
     assert!(status(&cluster, 0).contains(warning) && page("/health").contains(warning));
     assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 1\n"));
 
-    let reply = cluster.wire(3).text(&["CONFIG", "SET", "cluster-zone", "c d"]);
-    assert!(matches!(reply, eagle_resp::Value::Error(_)), "{reply:?}");
+    let reply = cluster.connect(3).call(&["CONFIG", "SET", "cluster-zone", "c d"]);
+    assert!(matches!(reply, eagle_resp::RespValue::Error(_)), "{reply:?}");
     expect_ok(&cluster, 3, "CONFIG SET cluster-zone c");
     wait_until(&cluster, "all zones vote", || count_voters(&cluster, zones) == [2, 2, 1]);
-    assert!(cluster.nodes[0].process.says("No host or zone has a majority of the voters any more"));
+    assert!(
+        cluster.nodes[0]
+            .process
+            .wait_for_log("No host or zone has a majority of the voters any more")
+    );
     assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 0\n"));
     assert!(!page("/health").contains(warning));
 }
@@ -88,7 +94,7 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
     // Primary 1 has a replica, and 2 and 3 have none. Each new node replicates the primary that it
     // shares least with, and yields to a new node that shares less.
     let id = |number: u8| NodeId::new([number; 20]);
-    let places = [
+    let locations = [
         ("a", "host-1", 0..1),
         ("a", "host-2", 1..2),
         ("b", "host-3", 2..16384),
@@ -97,22 +103,24 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
         ("b", "host-6", 0..0),
         ("a", "host-2", 0..0),
     ];
-    let joins = (1..).zip(places).map(|(number, (zone, host, slots))| {
+    let joins = (1..).zip(locations).map(|(number, (zone, host, slots))| {
         // A node with the host and port of another would replace that one.
         let (zone, host, port) = (zone.into(), host.into(), 7000 + u16::from(number));
         let addresses =
-            Addresses { zone, host, port, bus_port: port + 10000, ..Addresses::default() };
-        let node = eagle_node::topology::Node { id: id(number), incarnation: 1, addresses };
+            NodeEndpoints { zone, host, port, bus_port: port + 10000, ..NodeEndpoints::default() };
+        let node = eagle_node::topology::TopologyNode { id: id(number), incarnation: 1, addresses };
         let slots = slots.filter_map(SlotId::new).collect();
-        Entry::NodeJoin { node, group: GroupId::new([number; 20]), slots }
+        TopologyEntry::NodeJoin { node, group: GroupId::new([number; 20]), slots }
     });
     let mut topology = Topology::default();
-    for (request, entry) in (0..).zip(joins.chain([Entry::Replicate { node: id(4), of: id(1) }])) {
-        topology.apply(&Proposal { request, entry }).expect("it fits");
+    for (request, entry) in
+        (0..).zip(joins.chain([TopologyEntry::Replicate { node: id(4), of: id(1) }]))
+    {
+        topology.apply(&TopologyProposal { request, entry }).expect("it fits");
     }
     for (node, of) in [(5, 3), (6, 2), (7, 3)] {
-        let expected = Entry::Replicate { node: id(node), of: id(of) };
-        assert_eq!(topology.part_of_new(id(node)), Some(expected));
+        let expected = TopologyEntry::Replicate { node: id(node), of: id(of) };
+        assert_eq!(topology.plan_for_new_node(id(node)), Some(expected));
     }
     let yields = [5, 6, 7].map(|node| topology.has_better_replica(id(node), id(2)));
     assert_eq!(yields, [true, false, true]);

@@ -3,14 +3,14 @@
 use std::{fs, net::SocketAddr, process::Command, thread, time::Duration};
 
 use eagle_node::{
-    cluster::{Health, HealthMonitor},
-    shared::heartbeat::{Heartbeat, ServiceFault},
+    cluster::{HealthMonitor, ServiceHealth},
+    shared::heartbeat::{CoreHeartbeats, ServiceFault},
 };
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_tests::{
-    cluster::{Cluster, text},
-    hosts::Hosts,
-    wire::{Wire, encode},
+    cluster::{TestCluster, text},
+    hosts::VirtualHosts,
+    raw_client::{RawClient, encode},
 };
 use nix::{
     errno::Errno,
@@ -24,11 +24,11 @@ const TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "2000"];
 
 /// Increments `key` until a request fails or times out. Returns the last acknowledged value.
 fn increment(node: SocketAddr) -> i64 {
-    let mut wire = Wire::connect(node);
-    wire.stream().set_read_timeout(Some(Duration::from_secs(3))).expect("a timeout");
+    let mut conn = RawClient::connect(node);
+    conn.stream().set_read_timeout(Some(Duration::from_secs(3))).expect("a timeout");
     let mut acknowledged = 0;
-    while wire.write(&encode(&[b"INCR", b"key"])).is_ok()
-        && let Ok(Value::Integer(value)) = wire.reply()
+    while conn.write(&encode(&[b"INCR", b"key"])).is_ok()
+        && let Ok(RespValue::Integer(value)) = conn.reply()
     {
         acknowledged = value;
         thread::sleep(Duration::from_millis(5));
@@ -38,13 +38,13 @@ fn increment(node: SocketAddr) -> i64 {
 
 /// Injects a fault into the first node while a client writes. A replica must take over with all
 /// acknowledged writes. The old primary must not return its stale value, even after `heal`.
-fn expect_failover<T>(cluster: &Cluster, harm: impl FnOnce() -> T, heal: impl FnOnce(T)) {
-    let mut reader = cluster.wire(0);
-    assert_eq!(text(&reader.text(&["SET", "key", "0"])), "OK");
+fn expect_failover<T>(cluster: &TestCluster, inject: impl FnOnce() -> T, heal: impl FnOnce(T)) {
+    let mut reader = cluster.connect(0);
+    assert_eq!(text(&reader.call(&["SET", "key", "0"])), "OK");
     let address = cluster.nodes[0].process.address();
     let writer = thread::spawn(move || increment(address));
     wait_until(cluster, "it writes", || request(cluster, 0, "GET key").len() > 1);
-    let fault = harm();
+    let fault = inject();
     let new = find_primary(cluster, &[1, 2]);
     let acknowledged = writer.join().expect("it ends");
     let found: i64 = request(cluster, new, "GET key").parse().expect("a number");
@@ -53,12 +53,12 @@ fn expect_failover<T>(cluster: &Cluster, harm: impl FnOnce() -> T, heal: impl Fn
     let is_open = reader.write(&encode(&[b"GET", b"key"])).is_ok();
     heal(fault);
     if is_open && let Ok(reply) = reader.reply() {
-        assert!(matches!(reply, Value::Error(_)), "a stale read: {reply:?}");
+        assert!(matches!(reply, RespValue::Error(_)), "a stale read: {reply:?}");
     }
 }
 
 /// Checks that the old primary replicates the new one, and that there was only one election.
-fn expect_rejoin(cluster: &Cluster) {
+fn expect_rejoin(cluster: &TestCluster) {
     let new = find_primary(cluster, &[1, 2]);
     wait_until(cluster, "the old primary is in sync", || has_in_sync(cluster, new, 2));
     assert_eq!(logs(cluster).matches("becomes the primary").count(), 1, "{}", logs(cluster));
@@ -88,7 +88,7 @@ fn a_primary_whose_core_hangs_is_replaced() {
         wait::waitpid(core, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
     };
     expect_failover(&cluster, stop, |()| ptrace::detach(core, None).expect("it resumes"));
-    assert!(cluster.nodes[0].process.says("This primary cannot serve: a core hangs"));
+    assert!(cluster.nodes[0].process.wait_for_log("This primary cannot serve: a core hangs"));
     expect_rejoin(&cluster);
 }
 
@@ -99,9 +99,9 @@ fn a_primary_whose_disk_fails_or_hangs_is_replaced() {
     {
         let cluster =
             start_group(2, &[&TIMEOUT[..], &["--shards", "2", "--sync", "always"]].concat());
-        let harm = || expect_ok(&cluster, 0, &format!("DEBUG STORAGE {fault}"));
-        expect_failover(&cluster, harm, |()| ());
-        assert!(cluster.nodes[0].process.says(&format!("cannot serve: its disk {reason}")));
+        let inject = || expect_ok(&cluster, 0, &format!("DEBUG STORAGE {fault}"));
+        expect_failover(&cluster, inject, |()| ());
+        assert!(cluster.nodes[0].process.wait_for_log(&format!("cannot serve: its disk {reason}")));
     }
 }
 
@@ -110,18 +110,18 @@ fn a_primary_whose_disk_is_full_is_replaced() {
     // The new primary has every acknowledged key, and accepts more.
     let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
     expect_ok(&cluster, 0, "DEBUG STORAGE ENOSPC-GROWTH");
-    let (mut wire, value) = (cluster.wire(0), vec![b'v'; 100_000]);
+    let (mut conn, value) = (cluster.connect(0), vec![b'v'; 100_000]);
     let mut set = |key: usize| {
-        wire.write(&encode(&[b"SET", key.to_string().as_bytes(), &value])).is_ok()
-            && wire.reply().is_ok_and(|reply| text(&reply) == "OK")
+        conn.write(&encode(&[b"SET", key.to_string().as_bytes(), &value])).is_ok()
+            && conn.reply().is_ok_and(|reply| text(&reply) == "OK")
     };
     let acknowledged = (0..5_000).position(|key| !set(key)).expect("the pool gets full");
-    let mut wire = cluster.wire(find_primary(&cluster, &[1, 2]));
+    let mut conn = cluster.connect(find_primary(&cluster, &[1, 2]));
     for key in 0..acknowledged {
-        assert_eq!(wire.text(&["STRLEN", &key.to_string()]), Value::Integer(100_000), "{key}");
+        assert_eq!(conn.call(&["STRLEN", &key.to_string()]), RespValue::Integer(100_000), "{key}");
     }
-    assert_eq!(text(&wire.command(&[b"SET", b"more", &value])), "OK");
-    assert!(cluster.nodes[0].process.says("This primary cannot serve: its disk is full"));
+    assert_eq!(text(&conn.command(&[b"SET", b"more", &value])), "OK");
+    assert!(cluster.nodes[0].process.wait_for_log("This primary cannot serve: its disk is full"));
 }
 
 #[test]
@@ -129,20 +129,20 @@ fn a_primary_whose_cluster_port_is_blocked_is_replaced() {
     // A firewall in the test's own network namespace drops incoming bus traffic. Heartbeats are
     // still sent.
     let nft =
-        |rules: &str| Command::new("nft").arg(rules).output().map(|said| said.status.success());
-    let hosts = match Hosts::new(1) {
-        Ok(hosts) if hosts.on(0, || nft("add table inet test").unwrap_or(false)) => hosts,
+        |rules: &str| Command::new("nft").arg(rules).output().map(|output| output.status.success());
+    let hosts = match VirtualHosts::new(1) {
+        Ok(hosts) if hosts.run_on(0, || nft("add table inet test").unwrap_or(false)) => hosts,
         _ => return println!("skipped: this user may not make a network with nftables"),
     };
-    hosts.on(0, || {
+    hosts.run_on(0, || {
         let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
-        let port = cluster.nodes[0].bus;
+        let port = cluster.nodes[0].bus_port;
         let chain = format!("type filter hook input priority 0; tcp dport {port} drop;");
         let block = || nft(&format!("table inet test {{ chain blocked {{ {chain} }}; }}"));
         expect_failover(&cluster, block, |blocked| {
             assert!(blocked.expect("nft runs") && nft("delete table inet test").expect("nft runs"));
         });
-        assert!(cluster.nodes[0].process.says("the leader of the cluster does not answer"));
+        assert!(cluster.nodes[0].process.wait_for_log("the leader of the cluster does not answer"));
         expect_rejoin(&cluster);
     });
 }
@@ -156,7 +156,7 @@ fn a_long_script_and_a_short_stall_cause_no_failover() {
                   local last = now() + 9 \
                   while now() < last do end \
                   return redis.call('SET', KEYS[1], 'done')";
-    assert_eq!(text(&cluster.wire(0).text(&["EVAL", script, "1", "key"])), "OK");
+    assert_eq!(text(&cluster.connect(0).call(&["EVAL", script, "1", "key"])), "OK");
     expect_ok(&cluster, 0, "DEBUG SLEEP 2.5");
     assert_eq!(request(&cluster, 0, "GET key"), "done");
     assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
@@ -166,12 +166,12 @@ fn a_long_script_and_a_short_stall_cause_no_failover() {
 fn a_fault_of_the_whole_group_causes_no_failover() {
     // The cores of both nodes hang for three timeouts. The replica would do no better.
     let cluster = start_group(1, &[&TIMEOUT[..], &["--shards", "1"]].concat());
-    let mut wires = [cluster.wire(0), cluster.wire(1)];
-    wires[0].send(&[b"DEBUG", b"SLEEP", b"6"]);
-    wires[1].send(&[b"DEBUG", b"SLEEP", b"8"]);
-    assert!(cluster.nodes[0].process.says("This primary cannot serve"));
-    assert!(cluster.nodes[1].process.says("This replica could not serve"));
-    assert_eq!(wires.map(|mut wire| text(&wire.reply().expect("it wakes up"))), ["OK"; 2]);
+    let mut conns = [cluster.connect(0), cluster.connect(1)];
+    conns[0].send(&[b"DEBUG", b"SLEEP", b"6"]);
+    conns[1].send(&[b"DEBUG", b"SLEEP", b"8"]);
+    assert!(cluster.nodes[0].process.wait_for_log("This primary cannot serve"));
+    assert!(cluster.nodes[1].process.wait_for_log("This replica could not serve"));
+    assert_eq!(conns.map(|mut conn| text(&conn.reply().expect("it wakes up"))), ["OK"; 2]);
     assert_eq!(find_primary(&cluster, &[0, 1]), 0);
     assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
 }
@@ -181,21 +181,21 @@ fn a_replaced_primary_is_held_down_for_longer_each_time() {
     // This keeps a fault that follows the primary role from causing repeated failovers. A fault
     // shorter than the timeout, or a limit that all nodes share, never fails a node.
     const TIMEOUT: u64 = 20;
-    let (mut monitor, heartbeat) = (HealthMonitor::default(), Heartbeat::default());
+    let (mut monitor, heartbeat) = (HealthMonitor::default(), CoreHeartbeats::default());
     let mut run = |ticks: u64, fault: Option<ServiceFault>, is_primary: bool| {
         for _ in 0..ticks {
             monitor.tick(&heartbeat, fault, is_primary, TIMEOUT);
         }
         monitor.health()
     };
-    assert_eq!(run(TIMEOUT, Some(ServiceFault::CoreHung), true), Health::Degraded);
-    assert_eq!(run(1, None, true), Health::Healthy);
-    assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::PoolLimit), true), Health::Degraded);
+    assert_eq!(run(TIMEOUT, Some(ServiceFault::CoreHung), true), ServiceHealth::Degraded);
+    assert_eq!(run(1, None, true), ServiceHealth::Healthy);
+    assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::PoolLimit), true), ServiceHealth::Degraded);
     for timeouts in [2, 4, 8] {
-        assert_eq!(run(TIMEOUT + 1, Some(ServiceFault::DiskFull), true), Health::Failing);
-        assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::DiskFull), false), Health::Failing);
-        assert_eq!(run(timeouts * TIMEOUT - 1, None, false), Health::Degraded);
-        assert_eq!(run(1, None, false), Health::Healthy);
+        assert_eq!(run(TIMEOUT + 1, Some(ServiceFault::DiskFull), true), ServiceHealth::Failing);
+        assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::DiskFull), false), ServiceHealth::Failing);
+        assert_eq!(run(timeouts * TIMEOUT - 1, None, false), ServiceHealth::Degraded);
+        assert_eq!(run(1, None, false), ServiceHealth::Healthy);
     }
 }
 
@@ -220,7 +220,7 @@ fn a_replica_with_no_failover_takes_over_only_by_command() {
     cluster.nodes[1].process.signal("KILL");
     // Long enough to elect a new leader and for its timeout to pass.
     thread::sleep(Duration::from_secs(5));
-    assert_eq!(cluster.field(0, "role"), "slave");
+    assert_eq!(cluster.info_field(0, "role"), "slave");
     expect_ok(&cluster, 0, "CONFIG SET cluster-replica-no-failover no");
     find_primary(&cluster, &[0]);
     assert_eq!(request(&cluster, 0, "GET key"), "1");
@@ -235,8 +235,8 @@ fn a_lease_that_lapses_leaves_no_script_half_done() {
         while redis.call('time')[1] + 0 < due do redis.call('exists', '{key}begun') end \
         redis.call('set', '{key}done', 1)";
     let cluster = start_group(2, &TIMEOUT);
-    let mut wire = cluster.wire(find_primary(&cluster, &[0, 1, 2]));
-    wire.send(&[b"EVAL", SCRIPT.as_bytes(), b"0"]);
+    let mut conn = cluster.connect(find_primary(&cluster, &[0, 1, 2]));
+    conn.send(&[b"EVAL", SCRIPT.as_bytes(), b"0"]);
     thread::sleep(Duration::from_millis(300));
     cluster.nodes[1..].iter().for_each(|node| node.process.signal("STOP"));
     for _ in 0..50 {
@@ -246,7 +246,7 @@ fn a_lease_that_lapses_leaves_no_script_half_done() {
     }
     cluster.nodes[1..].iter().for_each(|node| node.process.signal("CONT"));
     wait_until(&cluster, "all of the script is there, or nothing", || {
-        let count = |node| cluster.wire(node).text(&["EXISTS", "{key}begun", "{key}done"]);
-        (0..3).any(|node| matches!(count(node), Value::Integer(0 | 2)))
+        let count = |node| cluster.connect(node).call(&["EXISTS", "{key}begun", "{key}done"]);
+        (0..3).any(|node| matches!(count(node), RespValue::Integer(0 | 2)))
     });
 }

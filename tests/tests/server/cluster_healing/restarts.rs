@@ -9,8 +9,8 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::{Cluster, PATIENCE},
-    wire::encode,
+    cluster::{CLUSTER_TIMEOUT, TestCluster},
+    raw_client::encode,
 };
 
 use super::{find_primary, has_in_sync, logs, request, start_group, wait_until};
@@ -19,14 +19,14 @@ use super::{find_primary, has_in_sync, logs, request, start_group, wait_until};
 const VALUE_BYTES: usize = 50_000;
 
 /// Writes to whichever node accepts it until stopped, and counts the acknowledged writes.
-fn write(nodes: &[SocketAddr], acknowledged: &AtomicU64, is_over: &AtomicBool) {
+fn run_writer(nodes: &[SocketAddr], acknowledged: &AtomicU64, stop: &AtomicBool) {
     let set = encode(&[b"SET", b"value", &[b'v'; VALUE_BYTES]]);
-    for node in nodes.iter().cycle().take_while(|_| !is_over.load(Ordering::Acquire)) {
+    for node in nodes.iter().cycle().take_while(|_| !stop.load(Ordering::Acquire)) {
         thread::sleep(Duration::from_millis(5));
         let Ok(stream) = TcpStream::connect(node) else { continue };
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("a timeout");
         let mut replies = BufReader::new(&stream).lines();
-        while !is_over.load(Ordering::Acquire)
+        while !stop.load(Ordering::Acquire)
             && (&stream).write_all(&set).is_ok()
             && replies.next().is_some_and(|reply| reply.is_ok_and(|reply| reply == "+OK"))
         {
@@ -38,15 +38,15 @@ fn write(nodes: &[SocketAddr], acknowledged: &AtomicU64, is_over: &AtomicBool) {
 
 /// Stops each node in turn, the primary first, for as long as it takes to write four times the
 /// default backlog.
-fn restart_each(cluster: &mut Cluster, acknowledged: &AtomicU64) {
+fn restart_each(cluster: &mut TestCluster, acknowledged: &AtomicU64) {
     for node in 0..3 {
         cluster.nodes[node].process.signal("TERM");
-        assert!(cluster.nodes[node].process.wait(PATIENCE).expect("it ends").success());
+        assert!(cluster.nodes[node].process.wait(CLUSTER_TIMEOUT).expect("it ends").success());
         let enough = acknowledged.load(Ordering::Acquire) + (4 << 20) / VALUE_BYTES as u64;
         wait_until(cluster, "the others serve", || acknowledged.load(Ordering::Acquire) > enough);
-        cluster.nodes[node].begin_again();
-        let is_whole = || (0..3).any(|node| has_in_sync(cluster, node, 2));
-        wait_until(cluster, "it is in sync again", is_whole);
+        cluster.nodes[node].start_again();
+        let is_healthy = || (0..3).any(|node| has_in_sync(cluster, node, 2));
+        wait_until(cluster, "it is in sync again", is_healthy);
     }
 }
 
@@ -56,22 +56,23 @@ fn a_restart_under_load_needs_no_full_sync() {
     // again afterwards.
     for waits in ["yes", "no"] {
         let mut cluster = start_group(2, &["--shards", "2", "--cluster-wait-for-replicas", waits]);
-        let full_syncs = |cluster: &Cluster| logs(cluster).matches("Full resync requested").count();
+        let full_syncs =
+            |cluster: &TestCluster| logs(cluster).matches("Full resync requested").count();
         let before = full_syncs(&cluster);
         assert!(before >= 2, "{}", logs(&cluster));
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.process.address()).collect();
-        let (acknowledged, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+        let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         thread::scope(|scope| {
-            scope.spawn(|| write(&nodes, &acknowledged, &is_over));
+            scope.spawn(|| run_writer(&nodes, &acknowledged, &stop));
             let restarts = scope.spawn(|| restart_each(&mut cluster, &acknowledged)).join();
-            is_over.store(true, Ordering::Release);
+            stop.store(true, Ordering::Release);
             restarts.expect("all nodes restart");
         });
         assert_eq!(full_syncs(&cluster), before, "{}", logs(&cluster));
         let primary = find_primary(&cluster, &[0, 1, 2]);
         wait_until(&cluster, "all have the same data and a small backlog", || {
             (0..3).all(|node| {
-                let backlog = cluster.field(node, "repl_backlog_histlen");
+                let backlog = cluster.info_field(node, "repl_backlog_histlen");
                 backlog.parse::<u64>().is_ok_and(|bytes| bytes < 2 << 20)
                     && request(&cluster, node, "DEBUG DIGEST")
                         == request(&cluster, primary, "DEBUG DIGEST")

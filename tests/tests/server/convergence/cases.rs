@@ -8,14 +8,17 @@ use std::{
 };
 
 use eagle_tests::{
-    cluster::PATIENCE,
+    cluster::CLUSTER_TIMEOUT,
     oracles,
-    process::{Process, eagledb_path},
-    wire::{Wire, encode},
+    process::{ServerProcess, eagledb_path},
+    raw_client::{RawClient, encode},
 };
 use tempfile::TempDir;
 
-use super::{ask, catch_up, compare, counter, eagledb, redis, replicate, state, until, with_lag};
+use super::{
+    catch_up, compare, counter, eagledb, redis, replicate, send_command, state, wait_until,
+    with_lag,
+};
 
 fn encode_lines(lines: &[&str]) -> Vec<u8> {
     let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
@@ -23,15 +26,15 @@ fn encode_lines(lines: &[&str]) -> Vec<u8> {
 }
 
 /// Sends lines as one pipeline, and returns the last reply.
-fn pipeline(server: &Process, lines: &[&str]) -> String {
-    let mut wire = Wire::connect(server.address());
-    wire.write(&encode_lines(lines)).expect("the server reads");
-    let replies: Vec<_> = lines.iter().map(|_| wire.reply().expect("a reply")).collect();
+fn pipeline(server: &ServerProcess, lines: &[&str]) -> String {
+    let mut conn = RawClient::connect(server.address());
+    conn.write(&encode_lines(lines)).expect("the server reads");
+    let replies: Vec<_> = lines.iter().map(|_| conn.reply().expect("a reply")).collect();
     replies.last().map(state::show).unwrap_or_default()
 }
 
 /// A primary and a replica whose link is up.
-fn pair(shards: u64) -> (Process, Process) {
+fn pair(shards: u64) -> (ServerProcess, ServerProcess) {
     let (primary, replica) = (eagledb(shards, "none"), eagledb(shards, "none"));
     replicate(&replica, &primary);
     catch_up(&primary, &replica);
@@ -39,7 +42,7 @@ fn pair(shards: u64) -> (Process, Process) {
 }
 
 /// Checks that the replica has its primary's data and needed only the initial full sync.
-fn assert_converges(primary: &Process, replica: &Process) {
+fn assert_converges(primary: &ServerProcess, replica: &ServerProcess) {
     catch_up(primary, replica);
     assert_eq!(compare(primary, replica), Ok(()), "{}", replica.log());
     assert_eq!(counter(primary, "sync_full"), 1, "{}", replica.log());
@@ -53,9 +56,9 @@ fn a_lagging_replica_keeps_fields_whose_ttl_was_extended() {
                   redis.call('HINCRBY',KEYS[1],'n',1);\
                   redis.call('HINCRBYFLOAT',KEYS[1],'FIELDS',0.5);\
                   redis.call('HEXPIRE',KEYS[1],5000,'FIELDS',2,'n','FIELDS','GT')";
-    with_lag(&replica, || drop(ask(&primary, &format!("EVAL {script} 1 fields"))));
+    with_lag(&replica, || drop(send_command(&primary, &format!("EVAL {script} 1 fields"))));
     assert_converges(&primary, &replica);
-    assert_eq!(ask(&replica, "HMGET fields n FIELDS"), "[42 1.5]");
+    assert_eq!(send_command(&replica, "HMGET fields n FIELDS"), "[42 1.5]");
 }
 
 #[test]
@@ -64,11 +67,11 @@ fn a_restored_hash_whose_fields_have_all_expired_keeps_the_link() {
     let (primary, replica) = pair(1);
     let dump = "redis.call('HSETEX','old','PX',20,'FIELDS',1,'f','v');\
                 redis.call('SET','payload',redis.call('DUMP','old'))";
-    ask(&primary, &format!("EVAL {dump} 0"));
-    until(&primary, "the field expires", || ask(&primary, "HLEN old") == "0");
+    send_command(&primary, &format!("EVAL {dump} 0"));
+    wait_until(&primary, "the field expires", || send_command(&primary, "HLEN old") == "0");
     let restore = "redis.call('RESTORE','new',0,redis.call('GET','payload'));\
                    redis.pcall('RENAME','new','renamed')";
-    assert_eq!(ask(&primary, &format!("EVAL {restore} 0")), "Null");
+    assert_eq!(send_command(&primary, &format!("EVAL {restore} 0")), "Null");
     assert_converges(&primary, &replica);
 }
 
@@ -78,12 +81,12 @@ fn nothing_expires_while_an_aof_is_loaded() {
     let first = ["SET key v PXAT 1000", "HSET hash f v", "HPEXPIREAT hash 1000 FIELDS 1 f"];
     let last = ["PERSIST key", "HPERSIST hash FIELDS 1 f"];
     let lines = [&first[..], &["INCR filler"].repeat(50_000), &last].concat();
-    let folder = Arc::new(TempDir::new().expect("a directory"));
-    std::fs::write(folder.path().join("appendonly.aof"), encode_lines(&lines)).expect("a file");
+    let dir = Arc::new(TempDir::new().expect("a directory"));
+    std::fs::write(dir.path().join("appendonly.aof"), encode_lines(&lines)).expect("a file");
     let arguments = ["--appendonly", "yes", "--shards", "1"];
-    let server = Process::start_in(&eagledb_path(), &folder, &arguments);
-    assert_eq!(ask(&server, "MGET key filler"), "[v 50000]", "{}", server.log());
-    assert_eq!(ask(&server, "HGET hash f"), "v");
+    let server = ServerProcess::start_in(&eagledb_path(), &dir, &arguments);
+    assert_eq!(send_command(&server, "MGET key filler"), "[v 50000]", "{}", server.log());
+    assert_eq!(send_command(&server, "HGET hash f"), "v");
 }
 
 #[test]
@@ -132,10 +135,12 @@ fn released_entries_have_no_owner_after_a_full_sync() {
     }
     replicate(&replica, &primary);
     assert_converges(&primary, &replica);
-    assert_eq!(ask(&replica, "REPLICAOF NO ONE"), "OK");
+    assert_eq!(send_command(&replica, "REPLICAOF NO ONE"), "OK");
     for key in ["short", "long"] {
-        let claimed =
-            ask(&replica, &format!("XREADGROUP GROUP g c COUNT 1 CLAIM 0 STREAMS {key} >"));
+        let claimed = send_command(
+            &replica,
+            &format!("XREADGROUP GROUP g c COUNT 1 CLAIM 0 STREAMS {key} >"),
+        );
         assert!(claimed.starts_with(&format!("[[{key} [[3-0 ")), "{claimed}");
     }
 }
@@ -147,14 +152,14 @@ fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
     const IDLE: Duration = Duration::from_secs(3);
     let (primary, replica) = pair(2);
     pipeline(&primary, &["FT.CREATE i TEMPORARY 3 SCHEMA t TEXT", "HSET doc t lamp"]);
-    let begun = Instant::now();
-    while begun.elapsed() < IDLE + Duration::from_millis(500) {
-        assert_eq!(ask(&primary, "FT.SEARCH i lamp NOCONTENT"), "[1 doc]");
+    let started = Instant::now();
+    while started.elapsed() < IDLE + Duration::from_millis(500) {
+        assert_eq!(send_command(&primary, "FT.SEARCH i lamp NOCONTENT"), "[1 doc]");
         thread::sleep(Duration::from_millis(50));
     }
     let promoted = Instant::now();
-    assert_eq!(ask(&replica, "REPLICAOF NO ONE"), "OK");
-    until(&replica, "the index is dropped", || ask(&replica, "DBSIZE") == "0");
+    assert_eq!(send_command(&replica, "REPLICAOF NO ONE"), "OK");
+    wait_until(&replica, "the index is dropped", || send_command(&replica, "DBSIZE") == "0");
     assert!(promoted.elapsed() > IDLE - Duration::from_millis(500), "{:?}", promoted.elapsed());
 }
 
@@ -165,14 +170,14 @@ fn an_index_that_was_flushed_stays_away_after_a_crash() {
         [&["FLUSHALL"], &["MULTI", "FLUSHDB", "EXEC"], &["EVAL redis.call('FLUSHALL') 0"]];
     for shards in ["1", "2"] {
         let arguments = ["--pool", "file", "--shards", shards];
-        let mut server = Process::eagledb(&arguments);
+        let mut server = ServerProcess::eagledb(&arguments);
         for lines in flushes {
-            assert_eq!(ask(&server, "FT.CREATE i SCHEMA t TEXT"), "OK");
+            assert_eq!(send_command(&server, "FT.CREATE i SCHEMA t TEXT"), "OK");
             pipeline(&server, lines);
-            let folder = server.folder();
+            let dir = server.dir_handle();
             drop(server);
-            server = Process::start_in(&eagledb_path(), &folder, &arguments);
-            assert_eq!(ask(&server, "FT._LIST"), "[]", "{lines:?} with {shards} shards");
+            server = ServerProcess::start_in(&eagledb_path(), &dir, &arguments);
+            assert_eq!(send_command(&server, "FT._LIST"), "[]", "{lines:?} with {shards} shards");
         }
     }
 }
@@ -192,13 +197,14 @@ fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
     // Also if the replica is far behind, and if the primary splits it for Redis 7.0.
     for has_old_replica in [false, true] {
         let (primary, replica) = pair(3);
-        let old = has_old_replica.then(Process::redis);
+        let old = has_old_replica.then(ServerProcess::redis);
         old.iter().for_each(|old| replicate(old, &primary));
         old.iter().for_each(|old| catch_up(&primary, old));
         with_lag(&replica, || drop(pipeline(&primary, &TRANSFER.repeat(600))));
-        let (mut wire, deadline) = (Wire::connect(replica.address()), Instant::now() + PATIENCE);
+        let (mut conn, deadline) =
+            (RawClient::connect(replica.address()), Instant::now() + CLUSTER_TIMEOUT);
         loop {
-            let both = state::show(&wire.text(&["MGET", "debit", "credit"]));
+            let both = state::show(&conn.call(&["MGET", "debit", "credit"]));
             let (debit, credit) = both.trim_matches(['[', ']']).split_once(' ').expect("two");
             assert_eq!(debit, credit);
             if debit == "600" {
@@ -207,7 +213,9 @@ fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
             assert!(Instant::now() < deadline, "{both}: {}", replica.log());
         }
         if let Some(old) = &old {
-            until(old, "Redis has all", || ask(old, "MGET debit credit") == "[600 600]");
+            wait_until(old, "Redis has all", || {
+                send_command(old, "MGET debit credit") == "[600 600]"
+            });
         }
     }
 }
@@ -216,22 +224,22 @@ fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
 fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
     // Reads the stream as Valkey 9 would.
     let primary = eagledb(2, "none");
-    let mut wire = Wire::connect(primary.address());
-    wire.text(&["REPLCONF", "capa", "psync2", "version", "9.1.0"]);
-    wire.send(&[b"PSYNC", b"?", b"-1"]);
-    until(&primary, "the full sync begins", || counter(&primary, "sync_full") == 1);
+    let mut conn = RawClient::connect(primary.address());
+    conn.call(&["REPLCONF", "capa", "psync2", "version", "9.1.0"]);
+    conn.send(&[b"PSYNC", b"?", b"-1"]);
+    wait_until(&primary, "the full sync begins", || counter(&primary, "sync_full") == 1);
     pipeline(&primary, &[&TRANSFER[..], &["HEXPIRE session 6000 FIELDS 1 token"]].concat());
-    ask(&primary, "SET the end");
+    send_command(&primary, "SET the end");
     let mut stream = Vec::new();
     while !stream.ends_with(b"end\r\n") {
         let mut byte = [0];
-        wire.stream().read_exact(&mut byte).expect("the stream continues");
+        conn.stream().read_exact(&mut byte).expect("the stream continues");
         stream.push(byte[0]);
     }
     let stream = String::from_utf8_lossy(&stream);
     let is_of_interest = |word: &&str| ["MULTI", "HPEXPIREAT", "EXEC"].contains(word);
-    let words: Vec<&str> = stream.split("\r\n").filter(is_of_interest).collect();
-    assert_eq!(words, ["MULTI", "HPEXPIREAT", "EXEC"].repeat(2));
+    let args: Vec<&str> = stream.split("\r\n").filter(is_of_interest).collect();
+    assert_eq!(args, ["MULTI", "HPEXPIREAT", "EXEC"].repeat(2));
 }
 
 #[test]
@@ -239,7 +247,7 @@ fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
     // Vector sets and arrays of Redis 8.8 replace strings, and share a transaction with them.
     let Some(binary) = oracles::redis8() else { return };
     let primary = redis(&binary);
-    let replica = Process::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
+    let replica = ServerProcess::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
     let strings = "MSET renamed 1 copied 1 restored 1 kept 1";
     pipeline(
         &primary,
@@ -247,14 +255,18 @@ fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
     );
     replicate(&replica, &primary);
     catch_up(&primary, &replica);
-    let mut wire = Wire::connect(primary.address());
-    let eagle_resp::Value::Bulk(payload) = wire.text(&["DUMP", "set"]) else { panic!("a payload") };
-    wire.command(&[b"RESTORE", b"restored", b"0", &payload, b"REPLACE"]);
+    let mut conn = RawClient::connect(primary.address());
+    let eagle_resp::RespValue::Bulk(payload) = conn.call(&["DUMP", "set"]) else {
+        panic!("a payload")
+    };
+    conn.command(&[b"RESTORE", b"restored", b"0", &payload, b"REPLACE"]);
     pipeline(&primary, &["COPY array copied REPLACE", "COPY array copied DB 1 REPLACE"]);
     pipeline(&primary, &["RENAMENX set other", "RENAME other other", "RENAME other renamed"]);
     pipeline(&primary, &["MULTI", "VADD new VALUES 2 1 0 x", "RENAME kept moved", "EXEC"]);
     catch_up(&primary, &replica);
-    until(&replica, "only one string is left", || ask(&replica, "KEYS *") == "[moved]");
+    wait_until(&replica, "only one string is left", || {
+        send_command(&replica, "KEYS *") == "[moved]"
+    });
     assert_eq!(pipeline(&replica, &["SELECT 1", "DBSIZE"]), "0");
     assert_eq!(counter(&primary, "sync_full"), 1, "{}", replica.log());
 }

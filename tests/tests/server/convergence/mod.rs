@@ -18,64 +18,66 @@ use std::{
 
 use eagle_shard::slot::SlotId;
 use eagle_tests::{
-    cluster::{Cluster, PATIENCE, text},
+    cluster::{CLUSTER_TIMEOUT, TestCluster, text},
     oracles,
-    process::Process,
+    process::ServerProcess,
+    raw_client::RawClient,
     seeds,
-    wire::Wire,
 };
 
-use self::workload::{SHORT_TTL_MS, Workload};
+use self::workload::{SHORT_TTL_MS, WriteWorkload};
 
 /// Commands in a burst.
 const COMMANDS: usize = 160;
 /// How long the servers may differ once a replica has applied the whole stream. Keys expire while
 /// they are read.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn ask(server: &Process, line: &str) -> String {
-    state::show(&Wire::connect(server.address()).text(&line.split(' ').collect::<Vec<_>>()))
+fn send_command(server: &ServerProcess, line: &str) -> String {
+    state::show(&RawClient::connect(server.address()).call(&line.split(' ').collect::<Vec<_>>()))
 }
 
-fn info(server: &Process, name: &str) -> String {
-    let all = text(&Wire::connect(server.address()).text(&["INFO", "everything"]));
+fn info(server: &ServerProcess, name: &str) -> String {
+    let all = text(&RawClient::connect(server.address()).call(&["INFO", "everything"]));
     let value = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     value.unwrap_or_default().to_owned()
 }
 
-fn counter(server: &Process, name: &str) -> u64 {
+fn counter(server: &ServerProcess, name: &str) -> u64 {
     info(server, name).parse().unwrap_or(0)
 }
 
-fn until(server: &Process, what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
+fn wait_until(server: &ServerProcess, what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}: {}", server.log());
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn eagledb(shards: u64, pool: &str) -> Process {
-    Process::eagledb(&["--shards", &shards.to_string(), "--pool", pool])
+fn eagledb(shards: u64, pool: &str) -> ServerProcess {
+    ServerProcess::eagledb(&["--shards", &shards.to_string(), "--pool", pool])
 }
 
-fn redis(binary: &Path) -> Process {
-    Process::start(binary, &["--save", "", "--repl-diskless-sync-delay", "0"])
+fn redis(binary: &Path) -> ServerProcess {
+    ServerProcess::start(binary, &["--save", "", "--repl-diskless-sync-delay", "0"])
 }
 
-fn replicate(replica: &Process, primary: &Process) {
-    assert_eq!(ask(replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())), "OK");
+fn replicate(replica: &ServerProcess, primary: &ServerProcess) {
+    assert_eq!(send_command(replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())), "OK");
 }
 
 /// Waits until a replica has applied all that its primary has propagated so far.
-fn catch_up(primary: &Process, replica: &Process) {
-    until(replica, "the link is up", || info(replica, "master_link_status") == "up");
+fn catch_up(primary: &ServerProcess, replica: &ServerProcess) {
+    wait_until(replica, "the link is up", || info(replica, "master_link_status") == "up");
     let offset = counter(primary, "master_repl_offset");
-    until(replica, "the replica catches up", || counter(replica, "slave_repl_offset") >= offset);
+    wait_until(replica, "the replica catches up", || {
+        counter(replica, "slave_repl_offset") >= offset
+    });
 }
 
 /// Suspends a replica during `work` and until the short TTLs have expired.
-fn with_lag(replica: &Process, work: impl FnOnce()) {
+fn with_lag(replica: &ServerProcess, work: impl FnOnce()) {
     replica.signal("STOP");
     work();
     thread::sleep(Duration::from_millis(SHORT_TTL_MS));
@@ -84,16 +86,20 @@ fn with_lag(replica: &Process, work: impl FnOnce()) {
 
 /// Waits until two servers have the same data. On timeout, returns the first name that differs and
 /// both values.
-fn compare(primary: &Process, replica: &Process) -> Result<(), (String, String)> {
-    let has_search = !ask(primary, "FT._LIST").starts_with("ERR unknown");
-    let deadline = Instant::now() + SETTLE;
+fn compare(primary: &ServerProcess, replica: &ServerProcess) -> Result<(), (String, String)> {
+    let has_search = !send_command(primary, "FT._LIST").starts_with("ERR unknown");
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     for attempt in 0.. {
-        let [ours, theirs] = [primary, replica].map(|of| state::read(of.address(), has_search));
-        let mut names = ours.keys().chain(theirs.keys());
-        let Some(name) = names.find(|name| ours.get(*name) != theirs.get(*name)) else { break };
+        let [on_primary, on_replica] =
+            [primary, replica].map(|of| state::read(of.address(), has_search));
+        let mut names = on_primary.keys().chain(on_replica.keys());
+        let Some(name) = names.find(|name| on_primary.get(*name) != on_replica.get(*name)) else {
+            break;
+        };
         if attempt >= 5 && Instant::now() > deadline {
-            let how = format!("primary: {:?}\nreplica: {:?}", ours.get(name), theirs.get(name));
-            return Err((name.clone(), how));
+            let difference =
+                format!("primary: {:?}\nreplica: {:?}", on_primary.get(name), on_replica.get(name));
+            return Err((name.clone(), difference));
         }
         thread::sleep(Duration::from_millis(100));
     }
@@ -101,24 +107,34 @@ fn compare(primary: &Process, replica: &Process) -> Result<(), (String, String)>
 }
 
 /// Fails if the servers differ, showing the latest commands on the differing item.
-fn assert_same(primary: &Process, replica: &Process, workload: &Workload, seed: u64) {
-    let Err((name, how)) = compare(primary, replica) else { return };
+fn assert_same(
+    primary: &ServerProcess,
+    replica: &ServerProcess,
+    workload: &WriteWorkload,
+    seed: u64,
+) {
+    let Err((name, difference)) = compare(primary, replica) else { return };
     let subject = name.rsplit(' ').next().unwrap_or_default();
     let lines = workload.history.iter().filter(|line| line.contains(subject));
     let lines: Vec<&str> = lines.map(String::as_str).collect();
     let lines = lines[lines.len().saturating_sub(40)..].join("\n");
-    panic!("EAGLE_SEED={seed}: {name} differs\n{how}\n{lines}\n{}", replica.log());
+    panic!("EAGLE_SEED={seed}: {name} differs\n{difference}\n{lines}\n{}", replica.log());
 }
 
-fn assert_full_syncs(primary: &Process, replica: &Process, most: u64, seed: u64) {
+fn assert_full_syncs(primary: &ServerProcess, replica: &ServerProcess, most: u64, seed: u64) {
     let count = counter(primary, "sync_full");
     assert!(count <= most, "EAGLE_SEED={seed}: a full sync too many\n{}", replica.log());
 }
 
 /// Runs bursts on a chain of a primary, its replica, and the replica of that. Then promotes both.
-fn run_chain(seed: u64, servers: &[Process; 3], workload: &mut Workload, covers_all: bool) {
+fn run_chain(
+    seed: u64,
+    servers: &[ServerProcess; 3],
+    workload: &mut WriteWorkload,
+    covers_all: bool,
+) {
     let [primary, replica, last] = servers;
-    let mut wire = Wire::connect(primary.address());
+    let mut conn = RawClient::connect(primary.address());
     replicate(replica, primary);
     catch_up(primary, replica);
     replicate(last, replica);
@@ -128,16 +144,16 @@ fn run_chain(seed: u64, servers: &[Process; 3], workload: &mut Workload, covers_
         if workload.rng.u8(..4) == 0 {
             let resyncs_last = workload.rng.bool();
             let (from, to) = if resyncs_last { (replica, last) } else { (primary, replica) };
-            assert_eq!(ask(to, "REPLICAOF NO ONE"), "OK");
-            until(to, "it takes a write", || ask(to, "SET stale 1") == "OK");
+            assert_eq!(send_command(to, "REPLICAOF NO ONE"), "OK");
+            wait_until(to, "it takes a write", || send_command(to, "SET stale 1") == "OK");
             replicate(to, from);
             full_syncs += u64::from(!resyncs_last);
-            workload.run_burst(&mut wire, COMMANDS);
+            workload.run_burst(&mut conn, COMMANDS);
         } else {
-            with_lag(replica, || workload.run_burst(&mut wire, COMMANDS));
+            with_lag(replica, || workload.run_burst(&mut conn, COMMANDS));
         }
         if covers_all && bursts_left == 0 {
-            workload.run_remaining(&mut wire);
+            workload.run_remaining(&mut conn);
         }
         for (from, to) in [(primary, replica), (replica, last)] {
             catch_up(from, to);
@@ -146,58 +162,59 @@ fn run_chain(seed: u64, servers: &[Process; 3], workload: &mut Workload, covers_
         assert_full_syncs(primary, replica, full_syncs, seed);
     }
     for promoted in [last, replica] {
-        assert_eq!(ask(promoted, "REPLICAOF NO ONE"), "OK");
+        assert_eq!(send_command(promoted, "REPLICAOF NO ONE"), "OK");
         assert_same(primary, promoted, workload, seed);
     }
 }
 
 #[test]
-fn replicas_show_what_their_primary_shows() {
+fn replicas_converge_with_their_primary() {
     // With one, two and three shards in each role, with and without pools. The first seed continues
     // until every command has succeeded.
     let sink = eagledb(1, "none");
     for seed in seeds(0..3) {
         let pool = |role: u64| if (seed / 3 + role).is_multiple_of(2) { "none" } else { "file" };
         let servers = [0, 1, 2].map(|role| eagledb(1 + (seed + role + 1) % 3, pool(role)));
-        run_chain(seed, &servers, &mut Workload::new(seed, sink.port(), |_| true), seed == 0);
+        run_chain(seed, &servers, &mut WriteWorkload::new(seed, sink.port(), |_| true), seed == 0);
     }
 }
 
 #[test]
-fn replicas_of_redis_show_what_its_own_replica_shows() {
+fn replicas_of_redis_converge_with_its_own_replica() {
     // Redis 8.8 propagates many commands verbatim, and some effects not at all, such as the
     // consumer of an XCLAIM that claims nothing. Its own replica is therefore the reference.
     let Some(binary) = oracles::redis8() else { return };
     let sink = eagledb(1, "none");
     for seed in seeds(0..2) {
-        let (primary, judge) = (redis(&binary), redis(&binary));
+        let (primary, reference) = (redis(&binary), redis(&binary));
         let (replica, last) = (eagledb(1 + seed % 3, "none"), eagledb(2, "none"));
-        let links = [(&primary, &judge), (&primary, &replica), (&replica, &last)];
+        let links = [(&primary, &reference), (&primary, &replica), (&replica, &last)];
         for (from, to) in links {
             replicate(to, from);
             catch_up(from, to);
         }
-        let known = ask(&primary, "COMMAND LIST");
+        let known = send_command(&primary, "COMMAND LIST");
         let known: Vec<&str> = known.split([' ', '[', ']']).collect();
-        let mut workload = Workload::new(seed, sink.port(), |spec| known.contains(&spec.name));
-        let mut wire = Wire::connect(primary.address());
+        let mut workload = WriteWorkload::new(seed, sink.port(), |spec| known.contains(&spec.name));
+        let mut conn = RawClient::connect(primary.address());
         for _ in workload.groups() {
-            with_lag(&replica, || workload.run_burst(&mut wire, COMMANDS));
+            with_lag(&replica, || workload.run_burst(&mut conn, COMMANDS));
             links.iter().for_each(|(from, to)| catch_up(from, to));
-            assert_same(&judge, &replica, &workload, seed);
-            assert_same(&judge, &last, &workload, seed);
+            assert_same(&reference, &replica, &workload, seed);
+            assert_same(&reference, &last, &workload, seed);
             assert_full_syncs(&primary, &replica, 2, seed);
         }
     }
 }
 
 /// Two primaries, nodes 0 and 1. Nodes 2 and 3 are their replicas.
-fn two_groups() -> Cluster {
+fn two_groups() -> TestCluster {
     // Replies do not wait for replicas, so that these can lag.
-    let cluster = Cluster::start(4, &["--pool", "none", "--cluster-wait-for-replicas", "no"]);
+    let cluster = TestCluster::start(4, &["--pool", "none", "--cluster-wait-for-replicas", "no"]);
     let node = |node: usize| &cluster.nodes[node].process;
-    let ok = |at: usize, line: &str| until(node(at), line, || ask(node(at), line) == "OK");
-    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+    let ok =
+        |at: usize, line: &str| wait_until(node(at), line, || send_command(node(at), line) == "OK");
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus_port);
     (1..4).for_each(|at| ok(at, &meet));
     ok(0, "CLUSTER ADDSLOTSRANGE 0 8191");
     ok(1, "CLUSTER ADDSLOTSRANGE 8192 16383");
@@ -209,11 +226,12 @@ fn two_groups() -> Cluster {
 }
 
 /// The node among `nodes` that serves the keys of the workload.
-fn find_owner(cluster: &Cluster, nodes: [usize; 2], workload: &Workload) -> usize {
+fn find_owner(cluster: &TestCluster, nodes: [usize; 2], workload: &WriteWorkload) -> usize {
     let mut owner = None;
-    until(&cluster.nodes[0].process, "the slot has an owner", || {
+    wait_until(&cluster.nodes[0].process, "the slot has an owner", || {
         let probe = |node: &usize| {
-            let reply = ask(&cluster.nodes[*node].process, &format!("EXISTS {}", workload.tag));
+            let reply =
+                send_command(&cluster.nodes[*node].process, &format!("EXISTS {}", workload.tag));
             reply == "0" || reply.starts_with("ASK")
         };
         owner = nodes.into_iter().find(probe);
@@ -223,16 +241,16 @@ fn find_owner(cluster: &Cluster, nodes: [usize; 2], workload: &Workload) -> usiz
 }
 
 /// Migrates a slot to the other primary, atomically or key by key.
-fn migrate_slot(cluster: &Cluster, slot: SlotId, from: usize, is_atomic: bool) {
+fn migrate_slot(cluster: &TestCluster, slot: SlotId, from: usize, is_atomic: bool) {
     let (source, ids) = (&cluster.nodes[from].process, [cluster.id(0), cluster.id(1)]);
     if !is_atomic {
-        return until(source, "the slot moves", || cluster.move_slot(&ids, slot, 1).is_some());
+        return wait_until(source, "the slot moves", || cluster.move_slot(&ids, slot, 1).is_some());
     }
     let (slot, target) = (slot.get(), &ids[1 - from]);
     let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target}");
-    until(source, "the migration begins", || ask(source, &line) == "OK");
-    until(source, "the migration succeeds", || {
-        let all = ask(source, "CLUSTER GETSLOTMIGRATIONS");
+    wait_until(source, "the migration begins", || send_command(source, &line) == "OK");
+    wait_until(source, "the migration succeeds", || {
+        let all = send_command(source, "CLUSTER GETSLOTMIGRATIONS");
         let newest = all.split(" state ").nth(1).unwrap_or_default();
         assert!(!newest.starts_with("failed"), "{all}\n{}", source.log());
         newest.starts_with("success")
@@ -240,12 +258,12 @@ fn migrate_slot(cluster: &Cluster, slot: SlotId, from: usize, is_atomic: bool) {
 }
 
 /// A slot migrates under writes. Meanwhile a replica lags, or restarts empty.
-fn run_cluster_round(cluster: &mut Cluster, workload: &mut Workload, seed: u64) {
+fn run_cluster_round(cluster: &mut TestCluster, workload: &mut WriteWorkload, seed: u64) {
     let mut full_syncs = [0, 1].map(|node| counter(&cluster.nodes[node].process, "sync_full"));
     workload.tag = format!("{{{}}}", workload.rng.u8(..2));
     let (owner, victim) = (find_owner(cluster, [0, 1], workload), workload.rng.usize(2..4));
     with_lag(&cluster.nodes[owner + 2].process, || {
-        (0..3).for_each(|_| workload.run_burst(&mut cluster.wire(owner), COMMANDS / 2));
+        (0..3).for_each(|_| workload.run_burst(&mut cluster.connect(owner), COMMANDS / 2));
     });
     if workload.rng.u8(..3) == 0 {
         cluster.nodes[victim].restart("KILL");
@@ -257,7 +275,7 @@ fn run_cluster_round(cluster: &mut Cluster, workload: &mut Workload, seed: u64) 
         scope.spawn(|| migrate_slot(cluster, slot, owner, is_atomic));
         for _ in 0..3 {
             let owner = find_owner(cluster, [0, 1], workload);
-            workload.run_burst(&mut cluster.wire(owner), COMMANDS / 2);
+            workload.run_burst(&mut cluster.connect(owner), COMMANDS / 2);
         }
     });
     for (group, most) in full_syncs.into_iter().enumerate() {
@@ -270,12 +288,12 @@ fn run_cluster_round(cluster: &mut Cluster, workload: &mut Workload, seed: u64) 
 }
 
 #[test]
-fn replicas_in_a_cluster_show_what_their_primaries_show() {
+fn cluster_replicas_converge_with_their_primaries() {
     // Slots migrate with both methods. In the end the replicas take over and get more writes.
     let sink = eagledb(1, "none");
     let mut cluster = two_groups();
     // A flush would cancel a migration.
-    let mut workload = Workload::new(0, sink.port(), |spec| !spec.name.starts_with("flush"));
+    let mut workload = WriteWorkload::new(0, sink.port(), |spec| !spec.name.starts_with("flush"));
     let mut last_seed = 0;
     for seed in seeds(0..20) {
         (workload.rng, last_seed) = (fastrand::Rng::with_seed(seed), seed);
@@ -283,14 +301,14 @@ fn replicas_in_a_cluster_show_what_their_primaries_show() {
     }
     for group in 0..2 {
         let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
-        until(new, "the replica takes over", || {
-            ask(new, "CLUSTER FAILOVER");
+        wait_until(new, "the replica takes over", || {
+            send_command(new, "CLUSTER FAILOVER");
             info(new, "role") == "master"
         });
         catch_up(new, old);
     }
     let owner = find_owner(&cluster, [2, 3], &workload);
-    workload.run_burst(&mut cluster.wire(owner), COMMANDS);
+    workload.run_burst(&mut cluster.connect(owner), COMMANDS);
     for group in 0..2 {
         let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
         catch_up(new, old);

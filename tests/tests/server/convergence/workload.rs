@@ -1,7 +1,7 @@
 //! Random writes from the whole command table, alone, in transactions and in scripts.
 //!
 //! Commands are generated from their syntax in the table, so a new command needs no code here
-//! unless it has a new kind of argument. [`Workload::run_remaining`] fails if a command never
+//! unless it has a new kind of argument. [`WriteWorkload::run_remaining`] fails if a command never
 //! succeeds.
 
 use std::{
@@ -10,18 +10,18 @@ use std::{
 };
 
 use eagle_node::table;
-use eagle_resp::Value;
+use eagle_resp::RespValue;
 use eagle_shard::{
-    command::syntax::{Argument, Kind},
-    spec::{Flags, Group, Route, Run, Spec},
+    command::syntax::{ArgKind, ArgSyntax},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
 };
 use eagle_tests::{
-    grammar::{self, Grammar},
-    wire::{Wire, encode},
+    grammar::{self, CommandGenerator},
+    raw_client::{RawClient, encode},
 };
 use fastrand::Rng;
 
-type Words = Vec<Vec<u8>>;
+type ArgList = Vec<Vec<u8>>;
 
 /// The longest TTL that expires during a test, in milliseconds.
 pub(super) const SHORT_TTL_MS: u64 = 150;
@@ -41,16 +41,16 @@ const SCRIPT: &str = "local at = 1 while at <= #ARGV do local len = tonumber(ARG
                       redis.pcall(unpack(ARGV, at + 1, at + len)) at = at + len + 1 end";
 
 /// Generates and sends commands.
-pub(super) struct Workload {
+pub(super) struct WriteWorkload {
     pub(super) rng: Rng,
     /// The hash tag of all keys in a cluster, or else empty.
     pub(super) tag: String,
     /// The latest commands, for failure messages.
     pub(super) history: VecDeque<String>,
-    rows: Vec<&'static Spec>,
-    grammar: Grammar,
+    specs: Vec<&'static CommandSpec>,
+    grammar: CommandGenerator,
     /// The command groups that have not been the focus of a burst yet.
-    foci: Vec<Group>,
+    pending_groups: Vec<CommandGroup>,
     /// A part of the key names. It changes often, so that later writes do not hide a divergence.
     generation: u32,
     /// The port on the loopback address to which `MIGRATE` moves keys.
@@ -63,7 +63,7 @@ pub(super) struct Workload {
     libraries: Vec<u8>,
 }
 
-fn split(line: &str) -> Words {
+fn split(line: &str) -> ArgList {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
@@ -78,23 +78,27 @@ fn remember(recent: &mut VecDeque<Vec<u8>>, bytes: &[u8]) {
 }
 
 /// Whether an argument is the repeat count of the next one.
-fn is_count(argument: &Argument, next: &Argument) -> bool {
+fn is_count(argument: &ArgSyntax, next: &ArgSyntax) -> bool {
     let is_number = argument.name == "count" || argument.name.starts_with("num");
     is_number && argument.token.is_none() && next.multiple
 }
 
-impl Workload {
+impl WriteWorkload {
     /// Creates a workload of all write commands that `accepts` allows.
-    pub(super) fn new(seed: u64, migrate_port: u16, accepts: impl Fn(&Spec) -> bool) -> Self {
-        let rows = table::all_rows().map(|row| row.spec);
-        let rows: Vec<_> = rows.filter(|spec| spec.writes() && accepts(spec)).collect();
+    pub(super) fn new(
+        seed: u64,
+        migrate_port: u16,
+        accepts: impl Fn(&CommandSpec) -> bool,
+    ) -> Self {
+        let specs = table::all_rows().map(|row| row.spec);
+        let specs: Vec<_> = specs.filter(|spec| spec.writes() && accepts(spec)).collect();
         Self {
             rng: Rng::with_seed(seed),
             tag: String::new(),
             history: VecDeque::new(),
-            grammar: Grammar::new(rows.iter().copied(), 3, now_ms()),
-            rows,
-            foci: Vec::new(),
+            grammar: CommandGenerator::new(specs.iter().copied(), 3, now_ms()),
+            specs,
+            pending_groups: Vec::new(),
             generation: 0,
             keys: VecDeque::new(),
             migrate_port,
@@ -106,59 +110,59 @@ impl Workload {
     }
 
     /// The command groups. In as many bursts, each is the focus once.
-    pub(super) fn groups(&self) -> Vec<Group> {
+    pub(super) fn groups(&self) -> Vec<CommandGroup> {
         let mut groups = Vec::new();
-        for spec in &self.rows {
+        for spec in &self.specs {
             groups.extend((!groups.contains(&spec.group)).then_some(spec.group));
         }
         // Hashes and streams are the most time-dependent.
-        [groups, vec![Group::Hash, Group::Stream]].concat()
+        [groups, vec![CommandGroup::Hash, CommandGroup::Stream]].concat()
     }
 
     /// Sends about `count` commands. Most are from one group, so that they interact.
-    pub(super) fn run_burst(&mut self, wire: &mut Wire, count: usize) {
-        if self.foci.is_empty() {
-            self.foci = self.groups();
-            self.rng.shuffle(&mut self.foci);
+    pub(super) fn run_burst(&mut self, conn: &mut RawClient, count: usize) {
+        if self.pending_groups.is_empty() {
+            self.pending_groups = self.groups();
+            self.rng.shuffle(&mut self.pending_groups);
         }
-        let focus = self.foci.pop().expect("there are commands");
-        let has_other_db = self.tag.is_empty() && focus != Group::Search;
+        let focus = self.pending_groups.pop().expect("there are commands");
+        let has_other_db = self.tag.is_empty() && focus != CommandGroup::Search;
         let db = u8::from(has_other_db && self.rng.u8(..5) == 0);
         for _ in 0..count.div_ceil(PIPELINE) {
             // Streams need more commands until they have groups and pending entries.
-            let pipelines = if focus == Group::Stream { 5 } else { 1 };
+            let pipelines = if focus == CommandGroup::Stream { 5 } else { 1 };
             self.generation += u32::from(self.rng.u8(..pipelines) == 0);
-            self.run_pipeline(wire, focus, db);
+            self.run_pipeline(conn, focus, db);
         }
     }
 
-    fn run_pipeline(&mut self, wire: &mut Wire, focus: Group, db: u8) {
+    fn run_pipeline(&mut self, conn: &mut RawClient, focus: CommandGroup, db: u8) {
         let mut requests = vec![(None, split(&format!("SELECT {db}")))];
         while requests.len() < PIPELINE {
             let len = self.rng.usize(2..6);
             match self.rng.u8(..10) {
                 0 | 1 => {
                     requests.push((None, split("MULTI")));
-                    if focus == Group::Search && self.rng.u8(..4) == 0 {
+                    if focus == CommandGroup::Search && self.rng.u8(..4) == 0 {
                         // A flush also drops the indexes.
-                        requests.push((None, self.draw(Group::Server).1));
+                        requests.push((None, self.draw(CommandGroup::Server).1));
                     }
                     requests.extend((0..len).map(|_| (None, self.draw(focus).1)));
                     requests.push((None, split("EXEC")));
                 }
                 2 => requests.push((None, self.draw_script(focus, len))),
                 _ => {
-                    let (spec, words) = self.draw(focus);
-                    requests.push((Some(spec), words));
+                    let (spec, args) = self.draw(focus);
+                    requests.push((Some(spec), args));
                 }
             }
         }
-        self.send(wire, requests);
+        self.send(conn, requests);
     }
 
     /// Repeats each command that has not succeeded yet until it does.
-    pub(super) fn run_remaining(&mut self, wire: &mut Wire) {
-        for spec in self.rows.clone() {
+    pub(super) fn run_remaining(&mut self, conn: &mut RawClient) {
+        for spec in self.specs.clone() {
             for attempt in 0.. {
                 if self.succeeded.contains(spec.name) {
                     break;
@@ -169,32 +173,36 @@ impl Workload {
                     requests.push((None, self.draw(spec.group).1));
                     requests.push((Some(spec), self.draw_plausible(spec)));
                 }
-                self.send(wire, requests);
+                self.send(conn, requests);
             }
         }
     }
 
     /// Sends requests, and records IDs and payloads from the replies to those that have a spec.
-    fn send(&mut self, wire: &mut Wire, mut requests: Vec<(Option<&'static Spec>, Words)>) {
+    fn send(
+        &mut self,
+        conn: &mut RawClient,
+        mut requests: Vec<(Option<&'static CommandSpec>, ArgList)>,
+    ) {
         requests.insert(0, (None, split("HIMPORT PREPARE pair field:0 field:1")));
-        let dump = vec![b"DUMP".to_vec(), self.draw_key(Group::Generic)];
-        requests.push((Some(table::named("dump")), dump));
-        requests.push((Some(table::named("function|dump")), split("FUNCTION DUMP")));
+        let dump = vec![b"DUMP".to_vec(), self.draw_key(CommandGroup::Generic)];
+        requests.push((Some(table::spec_by_name("dump")), dump));
+        requests.push((Some(table::spec_by_name("function|dump")), split("FUNCTION DUMP")));
         let mut bytes = Vec::new();
-        for (_, words) in &requests {
-            bytes.extend(encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+        for (_, args) in &requests {
+            bytes.extend(encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()));
         }
-        wire.write(&bytes).expect("the server reads");
-        for (spec, words) in requests {
+        conn.write(&bytes).expect("the server reads");
+        for (spec, args) in requests {
             let short = |word: &Vec<u8>| word[..word.len().min(30)].escape_ascii().to_string();
-            let line = words.iter().map(short).collect::<Vec<_>>().join(" ");
-            let reply = wire.reply().unwrap_or_else(|error| panic!("{line}: {error}"));
+            let line = args.iter().map(short).collect::<Vec<_>>().join(" ");
+            let reply = conn.reply().unwrap_or_else(|error| panic!("{line}: {error}"));
             self.history.push_back(format!("{line} => {:.60}", super::state::show(&reply)));
             match (spec.map(|spec| spec.name), &reply) {
-                (None, _) | (_, Value::Error(_)) => continue,
-                (Some("xadd"), Value::Bulk(id)) => remember(&mut self.ids, id),
-                (Some("dump"), Value::Bulk(payload)) => remember(&mut self.payloads, payload),
-                (Some("function|dump"), Value::Bulk(all)) => self.libraries.clone_from(all),
+                (None, _) | (_, RespValue::Error(_)) => continue,
+                (Some("xadd"), RespValue::Bulk(id)) => remember(&mut self.ids, id),
+                (Some("dump"), RespValue::Bulk(payload)) => remember(&mut self.payloads, payload),
+                (Some("function|dump"), RespValue::Bulk(all)) => self.libraries.clone_from(all),
                 _ => {}
             }
             self.succeeded.extend(spec.map(|spec| spec.name));
@@ -202,36 +210,36 @@ impl Workload {
         self.history.drain(..self.history.len().saturating_sub(1000));
     }
 
-    fn draw_script(&mut self, focus: Group, len: usize) -> Words {
-        let mut words = vec![b"EVAL".to_vec(), SCRIPT.into(), b"1".to_vec(), self.draw_key(focus)];
+    fn draw_script(&mut self, focus: CommandGroup, len: usize) -> ArgList {
+        let mut args = vec![b"EVAL".to_vec(), SCRIPT.into(), b"1".to_vec(), self.draw_key(focus)];
         for _ in 0..len {
             let (_, command) = self.draw(focus);
-            words.push(command.len().to_string().into_bytes());
-            words.extend(command);
+            args.push(command.len().to_string().into_bytes());
+            args.extend(command);
         }
-        words
+        args
     }
 
-    fn draw(&mut self, focus: Group) -> (&'static Spec, Words) {
+    fn draw(&mut self, focus: CommandGroup) -> (&'static CommandSpec, ArgList) {
         if self.rng.u8(..12) == 0 {
             // Unusual and invalid arguments. Node-level commands are excluded, because they may
             // name a host.
-            let (spec, mut words) = self.grammar.command(&mut self.rng);
-            if matches!(spec.run, Run::Shard(_)) && !spec.keys.is_empty() {
+            let (spec, mut args) = self.grammar.command(&mut self.rng);
+            if matches!(spec.run, CommandRunner::Shard(_)) && !spec.keys.is_empty() {
                 let is_key = |word: &&mut Vec<u8>| matches!(word[..], [.., b':', b'0'..=b'2']);
-                words.iter_mut().filter(is_key).for_each(|key| *key = self.draw_key(spec.group));
-                return (spec, words);
+                args.iter_mut().filter(is_key).for_each(|key| *key = self.draw_key(spec.group));
+                return (spec, args);
             }
         }
         // Generic commands need keys that other commands create.
-        let is_focused = self.rng.u8(..if focus == Group::Generic { 2 } else { 6 }) > 0;
+        let is_focused = self.rng.u8(..if focus == CommandGroup::Generic { 2 } else { 6 }) > 0;
         loop {
-            let spec = self.rows[self.rng.usize(..self.rows.len())];
+            let spec = self.specs[self.rng.usize(..self.specs.len())];
             // Favor commands that add data.
             let chance = match spec.name {
                 "xadd" | "xreadgroup" | "xgroup|create" => 12,
-                _ if matches!(spec.route, Route::Every(_)) => 6 * u8::from(is_focused),
-                _ if spec.flags.contains(Flags::DENYOOM) => 6,
+                _ if matches!(spec.route, CommandRoute::Broadcast(_)) => 6 * u8::from(is_focused),
+                _ if spec.flags.contains(CommandFlags::DENYOOM) => 6,
                 _ => 3,
             };
             if (!is_focused || spec.group == focus) && self.rng.u8(..12) < chance {
@@ -241,62 +249,63 @@ impl Workload {
     }
 
     /// A command whose arguments fit each other, and often the data.
-    fn draw_plausible(&mut self, spec: &'static Spec) -> Words {
-        let mut words = spec.name.split('|').map(|word| word.as_bytes().to_vec()).collect();
-        self.add_all(spec, &grammar::arguments(spec, false), &mut words);
-        if words[1..].first().is_some_and(|index| index != INDEXES[2].as_bytes()) {
-            words.retain(|word| word != b"SKIPINITIALSCAN");
+    fn draw_plausible(&mut self, spec: &'static CommandSpec) -> ArgList {
+        let mut args = spec.name.split('|').map(|word| word.as_bytes().to_vec()).collect();
+        self.add_all(spec, &grammar::arguments(spec, false), &mut args);
+        if args[1..].first().is_some_and(|index| index != INDEXES[2].as_bytes()) {
+            args.retain(|word| word != b"SKIPINITIALSCAN");
         }
         // Options of hash fields may follow the fields too.
         let first = if spec.name.contains("expire") { 3 } else { 2 };
-        if let Some(at) = words.iter().position(|word| word == b"FIELDS")
+        if let Some(at) = args.iter().position(|word| word == b"FIELDS")
             && self.rng.u8(..4) == 0
         {
-            words[first..].rotate_left(at - first);
+            args[first..].rotate_left(at - first);
         }
-        words
+        args
     }
 
-    fn add_all(&mut self, spec: &Spec, arguments: &[Argument], words: &mut Words) {
+    fn add_all(&mut self, spec: &CommandSpec, arguments: &[ArgSyntax], args: &mut ArgList) {
         // Repeated arguments of one sequence have the same length: keys and IDs, keys and weights.
         let times = self.rng.usize(1..4);
         let optional = arguments.iter().filter(|argument| argument.optional).count();
         for (at, argument) in arguments.iter().enumerate() {
             if arguments.get(at + 1).is_some_and(|next| is_count(argument, next)) {
-                words.push(times.to_string().into_bytes());
+                args.push(times.to_string().into_bytes());
             } else if !argument.optional || self.rng.usize(..(optional / 2).max(2)) == 0 {
                 for nth in 0..if argument.multiple { times } else { 1 } {
                     let has_token = nth == 0 || argument.repeats_token;
-                    words.extend(argument.token.filter(|_| has_token).map(Vec::from));
-                    self.add_value(spec, argument, words);
+                    args.extend(argument.token.filter(|_| has_token).map(Vec::from));
+                    self.add_value(spec, argument, args);
                 }
             }
         }
     }
 
-    fn add_value(&mut self, spec: &Spec, argument: &Argument, words: &mut Words) {
+    fn add_value(&mut self, spec: &CommandSpec, argument: &ArgSyntax, args: &mut ArgList) {
         match argument.kind {
-            Kind::PureToken => {}
-            Kind::Block => self.add_all(spec, &argument.within, words),
-            Kind::OneOf => {
-                let choice = &argument.within[self.rng.usize(..argument.within.len())];
-                self.add_all(spec, std::slice::from_ref(choice), words);
+            ArgKind::PureToken => {}
+            ArgKind::Block => self.add_all(spec, &argument.children, args),
+            ArgKind::OneOf => {
+                let choice = &argument.children[self.rng.usize(..argument.children.len())];
+                self.add_all(spec, std::slice::from_ref(choice), args);
             }
-            Kind::Key => words.push(self.draw_key(spec.group)),
-            _ => match self.draw_named(spec, argument, words) {
-                Some(word) => words.push(word),
+            ArgKind::Key => args.push(self.draw_key(spec.group)),
+            _ => match self.draw_named(spec, argument, args) {
+                Some(word) => args.push(word),
                 None => {
                     let (token, optional, multiple) = (None, false, false);
-                    let bare = Argument { token, optional, multiple, ..argument.clone() };
-                    self.grammar.argument(&mut self.rng, &bare, words);
+                    let bare = ArgSyntax { token, optional, multiple, ..argument.clone() };
+                    self.grammar.push_argument(&mut self.rng, &bare, args);
                 }
             },
         }
     }
 
     /// One of two keys per type. Occasionally, and for generic commands, any recent key.
-    fn draw_key(&mut self, group: Group) -> Vec<u8> {
-        let is_any = matches!(group, Group::Generic | Group::Server) && self.rng.u8(..4) > 0;
+    fn draw_key(&mut self, group: CommandGroup) -> Vec<u8> {
+        let is_any =
+            matches!(group, CommandGroup::Generic | CommandGroup::Server) && self.rng.u8(..4) > 0;
         if (is_any || self.rng.u8(..30) == 0)
             && let Some(key) = self.rng.choice(&self.keys)
             && key.ends_with(self.tag.as_bytes())
@@ -309,8 +318,8 @@ impl Workload {
         key
     }
 
-    fn pick(&mut self, words: &[&str]) -> String {
-        words[self.rng.usize(..words.len())].to_owned()
+    fn pick(&mut self, args: &[&str]) -> String {
+        args[self.rng.usize(..args.len())].to_owned()
     }
 
     fn draw_ttl_ms(&mut self) -> u64 {
@@ -318,14 +327,19 @@ impl Workload {
     }
 
     /// A value that fits the name or type of an argument. `before` holds the preceding arguments.
-    fn draw_named(&mut self, spec: &Spec, argument: &Argument, before: &Words) -> Option<Vec<u8>> {
+    fn draw_named(
+        &mut self,
+        spec: &CommandSpec,
+        argument: &ArgSyntax,
+        before: &ArgList,
+    ) -> Option<Vec<u8>> {
         let has = |token: &str| before.iter().any(|word| word == token.as_bytes());
         let word = match argument.name {
             "serialized-value" if spec.keys.is_empty() => return Some(self.libraries.clone()),
             "serialized-value" => return self.rng.choice(&self.payloads).cloned(),
             "host" => "127.0.0.1".to_owned(),
             "port" => self.migrate_port.to_string(),
-            "timeout" if argument.kind == Kind::Integer => "5000".to_owned(),
+            "timeout" if argument.kind == ArgKind::Integer => "5000".to_owned(),
             "milliseconds" | "ttl" => self.draw_ttl_ms().to_string(),
             "unix-time-milliseconds" => (now_ms() + self.draw_ttl_ms()).to_string(),
             "seconds" | "period" | "duration" => self.pick(&["1", "5000", "6000", "7000"]),
@@ -338,7 +352,7 @@ impl Workload {
             "group" | "consumer" | "producer-id" | "idempotent-id" => self.pick(&["a", "b"]),
             "field" | "field-name" => self.pick(&["field:0", "field:1", "field:2"]),
             "field-type" => self.pick(&["TEXT", "TAG", "NUMERIC"]),
-            "index" if spec.group == Group::Search => self.pick(&INDEXES),
+            "index" if spec.group == CommandGroup::Search => self.pick(&INDEXES),
             "prefix" => self.pick(&["Hash:", "Hash:1", "Json:"]),
             "alias" | "library-name" => self.pick(&["one", "two"]),
             "dict" => DICTIONARY.to_owned(),
@@ -361,8 +375,8 @@ impl Workload {
             }
             "json" | "json path" | "encoding" => return None,
             name if name.starts_with("member") => return None,
-            _ if argument.kind == Kind::Integer => self.rng.i8(-1..5).to_string(),
-            _ if argument.kind == Kind::String => self.rng.u8(..6).to_string(),
+            _ if argument.kind == ArgKind::Integer => self.rng.i8(-1..5).to_string(),
+            _ if argument.kind == ArgKind::String => self.rng.u8(..6).to_string(),
             _ => return None,
         };
         Some(word.into_bytes())

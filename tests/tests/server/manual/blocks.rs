@@ -8,12 +8,12 @@ pub(super) struct BlockName(pub(super) &'static str, pub(super) &'static str);
 
 /// One command, or one loop, with the comment at its end.
 #[derive(Clone, Debug)]
-pub(super) struct Statement {
+pub(super) struct ShellStatement {
     pub(super) code: String,
     pub(super) comment: String,
 }
 
-impl Statement {
+impl ShellStatement {
     /// Whether it starts a server that runs in the foreground.
     pub(super) fn is_server(&self) -> bool {
         self.code.starts_with("eagle-node --")
@@ -46,7 +46,7 @@ impl BlockName {
     }
 
     /// Its statements, in order.
-    pub(super) fn statements(self) -> Vec<Statement> {
+    pub(super) fn statements(self) -> Vec<ShellStatement> {
         let (mut statements, mut code, mut open_loops) = (Vec::new(), String::new(), 0);
         for line in self.text().lines() {
             let (command, comment) = line.split_once(" # ").unwrap_or((line, ""));
@@ -57,7 +57,7 @@ impl BlockName {
                 code.push('\n');
             } else if !code.is_empty() {
                 let code = std::mem::take(&mut code);
-                statements.push(Statement { code, comment: comment.to_owned() });
+                statements.push(ShellStatement { code, comment: comment.to_owned() });
             }
         }
         assert_eq!(code, "", "{self:?} ends within a statement");

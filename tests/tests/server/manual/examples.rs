@@ -13,7 +13,7 @@ use std::{
 
 use eagle_tests::{
     ports::free_port,
-    process::{Process, eagledb_path},
+    process::{ServerProcess, eagledb_path},
 };
 use tempfile::TempDir;
 
@@ -98,7 +98,7 @@ fn create_programs(port: u16, path: &str) -> TempDir {
 fn run_examples(examples: &[Example]) -> Vec<String> {
     let path = env::var("PATH").expect("a path");
     let admin_port = free_port().to_string();
-    let server = Process::eagledb(&["--admin-port", &admin_port]);
+    let server = ServerProcess::eagledb(&["--admin-port", &admin_port]);
     let programs = create_programs(server.port(), &path);
     let mut failures = Vec::new();
     for Example { command, output: expected } in examples {

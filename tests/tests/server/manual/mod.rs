@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 
 use self::{
     blocks::{BlockName, blocks_of},
-    site::{CONFIG, PASSWORD, SECRET, Site},
+    site::{CONFIG, ManualSite, PASSWORD, SECRET},
 };
 
 const CLUSTER: &str = "cluster.md";
@@ -88,7 +88,7 @@ fn is_listed(block: BlockName) -> bool {
 }
 
 /// Gives hosts the configuration file of a cluster node, for `eagle-node cluster` and `systemctl`.
-fn configure_cluster(site: &Site, hosts: usize) {
+fn configure_cluster(site: &ManualSite, hosts: usize) {
     let text = format!(
         "dir /var/lib/eagledb\nrequirepass {PASSWORD}\ncluster-enabled yes\ncluster-secret {SECRET}\n"
     );
@@ -96,19 +96,19 @@ fn configure_cluster(site: &Site, hosts: usize) {
 }
 
 /// Writes 30 keys through a client. Some are in each third of the slots.
-fn write_keys(site: &mut Site, host: usize, cli: &str) {
+fn write_keys(site: &mut ManualSite, host: usize, cli: &str) {
     let replies = site.shell(host, &format!("seq 30 | sed 's/.*/SET key:& value:&/' | {cli}"));
     assert_eq!(replies.lines().filter(|line| *line == "OK").count(), 30, "{replies}");
 }
 
 /// How many of those keys a client finds.
-fn count_keys(site: &mut Site, host: usize, cli: &str) -> usize {
+fn count_keys(site: &mut ManualSite, host: usize, cli: &str) -> usize {
     let replies = site.shell(host, &format!("seq 30 | sed 's/.*/GET key:&/' | {cli}"));
     replies.lines().filter(|line| line.starts_with("value:")).count()
 }
 
 /// Waits until the nodes on these hosts serve, and each knows all of them.
-fn wait_for_cluster(site: &mut Site, hosts: usize) {
+fn wait_for_cluster(site: &mut ManualSite, hosts: usize) {
     for host in 0..hosts {
         let info = format!("{CLI} CLUSTER INFO");
         site.wait_for(host, &info, &format!("cluster_known_nodes:{hosts}"));
@@ -132,7 +132,7 @@ fn each_block_belongs_to_a_procedure() {
 #[test]
 fn a_cluster_is_created_and_grows_and_shrinks() {
     // The fourth node gets a share of the keys, and gives it back.
-    let Some(mut site) = Site::new(4, &CREATE_AND_RESIZE) else { return };
+    let Some(mut site) = ManualSite::new(4, &CREATE_AND_RESIZE) else { return };
     let ([create, grow, shrink], cli) = (CREATE_AND_RESIZE, format!("{CLI} -c"));
     configure_cluster(&site, 4);
     site.run(&[0, 1, 2], create);
@@ -154,7 +154,7 @@ fn a_cluster_is_created_and_grows_and_shrinks() {
 #[test]
 fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
     // Three of five nodes are lost, one of them with slots. The two others keep their keys.
-    let Some(mut site) = Site::new(5, &JOIN_AND_RECOVER) else { return };
+    let Some(mut site) = ManualSite::new(5, &JOIN_AND_RECOVER) else { return };
     let ([join, recover, meet], cli) = (JOIN_AND_RECOVER, format!("{CLI} -c"));
     configure_cluster(&site, 5);
     site.run(&[0, 1, 2, 3, 4], join);
@@ -178,7 +178,7 @@ fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
 #[test]
 fn one_server_gets_replicas() {
     // They have the keys. Then one of them tries each subcommand, and so leaves the cluster.
-    let Some(mut site) = Site::new(3, &ADD_REPLICAS) else { return };
+    let Some(mut site) = ManualSite::new(3, &ADD_REPLICAS) else { return };
     let [first, add, subcommands] = ADD_REPLICAS;
     configure_cluster(&site, 3);
     site.run(&[0, 1, 2], first);
@@ -194,9 +194,9 @@ fn one_server_gets_replicas() {
 }
 
 #[test]
-fn sentinel_fails_over() {
+fn sentinel_fails_over_to_a_replica() {
     // The old primary replicates the new one, which has the keys.
-    let Some(mut site) = Site::new(1, &RUN_SENTINEL) else { return };
+    let Some(mut site) = ManualSite::new(1, &RUN_SENTINEL) else { return };
     let [servers, replicas, sentinels, failover] = RUN_SENTINEL;
     site.run(&[0], servers);
     for port in 7001..=7003 {
@@ -216,7 +216,7 @@ fn sentinel_fails_over() {
 #[test]
 fn a_planned_failover_swaps_the_roles() {
     // The old primary replicates the new one, which has the keys.
-    let Some(mut site) = Site::new(1, &FAIL_OVER) else { return };
+    let Some(mut site) = ManualSite::new(1, &FAIL_OVER) else { return };
     let [servers, replicas, failover] = FAIL_OVER;
     site.run(&[0], servers);
     for port in 7001..=7003 {
@@ -234,7 +234,7 @@ fn a_planned_failover_swaps_the_roles() {
 #[test]
 fn a_backup_is_checked_and_restored() {
     // The backup is a copy of a stopped server's directory.
-    let Some(mut site) = Site::new(1, &RESTORE) else { return };
+    let Some(mut site) = ManualSite::new(1, &RESTORE) else { return };
     site.serve(0, "eagle-node --dir /var/lib/eagledb");
     write_keys(&mut site, 0, "redis-cli");
     site.shell(0, "redis-cli SHUTDOWN");
@@ -250,7 +250,7 @@ fn a_backup_is_checked_and_restored() {
 #[test]
 fn the_files_of_redis_are_imported() {
     // Its snapshot passes the check, too.
-    let Some(mut site) = Site::new(1, &IMPORT_FILES) else { return };
+    let Some(mut site) = ManualSite::new(1, &IMPORT_FILES) else { return };
     let [import, verify] = IMPORT_FILES;
     site.serve(0, "redis-server --dir /var/lib/redis");
     write_keys(&mut site, 0, "redis-cli");
@@ -264,7 +264,7 @@ fn the_files_of_redis_are_imported() {
 }
 
 /// Starts Redis with a password on the second host.
-fn start_redis(site: &mut Site) {
+fn start_redis(site: &mut ManualSite) {
     site.serve(1, "redis-server --dir /var/lib/redis --requirepass \"$PASSWORD\"");
     site.define("EAGLEDB_HOST", "10.0.0.1");
     site.define("REDIS_HOST", "10.0.0.2");
@@ -273,7 +273,7 @@ fn start_redis(site: &mut Site) {
 #[test]
 fn a_running_redis_is_replaced() {
     // EagleDB has its keys, and takes writes.
-    let Some(mut site) = Site::new(2, &MOVE_IN) else { return };
+    let Some(mut site) = ManualSite::new(2, &MOVE_IN) else { return };
     start_redis(&mut site);
     write_keys(&mut site, 1, CLI);
     site.serve(0, "eagle-node --port 7000 --dir /var/lib/eagledb");
@@ -286,7 +286,7 @@ fn a_running_redis_is_replaced() {
 #[test]
 fn redis_replaces_a_running_server() {
     // Redis has the keys, and takes writes.
-    let Some(mut site) = Site::new(2, &MOVE_OUT) else { return };
+    let Some(mut site) = ManualSite::new(2, &MOVE_OUT) else { return };
     start_redis(&mut site);
     site.serve(0, "eagle-node --dir /var/lib/eagledb --requirepass \"$PASSWORD\"");
     write_keys(&mut site, 0, CLI);

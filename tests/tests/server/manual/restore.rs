@@ -6,7 +6,7 @@ use super::{
     ADD_REPLICAS, CLI,
     blocks::BlockName,
     configure_cluster, count_keys,
-    site::{CONFIG, Site},
+    site::{CONFIG, ManualSite},
     wait_for_cluster, write_keys,
 };
 
@@ -14,12 +14,12 @@ pub(super) const SECTION: &str = "cluster-restore.md";
 pub(super) const PROCEDURE: [BlockName; 2] =
     [BlockName(SECTION, "cp --archive"), BlockName(SECTION, "TAKEOVER")];
 
-fn start(site: &mut Site, host: usize) {
+fn start(site: &mut ManualSite, host: usize) {
     site.serve(host, &format!("eagle-node {CONFIG}"));
 }
 
 /// Waits until some node is the primary of two replicas in sync.
-fn wait_for_replicas(site: &mut Site) {
+fn wait_for_replicas(site: &mut ManualSite) {
     let all = format!("for host in 1 2 3; do {CLI} -h 10.0.0.$host INFO replication; done");
     site.wait_for(0, &all, "eagle_replicas_in_sync:2");
     wait_for_cluster(site, 3);
@@ -28,7 +28,7 @@ fn wait_for_replicas(site: &mut Site) {
 #[test]
 fn a_node_and_then_its_group_are_restored() {
     // The keys are removed after the backup. One restored node does not bring them back.
-    let Some(mut site) = Site::new(3, &PROCEDURE) else { return };
+    let Some(mut site) = ManualSite::new(3, &PROCEDURE) else { return };
     let ([restore, take_over], cli) = (PROCEDURE, format!("{CLI} -c"));
     configure_cluster(&site, 3);
     site.run(&[0, 1, 2], ADD_REPLICAS[0]);

@@ -19,14 +19,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_tests::{cluster::PATIENCE, hosts::Hosts, process::eagledb_path};
+use eagle_tests::{cluster::CLUSTER_TIMEOUT, hosts::VirtualHosts, process::eagledb_path};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
 };
 use tempfile::TempDir;
 
-use super::blocks::{BlockName, Statement};
+use super::blocks::{BlockName, ShellStatement};
 
 pub(super) const PASSWORD: &str = "password-of-the-manual";
 pub(super) const SECRET: &str = "secret-of-the-manual";
@@ -36,9 +36,9 @@ pub(super) const CONFIG: &str = "/etc/eagledb/eagledb.conf";
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A set of hosts that runs a procedure. See the [module](self).
-pub(super) struct Site {
-    hosts: Hosts,
-    folder: TempDir,
+pub(super) struct ManualSite {
+    hosts: VirtualHosts,
+    root: TempDir,
     /// The blocks of the procedure that have not run yet.
     pending: Vec<BlockName>,
     /// Placeholders of the manual, and their values.
@@ -49,14 +49,15 @@ pub(super) struct Site {
     background: Vec<Child>,
 }
 
-impl Site {
+impl ManualSite {
     /// Creates `count` hosts for a procedure with these blocks. Returns `None` if network
     /// namespaces are unavailable.
     #[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
     pub(super) fn new(count: usize, blocks: &[BlockName]) -> Option<Self> {
-        let hosts = Hosts::new(count).inspect_err(|why| println!("skipped: {why}")).ok()?;
-        let folder = TempDir::new().expect("a directory");
-        let programs = folder.path().join("bin");
+        let hosts =
+            VirtualHosts::new(count).inspect_err(|cause| println!("skipped: {cause}")).ok()?;
+        let dir = TempDir::new().expect("a directory");
+        let programs = dir.path().join("bin");
         fs::create_dir(&programs).expect("a directory");
         symlink(eagledb_path(), programs.join("eagle-node")).expect("a link");
         // With -e, an error reply gives a nonzero exit code.
@@ -65,18 +66,18 @@ impl Site {
         fs::write(programs.join("redis-cli"), cli).expect("a file");
         let executable = fs::Permissions::from_mode(0o755);
         fs::set_permissions(programs.join("redis-cli"), executable).expect("it may run");
-        fs::write(folder.path().join("input"), "yes\n").expect("a file");
+        fs::write(dir.path().join("input"), "yes\n").expect("a file");
         let site = Self {
             hosts,
-            folder,
+            root: dir,
             pending: blocks.to_vec(),
             placeholders: BTreeMap::new(),
             servers: BTreeMap::new(),
             background: Vec::new(),
         };
         for host in 0..count {
-            for folder in ["etc/eagledb", "var/lib/eagledb", "var/lib/redis"] {
-                fs::create_dir_all(site.home(host).join(folder)).expect("a directory");
+            for dir in ["etc/eagledb", "var/lib/eagledb", "var/lib/redis"] {
+                fs::create_dir_all(site.home(host).join(dir)).expect("a directory");
             }
         }
         Some(site)
@@ -111,9 +112,9 @@ impl Site {
     }
 
     /// Runs a statement until its comment is satisfied. `previous` is the output of the one before.
-    fn execute(&mut self, host: usize, statement: &Statement, previous: &str) -> String {
-        let Statement { code, comment } = statement;
-        let deadline = Instant::now() + PATIENCE;
+    fn execute(&mut self, host: usize, statement: &ShellStatement, previous: &str) -> String {
+        let ShellStatement { code, comment } = statement;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
             let (is_ok, output) = self.try_shell(host, code);
             let is_done = if let Some((_, awaited)) = comment.split_once("wait for ") {
@@ -147,14 +148,15 @@ impl Site {
 
     /// Repeats a command of the test until its output has this text.
     pub(super) fn wait_for(&mut self, host: usize, code: &str, text: &str) {
-        let statement = Statement { code: code.to_owned(), comment: format!("wait for '{text}'") };
+        let statement =
+            ShellStatement { code: code.to_owned(), comment: format!("wait for '{text}'") };
         self.execute(host, &statement, "");
     }
 
     fn try_shell(&mut self, host: usize, code: &str) -> (bool, String) {
-        let path = self.folder.path().join("output");
+        let path = self.root.path().join("output");
         let mut child = self.spawn(host, code, File::create(&path).expect("a file"));
-        let deadline = Instant::now() + 3 * PATIENCE;
+        let deadline = Instant::now() + 3 * CLUSTER_TIMEOUT;
         while child.try_wait().expect("a child").is_none() {
             if Instant::now() > deadline {
                 signal(&child, Signal::SIGKILL);
@@ -175,8 +177,8 @@ impl Site {
         assert!(self.servers.insert(host, server).is_none(), "a server runs already: {code}");
         let port = code.split_once("--port ").and_then(|(_, rest)| rest.split(' ').next());
         let port: u16 = port.map_or(6379, |port| port.parse().expect("a port"));
-        let deadline = Instant::now() + PATIENCE;
-        while self.hosts.on(host, || TcpStream::connect(("127.0.0.1", port))).is_err()
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        while self.hosts.run_on(host, || TcpStream::connect(("127.0.0.1", port))).is_err()
             || self.try_shell(host, &format!("redis-cli -p {port} DBSIZE")).1.contains("LOADING")
         {
             assert!(Instant::now() < deadline, "{code}\n{}", self.logs());
@@ -192,7 +194,7 @@ impl Site {
 
     /// Waits until the server of a host has exited.
     pub(super) fn wait_for_exit(&mut self, host: usize) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         while self.servers.get_mut(&host).expect("a server").try_wait().expect("a child").is_none()
         {
             assert!(Instant::now() < deadline, "the server is still running\n{}", self.logs());
@@ -207,39 +209,39 @@ impl Site {
     }
 
     fn spawn(&self, host: usize, code: &str, output: File) -> Child {
-        let programs = self.folder.path().join("bin");
+        let programs = self.root.path().join("bin");
         let mut command = Command::new("bash");
         command
             .args(["-euc", &self.localize(host, code)])
             .current_dir(self.home(host))
             .env("PATH", format!("{}:{}", programs.display(), env::var("PATH").expect("a path")))
             .envs([("PASSWORD", PASSWORD), ("SECRET", SECRET), ("EAGLE_CONF_SHARDS", "1")])
-            .stdin(File::open(self.folder.path().join("input")).expect("a file"))
+            .stdin(File::open(self.root.path().join("input")).expect("a file"))
             .stdout(output.try_clone().expect("a descriptor"))
             .stderr(output)
             .process_group(0);
-        self.hosts.on(host, || command.spawn()).expect("bash runs")
+        self.hosts.run_on(host, || command.spawn()).expect("bash runs")
     }
 
     /// Replaces addresses, directories and placeholders.
     fn localize(&self, host: usize, text: &str) -> String {
         let home = self.home(host);
         let mut text = text.to_owned();
-        for folder in ["/etc/", "/var/"] {
-            text = text.replace(folder, &format!("{}{folder}", home.display()));
+        for dir in ["/etc/", "/var/"] {
+            text = text.replace(dir, &format!("{}{dir}", home.display()));
         }
         let is_of_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-        let words = text.split_inclusive(|letter| !is_of_word(letter)).map(|piece| {
+        let args = text.split_inclusive(|letter| !is_of_word(letter)).map(|piece| {
             let word = piece.trim_end_matches(|letter| !is_of_word(letter));
             let replaced = self.placeholders.get(word).map_or(word, String::as_str);
             format!("{replaced}{}", &piece[word.len()..])
         });
         let network = self.hosts.address(0);
-        words.collect::<String>().replace("10.0.0.", network.trim_end_matches('1'))
+        args.collect::<String>().replace("10.0.0.", network.trim_end_matches('1'))
     }
 
     fn home(&self, host: usize) -> PathBuf {
-        self.folder.path().join(format!("host-{host}"))
+        self.root.path().join(format!("host-{host}"))
     }
 
     fn logs(&self) -> String {
@@ -248,7 +250,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for ManualSite {
     fn drop(&mut self) {
         for child in self.servers.values_mut().chain(&mut self.background) {
             signal(child, Signal::SIGKILL);

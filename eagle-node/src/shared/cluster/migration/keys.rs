@@ -16,7 +16,7 @@ use std::{
 use eagle_shard::slot::SlotId;
 
 use crate::{
-    shared::{cluster::View, published::Published},
+    shared::{cluster::ClusterView, published::RcuCell},
     topology::{GroupId, NodeId},
 };
 
@@ -35,7 +35,7 @@ struct SourceState {
 pub struct FencingToken {
     node: NodeId,
     /// The epoch at which the source was elected.
-    since: u64,
+    election_epoch: u64,
     /// How often the source's generation had changed. Reusing an earlier generation does not make
     /// its old connections valid again.
     changes: u64,
@@ -46,30 +46,30 @@ type SourceGenerations = BTreeMap<NodeId, (Box<[u8]>, u64)>;
 /// A node's state as source and target of key-by-key migrations. See the [module](self).
 #[derive(Debug)]
 pub struct KeyMigrations {
-    source: Published<SourceState>,
+    source: RcuCell<SourceState>,
     /// As the target: the last generation of each source, and how often that has changed.
-    generations: Published<SourceGenerations>,
+    generations: RcuCell<SourceGenerations>,
 }
 
 impl Default for KeyMigrations {
     fn default() -> Self {
-        let source = Published::new(SourceState::default());
-        Self { source, generations: Published::new(BTreeMap::new()) }
+        let source = RcuCell::new(SourceState::default());
+        Self { source, generations: RcuCell::new(BTreeMap::new()) }
     }
 }
 
 impl KeyMigrations {
     /// Called before the node starts serving. After a restart or an election it cannot know whether
     /// a `MIGRATE` was in progress, so all its migrating slots are interrupted.
-    pub fn begin_serving(&self, view: &View) {
+    pub fn begin_serving(&self, view: &ClusterView) {
         let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
         let Some(term) = group.map(|group| (group.id, group.since)) else { return };
         if self.source.load().term == Some(term) {
             return;
         }
-        let slots = view.topology.all_moving().map(|(slot, _)| slot);
+        let slots = view.topology.key_migrations().map(|(slot, _)| slot);
         let slots: Vec<SlotId> = slots.filter(|slot| view.migrates_to(*slot).is_some()).collect();
-        self.change(|source| {
+        self.update_source(|source| {
             if source.term.replace(term) != Some(term) {
                 source.generation += 1;
                 source.interrupted.extend(&slots);
@@ -78,9 +78,9 @@ impl KeyMigrations {
     }
 
     /// Interrupts a slot after a failed `MIGRATE`, whose keys the target may have anyway.
-    pub fn interrupt(&self, view: &View, slot: SlotId) {
+    pub fn interrupt(&self, view: &ClusterView, slot: SlotId) {
         if view.migrates_to(slot).is_some() {
-            self.change(|source| {
+            self.update_source(|source| {
                 source.generation += 1;
                 source.interrupted.insert(slot);
             });
@@ -90,7 +90,7 @@ impl KeyMigrations {
     /// Clears a slot's interruption once no key is on both nodes, unless there was another one
     /// after this generation.
     pub fn resume(&self, slot: SlotId, generation: u64) {
-        self.change(|source| {
+        self.update_source(|source| {
             if source.generation == generation {
                 source.interrupted.remove(&slot);
             }
@@ -115,7 +115,7 @@ impl KeyMigrations {
         self.source.load().generation
     }
 
-    fn change(&self, change: impl Fn(&mut SourceState)) {
+    fn update_source(&self, change: impl Fn(&mut SourceState)) {
         let _: Result<(), Infallible> = self.source.update(|source| {
             let mut source = source.clone();
             change(&mut source);
@@ -125,32 +125,33 @@ impl KeyMigrations {
 
     /// Registers a source's connection. Its connections of other generations are refused from now
     /// on.
-    pub fn admit(&self, node: NodeId, since: u64, generation: &[u8]) -> FencingToken {
+    pub fn admit(&self, node: NodeId, election_epoch: u64, generation: &[u8]) -> FencingToken {
         let mut changes = 0;
         let _: Result<(), Infallible> = self.generations.update(|all| {
-            let known = all.get(&node);
-            changes = known.map_or(0, |(last, count)| count + u64::from(**last != *generation));
+            let previous = all.get(&node);
+            changes = previous.map_or(0, |(last, count)| count + u64::from(**last != *generation));
             let mut all = all.clone();
             all.insert(node, (generation.into(), changes));
             Ok(all)
         });
-        FencingToken { node, since, changes }
+        FencingToken { node, election_epoch, changes }
     }
 
     /// Whether the connection with this token may still deliver keys.
     #[must_use]
-    pub fn accepts(&self, view: &View, token: &FencingToken) -> bool {
+    pub fn accepts(&self, view: &ClusterView, token: &FencingToken) -> bool {
         let group = view.topology.group_of(token.node);
         let changes = self.generations.load().get(&token.node).map(|(_, changes)| *changes);
-        group.is_some_and(|group| group.primary == token.node && group.since == token.since)
+        group
+            .is_some_and(|group| group.primary == token.node && group.since == token.election_epoch)
             && changes == Some(token.changes)
     }
 }
 
-impl View {
+impl ClusterView {
     /// The node to which this one migrates the keys of a slot, if it does.
     #[must_use]
     pub fn migrates_to(&self, slot: SlotId) -> Option<NodeId> {
-        self.topology.moving(slot)?.to.filter(|_| self.topology.owner(slot) == Some(self.me))
+        self.topology.migrating(slot)?.to.filter(|_| self.topology.owner(slot) == Some(self.me))
     }
 }

@@ -4,28 +4,28 @@ use eagle_resp::OwnedArgs;
 
 use super::*;
 
-fn explained(query: &str) -> String {
+fn explain(query: &str) -> String {
     let line = "FT.CREATE i SCHEMA title TEXT body TEXT kind TAG price NUMERIC at GEO v VECTOR \
                 FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 gone TAG INDEXMISSING note TEXT \
                 INDEXEMPTY area GEOSHAPE FLAT";
     let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-    let definition = Definition::parse(args.as_args(), 1).unwrap();
+    let definition = IndexDefinition::parse(args.as_args(), 1).unwrap();
     let parameters: [(&[u8], &[u8]); 4] = [
         (b"vector", &[0, 0, 128, 63]),
         (b"low", b"5"),
         (b"name", b"Sea Eagle"),
         (b"shape", b"POINT(1 2)"),
     ];
-    let terms = QueryTerms {
+    let context = ParseContext {
         definition: &definition,
         parameters: &parameters,
         is_verbatim: true,
         keeps_stop_words: false,
         within: None,
     };
-    match parse(query.as_bytes(), &terms) {
-        Ok(question) => {
-            let text = question.explain(&definition);
+    match parse(query.as_bytes(), &context) {
+        Ok(parsed) => {
+            let text = parsed.explain(&definition);
             text.split_whitespace().collect::<Vec<_>>().join(" ")
         }
         Err(error) => error,
@@ -33,7 +33,7 @@ fn explained(query: &str) -> String {
 }
 
 #[test]
-fn queries_become_trees() {
+fn queries_parse_to_the_expected_trees() {
     // Each construct of the language once, as FT.EXPLAIN shows it.
     for (query, tree) in [
         ("*", "<WILDCARD>"),
@@ -77,14 +77,14 @@ fn queries_become_trees() {
         ("isempty(@note)", "@note:"),
         ("@area:[within $shape]", "GEOSHAPE{WITHIN @area}"),
     ] {
-        assert_eq!(explained(query), tree, "{query}");
+        assert_eq!(explain(query), tree, "{query}");
     }
 }
 
 #[test]
-fn mistakes_have_places() {
+fn invalid_queries_give_specific_errors() {
     // Unclosed groups, unknown names and wrong field types.
-    for (query, words) in [
+    for (query, expected) in [
         ("(hello", "offset 6"),
         ("hello)", "offset 5"),
         ("@nosuch:x", "Unknown field at offset 1"),
@@ -100,9 +100,9 @@ fn mistakes_have_places() {
         ("*=>[KNN 2 @v $low]", "blob size (1)"),
         ("\"open", "Syntax error"),
     ] {
-        let error = explained(query);
-        assert!(error.contains(words), "{query}: {error}");
+        let error = explain(query);
+        assert!(error.contains(expected), "{query}: {error}");
     }
-    assert!(explained(&"(".repeat(10_000)).contains("too deeply"));
-    assert!(explained(&"-".repeat(10_000)).contains("too deeply"));
+    assert!(explain(&"(".repeat(10_000)).contains("too deeply"));
+    assert!(explain(&"-".repeat(10_000)).contains("too deeply"));
 }

@@ -1,5 +1,5 @@
 //! Large lists: nodes of up to 64 items, and *loose* items, with a record each, at both ends
-//! ([`crate::value::elements::places`]).
+//! ([`crate::value::elements::positions`]).
 //!
 //! ```text
 //!  push         ─▶ a loose record per item, or a node with the earlier loose ones (in a short list:
@@ -16,19 +16,19 @@ use std::ops::{ControlFlow, Range};
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 
-use super::Splice;
+use super::ListSplice;
 use crate::{
-    call::{DbId, Key, UnixMs},
+    call::{DbId, KeyRef, UnixMs},
     error::Error,
-    keyspace::Found,
+    keyspace::FoundKey,
     shard::Shard,
     value::{
-        Shape,
-        elements::{Elements, element_bytes_max, places::TAKEN_BYTES_MAX},
-        node::{self, End, NodeWriter, Nodes, PLACE},
-        order::Order,
-        packed::Packed,
-        tree::Ranked,
+        CollectionType,
+        elements::{ElementTable, element_bytes_max, sequence::REMOVAL_BYTES_MAX},
+        node::{self, NodeRecords, NodeWriter, POSITION_BYTES, SequenceEnd},
+        order::ElementOrder,
+        packed::PackedView,
+        tree::TreeEntry,
     },
 };
 
@@ -40,17 +40,17 @@ const GAP: u64 = 1 << 12;
 /// The minimum gap between elements that get new positions.
 const GAP_MIN: u64 = 1 << 8;
 /// Minimum number of elements on each side that are rewritten when a gap is used up.
-const AROUND: usize = 4;
+const NEIGHBOURS_MIN: usize = 4;
 
 /// A run of elements to rewrite, and the positions of its neighbours.
-struct Region {
-    places: Vec<u64>,
+struct RewriteRegion {
+    positions: Vec<u64>,
     before: Option<u64>,
-    behind: Option<u64>,
+    after: Option<u64>,
     /// The ranks of its items.
     items: Range<usize>,
     /// The end at which some of them are loose, if any.
-    loose: Option<End>,
+    loose: Option<SequenceEnd>,
 }
 
 impl Shard {
@@ -58,12 +58,12 @@ impl Shard {
     /// replaces `old`.
     pub(in crate::value) fn make_list_large(
         &mut self,
-        shape: &Shape,
-        (db, key): (DbId, Key<'_>),
-        old: Option<Found>,
+        shape: &CollectionType,
+        (db, key): (DbId, KeyRef<'_>),
+        old: Option<FoundKey>,
         expiry: Option<UnixMs>,
-        before: Packed<'_>,
-        splice: &Splice<'_>,
+        before: PackedView<'_>,
+        splice: &ListSplice<'_>,
     ) -> Result<(), Error> {
         let mut nodes = NodeWriter::new(before.len() + splice.items.len() - splice.range.len());
         let kept = |range: Range<usize>| before.items().skip(range.start).take(range.len());
@@ -71,13 +71,13 @@ impl Shard {
         splice.items.iter().for_each(|item| nodes.push(item));
         kept(splice.range.end..before.len()).for_each(|item| nodes.push(item));
         let nodes = nodes.finish();
-        let moved = self.make_room(nodes.bytes_max() + record_bytes_max(key.bytes.len(), 0))?;
+        let moved = self.reserve_space(nodes.bytes_max() + record_bytes_max(key.bytes.len(), 0))?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
         let id = self.new_collection(shape.order);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            for (place, record) in (0..).map(|nth| MIDDLE + nth * GAP).zip(nodes.records()) {
-                elements.put_stored(log, &place.to_be_bytes(), record);
+            for (position, record) in (0..).map(|nth| MIDDLE + nth * GAP).zip(nodes.records()) {
+                elements.put_stored(log, &position.to_be_bytes(), record);
             }
         });
         self.put_collection_head(db, key, old, shape.form, id, expiry);
@@ -88,58 +88,70 @@ impl Shard {
     pub(in crate::value) fn splice_elements(
         &mut self,
         id: CollectionId,
-        splice: &Splice<'_>,
+        splice: &ListSplice<'_>,
     ) -> Result<(), Error> {
         let (range, items) = (&splice.range, splice.items);
         match (range.len(), items.len()) {
             (0, 0) => Ok(()),
-            (_, 0) => self.take_items(id, std::slice::from_ref(range)),
+            (_, 0) => self.remove_list_items(id, std::slice::from_ref(range)),
             (0, _) if range.start == self.collections.get(id).len() => {
-                self.push_items(id, End::Last, items)
+                self.push_items(id, SequenceEnd::Last, items)
             }
-            (0, _) if range.start == 0 => self.push_items(id, End::First, items),
+            (0, _) if range.start == 0 => self.push_items(id, SequenceEnd::First, items),
             (1, 1) if self.set_item(id, range.start, items[0])? => Ok(()),
-            _ => self.rewrite(id, splice),
+            _ => self.rewrite_region(id, splice),
         }
     }
 
     /// Removes ascending ranges of items, which must not cover the whole list.
-    pub(super) fn take_items(
+    pub(super) fn remove_list_items(
         &mut self,
         id: CollectionId,
         ranges: &[Range<usize>],
     ) -> Result<(), Error> {
-        let plan = self.collections.get(id).plan(&self.log, ranges);
-        let bytes = plan.len() * TAKEN_BYTES_MAX;
-        self.make_privileged_room(bytes)?;
+        let plan = self.collections.get(id).plan_removal(&self.log, ranges);
+        let bytes = plan.len() * REMOVAL_BYTES_MAX;
+        self.reserve_privileged(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
-        self.collections
-            .change(id, |elements| plan.into_iter().for_each(|taken| elements.take(log, taken)));
+        self.collections.change(id, |elements| {
+            plan.into_iter().for_each(|removal| elements.apply_removal(log, removal))
+        });
         self.log.end_group();
         Ok(())
     }
 
     /// Pushes items onto an end: as loose records, or as nodes together with the loose items there.
-    fn push_items(&mut self, id: CollectionId, end: End, items: &[&[u8]]) -> Result<(), Error> {
+    fn push_items(
+        &mut self,
+        id: CollectionId,
+        end: SequenceEnd,
+        items: &[&[u8]],
+    ) -> Result<(), Error> {
         let elements = self.collections.get(id);
-        if elements.packs_with(end, items) {
+        if elements.should_pack(end, items) {
             return self.pack_loose(id, end, items);
         }
-        let place = next_place(elements, &self.log, end);
-        let bytes = items.iter().map(|item| element_bytes_max(&[0; PLACE], item)).sum::<usize>();
-        self.make_room(bytes)?;
+        let position = next_position(elements, &self.log, end);
+        let bytes =
+            items.iter().map(|item| element_bytes_max(&[0; POSITION_BYTES], item)).sum::<usize>();
+        self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
             let mut put = |nth: usize, item: &[u8]| {
                 let step = nth as u64 * GAP;
-                let place = if end == End::Last { place + step } else { place - step };
-                elements.put_stored(log, &place.to_be_bytes(), (end.tag(), item));
+                let position =
+                    if end == SequenceEnd::Last { position + step } else { position - step };
+                elements.put_stored(log, &position.to_be_bytes(), (end.tag(), item));
             };
             match end {
-                End::Last => items.iter().enumerate().for_each(|(nth, item)| put(nth, item)),
-                End::First => items.iter().rev().enumerate().for_each(|(nth, item)| put(nth, item)),
+                SequenceEnd::Last => {
+                    items.iter().enumerate().for_each(|(nth, item)| put(nth, item))
+                }
+                SequenceEnd::First => {
+                    items.iter().rev().enumerate().for_each(|(nth, item)| put(nth, item))
+                }
             }
         });
         self.log.end_group();
@@ -150,54 +162,59 @@ impl Shard {
     pub(in crate::value) fn pack_loose(
         &mut self,
         id: CollectionId,
-        end: End,
+        end: SequenceEnd,
         items: &[&[u8]],
     ) -> Result<(), Error> {
         let elements = self.collections.get(id);
-        let loose = elements.loose(end);
-        let joined = elements.node_with_room(&self.log, end, loose + items.len());
-        let count = loose + joined.map_or(0, Ranked::weight);
+        let loose = elements.loose_count(end);
+        let joined = elements.joinable_node(&self.log, end, loose + items.len());
+        let count = loose + joined.map_or(0, TreeEntry::weight);
         let mut nodes = NodeWriter::new(count + items.len());
         // The items of a node all have its position.
-        let mut places = Vec::with_capacity(count);
-        let rank = if end == End::First { 0 } else { elements.len() - count };
-        if end == End::First {
+        let mut positions = Vec::with_capacity(count);
+        let rank = if end == SequenceEnd::First { 0 } else { elements.len() - count };
+        if end == SequenceEnd::First {
             items.iter().for_each(|item| nodes.push(item));
         }
         if count > 0 {
-            let _ = elements.walk(&self.log, rank, false, |(place, item)| {
-                places.push(place_of(place));
+            let _ = elements.walk(&self.log, rank, false, |(position, item)| {
+                positions.push(parse_position(position));
                 nodes.push(item);
-                if places.len() == count {
+                if positions.len() == count {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
                 }
             });
         }
-        if end == End::Last {
+        if end == SequenceEnd::Last {
             items.iter().for_each(|item| nodes.push(item));
         }
         let nodes = nodes.finish();
         // The nodes start at the position of the innermost loose item and extend outwards.
-        let innermost = if end == End::First { places.last() } else { places.first() };
-        let begin = innermost.copied().unwrap_or_else(|| next_place(elements, &self.log, end));
+        let innermost =
+            if end == SequenceEnd::First { positions.last() } else { positions.first() };
+        let begin = innermost.copied().unwrap_or_else(|| next_position(elements, &self.log, end));
         let more = nodes.len() as u64 - 1;
         let (first, limit) = match end {
-            End::First => (
+            SequenceEnd::First => (
                 begin - more * GAP,
-                places.first().copied().unwrap_or(begin).min(begin - more * GAP),
+                positions.first().copied().unwrap_or(begin).min(begin - more * GAP),
             ),
-            End::Last => (begin, places.last().copied().unwrap_or(begin).max(begin + more * GAP)),
+            SequenceEnd::Last => {
+                (begin, positions.last().copied().unwrap_or(begin).max(begin + more * GAP))
+            }
         };
-        let bytes = nodes.bytes_max() + element_bytes_max(&[0], &[0; PLACE]) + TAKEN_BYTES_MAX;
+        let bytes =
+            nodes.bytes_max() + element_bytes_max(&[0], &[0; POSITION_BYTES]) + REMOVAL_BYTES_MAX;
         let joined = joined.map(|node| node.key);
-        places.retain(|place| Some(*place) != joined);
-        self.make_room(bytes)?;
+        positions.retain(|position| Some(*position) != joined);
+        self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            let fields: Vec<[u8; PLACE]> = places.iter().map(|place| place.to_be_bytes()).collect();
+            let fields: Vec<[u8; POSITION_BYTES]> =
+                positions.iter().map(|position| position.to_be_bytes()).collect();
             if !fields.is_empty() {
                 elements.drop_loose(
                     log,
@@ -206,11 +223,11 @@ impl Shard {
                     &limit.to_be_bytes(),
                 );
             }
-            if let Some(place) = joined {
-                elements.remove(log, &node::mark_of(&place.to_be_bytes()));
+            if let Some(position) = joined {
+                elements.remove(log, &node::marker_key(&position.to_be_bytes()));
             }
-            for (place, record) in (0..).map(|nth| first + nth * GAP).zip(nodes.records()) {
-                elements.put_stored(log, &place.to_be_bytes(), record);
+            for (position, record) in (0..).map(|nth| first + nth * GAP).zip(nodes.records()) {
+                elements.put_stored(log, &position.to_be_bytes(), record);
             }
         });
         self.log.end_group();
@@ -221,13 +238,13 @@ impl Shard {
     /// node.
     fn set_item(&mut self, id: CollectionId, rank: usize, item: &[u8]) -> Result<bool, Error> {
         let elements = self.collections.get(id);
-        let entry = elements.tree().from(rank).next().expect("an item of the list");
+        let entry = elements.tree().iter_from(rank).next().expect("an item of the list");
         let tag = self.log.read(entry.offset()).tag();
         if tag == node::NODE {
             return Ok(false);
         }
-        let bytes = element_bytes_max(&[0; PLACE], item);
-        self.make_room(bytes)?;
+        let bytes = element_bytes_max(&[0; POSITION_BYTES], item);
+        self.reserve_space(bytes)?;
         let log = &mut self.log;
         self.collections
             .change(id, |elements| elements.put_stored(log, &entry.key.to_be_bytes(), (tag, item)));
@@ -235,7 +252,7 @@ impl Shard {
     }
 
     /// Splices inside a list by rewriting the affected elements.
-    fn rewrite(&mut self, id: CollectionId, splice: &Splice<'_>) -> Result<(), Error> {
+    fn rewrite_region(&mut self, id: CollectionId, splice: &ListSplice<'_>) -> Result<(), Error> {
         let mut around = 0;
         loop {
             let region = region(self.collections.get(id), &self.log, &splice.range, around);
@@ -248,9 +265,11 @@ impl Shard {
                 NodeWriter::new(region.items.len() + splice.items.len() - splice.range.len());
             self.splice_into(id, splice, &region, &mut nodes);
             let nodes = nodes.finish();
-            match new_places(&region, nodes.len(), around > 0) {
-                Some(places) => return self.replace(id, &region.places, &places, &nodes),
-                None => around = (2 * around).max(AROUND),
+            match new_positions(&region, nodes.len(), around > 0) {
+                Some(positions) => {
+                    return self.replace_with_nodes(id, &region.positions, &positions, &nodes);
+                }
+                None => around = (2 * around).max(NEIGHBOURS_MIN),
             }
         }
     }
@@ -259,8 +278,8 @@ impl Shard {
     fn splice_into(
         &self,
         id: CollectionId,
-        splice: &Splice<'_>,
-        region: &Region,
+        splice: &ListSplice<'_>,
+        region: &RewriteRegion,
         nodes: &mut NodeWriter,
     ) {
         let mut rank = region.items.start;
@@ -280,27 +299,27 @@ impl Shard {
     }
 
     /// Replaces elements with nodes.
-    fn replace(
+    fn replace_with_nodes(
         &mut self,
         id: CollectionId,
         old: &[u64],
         new: &[u64],
-        nodes: &Nodes,
+        nodes: &NodeRecords,
     ) -> Result<(), Error> {
-        let bytes = nodes.bytes_max() + old.len() * TAKEN_BYTES_MAX;
-        self.make_room(bytes)?;
+        let bytes = nodes.bytes_max() + old.len() * REMOVAL_BYTES_MAX;
+        self.reserve_space(bytes)?;
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            for place in old {
-                let field = place.to_be_bytes();
-                elements.remove(log, &node::mark_of(&field));
-                if new.binary_search(place).is_err() {
+            for position in old {
+                let field = position.to_be_bytes();
+                elements.remove(log, &node::marker_key(&field));
+                if new.binary_search(position).is_err() {
                     elements.remove(log, &field);
                 }
             }
-            for (place, record) in new.iter().zip(nodes.records()) {
-                elements.put_stored(log, &place.to_be_bytes(), record);
+            for (position, record) in new.iter().zip(nodes.records()) {
+                elements.put_stored(log, &position.to_be_bytes(), record);
             }
         });
         self.log.end_group();
@@ -308,18 +327,18 @@ impl Shard {
     }
 }
 
-fn place_of(field: &[u8]) -> u64 {
-    Order::Place.key(field, &[])
+fn parse_position(field: &[u8]) -> u64 {
+    ElementOrder::Position.rank_key(field, &[])
 }
 
 /// The position of the next element at an end.
-fn next_place(elements: &Elements, log: &eagle_pmem::Log, end: End) -> u64 {
-    let (tree, limit) = (elements.tree(), elements.limit(log, end).map(place_of));
-    if end == End::First {
-        let first = tree.from(0).next().map_or(MIDDLE, |entry| entry.key);
+fn next_position(elements: &ElementTable, log: &eagle_pmem::Log, end: SequenceEnd) -> u64 {
+    let (tree, limit) = (elements.tree(), elements.limit(log, end).map(parse_position));
+    if end == SequenceEnd::First {
+        let first = tree.iter_from(0).next().map_or(MIDDLE, |entry| entry.key);
         limit.map_or(first, |limit| limit.min(first)) - GAP
     } else {
-        let last = tree.len().checked_sub(1).and_then(|last| tree.down_from(last).next());
+        let last = tree.len().checked_sub(1).and_then(|last| tree.rev_iter_from(last).next());
         let last = last.map_or(MIDDLE, |entry| entry.key);
         limit.map_or(last, |limit| limit.max(last)) + GAP
     }
@@ -327,64 +346,65 @@ fn next_place(elements: &Elements, log: &eagle_pmem::Log, end: End) -> u64 {
 
 /// The elements that a splice touches, plus `around` on each side.
 fn region(
-    elements: &Elements,
+    elements: &ElementTable,
     log: &eagle_pmem::Log,
     range: &Range<usize>,
     around: usize,
-) -> Region {
+) -> RewriteRegion {
     let tree = elements.tree();
     // Items inserted between two elements go into the earlier one.
     let start = if range.is_empty() { range.start.saturating_sub(1) } else { range.start };
-    let mut first = start - tree.up_within(start).0;
+    let mut first = start - tree.iter_from_item(start).0;
     if first > 0 {
-        first -= tree.down_from(first - 1).take(around).map(|entry| entry.weight()).sum::<usize>();
+        first -=
+            tree.rev_iter_from(first - 1).take(around).map(|entry| entry.weight()).sum::<usize>();
     }
-    let mut region = Region {
-        places: Vec::new(),
+    let mut region = RewriteRegion {
+        positions: Vec::new(),
         before: first
             .checked_sub(1)
-            .and_then(|before| tree.down_from(before).next())
+            .and_then(|before| tree.rev_iter_from(before).next())
             .map(|entry| entry.key),
-        behind: None,
+        after: None,
         items: first..first,
         loose: None,
     };
     let mut more = around;
-    for entry in tree.from(first) {
+    for entry in tree.iter_from(first) {
         if region.items.end >= range.end.max(start + 1) {
             if more == 0 {
-                region.behind = Some(entry.key);
+                region.after = Some(entry.key);
                 break;
             }
             more -= 1;
         }
-        region.places.push(entry.key);
+        region.positions.push(entry.key);
         region.items.end += entry.weight();
-        region.loose = region.loose.or(End::of_loose(log.read(entry.offset()).tag()));
+        region.loose = region.loose.or(SequenceEnd::from_loose_tag(log.read(entry.offset()).tag()));
     }
     region
 }
 
 /// Positions for `count` elements in a region: the existing ones plus more, or all new and evenly
 /// spaced. `None` if the gap is too small.
-fn new_places(region: &Region, count: usize, is_even: bool) -> Option<Vec<u64>> {
-    let mut places = if is_even { Vec::new() } else { region.places.clone() };
-    places.truncate(count);
-    let more = (count - places.len()) as u64;
+fn new_positions(region: &RewriteRegion, count: usize, is_even: bool) -> Option<Vec<u64>> {
+    let mut positions = if is_even { Vec::new() } else { region.positions.clone() };
+    positions.truncate(count);
+    let more = (count - positions.len()) as u64;
     if more == 0 {
-        return Some(places);
+        return Some(positions);
     }
-    match (places.last().copied().or(region.before), region.behind) {
-        (Some(before), Some(behind)) => {
-            let gap = (behind - before) / (more + 1);
+    match (positions.last().copied().or(region.before), region.after) {
+        (Some(before), Some(after)) => {
+            let gap = (after - before) / (more + 1);
             if gap < if is_even { GAP_MIN } else { 1 } {
                 return None;
             }
-            places.extend((1..=more).map(|nth| before + nth * gap));
+            positions.extend((1..=more).map(|nth| before + nth * gap));
         }
-        (Some(before), None) => places.extend((1..=more).map(|nth| before + nth * GAP)),
-        (None, Some(behind)) => places.extend((1..=more).rev().map(|nth| behind - nth * GAP)),
-        (None, None) => places.extend((0..more).map(|nth| MIDDLE + nth * GAP)),
+        (Some(before), None) => positions.extend((1..=more).map(|nth| before + nth * GAP)),
+        (None, Some(after)) => positions.extend((1..=more).rev().map(|nth| after - nth * GAP)),
+        (None, None) => positions.extend((0..more).map(|nth| MIDDLE + nth * GAP)),
     }
-    Some(places)
+    Some(positions)
 }

@@ -18,7 +18,7 @@ impl Shard {
         let mut counts = AHashMap::new();
         for (db, key) in scheduled.keys().take(SAMPLE_MAX) {
             let found = self.peek(*db, self.key(key)).filter(|found| Self::is_timed(*found));
-            if found.and_then(|found| self.next_time(found)).is_some() {
+            if found.and_then(|found| self.earliest_field_expiry(found)).is_some() {
                 *counts.entry(*db).or_default() += 1;
             }
         }

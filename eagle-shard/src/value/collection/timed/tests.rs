@@ -7,26 +7,26 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::{
-    Budget,
+    WorkBudget,
     shard::ShardConfig,
-    value::{Limits, PackedLimits},
+    value::{EncodingLimits, PackedLimits},
 };
 
 const DB: DbId = DbId(0);
 
-type Model = BTreeMap<Vec<u8>, (Vec<u8>, Option<UnixMs>)>;
+type FieldModel = BTreeMap<Vec<u8>, (Vec<u8>, Option<UnixMs>)>;
 
 /// The visible fields of a hash.
-fn shown(shard: &mut Shard, name: &[u8]) -> Model {
+fn visible_fields(shard: &mut Shard, name: &[u8]) -> FieldModel {
     let (key, now) = (shard.key(name), shard.now);
-    let Some(found) = shard.find(DB, key, now) else { return Model::new() };
-    let Some(found) = shard.without_expired(DB, key, found, std::iter::empty()) else {
-        return Model::new();
+    let Some(found) = shard.find(DB, key, now) else { return FieldModel::new() };
+    let Some(found) = shard.remove_expired_fields(DB, key, found, std::iter::empty()) else {
+        return FieldModel::new();
     };
     let entries = shard.entries(&HASH, found).expect("a hash");
-    let mut model = Model::new();
+    let mut model = FieldModel::new();
     entries.for_each(|(field, value)| {
-        let time = shard.field_time(found, field).expect("it is there");
+        let time = shard.field_expiry(found, field).expect("it is there");
         assert_eq!(entries.get(field), Some(value));
         assert!(
             model.insert(field.to_vec(), (value.to_vec(), time)).is_none(),
@@ -37,34 +37,39 @@ fn shown(shard: &mut Shard, name: &[u8]) -> Model {
     model
 }
 
-fn history(in_place: bool, seed: u64) {
+fn run_random_operations(in_place: bool, seed: u64) {
     let packed = PackedLimits { entries_max: 24, item_bytes_max: 30, integers_max: 40 };
     let config = ShardConfig {
         extent_size: 256 << 10,
         capacity_max: 64 << 20,
         in_place,
-        packed: Limits { hash: packed, ..Limits::default() },
+        packed: EncodingLimits { hash: packed, ..EncodingLimits::default() },
         ..ShardConfig::default()
     };
     let mut shard = Shard::new(config).expect("a shard");
     let mut rng = fastrand::Rng::with_seed(seed);
-    let (mut models, mut now): ([Model; 6], _) = (Default::default(), UnixMs(1_700_000_000_000));
+    let (mut models, mut now): ([FieldModel; 6], _) =
+        (Default::default(), UnixMs(1_700_000_000_000));
     for step in 0..20_000 {
         let at = rng.usize(0..models.len());
         let (name, model) = (format!("hash:{at}"), &mut models[at]);
         now.0 += rng.u64(0..20);
         shard.now = now;
-        shard.make_tombstone_room(80 * 100).expect("room");
+        shard.reserve_tombstones(80 * 100).expect("room");
         model.retain(|_, (_, time)| time.is_none_or(|time| time > now));
         if rng.u32(0..20) == 0 {
-            assert_eq!(shown(&mut shard, name.as_bytes()), *model, "step {step} of {name}");
+            assert_eq!(
+                visible_fields(&mut shard, name.as_bytes()),
+                *model,
+                "step {step} of {name}"
+            );
         }
         let key = shard.key(name.as_bytes());
         // Two hashes stay packed, two become large, two are both.
         let field = format!("field:{}", rng.u32(0..[15, 60, 26][at / 2])).into_bytes();
         let found = shard.find(DB, key, now);
         let named = std::iter::once(&field[..]);
-        let found = found.and_then(|found| shard.without_expired(DB, key, found, named));
+        let found = found.and_then(|found| shard.remove_expired_fields(DB, key, found, named));
         assert_eq!(found.is_some(), !model.is_empty(), "step {step} of {name}");
         let value = vec![b'a' + rng.u8(0..26); rng.usize(0..if at < 2 { 30 } else { 50 })];
         match rng.u32(0..100) {
@@ -87,12 +92,15 @@ fn history(in_place: bool, seed: u64) {
             70..90 => {
                 let fields = std::iter::once(&field[..]);
                 let taken = found.map_or(0, |found| {
-                    shard.take_entries(&HASH, DB, key, found, fields).expect("room")
+                    shard.remove_entries(&HASH, DB, key, found, fields).expect("room")
                 });
                 assert_eq!(taken == 1, model.remove(&field).is_some());
             }
             90..98 => {
-                shard.background(now, Budget { records: rng.usize(0..300), is_idle: rng.bool() });
+                shard.run_background(
+                    now,
+                    WorkBudget { records: rng.usize(0..300), is_idle: rng.bool() },
+                );
             }
             98 => drop(shard.commit()),
             _ if rng.u32(0..10) == 0 => shard.reload(),
@@ -110,12 +118,12 @@ fn a_hash_loses_the_fields_that_expire() {
     let seed = std::env::var("EAGLE_SEED")
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
     eprintln!("EAGLE_SEED={seed}");
-    history(false, seed);
-    history(true, seed);
+    run_random_operations(false, seed);
+    run_random_operations(true, seed);
 }
 
 #[test]
-fn the_background_takes_expired_fields_out() {
+fn background_work_removes_expired_fields() {
     // The hash is removed without any command accessing it: not early, and also after a restart.
     let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
     let (key, now) = (shard.key(b"hash"), UnixMs(1_700_000_000_000));
@@ -125,7 +133,7 @@ fn the_background_takes_expired_fields_out() {
         names.iter().map(|name| (name.as_bytes(), &b"v"[..], Some(UnixMs(now.0 + 10)))).collect();
     shard.put_timed(DB, key, None, &fields).expect("room");
     for after in 0..40 {
-        shard.background(UnixMs(now.0 + after), Budget { records: 200, is_idle: true });
+        shard.run_background(UnixMs(now.0 + after), WorkBudget { records: 200, is_idle: true });
         assert!(after >= 10 || shard.find(DB, key, now).is_some(), "it was too early");
     }
     // The key was deleted with its last field, although no command accessed it.
@@ -133,9 +141,12 @@ fn the_background_takes_expired_fields_out() {
 
     // As after a restart: the expiries are only in the records.
     shard.put_timed(DB, key, None, &fields).expect("room");
-    shard.field_times = FieldTimes::default();
+    shard.field_times = FieldExpirySchedule::default();
     for after in 0..80 {
-        shard.background(UnixMs(now.0 + after * 1000), Budget { records: 2000, is_idle: true });
+        shard.run_background(
+            UnixMs(now.0 + after * 1000),
+            WorkBudget { records: 2000, is_idle: true },
+        );
     }
     assert!(shard.find(DB, key, now).is_none());
 }

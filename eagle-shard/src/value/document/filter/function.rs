@@ -1,13 +1,13 @@
 //! Functions in JSONPath filters: `length(@.tags) > 2`.
 
 use super::{
-    super::{Part, path::Search},
-    BYTES_PER_STEP, Condition, Outcome, matches, size,
+    super::{JsonRef, path::PathEvaluator},
+    BYTES_PER_STEP, FilterExpr, FilterValue, matches, size,
 };
 
 /// A function in a filter expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Function {
+pub enum FilterFunction {
     /// The number of elements, members or characters.
     Length,
     /// The number of matches of a path.
@@ -44,101 +44,109 @@ pub enum Function {
     Index,
 }
 
-const NAMES: [(&str, Function); 17] = [
-    ("length", Function::Length),
-    ("count", Function::Count),
-    ("value", Function::Value),
-    ("match", Function::Match),
-    ("search", Function::Search),
-    ("ceiling", Function::Ceiling),
-    ("floor", Function::Floor),
-    ("abs", Function::Abs),
-    ("concat", Function::Concat),
-    ("sum", Function::Sum),
-    ("min", Function::Min),
-    ("max", Function::Max),
-    ("avg", Function::Avg),
-    ("stddev", Function::Stddev),
-    ("first", Function::First),
-    ("last", Function::Last),
-    ("index", Function::Index),
+const NAMES: [(&str, FilterFunction); 17] = [
+    ("length", FilterFunction::Length),
+    ("count", FilterFunction::Count),
+    ("value", FilterFunction::Value),
+    ("match", FilterFunction::Match),
+    ("search", FilterFunction::Search),
+    ("ceiling", FilterFunction::Ceiling),
+    ("floor", FilterFunction::Floor),
+    ("abs", FilterFunction::Abs),
+    ("concat", FilterFunction::Concat),
+    ("sum", FilterFunction::Sum),
+    ("min", FilterFunction::Min),
+    ("max", FilterFunction::Max),
+    ("avg", FilterFunction::Avg),
+    ("stddev", FilterFunction::Stddev),
+    ("first", FilterFunction::First),
+    ("last", FilterFunction::Last),
+    ("index", FilterFunction::Index),
 ];
 
-impl Function {
-    pub(super) fn named(name: &[u8]) -> Option<Self> {
+impl FilterFunction {
+    pub(super) fn from_name(name: &[u8]) -> Option<Self> {
         NAMES.iter().find(|(known, _)| known.as_bytes() == name).map(|(_, function)| *function)
     }
 
     /// Evaluates the function for a value.
     pub(super) fn call<'d>(
         self,
-        arguments: &'d [Condition],
-        search: &mut Search<'d>,
-        value: Part<'d>,
-    ) -> Outcome<'d> {
+        arguments: &'d [FilterExpr],
+        eval: &mut PathEvaluator<'d>,
+        value: JsonRef<'d>,
+    ) -> FilterValue<'d> {
         if self == Self::Concat {
-            return concat(arguments, search, value).map_or(Outcome::Nothing, Outcome::Text);
+            return concat(arguments, eval, value).map_or(FilterValue::Nothing, FilterValue::Text);
         }
-        let mut outcomes = arguments.iter().map(|argument| argument.outcome(search, value));
-        let Some(first) = outcomes.next() else { return Outcome::Nothing };
+        let mut values = arguments.iter().map(|argument| argument.evaluate(eval, value));
+        let Some(first) = values.next() else { return FilterValue::Nothing };
         if self == Self::Count {
             return match first {
-                Outcome::Parts(parts) => Outcome::Integer(parts.len() as i64),
-                _ => Outcome::Nothing,
+                FilterValue::JsonList(parts) => FilterValue::Integer(parts.len() as i64),
+                _ => FilterValue::Nothing,
             };
         }
         let first = &first.single();
-        let second = outcomes.next().map_or(Outcome::Nothing, Outcome::single);
+        let second = values.next().map_or(FilterValue::Nothing, FilterValue::single);
         let result = match self {
-            Self::Length => length(first).map(|len| Outcome::Integer(len as i64)),
+            Self::Length => length(first).map(|len| FilterValue::Integer(len as i64)),
             Self::Value | Self::Count => Some(first.clone()),
             Self::Match => {
                 let whole = match &second {
-                    Outcome::Text(text) => Outcome::Text([b"^(?:", &text[..], b")$"].concat()),
-                    _ => Outcome::Nothing,
+                    FilterValue::Text(text) => {
+                        FilterValue::Text([b"^(?:", &text[..], b")$"].concat())
+                    }
+                    _ => FilterValue::Nothing,
                 };
-                Some(Outcome::Bool(matches(first, &whole, None, search)))
+                Some(FilterValue::Bool(matches(first, &whole, None, eval)))
             }
-            Self::Search => Some(Outcome::Bool(matches(first, &second, None, search))),
+            Self::Search => Some(FilterValue::Bool(matches(first, &second, None, eval))),
             Self::Ceiling | Self::Floor | Self::Abs => self.round(first),
             Self::First | Self::Last | Self::Index => self.element(first, &second),
             _ => first.array().and_then(|array| self.statistic(array)),
         };
-        result.unwrap_or(Outcome::Nothing)
+        result.unwrap_or(FilterValue::Nothing)
     }
 
-    fn round<'d>(self, number: &Outcome<'d>) -> Option<Outcome<'d>> {
+    fn round<'d>(self, number: &FilterValue<'d>) -> Option<FilterValue<'d>> {
         match (self, number) {
-            (Self::Abs, Outcome::Integer(number)) => number.checked_abs().map(Outcome::Integer),
-            (_, Outcome::Integer(number)) => Some(Outcome::Integer(*number)),
-            (Self::Abs, Outcome::Float(number)) => Some(Outcome::Float(number.abs())),
-            (Self::Ceiling, Outcome::Float(number)) => Some(Outcome::Float(number.ceil())),
-            (_, Outcome::Float(number)) => Some(Outcome::Float(number.floor())),
+            (Self::Abs, FilterValue::Integer(number)) => {
+                number.checked_abs().map(FilterValue::Integer)
+            }
+            (_, FilterValue::Integer(number)) => Some(FilterValue::Integer(*number)),
+            (Self::Abs, FilterValue::Float(number)) => Some(FilterValue::Float(number.abs())),
+            (Self::Ceiling, FilterValue::Float(number)) => Some(FilterValue::Float(number.ceil())),
+            (_, FilterValue::Float(number)) => Some(FilterValue::Float(number.floor())),
             _ => None,
         }
     }
 
-    fn element<'d>(self, array: &Outcome<'d>, place: &Outcome<'d>) -> Option<Outcome<'d>> {
+    fn element<'d>(
+        self,
+        array: &FilterValue<'d>,
+        index: &FilterValue<'d>,
+    ) -> Option<FilterValue<'d>> {
         let array = array.array()?;
-        let place = match (self, place) {
+        let index = match (self, index) {
             (Self::First, _) => 0,
             (Self::Last, _) => -1,
-            (_, Outcome::Integer(place)) => *place,
+            (_, FilterValue::Integer(index)) => *index,
             _ => return None,
         };
-        let place = if place < 0 { array.len() as i64 + place } else { place };
-        let (_, element) = array.children().nth(usize::try_from(place).ok()?)?;
-        Some(Outcome::Part(element).single())
+        let index = if index < 0 { array.len() as i64 + index } else { index };
+        let (_, element) = array.children().nth(usize::try_from(index).ok()?)?;
+        Some(FilterValue::Json(element).single())
     }
 
     /// Computes an aggregate. `None` if the array is empty or has a non-number.
-    fn statistic<'d>(self, array: Part<'d>) -> Option<Outcome<'d>> {
+    fn statistic<'d>(self, array: JsonRef<'d>) -> Option<FilterValue<'d>> {
         let numbers: Option<Vec<f64>> =
             array.children().map(|(_, value)| value.token().number()).collect();
         let numbers = numbers.filter(|numbers| !numbers.is_empty())?;
         let sum: f64 = numbers.iter().sum();
         let average = sum / numbers.len() as f64;
-        Some(Outcome::Float(match self {
+        Some(FilterValue::Float(match self {
             Self::Sum => sum,
             Self::Avg => average,
             Self::Min => numbers.iter().copied().fold(f64::INFINITY, f64::min),
@@ -151,23 +159,23 @@ impl Function {
     }
 }
 
-fn length(value: &Outcome<'_>) -> Option<usize> {
+fn length(value: &FilterValue<'_>) -> Option<usize> {
     match value {
-        Outcome::Part(part) if part.is_object() => Some(part.len()),
+        FilterValue::Json(part) if part.is_object() => Some(part.len()),
         _ => size(value),
     }
 }
 
 /// Its bytes count towards the step limit, since the arguments may repeat one long string.
 fn concat<'d>(
-    arguments: &'d [Condition],
-    search: &mut Search<'d>,
-    value: Part<'d>,
+    arguments: &'d [FilterExpr],
+    eval: &mut PathEvaluator<'d>,
+    value: JsonRef<'d>,
 ) -> Option<Vec<u8>> {
     let mut whole = Vec::new();
     for argument in arguments {
-        let Outcome::Text(text) = argument.outcome(search, value).single() else { return None };
-        if !search.spend(text.len() as u64 / BYTES_PER_STEP) {
+        let FilterValue::Text(text) = argument.evaluate(eval, value).single() else { return None };
+        if !eval.spend(text.len() as u64 / BYTES_PER_STEP) {
             return None;
         }
         whole.extend_from_slice(&text);

@@ -2,30 +2,33 @@
 
 use super::{
     super::{
-        Token,
+        JsonToken,
         read::read,
-        write::{Layout, TextWriter},
+        write::{JsonLayout, JsonWriter},
     },
     *,
 };
 
 /// The matches of a path as `JSON.GET` prints them, or the path's error.
-fn found(path: &str, text: &str) -> String {
+fn evaluate(path: &str, text: &str) -> String {
     let document = read(text.as_bytes()).expect("a document");
-    let path = match Path::read(path.as_bytes()) {
+    let path = match JsonPath::parse(path.as_bytes()) {
         Ok(path) => path,
-        Err(mistake) => return mistake.to_string(),
+        Err(error) => return error.to_string(),
     };
-    let layout = Layout::default();
-    let mut writer = TextWriter::new(&layout);
-    writer.token(Token::Array);
-    path.find(document.root()).expect("few values").iter().for_each(|part| writer.part(*part));
-    writer.token(Token::End);
-    String::from_utf8(writer.end().expect("a short text")).expect("UTF-8")
+    let layout = JsonLayout::default();
+    let mut writer = JsonWriter::new(&layout);
+    writer.write_token(JsonToken::Array);
+    path.find(document.root())
+        .expect("few values")
+        .iter()
+        .for_each(|part| writer.write_value(*part));
+    writer.write_token(JsonToken::End);
+    String::from_utf8(writer.finish().expect("a short text")).expect("UTF-8")
 }
 
 #[test]
-fn steps_lead_to_values() {
+fn each_kind_of_step_selects_its_values() {
     // Each kind of step, in each notation.
     let foo = r#"{"foo":{"boo":[1,2,3],"a b":4},"n":[{"n":5},[6]]}"#;
     for (path, expected) in [
@@ -49,16 +52,16 @@ fn steps_lead_to_values() {
         ("$..boo[*]", "[1,2,3]"),
         ("$.none", "[]"),
     ] {
-        assert_eq!(found(path, foo), expected, "{path}");
+        assert_eq!(evaluate(path, foo), expected, "{path}");
     }
     let quoted = r#"{"\\":1,"\"":2,"'":3}"#;
     for (path, expected) in [(r#"$["\\"]"#, "[1]"), (r#"$["\""]"#, "[2]"), (r"$['\'']", "[3]")] {
-        assert_eq!(found(path, quoted), expected, "{path}");
+        assert_eq!(evaluate(path, quoted), expected, "{path}");
     }
 }
 
 #[test]
-fn conditions_choose_values() {
+fn filters_select_matching_values() {
     // Comparisons, their precedence, and what cannot be compared.
     for (path, text, expected) in [
         ("$.foo[?@ == 1.1]", r#"{"foo":[1.1,2]}"#, "[1.1]"),
@@ -85,12 +88,12 @@ fn conditions_choose_values() {
         ("$[?false]", "[1]", "[]"),
         ("$[?true]", "[1]", "[1]"),
     ] {
-        assert_eq!(found(path, text), expected, "{path}");
+        assert_eq!(evaluate(path, text), expected, "{path}");
     }
 }
 
 #[test]
-fn conditions_calculate() {
+fn filters_evaluate_arithmetic_and_functions() {
     // Operators need spaces around them; otherwise they are part of a name. An expression without a
     // result selects nothing.
     for (path, text, expected) in [
@@ -112,48 +115,48 @@ fn conditions_calculate() {
         ("$.a[?sum(@) == 3]", r#"{"a":[[1,"x",2],[1,2],[]]}"#, "[[1,2]]"),
         ("$.a[?index(@, -1) == 2]", r#"{"a":[[1,2],[2,1]]}"#, "[[1,2]]"),
     ] {
-        assert_eq!(found(path, text), expected, "{path}");
+        assert_eq!(evaluate(path, text), expected, "{path}");
     }
 }
 
 #[test]
-fn what_is_no_path_is_refused() {
+fn invalid_paths_are_rejected() {
     // The error has a position, and the stack does not overflow.
     for path in
         ["", " ", "$.", "$[", "$[1", "$[?", "$[?(@.a]", "$[0:3:0]", "$.a b", "$[\"a]", "$..", "a\0"]
     {
-        assert!(found(path, "1").starts_with("Error occurred at position"), "{path}");
+        assert!(evaluate(path, "1").starts_with("Error occurred at position"), "{path}");
     }
     for deep in ["$[?(", "$[?!", "$[?-", "$[?@[", "$[?length("] {
         let path = format!("${}", deep.trim_start_matches('$').repeat(10_000));
-        assert!(found(&path, "1").starts_with("Error occurred"), "{deep}");
+        assert!(evaluate(&path, "1").starts_with("Error occurred"), "{deep}");
     }
 }
 
 #[test]
-fn a_search_ends() {
+fn evaluation_stops_at_the_step_limit() {
     // A path that visits each value many times is aborted.
     let deep = format!("{}1{}", "[".repeat(100), "]".repeat(100));
     let document = read(deep.as_bytes()).expect("a document");
-    let path = Path::read(b"$..*..*..*..*..*..*").expect("a path");
-    assert_eq!(path.find(document.root()).unwrap_err(), Endless);
+    let path = JsonPath::parse(b"$..*..*..*..*..*..*").expect("a path");
+    assert_eq!(path.find(document.root()).unwrap_err(), StepLimitExceeded);
 }
 
 #[test]
-fn searches_have_bounds() {
+fn evaluation_depth_and_time_are_bounded() {
     // Neither many operators nor nested filters over a deep document overflow the stack. Set
     // comparisons of large arrays terminate too.
-    let signs = format!("$[?1{}]", "*1".repeat(100_000));
-    assert!(found(&signs, "[1]").starts_with("Error occurred at position"));
+    let operators = format!("$[?1{}]", "*1".repeat(100_000));
+    assert!(evaluate(&operators, "[1]").starts_with("Error occurred at position"));
     let deep = format!("{}1{}", "{\"a\":".repeat(127), "}".repeat(127));
     let document = read(deep.as_bytes()).expect("a document");
     let names = ".a".repeat(125);
-    let path = (0..30).fold(String::new(), |within, _| format!("[?${names}{within}]"));
-    let path = Path::read(format!("${names}{path}").as_bytes()).expect("a path");
+    let path = (0..30).fold(String::new(), |inner, _| format!("[?${names}{inner}]"));
+    let path = JsonPath::parse(format!("${names}{path}").as_bytes()).expect("a path");
     assert!(path.find(document.root()).is_err());
 
     let items = "1,".repeat(20_000);
     let document = read(format!("[[{items}1],[{items}2]]").as_bytes()).expect("a document");
-    let path = Path::read(b"$[?(@ subsetof $[1] || $[0] noneof [3])][?(@ nin $[1])]");
+    let path = JsonPath::parse(b"$[?(@ subsetof $[1] || $[0] noneof [3])][?(@ nin $[1])]");
     assert!(path.expect("a path").find(document.root()).is_ok());
 }

@@ -4,25 +4,25 @@ use fastrand::Rng;
 
 use super::*;
 use crate::{
-    Budget,
+    WorkBudget,
     shard::ShardConfig,
     value::document::{
-        Part, Token,
-        path::Path,
+        JsonRef, JsonToken,
+        path::JsonPath,
         read::read,
-        write::{Layout, write},
+        write::{JsonLayout, write},
     },
 };
 
 const DB: DbId = DbId(0);
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
-fn text(document: &Document) -> String {
-    String::from_utf8(write(document.root(), &Layout::default())).expect("UTF-8")
+fn text(document: &JsonDocument) -> String {
+    String::from_utf8(write(document.root(), &JsonLayout::default())).expect("UTF-8")
 }
 
 /// An array of this many objects.
-fn sample(objects: usize) -> Document {
+fn sample(objects: usize) -> JsonDocument {
     let object =
         |nth| format!(r#"{{"id":{nth},"name":"name {nth}","tags":["a","b"],"price":1.5}}"#);
     let all: Vec<String> = (0..objects).map(object).collect();
@@ -30,24 +30,24 @@ fn sample(objects: usize) -> Document {
 }
 
 /// Random edits of a document.
-fn edits(rng: &mut Rng, document: &Document) -> Edits {
-    let mut edits = Edits::default();
-    let elements: Vec<Part<'_>> = document.root().children().map(|(_, part)| part).collect();
+fn edits(rng: &mut Rng, document: &JsonDocument) -> JsonEdits {
+    let mut edits = JsonEdits::default();
+    let elements: Vec<JsonRef<'_>> = document.root().children().map(|(_, part)| part).collect();
     for _ in 0..rng.usize(1..4) {
         let Some(part) = rng.choice(&elements) else { break };
         match (rng.u8(..5), part.member(b"name")) {
             (0, _) => {
-                edits.take(part.range()).put(Token::Null);
+                edits.replace(part.range()).put(JsonToken::Null);
             }
             (1, _) => {
-                edits.take(part.at()..part.at()).put(Token::Integer(7));
+                edits.replace(part.at()..part.at()).put(JsonToken::Integer(7));
             }
             (2, _) if elements.len() > 3 => {
-                edits.take(part.range());
+                edits.replace(part.range());
             }
             (_, Some(name)) => {
                 let new = "n".repeat(rng.usize(..40));
-                edits.take(name.range()).put(Token::String(new.as_bytes()));
+                edits.replace(name.range()).put(JsonToken::String(new.as_bytes()));
             }
             _ => {}
         }
@@ -56,7 +56,7 @@ fn edits(rng: &mut Rng, document: &Document) -> Edits {
 }
 
 #[test]
-fn a_document_in_records_is_what_it_is_in_memory() {
+fn stored_document_equals_the_in_memory_one() {
     // Random changes of packed and large documents, on logs of both kinds, with compaction and
     // reloads.
     let mut rng = Rng::with_seed(3);
@@ -69,13 +69,15 @@ fn a_document_in_records_is_what_it_is_in_memory() {
         for step in 0..if objects > 1000 { 60 } else { 1500 } {
             let found = shard.find(DB, key, NOW).expect("it is there");
             let edits = edits(&mut rng, &model);
-            let lies = text(&shard.document(found).expect("a document"));
-            assert_eq!(lies, text(&model), "step {step}");
-            let changed = edits.clone().applied(&model).expect("it is small");
+            let stored = text(&shard.document(found).expect("a document"));
+            assert_eq!(stored, text(&model), "step {step}");
+            let changed = edits.clone().into_applied(&model).expect("it is small");
             shard.edit_document((DB, key), found, &model, edits).expect("room");
             model = changed;
             match rng.u32(..100) {
-                0..30 => drop(shard.background(NOW, Budget { records: 200, is_idle: true })),
+                0..30 => {
+                    shard.run_background(NOW, WorkBudget { records: 200, is_idle: true });
+                }
                 30 => shard.reload(),
                 31..35 => drop(shard.commit()),
                 _ => {}
@@ -116,41 +118,42 @@ fn a_part_of_a_document_is_as_good_as_the_whole() {
         for _ in 0..200 {
             let path =
                 rng.choice(PATHS).expect("some").replace('N', &rng.usize(..objects).to_string());
-            let path = Path::read(path.as_bytes()).expect("a path");
+            let path = JsonPath::parse(path.as_bytes()).expect("a path");
             let found = shard.find(DB, key, NOW).expect("it is there");
-            let part = shard.document_at(found, path.way(), rng.bool()).expect("a document");
-            let shown = |document: &Document| -> Vec<String> {
+            let part =
+                shard.document_at(found, path.static_prefix(), rng.bool()).expect("a document");
+            let matches_in = |document: &JsonDocument| -> Vec<String> {
                 let parts = path.find(document.root()).expect("few");
-                let show = |part| write(part, &Layout::default());
+                let show = |part| write(part, &JsonLayout::default());
                 parts
                     .into_iter()
                     .map(|part| String::from_utf8(show(part)).expect("UTF-8"))
                     .collect()
             };
-            assert_eq!(shown(&part), shown(&model), "{path:?}");
-            let edit = |document: &Document, new: i64| {
-                let mut edits = Edits::default();
+            assert_eq!(matches_in(&part), matches_in(&model), "{path:?}");
+            let edit = |document: &JsonDocument, new: i64| {
+                let mut edits = JsonEdits::default();
                 for part in path.find(document.root()).expect("few").into_iter().take(3) {
                     if part.is_object() {
                         let end = part.range().end - 1;
                         let name = format!("n{new}");
                         edits
-                            .take(end..end)
-                            .put(Token::Key(name.as_bytes()))
-                            .put(Token::Integer(new));
+                            .replace(end..end)
+                            .put(JsonToken::Key(name.as_bytes()))
+                            .put(JsonToken::Integer(new));
                     } else if !part.is_array() {
-                        edits.take(part.range()).put(Token::Integer(new));
+                        edits.replace(part.range()).put(JsonToken::Integer(new));
                     }
                 }
                 edits
             };
             // A write command reads a short document whole.
-            let part = shard.document_at(found, path.way(), false).expect("a document");
+            let part = shard.document_at(found, path.static_prefix(), false).expect("a document");
             let new = rng.i64(0..i64::MAX);
             let edits = edit(&part, new);
             if !edits.is_empty() {
                 shard.edit_document((DB, key), found, &part, edits).expect("room");
-                model = edit(&model, new).applied(&model).expect("it is small");
+                model = edit(&model, new).into_applied(&model).expect("it is small");
             }
             let found = shard.find(DB, key, NOW).expect("it is there");
             assert_eq!(text(&shard.document(found).expect("a document")), text(&model));
@@ -172,11 +175,11 @@ fn a_small_change_writes_little() {
     let position = shard.position();
     for nth in 0..200 {
         let found = shard.find(DB, key, NOW).expect("it is there");
-        let mut edits = Edits::default();
+        let mut edits = JsonEdits::default();
         let (_, object) = document.root().children().nth(nth).expect("an object");
         let price = object.member(b"price").expect("a field");
-        edits.take(price.range()).put(Token::Float(2.5));
-        let changed = edits.clone().applied(&document).expect("it is small");
+        edits.replace(price.range()).put(JsonToken::Float(2.5));
+        let changed = edits.clone().into_applied(&document).expect("it is small");
         shard.edit_document((DB, key), found, &document, edits).expect("room");
         document = changed;
     }
@@ -185,7 +188,7 @@ fn a_small_change_writes_little() {
 }
 
 #[test]
-fn a_long_document_needs_no_free_extents_side_by_side() {
+fn long_document_needs_no_contiguous_free_extents() {
     // Every other extent is free. A document that cannot fit at all is rejected, and the key is
     // unchanged.
     let (extent_size, capacity_max) = (256 << 10, 16 << 20);
@@ -206,7 +209,7 @@ fn a_long_document_needs_no_free_extents_side_by_side() {
             shard.remove(DB, key, found);
         }
     }
-    while shard.background(NOW, Budget { records: 200, is_idle: true }).more {}
+    while shard.run_background(NOW, WorkBudget { records: 200, is_idle: true }).has_more_work {}
     let (key, long) = (shard.key(b"long"), sample(60_000));
     assert!(long.bytes_len() > 2 << 20);
     shard.put_document(DB, key, None, &long, None).expect("room in pieces");

@@ -1,0 +1,88 @@
+//! Formats a client as one line of text, for `CLIENT LIST`, the ACL log and the slow log.
+
+use std::fmt::Write as _;
+
+use eagle_shard::spec::CommandSpec;
+
+use super::Session;
+use crate::{
+    core::notify::{pubsub::SubscriptionKind, tracking::TrackingMode},
+    origin::{PeerAddr, TurnTime, local_address, remote_address, seconds_since},
+};
+
+/// The `CLIENT LIST` line of a client, showing its last command.
+pub(crate) fn client_info(session: &Session, now: TurnTime) -> String {
+    format_client_info(session, session.last_command.map_or("NULL", |spec| spec.name), now)
+}
+
+/// The `CLIENT LIST` line of a client that is executing `spec`.
+pub(crate) fn client_info_during(session: &Session, spec: &CommandSpec, now: TurnTime) -> String {
+    format_client_info(session, spec.name, now)
+}
+
+/// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
+/// connection holds no buffers, so those fields are 0.
+fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut line = String::with_capacity(400);
+    let _ = writeln!(
+        line,
+        "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} \
+         multi={} watch={} qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 \
+         omem={} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={} \
+         tot-net-in={} tot-net-out={} tot-cmds={} core={}",
+        session.id,
+        remote_address(&session.peer),
+        local_address(&session.peer),
+        session.fd,
+        text(&session.name),
+        seconds_since(session.created_us, now),
+        seconds_since(session.active_us, now),
+        flags(session),
+        session.db.0,
+        session.subscription_count(SubscriptionKind::Channel),
+        session.subscription_count(SubscriptionKind::Pattern),
+        session.subscription_count(SubscriptionKind::Shard),
+        session.queued_count().map_or_else(|| "-1".to_owned(), |count| count.to_string()),
+        session.watched.len(),
+        session.query_bytes(),
+        session.unsent_bytes(),
+        session.unsent_bytes(),
+        session.total_memory(),
+        command,
+        text(session.user.name()),
+        session.redirected_to(),
+        match session.protocol {
+            eagle_resp::Protocol::Resp2 => 2,
+            eagle_resp::Protocol::Resp3 => 3,
+        },
+        text(&session.lib_name),
+        text(&session.lib_ver),
+        session.bytes_in,
+        session.bytes_out,
+        session.commands,
+        session.core.0,
+    );
+    line
+}
+
+fn flags(session: &Session) -> String {
+    let tracking = session.tracking.as_ref();
+    let all = [
+        (session.is_monitor(), 'O'),
+        (session.is_replica(), 'S'),
+        (session.is_primary(), 'M'),
+        (session.is_subscriber(), 'P'),
+        (session.queued_count().is_some(), 'x'),
+        (session.is_blocked(), 'b'),
+        (tracking.is_some(), 't'),
+        (tracking.is_some_and(|tracking| tracking.is_redirect_broken), 'R'),
+        (tracking.is_some_and(|tracking| tracking.mode == TrackingMode::Broadcast), 'B'),
+        (matches!(session.peer, PeerAddr::Unix { .. }), 'U'),
+        (session.no_evict, 'e'),
+        (session.no_touch, 'T'),
+        (session.is_import_source(), 'I'),
+    ];
+    let flags: String = all.into_iter().filter(|(is, _)| *is).map(|(_, flag)| flag).collect();
+    if flags.is_empty() { "N".to_owned() } else { flags }
+}

@@ -1,0 +1,46 @@
+//! Protection against cross-protocol scripting, in which a web page makes a user's browser send the
+//! node an HTTP request whose body consists of commands.
+//!
+//! Every such request has a line starting with `POST` or `Host:` before its body. No Redis client
+//! sends either, so the connection is closed at the first one and the remaining input is dropped.
+//! Browsers block the ports of mail servers, but not this one. Based on Redis 7.2,
+//! `src/networking.c` (`securityWarningCommand`).
+
+use eagle_resp::Args;
+
+use crate::{
+    core::{
+        Core,
+        connection::{CloseState, Session},
+        dispatch::context::DispatchFlow,
+    },
+    origin::{self, TurnTime},
+};
+
+/// Whether a request is an HTTP line.
+pub(crate) fn is_http(args: Args<'_>) -> bool {
+    args.get(0).is_some_and(|name| {
+        name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+    })
+}
+
+impl Core {
+    /// Closes a connection that has sent HTTP. Nothing after this request is executed.
+    #[cold]
+    pub(crate) fn close_http_client(
+        &mut self,
+        session: &mut Session,
+        now: TurnTime,
+    ) -> DispatchFlow {
+        session.close_state = CloseState::Immediate;
+        if self.shared.intrusion_log.should_log(now.mono_us) {
+            tracing::warn!(
+                "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or \
+                 Host: commands. This is likely due to an attacker attempting to use Cross \
+                 Protocol Scripting to compromise this server. Connection from {} aborted.",
+                origin::remote_address(&session.peer)
+            );
+        }
+        DispatchFlow::Stop
+    }
+}

@@ -1,0 +1,106 @@
+//! Collects a point-in-time snapshot of a core's stats. `INFO`, the metrics and the status page are
+//! all built from it, so they agree.
+//!
+//! Collecting it takes a few tens of microseconds regardless of the number of keys and connections,
+//! because nothing is scanned.
+
+use eagle_pmem::{PersistenceDomain, PoolFile};
+use eagle_shard::call::DbId;
+
+use super::stats::{DatabaseStats, RecoveryStats, StatsSnapshot};
+use crate::{
+    core::{
+        Core,
+        metrics::{latency_events, slowlog::CommandLogKind},
+    },
+    origin::TurnTime,
+};
+
+impl Core {
+    /// A snapshot of this core's stats.
+    #[must_use]
+    pub fn stats_snapshot(&self, now: TurnTime) -> StatsSnapshot {
+        let (storage, syncs_in_flight) = self.storage_stats();
+        let largest = self.largest_buffers();
+        StatsSnapshot {
+            stats: self.stats().clone(),
+            rates: self.stats().rates(),
+            shard: self.shard().stats,
+            usage: self.shard().usage(),
+            databases: self.database_stats_list(now),
+            clients: self.open_connections() as u64,
+            blocked_clients: self.blocked_clients(),
+            subscribers: self.ongoing.channels.clients,
+            watched_keys: self.ongoing.watched.key_count() as u64,
+            watching_clients: self.ongoing.watched.clients().collect(),
+            tracked: self.ongoing.tracked.counts(),
+            subscription_counts: self.ongoing.keyspace_events.counts(),
+            clients_memory: self.clients_bytes(),
+            query_bytes_max: largest.query,
+            unsent_bytes_max: largest.unsent,
+            paused: self.pause_status(now),
+            requests_in_flight: self.requests_in_flight(),
+            storage: storage.clone(),
+            syncs_in_flight,
+            pool_mode: self.pool_mode(),
+            is_persistent: self.is_persistent(),
+            availability: self.cluster_availability(),
+            extent_bytes: self.shard().config().extent_size as u64,
+            snapshot_pinned_bytes: self.shard().snapshot_pinned_bytes(),
+            pool_bytes: self.shard().pool_file_bytes(),
+            pool_allocated_bytes: self.shard().pool_file().map_or(0, PoolFile::allocated_bytes),
+            has_failed: self.has_failed(),
+            lacks_space: self.lacks_space(),
+            lacks_memory: self.shard().free_memory() < 0,
+            recovery: self.recovery_stats(),
+            scrub: self.shard().scrub_stats(),
+            slowlog_len: self.command_log(CommandLogKind::Slow).entries().count() as u64,
+            last_slow: self
+                .command_log(CommandLogKind::Slow)
+                .entries()
+                .next()
+                .map(|slow| (slow.id, slow.amount)),
+            keys: self.key_stats(now),
+            scripts: self.ongoing.scripts.stats(),
+            latency_events: latency_events::LatencyEvent::ALL
+                .map(|event| self.metrics.latency_events.series_of(event)?.samples.back().copied()),
+        }
+    }
+
+    fn database_stats_list(&self, now: TurnTime) -> Vec<DatabaseStats> {
+        let shard = self.shard();
+        let expiring_hashes = shard.count_expiring_hashes();
+        let database_stats = |db| {
+            let keys = shard.visible_len(db) as u64;
+            let expires = keys.min(shard.expires(db) as u64);
+            let ttl_ms = shard.average_ttl_ms(db, now.unix).unwrap_or(0);
+            DatabaseStats {
+                keys,
+                expires,
+                ttl_ms_total: u128::from(ttl_ms) * u128::from(expires),
+                expiring_hashes: expiring_hashes.get(&db).copied().unwrap_or(0),
+            }
+        };
+        (0..shard.databases_used()).map(DbId).map(database_stats).collect()
+    }
+
+    fn pool_mode(&self) -> &'static str {
+        match self.shard().domain() {
+            PersistenceDomain::Volatile => "none",
+            domain if domain.is_dax() => "dax",
+            _ => "file",
+        }
+    }
+
+    fn recovery_stats(&self) -> RecoveryStats {
+        let report = self.shard().recovery();
+        RecoveryStats {
+            records: report.records,
+            bytes: report.bytes,
+            torn_bytes: report.torn_bytes,
+            damaged: report.damage.len() as u64,
+            quarantined_bytes: report.quarantine.as_ref().map_or(0, |(_, bytes)| *bytes),
+            keys_lost: self.shard().keys_lost(),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Commands on all keys. The coordinator locks all shards, and each shard runs its part.
+//!
+//! ```text
+//!  FLUSHALL, SWAPDB   lock everything ─▶ run it everywhere ─▶ unlock, reply
+//!  BGSAVE             lock everything ─▶ #cut everywhere
+//!  RANDOMKEY          lock everything ─▶ each counts its keys and picks one ─▶ pick among those
+//!  SCAN               the cursor's shard alone ─┬─ that is enough: reply
+//!                                               └─ lock it and the later shards ─▶ a part from each
+//! ```
+//!
+//! A `SCAN` continues on the following shards until it has examined `COUNT` keys. So, as in Redis,
+//! a single call returns a small database. In a large database most calls use only one shard. A
+//! client's cursor is the shard's cursor times the number of cores, plus the shard index.
+
+use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
+use eagle_shard::{
+    command::{
+        self as data,
+        scan::{parse_count, parse_cursor},
+    },
+    spec::{CommandRoute, CommandRunner},
+};
+
+use super::{
+    driver::{CommandEnd, StepContext, StepRequest},
+    multi_step::MultiStepCommand,
+};
+use crate::{
+    core::{
+        Core,
+        connection::Session,
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        locks::acquire::LockedKeys,
+        rpc::message::RequestKind,
+        transaction::fan_out::{
+            FanOutKind, bulk_number, element_len, reply_bulk, reply_header, reply_integer,
+        },
+    },
+    origin::{CoreId, TurnTime},
+};
+
+/// A shard's part of a `SCAN`.
+struct ScanPart<'p> {
+    examined: usize,
+    /// The shard's next cursor; 0 at its end.
+    cursor: u64,
+    count: usize,
+    keys: &'p [u8],
+}
+
+impl<'p> ScanPart<'p> {
+    /// Parses `*2 :examined *2 $cursor *keys`.
+    fn parse(reply: &'p [u8]) -> Self {
+        let inner = &reply[reply_header(reply).expect("an array").1..];
+        let (examined, scan) = inner.split_at(element_len(inner));
+        let scan = &scan[reply_header(scan).expect("an array").1..];
+        let (cursor, keys) = scan.split_at(element_len(scan));
+        let (count, start) = reply_header(keys).expect("an array");
+        let examined = reply_integer(examined).unsigned_abs() as usize;
+        Self { examined, cursor: bulk_number(cursor), count, keys: &keys[start..] }
+    }
+}
+
+/// Splits a client's cursor into a shard and that shard's cursor.
+fn split_cursor(args: Args<'_>, cores: u16) -> Option<(CoreId, u64)> {
+    let (cursor, cores) = (parse_cursor(args.get(1)?)?, u64::from(cores));
+    Some((CoreId((cursor % cores) as u16), cursor / cores))
+}
+
+/// The `SCAN` arguments for a shard, which continues at the client's cursor or starts from 0.
+fn shard_scan_args(to: CoreId, args: Args<'_>, cores: u16) -> OwnedArgs {
+    let position = split_cursor(args, cores).filter(|(shard, _)| *shard == to);
+    let cursor = position.map_or(0, |(_, cursor)| cursor).to_string();
+    let head = [data::SCAN.name.as_bytes(), cursor.as_bytes()];
+    head.into_iter().chain(args.iter().skip(2)).collect()
+}
+
+/// Merges the parts of a `SCAN`, until enough keys have been examined.
+pub(crate) fn merge_scan_parts(
+    args: Args<'_>,
+    cores: u16,
+    parts: &[Vec<u8>],
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) {
+    if parts[0].first() == Some(&b'-') {
+        return out.extend_from_slice(&parts[0]);
+    }
+    let first = split_cursor(args, cores).map_or(0, |(shard, _)| u64::from(shard.0));
+    let (wanted, cores) = (parse_count(args).unwrap_or_default(), u64::from(cores));
+    let (mut taken, mut examined, mut next) = (Vec::new(), 0, 0);
+    for (shard, part) in (first..).zip(parts) {
+        let part = ScanPart::parse(part);
+        let is_done = part.cursor == 0;
+        next = if is_done { (shard + 1) % cores } else { part.cursor * cores + shard };
+        examined += part.examined;
+        taken.push(part);
+        if !is_done || examined >= wanted {
+            break;
+        }
+    }
+    let mut reply = Reply::new(out, protocol);
+    reply.array(2);
+    reply.bulk(next.to_string().as_bytes());
+    reply.array(taken.iter().map(|part| part.count).sum());
+    taken.iter().for_each(|part| out.extend_from_slice(part.keys));
+}
+
+/// Runs a command on all shards.
+pub(super) async fn run(command: &StepContext) -> CommandEnd {
+    let (command_spec, args) = (command.meta.spec, command.args());
+    let number = command.snapshot.to_string();
+    let request = |to: CoreId| {
+        let (spec, args) = match command_spec.route {
+            CommandRoute::Cursor => (&data::SCAN, shard_scan_args(to, args, command.cores)),
+            CommandRoute::Random => {
+                (&data::RANDOM, [data::RANDOM.name.as_bytes()].into_iter().collect())
+            }
+            // A node command that locks everything takes a snapshot.
+            _ if matches!(command_spec.run, CommandRunner::Node) => {
+                (&data::CUT, [data::CUT.name.as_bytes(), number.as_bytes()].into_iter().collect())
+            }
+            _ => (command_spec, args.into()),
+        };
+        StepRequest { to, spec, db: command.meta.db, args }
+    };
+    let requests = command.shards.iter().map(|(core, _)| request(*core)).collect();
+    let mut parts = command.request_all(requests).await;
+    if parts.iter().map(Vec::len).sum::<usize>() > command.reply_max {
+        return CommandEnd::Truncated;
+    }
+    CommandEnd::Reply(match command_spec.route {
+        CommandRoute::Cursor => {
+            let mut reply = Vec::new();
+            merge_scan_parts(args, command.cores, &parts, command.meta.protocol, &mut reply);
+            reply
+        }
+        CommandRoute::Random => pick_random_key(&parts, command.random).to_vec(),
+        _ => parts.swap_remove(0),
+    })
+}
+
+/// Picks one of the shards' random keys, weighted by the size of each shard.
+fn pick_random_key(parts: &[Vec<u8>], random: u64) -> &[u8] {
+    let candidates = parts.iter().map(|part| {
+        let inner = &part[reply_header(part).expect("an array").1..];
+        let (size, key) = inner.split_at(element_len(inner));
+        // A shard whose keys have all expired returns none.
+        let size = if reply_bulk(key).is_some() { reply_integer(size).max(1) } else { 0 };
+        (size.unsigned_abs(), key)
+    });
+    let candidates: Vec<(u64, &[u8])> = candidates.collect();
+    let total: u64 = candidates.iter().map(|(size, _)| size).sum();
+    let mut remaining = random.checked_rem(total).unwrap_or_default();
+    let chosen = candidates.iter().find(|(size, _)| {
+        let is_chosen = remaining < *size;
+        remaining = remaining.saturating_sub(*size);
+        is_chosen
+    });
+    chosen.unwrap_or(&candidates[0]).1
+}
+
+impl Core {
+    /// Starts a `SCAN`.
+    pub(crate) fn begin_scan(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+    ) -> DispatchFlow {
+        let position = split_cursor(context.args, self.cores);
+        let Some((shard, _)) = position.filter(|_| parse_count(context.args).is_ok()) else {
+            // The shard replies with the error.
+            return self.reply_argument_error(session, context);
+        };
+        if !self.has_credit_for_all(session, &[shard]) {
+            return DispatchFlow::Wait;
+        }
+        let is_nested = session.keys_are_locked();
+        let fan_out_kind = FanOutKind::Scan { is_nested };
+        let fan_out = self.begin_fan_out(session, &context, fan_out_kind, 1, true);
+        let meta = RequestMeta { spec: &data::SCAN, ..context.meta };
+        let args = shard_scan_args(shard, context.args, self.cores);
+        let context = RequestContext { meta, args: args.as_args(), ..context };
+        let kind = (RequestKind::RunAll, is_nested);
+        self.request_part(shard, fan_out, 0, session.conn, kind, &context);
+        DispatchFlow::Stop
+    }
+
+    /// Whether a `SCAN` reached the end of its first shard before examining enough keys.
+    pub(crate) fn scan_needs_more_shards(&self, index: u32) -> bool {
+        let fan_out = &self.ongoing.fan_outs[index as usize];
+        if !matches!(fan_out.kind, FanOutKind::Scan { .. })
+            || fan_out.failure.is_some()
+            || fan_out.parts[0].first() == Some(&b'-')
+        {
+            return false;
+        }
+        let (args, part) = (fan_out.args.as_args(), ScanPart::parse(&fan_out.parts[0]));
+        let position = split_cursor(args, self.cores);
+        let is_last = position.is_none_or(|(shard, _)| shard.0 + 1 == self.cores);
+        !is_last && part.cursor == 0 && parse_count(args).is_ok_and(|wanted| part.examined < wanted)
+    }
+
+    /// Restarts a `SCAN` on its first shard and all later ones.
+    pub(crate) fn scan_remaining_shards(&mut self, index: u32, now: TurnTime) {
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        fan_out.parts.clear();
+        let FanOutKind::Scan { is_nested } = fan_out.kind else {
+            unreachable!("only a scan continues on further shards")
+        };
+        let position = split_cursor(fan_out.args.as_args(), self.cores);
+        let mut locks = LockedKeys::everything(fan_out.meta.spec, self.cores);
+        locks.shards.retain(|(core, _)| position.is_none_or(|(first, _)| *core >= first));
+        let state =
+            MultiStepCommand::default().into_transaction(fan_out.meta.spec, locks, is_nested);
+        self.store_transaction(index, state);
+        self.advance_transaction(index, now);
+    }
+}

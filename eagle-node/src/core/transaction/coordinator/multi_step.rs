@@ -1,0 +1,490 @@
+//! Multi-step commands: those on keys of several shards (RENAME, SMOVE, LCS and others), on all
+//! shards (FLUSHALL, SWAPDB, BGSAVE), or in slices. Each is an async function.
+//!
+//! ```text
+//!  keys are locked ─▶ the command's async function ─▶ the coordinator commits
+//!                      │ ▲
+//!                      │ └─ responses
+//!                      └──▶ requests to shards. No data? Unlock, and block the client
+//! ```
+
+use eagle_resp::{OwnedArgs, Protocol, Reply};
+use eagle_shard::{
+    call::DbId,
+    command::{self as data, list::lmove::ListMove},
+    error::Error,
+    memory::reservation::MemoryReservation,
+    spec::{CommandFlags, CommandSpec, CommandTraits, MultiKeyPlan},
+};
+
+use super::{
+    TransactionStage, TransactionState, TransactionWork,
+    driver::{CommandEnd, RunningCommand, StepContext, StepExchange, StepRequest},
+};
+use crate::{
+    core::{
+        Core,
+        blocked::table::WakeOn,
+        cluster::redirect::SlotCheck,
+        connection::{Session, command_memory::fetches_values},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        jobs::{BackgroundJob, JobTask},
+        locks::acquire::LockedKeys,
+        rpc::message::RequestKind,
+        transaction::{
+            fan_out::{FanOut, FanOutFailure, FanOutKind},
+            snapshot::{NO_CLIENT, PendingSnapshot},
+        },
+    },
+    origin::TurnTime,
+    table,
+};
+
+/// The state of a multi-step command.
+#[derive(Debug, Default)]
+pub(crate) struct MultiStepCommand {
+    /// `None`: all keys of every shard are locked, and the command runs on each.
+    pub(super) steps: Option<MultiKeyPlan>,
+    /// The destination's database and whether it may be overwritten (COPY).
+    pub(super) target: Option<(DbId, bool)>,
+    /// The client's deadline, in monotonic microseconds (BLPOP).
+    pub(super) deadline_us: u64,
+    /// The client was blocked, and is being retried.
+    pub(super) was_blocked: bool,
+    /// How often it was restarted because its result did not fit in the pool.
+    pub(super) retries: usize,
+    /// The snapshot that it takes (SAVE).
+    pub(super) snapshot: Option<PendingSnapshot>,
+    pub(super) running: Option<RunningCommand>,
+    /// When it started waiting for memory to fetch its values, in monotonic microseconds.
+    pub(super) fetch_waits_since_us: Option<u64>,
+    /// Allows it to fetch its values although other commands have used up the memory for that.
+    pub(super) overdraft: Option<MemoryReservation>,
+    /// It is a flush, after which the index definitions are persisted.
+    pub(super) stores_definitions: bool,
+    /// Its reply, once it has run.
+    pub(super) reply: Vec<u8>,
+}
+
+impl MultiStepCommand {
+    /// The command that takes a snapshot.
+    pub(crate) fn for_snapshot(snapshot: PendingSnapshot) -> Self {
+        Self { snapshot: Some(snapshot), ..Self::default() }
+    }
+
+    /// Wraps it in a transaction. If it `is_nested` an `EXEC` or a script, that holds the locks.
+    pub(crate) fn into_transaction(
+        self,
+        spec: &CommandSpec,
+        locks: LockedKeys,
+        is_nested: bool,
+    ) -> Box<TransactionState> {
+        let mut state = TransactionState::new(
+            locks,
+            is_two_phase(spec, self.steps),
+            TransactionWork::MultiStep(self),
+        );
+        state.is_nested = is_nested;
+        state
+    }
+
+    /// Whether it fetches values, and restarts if there is no memory for them.
+    fn is_speculative(&self) -> bool {
+        matches!(self.steps, Some(MultiKeyPlan::Fetch | MultiKeyPlan::FetchDerived))
+            && self.overdraft.is_none()
+    }
+
+    pub(super) fn is_slicing(&self) -> bool {
+        self.running.as_ref().is_some_and(RunningCommand::is_slicing)
+    }
+}
+
+impl TransactionWork {
+    /// The multi-step command of a transaction that is known to run one.
+    pub(super) fn multi_step(&mut self) -> &mut MultiStepCommand {
+        let Self::MultiStep(multi_step) = self else {
+            unreachable!("it runs a multi-step command")
+        };
+        multi_step
+    }
+}
+
+impl Core {
+    /// Starts a multi-step command by locking its keys.
+    pub(crate) fn start_multi_step(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+        steps: MultiKeyPlan,
+    ) -> DispatchFlow {
+        let target = match self.destination_of(&context, steps) {
+            Ok(target) => target,
+            Err(_) => return self.reply_argument_error(session, context),
+        };
+        if !context.meta.spec.keys_are_complete(context.args) {
+            return self.reply_argument_error(session, context);
+        }
+        if let Err(error) = self.admit_command(context.meta.spec) {
+            return self.reject_started_command(session, table::row(context.meta.spec), error);
+        }
+        let keys = context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
+        let is_everything = steps == MultiKeyPlan::FetchDerived;
+        let mut locks = match is_everything {
+            true => LockedKeys::everything(context.meta.spec, self.cores),
+            false => LockedKeys::new(context.meta.spec, self.group_by_shard(keys)),
+        };
+        locks.write_estimates = self.estimate_multi_step_writes(&context, steps);
+        if context.meta.slot_check != SlotCheck::Unchecked {
+            let keys =
+                context.meta.spec.key_indices(context.args).map(|index| &context.args[index]);
+            self.check_slot_when_locked(
+                &mut locks,
+                keys.collect::<OwnedArgs>().as_args(),
+                context.meta.slot_check,
+            );
+        }
+        let deadline_us = blocking_deadline_us(&context, context.now.mono_us);
+        let multi_step = MultiStepCommand {
+            steps: Some(steps),
+            target: Some(target),
+            deadline_us,
+            ..MultiStepCommand::default()
+        };
+        self.submit_multi_step(session, &context, multi_step, locks)
+    }
+
+    /// Starts a command on all keys by locking all shards. Without locks it could run between two
+    /// steps of another command, and the result would not be serializable.
+    pub(crate) fn start_on_all_shards(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+    ) -> DispatchFlow {
+        let mut locks = LockedKeys::everything(context.meta.spec, self.cores);
+        if session.sees_one_shard() {
+            locks.shards.retain(|(core, _)| *core == self.id);
+        }
+        self.submit_multi_step(session, &context, MultiStepCommand::default(), locks)
+    }
+
+    fn submit_multi_step(
+        &mut self,
+        session: &mut Session,
+        context: &RequestContext<'_>,
+        multi_step: MultiStepCommand,
+        locks: LockedKeys,
+    ) -> DispatchFlow {
+        let state =
+            multi_step.into_transaction(context.meta.spec, locks, session.keys_are_locked());
+        let fan_out = self.begin_fan_out(session, context, FanOutKind::Coordinated(state), 0, true);
+        self.advance_transaction(fan_out, context.now);
+        DispatchFlow::Stop
+    }
+
+    /// Runs a malformed command on this core's shard, which touches no key and replies with the
+    /// argument error.
+    pub(crate) fn reply_argument_error(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+    ) -> DispatchFlow {
+        self.execute_for_session(session, &context);
+        DispatchFlow::Next
+    }
+
+    /// The destination database, and whether the command may overwrite.
+    fn destination_of(
+        &self,
+        context: &RequestContext<'_>,
+        steps: MultiKeyPlan,
+    ) -> Result<(DbId, bool), Error> {
+        match steps {
+            MultiKeyPlan::Copy => {
+                let options = data::key::parse_copy(
+                    context.args,
+                    context.meta.db,
+                    self.shard.config().databases,
+                )?;
+                if options.db == context.meta.db && context.args.get(1) == context.args.get(2) {
+                    return Err(Error::SameObject);
+                }
+                Ok((options.db, options.replace))
+            }
+            MultiKeyPlan::Move => Ok((
+                context.meta.db,
+                !context.meta.spec.traits.contains(CommandTraits::NO_OVERWRITE),
+            )),
+            MultiKeyPlan::SetAll => {
+                data::multi_key::may_set(context.meta.spec, context.args, context.now.unix, 0, 0)
+                    .map(|_| (context.meta.db, true))
+            }
+            MultiKeyPlan::MoveItem => {
+                ListMove::parse(context.meta.spec, context.args).map(|_| (context.meta.db, true))
+            }
+            MultiKeyPlan::BlockingMove => {
+                ListMove::parse(context.meta.spec, context.args)?;
+                data::blocking::timeout(context.meta.spec, context.args)
+                    .map(|_| (context.meta.db, true))
+            }
+            MultiKeyPlan::BlockingPop => data::blocking::timeout(context.meta.spec, context.args)
+                .map(|_| (context.meta.db, true)),
+            _ => Ok((context.meta.db, true)),
+        }
+    }
+
+    /// Starts a command's async function, once its keys are locked.
+    pub(super) fn begin_multi_step(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        now: TurnTime,
+    ) {
+        let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
+        if state.locks.is_busy && conn == NO_CLIENT {
+            self.release_locks(&state.locks, conn, now);
+            state.locks = LockedKeys::everything(meta.spec, self.cores);
+            state.stage = TransactionStage::Locking;
+            self.store_transaction(index, state);
+            return self.ongoing.parked.add_command(WakeOn::NextTick, index);
+        }
+        let multi_step = state.work.multi_step();
+        if state.locks.is_busy && multi_step.was_blocked {
+            return self.stay_blocked(index, state, now);
+        }
+        if state.locks.error_reply.is_some() || failure.is_some() {
+            let reply = state.locks.error_reply.take().unwrap_or_default();
+            return self.commit_multi_step(index, state, reply, now);
+        }
+        multi_step.stores_definitions = self.flushes_stored_definitions(&meta);
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        multi_step.running = Some(RunningCommand::new(StepContext {
+            steps: multi_step.steps,
+            meta,
+            args: std::mem::take(&mut fan_out.args),
+            shards: std::mem::take(&mut state.locks.shards),
+            target: multi_step.target.unwrap_or((meta.db, true)),
+            snapshot: multi_step.snapshot.map_or(0, |snapshot| snapshot.number),
+            reply_max: self.sessions.output_limit.bytes(),
+            now,
+            cores: self.cores,
+            colocation: self.colocation.clone(),
+            random: self.rng.u64(..),
+            exchange: StepExchange::default(),
+        }));
+        self.poll_multi_step(index, state, Vec::new(), now);
+    }
+
+    /// Polls a command's function until it awaits responses again or finishes. An error response
+    /// ends it.
+    pub(super) fn poll_multi_step(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        responses: Vec<Vec<u8>>,
+        now: TurnTime,
+    ) {
+        let FanOut { conn, meta, failure, .. } = self.ongoing.fan_outs[index as usize];
+        let multi_step = state.work.multi_step();
+        let Some(mut running) = multi_step.running.take() else {
+            return self.retry_fetch(index, state, now);
+        };
+        if failure == Some(FanOutFailure::TooLong) && multi_step.is_speculative() {
+            // It has written nothing. It retains its locks, and restarts when there is memory.
+            let (command, fan_out) =
+                (running.into_context(), &mut self.ongoing.fan_outs[index as usize]);
+            (state.locks.shards, fan_out.args, fan_out.failure) =
+                (command.shards, command.args, None);
+            fan_out.release_responses();
+            return self.retry_fetch(index, state, now);
+        }
+        let is_abandoned =
+            running.is_slicing() && !meta.spec.writes() && !self.sessions.is_open(conn);
+        let error = responses.iter().find(|response| response.first() == Some(&b'-'));
+        let end = if error.is_some() || failure.is_some() || is_abandoned {
+            CommandEnd::Reply(error.cloned().unwrap_or_default())
+        } else {
+            match running.resume(responses) {
+                Ok(end) => end,
+                Err(requests) => {
+                    multi_step.running = Some(running);
+                    self.request_step(index, multi_step, &requests, now);
+                    return self.store_transaction(index, state);
+                }
+            }
+        };
+        let command = running.into_context();
+        let end = match end {
+            // No other client can add anything meanwhile.
+            CommandEnd::Block(_) if state.is_nested => command.timeout_reply(),
+            end => end,
+        };
+        let retries = self.may_retry_with_more_space(&mut state, &end);
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
+        (state.locks.shards, fan_out.args) = (command.shards, command.args);
+        match end {
+            CommandEnd::Reply(_) if retries => self.retry_with_more_space(index, state, now),
+            CommandEnd::Reply(reply) => self.commit_multi_step(index, state, reply, now),
+            CommandEnd::Truncated => {
+                fan_out.failure = Some(FanOutFailure::TooLong);
+                self.commit_multi_step(index, state, Vec::new(), now);
+            }
+            CommandEnd::Block(resolved) => {
+                let args = resolved.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
+                fan_out.release_responses();
+                self.release_locks(&state.locks, conn, now);
+                let reply_max = self.sessions.output_limit.bytes();
+                let context = RequestContext { meta, args: args.as_args(), reply_max, now };
+                self.block_on_shards(&mut state, index, conn, context);
+                self.ongoing.fan_outs[index as usize].args = args;
+                self.store_transaction(index, state);
+            }
+        }
+    }
+
+    /// Restarts a command whose values could not be fetched, once it is granted the memory.
+    fn retry_fetch(&mut self, index: u32, mut state: Box<TransactionState>, now: TurnTime) {
+        let multi_step = state.work.multi_step();
+        let since_us = *multi_step.fetch_waits_since_us.get_or_insert(now.mono_us);
+        multi_step.overdraft = self.shared.command_memory.fetch_overdraft.poll(since_us);
+        if multi_step.overdraft.is_some() {
+            return self.begin_multi_step(index, state, now);
+        }
+        self.store_transaction(index, state);
+        self.wait_for_memory(index, now);
+    }
+
+    /// Sends the requests of a step.
+    fn request_step(
+        &mut self,
+        index: u32,
+        multi_step: &MultiStepCommand,
+        requests: &[StepRequest],
+        now: TurnTime,
+    ) {
+        let is_step = matches!(
+            multi_step.steps,
+            Some(
+                MultiKeyPlan::SetAll
+                    | MultiKeyPlan::TwoPhase
+                    | MultiKeyPlan::MoveMember
+                    | MultiKeyPlan::MoveItem
+                    | MultiKeyPlan::BlockingMove
+            )
+        );
+        let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
+        let reply_max = self.sessions.output_limit.bytes();
+        self.expect_responses(index, requests.len());
+        for (part, request) in requests.iter().enumerate() {
+            let args = request.args.as_args();
+            let key = request.spec.first_key(args).and_then(|index| args.get(index));
+            let key = key.map(|key| self.key(key).hashed);
+            let is_speculative = multi_step.is_speculative() && fetches_values(request.spec);
+            let meta = RequestMeta {
+                spec: request.spec,
+                db: request.db,
+                key,
+                is_step,
+                is_speculative,
+                ..meta
+            };
+            let context = RequestContext { meta, args, reply_max, now };
+            let kind = (RequestKind::RunLocked, false);
+            self.request_part(request.to, index, part, conn, kind, &context);
+        }
+    }
+
+    /// Propagates a command that has its reply to the replicas, and commits it.
+    fn commit_multi_step(
+        &mut self,
+        index: u32,
+        mut state: Box<TransactionState>,
+        reply: Vec<u8>,
+        now: TurnTime,
+    ) {
+        let (multi_step, fan_out) =
+            (state.work.multi_step(), &mut self.ongoing.fan_outs[index as usize]);
+        let FanOut { conn, meta, failure, .. } = *fan_out;
+        if failure.is_none() {
+            let args = std::mem::take(&mut fan_out.args);
+            let reply_max = self.sessions.output_limit.bytes();
+            let context = RequestContext { meta, args: args.as_args(), reply_max, now };
+            let is_partial =
+                multi_step.steps.is_none() && state.locks.shards.len() < usize::from(self.cores);
+            if is_partial && meta.spec.writes() {
+                // Replicas have different shards, so they need a full sync.
+                self.shared.replicas.force_full_sync();
+            } else {
+                self.propagate_multi_step(multi_step.steps, conn, &context, &reply);
+            }
+            self.ongoing.fan_outs[index as usize].args = args;
+        }
+        multi_step.reply = reply;
+        if multi_step.stores_definitions {
+            // Jobs are submitted at the end of the turn, when the flushed definitions are
+            // published.
+            self.ongoing
+                .jobs
+                .push(BackgroundJob { fan_out: index, task: JobTask::StoreDefinitions });
+            return self.store_transaction(index, state);
+        }
+        self.commit_transaction(index, state, now);
+    }
+
+    /// Commits a flush once the index definitions have been persisted.
+    pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: TurnTime) {
+        let mut state = self.take_transaction(index);
+        if let Err(line) = stored {
+            let reply = &mut state.work.multi_step().reply;
+            reply.clear();
+            Reply::new(reply, Protocol::Resp2).error_line(&line);
+        }
+        self.commit_transaction(index, state, now);
+    }
+
+    /// Sends a command's reply, unless its client waits for a snapshot to finish.
+    pub(super) fn reply_to_multi_step(
+        &mut self,
+        fan_out: FanOut,
+        multi_step: MultiStepCommand,
+        now: TurnTime,
+    ) {
+        let fan_out = match multi_step.snapshot {
+            Some(snapshot) => self.on_snapshot_cut(fan_out, snapshot, &multi_step.reply),
+            None => Some(fan_out),
+        };
+        if let Some(fan_out) = fan_out {
+            self.log_costly_fan_out(&fan_out, multi_step.reply.len(), now);
+            self.end_fan_out(&fan_out, multi_step.reply);
+        }
+    }
+}
+
+/// The deadline of a blocking command that started at `since_us`, in monotonic microseconds.
+pub(super) fn blocking_deadline_us(context: &RequestContext<'_>, since_us: u64) -> u64 {
+    if !context.meta.spec.flags.contains(CommandFlags::BLOCKING) {
+        return u64::MAX;
+    }
+    match data::blocking::timeout(context.meta.spec, context.args) {
+        Ok(ms @ 1..) => since_us.saturating_add(ms.saturating_mul(1000)),
+        _ => u64::MAX,
+    }
+}
+
+/// Whether a command needs two-phase commit because it may write on several shards. The others
+/// write on only one shard, or their writes are invisible until the last step.
+fn is_two_phase(spec: &CommandSpec, steps: Option<MultiKeyPlan>) -> bool {
+    match steps {
+        None | Some(MultiKeyPlan::Streams) => spec.writes(),
+        Some(steps) => {
+            matches!(
+                steps,
+                MultiKeyPlan::Move
+                    | MultiKeyPlan::SetAll
+                    | MultiKeyPlan::TwoPhase
+                    | MultiKeyPlan::MoveMember
+                    | MultiKeyPlan::MoveItem
+                    | MultiKeyPlan::BlockingMove
+            )
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! How an idle core waits: it spins briefly if more work is likely, and otherwise sleeps in its
+//! ring.
+//!
+//! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
+//! whose last work arrived within `spin-us` of the work before it spins for that long, in user
+//! space except for a `sched_yield`. That call gives the CPU at once to a client or a kernel thread
+//! that shares it.
+//!
+//! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
+//! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
+//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for a
+//! few seconds.
+
+use std::{thread, time::Duration};
+
+use super::{CoreLoop, RING_FULL_SLEEP, TICK_US};
+use crate::{
+    core::connection::cron::LINGER_US,
+    origin::TurnTime,
+    runtime::{lending::CoreLoan, ring::Ring, storage::PoolIo},
+};
+
+/// How long the loop spins for a commit to finish, in microseconds, if spinning is enabled.
+const SPIN_COMMIT_US: u64 = 250;
+/// A `sched_yield` of at least this many microseconds means that a busy process had the CPU. It is
+/// less than a scheduler time slice, and more than a client needs to send its next request.
+const SLOW_YIELD_US: u64 = 500;
+/// How long a core does not spin after it has met a busy process, in microseconds.
+const SHARED_CPU_US: u64 = 5_000_000;
+
+/// Decides whether a core should spin.
+#[derive(Debug, Default)]
+pub(super) struct SpinPolicy {
+    /// When work last arrived: input, a message, or the end of a commit.
+    last_work_us: u64,
+    /// It arrived so soon after the previous work that spinning is worthwhile.
+    is_worthwhile: bool,
+    /// Until when the CPU counts as shared.
+    shared_until_us: u64,
+}
+
+impl SpinPolicy {
+    /// Records that work has arrived.
+    pub(super) fn record_work(&mut self, now_us: u64, spin_us: u64) {
+        // Some virtual machines' monotonic clocks step back.
+        self.is_worthwhile = now_us.saturating_sub(self.last_work_us) < spin_us;
+        self.last_work_us = now_us;
+    }
+
+    fn should_spin(&self, now_us: u64, spin_us: u64) -> bool {
+        self.is_worthwhile
+            && now_us.saturating_sub(self.last_work_us) < spin_us
+            && now_us >= self.shared_until_us
+    }
+
+    /// Records how long a yield took.
+    fn record_yield(&mut self, now_us: u64, took_us: u64) {
+        if took_us >= SLOW_YIELD_US {
+            self.shared_until_us = now_us + SHARED_CPU_US;
+        }
+    }
+}
+
+impl CoreLoop {
+    /// Submits the turn's operations, and waits if there is nothing left to do.
+    pub(super) fn wait_for_work(&mut self, now: TurnTime, worked: bool) {
+        let work_left = self.core.has_work()
+            || self.has_borrowed
+            || self.core.is_loading()
+            || self.connections.has_closed()
+            || !self.handshakes.is_empty()
+            || self.ring.has_completions()
+            || !self.starved.is_empty();
+        if work_left && self.is_ring_full && !worked {
+            self.sleep(RING_FULL_SLEEP);
+        } else if work_left {
+            self.ring.submit();
+        } else if self.core.has_lingering_replies() {
+            self.sleep(Duration::from_micros(LINGER_US));
+        } else if self.spinning.should_spin(now.mono_us, self.spin_us()) {
+            self.spin();
+        } else {
+            let until_us = self
+                .core
+                .due_us()
+                .map_or(self.next_tick_us, |due_us| due_us.min(self.next_tick_us));
+            // Some virtual machines' monotonic clocks step back.
+            let sleep_us = until_us.saturating_sub(now.mono_us).min(TICK_US);
+            self.sleep(Duration::from_micros(sleep_us));
+        }
+    }
+
+    /// How long the loop spins: longer while a commit is in flight, because replies wait for it.
+    pub(super) fn spin_us(&self) -> u64 {
+        match self.core.spin_us() {
+            0 => 0,
+            configured if self.storage.as_ref().is_some_and(PoolIo::is_committing) => {
+                configured.max(SPIN_COMMIT_US)
+            }
+            configured => configured,
+        }
+    }
+
+    /// Submits, and yields the CPU. The core is available for lending meanwhile. Otherwise two
+    /// cores woken by a script would keep each other awake with its calls.
+    fn spin(&mut self) {
+        let (clock, mut started_us) = (self.handles.clock, 0);
+        self.lend_while(|ring| {
+            ring.submit();
+            started_us = clock.mono_us();
+            thread::yield_now();
+        });
+        let ended_us = clock.mono_us();
+        self.spinning.record_yield(ended_us, ended_us.saturating_sub(started_us));
+    }
+
+    /// Submits, and waits in the ring for a completion, a wake-up from another core, or the
+    /// timeout.
+    fn sleep(&mut self, time: Duration) {
+        if self.mesh.prepare_to_sleep() {
+            self.lend_while(|ring| ring.wait(time));
+        }
+    }
+
+    /// Makes the core available for lending while this thread is in the kernel.
+    fn lend_while(&mut self, wait: impl FnOnce(&mut Ring)) {
+        if self.handles.cores > 1 && self.core.may_be_lent() {
+            let loan =
+                CoreLoan { core: &mut self.core, mesh: &mut self.mesh, actions: &mut self.actions };
+            self.lending.lend(loan, &self.handles.shared.heartbeat, || wait(&mut self.ring));
+        } else {
+            wait(&mut self.ring);
+        }
+        self.mesh.mark_awake();
+        if self.actions.need_own_thread() {
+            // A borrower has left actions behind. The next turn relies on them having been started.
+            self.perform_actions(self.handles.clock.now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SPIN_US: u64 = 100;
+
+    #[test]
+    fn a_core_spins_when_work_arrives_back_to_back() {
+        // Not after a pause, not beyond the limit, and never when it is disabled.
+        let mut policy = SpinPolicy::default();
+        policy.record_work(1_000_000, SPIN_US);
+        assert!(!policy.should_spin(1_000_000, SPIN_US), "the first request after a pause");
+        policy.record_work(1_000_050, SPIN_US);
+        assert!(policy.should_spin(1_000_149, SPIN_US) && !policy.should_spin(1_000_150, SPIN_US));
+        assert!(!policy.should_spin(1_000_060, 0), "spin-us 0");
+    }
+
+    #[test]
+    fn a_core_that_shares_its_cpu_sleeps() {
+        // A client that responds in 90 us is not a busy process. One time slice of a busy process
+        // stops spinning for a few seconds.
+        let mut policy = SpinPolicy::default();
+        let soon = |policy: &mut SpinPolicy, at_us: u64| {
+            policy.record_work(at_us, SPIN_US);
+            policy.record_work(at_us + 10, SPIN_US);
+            policy.should_spin(at_us + 20, SPIN_US)
+        };
+        policy.record_yield(1_000, 90);
+        assert!(soon(&mut policy, 1_000_000));
+        policy.record_yield(1_004_000, 3_000);
+        assert!(!soon(&mut policy, 1_010_000) && !soon(&mut policy, 4_000_000));
+        assert!(soon(&mut policy, 1_004_000 + SHARED_CPU_US));
+    }
+}

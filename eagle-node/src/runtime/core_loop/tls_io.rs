@@ -1,0 +1,169 @@
+//! TLS in the core loop: creates sessions, limits the time spent on handshakes, and decrypts input
+//! and encrypts output.
+
+use crate::origin;
+use std::io;
+
+use super::CoreLoop;
+use crate::{
+    core::event::CoreEvent,
+    origin::{ConnId, PeerAddr, TurnTime},
+    os::tls::TlsSession,
+};
+
+/// The approximate time per turn for handshakes, in microseconds. At least one makes progress.
+const HANDSHAKE_BUDGET_US: u64 = 500;
+/// The handshake timeout, in microseconds.
+pub(super) const HANDSHAKE_TIMEOUT_US: u64 = 30_000_000;
+/// The capacity retained for decrypted input.
+const PLAINTEXT_CAPACITY_MAX: usize = 64 << 10;
+
+/// The minimum interval between log lines about rejected clients, in microseconds, so that garbage
+/// cannot fill the disk.
+const ERROR_LOG_INTERVAL_US: u64 = 1_000_000;
+
+/// Rate-limits the log lines about clients that do not speak TLS correctly.
+#[derive(Default)]
+pub(super) struct TlsErrorLog {
+    /// The earliest time for the next line.
+    due_us: u64,
+    /// Errors suppressed since the last line.
+    suppressed: u64,
+}
+
+impl TlsErrorLog {
+    fn log(&mut self, error: &io::Error, peer: Option<&PeerAddr>, now: TurnTime) {
+        if now.mono_us < self.due_us {
+            self.suppressed += 1;
+            return;
+        }
+        self.due_us = now.mono_us + ERROR_LOG_INTERVAL_US;
+        let address = peer
+            .map_or_else(String::new, |peer| format!(" (addr={})", origin::remote_address(peer)));
+        let suppressed = match std::mem::take(&mut self.suppressed) {
+            0 => String::new(),
+            count => format!(", and {count} more since the last such line"),
+        };
+        tracing::warn!("Error accepting a client connection: {error}{address}{suppressed}");
+    }
+}
+
+/// The connection is rejected.
+pub(super) struct ConnectionRejected;
+
+impl CoreLoop {
+    /// Creates the TLS session of a new connection, if it needs one.
+    ///
+    /// # Errors
+    /// The connection is rejected.
+    pub(super) fn new_tls_session(
+        &mut self,
+        is_tls: bool,
+    ) -> Result<Option<Box<TlsSession>>, ConnectionRejected> {
+        if !is_tls {
+            return Ok(None);
+        }
+        if self.core.is_at_maxclients() {
+            // An error reply would need a handshake first, which is not worth the work.
+            self.core.count_rejected_client();
+            return Err(ConnectionRejected);
+        }
+        // `None` if the port was closed while the connection arrived.
+        let acceptor = self.acceptor.clone().ok_or(ConnectionRejected)?;
+        match TlsSession::new(acceptor) {
+            Ok(tls) => Ok(Some(Box::new(tls))),
+            Err(error) => {
+                tracing::warn!(%error, "TLS handshake with a client failed");
+                Err(ConnectionRejected)
+            }
+        }
+    }
+
+    /// Closes connections whose handshakes have timed out.
+    pub(super) fn close_expired_handshakes(&mut self, now: TurnTime) {
+        while let Some(&(conn, until_us)) = self.handshake_deadlines.front()
+            && until_us <= now.mono_us
+        {
+            self.handshake_deadlines.pop_front();
+            if self.connections.get(conn).is_some_and(|connection| connection.is_handshaking()) {
+                self.connections.close(conn);
+            }
+        }
+    }
+
+    /// Advances handshakes in order, for a short enough time that other clients do not notice.
+    pub(super) fn advance_handshakes(&mut self, now: TurnTime) -> bool {
+        if self.handshakes.is_empty() {
+            return false;
+        }
+        let until_us = self.handles.clock.mono_us() + HANDSHAKE_BUDGET_US;
+        for _ in 0..self.handshakes.len() {
+            let Some(conn) = self.handshakes.pop_front() else { break };
+            if let Some(connection) = self.connections.get(conn)
+                && !connection.closing
+                && let Some(tls) = &mut connection.tls
+            {
+                tls.is_queued = false;
+                let pending = tls.take_queued();
+                let mut decrypted = tls.decrypt(&pending, &mut self.plaintext);
+                if let Ok(ended) = &mut decrypted {
+                    *ended |= tls.has_eof;
+                }
+                self.on_decrypted(conn, decrypted, now);
+                if self.handles.clock.mono_us() >= until_us {
+                    break;
+                }
+            }
+        }
+        true
+    }
+
+    /// Passes decrypted input and any end of stream to the core, or closes the connection on a TLS
+    /// error.
+    pub(super) fn on_decrypted(&mut self, conn: ConnId, result: io::Result<bool>, now: TurnTime) {
+        if !self.plaintext.is_empty() {
+            let bytes = &mut self.plaintext[..];
+            self.core.step(CoreEvent::Received { conn, bytes }, now, &mut self.actions);
+            self.plaintext.clear();
+            self.plaintext.shrink_to(PLAINTEXT_CAPACITY_MAX);
+        }
+        match result {
+            Ok(false) => {}
+            Ok(true) => {
+                if let Some(connection) = self.connections.get(conn) {
+                    connection.has_eof = true;
+                }
+                self.core.step(CoreEvent::EndOfStream { conn }, now, &mut self.actions);
+            }
+            // The client gets a TLS alert when the connection is closed.
+            Err(error) => {
+                let peer = self.connections.get(conn).and_then(|connection| connection.peer().ok());
+                self.tls_errors.log(&error, peer.as_ref(), now);
+                self.connections.close(conn);
+                return;
+            }
+        }
+        // TLS may have its own records to send.
+        self.tls_ready.push(conn);
+    }
+
+    /// Fills a connection's send buffer with the core's released output and any TLS records.
+    /// Returns false if there is nothing to send.
+    pub(super) fn fill_send_buffer(&mut self, conn: ConnId) -> bool {
+        let Some(connection) = self.connections.get(conn) else { return false };
+        let Some(tls) = &mut connection.tls else {
+            return self.core.take_output(conn, &mut connection.send_buffer);
+        };
+        if tls.accepts_output() {
+            self.core.take_output(conn, tls.output());
+        }
+        let filled = tls.fill(&mut connection.send_buffer);
+        let is_filled = !connection.send_buffer.is_empty();
+        if let Err(error) = filled {
+            tracing::warn!(%error, "TLS with a client failed");
+            self.connections.close(conn);
+            return false;
+        }
+        is_filled
+    }
+}

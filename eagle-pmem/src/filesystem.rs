@@ -1,0 +1,95 @@
+//! File system probes, mainly whether overwriting a file's pages can need new space.
+//!
+//! Some file systems write a page to a new location every time (btrfs, ZFS, bcachefs, NILFS), and
+//! others when the page is shared with another file (XFS with reflinks). On a full disk such a
+//! write fails, although the page was already allocated. The first kind is recognized by its magic
+//! number, since it may not support block sharing. All others are probed for block sharing.
+
+use std::{
+    fs::File,
+    io,
+    mem::MaybeUninit,
+    os::{fd::AsRawFd, unix::fs::FileExt},
+};
+
+/// The magic numbers of copy-on-write file systems (`statfs(2)`).
+const COPY_ON_WRITE: [i64; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0x3434];
+/// The size of the block sharing probe: a multiple of every file system's block size.
+const PROBE_BYTES: usize = 64 << 10;
+
+/// Whether overwriting this file never needs new space, whatever happens to the file meanwhile. The
+/// file is empty before and after.
+pub(crate) fn overwrites_in_place(file: &File) -> io::Result<bool> {
+    Ok(!COPY_ON_WRITE.contains(&file_system(file)?.f_type) && !shares_blocks(file)?)
+}
+
+/// The free bytes of the file's file system.
+///
+/// # Errors
+/// If `fstatfs` fails.
+pub fn free_bytes(file: &File) -> io::Result<u64> {
+    let stat = file_system(file)?;
+    Ok(stat.f_bavail.saturating_mul(u64::try_from(stat.f_bsize).unwrap_or_default()))
+}
+
+/// Whether the file is on tmpfs. There, reading a hole through a mapping allocates a page, and the
+/// process is killed if the file system is full.
+pub(crate) fn is_on_tmpfs(file: &File) -> bool {
+    file_system(file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC)
+}
+
+/// The `statfs` of the file's file system.
+fn file_system(file: &File) -> io::Result<libc::statfs> {
+    let mut stat = MaybeUninit::<libc::statfs>::zeroed();
+    // SAFETY: an open descriptor and a buffer for the result, whose fields are integers, so zeros
+    // are valid.
+    let (code, stat) =
+        unsafe { (libc::fstatfs(file.as_raw_fd(), stat.as_mut_ptr()), stat.assume_init()) };
+    if code == 0 { Ok(stat) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Whether the file system supports block sharing, tested by cloning a range within this file.
+fn shares_blocks(file: &File) -> io::Result<bool> {
+    file.write_all_at(&[1; PROBE_BYTES], 0)?;
+    let fd = file.as_raw_fd();
+    let len = PROBE_BYTES as u64;
+    let range = libc::file_clone_range {
+        src_fd: fd.into(),
+        src_offset: 0,
+        src_length: len,
+        dest_offset: len,
+    };
+    // SAFETY: open descriptors, and the argument that this request takes.
+    let is_shared = unsafe { libc::ioctl(fd, libc::FICLONERANGE, &raw const range) } == 0;
+    file.set_len(0)?;
+    Ok(is_shared)
+}
+
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reflinkable_file_is_not_overwritten_in_place() {
+        // The result agrees with an attempt to reflink the file, wherever the tests run. The file
+        // is left unchanged.
+        let dir = tempfile::tempdir().unwrap();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(dir.path().join("file"))
+            .unwrap();
+        let is_in_place = overwrites_in_place(&file).unwrap();
+        assert_eq!(file.metadata().unwrap().len(), 0);
+        file.write_all_at(&[1; PROBE_BYTES], 0).unwrap();
+        let copy = File::create(dir.path().join("copy")).unwrap();
+        // SAFETY: open descriptors.
+        let is_cloned =
+            unsafe { libc::ioctl(copy.as_raw_fd(), libc::FICLONE, file.as_raw_fd()) } == 0;
+        assert!(
+            !(is_cloned && is_in_place),
+            "a file whose blocks can be shared may need new space"
+        );
+    }
+}

@@ -1,0 +1,172 @@
+//! The last phase of a recovery: frees the extents without live records, and ensures that dropped
+//! data stays dropped after any crash.
+//!
+//! This takes two syncs ([`Log::is_recovered`]): the headers of dropped extents must be durably
+//! invalid before seals and the sequence mark are written.
+
+use super::{
+    DamagedGap, HeaderlessExtent, Log, RecordSlot, RecoveryReport, RecoveryScan, SEQUENCES_SKIPPED,
+};
+use crate::extent::{ExtentId, ExtentState};
+use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, meta, record_header};
+use crate::offset::PoolOffset;
+use crate::record::{RecordKind, RecordLayout, RecordParts};
+use std::ops::Range;
+
+impl Log {
+    /// Ends a recovery whose records were all returned: frees dead extents and discards dropped
+    /// data. The caller must then commit, and commit again after each sync until
+    /// [`Log::is_recovered`]. Returns the report, and the highest collection ID that was seen.
+    pub fn end_scan(&mut self, mut scan: RecoveryScan) -> (RecoveryReport, u64) {
+        assert!(
+            scan.reader.is_none() && scan.next_planned == scan.planned.len(),
+            "the scan must be complete"
+        );
+        self.next_version = self.next_version.max(scan.version_max + 1);
+        self.recovered_tail.version = scan.version_max;
+        // Extents whose headers were never written may have left records, which must not verify
+        // under a reused sequence.
+        let skipped = (self.extents.len() as u64).max(SEQUENCES_SKIPPED);
+        // Also skips the first sequences of an untouched pool, of which only a few records may be
+        // visible.
+        let times = if scan.is_untouched { 1 } else { 2 };
+        self.extents.skip_sequences(self.extents.next_sequence() + times * skipped);
+        // On persistent memory, each extent is invalidated before the next. Going newest first
+        // ensures that a crash in between never leaves an extent without the predecessor at which
+        // the log ended.
+        for id in std::mem::take(&mut scan.dropped).into_iter().rev() {
+            self.discard_extent(id, ExtentKind::Dropped);
+        }
+        for id in std::mem::take(&mut scan.already_freed) {
+            self.discard_extent(id, self.extents.get(id).kind);
+        }
+        for gap in std::mem::take(&mut scan.gaps) {
+            self.fill_gap(&gap);
+        }
+        for range in std::mem::take(&mut scan.void) {
+            self.void_records(range);
+        }
+        scan.report.extents_unsealed = scan.unsealed.len() as u64;
+        let sync = self.sync.as_mut().expect("a log that is recovered has a medium");
+        sync.seals_due.clone_from(&scan.unsealed);
+        sync.cut_due = scan.cut;
+        sync.headers_due =
+            scan.headerless.iter().map(HeaderlessExtent::id).chain(scan.bodies).collect();
+        sync.mark_due = !scan.is_untouched && !self.domain.is_dax();
+        self.position.advance(RECORD_ALIGN as u64);
+        let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
+        let payload = self.extents.payload();
+        for id in ids {
+            let extent = self.extents.get_mut(id);
+            debug_assert_eq!(extent.state, ExtentState::Sealed);
+            extent.is_underfilled = extent.run == 1 && extent.used * 2 < payload;
+            if extent.live == 0 && !scan.unsealed.contains(&id) {
+                self.free_extent(id);
+            }
+        }
+        (scan.report, scan.id_max)
+    }
+
+    /// Drops an extent for good. Its invalidated header records the given kind.
+    fn discard_extent(&mut self, id: ExtentId, kind: ExtentKind) {
+        let extent = *self.extents.get(id);
+        self.invalidate_dropped(id, kind);
+        let freed = self.extents.free(id);
+        self.queue_freed(freed, &extent);
+    }
+
+    /// Replaces damaged records with a filler record, so that the following ones can be reached.
+    fn fill_gap(&mut self, gap: &DamagedGap) {
+        let short = gap.len as usize - record_header::BYTES;
+        let long = short.saturating_sub(record_header::LONG_BYTES);
+        if short <= usize::from(u16::MAX) {
+            self.write_filler(gap, short);
+        } else if long > usize::from(u16::MAX) {
+            self.write_filler(gap, long);
+        } else {
+            // The gap is too long for short lengths, and too short for long ones.
+            let len = SEAL_BYTES as u64;
+            self.fill_gap(&DamagedGap { len, missing: 0, ..*gap });
+            self.fill_gap(&DamagedGap { byte: gap.byte + len, len: gap.len - len, ..*gap });
+        }
+    }
+
+    fn write_filler(&mut self, gap: &DamagedGap, value_len: usize) {
+        let parts =
+            RecordParts { tag: meta::FILLER, ..RecordParts::new(RecordKind::Meta, &[], &[]) };
+        let shape = RecordLayout::of(&parts, value_len, None);
+        assert_eq!(shape.len as u64, gap.len, "records and gaps are multiples of 8 bytes");
+        let slot = RecordSlot {
+            offset: PoolOffset::from_byte(gap.byte),
+            seed: self.extents.get(gap.id).seed,
+        };
+        let count = u32::try_from(gap.missing).unwrap_or(u32::MAX);
+        let value = shape.write(&parts, self.mapping.bytes_mut(slot.range(shape.len)));
+        value.fill(0);
+        value[..4].copy_from_slice(&count.to_le_bytes());
+        self.write_checksum(slot, shape.len);
+        self.mark_written(slot.range(shape.len));
+    }
+
+    /// Voids the records of an incomplete transaction. Their mark stays, so that the next recovery
+    /// reaches the same result if this one is interrupted.
+    fn void_records(&mut self, range: Range<u64>) {
+        let mut at = range.start;
+        while at < range.end {
+            let len = self.read(PoolOffset::from_byte(at)).bytes_on_medium() as u64;
+            self.convert_to_meta(PoolOffset::from_byte(at), meta::VOID);
+            at += len;
+        }
+    }
+
+    /// Turns a record into a meta record, with one 8-byte store.
+    fn convert_to_meta(&mut self, offset: PoolOffset, tag: u8) {
+        let mut bytes = self.read(offset).as_bytes().to_vec();
+        (bytes[record_header::KIND], bytes[record_header::TAG]) = (RecordKind::Meta as u8, tag);
+        let seed = self.slot_of(offset).seed.at(offset);
+        let checksum = self.hasher.checksum(&bytes[record_header::KIND..], seed);
+        bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
+        let word = offset.byte()..offset.byte() + RECORD_ALIGN as u64;
+        self.mapping.bytes_mut(word.clone()).copy_from_slice(&bytes[..RECORD_ALIGN]);
+        self.mark_written(word);
+    }
+
+    /// Whether everything that recovery had to write is durable, so that serving may start.
+    pub fn is_recovered(&self) -> bool {
+        self.sync.as_ref().is_none_or(|sync| sync.is_recovered)
+    }
+
+    /// Called after a sync during recovery: performs the writes that are now safe.
+    pub(in crate::log) fn advance_recovery(&mut self) {
+        let Some(sync) = self.sync.as_mut().filter(|sync| !sync.is_recovered) else {
+            return;
+        };
+        let (seals, headers) =
+            (std::mem::take(&mut sync.seals_due), std::mem::take(&mut sync.headers_due));
+        let is_mark_due = std::mem::take(&mut sync.mark_due);
+        sync.is_recovered = seals.is_empty() && headers.is_empty() && !is_mark_due;
+        if sync.is_recovered {
+            return;
+        }
+        self.position.advance(RECORD_ALIGN as u64);
+        for id in headers {
+            self.invalidate_if_free(id);
+        }
+        if is_mark_due {
+            self.write_sequence_mark();
+        }
+        let cut = self.sync.as_mut().and_then(|sync| sync.cut_due.take());
+        for id in seals {
+            let end = self.extents.records_end(id);
+            if cut == Some(id) {
+                // Not a seal: a torn one would make the durable data after it look damaged.
+                self.convert_to_meta(PoolOffset::from_byte(end), meta::CUT);
+            } else {
+                self.write_seal_at(id, end);
+            }
+            if self.extents.get(id).live == 0 {
+                self.free_extent(id);
+            }
+        }
+    }
+}

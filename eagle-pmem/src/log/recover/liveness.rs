@@ -1,0 +1,87 @@
+//! The shard's side of a recovery: marking the returned records live or dead, and comparing their
+//! versions.
+//!
+//! A record that was marked live stays so until it is marked superseded. Most records have no
+//! explicit version: it is their extent's base plus their ordinal. The ordinals are re-read on
+//! demand, once per extent.
+
+use super::reader::{ExtentReader, ReadStep};
+use super::{Log, RecoveryScan};
+use crate::extent::ExtentId;
+use crate::offset::PoolOffset;
+use crate::record::RecordKind;
+use std::collections::HashMap;
+
+impl Log {
+    /// Marks a recovered record with this version as live, as far as the scan has got.
+    pub fn recovered_live(&mut self, offset: PoolOffset, version: u64) {
+        let record = self.read(offset);
+        let (len, is_tombstone) =
+            (record.bytes_on_medium(), record.kind() == RecordKind::Tombstone);
+        let id = self.extent_of(offset);
+        self.extents.get_mut(id).live += len as u64;
+        self.bytes_live += len as u64;
+        if is_tombstone {
+            self.count_tombstone(&self.slot_of(offset), len, Some(version));
+        }
+    }
+
+    /// Marks a recovered record as dead. It must not have been marked live.
+    pub fn recovered_dead(&mut self, offset: PoolOffset) {
+        self.record_recovered_death(offset);
+    }
+
+    /// Marks a record as dead that was marked live before.
+    pub fn recovered_superseded(&mut self, offset: PoolOffset) {
+        let len = self.read(offset).bytes_on_medium() as u64;
+        self.record_recovered_death(offset);
+        let id = self.extent_of(offset);
+        self.extents.get_mut(id).live -= len;
+        self.bytes_live -= len;
+    }
+
+    /// Whether the record just returned, with this version, is newer than an earlier one.
+    pub fn is_newer(&self, scan: &mut RecoveryScan, version: u64, than: PoolOffset) -> bool {
+        scan.is_in_order(self) || self.is_older(scan, than, version)
+    }
+
+    /// Whether a recovered record is older than this version.
+    pub fn is_older(&self, scan: &mut RecoveryScan, offset: PoolOffset, version: u64) -> bool {
+        if let Some(other) = self.read(offset).version() {
+            return version > other;
+        }
+        let id = self.extent_of(offset);
+        let extent = self.extents.get(id);
+        if version < extent.version_base {
+            return false;
+        }
+        version >= extent.version_base + extent.records
+            || version > self.implicit_version(scan, id, offset)
+    }
+
+    /// The version of a recovered record.
+    pub fn recovered_version(&self, scan: &mut RecoveryScan, offset: PoolOffset) -> u64 {
+        self.read(offset)
+            .version()
+            .unwrap_or_else(|| self.implicit_version(scan, self.extent_of(offset), offset))
+    }
+
+    /// The version of a record without an explicit one: its extent's base plus its ordinal.
+    fn implicit_version(&self, scan: &mut RecoveryScan, id: ExtentId, offset: PoolOffset) -> u64 {
+        let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
+            let used = self.extents.get(id).used;
+            let mut reader = ExtentReader::new(self, id, Some(used), Some(used));
+            let mut ordinals = HashMap::new();
+            loop {
+                match reader.read_next(self) {
+                    ReadStep::Record { offset, version } => {
+                        ordinals.insert(offset.raw(), version);
+                    }
+                    ReadStep::Gap { .. } => {}
+                    ReadStep::ExtentEnd(_) => return ordinals,
+                }
+            }
+        });
+        ordinals.get(&offset.raw()).copied().unwrap_or(0)
+    }
+}

@@ -1,0 +1,277 @@
+//! Blocking commands for lists and sorted sets (`BLPOP`, `BZPOPMIN` and others). Stream reads can
+//! block too ([`super::stream::wait`]).
+//!
+//! A handler pops what is available. If nothing is, it writes the timeout reply and records the
+//! client's timeout ([`Shard::execute_with`]). The node holds that reply back, and retries when a
+//! key is written. In a script or a transaction, the reply is sent at once.
+//!
+//! Based on `blockingPopGenericCommand` and `blmoveGenericCommand` in `t_list.c` of Redis 7.2.
+
+use eagle_resp::{Args, parse_f64};
+
+use super::{list, sorted_set, stream};
+use crate::{
+    call::Call,
+    error::Error,
+    shard::Shard,
+    spec::{
+        AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
+        DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect,
+    },
+};
+
+/// Spec defaults for list commands.
+const LIST: CommandSpec = CommandSpec {
+    categories: AclCategories::LIST,
+    route: CommandRoute::Keys(MultiKeyPlan::BlockingPop),
+    group: CommandGroup::List,
+    ..CommandSpec::BLANK
+};
+/// Spec defaults for sorted set commands.
+const SORTED_SET: CommandSpec =
+    CommandSpec { categories: AclCategories::SORTEDSET, group: CommandGroup::SortedSet, ..LIST };
+
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "blmove",
+        effect: ReplEffect::Renamed { name: "LMOVE", without: 5 },
+        syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
+                 timeout:double",
+        arity: 6,
+        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        since: "6.2.0",
+        complexity: "O(1)",
+        summary: "Pops an element from a list, pushes it to another list and returns it. Blocks \
+                  until an element is available otherwise. Deletes the list if the last element \
+                  was moved.",
+        route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        run: CommandRunner::Shard(blmove),
+        ..LIST
+    },
+    CommandSpec {
+        name: "blmovem",
+        effect: ReplEffect::ItemsMoved,
+        syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} \
+                 timeout:double [how-many: {selector: COUNT count | EXACTLY exactly:integer} \
+                 {ordering: OBO | BULK}]",
+        arity: -6,
+        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        since: "8.10.0",
+        complexity: "O(N) where N is the number of elements moved.",
+        summary: "Moves up to (or exactly) a number of elements from one list to another and \
+                  returns them. Blocks until the elements are available otherwise. Deletes the \
+                  source list if it becomes empty.",
+        route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        run: CommandRunner::Shard(blmove),
+        ..LIST
+    },
+    CommandSpec {
+        name: "blmpop",
+        effect: ReplEffect::Renamed { name: "LMPOP", without: 1 },
+        syntax: "timeout:double numkeys key... {where: LEFT | RIGHT} [COUNT count]",
+        arity: -5,
+        flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::counted(3, 1, KeyFlags::TAKE)],
+        since: "7.0.0",
+        complexity: "O(N+M) where N is the number of provided keys and M is the number of elements \
+                     returned.",
+        summary: "Pops the first element from one of multiple lists. Blocks until an element is \
+                  available otherwise. Deletes the list if the last element was popped.",
+        run: CommandRunner::Shard(blmpop),
+        ..LIST
+    },
+    CommandSpec {
+        name: "blpop",
+        effect: ReplEffect::Popped("LPOP"),
+        syntax: "key... timeout:double",
+        arity: -3,
+        flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE),
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        since: "2.0.0",
+        complexity: "O(N) where N is the number of provided keys.",
+        summary: "Removes and returns the first element in a list. Blocks until an element is \
+                  available otherwise. Deletes the list if the last element was popped.",
+        history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        run: CommandRunner::Shard(blpop),
+        ..LIST
+    },
+    CommandSpec {
+        name: "brpop",
+        effect: ReplEffect::Popped("RPOP"),
+        syntax: "key... timeout:double",
+        arity: -3,
+        flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE),
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        since: "2.0.0",
+        complexity: "O(N) where N is the number of provided keys.",
+        summary: "Removes and returns the last element in a list. Blocks until an element is \
+                  available otherwise. Deletes the list if the last element was popped.",
+        history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        run: CommandRunner::Shard(brpop),
+        ..LIST
+    },
+    CommandSpec {
+        name: "brpoplpush",
+        effect: ReplEffect::Renamed { name: "RPOPLPUSH", without: 3 },
+        syntax: "source destination timeout:double",
+        arity: 4,
+        flags: CommandFlags::GROW.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+        since: "2.2.0",
+        complexity: "O(1)",
+        summary: "Pops an element from a list, pushes it to another list and returns it. Block \
+                  until an element is available otherwise. Deletes the list if the last element \
+                  was popped.",
+        history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        deprecated: Some(DeprecationInfo {
+            since: "6.2.0",
+            replaced_by: "`BLMOVE` with the `RIGHT` and `LEFT` arguments",
+        }),
+        route: CommandRoute::Keys(MultiKeyPlan::BlockingMove),
+        run: CommandRunner::Shard(brpoplpush),
+        ..LIST
+    },
+    CommandSpec {
+        name: "bzmpop",
+        effect: ReplEffect::Renamed { name: "ZMPOP", without: 1 },
+        syntax: "timeout:double numkeys key... {where: MIN | MAX} [COUNT count]",
+        arity: -5,
+        flags: CommandFlags::BLOCKING.union(CommandFlags::WRITE).union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::counted(3, 1, KeyFlags::TAKE)],
+        since: "7.0.0",
+        complexity: "O(K) + O(M*log(N)) where K is the number of provided keys, N being the number \
+                     of elements in the sorted set, and M being the number of elements popped.",
+        summary: "Removes and returns a member by score from one or more sorted sets. Blocks until \
+                  a member is available otherwise. Deletes the sorted set if the last element was \
+                  popped.",
+        run: CommandRunner::Shard(bzmpop),
+        ..SORTED_SET
+    },
+    CommandSpec {
+        name: "bzpopmax",
+        effect: ReplEffect::Popped("ZPOPMAX"),
+        syntax: "key... timeout:double",
+        arity: -3,
+        flags: CommandFlags::WRITE_FAST.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        since: "5.0.0",
+        complexity: "O(log(N)) with N being the number of elements in the sorted set.",
+        summary: "Removes and returns the member with the highest score from one or more sorted \
+                  sets. Blocks until a member available otherwise.  Deletes the sorted set if the \
+                  last element was popped.",
+        history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        run: CommandRunner::Shard(bzpopmax),
+        ..SORTED_SET
+    },
+    CommandSpec {
+        name: "bzpopmin",
+        effect: ReplEffect::Popped("ZPOPMIN"),
+        syntax: "key... timeout:double",
+        arity: -3,
+        flags: CommandFlags::WRITE_FAST.union(CommandFlags::BLOCKING),
+        keys: &[KeySpec { last: -2, ..KeySpec::rest(1, 1, KeyFlags::TAKE) }],
+        since: "5.0.0",
+        complexity: "O(log(N)) with N being the number of elements in the sorted set.",
+        summary: "Removes and returns the member with the lowest score from one or more sorted \
+                  sets. Blocks until a member is available otherwise. Deletes the sorted set if \
+                  the last element was popped.",
+        history: &[("6.0.0", "`timeout` is interpreted as a double instead of an integer.")],
+        run: CommandRunner::Shard(bzpopmin),
+        ..SORTED_SET
+    },
+];
+
+const BAD_TIMEOUT: Error = Error::Line("ERR timeout is not a float or out of range");
+const TOO_LONG: Error = Error::Line("ERR timeout is out of range");
+const NEGATIVE: Error = Error::Line("ERR timeout is negative");
+
+/// The timeout comes first in commands with `numkeys`, and last in the others.
+fn is_timeout_first(spec: &CommandSpec) -> bool {
+    spec.keys.iter().any(|keys| keys.last == KeySpec::COUNTED)
+}
+
+/// The argument index of the timeout.
+fn timeout_index(spec: &CommandSpec, args: Args<'_>) -> usize {
+    match spec.route {
+        _ if is_timeout_first(spec) => 1,
+        // Options may follow.
+        CommandRoute::Keys(MultiKeyPlan::BlockingMove) => {
+            usize::from(spec.arity.unsigned_abs()) - 1
+        }
+        _ => args.len() - 1,
+    }
+}
+
+/// The timeout of a command in milliseconds. 0 means forever.
+///
+/// # Errors
+/// The timeout is invalid.
+pub fn timeout(spec: &CommandSpec, args: Args<'_>) -> Result<u64, Error> {
+    if spec.route == CommandRoute::Keys(MultiKeyPlan::Streams) {
+        return stream::wait::block_ms(args).ok_or(Error::Syntax);
+    }
+    let text = args.get(timeout_index(spec, args)).ok_or(Error::Syntax)?;
+    let seconds = parse_f64(text).filter(|seconds| !seconds.is_nan()).ok_or(BAD_TIMEOUT)?;
+    let ms = seconds * 1000.0;
+    if ms > i64::MAX as f64 {
+        return Err(TOO_LONG);
+    }
+    if ms < 0.0 {
+        return Err(NEGATIVE);
+    }
+    Ok(ms.ceil() as u64)
+}
+
+/// Runs the non-blocking variant of a command. If that finds nothing, the client blocks.
+fn run_or_block(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+    command: impl FnOnce(&mut Shard, &mut Call<'_>) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    if !is_timeout_first(call.spec) {
+        timeout(call.spec, call.args)?;
+    }
+    let reply_start = call.reply.out.len();
+    if !command(shard, call)? {
+        call.reply.out.truncate(reply_start);
+        call.reply.null_array();
+        shard.block_timeout = Some(timeout(call.spec, call.args)?);
+    }
+    Ok(())
+}
+
+fn blpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| list::pop::pop_first_nonempty(shard, call, true))
+}
+
+fn brpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| list::pop::pop_first_nonempty(shard, call, false))
+}
+
+fn blmove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    // As in Redis, the list ends are validated before the timeout.
+    list::lmove::ListMove::parse(call.spec, call.args)?;
+    run_or_block(shard, call, list::lmove::move_between_lists)
+}
+
+fn brpoplpush(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, list::lmove::move_between_lists)
+}
+
+fn blmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| list::pop::pop_many(shard, call, 2))
+}
+
+fn bzmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| sorted_set::pop::pop_many(shard, call, 2))
+}
+
+fn bzpopmin(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| sorted_set::pop::pop_first_nonempty(shard, call, false))
+}
+
+fn bzpopmax(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    run_or_block(shard, call, |shard, call| sorted_set::pop::pop_first_nonempty(shard, call, true))
+}

@@ -1,0 +1,52 @@
+//! `HSCAN` and `HRANDFIELD`. The shared implementation is in `entries`.
+
+use super::{super::entries, HASH};
+use crate::{
+    call::Call,
+    error::Error,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value,
+};
+
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "hrandfield",
+        syntax: "key [options: count [WITHVALUES]]",
+        arity: -2,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "6.2.0",
+        complexity: "O(N) where N is the number of fields returned",
+        summary: "Returns one or more random fields from a hash.",
+        route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        run: CommandRunner::Shard(hrandfield),
+        ..HASH
+    },
+    CommandSpec {
+        name: "hscan",
+        syntax: "key cursor [MATCH pattern] [COUNT count] [NOVALUES@7.4.0]",
+        arity: -3,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "2.8.0",
+        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
+                     calls for the cursor to return back to 0. N is the number of elements inside \
+                     the collection.",
+        summary: "Iterates over fields and values of a hash.",
+        run: CommandRunner::Shard(hscan),
+        ..HASH
+    },
+];
+
+fn hscan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::scan(shard, call, &value::HASH)
+}
+
+fn hrandfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::random(shard, call, &value::HASH)
+}

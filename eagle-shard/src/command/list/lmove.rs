@@ -1,0 +1,306 @@
+//! `LMOVE`, `LMOVEM` and `RPOPLPUSH`: move items from an end of one list to an end of another, or
+//! of the same.
+//!
+//! ```text
+//!  1 2 3 4  LEFT LEFT COUNT 3   OBO  ─▶ 3 2 1 ...   each is put before the last one
+//!                               BULK ─▶ 1 2 3 ...   they keep their order
+//! ```
+//!
+//! Based on `lmoveGenericCommand` in `t_list.c` of Redis 7.2, and the manual of Redis 8.10.
+
+use eagle_resp::{Args, Reply, parse_i64};
+
+use super::{LIST, ListEnd, find_list};
+use crate::{
+    call::{Call, DbId, KeyRef, UnixMs},
+    command::args::is,
+    error::Error,
+    keyspace::FoundKey,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect,
+    },
+    value,
+};
+
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "lmove",
+        syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT}",
+        arity: 5,
+        since: "6.2.0",
+        complexity: "O(1)",
+        summary: "Returns an element after popping it from one list and pushing it to another. \
+                  Deletes the list if the last element was moved.",
+        ..LIST_MOVE
+    },
+    CommandSpec {
+        name: "lmovem",
+        effect: ReplEffect::ItemsMoved,
+        syntax: "source destination {wherefrom: LEFT | RIGHT} {whereto: LEFT | RIGHT} [how-many: \
+                 {selector: COUNT count | EXACTLY exactly:integer} {ordering: OBO | BULK}]",
+        arity: -5,
+        since: "8.10.0",
+        complexity: "O(N) where N is the number of elements moved.",
+        summary: "Moves up to (or exactly) a number of elements from one list to another and \
+                  returns them. Deletes the source list if it becomes empty.",
+        ..LIST_MOVE
+    },
+    CommandSpec {
+        name: "rpoplpush",
+        syntax: "source destination",
+        arity: 3,
+        since: "1.2.0",
+        complexity: "O(1)",
+        summary: "Returns the last element of a list after removing and pushing it to another \
+                  list. Deletes the list if the last element was popped.",
+        deprecated: Some(DeprecationInfo {
+            since: "6.2.0",
+            replaced_by: "`LMOVE` with the `RIGHT` and `LEFT` arguments",
+        }),
+        ..LIST_MOVE
+    },
+];
+
+/// Spec defaults for these commands.
+const LIST_MOVE: CommandSpec = CommandSpec {
+    flags: CommandFlags::GROW,
+    keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+    route: CommandRoute::Keys(MultiKeyPlan::MoveItem),
+    run: CommandRunner::Shard(|shard, call| move_between_lists(shard, call).map(drop)),
+    ..LIST
+};
+
+const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
+
+/// The parsed arguments of `LMOVE` or one of its variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListMove {
+    from: ListEnd,
+    to: ListEnd,
+    /// The maximum number of items.
+    count: usize,
+    /// If there are fewer, nothing is moved.
+    is_exact: bool,
+    is_one_by_one: bool,
+    /// Whether the reply is an array.
+    is_many: bool,
+}
+
+impl ListMove {
+    /// Parses the arguments of a command.
+    ///
+    /// # Errors
+    /// The arguments are invalid.
+    pub fn parse(spec: &CommandSpec, args: Args<'_>) -> Result<Self, Error> {
+        let (from, to) = match (args.get(3), args.get(4)) {
+            (Some(from), Some(to)) => (ListEnd::parse(from)?, ListEnd::parse(to)?),
+            _ => (ListEnd::Right, ListEnd::Left),
+        };
+        let is_many = !moves_one_item(spec);
+        let mut list_move =
+            Self { from, to, count: 1, is_exact: false, is_one_by_one: false, is_many };
+        let options = args.from(usize::from(spec.arity.unsigned_abs()));
+        if is_many && !options.is_empty() {
+            let [selector, count, order] = [0, 1, 2].map(|at| options.get(at).unwrap_or_default());
+            let one_of = |arg: &[u8], yes: &str, no: &str| match arg {
+                _ if options.len() != 3 => Err(Error::Syntax),
+                arg if is(arg, yes) => Ok(true),
+                arg if is(arg, no) => Ok(false),
+                _ => Err(Error::Syntax),
+            };
+            list_move.is_exact = one_of(selector, "EXACTLY", "COUNT")?;
+            list_move.is_one_by_one = one_of(order, "OBO", "BULK")?;
+            let count = parse_i64(count).and_then(|count| usize::try_from(count).ok());
+            list_move.count = count.filter(|count| *count > 0).ok_or(NO_COUNT)?;
+        }
+        Ok(list_move)
+    }
+
+    /// Whether a source of this length has enough items to move.
+    #[must_use]
+    pub fn can_move(self, len: usize) -> bool {
+        len > 0 && (!self.is_exact || len >= self.count)
+    }
+
+    /// The `LRANGE` indices of the items in the source.
+    #[must_use]
+    pub fn indices(self) -> [String; 2] {
+        match self.from {
+            ListEnd::Left => ["0".to_owned(), (self.count - 1).to_string()],
+            ListEnd::Right => [format!("-{}", self.count), "-1".to_owned()],
+        }
+    }
+
+    /// Puts the items in the order that they have at the destination.
+    pub fn arrange<T>(self, items: &mut [T]) {
+        if self.is_one_by_one && self.from == self.to {
+            items.reverse();
+        }
+    }
+
+    /// The command that pushes arranged items to the destination, and its arguments after the key.
+    #[must_use]
+    pub fn push_command<'i>(self, items: &[&'i [u8]]) -> (&'static str, Vec<&'i [u8]>) {
+        match self.to {
+            ListEnd::Left => ("lpush", items.iter().rev().copied().collect()),
+            ListEnd::Right => ("rpush", items.to_vec()),
+        }
+    }
+
+    /// The command that pops them from the source.
+    #[must_use]
+    pub fn pop_command(self) -> &'static str {
+        if self.from == ListEnd::Left { "lpop" } else { "rpop" }
+    }
+
+    /// Writes the reply for arranged items. No items means that nothing was moved.
+    pub fn write_reply(self, items: &[&[u8]], reply: &mut Reply<'_>) {
+        match items {
+            [] if self.is_many => reply.null_array(),
+            [] => reply.null(),
+            [item] if !self.is_many => reply.bulk(item),
+            items => {
+                reply.array(items.len());
+                items.iter().for_each(|item| reply.bulk(item));
+            }
+        }
+    }
+}
+
+/// Whether a command moves one item, and replies with it: `LMOVE`, but not `LMOVEM`.
+#[must_use]
+pub fn moves_one_item(spec: &CommandSpec) -> bool {
+    spec.arity >= 0
+}
+
+/// Whether a command blocks for one item (`BLMOVE`).
+#[must_use]
+pub fn blocks_for_one_item(spec: &CommandSpec) -> bool {
+    spec.route == CommandRoute::Keys(MultiKeyPlan::BlockingMove) && moves_one_item(spec)
+}
+
+/// Whether the source has enough items to unblock the command's client.
+pub fn is_ready(
+    shard: &mut Shard,
+    spec: &CommandSpec,
+    args: Args<'_>,
+    db: DbId,
+    now: UnixMs,
+) -> bool {
+    let Some(source) = args.get(1) else { return true };
+    let found = shard.find(db, shard.key(source), now);
+    let len =
+        found.map_or(Ok(0), |found| shard.entries(&value::LIST, found).map(|list| list.len()));
+    // Unblock the client so that it gets the error.
+    match (ListMove::parse(spec, args), len) {
+        (Ok(list_move), Ok(len)) => list_move.can_move(len),
+        _ => true,
+    }
+}
+
+/// Moves items from an end of one list to an end of another, or of the same. Returns whether any
+/// were moved.
+pub(in crate::command) fn move_between_lists(
+    shard: &mut Shard,
+    call: &mut Call<'_>,
+) -> Result<bool, Error> {
+    let list_move = ListMove::parse(call.spec, call.args)?;
+    let (source, destination) = (shard.key(call.arg(1)?), shard.key(call.arg(2)?));
+    let list = find_list(shard, call, source)?.filter(|(_, len)| list_move.can_move(*len));
+    let Some((found, len)) = list else {
+        list_move.write_reply(&[], &mut call.reply);
+        return Ok(false);
+    };
+    let range = list_move.from.range(len, list_move.count.min(len));
+    let mut items = Vec::with_capacity(range.len());
+    shard.entries(&value::LIST, found)?.items(range.start, false, |item| {
+        items.push(item.to_vec());
+        if items.len() == range.len() {
+            std::ops::ControlFlow::Break(())
+        } else {
+            std::ops::ControlFlow::Continue(())
+        }
+    });
+    list_move.arrange(&mut items);
+    let items: Vec<&[u8]> = items.iter().map(Vec::as_slice).collect();
+    let is_same = source.bytes == destination.bytes;
+    let is_reversed = list_move.is_one_by_one && list_move.from == list_move.to && items.len() > 1;
+    let is_noop = is_same && !is_reversed && (list_move.from == list_move.to || len == items.len());
+    if !is_noop {
+        move_items(shard, call, list_move, (source, found, range), destination, &items)?;
+    }
+    shard.notify(call.db, destination, list_move.to.push_event());
+    shard.notify_removal(call.db, source, list_move.from.pop_event());
+    list_move.write_reply(&items, &mut call.reply);
+    Ok(true)
+}
+
+/// Pushes items to the destination, and removes their range from the source.
+fn move_items(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    list_move: ListMove,
+    (source, found, range): (KeyRef<'_>, FoundKey, std::ops::Range<usize>),
+    destination: KeyRef<'_>,
+    items: &[&[u8]],
+) -> Result<(), Error> {
+    // Push first, so that nothing has changed if memory runs out.
+    let (old, to_len) =
+        find_list(shard, call, destination)?.map_or((None, 0), |(found, len)| (Some(found), len));
+    let bytes = shard.push_pop_bytes_max(source, Some(found), items)
+        + shard.push_pop_bytes_max(destination, old, items);
+    shard.reserve_space(bytes)?;
+    shard.atomically(bytes, |shard| {
+        let old = if to_len > 0 { Some(shard.find_again(call.db, destination)) } else { None };
+        shard.splice_list(call.db, destination, old, list_move.to.range(to_len, 0), items)?;
+        let found = shard.find_again(call.db, source);
+        // Within one list, the new items may precede the old ones.
+        let is_before = source.bytes == destination.bytes && list_move.to == ListEnd::Left;
+        let moved = if is_before { items.len() } else { 0 };
+        let range = range.start + moved..range.end + moved;
+        shard.splice_list(call.db, source, Some(found), range, &[]).map(drop)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::OwnedArgs;
+
+    use super::*;
+
+    fn parse(line: &str) -> Result<ListMove, Error> {
+        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+        let name = line.split(' ').next().unwrap();
+        let row = crate::command::rows().find(|row| row.name == name).unwrap();
+        ListMove::parse(row, args.as_args())
+    }
+
+    #[test]
+    fn list_move_arguments_are_parsed() {
+        // The timeout of BLMOVEM precedes its options. The count and the ordering come together or
+        // not at all.
+        let many = parse("blmovem a b LEFT left 0 exactly 3 obo").unwrap();
+        assert_eq!(Ok(many), parse("lmovem a b LEFT LEFT EXACTLY 3 OBO"));
+        assert!(many.can_move(3) && !many.can_move(2));
+        assert_eq!(many.indices(), ["0", "2"]);
+        let mut items = [1, 2, 3];
+        many.arrange(&mut items);
+        assert_eq!(items, [3, 2, 1]);
+        let one = parse("brpoplpush a b 0").unwrap();
+        assert_eq!(
+            (Ok(one), one.indices()),
+            (parse("lmove a b RIGHT LEFT"), ["-1".into(), "-1".into()])
+        );
+        for (line, error) in [
+            ("lmovem a b LEFT LEFT COUNT 2", Error::Syntax),
+            ("lmovem a b LEFT LEFT COUNT 2 OBO x", Error::Syntax),
+            ("lmovem a b LEFT LEFT COUNT 2 x", Error::Syntax),
+            ("lmovem a b LEFT x", Error::Syntax),
+            ("lmovem a b LEFT LEFT EXACTLY 0 BULK", NO_COUNT),
+        ] {
+            assert_eq!(parse(line), Err(error), "{line}");
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Multi-key string commands: `MGET`, `MSET`, `MSETNX` and `MSETEX`.
+//!
+//! The node splits `MGET` and `MSET` across shards by key. Here all keys are on one shard, and are
+//! prefetched in batches.
+
+use eagle_resp::{Args, OwnedArgs};
+
+use super::{
+    STRING,
+    args::{self, OptionParser, SetCondition, SetOptions, TtlOption},
+    for_each_key,
+};
+use crate::{
+    call::{Call, DbId, KeyRef, UnixMs},
+    error::Error,
+    keyspace::{FoundKey, change::KeyEvent},
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, KeyFlags, KeySpec,
+        MultiKeyPlan, ReplEffect, ReplyMerge,
+    },
+    value::StringEncoding,
+};
+
+pub(super) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "mget",
+        syntax: "key...",
+        arity: -2,
+        flags: CommandFlags::READ_FAST,
+        keys: &[KeySpec::rest(1, 1, KeyFlags::SHOW)],
+        tips: &["request_policy:multi_shard"],
+        route: CommandRoute::Split(ReplyMerge::PerKey),
+        since: "1.0.0",
+        complexity: "O(N) where N is the number of keys to retrieve.",
+        summary: "Atomically returns the string values of one or more keys.",
+        run: CommandRunner::Shard(mget),
+        ..STRING
+    },
+    CommandSpec {
+        name: "mset",
+        syntax: "{data: key value}...",
+        arity: -3,
+        flags: CommandFlags::GROW,
+        keys: &[KeySpec::rest(1, 2, KeyFlags::REPLACE)],
+        tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
+        route: CommandRoute::Split(ReplyMerge::Ok),
+        since: "1.0.1",
+        complexity: "O(N) where N is the number of keys to set.",
+        summary: "Atomically creates or modifies the string values of one or more keys.",
+        run: CommandRunner::Shard(mset),
+        ..STRING
+    },
+    CommandSpec {
+        name: "msetnx",
+        traits: CommandTraits::NO_OVERWRITE,
+        syntax: "{data: key value}...",
+        arity: -3,
+        flags: CommandFlags::GROW,
+        keys: &[KeySpec::rest(1, 2, KeyFlags::CREATE)],
+        route: CommandRoute::Keys(MultiKeyPlan::SetAll),
+        since: "1.0.1",
+        complexity: "O(N) where N is the number of keys to set.",
+        summary: "Atomically modifies the string values of one or more keys only when all keys \
+                  don't exist.",
+        run: CommandRunner::Shard(mset_if),
+        ..STRING
+    },
+    CommandSpec {
+        name: "msetex",
+        effect: ReplEffect::Strings,
+        syntax: "numkeys:integer {data: key value}... [condition: NX | XX] [expiration: EX seconds \
+                 | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | \
+                 KEEPTTL]",
+        arity: -4,
+        flags: CommandFlags::GROW.union(CommandFlags::MOVABLEKEYS),
+        keys: &[KeySpec::counted(2, 2, KeyFlags::REPLACE)],
+        route: CommandRoute::Keys(MultiKeyPlan::SetAll),
+        since: "8.4.0",
+        complexity: "O(N) where N is the number of keys to set.",
+        summary: "Atomically sets multiple string keys with an optional shared expiration in a \
+                  single operation.",
+        run: CommandRunner::Shard(mset_if),
+        ..STRING
+    },
+];
+
+fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (db, now) = (call.db, call.now);
+    let reply = &mut call.reply;
+    reply.array(call.args.len() - 1);
+    let result = for_each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
+        // A key of another type counts as missing.
+        match shard.find_for_read(db, key, now).map(|found| shard.string(found)) {
+            Some(Ok(string)) => string.write_bulk(reply),
+            Some(Err(_)) | None => reply.null(),
+        }
+        // The error only stops the loop: a truncated reply is never sent.
+        if reply.is_truncated() { Err(Error::OutOfRange) } else { Ok(()) }
+    });
+    if reply.is_truncated() { Ok(()) } else { result }
+}
+
+const BAD_COUNT: Error = Error::Line("ERR invalid numkeys value");
+const BAD_PAIRS: Error = Error::Line("ERR wrong number of key-value pairs");
+
+/// The key-value pairs to set, with their condition and expiry.
+struct MsetBatch<'a> {
+    /// One ignored argument, then the keys and values.
+    pairs: Args<'a>,
+    condition: SetCondition<'a>,
+    expiry: MsetExpiry,
+}
+
+/// The expiry of keys that are set together.
+#[derive(Clone, Copy)]
+enum MsetExpiry {
+    Never,
+    At(UnixMs),
+    /// `KEEPTTL`: each key keeps its expiry.
+    Keep,
+}
+
+impl<'a> MsetBatch<'a> {
+    /// Parses an `MSET`, `MSETNX` or `MSETEX`.
+    fn parse(spec: &CommandSpec, args: Args<'a>, now: UnixMs) -> Result<Self, Error> {
+        if !is_counted(spec) {
+            let condition = if spec.traits.contains(CommandTraits::NO_OVERWRITE) {
+                SetCondition::IfAbsent
+            } else {
+                SetCondition::Always
+            };
+            let whole = Self { pairs: args, condition, expiry: MsetExpiry::Never };
+            return if spec.keys_are_complete(args) {
+                Ok(whole)
+            } else {
+                Err(Error::Arity(spec.name))
+            };
+        }
+        let count = args.get(1).and_then(|count| args::int(count).ok()).filter(|count| *count > 0);
+        let end = 2 + 2 * count.ok_or(BAD_COUNT)? as usize;
+        if args.len() < end {
+            return Err(BAD_PAIRS);
+        }
+        let options = SetOptions::parse(OptionParser::new(args, end))?;
+        if options.get || matches!(options.condition, SetCondition::If(_)) {
+            return Err(Error::Syntax);
+        }
+        let expiry = match options.ttl {
+            TtlOption::Expire(expiry) => MsetExpiry::At(expiry.resolve(now, spec)?),
+            TtlOption::Keep => MsetExpiry::Keep,
+            TtlOption::Unspecified | TtlOption::Persist => MsetExpiry::Never,
+        };
+        Ok(Self { pairs: args.first(end).from(1), condition: options.condition, expiry })
+    }
+
+    /// Emits the keyspace events for a key that was set.
+    fn notify_set(&self, shard: &mut Shard, db: DbId, key: KeyRef<'_>) {
+        shard.notify(db, key, KeyEvent::STORED);
+        if matches!(self.expiry, MsetExpiry::At(_)) {
+            shard.notify(db, key, KeyEvent::EXPIRE);
+        }
+    }
+
+    /// Whether the keys may be set, if `found` of `keys` exist.
+    fn may_set(&self, found: usize, keys: usize) -> bool {
+        match self.condition {
+            SetCondition::IfAbsent => found == 0,
+            SetCondition::IfPresent => found == keys,
+            SetCondition::Always | SetCondition::If(_) => true,
+        }
+    }
+}
+
+/// Whether a multi-shard `MSETNX` or `MSETEX` may set its keys, if `found` of `keys` exist.
+///
+/// # Errors
+/// The arguments are invalid.
+pub fn may_set(
+    spec: &CommandSpec,
+    args: Args<'_>,
+    now: UnixMs,
+    found: usize,
+    keys: usize,
+) -> Result<bool, Error> {
+    Ok(MsetBatch::parse(spec, args, now)?.may_set(found, keys))
+}
+
+/// Builds one shard's part of an `MSETNX` or `MSETEX`, after the condition was checked on all keys.
+/// `is_here` selects that shard's keys.
+pub fn command_for_shard(
+    spec: &CommandSpec,
+    args: Args<'_>,
+    is_here: impl Fn(&[u8]) -> bool,
+) -> (&'static CommandSpec, OwnedArgs) {
+    let here: Vec<usize> = spec.key_indices(args).filter(|index| is_here(&args[*index])).collect();
+    let is_counted = is_counted(spec);
+    let spec_of_part = if is_counted { MSETEX } else { super::MSET };
+    let mut shard_args = OwnedArgs::default();
+    shard_args.push(spec_of_part.name.as_bytes());
+    if is_counted {
+        shard_args.push(here.len().to_string().as_bytes());
+    }
+    for index in here {
+        shard_args.push(&args[index]);
+        shard_args.push(&args[index + 1]);
+    }
+    if is_counted {
+        let options = 2 + 2 * spec.key_indices(args).count();
+        args.from(options).iter().for_each(|option| shard_args.push(option));
+    }
+    (spec_of_part, shard_args)
+}
+
+/// Whether an argument gives the number of pairs, as in `MSETEX`.
+fn is_counted(spec: &CommandSpec) -> bool {
+    spec.keys.iter().any(|range| range.last == KeySpec::COUNTED)
+}
+
+static MSETEX: &CommandSpec = super::find_spec(ROWS, "msetex");
+
+fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let batch = MsetBatch::parse(call.spec, call.args, call.now)?;
+    set_all(shard, call, &batch)?;
+    call.reply.ok();
+    Ok(())
+}
+
+/// `MSETNX` and `MSETEX`.
+fn mset_if(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let batch = MsetBatch::parse(call.spec, call.args, call.now)?;
+    let (db, now) = (call.db, call.now);
+    let (mut found, mut keys) = (0, 0);
+    if batch.condition != SetCondition::Always {
+        for_each_key(shard, db, batch.pairs, call.first, 2, |shard, _, key| {
+            found += usize::from(shard.exists(db, key, now));
+            keys += 1;
+            Ok(())
+        })?;
+    }
+    let sets = batch.may_set(found, keys);
+    if sets {
+        set_all(shard, call, &batch)?;
+    }
+    call.reply.integer(i64::from(sets));
+    Ok(())
+}
+
+/// Sets all keys atomically, also across a crash, however long the values are.
+fn set_all(shard: &mut Shard, call: &Call<'_>, batch: &MsetBatch<'_>) -> Result<(), Error> {
+    let (db, now, args) = (call.db, call.now, batch.pairs);
+    let expiry = |shard: &Shard, old: Option<FoundKey>| match batch.expiry {
+        MsetExpiry::Never => None,
+        MsetExpiry::At(time) => Some(time),
+        MsetExpiry::Keep => old.and_then(|found| shard.expiry(found)),
+    };
+    let pairs =
+        (1..args.len()).step_by(2).filter_map(|at| Some((args.get(at)?, args.get(at + 1)?)));
+    if shard.begin_string_group(pairs)? {
+        let result = for_each_key(shard, db, args, call.first, 2, |shard, index, key| {
+            let old = shard.find(db, key, now);
+            shard.put_string_in_group(db, key, old, &args[index + 1], expiry(shard, old));
+            shard.notify_overwrite(db, key, old);
+            batch.notify_set(shard, db, key);
+            Ok(())
+        });
+        shard.end_string_group();
+        return result;
+    }
+    for_each_key(shard, db, args, call.first, 2, |shard, index, key| {
+        let old = shard.find(db, key, now);
+        shard.put_string(
+            db,
+            key,
+            old,
+            &args[index + 1],
+            expiry(shard, old),
+            StringEncoding::Auto,
+        )?;
+        shard.notify_overwrite(db, key, old);
+        batch.notify_set(shard, db, key);
+        Ok(())
+    })
+}

@@ -1,0 +1,122 @@
+//! `SSCAN`, `SRANDMEMBER` and `SPOP`: scanning and random sampling of a set.
+
+use super::{SET, distinct::MemberSet, first_key};
+use crate::{
+    call::Call,
+    command::entries,
+    error::Error,
+    keyspace::change::KeyEvent,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        ReplEffect,
+    },
+    value,
+};
+
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "spop",
+        effect: ReplEffect::MembersRemoved,
+        syntax: "key [count@3.2.0]",
+        arity: -2,
+        flags: CommandFlags::WRITE_FAST,
+        keys: &[KeySpec::one(1, KeyFlags::TAKE)],
+        tips: &["nondeterministic_output"],
+        since: "1.0.0",
+        complexity: "Without the count argument O(1), otherwise O(N) where N is the value of the \
+                     passed count.",
+        summary: "Returns one or more random members from a set after removing them. Deletes the \
+                  set if the last member was popped.",
+        history: &[("3.2.0", "Added the `count` argument.")],
+        run: CommandRunner::Shard(spop),
+        ..SET
+    },
+    CommandSpec {
+        name: "srandmember",
+        syntax: "key [count@2.6.0]",
+        arity: -2,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "1.0.0",
+        complexity: "Without the count argument O(1), otherwise O(N) where N is the absolute value \
+                     of the passed count.",
+        summary: "Get one or multiple random members from a set",
+        history: &[("2.6.0", "Added the optional `count` argument.")],
+        route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        run: CommandRunner::Shard(srandmember),
+        ..SET
+    },
+    CommandSpec {
+        name: "sscan",
+        syntax: "key cursor [MATCH pattern] [COUNT count]",
+        arity: -3,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "2.8.0",
+        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
+                     calls for the cursor to return back to 0. N is the number of elements inside \
+                     the collection.",
+        summary: "Iterates over members of a set.",
+        run: CommandRunner::Shard(sscan),
+        ..SET
+    },
+];
+
+const NOT_POSITIVE: Error = Error::Line("ERR value is out of range, must be positive");
+
+fn sscan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::scan(shard, call, &value::SET)
+}
+
+fn srandmember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::random(shard, call, &value::SET)
+}
+
+fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let count = match call.args.get(2) {
+        _ if call.args.len() > 3 => return Err(Error::Syntax),
+        Some(text) => {
+            let count =
+                eagle_resp::number::parse_i64(text).and_then(|count| usize::try_from(count).ok());
+            Some(count.ok_or(NOT_POSITIVE)?)
+        }
+        None => None,
+    };
+    let key = first_key(shard, call, 1)?;
+    let Some(found) = shard.find(call.db, key, call.now) else {
+        match count {
+            Some(_) => call.reply.set(0),
+            None => call.reply.null(),
+        }
+        return Ok(());
+    };
+    let mut rng = shard.rng.fork();
+    let set = shard.entries(&value::SET, found)?;
+    let mut popped = MemberSet::default();
+    match count {
+        None => set.random(&mut rng, |(member, _)| popped.push(member)),
+        Some(count) => set.sample(count.min(set.len()), &mut rng, |(member, _)| {
+            popped.push(member);
+            std::ops::ControlFlow::Continue(())
+        }),
+    }
+    if popped.len() == set.len() {
+        shard.remove(call.db, key, found);
+    } else if popped.len() > 0 {
+        // The space reserved before the command only covers members named in its arguments.
+        shard.reserve_tombstones(value::tombstones_bytes_max(popped.iter()))?;
+        let found = shard.find_again(call.db, key);
+        shard.remove_entries(&value::SET, call.db, key, found, popped.iter())?;
+    }
+    if popped.len() > 0 {
+        shard.notify_removal(call.db, key, KeyEvent::SPOP);
+    }
+    if count.is_some() {
+        call.reply.set(popped.len());
+    }
+    popped.iter().for_each(|member| call.reply.bulk(member));
+    Ok(())
+}

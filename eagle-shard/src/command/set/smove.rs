@@ -1,0 +1,61 @@
+//! `SMOVE`: moves a member from one set to another.
+
+use super::{SET, entry};
+use crate::{
+    call::Call,
+    error::Error,
+    keyspace::change::KeyEvent,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value,
+};
+
+pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
+    name: "smove",
+    syntax: "source destination member",
+    arity: 4,
+    flags: CommandFlags::WRITE_FAST,
+    keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
+    since: "1.0.0",
+    complexity: "O(1)",
+    summary: "Moves a member from one set to another.",
+    route: CommandRoute::Keys(MultiKeyPlan::MoveMember),
+    run: CommandRunner::Shard(smove),
+    ..SET
+}];
+
+fn smove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (from, to, member) = (shard.key(call.arg(1)?), shard.key(call.arg(2)?), call.arg(3)?);
+    let Some(source) = shard.find(call.db, from, call.now) else {
+        call.reply.integer(0);
+        return Ok(());
+    };
+    let is_member = shard.entries(&value::SET, source)?.contains(member);
+    let destination = shard.find(call.db, to, call.now);
+    let old = destination.map(|found| shard.entries(&value::SET, found)).transpose()?;
+    let is_new = old.is_none_or(|set| !set.contains(member));
+    if is_member && from.bytes != to.bytes {
+        let bytes = shard.change_bytes_max(&value::SET, from, Some(source), member)
+            + shard.change_bytes_max(&value::SET, to, destination, member);
+        shard.reserve_space(bytes)?;
+        let (db, member) = (call.db, std::iter::once(member));
+        let begin = shard.changes_len();
+        shard.atomically(bytes, |shard| -> Result<(), Error> {
+            let destination = destination.map(|_| shard.find_again(db, to));
+            shard.put_entries(&value::SET, db, to, destination, member.clone().map(entry))?;
+            let source = shard.find_again(db, from);
+            shard.remove_entries(&value::SET, db, from, source, member)?;
+            Ok(())
+        })?;
+        let end = shard.changes_len();
+        shard.notify_removal(db, from, KeyEvent::SREM);
+        shard.move_changes_to_end(begin..end);
+        if is_new {
+            shard.notify(db, to, KeyEvent::SADD);
+        }
+    }
+    call.reply.integer(i64::from(is_member));
+    Ok(())
+}

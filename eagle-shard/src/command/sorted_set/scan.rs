@@ -1,0 +1,54 @@
+//! `ZSCAN` and `ZRANDMEMBER`. The shared implementation is in `entries`.
+
+use super::SORTED_SET;
+use crate::{
+    call::Call,
+    command::entries,
+    error::Error,
+    shard::Shard,
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+    },
+    value,
+};
+
+pub(in crate::command) const ROWS: &[CommandSpec] = &[
+    CommandSpec {
+        name: "zrandmember",
+        syntax: "key [options: count [WITHSCORES]]",
+        arity: -2,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "6.2.0",
+        complexity: "O(N) where N is the number of members returned",
+        summary: "Returns one or more random members from a sorted set.",
+        route: CommandRoute::Keys(MultiKeyPlan::RandomFields),
+        run: CommandRunner::Shard(zrandmember),
+        ..SORTED_SET
+    },
+    CommandSpec {
+        name: "zscan",
+        syntax: "key cursor [MATCH pattern] [COUNT count]",
+        arity: -3,
+        flags: CommandFlags::READONLY,
+        keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+        tips: &["nondeterministic_output"],
+        since: "2.8.0",
+        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
+                     calls for the cursor to return back to 0. N is the number of elements inside \
+                     the collection.",
+        summary: "Iterates over members and scores of a sorted set.",
+        history: &[("8.0.0", "Added noscores option.")],
+        run: CommandRunner::Shard(zscan),
+        ..SORTED_SET
+    },
+];
+
+fn zscan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::scan(shard, call, &value::SORTED_SET)
+}
+
+fn zrandmember(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    entries::random(shard, call, &value::SORTED_SET)
+}

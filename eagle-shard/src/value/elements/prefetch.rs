@@ -1,0 +1,102 @@
+//! Prefetching of collection elements before the commands that use them, so that their cache misses
+//! overlap.
+//!
+//! ```text
+//!  located: the table's fingerprints ─▶ the words that match ─▶ their records
+//! ```
+//!
+//! Prefetching changes nothing, and a useless prefetch is harmless.
+
+use eagle_pmem::Log;
+use smallvec::SmallVec;
+
+use super::{ElementTable, PREFETCH_DISTANCE, ValueForm, offset_of};
+use crate::{
+    call::DbId,
+    dash::{Dash, HashedKey, LookupHint},
+    shard::Shard,
+};
+
+impl ElementTable {
+    /// Prefetches the next [`PREFETCH_DISTANCE`] of these fields, if there are at least two.
+    pub(crate) fn prefetch<'f>(&self, log: &Log, fields: &mut impl Iterator<Item = &'f [u8]>) {
+        let (Some(first), Some(second)) = (fields.next(), fields.next()) else {
+            return;
+        };
+        let next = [first, second].into_iter().chain(fields.take(PREFETCH_DISTANCE - 2));
+        let located: SmallVec<[_; PREFETCH_DISTANCE]> =
+            next.map(|field| self.locate_field(field)).collect();
+        prefetch_located(log, &located);
+    }
+
+    fn locate_field(&self, field: &[u8]) -> (&Dash, LookupHint) {
+        (&self.dash, self.dash.locate(self.hashed(field)))
+    }
+}
+
+/// The second and third stages: prefetches the words, then the records.
+fn prefetch_located(log: &Log, located: &[(&Dash, LookupHint)]) {
+    for (dash, at) in located {
+        dash.prefetch_words(*at);
+    }
+    for word in located.iter().filter_map(|(dash, at)| dash.candidate(*at)) {
+        log.prefetch(offset_of(word));
+    }
+}
+
+impl Shard {
+    /// Prefetches the elements that the commands of a batch name, each given with its key. The
+    /// keys' records were prefetched before.
+    pub fn prefetch_elements<'a>(
+        &self,
+        db: DbId,
+        named: impl Iterator<Item = (HashedKey, &'a [u8])>,
+    ) {
+        // Most batches use a single collection.
+        let mut last: Option<(HashedKey, Option<&ElementTable>)> = None;
+        let mut located: SmallVec<[_; 2 * PREFETCH_DISTANCE]> = SmallVec::new();
+        for (key, element) in named {
+            let elements = match last {
+                Some((known, elements)) if known == key => elements,
+                _ => self.likely_elements(db, key),
+            };
+            last = Some((key, elements));
+            located.extend(elements.map(|elements| elements.locate_field(element)));
+        }
+        prefetch_located(&self.log, &located);
+    }
+
+    /// The elements of the most likely match for a key, if that is a large collection.
+    fn likely_elements(&self, db: DbId, key: HashedKey) -> Option<&ElementTable> {
+        let dash = &self.databases[usize::from(db.0)].dash;
+        let word = dash.candidate(dash.locate(key))?;
+        match ValueForm::from_number(word.tag()) {
+            ValueForm::Collection(_) => self.collections.find(self.log.read(offset_of(word)).id()?),
+            ValueForm::String | ValueForm::LargeString => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{shard::ShardConfig, value::HASH};
+
+    #[test]
+    fn only_large_collections_have_elements_to_prefetch() {
+        // A hash of a thousand fields, a packed one, and a key that is not there.
+        let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
+        let field = |nth: usize| format!("field:{nth}").into_bytes();
+        for (name, count) in [("large", 1000), ("packed", 3)] {
+            let fields: Vec<Vec<u8>> = (0..count).map(field).collect();
+            let entries = fields.iter().map(|field| (&field[..], &b"value"[..]));
+            let key = shard.key(name.as_bytes());
+            shard.put_entries(&HASH, DbId(0), key, None, entries).expect("room");
+        }
+        let ahead = |name: &str| shard.likely_elements(DbId(0), shard.key(name.as_bytes()).hashed);
+        assert_eq!(ahead("large").map(ElementTable::len), Some(1000));
+        assert!(ahead("packed").is_none() && ahead("none").is_none());
+        let names = ["large", "packed", "none"].map(|name| shard.key(name.as_bytes()).hashed);
+        shard.prefetch_elements(DbId(0), names.into_iter().zip([&b"field:7"[..], b"x", b""]));
+    }
+}

@@ -1,0 +1,516 @@
+//! Elements ordered by position: the items of a list or the entries of a stream. Adjacent ones
+//! share a record ([`crate::value::node`]).
+//!
+//! ```text
+//!  LPUSH ─▶ loose … loose │ node │ node │ item │ node │ loose … loose ◀─ RPUSH
+//!                           │
+//!                          marker: which of its items are deleted
+//! ```
+//!
+//! Invariants: loose records are contiguous at their end, beyond the limit; each node has at least
+//! one item that is not deleted.
+
+use std::{
+    borrow::Cow,
+    ops::{ControlFlow, Range},
+};
+
+use eagle_pmem::{Log, PoolOffset, Record, RecordKind, layout::record_bytes_max};
+use smallvec::SmallVec;
+
+use super::{ElementTable, PREFETCH_DISTANCE, compare, element_bytes_max};
+use crate::{
+    keyspace::offset_of,
+    value::{
+        collection::EntryRef,
+        node::{self, ElementKey, LIMIT, MARKER, NODE, NodeView, SequenceEnd},
+        order::ElementOrder,
+        tree::{TreeEntry, TreeProbe},
+    },
+};
+
+/// Maximum bytes that [`ElementTable::apply_removal`] appends for an element: two tombstones, or a
+/// marker.
+pub(crate) const REMOVAL_BYTES_MAX: usize = 2 * record_bytes_max(24, 0);
+
+/// A list with fewer items is short. A loose item takes about 70 bytes more than one in a node, so
+/// 64 of them add about a byte per item to a list of this length.
+const SHORT_LIST_ITEMS: usize = 4096;
+/// The number of loose items at which a short list packs them. Each is then written 1.5 more times
+/// on average.
+const EARLY_ITEMS: usize = 16;
+/// The longest item that is packed early. Longer ones cost more to rewrite, and gain less.
+const EARLY_ITEM_BYTES_MAX: usize = 48;
+/// Maximum size of a node that loose items may join.
+const JOINED_BYTES_MAX: usize = 2560;
+
+/// A planned removal of items from one element.
+#[derive(Clone, Debug)]
+pub(crate) struct PlannedRemoval {
+    /// Its key.
+    field: ElementKey,
+    /// For a node, the new bitmap of deleted items; `None` if the whole element is removed.
+    deleted: Option<u64>,
+    /// The number of items removed.
+    count: usize,
+    has_marker: bool,
+}
+
+/// An entry of a stream: its key and its fields.
+type OwnedEntry = (ElementKey, Vec<u8>);
+
+impl ElementTable {
+    /// The number of items in a positioned record.
+    #[inline]
+    pub(super) fn weight(&self, log: &Log, record: Record<'_>) -> usize {
+        match record.tag() {
+            // During replay, a marker may be seen before its node.
+            NODE => NodeView::stored_count(record)
+                .saturating_sub(self.deleted(log, record).count_ones() as usize)
+                .max(1),
+            _ => 1,
+        }
+    }
+
+    /// The bitmap of a node's deleted items, from its marker.
+    fn deleted(&self, log: &Log, node: Record<'_>) -> u64 {
+        let marker = self.get(log, &node::marker_key(node.key()));
+        let bits = marker
+            .filter(|marker| marker.kind() == RecordKind::Element)
+            .and_then(|marker| marker.value().first_chunk().copied());
+        bits.map_or(0, u64::from_le_bytes)
+    }
+
+    /// The node of an entry in the ordered index, if it is one.
+    #[inline]
+    fn node<'l>(&self, log: &'l Log, entry: TreeEntry) -> Option<NodeView<'l>> {
+        let record = log.read(entry.offset());
+        (record.tag() == NODE).then(|| {
+            let is_intact = NodeView::stored_count(record) == entry.weight();
+            NodeView::new(record, if is_intact { 0 } else { self.deleted(log, record) })
+        })
+    }
+
+    /// If a record is a marker, updates the weight of its node.
+    pub(super) fn update_node_weight(&mut self, log: &Log, marker: PoolOffset) {
+        if self.order == ElementOrder::Position
+            && let Some(field) = node::node_key(log.read(marker).key())
+            && let Some(offset) = self.ranked_record(log, self.hashed(field), field)
+        {
+            let weight = self.weight(log, log.read(offset));
+            self.set_weight(log, field, weight);
+        }
+    }
+
+    fn set_weight(&mut self, log: &Log, field: &[u8], weight: usize) {
+        let probe = TreeProbe {
+            key: ElementOrder::Position.rank_key(field, &[]),
+            compare: &compare(log, field),
+        };
+        self.tree.as_mut().expect("it has an order").set_weight(probe, weight);
+    }
+
+    /// Stores an element, marker or limit that is imported from another shard.
+    pub(crate) fn put_imported(&mut self, log: &mut Log, field: &[u8], stored: (u8, &[u8])) {
+        self.put_stored(log, field, stored);
+        if let Some(marker) = self.find(log, self.hashed(field), field) {
+            self.update_node_weight(log, offset_of(self.dash.word(marker)));
+        }
+    }
+
+    /// Visits the items from a rank, forwards or backwards, until `emit` breaks.
+    pub(crate) fn walk(
+        &self,
+        log: &Log,
+        rank: usize,
+        is_reverse: bool,
+        mut emit: impl FnMut(EntryRef<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let single = |entry: TreeEntry| {
+            let record = log.read(entry.offset());
+            (record.key(), record.value())
+        };
+        if is_reverse {
+            let (mut within, mut entries) = self.tree().rev_iter_from_item(rank);
+            return entries.try_for_each(|entry| match self.node(log, entry) {
+                Some(node) => {
+                    node.visit_backward(std::mem::replace(&mut within, usize::MAX), &mut emit)
+                }
+                None => {
+                    within = usize::MAX;
+                    emit(single(entry))
+                }
+            });
+        }
+        let (mut within, mut entries) = self.tree().iter_from_item(rank);
+        entries.try_for_each(|entry| match self.node(log, entry) {
+            Some(node) => node.visit_forward(std::mem::take(&mut within), &mut emit),
+            None => emit(single(entry)),
+        })
+    }
+
+    /// Plans the removal of these ascending ranges of items, per element.
+    pub(crate) fn plan_removal(
+        &self,
+        log: &Log,
+        ranges: &[Range<usize>],
+    ) -> SmallVec<[PlannedRemoval; 2]> {
+        let mut plan: SmallVec<[PlannedRemoval; 2]> = SmallVec::new();
+        for range in ranges {
+            let (within, entries) = self.tree().iter_from_item(range.start);
+            let (mut first, mut left) = (within, range.len());
+            for entry in entries {
+                let count = (entry.weight() - first).min(left);
+                self.plan_element(log, entry, first..first + count, &mut plan);
+                (first, left) = (0, left - count);
+                if left == 0 {
+                    break;
+                }
+            }
+        }
+        plan
+    }
+
+    /// Adds a range of one element's items to a plan.
+    fn plan_element(
+        &self,
+        log: &Log,
+        entry: TreeEntry,
+        range: Range<usize>,
+        plan: &mut SmallVec<[PlannedRemoval; 2]>,
+    ) {
+        let record = log.read(entry.offset());
+        let mut removal = PlannedRemoval {
+            field: ElementKey::from_slice(record.key()),
+            deleted: None,
+            count: range.len(),
+            has_marker: false,
+        };
+        let before = if plan.last().is_some_and(|last| last.field == removal.field) {
+            plan.pop()
+        } else {
+            None
+        };
+        if let Some(node) = self.node(log, entry) {
+            removal.has_marker = node.deleted > 0;
+            removal.count += before.as_ref().map_or(0, |before| before.count);
+            if removal.count < entry.weight() {
+                removal.deleted = Some(
+                    before.and_then(|before| before.deleted).unwrap_or(node.deleted)
+                        | node.bits(&range),
+                );
+            }
+        }
+        plan.push(removal);
+    }
+
+    /// Plans the removal of these ascending stream entries, per element.
+    pub(crate) fn plan_entry_removal<'f>(
+        &self,
+        log: &Log,
+        keys: impl Iterator<Item = &'f [u8]>,
+    ) -> SmallVec<[PlannedRemoval; 2]> {
+        let mut plan = SmallVec::new();
+        for key in keys {
+            if !node::is_entry(key) {
+                // It has its own record, if it exists, so its rank need not be looked up.
+                let field = ElementKey::from_slice(key);
+                plan.push(PlannedRemoval { field, deleted: None, count: 1, has_marker: false });
+            } else if let Some((entry, number)) = self.find_entry(log, key).1 {
+                self.plan_element(log, entry, number..number + 1, &mut plan);
+            }
+        }
+        plan
+    }
+
+    /// The number of items before a key, and the element that holds it, with the item's index in a
+    /// node.
+    pub(crate) fn find_entry(&self, log: &Log, key: &[u8]) -> (usize, Option<(TreeEntry, usize)>) {
+        let probe = TreeProbe {
+            key: ElementOrder::Position.rank_key(key, &[]),
+            compare: &compare(log, key),
+        };
+        let rank = self.tree().rank(probe);
+        let single = self
+            .tree()
+            .iter_from(rank)
+            .next()
+            .filter(|entry| log.read(entry.offset()).key() == key);
+        if let Some(entry) = single {
+            return match self.node(log, entry) {
+                None => (rank, Some((entry, 0))),
+                Some(node) if node.deleted & 1 == 0 => (rank, Some((entry, 0))),
+                Some(_) => (rank, None),
+            };
+        }
+        // It may be in the previous node.
+        let Some(before) = rank.checked_sub(1).filter(|_| node::is_entry(key)) else {
+            return (rank, None);
+        };
+        let entry = self.tree().rev_iter_from(before).next().expect("an item stands before");
+        let Some(node) = self.node(log, entry) else { return (rank, None) };
+        let (within, exists) = node.rank(key);
+        (rank - node.len() + within, exists.then_some((entry, within)))
+    }
+
+    /// Whether a new stream entry with this key sorts after all others, and so may be loose.
+    pub(crate) fn is_after_all(&self, log: &Log, key: &[u8]) -> bool {
+        let tree = self.tree();
+        let Some(last) = tree.len().checked_sub(1).and_then(|last| tree.rev_iter_from(last).next())
+        else {
+            return true;
+        };
+        let last = log.read(last.offset());
+        let is_loose = last.tag() == SequenceEnd::Last.tag();
+        last.key() < key
+            && (is_loose || self.limit(log, SequenceEnd::Last).is_none_or(|limit| limit < key))
+    }
+
+    /// The key and entries of the node that would hold a stream entry with this key.
+    pub(crate) fn node_containing(
+        &self,
+        log: &Log,
+        key: &[u8],
+    ) -> Option<(ElementKey, Vec<OwnedEntry>)> {
+        let probe = TreeProbe {
+            key: ElementOrder::Position.rank_key(key, &[]),
+            compare: &compare(log, key),
+        };
+        let exact = self.get(log, key).filter(|record| record.tag() == NODE);
+        let rank = self.tree().rank(probe);
+        let entry = match exact {
+            Some(_) => self.tree().iter_from(rank).next(),
+            None => self.tree().rev_iter_from(rank.checked_sub(1)?).next(),
+        }?;
+        let node = self.node(log, entry)?;
+        let mut entries = Vec::with_capacity(node.len());
+        let _ = node.visit_forward(0, |(key, fields)| {
+            entries.push((ElementKey::from_slice(key), fields.to_vec()));
+            ControlFlow::Continue(())
+        });
+        let is_within = exact.is_some() || entries.last().is_some_and(|(last, _)| &last[..] >= key);
+        is_within.then(|| (ElementKey::from_slice(log.read(entry.offset()).key()), entries))
+    }
+
+    /// The fields of a stream entry, encoded as in a standalone record.
+    pub(crate) fn entry<'l>(&self, log: &'l Log, key: &[u8]) -> Option<Cow<'l, [u8]>> {
+        let record = self.get(log, key);
+        if let Some(record) = record.filter(|record| record.tag() != NODE) {
+            return Some(Cow::Borrowed(record.value()));
+        }
+        let (rank, found) = self.find_entry(log, key);
+        found?;
+        let mut fields = Vec::new();
+        let _ = self.walk(log, rank, false, |(_, value)| {
+            fields.extend_from_slice(value);
+            ControlFlow::Break(())
+        });
+        Some(Cow::Owned(fields))
+    }
+
+    /// Applies a planned removal. [`REMOVAL_BYTES_MAX`] per element must be reserved.
+    pub(crate) fn apply_removal(
+        &mut self,
+        log: &mut Log,
+        PlannedRemoval { field, deleted, count, has_marker }: PlannedRemoval,
+    ) {
+        match deleted {
+            None => {
+                self.remove(log, &field);
+                if has_marker {
+                    self.remove(log, &node::marker_key(&field));
+                }
+            }
+            Some(deleted) => {
+                self.put_stored(log, &node::marker_key(&field), (MARKER, &deleted.to_le_bytes()));
+                let probe = TreeProbe {
+                    key: ElementOrder::Position.rank_key(&field, &[]),
+                    compare: &compare(log, &field),
+                };
+                self.tree.as_mut().expect("it has an order").reduce_weight(probe, count);
+            }
+        }
+    }
+
+    /// Removes the elements of these ranks, none of which is a node or loose. Space for their
+    /// tombstones must be reserved.
+    pub(crate) fn remove_ranks(&mut self, log: &mut Log, ranks: Range<usize>) {
+        let tree = self.tree.as_mut().expect("it has an order");
+        let offsets: Vec<PoolOffset> =
+            tree.iter_from(ranks.start).take(ranks.len()).map(TreeEntry::offset).collect();
+        tree.remove_ranks(ranks);
+        // In stages, so that the cache misses of a batch overlap.
+        for batch in offsets.chunks(PREFETCH_DISTANCE) {
+            batch.iter().for_each(|offset| log.prefetch(*offset));
+            let hashes: SmallVec<[_; PREFETCH_DISTANCE]> =
+                batch.iter().map(|offset| self.hashed(log.read(*offset).key())).collect();
+            let located: SmallVec<[_; PREFETCH_DISTANCE]> =
+                hashes.iter().map(|hashed| self.dash.locate(*hashed)).collect();
+            located.iter().for_each(|at| self.dash.prefetch_words(*at));
+            for (offset, hashed) in batch.iter().zip(hashes) {
+                // A removal may have changed the table's shape.
+                let position = self.find_offset(self.dash.locate(hashed), *offset);
+                self.dash.remove(position.expect("it is in the table"), hashed);
+                log.delete(*offset);
+            }
+        }
+    }
+
+    /// The number of loose records at an end.
+    #[inline]
+    pub(crate) fn loose_count(&self, end: SequenceEnd) -> usize {
+        self.loose[end as usize] as usize
+    }
+
+    #[inline]
+    pub(super) fn adjust_loose_count(&mut self, tag: u8, change: i32) {
+        if let Some(end) = SequenceEnd::from_loose_tag(tag) {
+            let count = &mut self.loose[end as usize];
+            // The counts are corrected after replay.
+            *count = count.saturating_add_signed(change);
+        }
+    }
+
+    /// Counts the loose records after a replay.
+    pub(super) fn count_loose(&mut self, log: &Log) {
+        if self.order == ElementOrder::Position {
+            self.loose = [SequenceEnd::First, SequenceEnd::Last]
+                .map(|end| self.loose_records(log, end).count() as u32);
+        }
+    }
+
+    /// The loose records at an end, the outermost first.
+    pub(crate) fn loose_records<'s>(
+        &'s self,
+        log: &'s Log,
+        end: SequenceEnd,
+    ) -> impl Iterator<Item = Record<'s>> {
+        let (tree, is_first) = (self.tree(), end == SequenceEnd::First);
+        let up = is_first.then(|| tree.iter_from(0)).into_iter().flatten();
+        let down = (!is_first && tree.len() > 0)
+            .then(|| tree.rev_iter_from(tree.len() - 1))
+            .into_iter()
+            .flatten();
+        up.chain(down)
+            .map(|entry| log.read(entry.offset()))
+            .take_while(move |record| record.tag() == end.tag())
+    }
+
+    /// Whether a list is so short that its loose items would take much of its memory. It then packs
+    /// them early, together with the adjacent node.
+    pub(crate) fn is_short_list(&self) -> bool {
+        self.len() < SHORT_LIST_ITEMS
+    }
+
+    /// Whether the loose items at an end of a list become a node when these items are pushed there.
+    pub(crate) fn should_pack(&self, end: SequenceEnd, items: &[&[u8]]) -> bool {
+        let count = self.loose_count(end) + items.len();
+        let is_early = count >= EARLY_ITEMS
+            && self.is_short_list()
+            && items.iter().all(|item| item.len() <= EARLY_ITEM_BYTES_MAX);
+        // Long items would otherwise be copied with the others.
+        is_early || count >= node::ITEMS_MAX || items.iter().any(|item| node::is_long(item))
+    }
+
+    /// The node next to the loose items at an end of a short list, if it can take `more` items.
+    pub(crate) fn joinable_node(
+        &self,
+        log: &Log,
+        end: SequenceEnd,
+        more: usize,
+    ) -> Option<TreeEntry> {
+        let (loose, tree) = (self.loose_count(end), self.tree());
+        let inner = match end {
+            SequenceEnd::First => tree.iter_from(loose).next(),
+            SequenceEnd::Last => tree.rev_iter_from(tree.len().checked_sub(loose + 1)?).next(),
+        };
+        inner
+            .filter(|inner| self.is_short_list() && inner.weight() + more <= node::ITEMS_MAX)
+            .filter(|inner| {
+                let record = log.read(inner.offset());
+                record.tag() == NODE && record.value().len() <= JOINED_BYTES_MAX
+            })
+    }
+
+    /// Bytes of existing items that a push may rewrite when loose ones become a node.
+    pub(crate) fn packed_bytes_max(&self, log: &Log, items: &[&[u8]]) -> usize {
+        let ends = [SequenceEnd::First, SequenceEnd::Last]
+            .into_iter()
+            .filter(|end| self.should_pack(*end, items));
+        let packed = |end| {
+            let loose = self.loose_records(log, end);
+            let joined = if self.is_short_list() { 2 * JOINED_BYTES_MAX } else { 0 };
+            loose.map(|record| element_bytes_max(record.key(), record.value())).sum::<usize>()
+                + joined
+        };
+        ends.map(packed).sum::<usize>() + REMOVAL_BYTES_MAX
+    }
+
+    /// Whether the loose records are at the ends, and match their counts.
+    pub(super) fn are_loose_at_ends(&self, log: &Log) -> bool {
+        [SequenceEnd::First, SequenceEnd::Last].into_iter().all(|end| {
+            let all = self
+                .records(log)
+                .filter(|record| self.order == ElementOrder::Position && record.tag() == end.tag())
+                .count();
+            let limit = self.limit(log, end);
+            let are_live = self.order != ElementOrder::Position
+                || self
+                    .loose_records(log, end)
+                    .all(|record| limit.is_none_or(|limit| !is_dead(end, record.key(), limit)));
+            all == self.loose_count(end)
+                && (all == 0 || all == self.loose_records(log, end).count())
+                && are_live
+        })
+    }
+
+    /// The position up to which loose records at an end are dead.
+    pub(crate) fn limit<'l>(&self, log: &'l Log, end: SequenceEnd) -> Option<&'l [u8]> {
+        let limit = self.get(log, &[end.tag()])?;
+        (limit.kind() == RecordKind::Element && limit.tag() == LIMIT).then(|| limit.value())
+    }
+
+    /// Drops loose records that were packed into a node. `limit` is the position of the last of
+    /// them. Space for the limit record must be reserved.
+    pub(crate) fn drop_loose<'f>(
+        &mut self,
+        log: &mut Log,
+        end: SequenceEnd,
+        fields: impl Iterator<Item = &'f [u8]>,
+        limit: &[u8],
+    ) {
+        for field in fields {
+            let dead = self.detach(log, field);
+            dead.into_iter().for_each(|offset| log.kill(offset));
+        }
+        self.put_stored(log, &[end.tag()], (LIMIT, limit));
+    }
+
+    /// The same after a replay, for all replayed records.
+    pub(super) fn drop_dead_loose(&mut self, log: &mut Log) {
+        self.has_new_limit = false;
+        let limits = [SequenceEnd::First, SequenceEnd::Last]
+            .map(|end| self.limit(log, end).map(<[u8]>::to_vec));
+        let is_dead = |record: Record<'_>| {
+            let end = SequenceEnd::from_loose_tag(record.tag());
+            end.is_some_and(|end| {
+                limits[end as usize].as_ref().is_some_and(|limit| is_dead(end, record.key(), limit))
+            })
+        };
+        let all = self.dash.iter().map(|(_, word)| offset_of(word));
+        let dead: Vec<PoolOffset> = all.filter(|offset| is_dead(log.read(*offset))).collect();
+        for offset in dead {
+            let field = log.read(offset).key().to_vec();
+            self.detach(log, &field);
+            log.recovered_superseded(offset);
+        }
+    }
+}
+
+/// Whether a loose record at this position is dead.
+fn is_dead(end: SequenceEnd, position: &[u8], limit: &[u8]) -> bool {
+    match end {
+        SequenceEnd::First => position >= limit,
+        SequenceEnd::Last => position <= limit,
+    }
+}

@@ -1,0 +1,148 @@
+//! A blocking client that returns replies exactly as the server sent them.
+
+use std::{
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
+
+pub use eagle_resp::encode;
+use eagle_resp::{RespValue, value};
+
+/// The reply timeout, long enough for a busy machine.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A blocking RESP connection.
+#[derive(Debug)]
+pub struct RawClient {
+    stream: TcpStream,
+    received: Vec<u8>,
+    start: usize,
+}
+
+impl RawClient {
+    /// Connects.
+    ///
+    /// # Panics
+    /// If the connection fails.
+    #[must_use]
+    pub fn connect(address: SocketAddr) -> Self {
+        let stream = TcpStream::connect(address).expect("the server accepts");
+        stream.set_nodelay(true).expect("TCP_NODELAY");
+        stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a read timeout");
+        Self { stream, received: Vec::new(), start: 0 }
+    }
+
+    /// Sends these bytes.
+    ///
+    /// # Errors
+    /// If the connection is broken.
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.stream.write_all(bytes)
+    }
+
+    /// The next reply. If the server closed the connection, an error of kind `UnexpectedEof`.
+    ///
+    /// # Errors
+    /// If the connection is broken or closed, on timeout, or if the reply is malformed.
+    pub fn reply(&mut self) -> io::Result<RespValue> {
+        loop {
+            let parsed =
+                RespValue::parse(&self.received[self.start..]).map_err(io::Error::other)?;
+            if let Some((value, len)) = parsed {
+                self.consume(len);
+                return Ok(value);
+            }
+            self.read_more()?;
+        }
+    }
+
+    /// The bytes of the next reply.
+    ///
+    /// # Errors
+    /// As [`Self::reply`].
+    pub fn reply_bytes(&mut self) -> io::Result<Vec<u8>> {
+        loop {
+            let received = &self.received[self.start..];
+            if let Some(len) = value::skip(received).map_err(io::Error::other)? {
+                let bytes = received[..len].to_vec();
+                self.consume(len);
+                return Ok(bytes);
+            }
+            self.read_more()?;
+        }
+    }
+
+    /// Consumes `len` bytes of the buffer.
+    fn consume(&mut self, len: usize) {
+        self.start += len;
+        if self.start == self.received.len() {
+            self.received.clear();
+            self.start = 0;
+        }
+    }
+
+    fn read_more(&mut self) -> io::Result<()> {
+        let mut buffer = [0; 64 << 10];
+        let count = self.stream.read(&mut buffer)?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.received.extend_from_slice(&buffer[..count]);
+        Ok(())
+    }
+
+    /// Sends a command and returns its reply.
+    ///
+    /// # Panics
+    /// If the connection breaks.
+    pub fn command(&mut self, args: &[&[u8]]) -> RespValue {
+        self.write(&encode(args)).expect("the server reads");
+        self.reply().expect("the server replies")
+    }
+
+    /// Sends a command and returns the bytes of its reply.
+    ///
+    /// # Panics
+    /// If the connection breaks.
+    pub fn call_raw(&mut self, args: &[&[u8]]) -> Vec<u8> {
+        self.write(&encode(args)).expect("the server reads");
+        self.reply_bytes().expect("the server replies")
+    }
+
+    /// Like [`Self::command`], with string arguments.
+    ///
+    /// # Panics
+    /// If the connection breaks.
+    pub fn call(&mut self, args: &[&str]) -> RespValue {
+        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+        self.command(&args)
+    }
+
+    /// Sends a request and does not wait for its reply.
+    ///
+    /// # Panics
+    /// If the connection is broken.
+    pub fn send(&mut self, args: &[&[u8]]) {
+        self.write(&encode(args)).expect("the server reads");
+    }
+
+    /// Whether no unread bytes have arrived.
+    ///
+    /// # Panics
+    /// If the connection is broken.
+    #[must_use]
+    pub fn has_no_input(&self) -> bool {
+        self.stream.set_nonblocking(true).expect("the socket mode can be set");
+        let peeked = self.stream.peek(&mut [0]);
+        self.stream.set_nonblocking(false).expect("the socket mode can be set");
+        self.start == self.received.len()
+            && peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// The socket.
+    #[must_use]
+    pub fn stream(&self) -> &TcpStream {
+        &self.stream
+    }
+}

@@ -1,0 +1,582 @@
+//! A deterministic simulator of the control planes of a cluster. One seed determines the whole run.
+//!
+//! | fault | why the cluster survives it |
+//! | --- | --- |
+//! | a message is lost, delayed, duplicated or reordered | Raft retransmits, and orders by index |
+//! | a node is partitioned, one way or both ways | the majority elects a leader |
+//! | a link between two nodes fails, likewise | other nodes relay their messages |
+//! | a node pauses, then receives everything at once | it learns that its term is over |
+//! | a node crashes before, during or after a write | it only acknowledges persisted state |
+//!
+//! After each turn the simulator checks that a term has one leader, that a log index always has the
+//! same entry on all nodes, and that a restarted node reports no leader until it has caught up, so
+//! that it serves no slot that it has lost.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use eagle_node::{
+    cluster::{
+        ClusterRequest, ClusterResponse, ControlAction, ControlPlane, GenerationWatermark,
+        LocalNode, NodeAddress, NodeIdentity, NodeStatus, PersistedLog, RaftTuning, RpcError,
+        StateWrite, WaiterId, bootstrap, failover::incarnation,
+    },
+    core::jobs::ClusterChange,
+    topology::{NodeEndpoints, NodeId, Topology},
+};
+
+/// The RPC timeout, in ticks.
+const RPC_TIMEOUT_TICKS: u64 = 60;
+
+/// A bug to inject, which the simulator must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RaftBug {
+    /// None.
+    Nothing,
+    /// A crash may lose terms and votes.
+    ForgetsVotes,
+    /// A crash may lose log entries.
+    ForgetsEntries,
+}
+
+/// A fault on one direction of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkFault {
+    /// All messages are lost.
+    Lost,
+    /// Half of the messages are lost.
+    Lossy,
+    /// Messages are held until the fault ends, as with TCP.
+    Held,
+    /// Messages are delayed by this many ticks.
+    Late(u64),
+}
+
+/// A node with its disk.
+struct SimHost {
+    control: Option<ControlPlane>,
+    identity: NodeIdentity,
+    persisted: PersistedLog,
+    home: LocalNode,
+    /// Its stored watermarks of other nodes' directories.
+    watermarks: BTreeMap<NodeId, GenerationWatermark>,
+    /// Its current address.
+    address: NodeAddress,
+    down_until: u64,
+    paused_until: u64,
+    /// The node's cluster at its last start, and the index applied in that cluster by then.
+    applied_at_start: (u64, u64),
+    /// The cluster and the index up to which entries have been checked since that start.
+    checked: (u64, u64),
+}
+
+/// A message in flight.
+#[derive(Clone)]
+enum BusMessage {
+    Raft { cluster: u64, node: NodeId, at: NodeAddress, bytes: Vec<u8> },
+    Heartbeat { node: NodeId, status: NodeStatus },
+    Request { number: u64, request: ClusterRequest },
+    Response { number: u64, result: Result<ClusterResponse, RpcError> },
+}
+
+/// A cluster and the network between its nodes.
+pub struct SimCluster {
+    /// The source of all randomness.
+    pub rng: fastrand::Rng,
+    /// Ticks since the start.
+    pub now: u64,
+    /// Whether random faults are injected.
+    pub has_faults: bool,
+    /// Whether nodes check their pools at each start, which requires pool reports.
+    pub checks_pools: bool,
+    /// The results returned to clients since this was last cleared.
+    pub results: Vec<(WaiterId, Result<(), String>)>,
+    bug: RaftBug,
+    hosts: Vec<SimHost>,
+    in_flight: BTreeMap<(u64, u64), (usize, usize, BusMessage)>,
+    sent: u64,
+    cuts: BTreeSet<(usize, usize)>,
+    /// The number of Raft messages sent so far.
+    pub raft_messages_sent: u64,
+    /// Directed links that stay cut.
+    pub cut_links: BTreeSet<(usize, usize)>,
+    /// Directed links with a lasting fault.
+    pub link_faults: BTreeMap<(usize, usize), LinkFault>,
+    /// Received requests by ticket: the requesting node and its request number.
+    requests: BTreeMap<WaiterId, (usize, u64)>,
+    leaders: BTreeMap<(u64, u64), NodeId>,
+    entries: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
+}
+
+fn ip_of(address: &NodeAddress) -> IpAddr {
+    address.host.parse().expect("an address")
+}
+
+fn tuning(host: usize) -> RaftTuning {
+    // raft-rs picks the timeout with its own RNG. A range of one value makes it deterministic.
+    let election = 10 + 3 * host;
+    RaftTuning { election_ticks: election..election + 1, voter_timeout_ticks: 150, entries_max: 16 }
+}
+
+impl SimCluster {
+    /// Creates nodes that have not met yet.
+    #[must_use]
+    pub fn new(seed: u64, nodes: usize, bug: RaftBug) -> Self {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let host = |index| {
+            let address = NodeAddress { host: format!("10.0.0.{}", index + 1), port: 16379 };
+            let NodeAddress { host, port } = address.clone();
+            // With odd seeds, nodes discover their own addresses, as without cluster-announce-ip.
+            let learns_host = seed % 2 == 1;
+            let host = if learns_host { String::new() } else { host };
+            let addresses =
+                NodeEndpoints { host, port: 6379, bus_port: port, ..NodeEndpoints::default() };
+            let home = LocalNode { incarnation: index as u64, addresses, learns_host };
+            let (identity, persisted) = bootstrap(None, &home, &mut rng);
+            SimHost {
+                control: None,
+                identity,
+                persisted,
+                home,
+                watermarks: BTreeMap::new(),
+                address,
+                down_until: 0,
+                paused_until: 0,
+                applied_at_start: (0, 0),
+                checked: (0, 0),
+            }
+        };
+        let hosts = (0..nodes).map(host).collect();
+        Self {
+            rng,
+            now: 0,
+            has_faults: false,
+            checks_pools: false,
+            results: Vec::new(),
+            bug,
+            hosts,
+            in_flight: BTreeMap::new(),
+            sent: 0,
+            cuts: BTreeSet::new(),
+            raft_messages_sent: 0,
+            cut_links: BTreeSet::new(),
+            link_faults: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            entries: BTreeMap::new(),
+        }
+    }
+
+    /// The control plane of a node that is up.
+    #[must_use]
+    pub fn control_plane(&self, host: usize) -> Option<&ControlPlane> {
+        self.hosts[host].control.as_ref()
+    }
+
+    /// Mutable access to the control plane of a node that is up.
+    pub fn control_plane_mut(&mut self, host: usize) -> Option<&mut ControlPlane> {
+        self.hosts[host].control.as_mut()
+    }
+
+    /// Whether a node is paused.
+    #[must_use]
+    pub fn is_paused(&self, host: usize) -> bool {
+        self.hosts[host].paused_until > self.now
+    }
+
+    /// Pauses a node for some ticks.
+    pub fn pause(&mut self, host: usize, ticks: u64) {
+        self.hosts[host].paused_until = self.now + ticks;
+    }
+
+    /// Gives a node unrelated data at its next start, and returns the new incarnation.
+    pub fn lose_data(&mut self, host: usize) -> u64 {
+        // No other node has this incarnation.
+        let incarnation = incarnation::unrelated(self.incarnation(host), self.rng.u64(..));
+        self.set_incarnation(host, incarnation);
+        incarnation
+    }
+
+    /// The incarnation with which a node starts next.
+    #[must_use]
+    pub fn incarnation(&self, host: usize) -> u64 {
+        self.hosts[host].home.incarnation
+    }
+
+    /// Sets the incarnation for a node's next start.
+    pub fn set_incarnation(&mut self, host: usize, incarnation: u64) {
+        self.hosts[host].home.incarnation = incarnation;
+    }
+
+    /// Sets the `cluster-node-timeout` that a node announces from its next start on.
+    pub fn set_timeout(&mut self, host: usize, ms: u64) {
+        self.hosts[host].home.addresses.node_timeout_ms = ms;
+    }
+
+    /// The watermark that a node has stored for another node.
+    #[must_use]
+    pub fn watermark(&self, host: usize, of: NodeId) -> Option<GenerationWatermark> {
+        let stored = &self.hosts[host].watermarks;
+        self.control_plane(host).map_or(stored, ControlPlane::watermarks).get(&of).copied()
+    }
+
+    /// The node ID.
+    #[must_use]
+    pub fn id(&self, host: usize) -> NodeId {
+        self.hosts[host].identity.id
+    }
+
+    /// The node at an address.
+    #[must_use]
+    pub fn host_at(&self, name: &str) -> Option<usize> {
+        self.hosts.iter().position(|host| host.address.host == name)
+    }
+
+    /// Sends a node's status to all other nodes.
+    pub fn broadcast_status(&mut self, host: usize, status: NodeStatus) {
+        let node = self.hosts[host].identity.id;
+        for other in (0..self.hosts.len()).filter(|other| *other != host) {
+            let address = self.hosts[other].address.clone();
+            self.send(host, &address, &BusMessage::Heartbeat { node, status });
+        }
+    }
+
+    /// The topology that a node has on disk or in use.
+    #[must_use]
+    pub fn topology(&self, host: usize) -> Option<&Topology> {
+        Some(self.control_plane(host)?.topology())
+    }
+
+    /// Submits a client's change request to a node. There is no reply if the node is down.
+    ///
+    /// # Errors
+    /// If an invariant is violated.
+    pub fn propose(
+        &mut self,
+        host: usize,
+        ticket: WaiterId,
+        change: ClusterChange,
+    ) -> Result<(), String> {
+        if let Some(plane) = &mut self.hosts[host].control {
+            plane.submit_change(ticket, change);
+            self.drive(host)?;
+        }
+        Ok(())
+    }
+
+    /// Submits a `CLUSTER MEET` to a node.
+    ///
+    /// # Errors
+    /// As with [`Self::propose`].
+    pub fn meet(&mut self, host: usize, ticket: WaiterId, other: usize) -> Result<(), String> {
+        let NodeAddress { host: name, port } = self.hosts[other].address.clone();
+        self.propose(host, ticket, ClusterChange::Meet { host: name, port: 6379, bus_port: port })
+    }
+
+    /// Runs one tick.
+    ///
+    /// # Errors
+    /// As with [`Self::propose`].
+    pub fn step(&mut self) -> Result<(), String> {
+        self.now += 1;
+        if !self.has_faults {
+            self.cuts.clear();
+        } else if self.rng.u8(..) == 0 {
+            self.partition_randomly();
+        }
+        for host in 0..self.hosts.len() {
+            let (is_faulty, now) = (self.has_faults, self.now);
+            if is_faulty && self.rng.u16(0..500) == 0 {
+                self.crash(host);
+            }
+            if is_faulty && self.rng.u16(0..500) == 0 {
+                self.hosts[host].paused_until = now + self.rng.u64(1..60);
+            }
+            if self.hosts[host].control.is_none() && self.hosts[host].down_until <= now {
+                let SimHost { identity, persisted, home, .. } = &self.hosts[host];
+                let seed = self.rng.u64(..);
+                let plane = ControlPlane::new(
+                    identity.clone(),
+                    persisted.clone(),
+                    home.clone(),
+                    tuning(host),
+                    &[],
+                    seed,
+                );
+                let cluster = identity.cluster;
+                self.hosts[host].applied_at_start = (cluster, self.applied(cluster));
+                self.hosts[host].checked = (0, 0);
+                let mut plane = plane?;
+                if self.checks_pools {
+                    plane.start_pool_check(self.hosts[host].watermarks.clone());
+                }
+                self.hosts[host].control = Some(plane);
+            }
+            if self.hosts[host].paused_until <= now
+                && let Some(plane) = &mut self.hosts[host].control
+            {
+                plane.tick();
+                self.drive(host)?;
+            }
+        }
+        self.deliver()
+    }
+
+    /// Partitions a node from all others, or from a single one. Heals earlier partitions.
+    fn partition_randomly(&mut self) {
+        self.cuts.clear();
+        let nodes = self.hosts.len();
+        let alone = self.rng.usize(..nodes);
+        let kind = self.rng.u8(0..4);
+        let only = self.rng.bool().then(|| self.rng.usize(..nodes));
+        let is_cut = |other: &usize| *other != alone && only.is_none_or(|only| only == *other);
+        for other in (0..nodes).filter(is_cut) {
+            if kind & 1 > 0 {
+                self.cuts.insert((alone, other));
+            }
+            if kind & 2 > 0 {
+                self.cuts.insert((other, alone));
+            }
+        }
+    }
+
+    fn crash(&mut self, host: usize) {
+        let ticks = self.rng.u64(1..80);
+        self.stop(host, ticks);
+    }
+
+    /// Crashes a node. It restarts after `ticks`.
+    pub fn stop(&mut self, host: usize, ticks: u64) {
+        let host = &mut self.hosts[host];
+        if let Some(plane) = host.control.take() {
+            host.watermarks.clone_from(plane.watermarks());
+            host.home.incarnation = plane.checked_incarnation().unwrap_or(host.home.incarnation);
+        }
+        host.down_until = self.now + ticks;
+    }
+
+    /// Gives a node a new address, which it announces to the others.
+    pub fn change_address(&mut self, host: usize) {
+        let host = &mut self.hosts[host];
+        host.address.port += 1;
+        host.address.host = host.address.host.replace("10.0.0.", "10.0.1.");
+        host.home.addresses.bus_port = host.address.port;
+        if !host.home.learns_host {
+            host.home.addresses.host.clone_from(&host.address.host);
+        }
+        if let Some(plane) = &mut host.control {
+            plane.set_local_node(host.home.clone());
+        }
+    }
+
+    fn send(&mut self, from: usize, to: &NodeAddress, message: &BusMessage) {
+        let Some(to) = self.hosts.iter().position(|host| host.address == *to) else { return };
+        let is_raft = matches!(message, BusMessage::Raft { .. });
+        self.raft_messages_sent += u64::from(is_raft);
+        let fault = self.link_faults.get(&(from, to)).copied();
+        let is_cut = self.cuts.contains(&(from, to))
+            || fault == Some(LinkFault::Lost)
+            || fault == Some(LinkFault::Lossy) && self.rng.bool()
+            || self.cut_links.contains(&(from, to))
+            || self.has_faults && self.rng.u8(0..20) == 0;
+        if let BusMessage::Request { number, .. } = message {
+            // Schedule the timeout, which comes after any response.
+            let error = RpcError { may_have_arrived: !is_cut, reason: "no answer".to_owned() };
+            let response = BusMessage::Response { number: *number, result: Err(error) };
+            self.sent += 1;
+            self.in_flight
+                .insert((self.now + RPC_TIMEOUT_TICKS, self.sent), (from, from, response));
+        }
+        if is_cut {
+            return;
+        }
+        let copies = if is_raft && self.has_faults && self.rng.u8(0..20) == 0 { 2 } else { 1 };
+        let late = if self.has_faults { 6 } else { 1 };
+        let lag = if let Some(LinkFault::Late(ticks)) = fault { ticks } else { 0 };
+        for _ in 0..copies {
+            self.sent += 1;
+            let at = (self.now + lag + self.rng.u64(0..late), self.sent);
+            self.in_flight.insert(at, (from, to, message.clone()));
+        }
+    }
+
+    fn deliver(&mut self) -> Result<(), String> {
+        while let Some(entry) = self.in_flight.first_entry()
+            && entry.key().0 <= self.now
+        {
+            let ((_, number), (from, to, message)) = entry.remove_entry();
+            if self.is_paused(to) || self.link_faults.get(&(from, to)) == Some(&LinkFault::Held) {
+                self.in_flight.insert((self.now + 1, number), (from, to, message));
+                continue;
+            }
+            let requester = ip_of(&self.hosts[from].address);
+            let SimHost { control, address, .. } = &mut self.hosts[to];
+            let Some(control) = control else { continue };
+            control.observe_local_address(ip_of(address));
+            match message {
+                BusMessage::Raft { cluster, node, at, bytes } => {
+                    control.on_raft_message(cluster, node, at, &bytes);
+                    if self.has_faults && self.rng.bool() {
+                        // The node receives further messages before it writes.
+                        continue;
+                    }
+                }
+                BusMessage::Heartbeat { node, status } => control.record_status(node, status),
+                BusMessage::Response { number, result } => control.on_response(number, result),
+                BusMessage::Request { number: request_number, request } => {
+                    self.requests.insert(number, (from, request_number));
+                    control.on_request(number, request, requester);
+                }
+            }
+            self.drive(to)?;
+        }
+        Ok(())
+    }
+
+    /// Executes a control plane's pending actions. The node may crash at each step.
+    fn drive(&mut self, host: usize) -> Result<(), String> {
+        while let Some(plane) = &mut self.hosts[host].control
+            && let Some(turn) = plane.next_ready()
+        {
+            let cluster = plane.cluster();
+            self.send_raft(host, cluster, turn.send);
+            if self.maybe_crash(host) {
+                return Ok(());
+            }
+            self.persist(host, turn.write);
+            if self.maybe_crash(host) {
+                return Ok(());
+            }
+            let plane = self.hosts[host].control.as_mut().expect("it has not crashed");
+            let messages = plane.on_persisted();
+            self.send_raft(host, cluster, messages);
+            self.check_invariants(host)?;
+        }
+        let actions =
+            self.hosts[host].control.as_mut().map(ControlPlane::take_actions).unwrap_or_default();
+        for action in actions {
+            match action {
+                ControlAction::SendRequest { request_id, at, request } => {
+                    self.send(host, &at, &BusMessage::Request { number: request_id, request });
+                }
+                ControlAction::Respond(ticket, response) => {
+                    if let Some((requester, request_id)) = self.requests.remove(&ticket) {
+                        let address = self.hosts[requester].address.clone();
+                        self.send(
+                            host,
+                            &address,
+                            &BusMessage::Response { number: request_id, result: Ok(response) },
+                        );
+                    }
+                }
+                ControlAction::HandOver(ticket, _) => {
+                    // There are no cores with writes in flight here, so the requester does the
+                    // rest.
+                    if let Some((requester, request_id)) = self.requests.remove(&ticket) {
+                        let address = self.hosts[requester].address.clone();
+                        let result = Ok(ClusterResponse::Busy);
+                        self.send(
+                            host,
+                            &address,
+                            &BusMessage::Response { number: request_id, result },
+                        );
+                    }
+                }
+                ControlAction::Forward(to, message) => {
+                    let cluster =
+                        self.hosts[host].control.as_ref().map_or(0, ControlPlane::cluster);
+                    self.send_raft(host, cluster, vec![(to, message)]);
+                }
+                ControlAction::ReplyToClient(ticket, result) => self.results.push((ticket, result)),
+            }
+        }
+        Ok(())
+    }
+
+    fn send_raft(&mut self, from: usize, cluster: u64, messages: Vec<(NodeAddress, Vec<u8>)>) {
+        let SimHost { identity, address, .. } = &self.hosts[from];
+        let (node, at) = (identity.id, address.clone());
+        for (to, bytes) in messages {
+            self.send(from, &to, &BusMessage::Raft { cluster, node, at: at.clone(), bytes });
+        }
+    }
+
+    fn maybe_crash(&mut self, host: usize) -> bool {
+        let crashes = self.has_faults && self.rng.u16(0..1000) == 0;
+        if crashes {
+            self.crash(host);
+        }
+        crashes
+    }
+
+    fn persist(&mut self, host: usize, mut write: StateWrite) {
+        let is_faulty = self.bug != RaftBug::Nothing && self.rng.u8(0..4) == 0;
+        let host = &mut self.hosts[host];
+        if let Some(identity) = write.identity {
+            host.identity = identity;
+        }
+        if let Some(persisted) = write.new_log {
+            host.persisted = persisted;
+        }
+        if is_faulty && self.bug == RaftBug::ForgetsVotes {
+            write.log.hard_state = None;
+        }
+        if is_faulty && self.bug == RaftBug::ForgetsEntries {
+            write.log.entries.clear();
+        }
+        host.persisted.apply_write(&write.log);
+    }
+
+    /// Checks the invariants, comparing a node's applied entries with those of all other nodes.
+    fn check_invariants(&mut self, host: usize) -> Result<(), String> {
+        let Some(plane) = &self.hosts[host].control else { return Ok(()) };
+        let (member, cluster, me) = (plane.member(), plane.cluster(), plane.view().me);
+        if let Some(reason) = member.stop_reason() {
+            return Err(format!("node {host} stopped: {reason}"));
+        }
+        if member.lacks_acknowledged() {
+            return Err(format!("node {host} has lost entries that it has acknowledged"));
+        }
+        if member.is_leader() {
+            let leader = *self.leaders.entry((cluster, member.term())).or_insert(me);
+            if leader != me {
+                return Err(format!("term {} has two leaders", member.term()));
+            }
+        }
+        let (start_cluster, applied) = self.hosts[host].applied_at_start;
+        if start_cluster == cluster
+            && member.applied() < applied
+            && plane.view().raft.leader.is_some()
+        {
+            return Err(format!("node {host} would serve slots that it has lost"));
+        }
+        let checked =
+            if self.hosts[host].checked.0 == cluster { self.hosts[host].checked.1 } else { 0 };
+        let applied = member.applied();
+        let entries = if applied > checked { member.entries() } else { Vec::new() };
+        self.hosts[host].checked = (cluster, applied);
+        for entry in entries.into_iter().filter(|entry| entry.index > checked) {
+            let seen = (entry.term, entry.data.to_vec());
+            let first = self.entries.entry((cluster, entry.index)).or_insert_with(|| seen.clone());
+            if *first != seen {
+                return Err(format!("entry {} differs on node {host}", entry.index));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an entry with this text was applied in any cluster.
+    #[must_use]
+    pub fn has_applied(&self, text: &str) -> bool {
+        self.entries.values().any(|(_, data)| memchr::memmem::find(data, text.as_bytes()).is_some())
+    }
+
+    /// The highest index that any node has ever applied in a cluster.
+    #[must_use]
+    pub fn applied(&self, cluster: u64) -> u64 {
+        let entries = self.entries.range((cluster, 0)..=(cluster, u64::MAX));
+        entries.last().map_or(1, |((_, index), _)| *index)
+    }
+}

@@ -1,0 +1,233 @@
+//! Tests the replication stream of simulated nodes: a server that applies it ends up with the same
+//! data.
+
+use eagle_node::{
+    config::{Config, EvictionPolicy},
+    core::replication::StreamEvent,
+    origin::ConnId,
+    replication::primary::{backlog::Backlog, merge::StreamMerger},
+};
+use eagle_resp::RespValue;
+use eagle_shard::{
+    call::DbId,
+    command,
+    spec::{CommandFlags, CommandGroup, CommandRunner, CommandSpec},
+};
+use eagle_tests::{
+    grammar::CommandGenerator,
+    raw_client::encode,
+    seeds,
+    sim::{SimNode, SimParams},
+};
+
+const DATABASES: u16 = 2;
+
+fn params(seed: u64) -> SimParams {
+    let mut rng = fastrand::Rng::with_seed(seed ^ 0xF011);
+    SimParams {
+        seed,
+        cores: rng.u16(1..=4),
+        credit: if rng.bool() { 2 } else { rng.u32(2..=64) },
+        ring: if rng.bool() { 1 } else { 16 },
+        is_durable: rng.bool(),
+        delay_max: rng.u64(0..=10),
+    }
+}
+
+/// All write commands except flushes, which are generated separately and rarely.
+fn write_specs() -> impl Iterator<Item = &'static CommandSpec> {
+    command::rows()
+        .flat_map(|row| {
+            if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands }
+        })
+        .filter(|row| {
+            matches!(row.run, CommandRunner::Shard(_))
+                && !row.flags.contains(CommandFlags::ADMIN)
+                && row.writes()
+        })
+        .filter(|row| !["flushall", "flushdb"].contains(&row.name))
+}
+
+/// The requests of one operation: a command, a transaction or a script.
+fn requests(grammar: &CommandGenerator, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
+    let text =
+        |line: &str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
+    let keys = |rng: &mut fastrand::Rng| [0; 3].map(|_| format!("key:{}", rng.u8(0..12)));
+    match rng.u8(0..30) {
+        0 => vec![text("SELECT 1"), grammar.command(rng).1, text("SELECT 0")],
+        1..6 => {
+            let count = rng.usize(1..5);
+            let within = (0..count).map(|_| grammar.command(rng).1);
+            [text("MULTI")].into_iter().chain(within).chain([text("EXEC")]).collect()
+        }
+        6..9 => {
+            let [a, b, c] = keys(rng);
+            let source = "redis.call('DEL',KEYS[1]) redis.call('RPUSH',KEYS[1],ARGV[1],2) \
+                redis.call('COPY',KEYS[1],KEYS[2],'REPLACE') return redis.pcall('SPOP',KEYS[3])";
+            let mut args = vec![b"EVAL".to_vec(), source.as_bytes().to_vec()];
+            args.extend(text(&format!("3 {a} {b} {c} {}", rng.u8(..))));
+            vec![args]
+        }
+        9..12 => {
+            let [a, b, c] = keys(rng);
+            vec![text(&format!("MSET {a} {} {b} 2 {c} 3", rng.u8(..)))]
+        }
+        12 if rng.u8(0..4) == 0 => vec![text("FLUSHALL")],
+        _ => vec![grammar.command(rng).1],
+    }
+}
+
+/// Cuts all shards, as for a full sync.
+fn start_stream(sim: &mut SimNode) {
+    let shared = sim.cores[0].shared().clone();
+    shared.replicas.request_full_sync();
+    let cuts = |sim: &SimNode| {
+        let all = sim.propagated.iter().flat_map(|stream| &stream.events);
+        all.filter(|(event, _)| matches!(event, StreamEvent::SnapshotCut(_))).count()
+    };
+    let cores = sim.cores.len();
+    assert!(sim.run_until(20_000, |sim| cuts(sim) == cores), "all shards are cut");
+    shared.snapshots.end_for_full_sync();
+}
+
+/// The replication stream since the first cut.
+fn stream(sim: &SimNode) -> Vec<u8> {
+    let (mut merge, mut stream) = (StreamMerger::default(), Backlog::default());
+    for part in &sim.propagated {
+        let mut start = 0;
+        for (event, end) in &part.events {
+            let bytes = &part.bytes[start..*end];
+            start = *end;
+            match event {
+                StreamEvent::Commands { db, count, transaction } => {
+                    merge.add_commands((*db, *count), *transaction, bytes, &mut stream);
+                }
+                StreamEvent::TransactionEnd(transaction) => {
+                    merge.end_transaction(*transaction, &mut stream)
+                }
+                _ => {}
+            }
+        }
+    }
+    assert_eq!(merge.buffered_bytes(), 0, "all units have ended");
+    let mut all = Vec::new();
+    while let bytes @ [_, ..] = stream.bytes_from(all.len() as u64) {
+        all.extend_from_slice(bytes);
+    }
+    all
+}
+
+/// Each key with the digest of its value and its expiry.
+fn dump_keys(sim: &mut SimNode) -> Vec<String> {
+    let (now, mut all) = (sim.now().unix, Vec::new());
+    let at = sim.connect(0);
+    for db in 0..DATABASES {
+        sim.request(at, &["SELECT", &db.to_string()]);
+        let RespValue::Array(keys) = sim.request(at, &["KEYS", "*"]) else { panic!("keys") };
+        for key in keys {
+            let RespValue::Bulk(key) = key else { panic!("a key") };
+            for core in &mut sim.cores {
+                let shard = core.shard_mut();
+                if let Some(found) = shard.find(DbId(db), shard.key(&key), now) {
+                    let (digest, expiry) = (shard.value_digest(found), shard.expiry(found));
+                    all.push(format!("{db} {} {digest} {expiry:?}", key.escape_ascii()));
+                }
+            }
+        }
+    }
+    all.sort();
+    all
+}
+
+fn replies(sim: &SimNode, at: (usize, ConnId)) -> Vec<RespValue> {
+    let mut bytes = &sim.connection(at).received[..];
+    std::iter::from_fn(|| {
+        let (value, len) = RespValue::parse(bytes).expect("well-formed")?;
+        bytes = &bytes[len..];
+        Some(value)
+    })
+    .collect()
+}
+
+fn has_error(value: &RespValue) -> bool {
+    match value {
+        RespValue::Error(_) => true,
+        RespValue::Array(values) => values.iter().any(has_error),
+        _ => false,
+    }
+}
+
+/// Runs writes on all cores, then applies the stream to another node. Returns the number of keys
+/// and of evictions.
+fn run_and_replay(seed: u64, config: &Config) -> (usize, u64) {
+    let params = params(seed);
+    let mut sim = SimNode::with_config(params.clone(), config.clone());
+    start_stream(&mut sim);
+    // Documents and Bloom filters are small, so memory would rarely fill up with them.
+    let is_drawn = |row: &&CommandSpec| {
+        config.maxmemory == 0 || ![CommandGroup::Json, CommandGroup::Bloom].contains(&row.group)
+    };
+    let grammar = CommandGenerator::new(write_specs().filter(is_drawn), 12, sim.now().unix.0);
+    let clients: Vec<_> = (0..2 * sim.cores.len())
+        .map(|client| sim.connect(client % params.cores as usize))
+        .collect();
+    let mut rng = fastrand::Rng::with_seed(seed);
+    for _ in 0..150 {
+        let at = clients[rng.usize(..clients.len())];
+        for args in requests(&grammar, &mut rng) {
+            sim.send(at, &encode(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+        }
+        for _ in 0..rng.usize(0..30) {
+            sim.step();
+        }
+    }
+    for at in &clients {
+        sim.send(*at, &encode(&[b"PING"]));
+        let ended =
+            sim.run_until(200_000, |sim| sim.connection(*at).received.ends_with(b"+PONG\r\n"));
+        assert!(ended, "EAGLE_SEED={seed}: all is answered");
+    }
+    (0..500).for_each(|_| sim.step());
+
+    let on_primary = dump_keys(&mut sim);
+    let mut stream = stream(&sim);
+    stream.extend(encode(&[b"PING"]));
+    let mut replica =
+        SimNode::new(SimParams { cores: 1, is_durable: false, credit: 64, ring: 16, ..params });
+    let at = replica.connect(0);
+    replica.deliver(at, &stream);
+    let ended =
+        replica.run_until(200_000, |sim| sim.connection(at).received.ends_with(b"+PONG\r\n"));
+    assert!(ended, "EAGLE_SEED={seed}: the stream ends");
+    let errors: Vec<RespValue> = replies(&replica, at).into_iter().filter(has_error).collect();
+    assert!(errors.is_empty(), "EAGLE_SEED={seed}: {errors:?}");
+    let on_replica = dump_keys(&mut replica);
+    let differ: Vec<_> = on_primary.iter().filter(|line| !on_replica.contains(line)).collect();
+    let extra: Vec<_> = on_replica.iter().filter(|line| !on_primary.contains(line)).collect();
+    assert!(
+        differ.is_empty() && extra.is_empty(),
+        "EAGLE_SEED={seed}: only primary {differ:#?}, only replica {extra:#?}"
+    );
+    (on_primary.len(), sim.cores.iter().map(|core| core.shard().stats.evicted).sum())
+}
+
+#[test]
+fn applying_the_stream_reproduces_the_data() {
+    // Many clients concurrently run cross-shard commands, transactions and scripts, with random
+    // delays between cores.
+    let keys: Vec<usize> =
+        seeds(0..30).map(|seed| run_and_replay(seed, &Config::default()).0).collect();
+    assert!(keys.iter().sum::<usize>() > 5 * keys.len(), "{keys:?} keys were compared");
+}
+
+#[test]
+fn evictions_are_propagated_to_replicas() {
+    // Also while another client's transaction or script has locked the key.
+    let config = Config {
+        maxmemory: 128 << 10,
+        maxmemory_policy: EvictionPolicy::AllKeysRandom,
+        ..Config::default()
+    };
+    let evicted: Vec<u64> = seeds(0..20).map(|seed| run_and_replay(seed, &config).1).collect();
+    assert!(evicted.iter().sum::<u64>() > evicted.len() as u64, "{evicted:?} keys were evicted");
+}

@@ -1,0 +1,330 @@
+//! Tests graceful shutdown, including during a snapshot and while replicas lag.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_resp::RespValue;
+use eagle_tests::{
+    process::{ServerProcess, eagledb_path},
+    raw_client::{RawClient, encode},
+};
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn send_command(conn: &mut RawClient, line: &str) -> RespValue {
+    conn.call(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn ok() -> RespValue {
+    RespValue::Simple(b"OK".to_vec())
+}
+
+fn info_has(conn: &mut RawClient, line: &str) -> bool {
+    let (RespValue::Bulk(text) | RespValue::Verbatim { text, .. }) = send_command(conn, "INFO")
+    else {
+        panic!("a text")
+    };
+    String::from_utf8(text).expect("text").lines().any(|found| found.starts_with(line))
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Starts a node that has a snapshot of one key and is writing another of many keys.
+fn start_saving_node(arguments: &[&str]) -> (ServerProcess, RawClient, PathBuf) {
+    let own = ["--shards", "2", "--pool", "none", "--enable-debug-command", "yes"];
+    let node = ServerProcess::eagledb(&[&own[..], arguments].concat());
+    let mut conn = RawClient::connect(node.address());
+    assert_eq!(send_command(&mut conn, "SET first text"), ok());
+    assert_eq!(send_command(&mut conn, "SAVE"), ok());
+    assert_eq!(send_command(&mut conn, "DEBUG POPULATE 200000 key 100"), ok());
+    let started = RespValue::Simple(b"Background saving started".to_vec());
+    assert_eq!(send_command(&mut conn, "BGSAVE"), started);
+    assert_eq!(send_command(&mut conn, "SET last text"), ok());
+    assert!(info_has(&mut conn, "rdb_bgsave_in_progress:1"), "it takes a while");
+    let data_dir = node.dir().join("snapshots");
+    (node, conn, data_dir)
+}
+
+/// How many of these keys a snapshot has.
+fn keys_in(snapshot: &Path, keys: &str) -> RespValue {
+    let dir = snapshot.parent().expect("a directory").to_str().expect("text");
+    let reader = ServerProcess::start(Path::new("redis-server"), &["--save", "", "--dir", dir]);
+    send_command(&mut RawClient::connect(reader.address()), &format!("EXISTS {keys}"))
+}
+
+#[test]
+fn shutdown_aborts_a_running_snapshot() {
+    // Its partial file is removed, and the previous snapshot stays.
+    let (mut node, _conn, data_dir) = start_saving_node(&[]);
+    let before = fs::read(data_dir.join("dump.rdb")).expect("the first snapshot");
+    let started_at = Instant::now();
+    node.signal("TERM");
+    assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+    assert!(started_at.elapsed() < Duration::from_secs(10), "{:?}", started_at.elapsed());
+    let names: Vec<_> = fs::read_dir(&data_dir)
+        .expect("a directory")
+        .map(|file| file.expect("a file").file_name())
+        .collect();
+    assert_eq!(names, ["dump.rdb"], "{}", node.log());
+    assert_eq!(fs::read(data_dir.join("dump.rdb")).expect("it is there"), before);
+}
+
+#[test]
+fn a_final_snapshot_replaces_the_running_one() {
+    // It includes all later writes. It is taken on SHUTDOWN SAVE, and on a signal if save points
+    // are set.
+    for (arguments, by_client) in [(&[][..], true), (&["--save", "3600 1"], false)] {
+        let (mut node, mut conn, data_dir) = start_saving_node(arguments);
+        if by_client {
+            conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
+        } else {
+            node.signal("TERM");
+        }
+        assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+        let found = keys_in(&data_dir.join("dump.rdb"), "first last key:0 key:199999");
+        assert_eq!(found, RespValue::Integer(4), "{}", node.log());
+    }
+}
+
+#[test]
+fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
+    // Clients increment counters while it is written. Further shutdown requests do not interrupt
+    // it, and the next start loads it.
+    for by_client in [true, false] {
+        let (mut node, mut conn, data_dir) = start_saving_node(&["--save", "3600 1"]);
+        let address = node.address();
+        let mut other = RawClient::connect(address);
+        let count = |client: u8| {
+            let (mut conn, mut last) = (RawClient::connect(address), 0);
+            loop {
+                let incr = encode(&[b"INCR", format!("count:{client}").as_bytes()]);
+                match conn.write(&incr).and_then(|()| conn.reply()) {
+                    Ok(RespValue::Integer(count)) => last = count,
+                    _ => return last,
+                }
+            }
+        };
+        let counts = thread::scope(|scope| {
+            let clients = [0, 1, 2, 3].map(|client| scope.spawn(move || count(client)));
+            thread::sleep(Duration::from_millis(50));
+            if by_client {
+                conn.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
+            } else {
+                node.signal("TERM");
+            }
+            thread::sleep(Duration::from_millis(50));
+            other.write(b"SHUTDOWN NOSAVE\r\n").expect("the server reads");
+            node.signal("TERM");
+            assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+            clients.map(|client| client.join().expect("it counts"))
+        });
+        let dir = data_dir.to_str().expect("text");
+        let reader = ServerProcess::start(Path::new("redis-server"), &["--save", "", "--dir", dir]);
+        let found = send_command(
+            &mut RawClient::connect(reader.address()),
+            "MGET count:0 count:1 count:2 count:3",
+        );
+        let expected = RespValue::Array(
+            counts.map(|count| RespValue::Bulk(count.to_string().into_bytes())).into(),
+        );
+        assert_eq!(found, expected, "{}", node.log());
+        let copy = Arc::new(TempDir::new().expect("a temporary directory"));
+        fs::create_dir(copy.path().join("snapshots")).expect("a directory");
+        fs::copy(data_dir.join("dump.rdb"), copy.path().join("snapshots/dump.rdb"))
+            .expect("a copy");
+        let arguments = ["--pool", "none", "--save", "3600 1"];
+        let again = ServerProcess::start_in(&eagledb_path(), &copy, &arguments);
+        let mut conn = RawClient::connect(again.address());
+        assert_eq!(send_command(&mut conn, "MGET count:0 count:1 count:2 count:3"), expected);
+    }
+}
+
+/// A primary and a suspended Redis replica.
+fn start_lagging_pair(timeout_s: &str) -> (ServerProcess, ServerProcess) {
+    let primary = ServerProcess::eagledb(&["--shards", "2", "--shutdown-timeout", timeout_s]);
+    let replica = ServerProcess::start(Path::new("redis-server"), &["--save", ""]);
+    let mut other = RawClient::connect(replica.address());
+    send_command(&mut other, &format!("REPLICAOF 127.0.0.1 {}", primary.port()));
+    wait_until("the link is up", || info_has(&mut other, "master_link_status:up"));
+    let mut conn = RawClient::connect(primary.address());
+    assert_eq!(send_command(&mut conn, "SET key 1"), ok());
+    assert_eq!(send_command(&mut conn, "WAIT 1 0"), RespValue::Integer(1));
+    replica.signal("STOP");
+    assert_eq!(send_command(&mut conn, "SET key 2"), ok());
+    (primary, replica)
+}
+
+#[test]
+fn shutdown_waits_for_lagging_replicas() {
+    // Reads continue and writes wait. The shutdown can be aborted. Once the replica has caught up
+    // the node exits, without acknowledging the paused writes.
+    let (mut primary, replica) = start_lagging_pair("600");
+    let [mut one, mut two] = [(); 2].map(|()| RawClient::connect(primary.address()));
+    primary.signal("TERM");
+    assert!(primary.wait_for_log("Waiting for replicas before shutting down."));
+    thread::sleep(Duration::from_millis(300));
+    one.send(&[b"SET", b"key", b"3"]);
+    assert_eq!(send_command(&mut two, "GET key"), RespValue::Bulk(b"2".to_vec()));
+    assert_eq!(send_command(&mut two, "SHUTDOWN ABORT"), ok());
+    assert_eq!(one.reply().expect("a reply"), ok());
+    let none = RespValue::Error(b"ERR No shutdown in progress.".to_vec());
+    wait_until("the shutdown is aborted", || send_command(&mut two, "SHUTDOWN ABORT") == none);
+    two.write(b"SHUTDOWN\r\n").expect("the server reads");
+    wait_until("it waits again", || primary.log().matches("Waiting for replicas").count() == 2);
+    let mut three = RawClient::connect(primary.address());
+    assert!(two.has_no_input(), "SHUTDOWN gets no reply while it waits");
+    assert_eq!(send_command(&mut three, "SHUTDOWN ABORT"), ok());
+    let aborted = b"ERR Errors trying to SHUTDOWN. Check logs.".to_vec();
+    assert_eq!(two.reply().expect("a reply"), RespValue::Error(aborted));
+    two.write(b"SHUTDOWN\r\n").expect("the server reads");
+    wait_until("it waits once more", || primary.log().matches("Waiting for replicas").count() == 3);
+    thread::sleep(Duration::from_millis(300));
+    one.send(&[b"INCR", b"key"]);
+    thread::sleep(Duration::from_millis(300));
+    assert!(one.has_no_input(), "the write is held back");
+    replica.signal("CONT");
+    assert_eq!(primary.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", primary.log());
+    assert!(one.reply().is_err(), "the write that was held back has no reply");
+    assert!(primary.wait_for_log("1 of 1 replicas are in sync when shutting down."));
+    let mut other = RawClient::connect(replica.address());
+    assert_eq!(send_command(&mut other, "GET key"), RespValue::Bulk(b"3".to_vec()));
+    let again = ServerProcess::start_in(&eagledb_path(), &primary.dir_handle(), &["--shards", "2"]);
+    let mut conn = RawClient::connect(again.address());
+    assert_eq!(send_command(&mut conn, "GET key"), RespValue::Bulk(b"3".to_vec()));
+}
+
+#[test]
+fn shutdown_waits_for_replicas_only_until_the_timeout() {
+    // SHUTDOWN NOW does not wait at all.
+    for (request, timeout_s) in [("SHUTDOWN", "1"), ("SHUTDOWN NOW", "600")] {
+        let (mut primary, _replica) = start_lagging_pair(timeout_s);
+        let started_at = Instant::now();
+        let mut conn = RawClient::connect(primary.address());
+        conn.write(format!("{request}\r\n").as_bytes()).expect("the server reads");
+        assert_eq!(primary.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", primary.log());
+        assert_eq!(started_at.elapsed() >= Duration::from_secs(1), request == "SHUTDOWN");
+    }
+}
+
+/// Pipelines INCR and two-key MSET until the server is gone.
+fn write_until_closed(address: SocketAddr, [count, left, right]: &[String; 3]) {
+    const PIPELINE: usize = 32;
+    let mut conn = RawClient::connect(address);
+    for round in 0_u64.. {
+        let (mut request, value) = (Vec::new(), round.to_string());
+        for number in 0..PIPELINE {
+            request.extend(match number % 8 {
+                0 => encode(&[b"MSET", left.as_bytes(), value.as_bytes(), right.as_bytes(), b"-"]),
+                _ => encode(&[b"INCR", count.as_bytes()]),
+            });
+        }
+        if conn.write(&request).is_err() || (0..PIPELINE).any(|_| conn.reply().is_err()) {
+            return;
+        }
+    }
+}
+
+/// Runs `meanwhile` while clients write on all cores, then waits for the node to exit.
+fn shut_down_under_load(
+    data_dir: &Arc<TempDir>,
+    meanwhile: impl FnOnce(&ServerProcess, &mut RawClient, &str) -> RespValue,
+) -> RespValue {
+    const CLIENTS: usize = 8;
+    // The node exits only after it has replied to everything, however long that takes.
+    let arguments =
+        ["--pool", "file", "--shards", "2", "--sync", "always", "--shutdown-timeout", "600"];
+    let mut node = ServerProcess::start_in(&eagledb_path(), data_dir, &arguments);
+    let address = node.address();
+    let keys: Vec<[String; 3]> = (0..CLIENTS)
+        .map(|client| ["count", "left", "right"].map(|name| format!("{name}:{client}")))
+        .collect();
+    let names = keys.concat().join(" ");
+    let seen = thread::scope(|scope| {
+        for keys in &keys {
+            scope.spawn(move || write_until_closed(address, keys));
+        }
+        let mut conn = RawClient::connect(address);
+        let exist = format!("EXISTS {names}");
+        wait_until("all write", || {
+            send_command(&mut conn, &exist) == RespValue::Integer(3 * CLIENTS as i64)
+        });
+        thread::sleep(Duration::from_millis(20));
+        let seen = meanwhile(&node, &mut conn, &format!("MGET {names}"));
+        assert_eq!(node.wait(TIMEOUT).expect("it ends").code(), Some(0), "{}", node.log());
+        seen
+    });
+    let node = ServerProcess::start_in(&eagledb_path(), data_dir, &arguments);
+    let found = send_command(&mut RawClient::connect(node.address()), &format!("MGET {names}"));
+    if seen == RespValue::Null { found } else { assert_same(&seen, found) }
+}
+
+fn assert_same(seen: &RespValue, found: RespValue) -> RespValue {
+    assert_eq!(seen, &found, "what was there at the pause is there after the restart");
+    found
+}
+
+#[test]
+fn busy_clients_do_not_prevent_shutdown() {
+    // They keep sending, both after a signal and after SHUTDOWN.
+    for by_client in [true, false] {
+        let data_dir = Arc::new(TempDir::new().expect("a temporary directory"));
+        shut_down_under_load(&data_dir, |node, conn, _| {
+            if by_client {
+                conn.write(b"SHUTDOWN\r\n").expect("the server reads");
+            } else {
+                node.signal("TERM");
+            }
+            RespValue::Null
+        });
+    }
+}
+
+#[test]
+fn a_busy_script_that_has_written_is_not_waited_for() {
+    // SHUTDOWN NOSAVE stops the node immediately, as in Redis. The script's writes are rolled back,
+    // and all earlier ones survive.
+    let own = ["--pool", "file", "--shards", "2", "--busy-reply-threshold", "50"];
+    let mut node = ServerProcess::eagledb(&own);
+    let (data_dir, mut conn) = (node.dir_handle(), RawClient::connect(node.address()));
+    assert_eq!(send_command(&mut conn, "SET before 1"), ok());
+    let mut runner = RawClient::connect(node.address());
+    runner.send(&[b"EVAL", b"redis.call('set', 'half', 1) while true do end", b"0"]);
+    wait_until("the script is busy", || {
+        matches!(send_command(&mut conn, "GET half"), RespValue::Error(_))
+    });
+    let started_at = Instant::now();
+    conn.write(b"SHUTDOWN NOSAVE\r\n").expect("the server reads");
+    assert!(node.wait(TIMEOUT).expect("it ends").success(), "{}", node.log());
+    assert!(started_at.elapsed() < Duration::from_secs(5), "{}", node.log());
+    let node = ServerProcess::start_in(&eagledb_path(), &data_dir, &own);
+    let found = send_command(&mut RawClient::connect(node.address()), "MGET before half");
+    assert_eq!(found, RespValue::Array(vec![RespValue::Bulk(b"1".to_vec()), RespValue::Null]));
+}
+
+#[test]
+fn nothing_changes_between_a_write_pause_and_shutdown() {
+    // In a switchover, the data at the time CLIENT PAUSE replies is what the next server starts
+    // from. Single-shard and cross-shard writes are always in flight. Reads continue.
+    for _ in 0..5 {
+        let data_dir = Arc::new(TempDir::new().expect("a temporary directory"));
+        shut_down_under_load(&data_dir, |_, conn, all| {
+            assert_eq!(send_command(conn, "CLIENT PAUSE 600000 WRITE"), ok());
+            let paused = send_command(conn, all);
+            conn.write(b"SHUTDOWN\r\n").expect("the server reads");
+            paused
+        });
+    }
+}
