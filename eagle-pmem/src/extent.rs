@@ -15,6 +15,7 @@
 //! All of this state is volatile, and is rebuilt when a pool is opened.
 
 mod capacity;
+mod defragment;
 mod holes;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use crate::layout::{
 };
 use crate::log::RESERVE_EXTENTS;
 use crate::sync::SyncPoint;
+use defragment::PlannedGap;
 use holes::HoleTracker;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -179,6 +181,7 @@ pub(crate) struct ExtentTable {
     /// A range of free extents, in neither set, that is held for the runs of the current
     /// reservation.
     held: Range<u32>,
+    gap: PlannedGap,
     in_use: usize,
     next_sequence: u64,
     /// The number of extents for which address space is reserved.
@@ -233,6 +236,7 @@ impl ExtentTable {
             is_purging: false,
             released: BTreeSet::new(),
             held: 0..0,
+            gap: PlannedGap::default(),
             in_use: 0,
             next_sequence: 1,
             addressable,
@@ -367,9 +371,13 @@ impl ExtentTable {
         self.is_purging = false;
         let spares_allocated = self.should_spare_allocated(count as usize);
         let index = if count == 1 && spares_allocated {
-            self.take_hole().or_else(|| self.grow(1)).or_else(|| self.take_allocated())?
+            self.take_outside_gap(|all| {
+                all.take_hole().or_else(|| all.grow(1)).or_else(|| all.take_allocated())
+            })?
         } else if count == 1 {
-            self.take_allocated().or_else(|| self.take_hole()).or_else(|| self.grow(1))?
+            self.take_outside_gap(|all| {
+                all.take_allocated().or_else(|| all.take_hole()).or_else(|| all.grow(1))
+            })?
         } else if self.growth.is_some() && !spares_allocated {
             // Prefers space that the medium has over space that it would have to allocate.
             self.take_held(count).or_else(|| self.take_gap(count)).or_else(|| self.grow(count))?
@@ -383,11 +391,7 @@ impl ExtentTable {
     /// Releases the previous hold.
     pub(crate) fn hold_run(&mut self, count: u32) -> bool {
         let held = std::mem::replace(&mut self.held, 0..0);
-        if self.growth.is_some() {
-            held.for_each(|index| self.return_to_free(index));
-        } else {
-            self.resident.extend(held);
-        }
+        self.put_back(held);
         if self.growable() >= count as usize {
             return true;
         }
@@ -703,6 +707,15 @@ impl ExtentTable {
             }
         }
         range
+    }
+
+    /// Returns extents to the free sets that were taken from them and not opened.
+    fn put_back(&mut self, indexes: impl IntoIterator<Item = u32>) {
+        if self.growth.is_some() {
+            indexes.into_iter().for_each(|index| self.return_to_free(index));
+        } else {
+            self.resident.extend(indexes);
+        }
     }
 
     /// Takes a free extent that the medium has allocated.

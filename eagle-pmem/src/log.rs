@@ -41,7 +41,7 @@ mod transaction;
 pub use append::RecordEdit;
 pub use check::LogCheckError;
 pub use commit::{DeferredCommit, LogCommit};
-pub use compact::{CompactionPolicy, ExtentWalk, WalkedRecord};
+pub use compact::{CompactionPolicy, DefragmentStep, ExtentWalk, WalkedRecord};
 pub use file_scrub::FileScrubCursor;
 pub use pin::{PinGuard, RecallSignal};
 pub use recover::{

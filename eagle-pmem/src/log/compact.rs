@@ -63,7 +63,43 @@ pub struct WalkedRecord<'a> {
     pub record: Record<'a>,
 }
 
+/// What to do next, so that enough adjacent extents become free.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DefragmentStep {
+    /// Compact this extent.
+    Compact(ExtentId),
+    /// Wait for a sync, or until transactions are stable.
+    Wait,
+}
+
 impl Log {
+    /// The next step towards a run for `bytes`. `None` if compaction does not help. Until
+    /// [`Log::stop_defragmenting`], single extents are not opened in the place of that run.
+    pub fn defragment(&mut self, bytes: usize) -> Option<DefragmentStep> {
+        let count = self.extents.count_for(bytes as u64);
+        if count < 2 || self.group.is_some() {
+            return None;
+        }
+        let id = self.extents.extent_in_gap(count)?;
+        for lane in [AppendLane::Appended, AppendLane::Compacted] {
+            let cursor = &self.lanes[lane as usize];
+            if !cursor.is_closed() && cursor.extent == id {
+                self.seal_extent(lane);
+            }
+        }
+        if !self.may_compact(self.extents.get(id)) {
+            return Some(DefragmentStep::Wait);
+        }
+        self.extents.count_gap_compaction();
+        Some(DefragmentStep::Compact(id))
+    }
+
+    /// No writer waits for a run any longer.
+    #[inline]
+    pub fn stop_defragmenting(&mut self) {
+        self.extents.cancel_gap();
+    }
+
     /// Picks the best sealed extent to compact, among those with at least `dead_percent_min` of
     /// their record bytes dead. Tombstones that are no longer needed count as dead. With a medium,
     /// the extent must be fully synced: then no copy is newer than what a power loss can discard,

@@ -9,7 +9,7 @@
 //! its keys ([`WriteSize`]), because space freed after its first record is usable only after its
 //! end. If it then writes more than it announced, a cache lets it use the reserve.
 
-use eagle_pmem::Log;
+use eagle_pmem::{DefragmentStep, Log};
 use eagle_resp::Args;
 
 use crate::{
@@ -319,20 +319,44 @@ impl Shard {
     /// check covers the batch's appends.
     pub(crate) fn update_free_space(&mut self) {
         self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
-        let (needed, placement) = (self.compactor.needed_bytes, self.compactor.needed_placement);
-        let count = self.log.extents_for(needed as u64);
-        let wanted = match placement {
-            // A run is held in addition to as many single extents.
-            Placement::Contiguous => self.log.extents_wanted(needed).min(2 * count),
-            Placement::Scattered => count,
-        };
-        let is_nearly_full = !self.config.in_place
-            && (self.log.lacks_extents(wanted) || needed > 0 && self.is_wait_stalled());
+        let needed = self.compactor.needed_bytes;
+        if needed == 0 {
+            self.log.stop_defragmenting();
+        }
+        let is_nearly_full =
+            !self.config.in_place && (self.lacks_extents() || needed > 0 && self.is_wait_stalled());
         self.compactor.set_nearly_full(is_nearly_full);
     }
 
+    /// Whether too few extents are free, wherever they are.
+    fn lacks_extents(&self) -> bool {
+        let needed = self.compactor.needed_bytes;
+        let count = self.log.extents_for(needed as u64);
+        self.log.lacks_extents(match self.compactor.needed_placement {
+            // A run is held in addition to as many single extents.
+            Placement::Contiguous => self.log.extents_wanted(needed).min(2 * count),
+            Placement::Scattered => count,
+        })
+    }
+
+    /// Moves live records out of the way of a writer that only lacks adjacent extents. Eviction
+    /// would free extents at random places, and could empty most of the cache before a gap opens.
+    /// `None` if that is not the case or does not help, else whether there was anything to do now.
+    pub(super) fn defragment(&mut self) -> Option<bool> {
+        if self.compactor.needed_placement != Placement::Contiguous || self.lacks_extents() {
+            return None;
+        }
+        if !self.compactor.is_walking() {
+            match self.log.defragment(self.compactor.needed_bytes)? {
+                DefragmentStep::Compact(extent) => self.start_walk(extent),
+                DefragmentStep::Wait => return Some(false),
+            };
+        }
+        self.reclaim(STEP_RECORDS, ReclaimUrgency::ForWrite).map(|_| true)
+    }
+
     /// Whether waiting writers do not fit and no space is about to be freed, because the free
-    /// extents are promised to others or not contiguous. More keys must then be evicted.
+    /// extents are promised to others or not contiguous.
     fn is_wait_stalled(&mut self) -> bool {
         !self.log.has_pending_free()
             && !self.log.is_growing()

@@ -420,7 +420,10 @@ impl Shard {
                 return None;
             }
         }
-        self.evict_step().map(|(_, work)| work)
+        match self.defragment() {
+            Some(has_worked) => has_worked.then_some(STEP_RECORDS),
+            None => self.evict_step().map(|(_, work)| work),
+        }
     }
 
     #[cold]

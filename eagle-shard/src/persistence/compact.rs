@@ -484,7 +484,7 @@ impl Shard {
         Some(self.start_walk(extent))
     }
 
-    fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
+    pub(crate) fn start_walk(&mut self, extent: ExtentId) -> ExtentWalk {
         self.compactor.passed = None;
         self.compactor.tombstone_floor = self.log.tombstone_floor(extent);
         *self.compactor.walk.insert(self.log.walk(extent))

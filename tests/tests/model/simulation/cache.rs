@@ -185,7 +185,7 @@ fn step(sim: &mut SimNode, bound: CacheLimit, case: &str) {
             if bound == CacheLimit::Pool { live_before[core] } else { live_before.iter().sum() };
         // In a pool of 32 extents, large values leave extents half empty and need several
         // consecutive ones.
-        let least = if bound == CacheLimit::Pool { LIMIT / 8 } else { LIMIT / 2 };
+        let least = if bound == CacheLimit::Pool { LIMIT / 5 } else { LIMIT / 2 };
         assert!(
             evicted == evicted_before[core] || live > least,
             "{case}: core {core} evicts while {live} bytes are live"
