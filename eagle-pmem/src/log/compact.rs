@@ -76,7 +76,8 @@ impl Log {
     /// The next step towards a run for `bytes`. `None` if compaction does not help. Until
     /// [`Log::stop_defragmenting`], single extents are not opened in the place of that run.
     pub fn defragment(&mut self, bytes: usize) -> Option<DefragmentStep> {
-        let count = self.extents.count_for(bytes as u64);
+        // As many as `reserve` holds.
+        let count = self.extents_for(bytes as u64) as u32;
         if count < 2 || self.group.is_some() {
             return None;
         }

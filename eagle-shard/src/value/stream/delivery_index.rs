@@ -134,7 +134,9 @@ impl DeliveryIndex {
                 // After `XSETID`, the ID of a deleted entry that is still pending can be used
                 // again.
                 let id = StreamId::from_bytes(key);
-                self.0.extract_if(groups.clone(), |_, window| id <= window.deleted_max).count();
+                if self.0.range(groups.clone()).any(|(_, window)| id <= window.deleted_max) {
+                    self.0.retain(|key, _| !groups.contains(key));
+                }
             }
         }
     }
