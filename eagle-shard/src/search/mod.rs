@@ -14,6 +14,7 @@
 //! | `query` | requests, the query language, matching and scores |
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |
+//! | `error` | the errors of all these, and their reply texts |
 //!
 //! Invariants: a search sees every write that was acknowledged, and indexes keep no second copy of
 //! the documents.
@@ -21,6 +22,7 @@
 //! Based on the RediSearch command reference and query language, dialect 2.
 
 mod aggregate;
+mod error;
 pub(crate) mod exec;
 mod index;
 mod query;
@@ -31,9 +33,10 @@ mod vector;
 #[cfg(test)]
 mod tests;
 
+pub use error::SEARCH_OUT_OF_MEMORY;
 pub(crate) use exec::coordinator::search_single_shard;
 pub use exec::coordinator::{SearchCoordinator, SearchStep};
-pub use exec::memory::{SEARCH_OUT_OF_MEMORY, SearchMemory};
+pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use schema::catalog::IndexCatalog;

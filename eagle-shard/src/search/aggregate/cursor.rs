@@ -10,13 +10,12 @@ use super::pipeline::ResultRow;
 use crate::{
     call::UnixMs,
     memory::reservation::{MemoryCounter, MemoryReservation},
-    search::exec::{encoding::WireWriter, memory::CURSORS_OUT_OF_MEMORY},
+    search::{error::ExecutionError, exec::encoding::WireWriter},
     shard::Shard,
 };
 
 /// The maximum number of cursors per shard. Each search checks all of them for idleness.
 const CURSORS_MAX: usize = 4096;
-const TOO_MANY_CURSORS: &str = "ERR too many open cursors";
 /// The overhead of an encoded row in bytes: its pointer and the allocator's header.
 const ROW_OVERHEAD: usize = 32;
 
@@ -61,18 +60,18 @@ impl Shard {
     /// Opens a cursor over rows of an index, charged to `client`. Returns its ID on this shard.
     ///
     /// # Errors
-    /// The error line, if there are too many cursors or they take too much memory.
+    /// There are too many cursors, or they take too much memory.
     pub(crate) fn open_cursor(
         &mut self,
         index: u64,
         rows: Vec<ResultRow>,
         (count, idle_ms): (usize, u64),
         client: &MemoryCounter,
-    ) -> Result<u64, &'static str> {
+    ) -> Result<u64, ExecutionError> {
         self.drop_abandoned_searches();
         let search = &mut self.search;
         if search.cursors.len() >= CURSORS_MAX {
-            return Err(TOO_MANY_CURSORS);
+            return Err(ExecutionError::TooManyCursors);
         }
         let mut wire = WireWriter::default();
         let encode = |row: ResultRow| {
@@ -84,7 +83,7 @@ impl Shard {
         rows.shrink_to_fit();
         let bytes = rows.iter().map(|row| row.len() + ROW_OVERHEAD).sum();
         let memory = search.memory.cursors.try_reserve(bytes, search.memory.limit / 2);
-        let memory = memory.ok_or(CURSORS_OUT_OF_MEMORY)?.owned_by(client);
+        let memory = memory.ok_or(ExecutionError::CursorsOutOfMemory)?.owned_by(client);
         search.last_id += 1;
         let (id, idle_ms) = (search.last_id, idle_ms.min(search.catalog.cursor_idle_ms_max()));
         search.cursors.push(AggregateCursor {

@@ -7,14 +7,13 @@
 use std::cmp::Ordering;
 
 use super::{function::ExprFunction, row_value::RowValue};
+use crate::search::error::ExpressionError;
 
 /// The maximum nesting depth. A chain of operators is one level, however long.
 const DEPTH_MAX: usize = 64;
 /// The maximum total bytes of the expressions of a request. Their trees take up to 30 times as
 /// much.
 pub(crate) const TEXT_BYTES_MAX: usize = 4 << 20;
-/// The error for exceeding that limit.
-pub(crate) const TOO_LONG: &str = "ERR The expressions have more than 4194304 bytes";
 
 /// A parsed expression.
 #[derive(Clone, Debug)]
@@ -78,15 +77,15 @@ const OPERATORS: [(&str, BinaryOp, u8); 14] = [
 
 impl RowExpression {
     /// Parses an expression of a request.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, ExpressionError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(TOO_LONG.to_owned());
+            return Err(ExpressionError::TooLong { max: TEXT_BYTES_MAX });
         }
         Self::parse_stored(text)
     }
 
     /// Parses an expression of any length, because earlier releases stored such expressions.
-    pub(crate) fn parse_stored(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse_stored(text: &[u8]) -> Result<Self, ExpressionError> {
         let mut parser = ExprParser { text, at: 0, depth: 0 };
         let root = parser.parse_binary(1)?;
         parser.skip_whitespace();
@@ -193,10 +192,10 @@ struct ExprParser<'a> {
 }
 
 impl ExprParser<'_> {
-    fn error(&self) -> String {
+    fn error(&self) -> ExpressionError {
         let end = self.text.len().min(self.at + 20);
         let near = String::from_utf8_lossy(&self.text[self.at.min(end)..end]);
-        format!("ERR Syntax error in expression at offset {} near '{near}'", self.at)
+        ExpressionError::Syntax { offset: self.at, near: near.into_owned() }
     }
 
     fn skip_whitespace(&mut self) {
@@ -225,10 +224,10 @@ impl ExprParser<'_> {
     }
 
     /// Parses operations of at least this precedence.
-    fn parse_binary(&mut self, min_precedence: u8) -> Result<ExprNode, String> {
+    fn parse_binary(&mut self, min_precedence: u8) -> Result<ExprNode, ExpressionError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("ERR The expression is nested too deeply".to_owned());
+            return Err(ExpressionError::TooDeep);
         }
         let (first, mut operations) = (self.operand()?, Vec::new());
         while let Some((operator, precedence)) = self.operator(min_precedence) {
@@ -239,7 +238,7 @@ impl ExprParser<'_> {
         Ok(if operations.is_empty() { first } else { ExprNode::Chain(Box::new(first), operations) })
     }
 
-    fn operand(&mut self) -> Result<ExprNode, String> {
+    fn operand(&mut self) -> Result<ExprNode, ExpressionError> {
         if self.accept("(") {
             let inner = self.parse_binary(1)?;
             return if self.accept(")") { Ok(inner) } else { Err(self.error()) };
@@ -259,7 +258,7 @@ impl ExprParser<'_> {
         }
     }
 
-    fn name(&mut self) -> Result<Vec<u8>, String> {
+    fn name(&mut self) -> Result<Vec<u8>, ExpressionError> {
         let mut name = Vec::new();
         while let Some(byte) = self.text.get(self.at) {
             match (byte, self.text.get(self.at + 1)) {
@@ -277,7 +276,7 @@ impl ExprParser<'_> {
         if name.is_empty() { Err(self.error()) } else { Ok(name) }
     }
 
-    fn parse_string(&mut self, quote: u8) -> Result<ExprNode, String> {
+    fn parse_string(&mut self, quote: u8) -> Result<ExprNode, ExpressionError> {
         let (mut text, begin) = (Vec::new(), self.at);
         loop {
             self.at += 1;
@@ -303,7 +302,7 @@ impl ExprParser<'_> {
         Ok(ExprNode::Constant(RowValue::Text(text)))
     }
 
-    fn number(&mut self) -> Result<ExprNode, String> {
+    fn number(&mut self) -> Result<ExprNode, ExpressionError> {
         let rest = &self.text[self.at..];
         let sign = usize::from(matches!(rest.first(), Some(b'-' | b'+')));
         if rest.get(sign).is_some_and(|byte| !byte.is_ascii_digit() && *byte != b'.') {
@@ -328,12 +327,12 @@ impl ExprParser<'_> {
         Ok(ExprNode::Constant(RowValue::Number(number)))
     }
 
-    fn parse_call(&mut self) -> Result<ExprNode, String> {
+    fn parse_call(&mut self) -> Result<ExprNode, ExpressionError> {
         let name = self.name()?;
         if name.eq_ignore_ascii_case(b"NULL") {
             return Ok(ExprNode::Constant(RowValue::Null));
         }
-        let display_name = String::from_utf8_lossy(&name).into_owned();
+        let display_name = || String::from_utf8_lossy(&name).into_owned();
         if !self.accept("(") {
             return Err(self.error());
         }
@@ -345,9 +344,9 @@ impl ExprParser<'_> {
             arguments.push(self.parse_binary(1)?);
         }
         let function = ExprFunction::from_name(&name)
-            .ok_or_else(|| format!("ERR Unknown function name '{display_name}'"))?;
+            .ok_or_else(|| ExpressionError::UnknownFunction { name: display_name() })?;
         if !function.accepts_arity(arguments.len()) {
-            return Err(format!("ERR Invalid arguments for function '{display_name}'"));
+            return Err(ExpressionError::WrongArity { name: display_name() });
         }
         Ok(ExprNode::Call(function, arguments))
     }
@@ -368,7 +367,7 @@ mod tests {
             Ok(expression) => {
                 String::from_utf8_lossy(&expression.evaluate(&row).unwrap().text()).into_owned()
             }
-            Err(error) => error,
+            Err(error) => error.to_string(),
         }
     }
 

@@ -18,10 +18,7 @@ pub(super) struct ExprFunction {
 
 /// The maximum bytes of the arguments of `format`. It is the only function that concatenates its
 /// arguments, so without a limit each `APPLY` could double the length of a text.
-const FORMAT_BYTES_MAX: usize = 16 << 20;
-/// The error for exceeding that limit.
-pub(super) const FORMAT_TOO_LARGE: &str =
-    "ERR The arguments of function 'format' have more than 16777216 bytes";
+pub(super) const FORMAT_BYTES_MAX: usize = 16 << 20;
 
 const fn row(
     name: &'static str,

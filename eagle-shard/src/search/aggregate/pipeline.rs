@@ -9,18 +9,16 @@ use std::{cell::Cell, cmp::Ordering};
 use ahash::AHashMap;
 
 use super::{
-    expression::{RowExpression, TEXT_BYTES_MAX, TOO_LONG},
-    function::FORMAT_TOO_LARGE,
+    expression::{RowExpression, TEXT_BYTES_MAX},
+    function::FORMAT_BYTES_MAX,
     reducer::{GroupReducer, ReducerState},
     row_value::RowValue,
 };
 use crate::{
     call::is,
     search::{
-        exec::{
-            encoding::{WireReader, WireWriter},
-            memory::SEARCH_OUT_OF_MEMORY,
-        },
+        error::{ExecutionError, ExpressionError, SearchError, StageError},
+        exec::encoding::{WireReader, WireWriter},
         query::{
             arguments::ArgReader,
             request::{parse_limit, property_name},
@@ -79,13 +77,13 @@ impl ResultRow {
         size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
     }
 
-    /// Evaluates an expression, or returns an error line. The properties that it reads may total
-    /// `bytes_max` bytes, since each use is a copy.
+    /// Evaluates an expression. The properties that it reads may total `bytes_max` bytes, since
+    /// each use is a copy.
     fn evaluate(
         &self,
         expression: &RowExpression,
         bytes_max: usize,
-    ) -> Result<RowValue, &'static str> {
+    ) -> Result<RowValue, ExecutionError> {
         let bytes = Cell::new(0_usize);
         let value = expression.evaluate(&|property| {
             if bytes.get() > bytes_max {
@@ -95,8 +93,8 @@ impl ResultRow {
             bytes.set(bytes.get() + value.bytes());
             value
         });
-        let value = value.map_err(|_| FORMAT_TOO_LARGE)?;
-        if bytes.get() <= bytes_max { Ok(value) } else { Err(SEARCH_OUT_OF_MEMORY) }
+        let value = value.map_err(|_| ExecutionError::FormatTooLarge { max: FORMAT_BYTES_MAX })?;
+        if bytes.get() <= bytes_max { Ok(value) } else { Err(ExecutionError::OutOfMemory) }
     }
 }
 
@@ -116,11 +114,11 @@ impl PipelineStage {
     pub(crate) fn parse(
         keyword: &[u8],
         arguments: &mut ArgReader<'_>,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, SearchError> {
         Ok(Some(if is(keyword, "APPLY") {
             let expression = RowExpression::parse(arguments.value("APPLY")?)?;
             if !arguments.accept("AS") {
-                return Err("ERR APPLY needs a name: AS".to_owned());
+                return Err(StageError::MissingApplyName.into());
             }
             Self::Apply(expression, property_name(arguments.value("AS")?))
         } else if is(keyword, "FILTER") {
@@ -141,10 +139,7 @@ impl PipelineStage {
                     }
                     _ if keyword.starts_with(b"@") => keys.push((property_name(keyword), false)),
                     _ => {
-                        return Err(format!(
-                            "ERR Bad arguments for SORTBY: `{}` does not begin with @",
-                            keyword.escape_ascii()
-                        ));
+                        return Err(StageError::InvalidSortKey { key: keyword.to_vec() }.into());
                     }
                 }
             }
@@ -159,21 +154,25 @@ impl PipelineStage {
     }
 
     /// Appends the stage to those of a request, checking the limits.
-    pub(crate) fn append_to(self, stages: &mut Vec<Self>) -> Result<(), String> {
+    pub(crate) fn append_to(self, stages: &mut Vec<Self>) -> Result<(), SearchError> {
         stages.push(self);
         let groupings = stages.iter().filter(|stage| stage.is_group()).count();
         if stages.len() > STAGES_MAX || groupings > GROUPINGS_MAX {
-            return Err(format!(
-                "ERR The pipeline is limited to {STAGES_MAX} steps, of which {GROUPINGS_MAX} may be \
-                 GROUPBY"
-            ));
+            return Err(StageError::TooMany {
+                stages_max: STAGES_MAX,
+                groupings_max: GROUPINGS_MAX,
+            }
+            .into());
         }
         let text_len = |stage: &Self| match stage {
             Self::Apply(expression, _) | Self::Filter(expression) => expression.text_len,
             _ => 0,
         };
         let is_too_long = stages.iter().map(text_len).sum::<usize>() > TEXT_BYTES_MAX;
-        if is_too_long { Err(TOO_LONG.to_owned()) } else { Ok(()) }
+        if is_too_long {
+            return Err(ExpressionError::TooLong { max: TEXT_BYTES_MAX }.into());
+        }
+        Ok(())
     }
 
     /// The properties that it reads.
@@ -213,8 +212,8 @@ pub(crate) struct AggregatePipeline {
     pub(crate) rows: Vec<ResultRow>,
     /// The number of rows before `LIMIT`.
     pub(crate) total: u64,
-    /// The error line, once a row has failed. Later rows are dropped.
-    pub(crate) error: Option<&'static str>,
+    /// The error, once a row has failed. Later rows are dropped.
+    pub(crate) error: Option<ExecutionError>,
     /// Memory of `rows`.
     bytes: usize,
     /// The memory limit.
@@ -317,12 +316,13 @@ impl AggregatePipeline {
     fn push_to(&mut self, first: usize, row: ResultRow) {
         if self.error.is_none() {
             let error = self.run_stages(first, row).err();
-            self.error = error.or((self.memory() > self.bytes_max).then_some(SEARCH_OUT_OF_MEMORY));
+            self.error =
+                error.or((self.memory() > self.bytes_max).then_some(ExecutionError::OutOfMemory));
         }
     }
 
-    /// Runs a row through the stages from `first` on. Returns an error line if it grows too large.
-    fn run_stages(&mut self, first: usize, mut row: ResultRow) -> Result<(), &'static str> {
+    /// Runs a row through the stages from `first` on. Fails if it grows too large.
+    fn run_stages(&mut self, first: usize, mut row: ResultRow) -> Result<(), ExecutionError> {
         let is_limited =
             self.stages[first..].iter().any(|run| matches!(run.stage, PipelineStage::Limit(..)));
         // The value of an expression and its operands are in memory together.
@@ -334,7 +334,7 @@ impl AggregatePipeline {
                     let value = row.evaluate(expression, row_bytes_max)?;
                     row.set(name, value);
                     if row.bytes() > row_bytes_max {
-                        return Err(SEARCH_OUT_OF_MEMORY);
+                        return Err(ExecutionError::OutOfMemory);
                     }
                 }
                 PipelineStage::Filter(expression) => {

@@ -8,7 +8,10 @@ use super::{
 };
 use crate::{
     call::is,
-    search::query::{arguments::ArgReader, request::property_name},
+    search::{
+        error::{SearchError, StageError},
+        query::{arguments::ArgReader, request::property_name},
+    },
 };
 
 /// A parsed `REDUCE` clause.
@@ -54,10 +57,10 @@ pub(super) struct ReducerState {
 
 impl GroupReducer {
     /// Parses `SUM 1 @price AS total`, after `REDUCE`.
-    pub(super) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, String> {
+    pub(super) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, SearchError> {
         let function = arguments.value("REDUCE")?;
         let args = arguments.list("REDUCE")?;
-        let bad_args = || format!("ERR Bad arguments for {}", function.escape_ascii());
+        let bad_args = || StageError::InvalidReducerArguments { name: function.to_vec() };
         let number = |at: usize| {
             args.get(at).and_then(|arg| eagle_resp::parse_f64(arg)).ok_or_else(bad_args)
         };
@@ -76,7 +79,7 @@ impl GroupReducer {
             plain.into_iter().find(|(name, ..)| is(function, name))
         {
             if args.len() != count {
-                return Err(bad_args());
+                return Err(bad_args().into());
             }
             kind
         } else if is(function, "QUANTILE") {
@@ -90,11 +93,11 @@ impl GroupReducer {
                     let is_descending = args.get(3).is_some_and(|arg| is(arg, "DESC"));
                     Some((property_name(name), is_descending))
                 }
-                _ => return Err(bad_args()),
+                _ => return Err(bad_args().into()),
             };
             ReducerKind::First(by)
         } else {
-            return Err(format!("ERR No such reducer: {}", function.escape_ascii()));
+            return Err(StageError::UnknownReducer { name: function.to_vec() }.into());
         };
         let name = if arguments.accept("AS") {
             arguments.value("AS")?.to_vec()

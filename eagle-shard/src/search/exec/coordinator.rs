@@ -20,7 +20,6 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use super::{
     encoding::WireReader,
     hybrid::HybridSearch,
-    memory::SEARCH_OUT_OF_MEMORY,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
     replies::{ReplyHead, write_cursor, write_profile, write_rows, write_search_results},
     shard_response::{IndexStats, ShardResponse},
@@ -33,6 +32,7 @@ use crate::{
     memory::reservation::MemoryCounter,
     search::{
         aggregate::pipeline::{ALLOCATION_BYTES, AggregatePipeline, ResultRow},
+        error::{ArgumentError, CatalogError, ExecutionError, OptionError, SearchError},
         query::{
             matcher::{ScorerKind, TermStats},
             request::{RequestOutput, SearchRequest},
@@ -47,8 +47,9 @@ const ROUNDS_BEFORE_YIELD: usize = 3;
 /// The size of results from which they are pruned to the best, however few they are.
 const PRUNE_BYTES: usize = 1 << 20;
 
-/// Opens a cursor for rows, with this count and idle time. Returns its ID, or an error line.
-type OpenCursor<'a> = &'a mut dyn FnMut(Vec<ResultRow>, (usize, u64)) -> Result<u64, &'static str>;
+/// Opens a cursor for rows, with this count and idle time. Returns its ID.
+type OpenCursor<'a> =
+    &'a mut dyn FnMut(Vec<ResultRow>, (usize, u64)) -> Result<u64, ExecutionError>;
 
 /// The next action of a search.
 #[derive(Debug)]
@@ -150,7 +151,7 @@ impl SearchCoordinator {
         };
         let step = match coordinator.first_requests(shard, topic, args) {
             Ok(requests) => coordinator.send_round(requests),
-            Err(line) => coordinator.reply_error(&line),
+            Err(error) => coordinator.reply_error(error),
         };
         (coordinator, step)
     }
@@ -161,8 +162,8 @@ impl SearchCoordinator {
         shard: &Shard,
         topic: SearchKind,
         args: Args<'_>,
-    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, String> {
-        let arg = |at: usize| args.get(at).ok_or_else(|| "ERR syntax error".to_owned());
+    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, SearchError> {
+        let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
         match topic {
             SearchKind::Documents => self.search(shard, b"ft.search", args.from(1), false),
             SearchKind::Rows => self.search(shard, b"ft.aggregate", args.from(1), false),
@@ -175,7 +176,7 @@ impl SearchCoordinator {
                 let name = if is_aggregation { &b"ft.aggregate"[..] } else { b"ft.search" };
                 let first = if is(arg(3)?, "LIMITED") { 5 } else { 4 };
                 if !is(arg(first - 1)?, "QUERY") {
-                    return Err("ERR The QUERY keyword is expected".to_owned());
+                    return Err(OptionError::MissingProfileQuery.into());
                 }
                 let parts: OwnedArgs =
                     std::iter::once(arg(1)?).chain(args.iter().skip(first)).collect();
@@ -188,7 +189,7 @@ impl SearchCoordinator {
             SearchKind::Tags => {
                 let names = [arg(1)?, arg(2)?];
                 // Other nodes may know the index earlier, but permissions are checked here.
-                shard.catalog().find(names[0]).ok_or("Unknown index name")?;
+                shard.catalog().find(names[0]).ok_or(CatalogError::UnknownIndex)?;
                 self.state = CommandState::Tags(names.map(<[u8]>::to_vec), Vec::new());
                 Ok(self.broadcast(&shard_request(&[b"tags", names[0], names[1]], NO_ARGS)))
             }
@@ -199,7 +200,7 @@ impl SearchCoordinator {
                 Ok(self.broadcast(&requests))
             }
             SearchKind::NextRows | SearchKind::DeleteCursor => {
-                let cursor = parse_u64(arg(3)?).ok_or("ERR Bad cursor ID")?;
+                let cursor = parse_u64(arg(3)?).ok_or(OptionError::InvalidCursorId)?;
                 let cores = u64::from(self.targets.cores);
                 let to = ShardAddress::local((cursor % cores) as u16);
                 let number = (cursor / cores).to_string();
@@ -222,7 +223,7 @@ impl SearchCoordinator {
     fn next_part(
         &mut self,
         shard: &Shard,
-    ) -> Option<Result<Vec<(ShardAddress, OwnedArgs)>, String>> {
+    ) -> Option<Result<Vec<(ShardAddress, OwnedArgs)>, SearchError>> {
         let query_args = self.hybrid.as_mut()?.queries.pop()?;
         Some(self.search(shard, b"ft.search", query_args.as_args(), false))
     }
@@ -233,7 +234,7 @@ impl SearchCoordinator {
         name: &[u8],
         rest: Args<'_>,
         is_profiled: bool,
-    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, String> {
+    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, SearchError> {
         let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
         let is_aggregation = name == b"ft.aggregate";
         let parsed = SearchRequest::parse(args.as_args(), is_aggregation, shard.catalog())?;
@@ -292,13 +293,13 @@ impl SearchCoordinator {
             }
     }
 
-    /// The error line, if the pipeline has failed or the results exceed the memory limit.
-    fn failure(&self, shard: &Shard) -> Option<&'static str> {
+    /// The error, if the pipeline has failed or the results exceed the memory limit.
+    fn failure(&self, shard: &Shard) -> Option<ExecutionError> {
         match &self.state {
             CommandState::Search(search) if search.pipeline.error.is_some() => {
                 search.pipeline.error
             }
-            _ => (self.memory() > shard.search.memory.limit).then_some(SEARCH_OUT_OF_MEMORY),
+            _ => (self.memory() > shard.search.memory.limit).then_some(ExecutionError::OutOfMemory),
         }
     }
 
@@ -344,8 +345,8 @@ impl SearchCoordinator {
         SearchStep::Reply(out)
     }
 
-    fn reply_error(&self, line: &str) -> SearchStep {
-        self.reply(|reply| reply.error_bytes(line.as_bytes()))
+    fn reply_error(&self, error: impl Into<SearchError>) -> SearchStep {
+        self.reply(|reply| error.into().write(reply))
     }
 
     /// Handles the responses of the last round. `shard` belongs to the client's core.
@@ -359,7 +360,7 @@ impl SearchCoordinator {
         let mut is_building = false;
         for ReceivedResponse { request: at, shard: from, response } in responses.iter().copied() {
             match ShardResponse::read(response) {
-                ShardResponse::Error(line) => return self.reply_error(&line),
+                ShardResponse::Error(error) => return self.reply_error(error),
                 ShardResponse::Retry => {
                     is_building = true;
                     next.push((from, requests[at].1.clone()));
@@ -401,8 +402,8 @@ impl SearchCoordinator {
                 },
             }
         }
-        if let Some(line) = self.failure(shard) {
-            return self.reply_error(line);
+        if let Some(error) = self.failure(shard) {
+            return self.reply_error(error);
         }
         if let Some(step) = self.check_timeout(&mut next, is_building, now) {
             return step;
@@ -443,7 +444,7 @@ impl SearchCoordinator {
             return None;
         }
         if fails_on_timeout || is_building {
-            return Some(self.reply_error("ERR Timeout limit was reached"));
+            return Some(self.reply_error(ExecutionError::TimedOut));
         }
         (self.timed_out, self.is_ending) = (true, true);
         search.statistics = None;
@@ -469,7 +470,7 @@ impl SearchCoordinator {
             hybrid.timed_out.push(std::mem::take(&mut self.timed_out));
             match self.next_part(shard) {
                 Some(Ok(requests)) => return self.send_round(requests),
-                Some(Err(line)) => return self.reply_error(&line),
+                Some(Err(error)) => return self.reply_error(error),
                 None => {}
             }
         }
@@ -494,14 +495,14 @@ impl SearchCoordinator {
                 let reply = &mut Reply::new(&mut out, self.protocol);
                 match search.write(&mut open_cursor, took_ms, self.timed_out, reply) {
                     Ok(()) => SearchStep::Reply(out),
-                    Err(line) => self.reply_error(line),
+                    Err(error) => self.reply_error(error),
                 }
             }
             CommandState::Info(name, stats) => match shard.catalog().find(&name) {
                 Some(definition) => {
                     self.reply(|reply| super::info::write_info(definition, &stats, reply))
                 }
-                None => self.reply_error("Unknown index name"),
+                None => self.reply_error(CatalogError::UnknownIndex),
             },
             CommandState::Tags(_, mut tags) => {
                 tags.sort_unstable();
@@ -564,14 +565,14 @@ impl SearchState {
         self.found_bytes -= dropped.map(|document| document.memory()).sum::<usize>();
     }
 
-    /// Writes the reply, or returns the error line that replaces it.
+    /// Writes the reply, or returns the error that replaces it.
     fn write(
         mut self,
         open_cursor: OpenCursor<'_>,
         took_ms: u64,
         timed_out: bool,
         reply: &mut Reply<'_>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), ExecutionError> {
         self.keep_top();
         let is_map = reply.protocol == Protocol::Resp3;
         if self.is_profiled && !is_map {
@@ -599,8 +600,8 @@ impl SearchState {
                 let found = std::mem::take(&mut self.found).into_iter();
                 found.for_each(|document| self.pipeline.push(document.fields));
                 self.pipeline.finish();
-                if let Some(line) = self.pipeline.error {
-                    return Err(line);
+                if let Some(error) = self.pipeline.error {
+                    return Err(error);
                 }
                 let mut rows = std::mem::take(&mut self.pipeline.rows);
                 head.total = self.pipeline.total;

@@ -19,6 +19,7 @@ use crate::{
             pipeline::{AggregatePipeline, PipelineStage, ResultRow},
             row_value::RowValue,
         },
+        error::{ArgumentError, CatalogError, OptionError, QueryError, SearchError},
         query::{
             arguments::ArgReader,
             request::{AggregateOptions, parse_field_aliases, property_name},
@@ -94,27 +95,33 @@ struct HybridOptions<'a> {
 }
 
 /// Parses a count followed by name-value pairs: `4 K 10 EF_RUNTIME 50`.
-fn pairs<'a>(arguments: &mut ArgReader<'a>, option: &str) -> Result<Vec<[&'a [u8]; 2]>, String> {
+fn pairs<'a>(
+    arguments: &mut ArgReader<'a>,
+    option: &'static str,
+) -> Result<Vec<[&'a [u8]; 2]>, SearchError> {
     let parts = arguments.list(option)?;
     let (pairs, []) = parts.as_chunks::<2>() else {
-        return Err(format!("ERR Bad arguments for {option}: pairs are expected"));
+        return Err(ArgumentError::UnpairedValues { option }.into());
     };
     Ok(pairs.to_vec())
 }
 
-fn expect(arguments: &mut ArgReader<'_>, keyword: &str) -> Result<(), String> {
-    if arguments.accept(keyword) { Ok(()) } else { Err(format!("ERR {keyword} is expected")) }
+fn expect(arguments: &mut ArgReader<'_>, keyword: &'static str) -> Result<(), SearchError> {
+    if arguments.accept(keyword) {
+        Ok(())
+    } else {
+        Err(ArgumentError::MissingKeyword { keyword }.into())
+    }
 }
 
-fn number<T: std::str::FromStr>(name: &[u8], value: &[u8]) -> Result<T, String> {
+fn number<T: std::str::FromStr>(name: &[u8], value: &[u8]) -> Result<T, ArgumentError> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| {
-        format!("ERR Invalid value for {}: {}", name.escape_ascii(), value.escape_ascii())
-    })
+    number
+        .ok_or_else(|| ArgumentError::InvalidValue { option: name.to_vec(), value: value.to_vec() })
 }
 
 impl<'a> VectorPart<'a> {
-    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, String> {
+    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, SearchError> {
         expect(arguments, "VSIM")?;
         let field = arguments.value("VSIM")?;
         let mut part = Self {
@@ -171,12 +178,12 @@ impl<'a> VectorPart<'a> {
 
 impl HybridSearch {
     /// Parses the request.
-    pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, String> {
+    pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, SearchError> {
         let mut arguments = ArgReader::new(args, 1);
         let index = arguments.value("the name of the index")?;
         let definition = catalog.find(index);
         let definition =
-            definition.ok_or_else(|| format!("ERR {}: no such index", index.escape_ascii()))?;
+            definition.ok_or_else(|| CatalogError::NoSuchIndex { name: index.to_vec() })?;
         expect(&mut arguments, "SEARCH")?;
         let (query, mut scorer, mut names) = (arguments.value("SEARCH")?, None, [None, None, None]);
         loop {
@@ -192,7 +199,7 @@ impl HybridSearch {
         names[1] = part.name.take();
         let metric = definition.attribute(part.field).map(|at| &definition.attributes[at].kind);
         let Some(FieldType::Vector(form)) = metric else {
-            return Err(format!("ERR Expected a VECTOR field: {}", part.field.escape_ascii()));
+            return Err(QueryError::NotAVectorField { field: part.field.to_vec() }.into());
         };
         let mut options = HybridOptions::parse(&mut arguments)?;
         names[2] = options.name.take();
@@ -282,8 +289,8 @@ impl HybridSearch {
         let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
         pipeline.finish();
-        if let Some(line) = pipeline.error {
-            return reply.error_line(line);
+        if let Some(error) = pipeline.error {
+            return SearchError::from(error).write(reply);
         }
         reply.map(4);
         reply.bulk(b"total_results");
@@ -313,7 +320,7 @@ fn distance(found: &FoundDocument) -> f64 {
 }
 
 impl<'a> HybridOptions<'a> {
-    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, String> {
+    fn parse(arguments: &mut ArgReader<'a>) -> Result<Self, SearchError> {
         let mut options = Self {
             fusion: FusionMethod::Rrf(RRF_CONSTANT),
             window: DEFAULT_WINDOW,
@@ -340,18 +347,18 @@ impl<'a> HybridOptions<'a> {
             } else if let Some(stage) = PipelineStage::parse(keyword, arguments)? {
                 stage.append_to(&mut options.rows.stages)?;
             } else if !is(keyword, "NOSORT") {
-                return Err(format!("ERR Unknown argument `{}`", keyword.escape_ascii()));
+                return Err(ArgumentError::Unknown { argument: keyword.to_vec() }.into());
             }
         }
         Ok(options)
     }
 
     /// Parses the `COMBINE` clause.
-    fn parse_combine(&mut self, arguments: &mut ArgReader<'a>) -> Result<(), String> {
+    fn parse_combine(&mut self, arguments: &mut ArgReader<'a>) -> Result<(), SearchError> {
         let method = arguments.value("COMBINE")?;
         let is_linear = is(method, "LINEAR");
         if !is_linear && !is(method, "RRF") {
-            return Err(format!("ERR Unknown COMBINE method `{}`", method.escape_ascii()));
+            return Err(OptionError::UnknownFusionMethod { name: method.to_vec() }.into());
         }
         let (mut constant, mut weights) = (RRF_CONSTANT, [0.3, 0.7]);
         let has_options = arguments.peek().is_some_and(|next| next.iter().all(u8::is_ascii_digit));
@@ -367,7 +374,7 @@ impl<'a> HybridOptions<'a> {
             } else if is(name, "YIELD_SCORE_AS") {
                 self.name = Some(value.to_vec());
             } else {
-                return Err(format!("ERR Unknown argument `{}`", name.escape_ascii()));
+                return Err(ArgumentError::Unknown { argument: name.to_vec() }.into());
             }
         }
         self.fusion =

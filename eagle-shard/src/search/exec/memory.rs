@@ -3,13 +3,6 @@
 
 use crate::{memory::reservation::MemoryCounter, shard::Shard};
 
-/// The error of a search that exceeds its memory limit.
-pub const SEARCH_OUT_OF_MEMORY: &str =
-    "OOM the search needs more memory than 'maxmemory-clients' allows";
-/// The error of an aggregation whose cursor cannot be kept.
-pub(crate) const CURSORS_OUT_OF_MEMORY: &str =
-    "OOM open cursors would take more than half of 'maxmemory-clients'";
-
 /// The counters that the shards of a node share, and their limit.
 #[derive(Clone, Debug)]
 pub struct SearchMemory {

@@ -2,7 +2,12 @@
 
 use eagle_resp::{OwnedArgs, Protocol};
 
-use crate::{call::Call, error::Error, search::query::request::SearchRequest, shard::Shard};
+use crate::{
+    call::Call,
+    error::Error,
+    search::{error::UNKNOWN_INDEX, query::request::SearchRequest},
+    shard::Shard,
+};
 
 /// `#search`
 pub(crate) fn shard_search(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -25,7 +30,7 @@ pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
     shard.index_dirty_keys();
     let catalog = shard.catalog();
     let Some(definition) = catalog.find(call.arg(1)?) else {
-        return Err(Error::Line("Unknown index name"));
+        return Err(Error::Line(UNKNOWN_INDEX));
     };
     let aliases = catalog.aliases().filter(|(_, name)| *name == definition.name);
     let aliases: Vec<&[u8]> = aliases.map(|(alias, _)| alias).collect();
@@ -40,8 +45,8 @@ fn explain_query(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String
     let args: OwnedArgs = call.args.iter().collect();
     Ok(match SearchRequest::parse(args.as_args(), false, shard.catalog()) {
         Ok(request) => Some(request.query.explain(&request.definition)),
-        Err(line) => {
-            call.reply.error_bytes(line.as_bytes());
+        Err(error) => {
+            error.write(&mut call.reply);
             None
         }
     })
@@ -78,7 +83,7 @@ pub(crate) fn dictdump(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Err
 pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     shard.index_dirty_keys();
     let Some(definition) = shard.catalog().find(call.arg(1)?) else {
-        return Err(Error::Line("Unknown index name"));
+        return Err(Error::Line(UNKNOWN_INDEX));
     };
     let synonyms = &definition.synonyms;
     match call.reply.protocol {

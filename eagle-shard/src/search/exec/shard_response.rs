@@ -20,11 +20,11 @@ use eagle_resp::{Args, number::parse_u64};
 
 use super::{
     encoding::{WireReader, WireWriter},
-    memory::SEARCH_OUT_OF_MEMORY,
     shard_search::{ResultSlice, SearchTask},
 };
 use crate::{
     search::{
+        error::{CatalogError, ExecutionError, SearchError},
         index::shard_indexes::LocalIndex,
         query::{
             matcher::{TermStats, WEIGHTED_TERMS_MAX},
@@ -47,7 +47,7 @@ const PAIRS_MAX: usize = 4096;
 /// A decoded response of a shard.
 #[derive(Debug)]
 pub(super) enum ShardResponse<'a> {
-    Error(String),
+    Error(SearchError),
     /// Retry the request, because an index is being built.
     Retry,
     Data(WireReader<'a>),
@@ -56,7 +56,9 @@ pub(super) enum ShardResponse<'a> {
 impl<'a> ShardResponse<'a> {
     pub(super) fn read(bytes: &'a [u8]) -> Self {
         match bytes.split_first() {
-            Some((b'!', line)) => Self::Error(String::from_utf8_lossy(line).into_owned()),
+            Some((b'!', line)) => {
+                Self::Error(SearchError::FromShard(String::from_utf8_lossy(line).into_owned()))
+            }
             Some((b'.', _)) | None => Self::Retry,
             Some((_, rest)) => Self::Data(WireReader(rest)),
         }
@@ -181,18 +183,18 @@ impl Shard {
         };
         match response {
             Ok(wire) => wire.0,
-            Err(line) => [b"!", line.as_bytes()].concat(),
+            Err(error) => format!("!{error}").into_bytes(),
         }
     }
 
-    fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, String> {
+    fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
         let number = self.search.catalog.find(name).map(|definition| definition.id);
         let local = number.and_then(|number| self.search.find(number));
-        local.ok_or_else(|| "Unknown index name".to_owned())
+        Ok(local.ok_or(CatalogError::UnknownIndex)?)
     }
 
     /// Parses the client's search request again.
-    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, String> {
+    fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, SearchError> {
         let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
         SearchRequest::parse(args, is_aggregation, &self.search.catalog)
     }
@@ -202,7 +204,7 @@ impl Shard {
         &mut self,
         args: Args<'_>,
         reports_stats: bool,
-    ) -> Result<WireWriter, String> {
+    ) -> Result<WireWriter, SearchError> {
         let request = self.parse_search_request(args)?;
         let now = self.now;
         self.search.last_id += 1;
@@ -214,16 +216,20 @@ impl Shard {
     }
 
     /// Resumes a task with the term statistics of all shards.
-    fn resume_with_stats(&mut self, number: &[u8], stats: &[u8]) -> Result<WireWriter, String> {
+    fn resume_with_stats(
+        &mut self,
+        number: &[u8],
+        stats: &[u8],
+    ) -> Result<WireWriter, SearchError> {
         let mut task = self.take_search_task(number)?;
         task.set_stats(TermStats::read(&mut WireReader(stats)));
         self.run_search_slice(task, false)
     }
 
-    fn take_search_task(&mut self, number: &[u8]) -> Result<SearchTask, String> {
+    fn take_search_task(&mut self, number: &[u8]) -> Result<SearchTask, SearchError> {
         let number = parse_u64(number);
         let at = self.search.tasks.iter().position(|task| Some(task.id) == number);
-        let at = at.ok_or("ERR The search was given up")?;
+        let at = at.ok_or(ExecutionError::UnknownTask)?;
         Ok(self.search.tasks.swap_remove(at))
     }
 
@@ -231,7 +237,7 @@ impl Shard {
         &mut self,
         mut task: SearchTask,
         is_last: bool,
-    ) -> Result<WireWriter, String> {
+    ) -> Result<WireWriter, SearchError> {
         task.last_used = self.now;
         let definition = task.request.definition.id;
         let mut search = std::mem::take(&mut self.search);
@@ -245,15 +251,15 @@ impl Shard {
         }
         self.search = search;
         if !fits {
-            return Err(SEARCH_OUT_OF_MEMORY.to_owned());
+            return Err(ExecutionError::OutOfMemory.into());
         }
-        let response = response.ok_or("ERR The index was dropped")?;
+        let response = response.ok_or(ExecutionError::IndexDropped)?;
         let mut wire = WireWriter::with_tag(b'=');
         wire.0.extend(response.write());
         Ok(wire)
     }
 
-    fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, String> {
+    fn index_stats(&mut self, name: &[u8]) -> Result<WireWriter, SearchError> {
         let keys = self.len(crate::call::DbId(0)) as u64;
         let LocalIndex { index, build, scanned, .. } = self.local_index(name)?;
         let tags = (0..index.fields.len()).filter_map(|at| index.tags(at));
@@ -282,10 +288,15 @@ impl Shard {
     }
 
     /// Responds with the first tag of the next batch, then a batch of tags starting at `from`.
-    fn tag_batch(&mut self, name: &[u8], field: &[u8], from: &[u8]) -> Result<WireWriter, String> {
+    fn tag_batch(
+        &mut self,
+        name: &[u8],
+        field: &[u8],
+        from: &[u8],
+    ) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(name)?;
-        let attribute = index.definition.attribute(field).ok_or("ERR No such field")?;
-        let tags = index.tags(attribute).ok_or("ERR Not a tag field")?;
+        let attribute = index.definition.attribute(field).ok_or(ExecutionError::UnknownField)?;
+        let tags = index.tags(attribute).ok_or(ExecutionError::NotATagField)?;
         let batch: Vec<(&[u8], u32)> = tags.terms_from(from).take(TAGS_MAX + 1).collect();
         let next = batch.get(TAGS_MAX).map_or(&b""[..], |(tag, _)| tag);
         let mut wire = WireWriter::with_tag(b'=');
@@ -298,7 +309,7 @@ impl Shard {
 
     /// Responds with the first index term of the next batch, then for each query term: whether the
     /// index has it, and the similar terms with their document frequencies.
-    fn similar_terms(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
+    fn similar_terms(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
         let LocalIndex { index, .. } = self.local_index(&args[0])?;
         let distance_max = parse_u64(&args[1]).unwrap_or(1) as usize;
         let (from, terms) = (&args[2], args.from(3));
@@ -331,8 +342,8 @@ impl Shard {
     }
 
     /// The next rows of a cursor, and whether there are more.
-    fn read_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.cursor_position(args).ok_or("ERR Cursor not found")?;
+    fn read_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(args).ok_or(ExecutionError::NoCursorToRead)?;
         let (count, now) = (args.get(2).and_then(parse_u64), self.now);
         let mut wire = WireWriter::with_tag(b'=');
         self.search.cursors[at].read_rows(count.map(|count| count as usize), now, &mut wire);
@@ -340,8 +351,8 @@ impl Shard {
         Ok(wire)
     }
 
-    fn delete_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
-        let at = self.cursor_position(args).ok_or("ERR Cursor does not exist")?;
+    fn delete_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(args).ok_or(ExecutionError::NoCursorToDelete)?;
         self.search.cursors.swap_remove(at);
         Ok(WireWriter::with_tag(b'='))
     }

@@ -9,6 +9,7 @@ use super::encoding::WireReader;
 use crate::{
     call::is,
     search::{
+        error::{ArgumentError, CatalogError, OptionError, SearchError},
         query::arguments::ArgReader,
         schema::catalog::IndexCatalog,
         text::tokenizer::{edit_distance, tokenize},
@@ -39,10 +40,10 @@ struct TermCheck {
 }
 
 impl SpellCheck {
-    pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, String> {
+    pub(super) fn parse(args: Args<'_>, catalog: &IndexCatalog) -> Result<Self, SearchError> {
         let mut arguments = ArgReader::new(args, 1);
         let index = arguments.value("an index")?.to_vec();
-        let definition = catalog.find(&index).ok_or("Unknown index name")?;
+        let definition = catalog.find(&index).ok_or(CatalogError::UnknownIndex)?;
         let text = String::from_utf8_lossy(arguments.value("a query")?).into_owned();
         let mut terms = tokenize(&text);
         terms.retain(|term| !definition.is_stop_word(term));
@@ -62,16 +63,12 @@ impl SpellCheck {
             if is(term, "DISTANCE") {
                 spellcheck.distance = arguments.number("DISTANCE")?;
                 if !(1..=DISTANCE_MAX).contains(&spellcheck.distance) {
-                    return Err("ERR invalid distance given, distance must be a natural number \
-                                between 1 to 4"
-                        .to_owned());
+                    return Err(OptionError::InvalidEditDistance.into());
                 }
             } else if is(term, "TERMS") {
                 let includes = arguments.accept("INCLUDE");
                 if !includes && !arguments.accept("EXCLUDE") {
-                    return Err(
-                        "ERR bad format, exclude/include operation was not given".to_owned()
-                    );
+                    return Err(OptionError::MissingIncludeOrExclude.into());
                 }
                 let name = arguments.value("TERMS")?.to_vec();
                 if includes { &mut spellcheck.included } else { &mut spellcheck.excluded }
@@ -79,7 +76,7 @@ impl SpellCheck {
             } else if is(term, "DIALECT") {
                 arguments.value("DIALECT")?;
             } else {
-                return Err(format!("ERR Unknown argument `{}`", term.escape_ascii()));
+                return Err(ArgumentError::Unknown { argument: term.to_vec() }.into());
             }
         }
         Ok(spellcheck)

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use eagle_resp::{Args, parse_f64};
 
-use crate::call::is;
+use crate::{call::is, search::error::ArgumentError};
 
 /// The arguments that remain to be parsed.
 #[derive(Clone, Copy, Debug)]
@@ -34,34 +34,34 @@ impl<'a> ArgReader<'a> {
     }
 
     /// The value of an option.
-    pub(crate) fn value(&mut self, option: &str) -> Result<&'a [u8], String> {
-        self.next().ok_or_else(|| format!("ERR Bad arguments for {option}: a value is missing"))
+    pub(crate) fn value(&mut self, option: &'static str) -> Result<&'a [u8], ArgumentError> {
+        self.next().ok_or(ArgumentError::MissingValue { option })
     }
 
     /// Parses an integer value.
-    pub(crate) fn number<T: FromStr>(&mut self, option: &str) -> Result<T, String> {
+    pub(crate) fn number<T: FromStr>(&mut self, option: &'static str) -> Result<T, ArgumentError> {
         let value = self.value(option)?;
         let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
         number.ok_or_else(|| conversion_error(option, value))
     }
 
-    pub(crate) fn double(&mut self, option: &str) -> Result<f64, String> {
+    pub(crate) fn double(&mut self, option: &'static str) -> Result<f64, ArgumentError> {
         let value = self.value(option)?;
         parse_f64(value).ok_or_else(|| conversion_error(option, value))
     }
 
     /// Parses a count followed by that many values.
-    pub(crate) fn list(&mut self, option: &str) -> Result<Vec<&'a [u8]>, String> {
+    pub(crate) fn list(&mut self, option: &'static str) -> Result<Vec<&'a [u8]>, ArgumentError> {
         let count: usize = self.number(option)?;
         if count > self.args.len().saturating_sub(self.at) {
-            return Err(format!("ERR Bad arguments for {option}: expected {count} values"));
+            return Err(ArgumentError::TooFewValues { option, count });
         }
         Ok(self.by_ref().take(count).collect())
     }
 }
 
-fn conversion_error(option: &str, value: &[u8]) -> String {
-    format!("ERR Bad arguments for {option}: could not convert `{}`", value.escape_ascii())
+fn conversion_error(option: &'static str, value: &[u8]) -> ArgumentError {
+    ArgumentError::NotANumber { option, value: value.to_vec() }
 }
 
 impl<'a> Iterator for ArgReader<'a> {

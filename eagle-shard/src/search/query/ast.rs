@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use crate::search::{
+    error::QueryError,
     index::geometry::{GeoShape, ShapeRelation},
     schema::{FieldSchema, FieldType, IndexDefinition},
     vector::distance::FloatVector,
@@ -39,11 +40,9 @@ pub(crate) struct KnnClause {
 
 impl KnnClause {
     /// Sets an option, such as `EF_RUNTIME`, or an attribute.
-    pub(crate) fn apply(&mut self, option: &[u8], value: &[u8]) -> Result<(), String> {
-        let invalid = || {
-            let (option, value) = (option.escape_ascii(), value.escape_ascii());
-            format!("ERR Invalid value for `{option}`: {value}")
-        };
+    pub(crate) fn apply(&mut self, option: &[u8], value: &[u8]) -> Result<(), QueryError> {
+        let invalid =
+            || QueryError::InvalidKnnOption { option: option.to_vec(), value: value.to_vec() };
         match option.to_ascii_lowercase().as_slice() {
             b"as" | b"yield_distance_as" => self.name = value.to_vec(),
             b"ef_runtime" => {
@@ -168,8 +167,9 @@ impl QueryClause {
     }
 
     /// Sets an attribute of a clause, such as `$weight`.
-    pub(crate) fn apply(&mut self, name: &str, value: &[u8]) -> Result<(), String> {
-        let invalid = || format!("ERR Invalid value for `{name}`: {}", value.escape_ascii());
+    pub(crate) fn apply(&mut self, name: &str, value: &[u8]) -> Result<(), QueryError> {
+        let invalid =
+            || QueryError::InvalidAttributeValue { name: name.to_owned(), value: value.to_vec() };
         let number = || eagle_resp::parse_f64(value);
         let flag = || match value.to_ascii_lowercase().as_slice() {
             b"true" | b"1" => Some(true),
@@ -195,13 +195,13 @@ impl QueryClause {
                 }
             }
             "yield_distance_as" => match &mut self.kind {
-                ClauseKind::VectorRange { name, .. } => *name = Some(value.to_vec()),
-                _ => return Err("ERR Invalid attribute yield_distance_as".to_owned()),
+                ClauseKind::VectorRange { name: alias, .. } => *alias = Some(value.to_vec()),
+                _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
             },
             // These are tuning hints that do not apply here.
             "phonetic" | "epsilon" | "ef_runtime" | "hybrid_policy" | "batch_size"
             | "shard_k_ratio" => {}
-            _ => return Err(format!("ERR Invalid attribute {name}")),
+            _ => return Err(QueryError::InvalidAttribute { name: name.to_owned() }),
         }
         Ok(())
     }

@@ -20,6 +20,7 @@ use super::ast::{
     is_text,
 };
 use crate::search::{
+    error::{QueryError, SyntaxHint},
     index::geometry::{GeoShape, ShapeRelation},
     schema::{FieldSchema, FieldType, IndexDefinition},
     text::tokenizer::{fold_case, tokenize},
@@ -60,7 +61,7 @@ struct QueryParser<'a> {
 }
 
 /// Parses a query.
-pub(super) fn parse(text: &[u8], ctx: &ParseContext<'_>) -> Result<SearchQuery, String> {
+pub(super) fn parse(text: &[u8], ctx: &ParseContext<'_>) -> Result<SearchQuery, QueryError> {
     let mut parser = QueryParser {
         text,
         at: 0,
@@ -93,26 +94,28 @@ fn is_letter(byte: u8) -> bool {
 }
 
 impl<'a> QueryParser<'a> {
-    fn error(&self) -> String {
-        let at = self.at.min(self.text.len());
-        let options = String::from_utf8_lossy(&self.text[at..self.text.len().min(at + 20)]);
-        format!("ERR Syntax error at offset {at} near {options}")
+    fn error(&self) -> QueryError {
+        self.syntax_error(None)
     }
 
-    fn count_terms(&mut self, count: usize) -> Result<(), String> {
+    fn syntax_error(&self, hint: Option<SyntaxHint>) -> QueryError {
+        let offset = self.at.min(self.text.len());
+        let near = String::from_utf8_lossy(&self.text[offset..self.text.len().min(offset + 20)]);
+        QueryError::Syntax { offset, near: near.into_owned(), hint }
+    }
+
+    fn count_terms(&mut self, count: usize) -> Result<(), QueryError> {
         self.term_count += count;
         if self.term_count > TERMS_MAX {
-            return Err(format!("ERR The query has more than {TERMS_MAX} terms"));
+            return Err(QueryError::TooManyTerms { max: TERMS_MAX });
         }
         Ok(())
     }
 
-    fn count_bytes(&mut self, count: usize) -> Result<(), String> {
+    fn count_bytes(&mut self, count: usize) -> Result<(), QueryError> {
         self.byte_count += count;
         if self.byte_count > BYTES_MAX {
-            return Err(format!(
-                "ERR The query has more than {BYTES_MAX} bytes with its parameters"
-            ));
+            return Err(QueryError::TooLong { max: BYTES_MAX });
         }
         Ok(())
     }
@@ -136,14 +139,14 @@ impl<'a> QueryParser<'a> {
         is_next
     }
 
-    fn expect(&mut self, token: &str) -> Result<(), String> {
+    fn expect(&mut self, token: &str) -> Result<(), QueryError> {
         if self.accept(token) { Ok(()) } else { Err(self.error()) }
     }
 
-    fn union(&mut self) -> Result<QueryClause, String> {
+    fn union(&mut self) -> Result<QueryClause, QueryError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("ERR The query is nested too deeply".to_owned());
+            return Err(QueryError::TooDeep);
         }
         let mut clauses = vec![self.intersection()?];
         while self.accept("|") {
@@ -156,7 +159,7 @@ impl<'a> QueryParser<'a> {
         Ok(QueryClause::any(clauses))
     }
 
-    fn intersection(&mut self) -> Result<QueryClause, String> {
+    fn intersection(&mut self) -> Result<QueryClause, QueryError> {
         let mut clauses = Vec::new();
         loop {
             self.skip_space();
@@ -171,10 +174,10 @@ impl<'a> QueryParser<'a> {
 
     /// Parses a clause with its sign and attributes. `None` for a stop word or an ignored
     /// character.
-    fn clause(&mut self) -> Result<Option<QueryClause>, String> {
+    fn clause(&mut self) -> Result<Option<QueryClause>, QueryError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("ERR The query is nested too deeply".to_owned());
+            return Err(QueryError::TooDeep);
         }
         let mut clause = match self.peek() {
             Some(sign @ (b'-' | b'~')) => {
@@ -207,8 +210,8 @@ impl<'a> QueryParser<'a> {
     /// Parses `$name: value; ...}`.
     fn attributes(
         &mut self,
-        mut apply: impl FnMut(&str, &[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut apply: impl FnMut(&str, &[u8]) -> Result<(), QueryError>,
+    ) -> Result<(), QueryError> {
         while !self.accept("}") {
             self.expect("$")?;
             let name = String::from_utf8_lossy(&self.name()?).to_lowercase();
@@ -221,7 +224,7 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Parses a parameter, or a value up to whitespace or one of these characters.
-    fn value(&mut self, ends: &[u8]) -> Result<Vec<u8>, String> {
+    fn value(&mut self, ends: &[u8]) -> Result<Vec<u8>, QueryError> {
         self.skip_space();
         if self.peek() == Some(b'$') {
             self.at += 1;
@@ -238,17 +241,16 @@ impl<'a> QueryParser<'a> {
     }
 
     /// The value of the parameter whose name comes next.
-    fn parameter(&mut self) -> Result<&'a [u8], String> {
+    fn parameter(&mut self) -> Result<&'a [u8], QueryError> {
         let name = self.name()?;
         let found = self.parameters.get(&name[..]).copied();
-        let value =
-            found.ok_or_else(|| format!("ERR No such parameter `{}`", name.escape_ascii()))?;
+        let value = found.ok_or(QueryError::UnknownParameter { name })?;
         self.count_bytes(value.len())?;
         Ok(value)
     }
 
     /// Parses a name of letters and `\`-escaped characters.
-    fn name(&mut self) -> Result<Vec<u8>, String> {
+    fn name(&mut self) -> Result<Vec<u8>, QueryError> {
         let mut name = Vec::new();
         while let Some(byte) = self.peek() {
             match (byte, self.text.get(self.at + 1)) {
@@ -264,7 +266,7 @@ impl<'a> QueryParser<'a> {
         if name.is_empty() { Err(self.error()) } else { Ok(name) }
     }
 
-    fn atom(&mut self) -> Result<Option<QueryClause>, String> {
+    fn atom(&mut self) -> Result<Option<QueryClause>, QueryError> {
         self.count_terms(1)?;
         for word in ["ismissing(", "isempty("] {
             if self.accept(word) {
@@ -328,7 +330,7 @@ impl<'a> QueryParser<'a> {
     }
 
     /// Parses terms in single quotes, which group like parentheses.
-    fn quoted_terms(&mut self) -> Result<Option<QueryClause>, String> {
+    fn quoted_terms(&mut self) -> Result<Option<QueryClause>, QueryError> {
         self.at += 1;
         if self.peek() == Some(b'\'') {
             self.at += 1;
@@ -358,7 +360,7 @@ impl<'a> QueryParser<'a> {
         Some(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
-    fn phrase(&mut self) -> Result<Option<QueryClause>, String> {
+    fn phrase(&mut self) -> Result<Option<QueryClause>, QueryError> {
         let text = self.quoted(b'"')?;
         if text.is_empty() {
             return self.empty_clause().map(Some);
@@ -377,22 +379,18 @@ impl<'a> QueryParser<'a> {
     }
 
     /// The clause that matches empty texts.
-    fn empty_clause(&self) -> Result<QueryClause, String> {
+    fn empty_clause(&self) -> Result<QueryClause, QueryError> {
         let attributes = &self.ctx.definition.attributes;
         let names = self.within.as_deref().unwrap_or_default();
         if names.iter().any(|at| !attributes[*at].indexes_empty) {
-            return Err(format!(
-                "{}: Use `INDEXEMPTY` in field creation in order to index and query for empty \
-                 strings",
-                self.error()
-            ));
+            return Err(self.syntax_error(Some(SyntaxHint::IndexEmpty)));
         }
         let pattern = TermPattern::Exact(Vec::new());
         Ok(ClauseKind::Term { pattern, within: self.within.clone() }.into())
     }
 
     /// Parses the text between two quotes, keeping its backslashes.
-    fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, String> {
+    fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, QueryError> {
         let begin = self.at + 1;
         let mut at = begin;
         while let Some(byte) = self.text.get(at) {
@@ -409,7 +407,7 @@ impl<'a> QueryParser<'a> {
         Err(self.error())
     }
 
-    fn glob(&mut self) -> Result<Vec<u8>, String> {
+    fn glob(&mut self) -> Result<Vec<u8>, QueryError> {
         self.at += 1;
         let text = self.quoted(b'\'')?;
         match text.strip_prefix(b"$") {
@@ -422,7 +420,7 @@ impl<'a> QueryParser<'a> {
         }
     }
 
-    fn fuzzy(&mut self) -> Result<QueryClause, String> {
+    fn fuzzy(&mut self) -> Result<QueryClause, QueryError> {
         let mut distance = 0;
         while self.peek() == Some(b'%') {
             self.at += 1;
@@ -446,7 +444,7 @@ impl<'a> QueryParser<'a> {
     }
 
     /// `*`, `*suffix` or `*infix*`.
-    fn star(&mut self) -> Result<QueryClause, String> {
+    fn star(&mut self) -> Result<QueryClause, QueryError> {
         self.at += 1;
         let word = match self.peek() {
             Some(b'$') => {
@@ -463,17 +461,19 @@ impl<'a> QueryParser<'a> {
     }
 
     /// The attribute whose name comes next.
-    fn attribute(&mut self) -> Result<usize, String> {
+    fn attribute(&mut self) -> Result<usize, QueryError> {
         let at = self.at;
         let name = self.name()?;
         let found = self.ctx.definition.attribute(&name);
-        found
-            .ok_or_else(|| format!("ERR Unknown field at offset {at} near {}", name.escape_ascii()))
+        found.ok_or(QueryError::UnknownField { offset: at, field: name })
     }
 
-    fn absence_clause(&self, attribute: usize, is_missing: bool) -> Result<QueryClause, String> {
+    fn absence_clause(
+        &self,
+        attribute: usize,
+        is_missing: bool,
+    ) -> Result<QueryClause, QueryError> {
         let known = &self.ctx.definition.attributes[attribute];
-        let name = known.name.escape_ascii();
         if is_missing && known.indexes_missing {
             return Ok(ClauseKind::Missing { attribute }.into());
         }
@@ -485,13 +485,13 @@ impl<'a> QueryParser<'a> {
             }
             .into());
         }
-        let (word, option) =
+        let (function, option) =
             if is_missing { ("ismissing", "INDEXMISSING") } else { ("isempty", "INDEXEMPTY") };
-        Err(format!("ERR '{word}' requires field '{name}' to be defined with '{option}'"))
+        Err(QueryError::MissingFieldOption { function, field: known.name.clone(), option })
     }
 
     /// Parses a clause that starts with `@`.
-    fn field(&mut self) -> Result<QueryClause, String> {
+    fn field(&mut self) -> Result<QueryClause, QueryError> {
         self.at += 1;
         let begin = self.at;
         let first = self.attribute()?;
@@ -533,7 +533,7 @@ impl<'a> QueryParser<'a> {
                 let is_word = |at: &usize| is_text(&self.ctx.definition.attributes[*at]);
                 if !names.iter().all(is_word) {
                     self.at = begin;
-                    return Err(format!("{}: expected a TEXT field", self.error()));
+                    return Err(self.syntax_error(Some(SyntaxHint::TextField)));
                 }
                 let outer = self.within.replace(names.into());
                 let clause = self.clause();
@@ -548,17 +548,17 @@ impl<'a> QueryParser<'a> {
         attribute: usize,
         bounds: [f64; 2],
         open: [bool; 2],
-    ) -> Result<QueryClause, String> {
+    ) -> Result<QueryClause, QueryError> {
         match self.ctx.definition.attributes[attribute].kind {
             FieldType::Numeric => {
                 Ok(ClauseKind::Range { attribute, bounds, exclusive: open }.into())
             }
-            _ => Err(format!("{}: expected a NUMERIC field", self.error())),
+            _ => Err(self.syntax_error(Some(SyntaxHint::NumericField))),
         }
     }
 
     /// Parses a bound, and whether it is exclusive: `5`, `(5`, `-inf`, `$number`.
-    fn number(&mut self, ends: &[u8]) -> Result<(f64, bool), String> {
+    fn number(&mut self, ends: &[u8]) -> Result<(f64, bool), QueryError> {
         let is_open = self.accept("(");
         let is_minus = self.text[self.at..].starts_with(b"-$");
         self.at += usize::from(is_minus);
@@ -566,13 +566,13 @@ impl<'a> QueryParser<'a> {
         let text = self.value(ends)?;
         let Some(number) = parse_f64(&text) else {
             self.at = begin;
-            return Err(format!("{}: expected a number", self.error()));
+            return Err(self.syntax_error(Some(SyntaxHint::Number)));
         };
         Ok((if is_minus { -number } else { number }, is_open))
     }
 
     /// `[1 (5]`, `[13.4 52.5 5 km]` or `[VECTOR_RANGE 0.2 $vector]`.
-    fn brackets(&mut self, attribute: usize, kind: &FieldType) -> Result<QueryClause, String> {
+    fn brackets(&mut self, attribute: usize, kind: &FieldType) -> Result<QueryClause, QueryError> {
         const ENDS: &[u8] = b"],";
         self.expect("[")?;
         let clause = match kind {
@@ -593,9 +593,8 @@ impl<'a> QueryParser<'a> {
                     self.accept(",");
                 }
                 let unit = self.value(ENDS)?;
-                let radius_m = to_meters(numbers[2], &unit).ok_or_else(|| {
-                    format!("ERR Invalid GeoFilter unit: {}", unit.escape_ascii())
-                })?;
+                let radius_m =
+                    to_meters(numbers[2], &unit).ok_or(QueryError::InvalidGeoUnit { unit })?;
                 let center = [numbers[0], numbers[1]];
                 ClauseKind::GeoRadius { attribute, center, radius_m }.into()
             }
@@ -604,7 +603,7 @@ impl<'a> QueryParser<'a> {
                 self.expect("VECTOR_RANGE")?;
                 let radius = self.number(ENDS)?.0;
                 if radius < 0.0 {
-                    return Err("ERR Invalid radius: it must not be negative".to_owned());
+                    return Err(QueryError::NegativeRadius);
                 }
                 let vector = self.vector(attribute)?;
                 ClauseKind::VectorRange { attribute, radius, vector, name: None }.into()
@@ -616,42 +615,35 @@ impl<'a> QueryParser<'a> {
     }
 
     /// `WITHIN $shape`
-    fn shape(&mut self, attribute: usize, is_flat: bool) -> Result<QueryClause, String> {
+    fn shape(&mut self, attribute: usize, is_flat: bool) -> Result<QueryClause, QueryError> {
         let begin = self.at;
         let Some(relation) = ShapeRelation::from_name(&self.value(b"]")?) else {
             self.at = begin;
-            return Err(format!(
-                "{}: expected WITHIN, CONTAINS, INTERSECTS or DISJOINT",
-                self.error()
-            ));
+            return Err(self.syntax_error(Some(SyntaxHint::ShapeRelation)));
         };
         self.expect("$")?;
         let text = self.parameter()?;
         let shape = GeoShape::parse(text, is_flat)
-            .ok_or_else(|| format!("ERR Error parsing shape: {}", text.escape_ascii()))?;
+            .ok_or_else(|| QueryError::InvalidShape { text: text.to_vec() })?;
         Ok(ClauseKind::Shape { attribute, relation, shape: Arc::new(shape) }.into())
     }
 
     /// Parses a vector parameter.
-    fn vector(&mut self, attribute: usize) -> Result<FloatVector, String> {
+    fn vector(&mut self, attribute: usize) -> Result<FloatVector, QueryError> {
         self.expect("$")?;
         let bytes = self.parameter()?;
         let FieldSchema { kind, name, .. } = &self.ctx.definition.attributes[attribute];
         let FieldType::Vector(form) = kind else {
-            return Err(format!("ERR Expected a VECTOR field: {}", name.escape_ascii()));
+            return Err(QueryError::NotAVectorField { field: name.clone() });
         };
-        form.decode(bytes).ok_or_else(|| {
-            format!(
-                "ERR Error parsing vector similarity query: query vector blob size ({}) does not \
-                 match index's expected size ({}).",
-                bytes.len(),
-                form.dimensions * form.kind.bytes()
-            )
+        form.decode(bytes).ok_or_else(|| QueryError::WrongVectorSize {
+            actual: bytes.len(),
+            expected: form.dimensions * form.kind.bytes(),
         })
     }
 
     /// `{one | two words | pre*}`
-    fn tags(&mut self, attribute: usize) -> Result<QueryClause, String> {
+    fn tags(&mut self, attribute: usize) -> Result<QueryClause, QueryError> {
         self.at += 1;
         let kind = &self.ctx.definition.attributes[attribute].kind;
         let is_exact = matches!(kind, FieldType::Tag { is_case_sensitive: true, .. });
@@ -676,7 +668,7 @@ impl<'a> QueryParser<'a> {
         Ok(ClauseKind::Tags { attribute, patterns }.into())
     }
 
-    fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<TermPattern, String> {
+    fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<TermPattern, QueryError> {
         // Trailing whitespace is dropped, unless it is escaped.
         let (mut tag, mut kept, mut stars) = (Vec::new(), 0, [false; 2]);
         while let Some(byte) = self.peek().filter(|byte| !b"|}".contains(byte)) {
@@ -721,12 +713,12 @@ impl<'a> QueryParser<'a> {
     }
 
     /// `[KNN 10 @picture $vector EF_RUNTIME 20 AS distance]`
-    fn knn(&mut self) -> Result<KnnClause, String> {
+    fn knn(&mut self) -> Result<KnnClause, QueryError> {
         self.expect("[")?;
         self.expect("KNN")?;
         let count = self.number(b"@")?.0;
         if !(1.0..=1e9).contains(&count) || count.fract() != 0.0 {
-            return Err("ERR Invalid K: it must be a positive integer".to_owned());
+            return Err(QueryError::InvalidKnnCount);
         }
         self.expect("@")?;
         let attribute = self.attribute()?;

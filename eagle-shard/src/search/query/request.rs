@@ -16,6 +16,7 @@ use crate::{
     call::is,
     search::{
         aggregate::pipeline::PipelineStage,
+        error::{ArgumentError, CatalogError, OptionError, SearchError},
         schema::{FieldType, IndexDefinition, catalog::IndexCatalog},
         text::{
             highlight::{HighlightOptions, SnippetOptions, SummarizeOptions},
@@ -100,11 +101,11 @@ impl<'a> CommonOptions<'a> {
         word: &[u8],
         arguments: &mut ArgReader<'a>,
         definition: &IndexDefinition,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, SearchError> {
         if is(word, "PARAMS") {
             let values = arguments.list("PARAMS")?;
             let (pairs, []) = values.as_chunks::<2>() else {
-                return Err("ERR Parameters must be specified in PARAM VALUE pairs".to_owned());
+                return Err(OptionError::UnpairedParameters.into());
             };
             self.parameters.extend(pairs.iter().map(|[name, value]| (*name, *value)));
         } else if is(word, "VERBATIM") {
@@ -125,7 +126,7 @@ impl<'a> CommonOptions<'a> {
         } else if is(word, "SCORER") {
             let name = arguments.value("SCORER")?;
             let scorer = ScorerKind::from_name(name)
-                .ok_or_else(|| format!("ERR No such scorer {}", name.escape_ascii()))?;
+                .ok_or_else(|| OptionError::UnknownScorer { name: name.to_vec() })?;
             self.scorer = Some(scorer);
         } else if is(word, "WITHSCORES") || is(word, "ADDSCORES") {
             self.with_scores = true;
@@ -133,11 +134,12 @@ impl<'a> CommonOptions<'a> {
             self.timeout_ms = Some(arguments.number("TIMEOUT")?);
         } else if is(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
-            self.language = Some(TextLanguage::from_name(name).ok_or("ERR No such language")?);
+            self.language =
+                Some(TextLanguage::from_name(name).ok_or(OptionError::UnknownLanguage)?);
         } else if is(word, "DIALECT") {
             let dialect: u32 = arguments.number("DIALECT")?;
             if !(1..=4).contains(&dialect) {
-                return Err("ERR DIALECT requires a non negative integer >=1 and <= 4".to_owned());
+                return Err(OptionError::InvalidDialect.into());
             }
         } else if ["EXPANDER", "PAYLOAD", "FORMAT"].iter().any(|option| is(word, option)) {
             arguments.value("an option")?;
@@ -151,7 +153,7 @@ impl<'a> CommonOptions<'a> {
         &self,
         text: &[u8],
         definition: &IndexDefinition,
-    ) -> Result<SearchQuery, String> {
+    ) -> Result<SearchQuery, SearchError> {
         let is_named = |at: &usize| {
             let attribute = &definition.attributes[*at];
             let is_match = |name: &&[u8]| attribute.name == **name;
@@ -183,7 +185,7 @@ impl<'a> CommonOptions<'a> {
 fn numeric_filter(
     arguments: &mut ArgReader<'_>,
     definition: &IndexDefinition,
-) -> Result<QueryClause, String> {
+) -> Result<QueryClause, SearchError> {
     let name = arguments.value("FILTER")?;
     let mut bounds = [0.0; 2];
     let mut exclusive = [false; 2];
@@ -191,13 +193,15 @@ fn numeric_filter(
         let text = arguments.value("FILTER")?;
         exclusive[side] = text.starts_with(b"(");
         let number = parse_f64(text.strip_prefix(b"(").unwrap_or(text));
-        bounds[side] = number.ok_or("ERR Bad range for FILTER")?;
+        bounds[side] = number.ok_or(OptionError::InvalidFilterRange)?;
     }
     let attribute = definition
         .attribute(name)
         .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Numeric));
-    let attribute = attribute
-        .ok_or_else(|| format!("ERR Unknown field for FILTER: {}", name.escape_ascii()))?;
+    let attribute = attribute.ok_or_else(|| OptionError::UnknownFilterField {
+        option: "FILTER",
+        field: name.to_vec(),
+    })?;
     Ok(ClauseKind::Range { attribute, bounds, exclusive }.into())
 }
 
@@ -205,25 +209,27 @@ fn numeric_filter(
 fn geo_filter(
     arguments: &mut ArgReader<'_>,
     definition: &IndexDefinition,
-) -> Result<QueryClause, String> {
+) -> Result<QueryClause, SearchError> {
     let name = arguments.value("GEOFILTER")?;
     let center = [arguments.double("GEOFILTER")?, arguments.double("GEOFILTER")?];
     let radius = arguments.double("GEOFILTER")?;
     let unit = arguments.value("GEOFILTER")?;
-    let radius_m = to_meters(radius, unit).ok_or("ERR Invalid GeoFilter unit")?;
+    let radius_m = to_meters(radius, unit).ok_or(OptionError::InvalidGeoUnit)?;
     let attribute = definition
         .attribute(name)
         .filter(|at| matches!(definition.attributes[*at].kind, FieldType::Geo));
-    let attribute = attribute
-        .ok_or_else(|| format!("ERR Unknown field for GEOFILTER: {}", name.escape_ascii()))?;
+    let attribute = attribute.ok_or_else(|| OptionError::UnknownFilterField {
+        option: "GEOFILTER",
+        field: name.to_vec(),
+    })?;
     Ok(ClauseKind::GeoRadius { attribute, center, radius_m }.into())
 }
 
 /// Offset and count of `LIMIT`.
-pub(crate) fn parse_limit(arguments: &mut ArgReader<'_>) -> Result<[usize; 2], String> {
+pub(crate) fn parse_limit(arguments: &mut ArgReader<'_>) -> Result<[usize; 2], SearchError> {
     let [offset, count] = [arguments.number("LIMIT")?, arguments.number("LIMIT")?];
     if offset > RESULTS_MAX || count > RESULTS_MAX {
-        return Err(format!("ERR LIMIT exceeds maximum of {RESULTS_MAX}"));
+        return Err(OptionError::LimitTooLarge { max: RESULTS_MAX }.into());
     }
     Ok([offset, count])
 }
@@ -254,12 +260,12 @@ impl SearchRequest {
         args: Args<'_>,
         is_aggregation: bool,
         catalog: &IndexCatalog,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SearchError> {
         let mut arguments = ArgReader::new(args, 1);
         let name = arguments.value("the name of the index")?;
         let definition = catalog.find(name);
         let definition =
-            definition.ok_or_else(|| format!("ERR {}: no such index", name.escape_ascii()))?;
+            definition.ok_or_else(|| CatalogError::NoSuchIndex { name: name.to_vec() })?;
         let query_text = arguments.value("the query")?;
         let mut common = CommonOptions::default();
         let (keys, sort, output) = if is_aggregation {
@@ -321,7 +327,7 @@ fn result_options<'a>(
     definition: &IndexDefinition,
     keys: &mut Option<Vec<Vec<u8>>>,
     sort: &mut Option<(Vec<u8>, bool)>,
-) -> Result<ResultOptions, String> {
+) -> Result<ResultOptions, SearchError> {
     let mut result_options = ResultOptions {
         offset: 0,
         count: 10,
@@ -361,11 +367,7 @@ fn result_options<'a>(
             result_options.explains = true;
         } else if is(option, "SUMMARIZE") || is(option, "HIGHLIGHT") {
             if definition.has_option("NOOFFSETS") || definition.has_option("NOHL") {
-                return Err(
-                    "ERR Cannot use highlight/summarize because NOOFSETS was specified at \
-                            index level"
-                        .to_owned(),
-                );
+                return Err(OptionError::SnippetsWithoutOffsets.into());
             }
             if is(option, "SUMMARIZE") {
                 result_options.snippets.summary = Some(SummarizeOptions::parse(arguments)?);
@@ -373,11 +375,11 @@ fn result_options<'a>(
                 result_options.snippets.highlight = Some(HighlightOptions::parse(arguments)?);
             }
         } else if !common.parse_option(option, arguments, definition)? {
-            return Err(format!("ERR Unknown argument `{}`", option.escape_ascii()));
+            return Err(ArgumentError::Unknown { argument: option.to_vec() }.into());
         }
     }
     if result_options.explains && !common.with_scores {
-        return Err("ERR EXPLAINSCORE must be accompanied with WITHSCORES".to_owned());
+        return Err(OptionError::ExplainWithoutScores.into());
     }
     Ok(result_options)
 }
@@ -386,7 +388,7 @@ fn aggregation<'a>(
     arguments: &mut ArgReader<'a>,
     common: &mut CommonOptions<'a>,
     definition: &IndexDefinition,
-) -> Result<AggregateOptions, String> {
+) -> Result<AggregateOptions, SearchError> {
     let mut aggregation = AggregateOptions::default();
     while let Some(option) = arguments.next() {
         if is(option, "LOAD") {
@@ -410,7 +412,7 @@ fn aggregation<'a>(
         } else if let Some(stage) = PipelineStage::parse(option, arguments)? {
             stage.append_to(&mut aggregation.stages)?;
         } else if !common.parse_option(option, arguments, definition)? {
-            return Err(format!("ERR Unknown argument `{}`", option.escape_ascii()));
+            return Err(ArgumentError::Unknown { argument: option.to_vec() }.into());
         }
     }
     aggregation.load_referenced_fields();

@@ -17,6 +17,7 @@ use crate::{
     glob::{self, MatchCase},
     search::{
         aggregate::expression::TEXT_BYTES_MAX,
+        error::{ArgumentError, CatalogError, SchemaError, SearchError},
         exec::encoding::{WireReader, WireWriter},
         query::arguments::ArgReader,
     },
@@ -88,7 +89,7 @@ impl IndexCatalog {
         next
     }
 
-    fn from_commands(commands: &[OwnedArgs]) -> Result<Self, String> {
+    fn from_commands(commands: &[OwnedArgs]) -> Result<Self, SearchError> {
         let mut catalog = Self::default();
         for command in commands {
             let args = command.as_args();
@@ -178,11 +179,13 @@ impl IndexCatalog {
     /// # Errors
     /// The error line.
     pub fn with_command(&self, args: Args<'_>) -> Result<(Self, i64), String> {
+        Ok(self.apply_to_copy(args)?)
+    }
+
+    fn apply_to_copy(&self, args: Args<'_>) -> Result<(Self, i64), SearchError> {
         let defines = matches!(args.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
         if defines && args.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
-            return Err(format!(
-                "ERR An argument of the index has more than {TEXT_BYTES_MAX} bytes"
-            ));
+            return Err(SchemaError::ArgumentTooLong { max: TEXT_BYTES_MAX }.into());
         }
         let mut next = self.clone();
         let number = next.apply(args)?;
@@ -190,7 +193,7 @@ impl IndexCatalog {
             match self.definitions.get(name) {
                 Some(known) if Arc::ptr_eq(known, definition) => {}
                 None if self.aliases.contains_key(name) => {
-                    return Err("ERR An alias of this name exists already".to_owned());
+                    return Err(CatalogError::NameIsAlias.into());
                 }
                 _ => dry_run_definition(definition)?,
             }
@@ -199,7 +202,7 @@ impl IndexCatalog {
     }
 
     /// Executes a command. After an error the catalog must be dropped.
-    fn apply(&mut self, words: Args<'_>) -> Result<i64, String> {
+    fn apply(&mut self, words: Args<'_>) -> Result<i64, SearchError> {
         self.version += 1;
         let mut arguments = ArgReader::new(words, 1);
         Ok(match words.get(0).unwrap_or_default() {
@@ -213,7 +216,7 @@ impl IndexCatalog {
             b"ft.aliasupdate" => self.add_alias(&mut arguments, true)?,
             b"ft.aliasdel" => {
                 let removed = self.aliases.remove(arguments.value("an alias")?);
-                removed.map(|_| 0).ok_or("Alias does not exist")?
+                removed.map(|_| 0).ok_or(CatalogError::UnknownAlias)?
             }
             b"ft.dictadd" => {
                 let words = self.dictionaries.entry(arguments.value("a name")?.to_vec());
@@ -231,60 +234,64 @@ impl IndexCatalog {
             }
             b"ft.synupdate" => self.add_synonyms(&mut arguments)?,
             b"ft.config" | b"ft.config|set" => self.set_config(&mut arguments)?,
-            _ => return Err("ERR syntax error".to_owned()),
+            _ => return Err(ArgumentError::Syntax.into()),
         })
     }
 
-    fn create(&mut self, definition: IndexDefinition, may_exist: bool) -> Result<i64, String> {
+    fn create(&mut self, definition: IndexDefinition, may_exist: bool) -> Result<i64, SearchError> {
         if self.definitions.contains_key(&definition.name) {
-            return if may_exist { Ok(0) } else { Err("Index already exists".to_owned()) };
+            return if may_exist { Ok(0) } else { Err(CatalogError::IndexExists.into()) };
         }
         self.definitions.insert(definition.name.clone(), Arc::new(definition));
         Ok(0)
     }
 
     /// `FT.ALTER index [SKIPINITIALSCAN] SCHEMA ADD field ...`
-    fn alter(&mut self, mut arguments: ArgReader<'_>) -> Result<i64, String> {
+    fn alter(&mut self, mut arguments: ArgReader<'_>) -> Result<i64, SearchError> {
         let definition = self.definition_mut(arguments.value("an index")?)?;
         arguments.accept("SKIPINITIALSCAN");
         if !(arguments.accept("SCHEMA") && arguments.accept("ADD")) {
-            return Err("ERR ALTER must be followed by SCHEMA ADD".to_owned());
+            return Err(SchemaError::MissingSchemaAdd.into());
         }
         if arguments.is_empty() {
-            return Err("ERR No fields provided".to_owned());
+            return Err(SchemaError::NoFieldsToAdd.into());
         }
         *definition = Arc::new(definition.altered(arguments)?);
         Ok(0)
     }
 
     /// The index with this name or alias, for modification.
-    fn definition_mut(&mut self, name: &[u8]) -> Result<&mut Arc<IndexDefinition>, String> {
+    fn definition_mut(&mut self, name: &[u8]) -> Result<&mut Arc<IndexDefinition>, SearchError> {
         let name = self.aliases.get(name).map_or(name, |named| named);
-        self.definitions.get_mut(name).ok_or_else(|| "Unknown index name".to_owned())
+        Ok(self.definitions.get_mut(name).ok_or(CatalogError::UnknownIndex)?)
     }
 
-    fn drop_index(&mut self, name: &[u8]) -> Result<i64, String> {
+    fn drop_index(&mut self, name: &[u8]) -> Result<i64, SearchError> {
         let name = self.definition_mut(name)?.name.clone();
         self.definitions.remove(&name);
         self.aliases.retain(|_, named| *named != name);
         Ok(0)
     }
 
-    fn add_alias(&mut self, arguments: &mut ArgReader<'_>, may_exist: bool) -> Result<i64, String> {
+    fn add_alias(
+        &mut self,
+        arguments: &mut ArgReader<'_>,
+        may_exist: bool,
+    ) -> Result<i64, SearchError> {
         let alias = arguments.value("an alias")?;
         if self.aliases.contains_key(alias) && !may_exist || self.definitions.contains_key(alias) {
-            return Err("Alias already exists".to_owned());
+            return Err(CatalogError::AliasExists.into());
         }
         let name = arguments.value("an index")?;
         if !self.definitions.contains_key(name) {
-            return Err("Unknown index name (or name is an alias itself)".to_owned());
+            return Err(CatalogError::InvalidAliasTarget.into());
         }
         self.aliases.insert(alias.to_vec(), name.to_vec());
         Ok(0)
     }
 
     /// `FT.SYNUPDATE index group [SKIPINITIALSCAN] word ...`
-    fn add_synonyms(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, String> {
+    fn add_synonyms(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         let definition = self.definition_mut(arguments.value("an index")?)?;
         let group = arguments.value("a group")?;
         let reindexes = !arguments.accept("SKIPINITIALSCAN");
@@ -293,20 +300,20 @@ impl IndexCatalog {
     }
 
     /// `FT.CONFIG SET TIMEOUT 100`
-    fn set_config(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, String> {
+    fn set_config(&mut self, arguments: &mut ArgReader<'_>) -> Result<i64, SearchError> {
         arguments.next();
         let name = arguments.value("an option")?;
         let known = SETTINGS.into_iter().find(|(known, _)| is(name, known));
-        let (name, _) = known.ok_or("ERR No such option")?;
+        let (name, _) = known.ok_or(CatalogError::UnknownSetting)?;
         let value: u64 = if name == POLICY {
             let policy = arguments.value(name)?;
             let known = POLICIES.iter().position(|known| is(policy, known));
-            known.ok_or("ERR Invalid ON_TIMEOUT value: use return or fail")? as u64
+            known.ok_or(CatalogError::InvalidTimeoutPolicy)? as u64
         } else {
             arguments.number(name)?
         };
         if name == "DEFAULT_DIALECT" && !(1..=4).contains(&value) {
-            return Err("ERR Default dialect version must be between 1 and 4".to_owned());
+            return Err(CatalogError::InvalidDialect.into());
         }
         self.settings.insert(name, value);
         Ok(0)
@@ -382,8 +389,9 @@ impl IndexCatalog {
     /// # Errors
     /// It is corrupted, or contains something that this version does not know.
     pub fn load(bytes: &[u8]) -> Result<Self, String> {
-        let commands = Self::stored_commands(bytes).ok_or("its checksum does not match")?;
-        Self::from_commands(&commands)
+        let commands = Self::stored_commands(bytes)
+            .ok_or(SearchError::from(CatalogError::ChecksumMismatch))?;
+        Ok(Self::from_commands(&commands)?)
     }
 }
 

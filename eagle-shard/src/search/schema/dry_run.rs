@@ -7,21 +7,25 @@
 use std::{borrow::Cow, sync::Arc};
 
 use super::{FieldSchema, FieldType, IndexDefinition};
-use crate::{call::UnixMs, search::index::DocumentIndex, value::document::path::JsonPath};
+use crate::{
+    call::UnixMs,
+    search::{
+        error::{SchemaError, SearchError},
+        index::DocumentIndex,
+    },
+    value::document::path::JsonPath,
+};
 
 /// The key of the sample documents.
 const KEY: &[u8] = b"sample";
 
 /// Reads the definition back from its stored form, and indexes sample documents with it.
-///
-/// # Errors
-/// The error line for the client.
-pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), String> {
+pub(super) fn dry_run_definition(definition: &IndexDefinition) -> Result<(), SearchError> {
     let is_bad = |known: &&FieldSchema| definition.is_json && JsonPath::parse(&known.path).is_err();
     if let Some(attribute) = definition.attributes.iter().find(is_bad) {
-        return Err(format!("ERR Invalid JSONPath `{}`", attribute.path.escape_ascii()));
+        return Err(SchemaError::InvalidJsonPath { path: attribute.path.clone() }.into());
     }
-    let stored = definition.reparse().ok_or("ERR The index definition cannot be stored")?;
+    let stored = definition.reparse().ok_or(SchemaError::NotStorable)?;
     // The filter may reject the samples before any field index has seen them.
     let unfiltered = stored.unfiltered();
     for definition in [stored, unfiltered] {

@@ -17,6 +17,7 @@ use eagle_resp::{Args, OwnedArgs, parse_f64};
 
 use super::{
     aggregate::expression::RowExpression,
+    error::{ArgumentError, SchemaError, SearchError, VectorParamsError},
     query::arguments::ArgReader,
     text::tokenizer::{STOP_WORDS, TextLanguage},
     vector::distance::{DistanceMetric, VectorParams, VectorType},
@@ -145,7 +146,7 @@ pub(super) fn parse_geo_point(text: &[u8]) -> Option<[f64; 2]> {
 
 impl IndexDefinition {
     /// Parses `FT.CREATE`.
-    pub(super) fn parse(args: Args<'_>, id: u64) -> Result<Self, String> {
+    pub(super) fn parse(args: Args<'_>, id: u64) -> Result<Self, SearchError> {
         let mut arguments = ArgReader::new(args, 1);
         let mut definition = Self {
             name: arguments.value("the name of the index")?.to_vec(),
@@ -170,19 +171,19 @@ impl IndexDefinition {
         while let Some(word) = arguments.next() {
             if is(word, "SCHEMA") {
                 if arguments.is_empty() {
-                    return Err("ERR Fields arguments are missing".to_owned());
+                    return Err(SchemaError::MissingFields.into());
                 }
                 definition.add_attributes(&mut arguments)?;
                 return Ok(definition);
             }
             definition.parse_option(word, &mut arguments)?;
         }
-        Err("ERR No schema found".to_owned())
+        Err(SchemaError::MissingSchema.into())
     }
 
     /// Parses `FT._CREATEIFNX`. Earlier releases appended the arguments of each `FT.ALTER` to it,
     /// even if that made it unparsable. Such arguments are split again.
-    pub(super) fn parse_stored(args: Args<'_>, id: u64) -> Result<Self, String> {
+    pub(super) fn parse_stored(args: Args<'_>, id: u64) -> Result<Self, SearchError> {
         Self::parse(args, id).or_else(|error| {
             let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
             let is_name = |at: &usize| is_among(*at, &OPTIONS) && is_among(at + 1, &AFTER_NAME);
@@ -194,7 +195,7 @@ impl IndexDefinition {
 
     /// Parses `FT.CREATE`, with the attributes of an `FT.ALTER` starting at each of these
     /// positions.
-    fn parse_split(args: Args<'_>, starts: &[usize], id: u64) -> Result<Self, String> {
+    fn parse_split(args: Args<'_>, starts: &[usize], id: u64) -> Result<Self, SearchError> {
         let parts = split_at(args, starts);
         let mut definition = Self::parse(parts[0].as_args(), id)?;
         for part in &parts[1..] {
@@ -223,7 +224,7 @@ impl IndexDefinition {
     }
 
     /// A copy with the attributes of an `FT.ALTER` added.
-    pub(super) fn altered(&self, arguments: ArgReader<'_>) -> Result<Self, String> {
+    pub(super) fn altered(&self, arguments: ArgReader<'_>) -> Result<Self, SearchError> {
         let mut altered = self.clone();
         altered.add_attributes(&mut { arguments })?;
         arguments.for_each(|word| altered.args.push(word));
@@ -238,7 +239,11 @@ impl IndexDefinition {
         Self { filter: None, ..self.clone() }
     }
 
-    fn parse_option(&mut self, word: &[u8], arguments: &mut ArgReader<'_>) -> Result<(), String> {
+    fn parse_option(
+        &mut self,
+        word: &[u8],
+        arguments: &mut ArgReader<'_>,
+    ) -> Result<(), SearchError> {
         const PLAIN: [&str; 6] =
             ["NOOFFSETS", "NOHL", "NOFIELDS", "NOFREQS", "MAXTEXTFIELDS", "SKIPINITIALSCAN"];
         if let Some(option) = PLAIN.into_iter().find(|option| is(word, option)) {
@@ -247,7 +252,7 @@ impl IndexDefinition {
             let kind = arguments.value("ON")?;
             self.is_json = is(kind, "JSON");
             if !self.is_json && !is(kind, "HASH") {
-                return Err(format!("ERR Invalid rule type: {}", kind.escape_ascii()));
+                return Err(SchemaError::InvalidKeyType { name: kind.to_vec() }.into());
             }
         } else if is(word, "PREFIX") {
             self.prefixes = arguments.list("PREFIX")?.into_iter().map(<[u8]>::to_vec).collect();
@@ -256,13 +261,13 @@ impl IndexDefinition {
             self.filter = Some((text.to_vec(), RowExpression::parse_stored(text)?));
         } else if is(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
-            self.language = TextLanguage::from_name(name).ok_or("ERR Invalid language")?;
+            self.language = TextLanguage::from_name(name).ok_or(SchemaError::InvalidLanguage)?;
         } else if is(word, "LANGUAGE_FIELD") {
             self.language_field = Some(arguments.value("LANGUAGE_FIELD")?.to_vec());
         } else if is(word, "SCORE") {
             self.score = arguments.double("SCORE")?;
             if !(0.0..=1.0).contains(&self.score) {
-                return Err("ERR Invalid score".to_owned());
+                return Err(SchemaError::InvalidScore.into());
             }
         } else if is(word, "SCORE_FIELD") {
             self.score_field = Some(arguments.value("SCORE_FIELD")?.to_vec());
@@ -277,24 +282,24 @@ impl IndexDefinition {
         } else if is(word, "TEMPORARY") {
             self.idle_seconds_max = Some(arguments.number("TEMPORARY")?);
         } else {
-            return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
+            return Err(ArgumentError::Unknown { argument: word.to_vec() }.into());
         }
         Ok(())
     }
 
     /// Parses attributes up to the end of the arguments.
-    fn add_attributes(&mut self, arguments: &mut ArgReader<'_>) -> Result<(), String> {
+    fn add_attributes(&mut self, arguments: &mut ArgReader<'_>) -> Result<(), SearchError> {
         while let Some(path) = arguments.next() {
             let name = if arguments.accept("AS") { arguments.value("AS")? } else { path };
             // Earlier releases stored paths of any length. The dry run rejects new ones.
             if self.is_json && JsonPath::parse(path).is_err_and(|error| !error.is_too_long()) {
-                return Err(format!("ERR Invalid JSONPath `{}`", path.escape_ascii()));
+                return Err(SchemaError::InvalidJsonPath { path: path.to_vec() }.into());
             }
             // Tags of a JSON document are the elements of an array.
             let separator = if self.is_json { 0 } else { b',' };
             let attribute = FieldSchema::parse(path, name, separator, arguments)?;
             if self.attribute(name).is_some() {
-                return Err(format!("ERR Duplicate field in schema - {}", name.escape_ascii()));
+                return Err(SchemaError::DuplicateField { field: name.to_vec() }.into());
             }
             self.attributes.push(attribute);
         }
@@ -303,10 +308,11 @@ impl IndexDefinition {
         if self.attributes.len() > ATTRIBUTES_MAX
             || texts > TEXTS_MAX && !self.options.contains(&"MAXTEXTFIELDS")
         {
-            return Err(format!(
-                "ERR Schema is limited to {TEXTS_MAX} TEXT fields, or {ATTRIBUTES_MAX} fields \
-                 with MAXTEXTFIELDS"
-            ));
+            return Err(SchemaError::TooManyFields {
+                texts_max: TEXTS_MAX,
+                fields_max: ATTRIBUTES_MAX,
+            }
+            .into());
         }
         Ok(())
     }
@@ -391,8 +397,7 @@ impl FieldSchema {
         name: &[u8],
         separator: u8,
         arguments: &mut ArgReader<'_>,
-    ) -> Result<Self, String> {
-        let display_name = name.escape_ascii().to_string();
+    ) -> Result<Self, SearchError> {
         let kind = arguments.value("a field")?;
         let kind = if is(kind, "TEXT") {
             FieldType::Text { weight: 1.0, stems: true, phonetic: None }
@@ -409,7 +414,7 @@ impl FieldSchema {
             let _is_spherical = !is_flat && arguments.accept("SPHERICAL");
             FieldType::GeoShape { is_flat }
         } else {
-            return Err(format!("ERR Invalid field type for field `{display_name}`"));
+            return Err(SchemaError::InvalidFieldType { field: name.to_vec() }.into());
         };
         let mut attribute = Self {
             path: path.to_vec(),
@@ -424,13 +429,13 @@ impl FieldSchema {
         };
         while attribute.parse_option(arguments)? {}
         if attribute.is_sortable && matches!(attribute.kind, FieldType::Vector(_)) {
-            return Err(format!("ERR Vector field `{display_name}` cannot be SORTABLE"));
+            return Err(SchemaError::SortableVector { field: name.to_vec() }.into());
         }
         Ok(attribute)
     }
 
     /// Consumes the next argument if it is an option.
-    fn parse_option(&mut self, arguments: &mut ArgReader<'_>) -> Result<bool, String> {
+    fn parse_option(&mut self, arguments: &mut ArgReader<'_>) -> Result<bool, SearchError> {
         match &mut self.kind {
             FieldType::Text { weight, stems, phonetic } => {
                 if arguments.accept("WEIGHT") {
@@ -449,7 +454,7 @@ impl FieldSchema {
             FieldType::Tag { separator, is_case_sensitive } => {
                 if arguments.accept("SEPARATOR") {
                     let [byte] = arguments.value("SEPARATOR")? else {
-                        return Err("ERR Tag separator must be a single character".to_owned());
+                        return Err(SchemaError::InvalidSeparator.into());
                     };
                     *separator = *byte;
                     return Ok(true);
@@ -481,26 +486,20 @@ impl FieldSchema {
 }
 
 /// Parses `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, after `VECTOR`.
-fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, String> {
+fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, SearchError> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
     let word = arguments.value("VECTOR")?;
     let algorithm = ALGORITHMS.into_iter().find(|algorithm| is(word, algorithm));
-    let algorithm =
-        algorithm.ok_or("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")?;
+    let algorithm = algorithm.ok_or(VectorParamsError::UnknownAlgorithm)?;
     let (mut kind, mut dimensions, mut metric, mut hnsw) = (None, None, None, [16, 200, 10]);
     let words = arguments.list("VECTOR")?;
     let (pairs, []) = words.as_chunks::<2>() else {
-        return Err("ERR Bad number of arguments for vector similarity index".to_owned());
+        return Err(VectorParamsError::UnpairedValues.into());
     };
     for [name, value] in pairs {
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
-        let invalid = || {
-            format!(
-                "ERR Bad arguments for vector similarity {}: {}",
-                name.escape_ascii(),
-                value.escape_ascii()
-            )
-        };
+        let invalid =
+            || VectorParamsError::InvalidValue { name: name.to_vec(), value: value.to_vec() };
         if is(name, "TYPE") {
             kind = Some(VectorType::from_name(value).ok_or_else(invalid)?);
         } else if is(name, "DIM") {
@@ -518,9 +517,7 @@ fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, St
         }
         // Other options are tuning hints that do not apply here.
     }
-    let missing = |name: &str| {
-        format!("ERR Missing mandatory parameter: cannot create {algorithm} index without {name}")
-    };
+    let missing = |name| VectorParamsError::Missing { algorithm, name };
     Ok(VectorParams {
         algorithm,
         kind: kind.ok_or_else(|| missing("TYPE"))?,
@@ -534,7 +531,7 @@ fn parse_vector_params(arguments: &mut ArgReader<'_>) -> Result<VectorParams, St
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<IndexDefinition, String> {
+    fn parse(line: &str) -> Result<IndexDefinition, SearchError> {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
         IndexDefinition::parse(args.as_args(), 1)
     }
@@ -574,7 +571,7 @@ mod tests {
             ("FT.CREATE idx SCHEMA v VECTOR FLAT 2 DIM 0", "DIM: 0"),
             ("FT.CREATE idx SCHEMA v VECTOR FLAT 9 DIM 3", "VECTOR"),
         ] {
-            let error = parse(line).unwrap_err();
+            let error = parse(line).unwrap_err().to_string();
             assert!(error.contains(words), "{line}: {error}");
         }
     }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use super::tokenizer::{TextLanguage, for_each_token, is_separator};
-use crate::search::query::arguments::ArgReader;
+use crate::search::{error::ArgumentError, query::arguments::ArgReader};
 
 /// The maximum distance in tokens between two query terms of a fragment.
 const GAP_MAX: usize = 8;
@@ -39,7 +39,7 @@ pub(crate) struct SummarizeOptions {
     separator: Vec<u8>,
 }
 
-fn fields(arguments: &mut ArgReader<'_>) -> Result<Option<Vec<Vec<u8>>>, String> {
+fn fields(arguments: &mut ArgReader<'_>) -> Result<Option<Vec<Vec<u8>>>, ArgumentError> {
     if !arguments.accept("FIELDS") {
         return Ok(None);
     }
@@ -51,7 +51,7 @@ fn applies_to(fields: Option<&Vec<Vec<u8>>>, name: &[u8]) -> bool {
 }
 
 impl HighlightOptions {
-    pub(crate) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, String> {
+    pub(crate) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, ArgumentError> {
         let fields = fields(arguments)?;
         let mut tags = [b"<b>".to_vec(), b"</b>".to_vec()];
         if arguments.accept("TAGS") {
@@ -62,7 +62,7 @@ impl HighlightOptions {
 }
 
 impl SummarizeOptions {
-    pub(crate) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, String> {
+    pub(crate) fn parse(arguments: &mut ArgReader<'_>) -> Result<Self, ArgumentError> {
         let mut summary = Self {
             fields: fields(arguments)?,
             fragments: 3,

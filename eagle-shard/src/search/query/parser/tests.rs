@@ -28,7 +28,7 @@ fn explain(query: &str) -> String {
             let text = parsed.explain(&definition);
             text.split_whitespace().collect::<Vec<_>>().join(" ")
         }
-        Err(error) => error,
+        Err(error) => error.to_string(),
     }
 }
 

@@ -1,0 +1,543 @@
+//! The errors of search commands. Their `Display` output is the error line that clients get.
+//!
+//! Clients match on these lines, so they must not change, even where one has no `ERR` code or
+//! misspells a word.
+
+use std::fmt::{self, Display, Formatter};
+
+use eagle_resp::Reply;
+
+/// The error line of a search that exceeds its memory limit.
+pub const SEARCH_OUT_OF_MEMORY: &str =
+    "OOM the search needs more memory than 'maxmemory-clients' allows";
+/// The error line for a name that is neither an index nor an alias.
+pub(crate) const UNKNOWN_INDEX: &str = "Unknown index name";
+
+/// Any error of a search command.
+#[derive(Debug)]
+pub(crate) enum SearchError {
+    Argument(ArgumentError),
+    Schema(SchemaError),
+    VectorParams(VectorParamsError),
+    Catalog(CatalogError),
+    Option(OptionError),
+    Query(QueryError),
+    Expression(ExpressionError),
+    Stage(StageError),
+    Execution(ExecutionError),
+    /// The error line that a shard of this or another node has sent.
+    FromShard(String),
+}
+
+impl SearchError {
+    /// Writes the error reply.
+    pub(crate) fn write(&self, reply: &mut Reply<'_>) {
+        reply.error_line(&self.to_string());
+    }
+}
+
+impl Display for SearchError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Argument(error) => error.fmt(f),
+            Self::Schema(error) => error.fmt(f),
+            Self::VectorParams(error) => error.fmt(f),
+            Self::Catalog(error) => error.fmt(f),
+            Self::Option(error) => error.fmt(f),
+            Self::Query(error) => error.fmt(f),
+            Self::Expression(error) => error.fmt(f),
+            Self::Stage(error) => error.fmt(f),
+            Self::Execution(error) => error.fmt(f),
+            Self::FromShard(line) => f.write_str(line),
+        }
+    }
+}
+
+impl From<SearchError> for String {
+    fn from(error: SearchError) -> Self {
+        error.to_string()
+    }
+}
+
+/// Lets `?` convert each specific error to its variant of [`SearchError`].
+macro_rules! convert_to_search_error {
+    ($($error:ty => $variant:ident,)*) => {$(
+        impl From<$error> for SearchError {
+            fn from(error: $error) -> Self {
+                Self::$variant(error)
+            }
+        }
+    )*};
+}
+
+convert_to_search_error! {
+    ArgumentError => Argument,
+    SchemaError => Schema,
+    VectorParamsError => VectorParams,
+    CatalogError => Catalog,
+    OptionError => Option,
+    QueryError => Query,
+    ExpressionError => Expression,
+    StageError => Stage,
+    ExecutionError => Execution,
+}
+
+/// An argument of any search command is missing or malformed.
+#[derive(Debug)]
+pub(crate) enum ArgumentError {
+    Syntax,
+    Unknown { argument: Vec<u8> },
+    MissingKeyword { keyword: &'static str },
+    MissingValue { option: &'static str },
+    TooFewValues { option: &'static str, count: usize },
+    UnpairedValues { option: &'static str },
+    NotANumber { option: &'static str, value: Vec<u8> },
+    InvalidValue { option: Vec<u8>, value: Vec<u8> },
+}
+
+impl Display for ArgumentError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax => f.write_str("ERR syntax error"),
+            Self::Unknown { argument } => {
+                write!(f, "ERR Unknown argument `{}`", argument.escape_ascii())
+            }
+            Self::MissingKeyword { keyword } => write!(f, "ERR {keyword} is expected"),
+            Self::MissingValue { option } => {
+                write!(f, "ERR Bad arguments for {option}: a value is missing")
+            }
+            Self::TooFewValues { option, count } => {
+                write!(f, "ERR Bad arguments for {option}: expected {count} values")
+            }
+            Self::UnpairedValues { option } => {
+                write!(f, "ERR Bad arguments for {option}: pairs are expected")
+            }
+            Self::NotANumber { option, value } => write!(
+                f,
+                "ERR Bad arguments for {option}: could not convert `{}`",
+                value.escape_ascii()
+            ),
+            Self::InvalidValue { option, value } => write!(
+                f,
+                "ERR Invalid value for {}: {}",
+                option.escape_ascii(),
+                value.escape_ascii()
+            ),
+        }
+    }
+}
+
+/// An invalid index definition in `FT.CREATE` or `FT.ALTER`.
+#[derive(Debug)]
+pub(crate) enum SchemaError {
+    MissingSchema,
+    MissingFields,
+    MissingSchemaAdd,
+    NoFieldsToAdd,
+    InvalidKeyType { name: Vec<u8> },
+    InvalidLanguage,
+    InvalidScore,
+    InvalidJsonPath { path: Vec<u8> },
+    DuplicateField { field: Vec<u8> },
+    InvalidFieldType { field: Vec<u8> },
+    SortableVector { field: Vec<u8> },
+    InvalidSeparator,
+    TooManyFields { texts_max: usize, fields_max: usize },
+    ArgumentTooLong { max: usize },
+    NotStorable,
+}
+
+impl Display for SchemaError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissingSchema => f.write_str("ERR No schema found"),
+            Self::MissingFields => f.write_str("ERR Fields arguments are missing"),
+            Self::MissingSchemaAdd => f.write_str("ERR ALTER must be followed by SCHEMA ADD"),
+            Self::NoFieldsToAdd => f.write_str("ERR No fields provided"),
+            Self::InvalidKeyType { name } => {
+                write!(f, "ERR Invalid rule type: {}", name.escape_ascii())
+            }
+            Self::InvalidLanguage => f.write_str("ERR Invalid language"),
+            Self::InvalidScore => f.write_str("ERR Invalid score"),
+            Self::InvalidJsonPath { path } => {
+                write!(f, "ERR Invalid JSONPath `{}`", path.escape_ascii())
+            }
+            Self::DuplicateField { field } => {
+                write!(f, "ERR Duplicate field in schema - {}", field.escape_ascii())
+            }
+            Self::InvalidFieldType { field } => {
+                write!(f, "ERR Invalid field type for field `{}`", field.escape_ascii())
+            }
+            Self::SortableVector { field } => {
+                write!(f, "ERR Vector field `{}` cannot be SORTABLE", field.escape_ascii())
+            }
+            Self::InvalidSeparator => f.write_str("ERR Tag separator must be a single character"),
+            Self::TooManyFields { texts_max, fields_max } => write!(
+                f,
+                "ERR Schema is limited to {texts_max} TEXT fields, or {fields_max} fields \
+                 with MAXTEXTFIELDS"
+            ),
+            Self::ArgumentTooLong { max } => {
+                write!(f, "ERR An argument of the index has more than {max} bytes")
+            }
+            Self::NotStorable => f.write_str("ERR The index definition cannot be stored"),
+        }
+    }
+}
+
+/// Invalid parameters of a `VECTOR` field.
+#[derive(Debug)]
+pub(crate) enum VectorParamsError {
+    UnknownAlgorithm,
+    UnpairedValues,
+    InvalidValue { name: Vec<u8>, value: Vec<u8> },
+    Missing { algorithm: &'static str, name: &'static str },
+}
+
+impl Display for VectorParamsError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnknownAlgorithm => {
+                f.write_str("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")
+            }
+            Self::UnpairedValues => {
+                f.write_str("ERR Bad number of arguments for vector similarity index")
+            }
+            Self::InvalidValue { name, value } => write!(
+                f,
+                "ERR Bad arguments for vector similarity {}: {}",
+                name.escape_ascii(),
+                value.escape_ascii()
+            ),
+            Self::Missing { algorithm, name } => write!(
+                f,
+                "ERR Missing mandatory parameter: cannot create {algorithm} index without \
+                 {name}"
+            ),
+        }
+    }
+}
+
+/// A name or setting that the catalog lacks, has already, or rejects.
+#[derive(Debug)]
+pub(crate) enum CatalogError {
+    InvalidAliasTarget,
+    UnknownIndex,
+    /// Queries report an unknown index with its name.
+    NoSuchIndex {
+        name: Vec<u8>,
+    },
+    IndexExists,
+    NameIsAlias,
+    AliasExists,
+    UnknownAlias,
+    UnknownSetting,
+    InvalidTimeoutPolicy,
+    InvalidDialect,
+    /// A stored catalog is corrupted. The text follows the name of the file, and is no reply.
+    ChecksumMismatch,
+}
+
+impl Display for CatalogError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidAliasTarget => {
+                f.write_str("Unknown index name (or name is an alias itself)")
+            }
+            Self::UnknownIndex => f.write_str(UNKNOWN_INDEX),
+            Self::NoSuchIndex { name } => write!(f, "ERR {}: no such index", name.escape_ascii()),
+            Self::IndexExists => f.write_str("Index already exists"),
+            Self::NameIsAlias => f.write_str("ERR An alias of this name exists already"),
+            Self::AliasExists => f.write_str("Alias already exists"),
+            Self::UnknownAlias => f.write_str("Alias does not exist"),
+            Self::UnknownSetting => f.write_str("ERR No such option"),
+            Self::InvalidTimeoutPolicy => {
+                f.write_str("ERR Invalid ON_TIMEOUT value: use return or fail")
+            }
+            Self::InvalidDialect => {
+                f.write_str("ERR Default dialect version must be between 1 and 4")
+            }
+            Self::ChecksumMismatch => f.write_str("its checksum does not match"),
+        }
+    }
+}
+
+/// An invalid option of a command that reads an index.
+#[derive(Debug)]
+pub(crate) enum OptionError {
+    UnpairedParameters,
+    UnknownScorer { name: Vec<u8> },
+    UnknownLanguage,
+    InvalidDialect,
+    InvalidFilterRange,
+    UnknownFilterField { option: &'static str, field: Vec<u8> },
+    InvalidGeoUnit,
+    LimitTooLarge { max: usize },
+    SnippetsWithoutOffsets,
+    ExplainWithoutScores,
+    UnknownFusionMethod { name: Vec<u8> },
+    MissingProfileQuery,
+    InvalidCursorId,
+    InvalidEditDistance,
+    MissingIncludeOrExclude,
+}
+
+impl Display for OptionError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnpairedParameters => {
+                f.write_str("ERR Parameters must be specified in PARAM VALUE pairs")
+            }
+            Self::UnknownScorer { name } => write!(f, "ERR No such scorer {}", name.escape_ascii()),
+            Self::UnknownLanguage => f.write_str("ERR No such language"),
+            Self::InvalidDialect => {
+                f.write_str("ERR DIALECT requires a non negative integer >=1 and <= 4")
+            }
+            Self::InvalidFilterRange => f.write_str("ERR Bad range for FILTER"),
+            Self::UnknownFilterField { option, field } => {
+                write!(f, "ERR Unknown field for {option}: {}", field.escape_ascii())
+            }
+            Self::InvalidGeoUnit => f.write_str("ERR Invalid GeoFilter unit"),
+            Self::LimitTooLarge { max } => write!(f, "ERR LIMIT exceeds maximum of {max}"),
+            Self::SnippetsWithoutOffsets => f.write_str(
+                "ERR Cannot use highlight/summarize because NOOFSETS was specified at index \
+                 level",
+            ),
+            Self::ExplainWithoutScores => {
+                f.write_str("ERR EXPLAINSCORE must be accompanied with WITHSCORES")
+            }
+            Self::UnknownFusionMethod { name } => {
+                write!(f, "ERR Unknown COMBINE method `{}`", name.escape_ascii())
+            }
+            Self::MissingProfileQuery => f.write_str("ERR The QUERY keyword is expected"),
+            Self::InvalidCursorId => f.write_str("ERR Bad cursor ID"),
+            Self::InvalidEditDistance => f.write_str(
+                "ERR invalid distance given, distance must be a natural number between 1 to 4",
+            ),
+            Self::MissingIncludeOrExclude => {
+                f.write_str("ERR bad format, exclude/include operation was not given")
+            }
+        }
+    }
+}
+
+/// An invalid query.
+#[derive(Debug)]
+pub(crate) enum QueryError {
+    Syntax { offset: usize, near: String, hint: Option<SyntaxHint> },
+    TooManyTerms { max: usize },
+    TooLong { max: usize },
+    TooDeep,
+    UnknownParameter { name: Vec<u8> },
+    UnknownField { offset: usize, field: Vec<u8> },
+    MissingFieldOption { function: &'static str, field: Vec<u8>, option: &'static str },
+    InvalidGeoUnit { unit: Vec<u8> },
+    NegativeRadius,
+    InvalidShape { text: Vec<u8> },
+    NotAVectorField { field: Vec<u8> },
+    WrongVectorSize { actual: usize, expected: usize },
+    InvalidKnnCount,
+    InvalidKnnOption { option: Vec<u8>, value: Vec<u8> },
+    InvalidAttribute { name: String },
+    InvalidAttributeValue { name: String, value: Vec<u8> },
+}
+
+impl Display for QueryError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax { offset, near, hint } => {
+                write!(f, "ERR Syntax error at offset {offset} near {near}")?;
+                hint.map_or(Ok(()), |hint| write!(f, ": {hint}"))
+            }
+            Self::TooManyTerms { max } => write!(f, "ERR The query has more than {max} terms"),
+            Self::TooLong { max } => {
+                write!(f, "ERR The query has more than {max} bytes with its parameters")
+            }
+            Self::TooDeep => f.write_str("ERR The query is nested too deeply"),
+            Self::UnknownParameter { name } => {
+                write!(f, "ERR No such parameter `{}`", name.escape_ascii())
+            }
+            Self::UnknownField { offset, field } => {
+                write!(f, "ERR Unknown field at offset {offset} near {}", field.escape_ascii())
+            }
+            Self::MissingFieldOption { function, field, option } => write!(
+                f,
+                "ERR '{function}' requires field '{}' to be defined with '{option}'",
+                field.escape_ascii()
+            ),
+            Self::InvalidGeoUnit { unit } => {
+                write!(f, "ERR Invalid GeoFilter unit: {}", unit.escape_ascii())
+            }
+            Self::NegativeRadius => f.write_str("ERR Invalid radius: it must not be negative"),
+            Self::InvalidShape { text } => {
+                write!(f, "ERR Error parsing shape: {}", text.escape_ascii())
+            }
+            Self::NotAVectorField { field } => {
+                write!(f, "ERR Expected a VECTOR field: {}", field.escape_ascii())
+            }
+            Self::WrongVectorSize { actual, expected } => write!(
+                f,
+                "ERR Error parsing vector similarity query: query vector blob size ({actual}) \
+                 does not match index's expected size ({expected})."
+            ),
+            Self::InvalidKnnCount => f.write_str("ERR Invalid K: it must be a positive integer"),
+            Self::InvalidKnnOption { option, value } => write!(
+                f,
+                "ERR Invalid value for `{}`: {}",
+                option.escape_ascii(),
+                value.escape_ascii()
+            ),
+            Self::InvalidAttribute { name } => write!(f, "ERR Invalid attribute {name}"),
+            Self::InvalidAttributeValue { name, value } => {
+                write!(f, "ERR Invalid value for `{name}`: {}", value.escape_ascii())
+            }
+        }
+    }
+}
+
+/// What a query lacks at the position of a syntax error.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SyntaxHint {
+    IndexEmpty,
+    TextField,
+    NumericField,
+    Number,
+    ShapeRelation,
+}
+
+impl Display for SyntaxHint {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::IndexEmpty => f.write_str(
+                "Use `INDEXEMPTY` in field creation in order to index and query for empty \
+                 strings",
+            ),
+            Self::TextField => f.write_str("expected a TEXT field"),
+            Self::NumericField => f.write_str("expected a NUMERIC field"),
+            Self::Number => f.write_str("expected a number"),
+            Self::ShapeRelation => f.write_str("expected WITHIN, CONTAINS, INTERSECTS or DISJOINT"),
+        }
+    }
+}
+
+/// An invalid expression of `APPLY` or `FILTER`.
+#[derive(Debug)]
+pub(crate) enum ExpressionError {
+    Syntax { offset: usize, near: String },
+    TooLong { max: usize },
+    TooDeep,
+    UnknownFunction { name: String },
+    WrongArity { name: String },
+}
+
+impl Display for ExpressionError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax { offset, near } => {
+                write!(f, "ERR Syntax error in expression at offset {offset} near '{near}'")
+            }
+            Self::TooLong { max } => write!(f, "ERR The expressions have more than {max} bytes"),
+            Self::TooDeep => f.write_str("ERR The expression is nested too deeply"),
+            Self::UnknownFunction { name } => write!(f, "ERR Unknown function name '{name}'"),
+            Self::WrongArity { name } => write!(f, "ERR Invalid arguments for function '{name}'"),
+        }
+    }
+}
+
+/// An invalid stage of an aggregation pipeline.
+#[derive(Debug)]
+pub(crate) enum StageError {
+    MissingApplyName,
+    InvalidSortKey { key: Vec<u8> },
+    TooMany { stages_max: usize, groupings_max: usize },
+    UnknownReducer { name: Vec<u8> },
+    InvalidReducerArguments { name: Vec<u8> },
+}
+
+impl Display for StageError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissingApplyName => f.write_str("ERR APPLY needs a name: AS"),
+            Self::InvalidSortKey { key } => write!(
+                f,
+                "ERR Bad arguments for SORTBY: `{}` does not begin with @",
+                key.escape_ascii()
+            ),
+            Self::TooMany { stages_max, groupings_max } => write!(
+                f,
+                "ERR The pipeline is limited to {stages_max} steps, of which {groupings_max} \
+                 may be GROUPBY"
+            ),
+            Self::UnknownReducer { name } => {
+                write!(f, "ERR No such reducer: {}", name.escape_ascii())
+            }
+            Self::InvalidReducerArguments { name } => {
+                write!(f, "ERR Bad arguments for {}", name.escape_ascii())
+            }
+        }
+    }
+}
+
+/// A valid request that fails while it runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ExecutionError {
+    OutOfMemory,
+    CursorsOutOfMemory,
+    TooManyCursors,
+    FormatTooLarge {
+        max: usize,
+    },
+    TimedOut,
+    /// The shard has dropped the task, because its coordinator did not continue it.
+    UnknownTask,
+    IndexDropped,
+    UnknownField,
+    NotATagField,
+    NoCursorToRead,
+    NoCursorToDelete,
+}
+
+impl Display for ExecutionError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OutOfMemory => f.write_str(SEARCH_OUT_OF_MEMORY),
+            Self::CursorsOutOfMemory => {
+                f.write_str("OOM open cursors would take more than half of 'maxmemory-clients'")
+            }
+            Self::TooManyCursors => f.write_str("ERR too many open cursors"),
+            Self::FormatTooLarge { max } => {
+                write!(f, "ERR The arguments of function 'format' have more than {max} bytes")
+            }
+            Self::TimedOut => f.write_str("ERR Timeout limit was reached"),
+            Self::UnknownTask => f.write_str("ERR The search was given up"),
+            Self::IndexDropped => f.write_str("ERR The index was dropped"),
+            Self::UnknownField => f.write_str("ERR No such field"),
+            Self::NotATagField => f.write_str("ERR Not a tag field"),
+            Self::NoCursorToRead => f.write_str("ERR Cursor not found"),
+            Self::NoCursorToDelete => f.write_str("ERR Cursor does not exist"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::Protocol;
+
+    use super::*;
+
+    fn reply(error: impl Into<SearchError>) -> String {
+        let mut out = Vec::new();
+        error.into().write(&mut Reply::new(&mut out, Protocol::Resp2));
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn a_reply_is_one_line_whatever_the_client_has_sent() {
+        // Names are escaped. The text near a syntax error is not, so its line breaks become spaces.
+        let unknown = ArgumentError::Unknown { argument: b"a\r\n\xff".to_vec() };
+        assert_eq!(reply(unknown), "-ERR Unknown argument `a\\r\\n\\xff`\r\n");
+        let hint = Some(SyntaxHint::Number);
+        let syntax = QueryError::Syntax { offset: 3, near: "x\ny".to_owned(), hint };
+        assert_eq!(reply(syntax), "-ERR Syntax error at offset 3 near x y: expected a number\r\n");
+    }
+}
