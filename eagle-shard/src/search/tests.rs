@@ -7,6 +7,7 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 use super::exec::{
     coordinator::{SearchCoordinator, SearchStep},
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
+    shard_request::ShardRequest,
     shard_search::ResultSlice,
 };
 use crate::{
@@ -470,7 +471,7 @@ impl SearchFixture {
                 SearchStep::Reply(reply) => return String::from_utf8_lossy(&reply).into_owned(),
                 SearchStep::Send(requests) => {
                     self.now += ms;
-                    let response = self.shard.handle_search_request(requests[0].1.as_args());
+                    let response = self.shard.handle_search_request(requests[0].1.clone());
                     let response =
                         ReceivedResponse { request: 0, shard: requests[0].0, response: &response };
                     step = coordinator.handle_responses(
@@ -569,11 +570,12 @@ fn a_document_that_matches_all_the_time_is_found() {
         fixture.run(&set(&format!("k{number}"), &mut rng));
     }
     for query in ["*sea", "w'w*s?a'", "@g:{*sea}", "%%w12sea%%|*ea"] {
-        let line = format!("#search find ft.search i {query} NOCONTENT LIMIT 0 9999");
+        let line = format!("ft.search i {query} NOCONTENT LIMIT 0 9999");
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-        let (mut keys, mut requests, mut slices) = (Vec::new(), args, 0);
+        let (mut keys, mut slices) = (Vec::new(), 0);
+        let mut request = ShardRequest::Search(args.into());
         loop {
-            let response = fixture.shard.handle_search_request(requests.as_args());
+            let response = fixture.shard.handle_search_request(request.clone());
             if response == b"." {
                 // The index is being built.
                 continue;
@@ -592,8 +594,7 @@ fn a_document_that_matches_all_the_time_is_found() {
                 let line = set(&other, &mut rng);
                 fixture.run(if rng.bool() { &line } else { "DEL x1 x2 x3 x4 x5 x6 x7 x8 x9" });
             }
-            requests =
-                ["#search", "more", &task.to_string()].iter().map(|word| word.as_bytes()).collect();
+            request = ShardRequest::NextSlice(task);
         }
         keys.retain(|key| key.starts_with(b"k"));
         keys.sort_unstable();

@@ -23,7 +23,7 @@ use eagle_shard::{
     command::SHARD_SEARCH,
     search::{
         ReceivedResponse, SEARCH_OUT_OF_MEMORY, SearchCoordinator, SearchStep, SearchTargets,
-        ShardAddress,
+        ShardAddress, ShardRequest,
     },
     spec::{DatabaseAccess, SearchKind},
 };
@@ -71,7 +71,7 @@ pub(crate) struct SearchFanOut {
     /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
     /// The next requests, while it waits for memory.
-    deferred: Option<Vec<(ShardAddress, OwnedArgs)>>,
+    deferred: Option<Vec<(ShardAddress, ShardRequest)>>,
 }
 
 impl SearchFanOut {
@@ -101,7 +101,7 @@ impl Core {
         &mut self,
         session: &mut Session,
         context: RequestContext<'_>,
-        topic: SearchKind,
+        kind: SearchKind,
     ) -> DispatchFlow {
         let row = table::row(context.meta.spec);
         let (targets, other_primaries) = self.search_targets();
@@ -119,7 +119,7 @@ impl Core {
         }
         let (mut coordinator, step) = SearchCoordinator::start(
             &self.shard,
-            topic,
+            kind,
             context.args,
             context.meta.protocol,
             SearchTargets { shards: targets, cores: self.cores, own_core: self.id.0 },
@@ -178,7 +178,7 @@ impl Core {
         let meta = RequestMeta::plain(&SHARD_SEARCH, DbId(0), Protocol::Resp2);
         let context = RequestContext { meta, args, reply_max: usize::MAX, now };
         let fan_out = self.begin_fan_out(session, &context, kind, requests.len(), true);
-        self.send_search_requests(fan_out, &requests, now);
+        self.send_encoded_requests(fan_out, &requests, now);
         DispatchFlow::Stop
     }
 
@@ -196,7 +196,20 @@ impl Core {
         (local.filter(|_| is_primary).chain(remote).collect(), other_primaries)
     }
 
+    /// Sends a round of requests. Messages between cores carry commands, as those between nodes do.
     fn send_search_requests(
+        &mut self,
+        index: u32,
+        requests: &[(ShardAddress, ShardRequest)],
+        now: TurnTime,
+    ) {
+        let encoded: Vec<_> =
+            requests.iter().map(|(to, request)| (*to, request.encode())).collect();
+        self.send_encoded_requests(index, &encoded, now);
+    }
+
+    /// Sends a round of `#search` commands.
+    fn send_encoded_requests(
         &mut self,
         index: u32,
         requests: &[(ShardAddress, OwnedArgs)],
@@ -318,7 +331,7 @@ impl Core {
         &mut self,
         index: u32,
         mut search: Box<SearchFanOut>,
-        requests: Vec<(ShardAddress, OwnedArgs)>,
+        requests: Vec<(ShardAddress, ShardRequest)>,
         now: TurnTime,
     ) {
         let (Some(coordinator), Some(memory)) = (&mut search.coordinator, &mut search.memory)

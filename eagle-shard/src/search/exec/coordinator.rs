@@ -14,6 +14,8 @@
 //! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
 //! a single shard, [`search_single_shard`] does that.
 
+use std::sync::Arc;
+
 use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 
@@ -22,6 +24,7 @@ use super::{
     hybrid::HybridSearch,
     participants::{ReceivedResponse, SearchTargets, ShardAddress},
     replies::{ReplyHead, write_cursor, write_profile, write_rows, write_search_results},
+    shard_request::ShardRequest,
     shard_response::{IndexStats, ShardResponse},
     shard_search::{FoundDocument, ResultSlice},
     spellcheck::SpellCheck,
@@ -54,8 +57,8 @@ type OpenCursor<'a> =
 /// The next action of a search.
 #[derive(Debug)]
 pub enum SearchStep {
-    /// Send these `#search` requests to these shards.
-    Send(Vec<(ShardAddress, OwnedArgs)>),
+    /// Send these requests to these shards.
+    Send(Vec<(ShardAddress, ShardRequest)>),
     /// Send this reply to the client.
     Reply(Vec<u8>),
 }
@@ -67,7 +70,7 @@ pub struct SearchCoordinator {
     protocol: Protocol,
     targets: SearchTargets,
     /// The requests of the last round, by shard.
-    requests: Vec<(ShardAddress, OwnedArgs)>,
+    requests: Vec<(ShardAddress, ShardRequest)>,
     started: UnixMs,
     /// The time from which the timeout counts.
     timeout_start: UnixMs,
@@ -99,8 +102,6 @@ enum CommandState {
 #[derive(Debug)]
 struct SearchState {
     request: SearchRequest,
-    /// The request, starting with its command name.
-    args: OwnedArgs,
     is_profiled: bool,
     /// The term statistics so far. `None` if they are not needed, or are complete.
     statistics: Option<TermStats>,
@@ -114,13 +115,6 @@ struct SearchState {
     pipeline: AggregatePipeline,
 }
 
-/// No arguments.
-const NO_ARGS: Args<'static> = Args::EMPTY;
-
-fn shard_request(parts: &[&[u8]], rest: Args<'_>) -> OwnedArgs {
-    std::iter::once(&b"#search"[..]).chain(parts.iter().copied()).chain(rest.iter()).collect()
-}
-
 fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
     size_of::<Vec<u8>>() + ALLOCATION_BYTES + tag.as_ref().len()
 }
@@ -129,7 +123,7 @@ impl SearchCoordinator {
     /// Starts coordinating a request across these shards.
     pub fn start(
         shard: &Shard,
-        topic: SearchKind,
+        kind: SearchKind,
         args: Args<'_>,
         protocol: Protocol,
         targets: SearchTargets,
@@ -149,7 +143,7 @@ impl SearchCoordinator {
             kept_bytes: 0,
             client_memory: MemoryCounter::default(),
         };
-        let step = match coordinator.first_requests(shard, topic, args) {
+        let step = match coordinator.first_requests(shard, kind, args) {
             Ok(requests) => coordinator.send_round(requests),
             Err(error) => coordinator.reply_error(error),
         };
@@ -160,11 +154,11 @@ impl SearchCoordinator {
     fn first_requests(
         &mut self,
         shard: &Shard,
-        topic: SearchKind,
+        kind: SearchKind,
         args: Args<'_>,
-    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, SearchError> {
+    ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let arg = |at: usize| args.get(at).ok_or(ArgumentError::Syntax);
-        match topic {
+        match kind {
             SearchKind::Documents => self.search(shard, b"ft.search", args.from(1), false),
             SearchKind::Rows => self.search(shard, b"ft.aggregate", args.from(1), false),
             SearchKind::Hybrid => {
@@ -184,37 +178,35 @@ impl SearchCoordinator {
             }
             SearchKind::Info => {
                 self.state = CommandState::Info(arg(1)?.to_vec(), IndexStats::default());
-                Ok(self.broadcast(&shard_request(&[b"facts", arg(1)?], NO_ARGS)))
+                Ok(self.broadcast(&ShardRequest::IndexStats(arg(1)?.to_vec())))
             }
             SearchKind::Tags => {
-                let names = [arg(1)?, arg(2)?];
+                let (index, field) = (arg(1)?.to_vec(), arg(2)?.to_vec());
                 // Other nodes may know the index earlier, but permissions are checked here.
-                shard.catalog().find(names[0]).ok_or(CatalogError::UnknownIndex)?;
-                self.state = CommandState::Tags(names.map(<[u8]>::to_vec), Vec::new());
-                Ok(self.broadcast(&shard_request(&[b"tags", names[0], names[1]], NO_ARGS)))
+                shard.catalog().find(&index).ok_or(CatalogError::UnknownIndex)?;
+                self.state = CommandState::Tags([index.clone(), field.clone()], Vec::new());
+                Ok(self.broadcast(&ShardRequest::Tags { index, field, from: Vec::new() }))
             }
             SearchKind::Spelling => {
                 let spelling = SpellCheck::parse(args, shard.catalog())?;
-                let requests = shard_request(&[b"similar"], spelling.shard_args(b"").as_args());
+                let request = spelling.shard_request(b"");
                 self.state = CommandState::Spelling(Box::new(spelling));
-                Ok(self.broadcast(&requests))
+                Ok(self.broadcast(&request))
             }
             SearchKind::NextRows | SearchKind::DeleteCursor => {
-                let cursor = parse_u64(arg(3)?).ok_or(OptionError::InvalidCursorId)?;
+                let id = parse_u64(arg(3)?).ok_or(OptionError::InvalidCursorId)?;
                 let cores = u64::from(self.targets.cores);
-                let to = ShardAddress::local((cursor % cores) as u16);
-                let number = (cursor / cores).to_string();
-                let mut parts = vec![arg(2)?, number.as_bytes()];
-                let verb: &[u8] = if topic == SearchKind::NextRows { b"rows" } else { b"forget" };
-                if args.get(4).is_some_and(|arg| is(arg, "COUNT")) {
-                    parts.push(arg(5)?);
+                let to = ShardAddress::local((id % cores) as u16);
+                let (index, cursor) = (arg(2)?.to_vec(), id / cores);
+                let has_count = args.get(4).is_some_and(|arg| is(arg, "COUNT"));
+                let count = if has_count { parse_u64(arg(5)?) } else { None };
+                if kind == SearchKind::NextRows {
+                    self.state = CommandState::CursorRead(id);
+                    Ok(vec![(to, ShardRequest::ReadCursor { index, cursor, count })])
+                } else {
+                    self.state = CommandState::CursorDelete;
+                    Ok(vec![(to, ShardRequest::DeleteCursor { index, cursor })])
                 }
-                parts.insert(0, verb);
-                self.state = match topic {
-                    SearchKind::NextRows => CommandState::CursorRead(cursor),
-                    _ => CommandState::CursorDelete,
-                };
-                Ok(vec![(to, shard_request(&parts, NO_ARGS))])
             }
         }
     }
@@ -223,7 +215,7 @@ impl SearchCoordinator {
     fn next_part(
         &mut self,
         shard: &Shard,
-    ) -> Option<Result<Vec<(ShardAddress, OwnedArgs)>, SearchError>> {
+    ) -> Option<Result<Vec<(ShardAddress, ShardRequest)>, SearchError>> {
         let query_args = self.hybrid.as_mut()?.queries.pop()?;
         Some(self.search(shard, b"ft.search", query_args.as_args(), false))
     }
@@ -234,7 +226,7 @@ impl SearchCoordinator {
         name: &[u8],
         rest: Args<'_>,
         is_profiled: bool,
-    ) -> Result<Vec<(ShardAddress, OwnedArgs)>, SearchError> {
+    ) -> Result<Vec<(ShardAddress, ShardRequest)>, SearchError> {
         let args: OwnedArgs = std::iter::once(name).chain(rest.iter()).collect();
         let is_aggregation = name == b"ft.aggregate";
         let parsed = SearchRequest::parse(args.as_args(), is_aggregation, shard.catalog())?;
@@ -246,7 +238,6 @@ impl SearchCoordinator {
         let search = SearchState {
             pipeline: AggregatePipeline::new(stages, shard.search.memory.limit),
             request: parsed,
-            args,
             is_profiled,
             statistics: needs_stats.then(TermStats::default),
             awaiting_stats: Vec::new(),
@@ -254,19 +245,20 @@ impl SearchCoordinator {
             found_bytes: 0,
             totals: Vec::new(),
         };
-        let args = search.args.as_args();
-        let request = shard_request(if needs_stats { &[b"count"] } else { &[b"find"] }, args);
+        let args = Arc::new(args);
+        let request =
+            if needs_stats { ShardRequest::CountTerms(args) } else { ShardRequest::Search(args) };
         self.state = CommandState::Search(Box::new(search));
         self.is_ending = false;
         Ok(self.broadcast(&request))
     }
 
     /// Addresses the same request to all shards.
-    fn broadcast(&self, request: &OwnedArgs) -> Vec<(ShardAddress, OwnedArgs)> {
+    fn broadcast(&self, request: &ShardRequest) -> Vec<(ShardAddress, ShardRequest)> {
         self.targets.shards.iter().map(|address| (*address, request.clone())).collect()
     }
 
-    fn send_round(&mut self, requests: Vec<(ShardAddress, OwnedArgs)>) -> SearchStep {
+    fn send_round(&mut self, requests: Vec<(ShardAddress, ShardRequest)>) -> SearchStep {
         self.rounds += 1;
         self.requests.clone_from(&requests);
         SearchStep::Send(requests)
@@ -311,7 +303,7 @@ impl SearchCoordinator {
     /// Ends the search. Returns the requests that cancel its remaining tasks on this node's shards.
     /// `responses` are those of the last round.
     #[must_use]
-    pub fn cancel(self, responses: &[ReceivedResponse<'_>]) -> Vec<(ShardAddress, OwnedArgs)> {
+    pub fn cancel(self, responses: &[ReceivedResponse<'_>]) -> Vec<(ShardAddress, ShardRequest)> {
         let CommandState::Search(search) = self.state else { return Vec::new() };
         let responded = responses.iter().filter_map(|responded| {
             match ShardResponse::read(responded.response) {
@@ -319,17 +311,13 @@ impl SearchCoordinator {
                 ShardResponse::Error(_) | ShardResponse::Retry => None,
             }
         });
-        let requests = self.requests.iter().filter_map(|(address, requests)| {
-            let requests = requests.as_args();
-            let names_task = matches!(requests.get(1)?, b"more" | b"weigh" | b"last");
-            Some((*address, parse_u64(requests.get(2)?).filter(|_| names_task)?))
-        });
+        let requests =
+            self.requests.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
         let mut tasks: Vec<_> = responded.chain(requests).chain(search.awaiting_stats).collect();
         tasks.retain(|(address, task)| address.is_local() && *task > 0);
         tasks.sort_unstable_by_key(|(address, task)| (address.core, *task));
         tasks.dedup();
-        let cancel = |task: u64| shard_request(&[b"cancel", task.to_string().as_bytes()], NO_ARGS);
-        tasks.into_iter().map(|(address, task)| (address, cancel(task))).collect()
+        tasks.into_iter().map(|(address, task)| (address, ShardRequest::Cancel(task))).collect()
     }
 
     /// Records the microseconds that the search has taken so far, which `FT.HYBRID` reports.
@@ -368,8 +356,7 @@ impl SearchCoordinator {
                 ShardResponse::Data(mut wire) => match &mut self.state {
                     CommandState::Search(search) => {
                         if let Some(task) = search.merge_response(from, &mut wire) {
-                            let task = task.to_string();
-                            next.push((from, shard_request(&[b"more", task.as_bytes()], NO_ARGS)));
+                            next.push((from, ShardRequest::NextSlice(task)));
                         }
                     }
                     CommandState::Info(_, stats) => stats.add(&mut wire),
@@ -379,16 +366,14 @@ impl SearchCoordinator {
                         self.kept_bytes += list.iter().flatten().map(tag_memory).sum::<usize>();
                         tags.extend(list.unwrap_or_default());
                         if !rest.is_empty() {
-                            next.push((
-                                from,
-                                shard_request(&[b"tags", index, field, rest], NO_ARGS),
-                            ));
+                            let (index, field) = (index.clone(), field.clone());
+                            let request = ShardRequest::Tags { index, field, from: rest.to_vec() };
+                            next.push((from, request));
                         }
                     }
                     CommandState::Spelling(spelling) => {
                         if let Some(rest) = spelling.merge_response(&mut wire) {
-                            let rest = spelling.shard_args(rest);
-                            next.push((from, shard_request(&[b"similar"], rest.as_args())));
+                            next.push((from, spelling.shard_request(rest)));
                         }
                     }
                     CommandState::CursorRead(cursor) => {
@@ -412,17 +397,9 @@ impl SearchCoordinator {
             return self.send_round(next);
         }
         if let CommandState::Search(search) = &mut self.state
-            && let Some(statistics) = search.statistics.take()
+            && let Some(requests) = search.resume_requests()
         {
-            let counted = statistics.to_bytes();
-            let tasks = std::mem::take(&mut search.awaiting_stats).into_iter();
-            let with_stats = |(address, task): (ShardAddress, u64)| {
-                (
-                    address,
-                    shard_request(&[b"weigh", task.to_string().as_bytes(), &counted], NO_ARGS),
-                )
-            };
-            return self.send_round(tasks.map(with_stats).collect());
+            return self.send_round(requests);
         }
         self.finish(shard, now)
     }
@@ -430,7 +407,7 @@ impl SearchCoordinator {
     /// On timeout, requests the final results of the unfinished shards, or fails the search.
     fn check_timeout(
         &mut self,
-        next: &mut Vec<(ShardAddress, OwnedArgs)>,
+        next: &mut Vec<(ShardAddress, ShardRequest)>,
         is_building: bool,
         now: UnixMs,
     ) -> Option<SearchStep> {
@@ -448,15 +425,10 @@ impl SearchCoordinator {
         }
         (self.timed_out, self.is_ending) = (true, true);
         search.statistics = None;
-        let tasks = next.iter().filter_map(|(address, requests)| {
-            Some((*address, requests.as_args().get(2)?.to_vec()))
-        });
-        let counted = search.awaiting_stats.drain(..);
-        let counted = counted.map(|(address, task)| (address, task.to_string().into_bytes()));
-        let last = |(address, task): (ShardAddress, Vec<u8>)| {
-            (address, shard_request(&[b"last", &task], NO_ARGS))
-        };
-        *next = tasks.chain(counted).map(last).collect();
+        let running =
+            next.iter().filter_map(|(to, request)| Some((*to, request.continued_task()?)));
+        let tasks = running.chain(search.awaiting_stats.drain(..));
+        *next = tasks.map(|(to, task)| (to, ShardRequest::FinishEarly(task))).collect();
         None
     }
 
@@ -551,6 +523,14 @@ impl SearchState {
         (task > 0).then_some(task)
     }
 
+    /// Ends the collection of term statistics, if there is one. Returns the requests that resume
+    /// the tasks with their sum.
+    fn resume_requests(&mut self) -> Option<Vec<(ShardAddress, ShardRequest)>> {
+        let stats = Arc::new(self.statistics.take()?);
+        let resume = |task| ShardRequest::Resume { task, stats: Some(Arc::clone(&stats)) };
+        Some(self.awaiting_stats.drain(..).map(|(to, task)| (to, resume(task))).collect())
+    }
+
     /// While a slot migrates to another node, its documents may be found on both.
     fn drop_duplicates(&mut self) {
         let mut seen = AHashSet::new();
@@ -630,11 +610,11 @@ impl SearchState {
 
 /// Runs a whole search on a single shard, which is the client's.
 pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let CommandRoute::Search(topic) = call.spec.route else { unreachable!("it is a search") };
+    let CommandRoute::Search(kind) = call.spec.route else { unreachable!("it is a search") };
     let protocol = call.reply.protocol;
     let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
     let (mut coordinator, mut step) =
-        SearchCoordinator::start(shard, topic, call.args, protocol, targets, call.now);
+        SearchCoordinator::start(shard, kind, call.args, protocol, targets, call.now);
     loop {
         match step {
             SearchStep::Reply(reply) => {
@@ -643,8 +623,8 @@ pub(crate) fn search_single_shard(shard: &mut Shard, call: &mut Call<'_>) -> Res
             }
             SearchStep::Send(requests) => {
                 let responses: Vec<Vec<u8>> = requests
-                    .iter()
-                    .map(|(_, args)| shard.handle_search_request(args.as_args()))
+                    .into_iter()
+                    .map(|(_, request)| shard.handle_search_request(request))
                     .collect();
                 let response = |(index, response)| ReceivedResponse {
                     request: index,

@@ -9,6 +9,7 @@ pub(super) mod memory;
 pub(super) mod participants;
 mod replies;
 pub(crate) mod shard_commands;
+pub(super) mod shard_request;
 mod shard_response;
 pub(super) mod shard_search;
 mod spellcheck;

@@ -2,6 +2,7 @@
 
 use eagle_resp::{OwnedArgs, Protocol};
 
+use super::shard_request::ShardRequest;
 use crate::{
     call::Call,
     error::Error,
@@ -11,7 +12,7 @@ use crate::{
 
 /// `#search`
 pub(crate) fn shard_search(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let response = shard.handle_search_request(call.args);
+    let response = shard.handle_search_request(ShardRequest::decode(call.args));
     call.reply.bulk(&response);
     Ok(())
 }

@@ -1,25 +1,15 @@
-//! The shard side of a search: handles the coordinator's `#search` requests.
-//!
-//! | request | response |
-//! | --- | --- |
-//! | `find request` | the first slice of results |
-//! | `count request` | the statistics of the query's terms |
-//! | `weigh task statistics` | the first slice of results, after `count` |
-//! | `more task` | the next slice |
-//! | `last task` | the partial results, after a timeout |
-//! | `cancel task` | nothing: the task is dropped. Never sent to another node |
-//! | `facts index` | statistics for `FT.INFO` |
-//! | `tags index field from` | a batch of tags, and the start of the next batch |
-//! | `similar index distance from term ...` | similar terms for `FT.SPELLCHECK`, in batches |
-//! | `rows index cursor count`, `forget index cursor` | reads or deletes a cursor |
+//! The shard side of a search: runs a [`ShardRequest`], and encodes its response.
 //!
 //! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
 //! or `=` before the result.
 
-use eagle_resp::{Args, number::parse_u64};
+use std::sync::Arc;
+
+use eagle_resp::Args;
 
 use super::{
     encoding::{WireReader, WireWriter},
+    shard_request::ShardRequest,
     shard_search::{ResultSlice, SearchTask},
 };
 use crate::{
@@ -149,37 +139,43 @@ impl TermStats {
 }
 
 impl Shard {
-    /// Handles a request of the coordinator. `args` starts with `#search`.
-    pub(crate) fn handle_search_request(&mut self, args: Args<'_>) -> Vec<u8> {
+    /// Handles a request of the coordinator, and returns the encoded response.
+    pub(crate) fn handle_search_request(&mut self, request: ShardRequest) -> Vec<u8> {
         self.index_dirty_keys();
         self.drop_abandoned_searches();
-        let verb = args.get(1).unwrap_or_default();
-        if verb == b"cancel" {
-            drop(self.take_search_task(args.get(2).unwrap_or_default()));
-            return vec![b'='];
-        }
-        if self.reindex_expired(EXPIRED_RECORDS) {
+        let is_cancel = matches!(request, ShardRequest::Cancel(_));
+        if !is_cancel && self.reindex_expired(EXPIRED_RECORDS) {
             return vec![b'.'];
         }
-        if matches!(verb, b"count" | b"find" | b"tags" | b"similar") && self.is_building_indexes() {
+        if request.needs_built_indexes() && self.is_building_indexes() {
             self.build_indexes(BUILD_SLICE_RECORDS);
             return vec![b'.'];
         }
-        let response = match verb {
-            b"find" => self.start_search_task(args.from(2), false),
-            b"count" => self.start_search_task(args.from(2), true),
-            b"weigh" => self.resume_with_stats(&args[2], &args[3]),
-            b"more" => {
-                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, false))
+        let response = match request {
+            ShardRequest::Search(command) => self.start_search_task(command.as_args(), false),
+            ShardRequest::CountTerms(command) => self.start_search_task(command.as_args(), true),
+            ShardRequest::Resume { task, stats } => {
+                self.resume_with_stats(task, stats.map(Arc::unwrap_or_clone))
             }
-            b"last" => {
-                self.take_search_task(&args[2]).and_then(|task| self.run_search_slice(task, true))
+            ShardRequest::NextSlice(task) => {
+                self.take_search_task(task).and_then(|task| self.run_search_slice(task, false))
             }
-            b"facts" => self.index_stats(&args[2]),
-            b"tags" => self.tag_batch(&args[2], &args[3], args.get(4).unwrap_or_default()),
-            b"similar" => self.similar_terms(args.from(2)),
-            b"rows" => self.read_cursor(args.from(2)),
-            _ => self.delete_cursor(args.from(2)),
+            ShardRequest::FinishEarly(task) => {
+                self.take_search_task(task).and_then(|task| self.run_search_slice(task, true))
+            }
+            ShardRequest::Cancel(task) => {
+                drop(self.take_search_task(task));
+                Ok(WireWriter::with_tag(b'='))
+            }
+            ShardRequest::IndexStats(index) => self.index_stats(&index),
+            ShardRequest::Tags { index, field, from } => self.tag_batch(&index, &field, &from),
+            ShardRequest::SimilarTerms { index, distance_max, from, terms } => {
+                self.similar_terms(&index, distance_max, &from, terms.as_args())
+            }
+            ShardRequest::ReadCursor { index, cursor, count } => {
+                self.read_cursor(&index, cursor, count)
+            }
+            ShardRequest::DeleteCursor { index, cursor } => self.delete_cursor(&index, cursor),
         };
         match response {
             Ok(wire) => wire.0,
@@ -188,12 +184,13 @@ impl Shard {
     }
 
     fn local_index(&mut self, name: &[u8]) -> Result<&mut LocalIndex, SearchError> {
-        let number = self.search.catalog.find(name).map(|definition| definition.id);
-        let local = number.and_then(|number| self.search.find(number));
+        let id = self.search.catalog.find(name).map(|definition| definition.id);
+        let local = id.and_then(|id| self.search.find(id));
         Ok(local.ok_or(CatalogError::UnknownIndex)?)
     }
 
-    /// Parses the client's search request again.
+    /// Parses the client's command with this shard's catalog, which may be older or newer than the
+    /// coordinator's.
     fn parse_search_request(&self, args: Args<'_>) -> Result<SearchRequest, SearchError> {
         let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
         SearchRequest::parse(args, is_aggregation, &self.search.catalog)
@@ -208,27 +205,26 @@ impl Shard {
         let request = self.parse_search_request(args)?;
         let now = self.now;
         self.search.last_id += 1;
-        let (number, memory) = (self.search.last_id, self.search.memory.clone());
+        let (id, memory) = (self.search.last_id, self.search.memory.clone());
         let local = self.local_index(&request.definition.name)?;
         local.last_used = now;
-        let task = SearchTask::new(number, request, &local.index, reports_stats, now, &memory);
+        let task = SearchTask::new(id, request, &local.index, reports_stats, now, &memory);
         self.run_search_slice(task, false)
     }
 
     /// Resumes a task with the term statistics of all shards.
     fn resume_with_stats(
         &mut self,
-        number: &[u8],
-        stats: &[u8],
+        id: u64,
+        stats: Option<TermStats>,
     ) -> Result<WireWriter, SearchError> {
-        let mut task = self.take_search_task(number)?;
-        task.set_stats(TermStats::read(&mut WireReader(stats)));
+        let mut task = self.take_search_task(id)?;
+        task.set_stats(stats);
         self.run_search_slice(task, false)
     }
 
-    fn take_search_task(&mut self, number: &[u8]) -> Result<SearchTask, SearchError> {
-        let number = parse_u64(number);
-        let at = self.search.tasks.iter().position(|task| Some(task.id) == number);
+    fn take_search_task(&mut self, id: u64) -> Result<SearchTask, SearchError> {
+        let at = self.search.tasks.iter().position(|task| task.id == id);
         let at = at.ok_or(ExecutionError::UnknownTask)?;
         Ok(self.search.tasks.swap_remove(at))
     }
@@ -309,10 +305,14 @@ impl Shard {
 
     /// Responds with the first index term of the next batch, then for each query term: whether the
     /// index has it, and the similar terms with their document frequencies.
-    fn similar_terms(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
-        let LocalIndex { index, .. } = self.local_index(&args[0])?;
-        let distance_max = parse_u64(&args[1]).unwrap_or(1) as usize;
-        let (from, terms) = (&args[2], args.from(3));
+    fn similar_terms(
+        &mut self,
+        name: &[u8],
+        distance_max: usize,
+        from: &[u8],
+        terms: Args<'_>,
+    ) -> Result<WireWriter, SearchError> {
+        let LocalIndex { index, .. } = self.local_index(name)?;
         let count = PAIRS_MAX.div_ceil(terms.len().max(1));
         let batch: Vec<(&[u8], u32)> =
             index.terms.terms_from(from.max(FIRST_PLAIN_TERM)).take(count + 1).collect();
@@ -335,24 +335,29 @@ impl Shard {
         Ok(wire)
     }
 
-    /// The position of a cursor in the list. `args` has its index name and its ID.
-    fn cursor_position(&self, args: Args<'_>) -> Option<usize> {
-        let (index, number) = (self.search.catalog.find(&args[0])?.id, parse_u64(&args[1])?);
-        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, number))
+    /// The position of a cursor of this index in the list.
+    fn cursor_position(&self, name: &[u8], id: u64) -> Option<usize> {
+        let index = self.search.catalog.find(name)?.id;
+        self.search.cursors.iter().position(|cursor| (cursor.index, cursor.id) == (index, id))
     }
 
     /// The next rows of a cursor, and whether there are more.
-    fn read_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
-        let at = self.cursor_position(args).ok_or(ExecutionError::NoCursorToRead)?;
-        let (count, now) = (args.get(2).and_then(parse_u64), self.now);
+    fn read_cursor(
+        &mut self,
+        name: &[u8],
+        id: u64,
+        count: Option<u64>,
+    ) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToRead)?;
+        let (count, now) = (count.map(|count| count as usize), self.now);
         let mut wire = WireWriter::with_tag(b'=');
-        self.search.cursors[at].read_rows(count.map(|count| count as usize), now, &mut wire);
+        self.search.cursors[at].read_rows(count, now, &mut wire);
         self.search.cursors.retain(|cursor| !cursor.is_empty());
         Ok(wire)
     }
 
-    fn delete_cursor(&mut self, args: Args<'_>) -> Result<WireWriter, SearchError> {
-        let at = self.cursor_position(args).ok_or(ExecutionError::NoCursorToDelete)?;
+    fn delete_cursor(&mut self, name: &[u8], id: u64) -> Result<WireWriter, SearchError> {
+        let at = self.cursor_position(name, id).ok_or(ExecutionError::NoCursorToDelete)?;
         self.search.cursors.swap_remove(at);
         Ok(WireWriter::with_tag(b'='))
     }

@@ -1,11 +1,11 @@
 //! `FT.SPELLCHECK`: finds the query terms that are in no document, and suggests similar indexed
 //! terms.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
+use eagle_resp::{Args, Protocol, Reply};
 
-use super::encoding::WireReader;
+use super::{encoding::WireReader, shard_request::ShardRequest};
 use crate::{
     call::is,
     search::{
@@ -82,11 +82,14 @@ impl SpellCheck {
         Ok(spellcheck)
     }
 
-    /// The arguments of the shard request that compares index terms from `from` on.
-    pub(super) fn shard_args(&self, from: &[u8]) -> OwnedArgs {
-        let distance = self.distance.to_string();
-        let terms = self.terms.iter().map(|check| check.term.as_bytes());
-        [&self.index[..], distance.as_bytes(), from].into_iter().chain(terms).collect()
+    /// The request that compares the terms of the index from `from` on.
+    pub(super) fn shard_request(&self, from: &[u8]) -> ShardRequest {
+        ShardRequest::SimilarTerms {
+            index: self.index.clone(),
+            distance_max: self.distance,
+            from: from.to_vec(),
+            terms: Arc::new(self.terms.iter().map(|check| check.term.as_bytes()).collect()),
+        }
     }
 
     /// Merges a shard's response. Returns the first term that the shard has not compared yet.

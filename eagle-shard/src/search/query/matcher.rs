@@ -96,7 +96,7 @@ impl ScorerKind {
 
 /// Term statistics for scoring, of one shard or of all.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TermStats {
+pub struct TermStats {
     pub(crate) documents: u64,
     pub(crate) total_tokens: u64,
     /// The document frequency of each term.

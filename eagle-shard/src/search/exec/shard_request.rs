@@ -1,0 +1,229 @@
+//! The requests of a search coordinator to a shard, and their encoding as `#search` commands.
+//!
+//! | after `#search` | request | response |
+//! | --- | --- | --- |
+//! | `find command ...` | `Search` | the first slice of results |
+//! | `count command ...` | `CountTerms` | the statistics of the query's terms |
+//! | `weigh task statistics` | `Resume` | the first slice of results |
+//! | `more task` | `NextSlice` | the next slice |
+//! | `last task` | `FinishEarly` | the partial results |
+//! | `cancel task` | `Cancel` | nothing |
+//! | `facts index` | `IndexStats` | statistics for `FT.INFO` |
+//! | `tags index field [from]` | `Tags` | a batch of tags, and the start of the next batch |
+//! | `similar index distance from term ...` | `SimilarTerms` | likewise, a batch of similar terms |
+//! | `rows index cursor [count]` | `ReadCursor` | the next rows, and whether there are more |
+//! | `forget index cursor` | `DeleteCursor` | nothing |
+//!
+//! Nodes of different releases exchange these commands, so the encoding must not change.
+
+use std::sync::Arc;
+
+use eagle_resp::{Args, OwnedArgs, number::parse_u64};
+
+use super::encoding::WireReader;
+use crate::search::query::matcher::TermStats;
+
+/// A request to one shard. Its clones share the large parts.
+#[derive(Clone, Debug)]
+pub enum ShardRequest {
+    /// Starts a task for this `FT.SEARCH` or `FT.AGGREGATE`, whose name is in lower case.
+    Search(Arc<OwnedArgs>),
+    /// Likewise, but the task reports its term statistics and waits for [`Self::Resume`].
+    CountTerms(Arc<OwnedArgs>),
+    /// Resumes a task after [`Self::CountTerms`].
+    Resume {
+        /// The ID of the task.
+        task: u64,
+        /// The term statistics of all shards. Without them, the shard scores with its own.
+        stats: Option<Arc<TermStats>>,
+    },
+    /// Runs the next slice of the task with this ID.
+    NextSlice(u64),
+    /// Ends the task with this ID after a timeout.
+    FinishEarly(u64),
+    /// Drops the task with this ID. It is never sent to another node.
+    Cancel(u64),
+    /// Reads the statistics of the index with this name.
+    IndexStats(Vec<u8>),
+    /// Reads a batch of the tags of a field.
+    Tags {
+        /// The name of the index.
+        index: Vec<u8>,
+        /// The name of the field.
+        field: Vec<u8>,
+        /// The first tag of the batch. Empty for the first batch.
+        from: Vec<u8>,
+    },
+    /// Compares the terms of a query with a batch of the terms of an index.
+    SimilarTerms {
+        /// The name of the index.
+        index: Vec<u8>,
+        /// The maximum edit distance.
+        distance_max: usize,
+        /// The first index term of the batch. Empty for the first batch.
+        from: Vec<u8>,
+        /// The terms of the query.
+        terms: Arc<OwnedArgs>,
+    },
+    /// Takes the next rows of a cursor.
+    ReadCursor {
+        /// The name of the cursor's index.
+        index: Vec<u8>,
+        /// The ID of the cursor on its shard.
+        cursor: u64,
+        /// The number of rows. `None` means the cursor's default.
+        count: Option<u64>,
+    },
+    /// Deletes a cursor.
+    DeleteCursor {
+        /// The name of the cursor's index.
+        index: Vec<u8>,
+        /// The ID of the cursor on its shard.
+        cursor: u64,
+    },
+}
+
+impl ShardRequest {
+    /// Encodes the request as a command that starts with `#search`.
+    #[must_use]
+    pub fn encode(&self) -> OwnedArgs {
+        let command = |parts: &[&[u8]], rest: Args<'_>| -> OwnedArgs {
+            [&b"#search"[..]].into_iter().chain(parts.iter().copied()).chain(rest.iter()).collect()
+        };
+        let fixed = |parts: &[&[u8]]| command(parts, Args::EMPTY);
+        let digits = |number: u64| number.to_string().into_bytes();
+        match self {
+            Self::Search(search) => command(&[b"find"], search.as_args()),
+            Self::CountTerms(search) => command(&[b"count"], search.as_args()),
+            Self::Resume { task, stats } => {
+                let stats = stats.as_deref().map(TermStats::to_bytes).unwrap_or_default();
+                fixed(&[b"weigh", &digits(*task), &stats])
+            }
+            Self::NextSlice(task) => fixed(&[b"more", &digits(*task)]),
+            Self::FinishEarly(task) => fixed(&[b"last", &digits(*task)]),
+            Self::Cancel(task) => fixed(&[b"cancel", &digits(*task)]),
+            Self::IndexStats(index) => fixed(&[b"facts", index]),
+            Self::Tags { index, field, from } if from.is_empty() => fixed(&[b"tags", index, field]),
+            Self::Tags { index, field, from } => fixed(&[b"tags", index, field, from]),
+            Self::SimilarTerms { index, distance_max, from, terms } => {
+                command(&[b"similar", index, &digits(*distance_max as u64), from], terms.as_args())
+            }
+            Self::ReadCursor { index, cursor, count: None } => {
+                fixed(&[b"rows", index, &digits(*cursor)])
+            }
+            Self::ReadCursor { index, cursor, count: Some(count) } => {
+                fixed(&[b"rows", index, &digits(*cursor), &digits(*count)])
+            }
+            Self::DeleteCursor { index, cursor } => fixed(&[b"forget", index, &digits(*cursor)]),
+        }
+    }
+
+    /// Decodes a `#search` command. A missing name becomes empty, and an invalid ID becomes 0,
+    /// which no task or cursor has. So a malformed request fails when it runs.
+    pub(crate) fn decode(args: Args<'_>) -> Self {
+        let arg = |at: usize| args.get(at).unwrap_or_default();
+        let text = |at: usize| arg(at).to_vec();
+        let id = |at: usize| parse_u64(arg(at)).unwrap_or(0);
+        let rest = |at: usize| Arc::new(args.iter().skip(at).collect::<OwnedArgs>());
+        match arg(1) {
+            b"find" => Self::Search(rest(2)),
+            b"count" => Self::CountTerms(rest(2)),
+            b"weigh" => {
+                let stats = TermStats::read(&mut WireReader(arg(3)));
+                Self::Resume { task: id(2), stats: stats.map(Arc::new) }
+            }
+            b"more" => Self::NextSlice(id(2)),
+            b"last" => Self::FinishEarly(id(2)),
+            b"cancel" => Self::Cancel(id(2)),
+            b"facts" => Self::IndexStats(text(2)),
+            b"tags" => Self::Tags { index: text(2), field: text(3), from: text(4) },
+            b"similar" => Self::SimilarTerms {
+                index: text(2),
+                distance_max: parse_u64(arg(3)).unwrap_or(1) as usize,
+                from: text(4),
+                terms: rest(5),
+            },
+            b"rows" => Self::ReadCursor { index: text(2), cursor: id(3), count: parse_u64(arg(4)) },
+            _ => Self::DeleteCursor { index: text(2), cursor: id(3) },
+        }
+    }
+
+    /// The ID of the task that it continues.
+    pub(super) fn continued_task(&self) -> Option<u64> {
+        match self {
+            Self::Resume { task, .. } | Self::NextSlice(task) | Self::FinishEarly(task) => {
+                Some(*task)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it must wait while an index is being built.
+    pub(super) fn needs_built_indexes(&self) -> bool {
+        matches!(
+            self,
+            Self::Search(_) | Self::CountTerms(_) | Self::Tags { .. } | Self::SimilarTerms { .. }
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn split(line: &str) -> OwnedArgs {
+        line.split(' ').map(str::as_bytes).collect()
+    }
+
+    fn joined(request: &ShardRequest) -> String {
+        let parts = request.encode().as_args().iter().collect::<Vec<_>>().join(&b' ');
+        String::from_utf8(parts).unwrap()
+    }
+
+    #[test]
+    fn requests_keep_their_encoding() {
+        // Other releases send and expect these commands.
+        let name = |text: &str| text.as_bytes().to_vec();
+        let search = Arc::new(split("ft.search i sea"));
+        let tags = |from| ShardRequest::Tags { index: name("i"), field: name("f"), from };
+        let rows = |count| ShardRequest::ReadCursor { index: name("i"), cursor: 7, count };
+        let terms = Arc::new(split("sea eagle"));
+        let similar = ShardRequest::SimilarTerms {
+            index: name("i"),
+            distance_max: 2,
+            from: name("m"),
+            terms,
+        };
+        for (request, line) in [
+            (ShardRequest::Search(Arc::clone(&search)), "#search find ft.search i sea"),
+            (ShardRequest::CountTerms(search), "#search count ft.search i sea"),
+            (ShardRequest::NextSlice(3), "#search more 3"),
+            (ShardRequest::FinishEarly(3), "#search last 3"),
+            (ShardRequest::Cancel(3), "#search cancel 3"),
+            (ShardRequest::IndexStats(name("i")), "#search facts i"),
+            (tags(Vec::new()), "#search tags i f"),
+            (tags(name("m")), "#search tags i f m"),
+            (similar, "#search similar i 2 m sea eagle"),
+            (rows(None), "#search rows i 7"),
+            (rows(Some(5)), "#search rows i 7 5"),
+            (ShardRequest::DeleteCursor { index: name("i"), cursor: 7 }, "#search forget i 7"),
+        ] {
+            assert_eq!(joined(&request), line);
+            assert_eq!(joined(&ShardRequest::decode(split(line).as_args())), line);
+        }
+    }
+
+    #[test]
+    fn term_statistics_are_decoded_as_they_were_encoded() {
+        // They are the only binary argument.
+        let doc_freqs = [(b"sea".to_vec(), 2)].into();
+        let sent =
+            TermStats { documents: 9, total_tokens: 40, doc_freqs, has_too_many_terms: false };
+        let request = ShardRequest::Resume { task: 3, stats: Some(Arc::new(sent.clone())) };
+        assert!(joined(&request).starts_with("#search weigh 3 "));
+        let decoded = ShardRequest::decode(request.encode().as_args());
+        let ShardRequest::Resume { task: 3, stats: Some(stats) } = decoded else { panic!() };
+        assert_eq!((stats.documents, stats.total_tokens), (9, 40));
+        assert_eq!(stats.doc_freqs, sent.doc_freqs);
+    }
+}
