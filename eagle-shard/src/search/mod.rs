@@ -1,8 +1,8 @@
 //! Full-text and vector search (`FT.*`): secondary indexes over hashes and JSON documents.
 //!
 //! ```text
-//!  HSET ─▶ Shard::changed ─▶ shard_indexes ─▶ index ─▶ columns       on each shard, in the same turn
-//!  FT.SEARCH ─▶ coordinator ─▶ responses of all shards ─▶ reply      on the client's core
+//!  HSET ─▶ DirtyKeys ─▶ LocalIndexes ─▶ DocumentIndex             on each shard, in the same turn
+//!  FT.SEARCH ─▶ SearchCoordinator ─▶ all shards ─▶ merged reply   on the client's core
 //! ```
 //!
 //! | module | contents |
@@ -10,7 +10,7 @@
 //! | `schema` | the definitions of indexes, the same on all shards |
 //! | `text` | tokens, phonetic codes and highlighting |
 //! | `vector` | distances, quantization, and the HNSW graph |
-//! | `index` | the indexes of a shard: columns and inverted indexes |
+//! | `index` | the indexes of a shard: field indexes and inverted indexes |
 //! | `query` | requests, the query language, matching and scores |
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |

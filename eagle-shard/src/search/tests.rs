@@ -461,11 +461,11 @@ impl SearchFixture {
         let args = words(line);
         let targets = SearchTargets { shards: vec![ShardAddress::local(0)], cores: 1, own_core: 0 };
         let is_aggregation = line.starts_with("FT.AGGREGATE");
-        let topic = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
+        let kind = if is_aggregation { SearchKind::Rows } else { SearchKind::Documents };
         let protocol = Protocol::Resp3;
         let now = UnixMs(self.now);
         let (mut coordinator, mut step) =
-            SearchCoordinator::start(&self.shard, topic, args.as_args(), protocol, targets, now);
+            SearchCoordinator::start(&self.shard, kind, args.as_args(), protocol, targets, now);
         loop {
             match step {
                 SearchStep::Reply(reply) => return String::from_utf8_lossy(&reply).into_owned(),

@@ -198,7 +198,7 @@ impl HybridSearch {
         let mut part = VectorPart::parse(&mut arguments)?;
         names[1] = part.name.take();
         let metric = definition.attribute(part.field).map(|at| &definition.attributes[at].kind);
-        let Some(FieldType::Vector(form)) = metric else {
+        let Some(FieldType::Vector(params)) = metric else {
             return Err(QueryError::NotAVectorField { field: part.field.to_vec() }.into());
         };
         let mut options = HybridOptions::parse(&mut arguments)?;
@@ -231,7 +231,7 @@ impl HybridSearch {
             timed_out: Vec::new(),
             took_us: 0,
             fusion: options.fusion,
-            metric: form.metric,
+            metric: params.metric,
             names,
             includes,
             stages,

@@ -73,10 +73,10 @@ pub(super) fn write_info(definition: &IndexDefinition, stats: &IndexStats, reply
         number(name, value, reply);
         pairs += 1;
     }
-    if let Some(records) = &definition.stop_words {
+    if let Some(stop_words) = &definition.stop_words {
         reply.bulk(b"stopwords_list");
-        reply.array(records.len());
-        records.iter().for_each(|word| reply.bulk(word.as_bytes()));
+        reply.array(stop_words.len());
+        stop_words.iter().for_each(|word| reply.bulk(word.as_bytes()));
         pairs += 1;
     }
     reply.bulk(b"Index Errors");
@@ -145,15 +145,15 @@ fn attribute(attribute: &FieldSchema, reply: &mut Reply<'_>) {
                 flags.push("CASESENSITIVE");
             }
         }
-        FieldType::Vector(form) => {
-            text("algorithm", form.algorithm.as_bytes(), reply);
-            text("data_type", form.kind.name().as_bytes(), reply);
-            integer("dim", form.dimensions as u64, reply);
-            text("distance_metric", form.metric.name().as_bytes(), reply);
+        FieldType::Vector(params) => {
+            text("algorithm", params.algorithm.as_bytes(), reply);
+            text("data_type", params.kind.name().as_bytes(), reply);
+            integer("dim", params.dimensions as u64, reply);
+            text("distance_metric", params.metric.name().as_bytes(), reply);
             pairs += 4;
-            if form.algorithm == "HNSW" {
+            if params.algorithm == "HNSW" {
                 for (name, value) in
-                    ["M", "ef_construction", "ef_runtime"].into_iter().zip(form.hnsw)
+                    ["M", "ef_construction", "ef_runtime"].into_iter().zip(params.hnsw)
                 {
                     integer(name, value, reply);
                     pairs += 1;

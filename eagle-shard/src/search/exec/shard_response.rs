@@ -260,9 +260,9 @@ impl Shard {
         let LocalIndex { index, build, scanned, .. } = self.local_index(name)?;
         let tags = (0..index.fields.len()).filter_map(|at| index.tags(at));
         // All vectors of a field have the same size.
-        let vectors = index.fields.iter().filter_map(|column| {
-            let first = column.vector(column.present.min()?)?;
-            Some(first.bytes() as u64 * column.present.len())
+        let vectors = index.fields.iter().filter_map(|field| {
+            let first = field.vector(field.present.min()?)?;
+            Some(first.bytes() as u64 * field.present.len())
         });
         let mut stats = IndexStats {
             documents: index.len(),

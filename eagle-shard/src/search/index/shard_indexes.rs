@@ -1,8 +1,8 @@
 //! Keeps the search indexes of a shard in sync with its keys.
 //!
 //! ```text
-//!  Shard::changed ─▶ DirtyKeys ─▶ index_dirty_keys ─▶ each index reads the current value
-//!                                 (before any search, and at the end of the turn)
+//!  Shard::notify ─▶ DirtyKeys ─▶ index_dirty_keys ─▶ each index reads the current value
+//!                                (before any search, and at the end of the turn)
 //! ```
 //!
 //! An index reads the key, not the change. So the cause of a change does not matter: a command, a

@@ -2,9 +2,9 @@
 //! to IDs.
 //!
 //! ```text
-//!  Clause ─▶ Matcher ─▶ candidates   a bitmap that is a superset of the matches
-//!                    ├▶ matches      tests one document at a time
-//!                    └▶ score
+//!  QueryClause ─▶ QueryMatcher ─┬▶ candidates   a bitmap that is a superset of the matches
+//!                               ├▶ matches      tests one document at a time
+//!                               └▶ score
 //! ```
 //!
 //! The scorers are those of RediSearch: `BM25STD`, `TFIDF` and their variants.

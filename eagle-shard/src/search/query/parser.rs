@@ -633,12 +633,12 @@ impl<'a> QueryParser<'a> {
         self.expect("$")?;
         let bytes = self.parameter()?;
         let FieldSchema { kind, name, .. } = &self.ctx.definition.attributes[attribute];
-        let FieldType::Vector(form) = kind else {
+        let FieldType::Vector(params) = kind else {
             return Err(QueryError::NotAVectorField { field: name.clone() });
         };
-        form.decode(bytes).ok_or_else(|| QueryError::WrongVectorSize {
+        params.decode(bytes).ok_or_else(|| QueryError::WrongVectorSize {
             actual: bytes.len(),
-            expected: form.dimensions * form.kind.bytes(),
+            expected: params.dimensions * params.kind.bytes(),
         })
     }
 

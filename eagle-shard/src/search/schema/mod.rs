@@ -550,8 +550,8 @@ mod tests {
         assert_eq!(definition.path(b"title"), b"t");
         assert!(definition.covers_key(b"b:1") && !definition.covers_key(b"c:1"));
         assert!(definition.attributes[1].indexes_missing && definition.attributes[1].is_sortable);
-        let FieldType::Vector(form) = &definition.attributes[2].kind else { panic!() };
-        assert_eq!((form.dimensions, form.hnsw[0]), (3, 40));
+        let FieldType::Vector(params) = &definition.attributes[2].kind else { panic!() };
+        assert_eq!((params.dimensions, params.hnsw[0]), (3, 40));
         assert!(!definition.is_stop_word("a"));
     }
 

@@ -2,6 +2,11 @@
 //!
 //! Based on Lawrence Philips, "The Double Metaphone Search Algorithm", C/C++ Users Journal, 2000.
 //! Only the primary code is computed, with at most four letters.
+//!
+//! The crate `rphonetic` (4.0.0) is no replacement, because other codes would change which
+//! documents match. Of 73,604 words in Debian's `wamerican`, it encodes 209 differently, nearly all
+//! with "sio" or "sia": "asian" is `AXN` here and `ASN` there. It panics on 104 more, which have
+//! letters outside ASCII, such as "café".
 
 /// The maximum length of a code.
 const CODE_MAX: usize = 4;
