@@ -142,7 +142,7 @@ fn format(arguments: &[RowValue]) -> RowValue {
         match byte {
             b'%' => match bytes.next() {
                 Some(b's') => {
-                    text.extend_from_slice(&values.next().unwrap_or(&RowValue::Null).text())
+                    text.extend_from_slice(&values.next().unwrap_or(&RowValue::Null).text());
                 }
                 Some(other) => text.push(*other),
                 None => text.push(b'%'),

@@ -245,7 +245,7 @@ pub(super) fn write_profile(
     match (&query.knn, &query.clause.kind) {
         (None, _) => write_clause_profile(&query.clause, head.total, took_ms, reply),
         (Some(_), ClauseKind::All) => {
-            write_iterator_profile("VECTOR", &[], head.total, took_ms, reply)
+            write_iterator_profile("VECTOR", &[], head.total, took_ms, reply);
         }
         (Some(_), _) => {
             let filter = std::slice::from_ref(&query.clause);

@@ -150,7 +150,7 @@ mod tests {
         // Separators end a token unless they are escaped. Ranges refer to the original text.
         let mut tokens = Vec::new();
         for_each_token(r"Hello, wor\-ld! Größe_1 x", |token, at| {
-            tokens.push((token.to_owned(), at))
+            tokens.push((token.to_owned(), at));
         });
         let expected = [("hello", 0..5), ("wor-ld", 7..14), ("größe_1", 16..25), ("x", 26..27)];
         assert_eq!(tokens, expected.map(|(token, at)| (token.to_owned(), at)));
