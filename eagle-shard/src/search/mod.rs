@@ -1,8 +1,8 @@
 //! Full-text and vector search (`FT.*`): secondary indexes over hashes and JSON documents.
 //!
 //! ```text
-//!  HSET ─▶ Shard::changed ─▶ shard_indexes ─▶ index ─▶ columns       on each shard, in the same turn
-//!  FT.SEARCH ─▶ coordinator ─▶ responses of all shards ─▶ reply      on the client's core
+//!  HSET ─▶ DirtyKeys ─▶ LocalIndexes ─▶ DocumentIndex             on each shard, in the same turn
+//!  FT.SEARCH ─▶ SearchCoordinator ─▶ all shards ─▶ merged reply   on the client's core
 //! ```
 //!
 //! | module | contents |
@@ -10,10 +10,11 @@
 //! | `schema` | the definitions of indexes, the same on all shards |
 //! | `text` | tokens, phonetic codes and highlighting |
 //! | `vector` | distances, quantization, and the HNSW graph |
-//! | `index` | the indexes of a shard: columns and inverted indexes |
+//! | `index` | the indexes of a shard: field indexes and inverted indexes |
 //! | `query` | requests, the query language, matching and scores |
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |
+//! | `error` | the errors of all these, and their reply texts |
 //!
 //! Invariants: a search sees every write that was acknowledged, and indexes keep no second copy of
 //! the documents.
@@ -21,6 +22,7 @@
 //! Based on the RediSearch command reference and query language, dialect 2.
 
 mod aggregate;
+mod error;
 pub(crate) mod exec;
 mod index;
 mod query;
@@ -31,10 +33,12 @@ mod vector;
 #[cfg(test)]
 mod tests;
 
+pub use error::SEARCH_OUT_OF_MEMORY;
 pub(crate) use exec::coordinator::search_single_shard;
 pub use exec::coordinator::{SearchCoordinator, SearchStep};
-pub use exec::memory::{SEARCH_OUT_OF_MEMORY, SearchMemory};
+pub use exec::memory::SearchMemory;
 pub use exec::participants::{ReceivedResponse, SearchTargets, ShardAddress};
+pub use exec::shard_request::ShardRequest;
 pub(crate) use index::shard_indexes::{DirtyKeys, LocalIndexes};
 pub use schema::catalog::IndexCatalog;
 pub use schema::key_access::IndexKeyAccess;

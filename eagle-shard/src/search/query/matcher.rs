@@ -2,9 +2,9 @@
 //! to IDs.
 //!
 //! ```text
-//!  Clause ─▶ Matcher ─▶ candidates   a bitmap that is a superset of the matches
-//!                    ├▶ matches      tests one document at a time
-//!                    └▶ score
+//!  QueryClause ─▶ QueryMatcher ─┬▶ candidates   a bitmap that is a superset of the matches
+//!                               ├▶ matches      tests one document at a time
+//!                               └▶ score
 //! ```
 //!
 //! The scorers are those of RediSearch: `BM25STD`, `TFIDF` and their variants.
@@ -96,7 +96,7 @@ impl ScorerKind {
 
 /// Term statistics for scoring, of one shard or of all.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TermStats {
+pub struct TermStats {
     pub(crate) documents: u64,
     pub(crate) total_tokens: u64,
     /// The document frequency of each term.
