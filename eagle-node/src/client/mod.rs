@@ -1,17 +1,19 @@
-//! Loads data from other servers: from Redis or Valkey files, and over the network. The work runs
-//! on threads other than the cores, and never blocks a core.
+//! The node as a RESP client, of other servers and of its own cores. These connections block, so
+//! they are never used on a core's thread.
 //!
-//! ```text
-//!   RDB, AOF ─▶ import ──────┐                    ┌─▶ core 0     each pipeline is a connection to a
-//!                            ├─▶ sharded loader ──┼─▶ core 1     core that carries ordinary commands
-//!   a primary ─▶ replica ────┘                    └─▶ ...
-//! ```
+//! | module | contents |
+//! | --- | --- |
+//! | `connection` | a connection to a server: connects, logs in, sends requests and reads replies |
+//! | `pipeline` | a stream of commands whose replies are only checked for errors |
+//! | `sharded_loader` | one pipeline per core, for imports, full syncs and slot migrations |
+//! | `loopback_listeners` | connections to this node's own cores |
+//! | `request_parser` | splits an AOF or a replication stream into commands |
+//! | `tls_proxy` | a thread that adds TLS to a connection |
 //!
-//! - A busy core stops reading from its pipeline, which blocks the loading thread.
-//! - The commands are never rejected
-//!   ([`Session::is_internal`](crate::core::connection::Session::is_internal)).
-//! - An error reply to any of them aborts the load: nothing is skipped silently.
-//! - Slots that move to another node go the same way (`cluster::migration`): its lanes lead there.
+//! - A busy core stops reading from its pipeline, which blocks the sending thread.
+//! - A core treats loopback connections as internal (`Session::is_internal`), and never rejects
+//!   their commands.
+//! - An error reply in a pipeline aborts the load: nothing is skipped silently.
 
 pub(crate) mod connection;
 mod loopback_listeners;

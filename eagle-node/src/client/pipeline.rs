@@ -1,10 +1,8 @@
-//! [`CommandPipeline`]: a pipelined connection from a thread to one core, which executes its commands in
-//! order.
+//! [`CommandPipeline`]: a pipelined connection from a thread to one core, which executes its
+//! commands in order.
 //!
 //! ```text
-//!  request ─▶ out ─▶ socket ─▶ core
-//!              ▲                │
-//!               └── replies ◀────┘  a reader thread counts replies and keeps the first error
+//!   request ─▶ buffer ─▶ socket ─▶ core ─▶ reader thread: counts replies, keeps the first error
 //! ```
 //!
 //! Requests are kept until they have a reply, so that an error can name its command.

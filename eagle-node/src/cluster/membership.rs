@@ -3,7 +3,7 @@
 //! ```text
 //!    alone ── meet, invite, seeds ────▶ joining ── Joined ──▶ a member ── forget, reset ──▶ leaving ─┐
 //!      ▲                                   │ rejected                                                │
-//!     └───────────────────────────────────┴─────────────── no longer in the Raft group ◀────────────┘
+//!      └───────────────────────────────────┴─────────────── no longer in the Raft group ◀────────────┘
 //! ```
 //!
 //! Each node bootstraps a single-node cluster at its first start. It joins another cluster by
@@ -133,16 +133,8 @@ impl ControlPlane {
             ClusterRequest::Join(_) | ClusterRequest::Invite(_) if !is_settled => {
                 ClusterResponse::Busy
             }
-            ClusterRequest::Join(mut proposal) => {
-                if let TopologyEntry::NodeJoin { node, .. } = &mut proposal.entry
-                    && node.addresses.host.is_empty()
-                {
-                    node.addresses.host = from.to_string();
-                }
-                remember(&mut self.accepted_joins, proposal.request);
-                // The new node needs this node's address to respond to it.
-                self.announce_changes();
-                return self.submit_proposal(ProposalWaiter::JoiningPeer(waiter_id), proposal);
+            ClusterRequest::Join(proposal) => {
+                return self.accept_join(waiter_id, proposal, from);
             }
             ClusterRequest::Invite(_) if !self.is_alone() => {
                 ClusterResponse::Refused(BOTH_IN_CLUSTERS.to_owned())
@@ -156,15 +148,7 @@ impl ControlPlane {
             ClusterRequest::IsMember { cluster, .. } if cluster != self.identity.cluster => {
                 ClusterResponse::Busy
             }
-            ClusterRequest::IsMember { node, .. } => {
-                let (conf, id) = (self.member.conf(), node.raft_id());
-                let votes = [&conf.voters, &conf.learners, &conf.voters_outgoing]
-                    .iter()
-                    .any(|ids| ids.contains(&id));
-                let is_member = votes || self.topology().node(node).is_some();
-                let watermark = self.watermarks().get(&node).copied();
-                ClusterResponse::Membership { is_member, index: self.member.applied(), watermark }
-            }
+            ClusterRequest::IsMember { node, .. } => self.membership_of(node),
             ClusterRequest::Status => ClusterResponse::Status(self.status()),
             ClusterRequest::Leave if self.is_stopped() => {
                 ClusterResponse::Refused(self.stopped_error())
@@ -190,6 +174,30 @@ impl ControlPlane {
             }
         };
         self.actions.push(ControlAction::Respond(waiter_id, response));
+    }
+
+    /// Proposes to admit the node that has sent a join request from the address `from`.
+    fn accept_join(&mut self, waiter_id: WaiterId, mut proposal: TopologyProposal, from: IpAddr) {
+        if let TopologyEntry::NodeJoin { node, .. } = &mut proposal.entry
+            && node.addresses.host.is_empty()
+        {
+            node.addresses.host = from.to_string();
+        }
+        remember(&mut self.accepted_joins, proposal.request);
+        // The new node needs this node's address to respond to it.
+        self.announce_changes();
+        self.submit_proposal(ProposalWaiter::JoiningPeer(waiter_id), proposal);
+    }
+
+    /// The response to a node that asks whether it is still a member.
+    fn membership_of(&self, node: NodeId) -> ClusterResponse {
+        let (conf, id) = (self.member.conf(), node.raft_id());
+        let votes = [&conf.voters, &conf.learners, &conf.voters_outgoing]
+            .iter()
+            .any(|ids| ids.contains(&id));
+        let is_member = votes || self.topology().node(node).is_some();
+        let watermark = self.watermarks().get(&node).copied();
+        ClusterResponse::Membership { is_member, index: self.member.applied(), watermark }
     }
 
     /// Whether this node has been joining another cluster for long, and has certainly not admitted

@@ -1,13 +1,13 @@
-//! The cluster's control plane: all nodes agree through Raft on the cluster's members and their
-//! slots. Keys and values never pass through it.
+//! Cluster mode. In the control plane, all nodes agree through Raft on the cluster's members and
+//! their slots. Keys and values never pass through Raft.
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `control_plane` | the node's part: requests, questions, turns |
-//! | `membership` | its way into a cluster and out of it |
+//! | `control_plane` | one node's state machine: proposals, requests to peers, and ticks |
+//! | `membership` | joining and leaving a cluster |
 //! | `replacement` | how an empty node replaces a lost one |
 //! | `recovery` | recovery from a permanent loss of the majority |
-//! | `messages` | what nodes ask each other |
+//! | `messages` | the requests and responses between nodes |
 //! | `raft` | the Raft group: members, voters, the log and its store |
 //! | [`bus`] | connections between nodes: authentication, frames, pub/sub and searches |
 //! | [`failover`] | elections, leases, handover, and checks for stale data |

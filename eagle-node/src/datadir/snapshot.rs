@@ -1,8 +1,8 @@
 //! The snapshot thread, which writes RDB files so that no core waits for the disk.
 //!
 //! ```text
-//!  core 0 ─▶ cut, index ─┐                                                 dump.rdb.new
-//!  core 1 ─▶ cut, index ─┼─▶ gather: all parts ─▶ write, shard by shard ─▶ sync ─▶ rename ─▶ dump.rdb
+//!   core 0 ─▶ cut, index ─┐                                                 dump.rdb.new
+//!   core 1 ─▶ cut, index ─┼─▶ gather: all parts ─▶ write, shard by shard ─▶ sync ─▶ rename ─▶ dump.rdb
 //!   core n ─▶ cut, index ─┘   (index: unnamed file)
 //! ```
 //!

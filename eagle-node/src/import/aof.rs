@@ -1,9 +1,9 @@
 //! Loads a Redis or Valkey append-only file (AOF): a log of commands, usually after a snapshot.
 //!
 //! ```text
-//!  appendonlydir/appendonly.aof.manifest   file NAME seq 1 type b     the base, a snapshot or a log
+//!   appendonlydir/appendonly.aof.manifest   file NAME seq 1 type b     the base, a snapshot or a log
 //!                                           file NAME seq 1 type i     increments, in this order
-//!  appendonly.aof                          before Redis 7: one file, which may begin with a snapshot
+//!   appendonly.aof                          before Redis 7: one file, which may begin with a snapshot
 //! ```
 
 use std::{

@@ -116,6 +116,29 @@ impl ImportSource {
     }
 }
 
+/// The AOF or the snapshot that Redis or Valkey has left in the directory, if there is one.
+fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, String> {
+    let dir = Path::new(&config.dir);
+    let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
+    let logs = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
+    let log = logs.into_iter().find(|path| path.is_file());
+    let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
+    Ok(match (log, snapshot, config.appendonly) {
+        (Some(log), Some(snapshot), None) => {
+            return Err(format!(
+                "A Redis has left a log ('{}') and a snapshot ('{}') here, and EagleDB begins \
+                     with one of them: start it once with '--appendonly yes' if that Redis had \
+                     'appendonly yes', else with '--load-snapshot {}'.",
+                log.display(),
+                snapshot.display(),
+                snapshot.display()
+            ));
+        }
+        (Some(log), _, None | Some(true)) => Some(log),
+        (_, snapshot, _) => snapshot,
+    })
+}
+
 impl ImportPlan {
     /// Determines what to import. `has_data` means that pools exist already.
     ///
@@ -171,24 +194,7 @@ impl ImportPlan {
         if !has_persistence && saves && own_snapshot.is_file() {
             return Ok(plan(ImportSource::Snapshot(absolute(&own_snapshot)), false));
         }
-        let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
-        let logs = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
-        let log = logs.into_iter().find(|path| path.is_file());
-        let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
-        let chosen = match (log, snapshot, config.appendonly) {
-            (Some(log), Some(snapshot), None) => {
-                return Err(format!(
-                    "A Redis has left a log ('{}') and a snapshot ('{}') here, and EagleDB begins \
-                     with one of them: start it once with '--appendonly yes' if that Redis had \
-                     'appendonly yes', else with '--load-snapshot {}'.",
-                    log.display(),
-                    snapshot.display(),
-                    snapshot.display()
-                ));
-            }
-            (Some(log), _, None | Some(true)) => Some(log),
-            (_, snapshot, _) => snapshot,
-        };
+        let chosen = find_redis_file(config)?;
         let source = chosen.map(|path| ImportSource::from_path(absolute(&path))).transpose()?;
         Ok(source.and_then(|source| plan(source, false)))
     }

@@ -1,6 +1,6 @@
-//! Loads the files of a Redis or Valkey: snapshots (RDB) and append-only files (AOF).
+//! Loads the files of Redis or Valkey: snapshots (RDB) and append-only files (AOF).
 //!
-//! Threads that are no cores read them, and send the data to the cores as commands
+//! Threads other than the cores read them, and send the data to the cores as commands
 //! ([`crate::client`]).
 
 mod aof;

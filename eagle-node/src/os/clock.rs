@@ -1,4 +1,4 @@
-//! The clock of the cores. A core reads it once a turn, and for each message from another core.
+//! The node's clock. A core reads it once a turn, and again for each message from another core.
 
 use std::{
     mem::MaybeUninit,

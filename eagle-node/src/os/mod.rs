@@ -1,5 +1,5 @@
-//! What the node needs of the operating system: clocks, signals, CPUs, devices, listening sockets,
-//! TLS, the supervisor, and the queues and eventfds between threads.
+//! Operating system services: clocks, signals, CPUs, devices, listening sockets, TLS, the service
+//! supervisor, and the queues and eventfds between threads.
 
 pub(crate) mod allocator;
 pub mod clock;

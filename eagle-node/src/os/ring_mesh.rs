@@ -2,9 +2,9 @@
 //! core to each other core, and an eventfd per core to wake it.
 //!
 //! ```text
-//!            to 0   to 1   to 2        each ──▶ holds up to CAPACITY messages; a push and a pop are a few
-//! core 0             ──▶    ──▶        nanoseconds and no system call
-//! core 1      ──▶           ──▶
+//!             to 0   to 1   to 2        each ──▶ holds up to CAPACITY messages; a push and a pop are a few
+//!  core 0             ──▶    ──▶        nanoseconds and no system call
+//!  core 1      ──▶           ──▶
 //!  core 2      ──▶    ──▶               each core has an asleep flag, and an eventfd that it reads
 //! ```
 //!

@@ -1,6 +1,6 @@
-//! Replication, as Redis' `PSYNC` protocol has it.
+//! Replication, with Redis' `PSYNC` protocol.
 //!
-//! | module | what it has |
+//! | module | contents |
 //! | --- | --- |
 //! | [`primary`] | the backlog, full syncs, and the thread that serves replicas |
 //! | [`replica`] | the link to the primary, the replay of its stream, and changes of role |

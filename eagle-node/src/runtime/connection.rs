@@ -2,16 +2,16 @@
 //! flight.
 //!
 //! ```text
-//!  receiving:   Off ──arm──▶ On ──pause or close──▶ Stopping ──last completion──▶ Off
-//!                            └──────last completion (no buffers, end of stream, error, one piece only)──▶ Off
+//!   receiving:   Off ──arm──▶ On ──pause or close──▶ Stopping ──last completion──▶ Off
+//!                             └──────last completion (no buffers, end of stream, error, one piece only)──▶ Off
 //!   sending:     idle ──take_output──▶ send buffer in flight ──completions──▶ idle
 //!   lingering:   set once; nothing more is sent, and input counts down to the close
 //!   closing:     set once; shuts the socket down, so that both operations end; then the slot is free
 //! ```
 //!
-//! Invariants: `flying` neither changes nor moves while a send is in flight, nor does `filling`
-//! during a receive. The descriptor is closed and the slot reused only after the last completion,
-//! and with a new generation.
+//! Invariants: `send_buffer` neither changes nor moves while a send is in flight, nor does
+//! `receive_buffer` during a receive. The descriptor is closed and the slot reused only
+//! after the last completion, and with a new generation.
 
 use std::{
     io,

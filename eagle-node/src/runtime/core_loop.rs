@@ -2,12 +2,12 @@
 //! performs the core's actions. It makes no decisions about data.
 //!
 //! ```text
-//!   a turn:  closed connections ────────┐
-//!           completions ───────────────┼─▶ Core::step ─▶ Core::end_turn ─▶ actions ─▶ messages posted, sends queued
-//!            messages, the tick ────────┘                                        │ (and storage I/O)
-//!  between: work left ──▶ submit, next turn          one io_uring_enter a turn ◀┘
-//!            none, but work came in quick succession ──▶ spin (`spin-us`)
-//!           none ──▶ sleep in the ring until a completion, or the next tick
+//!   a turn:   completions, closed connections, messages, the tick
+//!               ─▶ Core::step ─▶ Core::end_turn ─▶ actions: messages, sends, storage I/O
+//!               ─▶ one io_uring_enter
+//!   between:  work is left ─────────────────────▶ next turn
+//!             none, but requests are frequent ──▶ spin (`spin-us`)
+//!             none ─────────────────────────────▶ sleep until a completion or the next tick
 //! ```
 //!
 //! A core sleeps in its own ring (`idle`), so anything that it waits for wakes it at once:

@@ -1,6 +1,17 @@
 //! The reactor: the event loop that drives one core on one thread. It turns completions of the
-//! thread's io_uring into events for the core, and carries out the core's actions on sockets and
+//! thread's io_uring into events for the core, and performs the core's actions on sockets and
 //! files.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `core_loop` | the event loop |
+//! | `ring` | the io_uring and its receive buffers |
+//! | `connection`, `socket_io` | client sockets, and a core's direct access to them |
+//! | `storage` | writes, syncs and growth of the core's pool |
+//! | `checkpoint` | writes the core's checkpoint file |
+//! | `lending` | lets another thread borrow a sleeping core |
+//! | `handles` | the node-wide handles that each core's thread gets |
+//! | `stats_request` | requests for a core's statistics |
 
 pub(crate) mod checkpoint;
 mod connection;

@@ -1,12 +1,11 @@
-//! Performs a core's I/O on its pool file ([`crate::core::event::PoolIo`]), through the core's own
-//! ring.
+//! [`PoolIo`] performs a core's I/O on its pool file, through the core's own ring.
 //!
 //! ```text
 //!   Write  ─▶ one write per range ─(linked)─▶ fdatasync        Grow  ─▶ fallocate ─▶ write zeros ─▶ fdatasync
 //!             short write: retry the rest, then sync separately        ─▶ drop the zeros from the page cache
 //!          or, if nothing else needs a sync:
 //!             one direct, self-syncing write per range
-//!  Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
+//!   Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
 //! ```
 //!
 //! It also performs the scrub's reads ([`scrub_reader`]).
@@ -266,39 +265,35 @@ impl PoolIo {
                 self.punch = Some(ranges);
                 self.punch_next(ring);
             }
-            Action::Grow(ranges) => {
-                assert!(self.growth.is_none(), "a core has one growth in flight at a time");
-                let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-                let reserve = if bytes > EXTENT_BYTES_MAX {
-                    WRITE_RESERVE_BYTES
-                } else {
-                    DELETE_RESERVE_BYTES
-                };
-                let lacks_space = eagle_pmem::free_bytes(&self.growth_file)
-                    .is_ok_and(|left| left < bytes + reserve);
-                let fault = faults.growth_error(self.core);
-                let fault = fault.or(lacks_space.then_some(libc::ENOSPC));
-                if fault.is_some() {
-                    ring.nop(GROW);
-                } else {
-                    ring.allocate(
-                        GROW,
-                        self.growth_file.as_raw_fd(),
-                        &allocation_range(&ranges[0]),
-                    );
-                }
-                let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
-                self.growth = Some(PendingGrowth {
-                    ranges,
-                    at: 0,
-                    done: 0,
-                    step: GrowthStep::Allocating,
-                    fault,
-                    zeros,
-                });
-            }
+            Action::Grow(ranges) => self.start_growth(ranges, ring, faults),
         }
         self.advance(ring, faults);
+    }
+
+    /// Starts allocating these ranges of the pool file.
+    fn start_growth(&mut self, ranges: Vec<Range<u64>>, ring: &mut Ring, faults: &FaultInjector) {
+        assert!(self.growth.is_none(), "a core has one growth in flight at a time");
+        let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+        let reserve =
+            if bytes > EXTENT_BYTES_MAX { WRITE_RESERVE_BYTES } else { DELETE_RESERVE_BYTES };
+        let lacks_space =
+            eagle_pmem::free_bytes(&self.growth_file).is_ok_and(|left| left < bytes + reserve);
+        let fault = faults.growth_error(self.core);
+        let fault = fault.or(lacks_space.then_some(libc::ENOSPC));
+        if fault.is_some() {
+            ring.nop(GROW);
+        } else {
+            ring.allocate(GROW, self.growth_file.as_raw_fd(), &allocation_range(&ranges[0]));
+        }
+        let zeros = vec![0; ZERO_CHUNK_BYTES].into_boxed_slice();
+        self.growth = Some(PendingGrowth {
+            ranges,
+            at: 0,
+            done: 0,
+            step: GrowthStep::Allocating,
+            fault,
+            zeros,
+        });
     }
 
     /// Handles the completion of an operation.

@@ -85,59 +85,7 @@ impl SubmittedJob {
             (settings.handles.shared.clone(), settings.waker.clone(), reply_to.clone());
         let context = context.clone();
         let work = move || {
-            let result = match &task {
-                JobTask::Cluster(changes) => changes
-                    .iter()
-                    .try_for_each(|cluster_change| {
-                        change_cluster(&context, &shared, cluster_change).map(drop)
-                    })
-                    .map(|()| changes.len() as i64),
-                JobTask::ImportSlots { id, attempt } => {
-                    let prepared = context
-                        .migrator
-                        .as_ref()
-                        .map(|migrator| migrator.prepare_incoming(*id, *attempt));
-                    prepared.transpose().map(|_| 0)
-                }
-                JobTask::AwaitSlots(id) => {
-                    let ended = context
-                        .migrator
-                        .as_ref()
-                        .map(|migrator| migrator.wait_for_migration_end(*id));
-                    ended.transpose().map(|_| 0)
-                }
-                JobTask::ClusterIfEmpty { slot, error: reason, cluster_change } => {
-                    let change = |cluster_change: &ClusterChange| {
-                        change_cluster(&context, &shared, cluster_change)
-                    };
-                    change_if_empty(
-                        &context.loopback,
-                        &shared,
-                        (*slot, reason),
-                        cluster_change,
-                        change,
-                    )
-                    .map(|()| 0)
-                }
-                JobTask::ReplicaOf { primary, is_deferred: is_async } => {
-                    replicate_from(&context.replica_controller, primary, *is_async)
-                }
-                JobTask::Failover { request, is_deferred: is_async } => {
-                    context.replica_controller.fail_over(request.clone(), *is_async).map(|()| 0)
-                }
-                JobTask::Migrate { args: argv, database, migrated } => {
-                    let (loopback, args) = (&context.loopback, argv.as_args());
-                    migrate(loopback, &shared, tls_proxy::connect, database.0, args, migrated)
-                        .map(i64::from)
-                }
-                JobTask::ChangeDefinitions(argv) => match &context.control {
-                    Some(control) => {
-                        index_definitions::change_in_cluster(&shared, control, argv.as_args())
-                    }
-                    None => run_file_job(&task, &shared),
-                },
-                _ => run_file_job(&task, &shared),
-            };
+            let result = run_blocking_job(&task, &shared, &context);
             send_result(&sender, &waker, fan_out, result);
         };
         if let Err(error) = thread::Builder::new().name("errand".to_owned()).spawn(work) {
@@ -148,6 +96,53 @@ impl SubmittedJob {
                 Err(format!("ERR no thread for it: {error}")),
             );
         }
+    }
+}
+
+/// Runs a job that may block, on the job's own thread.
+fn run_blocking_job(
+    task: &JobTask,
+    shared: &SharedState,
+    context: &JobContext,
+) -> Result<i64, String> {
+    match task {
+        JobTask::Cluster(changes) => changes
+            .iter()
+            .try_for_each(|cluster_change| {
+                change_cluster(context, shared, cluster_change).map(drop)
+            })
+            .map(|()| changes.len() as i64),
+        JobTask::ImportSlots { id, attempt } => {
+            let prepared =
+                context.migrator.as_ref().map(|migrator| migrator.prepare_incoming(*id, *attempt));
+            prepared.transpose().map(|_| 0)
+        }
+        JobTask::AwaitSlots(id) => {
+            let ended =
+                context.migrator.as_ref().map(|migrator| migrator.wait_for_migration_end(*id));
+            ended.transpose().map(|_| 0)
+        }
+        JobTask::ClusterIfEmpty { slot, error: reason, cluster_change } => {
+            let change =
+                |cluster_change: &ClusterChange| change_cluster(context, shared, cluster_change);
+            change_if_empty(&context.loopback, shared, (*slot, reason), cluster_change, change)
+                .map(|()| 0)
+        }
+        JobTask::ReplicaOf { primary, is_deferred: is_async } => {
+            replicate_from(&context.replica_controller, primary, *is_async)
+        }
+        JobTask::Failover { request, is_deferred: is_async } => {
+            context.replica_controller.fail_over(request.clone(), *is_async).map(|()| 0)
+        }
+        JobTask::Migrate { args: argv, database, migrated } => {
+            let (loopback, args) = (&context.loopback, argv.as_args());
+            migrate(loopback, shared, tls_proxy::connect, database.0, args, migrated).map(i64::from)
+        }
+        JobTask::ChangeDefinitions(argv) => match &context.control {
+            Some(control) => index_definitions::change_in_cluster(shared, control, argv.as_args()),
+            None => run_file_job(task, shared),
+        },
+        _ => run_file_job(task, shared),
     }
 }
 

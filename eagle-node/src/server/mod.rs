@@ -1,22 +1,22 @@
-//! The runtime: all code that deals with glommio, io_uring, sockets, clocks and threads. It starts
-//! each core on a pinned thread, turns I/O into events for the cores, and performs their actions.
+//! The server process: starts a node's threads, runs its main thread, and shuts it down.
 //!
 //! ```text
-//!  main thread:    preflight ─▶ pools ─▶ listeners ─▶ a thread a core, pinned (cpus) ─▶ wakes stuck cores (watchdog), waits for the end
-//!                                              └─ glommio executor
-//!                                                    └─ core loop: core, io_uring, connections, mesh
-//!  signals thread: SIGTERM, SIGINT ─▶ main thread ─▶ replicas have all ─▶ all cores drain ─▶ the end (shutdown)
-//!  cluster thread: agrees with the other nodes of a cluster (cluster::driver)
-//!  snapshot thread: writes snapshots from what the cores send it (datadir::snapshot)
-//!   replicas thread: sends the cores' writes to replicas ([`crate::replication::primary`])
-//!  tls threads:    encrypt for replicas, and for links to other servers (client::tls_proxy)
-//!  admin thread:   HTTP; asks the cores how they are, which they say with their next tick (http)
+//!   preflight ─▶ lock the directory ─▶ listen ─▶ open pools ─▶ service threads ─▶ cores ─▶ ready
+//!   SIGTERM, SIGINT or SHUTDOWN ─▶ replicas catch up ─▶ cores drain their clients ─▶ exit
 //! ```
 //!
-//! Besides shutdown, the main thread applies `CONFIG SET` for process-wide settings (`settings`).
-//!
-//! Invariants: a core is only accessed by its own thread. The runtime makes no decisions about
-//! data, so it needs no simulation.
+//! | module | contents |
+//! | --- | --- |
+//! | [`preflight`] | checks of the kernel and of resource limits |
+//! | `start` | the directory, listeners, pools and shared state, before the cores start |
+//! | `core_thread` | a core's pinned thread, which runs the event loop of `crate::runtime` |
+//! | `jobs` | background jobs that the cores submit |
+//! | `offload_pool` | the threads that run offloaded commands |
+//! | `settings` | `CONFIG SET` for process-wide settings |
+//! | `http` | the admin port: metrics and health checks |
+//! | `watchdog` | detects and wakes stuck cores |
+//! | `progress_bar` | loading progress on a terminal |
+//! | `shutdown` | the main thread's loop, and the steps of a shutdown |
 
 mod core_thread;
 mod http;
@@ -70,7 +70,7 @@ use crate::{
     },
     datadir::{
         pools::{NewPoolParams, Pool, PoolSet},
-        snapshot,
+        snapshot::{self, SnapshotSender},
     },
     import::files::ImportPlan,
     origin::{CoreId, monotonic_ns},
@@ -85,9 +85,12 @@ use crate::{
         sigbus, signal,
         supervisor::ServiceNotifier,
     },
-    replication::replica::role_file::restore_role,
+    replication::{
+        primary::{ReplSender, SavedBacklog},
+        replica::role_file::restore_role,
+    },
     runtime::{core_loop::jobs::SubmittedJob, handles::NodeHandles, lending, ring},
-    shared::{published::RcuCell, shutdown::ShutdownState},
+    shared::{SharedState, published::RcuCell, shutdown::ShutdownState},
 };
 
 /// How often the main thread refreshes the memory usage.
@@ -165,6 +168,30 @@ enum MainEvent {
     CoreExited(Result<(), StartError>),
 }
 
+/// Applies the process-wide settings that precede everything else.
+fn prepare_process(config: &Config) -> Result<(), StartError> {
+    allocator::tune_malloc(host::usable_memory(config.maxmemory));
+    signal::allow_interrupts().map_err(|error| StartError::System { what: "handle SIGURG", error })
+}
+
+/// Starts the threads for replication, snapshots, role changes and slot migration.
+fn start_services(
+    shared: &Arc<SharedState>,
+    loopback: Arc<LoopbackListeners>,
+    control: Option<Arc<ClusterHandle>>,
+    shutdown: &Arc<ShutdownState>,
+    waker: &CoreWaker,
+    saved_backlog: Option<SavedBacklog>,
+) -> io::Result<(ReplSender, SnapshotSender, JobContext)> {
+    let (cores, core_waker) = (shared.config().1.shards, waker.clone());
+    let replicas = start::start_replication(shared, move || core_waker.wake_all(), saved_backlog)?;
+    let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())?;
+    let replica_controller =
+        start::start_replica_controller(&loopback, shared, &replicas, shutdown)?;
+    let migrator = start::start_migrator(&loopback, shared, &replicas, control.as_ref())?;
+    Ok((replicas, snapshots, JobContext::new(loopback, replica_controller, control, migrator)))
+}
+
 impl ServerNode {
     /// Starts a node without handling signals. Port 0 means any free port.
     ///
@@ -195,9 +222,7 @@ impl ServerNode {
         sender: Sender<MainEvent>,
         receiver: Receiver<MainEvent>,
     ) -> Result<Self, StartError> {
-        allocator::tune_malloc(host::usable_memory(config.maxmemory));
-        signal::allow_interrupts()
-            .map_err(|error| StartError::System { what: "handle SIGURG", error })?;
+        prepare_process(&config)?;
         let supervisor = ServiceNotifier::detect(config.supervised);
         start::enter_directory(&mut config)?;
         let admin = AdminServer::start(&mut config)?;
@@ -229,18 +254,9 @@ impl ServerNode {
         let shutdown_handles = (&shutdown, &waker);
         let control = ClusterHandle::start(&shared, &loopback, positions, clock, shutdown_handles)?
             .map(Arc::new);
-        let no_thread = |error| StartError::System { what: "start a thread", error };
-        let core_waker = waker.clone();
-        let replicas =
-            start::start_replication(&shared, move || core_waker.wake_all(), saved_backlog)
-                .map_err(no_thread)?;
-        let snapshots = snapshot::start(cores, shared.clone(), waker.clone(), replicas.clone())
-            .map_err(no_thread)?;
-        let replica_controller =
-            start::start_replica_controller(&loopback, &shared, &replicas, &shutdown)
-                .map_err(no_thread)?;
-        let migrator = start::start_migrator(&loopback, &shared, &replicas, control.as_ref())
-            .map_err(no_thread)?;
+        let (replicas, snapshots, job_context) =
+            start_services(&shared, loopback, control, &shutdown, &waker, saved_backlog)
+                .map_err(|error| StartError::System { what: "start a thread", error })?;
         let addresses = listeners.addresses();
         let listeners = Arc::new(RcuCell::new(Arc::new(listeners)));
         let handles =
@@ -257,7 +273,7 @@ impl ServerNode {
             has_announced_ready: false,
             supervisor,
             watchdog: CoreWatchdog::new(),
-            job_context: JobContext::new(loopback, replica_controller, control, migrator),
+            job_context,
             progress: LoadProgressBar::default(),
         };
         if let Some(admin) = &node.admin {

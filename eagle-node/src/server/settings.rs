@@ -4,7 +4,7 @@
 //! ```text
 //!   core: CONFIG SET ─▶ a job ─▶ main thread: chdir, listen, publish, close the old ports
 //!         all cores reload and update their listeners ◀─┘
-//!        +OK
+//!         +OK
 //! ```
 //!
 //! This keeps cores from blocking on DNS and the file system, and serializes the changes of

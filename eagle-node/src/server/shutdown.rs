@@ -4,7 +4,7 @@
 //!   SIGTERM, SHUTDOWN ─▶ a final snapshot, if there are save points
 //!     ├─▶ writes are paused until all replicas have caught up ───────────┐
 //!     │     └─▶ SHUTDOWN ABORT: the node resumes                         │
-//!    └─▶ no replica, SHUTDOWN NOW, shutdown-timeout 0 ──────────────────┴─▶ the cores drain ─▶ exit
+//!     └─▶ no replica, SHUTDOWN NOW, shutdown-timeout 0 ──────────────────┴─▶ the cores drain ─▶ exit
 //! ```
 //!
 //! The primary of a cluster group first hands over to a replica ([`crate::cluster::driver`]).
@@ -130,16 +130,7 @@ impl ServerNode {
             }
             if last_refresh.elapsed() >= REFRESH_INTERVAL {
                 last_refresh = Instant::now();
-                host::refresh(&self.handles.shared);
-                self.report_progress();
-                let was_saving =
-                    std::mem::replace(&mut is_saving, self.is_saving_final_snapshot(&progress));
-                if is_saving {
-                    // The final snapshot may take any amount of time.
-                    self.supervisor.notify_stopping(SAVE_EXTENSION);
-                } else if was_saving && progress.deadline.is_none() {
-                    self.supervisor.notify_resumed();
-                }
+                self.refresh_status(&progress, &mut is_saving);
             }
             self.supervisor.ping(&self.handles.shared.heartbeat);
             // Cores exit one by one, and then stop ticking.
@@ -175,6 +166,20 @@ impl ServerNode {
         self.handles.listeners.load().remove_unix_socket();
         tracing::warn!("EagleDB is now ready to exit, bye bye...");
         Ok(())
+    }
+
+    /// Refreshes the host's statistics, and reports progress to the terminal and the supervisor.
+    /// `is_saving` is whether the final snapshot was being written at the last call.
+    fn refresh_status(&mut self, progress: &ShutdownProgress, is_saving: &mut bool) {
+        host::refresh(&self.handles.shared);
+        self.report_progress();
+        let was_saving = std::mem::replace(is_saving, self.is_saving_final_snapshot(progress));
+        if *is_saving {
+            // The final snapshot may take any amount of time.
+            self.supervisor.notify_stopping(SAVE_EXTENSION);
+        } else if was_saving && progress.deadline.is_none() {
+            self.supervisor.notify_resumed();
+        }
     }
 
     fn is_saving_final_snapshot(&self, progress: &ShutdownProgress) -> bool {

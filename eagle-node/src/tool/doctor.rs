@@ -7,8 +7,8 @@
 //! | 1 | something makes a node slower, smaller or less durable than it could be |
 //! | 2 | something keeps a node from starting |
 //!
-//! It asks what a start asks ([`crate::server::preflight`], `start`), and beside that what a start
-//! puts up with (`machine`, `storage`). Nothing is changed but the limits of its own process.
+//! It runs the checks of a start ([`crate::server::preflight`], `start`), and looks for problems
+//! that a start tolerates (`machine`, `storage`). It changes nothing but its own process limits.
 //! Limits are those of whoever runs it: for the packaged service, run it as the service's user
 //! under the service's limits (`deploy/manual/install.md`).
 

@@ -1,8 +1,8 @@
 //! `eagle-node cluster rebalance | drain`: redistributes slots among a cluster's primaries, and
 //! shows the progress.
 //!
-//! The nodes migrate the slots themselves ([`crate::client`]), so nothing is lost if this program
-//! exits early.
+//! The nodes migrate the slots themselves ([`crate::cluster::migration`]), so nothing is lost if
+//! this program exits early.
 
 use std::{
     collections::BTreeSet,

@@ -2,9 +2,8 @@
 //! addresses, and the groups that own slots.
 //!
 //! ```text
-//!  a command ─▶ Proposal ─▶ Raft ─▶ Topology::apply, on each node, in one order ─▶ published
-//!                                                                                     │
-//!                                    each core: slot ─▶ here | MOVED | ASK ◀──────────┘
+//!   command ─▶ TopologyProposal ─▶ Raft ─▶ Topology::apply, in the same order on each node
+//!           ─▶ published to the cores, which serve a slot or reply MOVED or ASK
 //! ```
 //!
 //! [`Topology::apply`] has no clock, no I/O and no randomness, so every node computes the same

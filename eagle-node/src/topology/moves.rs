@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   MoveBegin ─▶ MoveAttempt ─▶ the target gets the keys ──┬─▶ MoveEnd: the target owns the slots
-//!                   ▲                                     │
-//!                   └──── another attempt ◀───────────────┴─▶ MoveStop: they stay
+//!                    ▲                                     │
+//!                    └──── another attempt ◀───────────────┴─▶ MoveStop: they stay
 //! ```
 //!
 //! An attempt records the election epochs of both groups' primaries. Its commit is rejected if

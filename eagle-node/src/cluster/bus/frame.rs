@@ -1,12 +1,12 @@
 //! Frames: the wire format of the cluster bus.
 //!
 //! ```text
-//!  0        4          8                16     17
-//!  ┌────────┬──────────┬────────────────┬──────┬─────────┐
-//!  │ length │ checksum │ cluster        │ kind │ payload │   little-endian
-//!  └────────┴──────────┴────────────────┴──────┴─────────┘
+//!   0        4          8                16     17
+//!   ┌────────┬──────────┬────────────────┬──────┬─────────┐
+//!   │ length │ checksum │ cluster        │ kind │ payload │   little-endian
+//!   └────────┴──────────┴────────────────┴──────┴─────────┘
 //!   of the     CRC-32 of the rest
-//!  payload
+//!   payload
 //! ```
 //!
 //! A link can outlive the membership of its two nodes, so each frame carries its cluster ID. Frames

@@ -2,16 +2,16 @@
 //! ever waits for it.
 //!
 //! ```text
-//!   cores ─▶ job: a proposal ▶ ┌────────────────┐ ─▶ store: one transaction per ready batch
-//!  cluster port ─▶ frames ──▶ │ cluster thread │ ─▶ links: frames to other nodes
-//!  a tick each 100 ms ──────▶ └────────────────┘ ─▶ shared::cluster: the view ─▶ cores, metrics
+//!   proposals from jobs ──────▶ ┌─────────┐ ─▶ store: one transaction per ready batch
+//!   frames from other nodes ──▶ │ cluster │ ─▶ links: frames to other nodes
+//!   a tick every 100 ms ──────▶ └─ thread ┘ ─▶ shared::cluster: the view for cores and metrics
 //! ```
 //!
-//! What always holds: a frame that promises something leaves after the write that it promises. If
-//! the disk refuses a write, the thread tries it again and does nothing else. Then the other nodes
-//! take this one for dead, which is right: it could promise nothing. If a sync fails, that lasts
-//! until the node starts again ([`super::raft::store_file`]).
+//! Invariant: a frame that acknowledges a write is sent only after that write is durable. If a
+//! write fails, the thread retries it and does nothing else, so the other nodes consider this one
+//! down. After a failed sync, that lasts until the node restarts ([`super::raft::store_file`]).
 
+mod actions;
 mod health_checks;
 mod pool_report;
 mod recover_command;
@@ -57,9 +57,9 @@ use super::{
 use crate::{
     client::LoopbackListeners,
     cluster::{
-        ClusterRequest, ClusterResponse, ControlAction, ControlPlane, LocalNode, NodeAddress,
-        NodeIdentity, NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth,
-        StateWrite, WaiterId, bootstrap,
+        ClusterRequest, ClusterResponse, ControlPlane, LocalNode, NodeAddress, NodeIdentity,
+        NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth, StateWrite,
+        WaiterId, bootstrap,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeRequests},
@@ -458,7 +458,8 @@ impl ClusterThread {
             tokio::select! {
                 _ = ticks.tick() => self.tick(),
                 event = receiver.recv() => {
-                    self.handle_event_batch(event.expect("this thread has a sender"), &mut receiver);
+                    let event = event.expect("this thread has a sender");
+                    self.handle_event_batch(event, &mut receiver);
                 }
             }
             self.drive().await;
@@ -667,51 +668,7 @@ impl ClusterThread {
         }
         self.publish_view(true);
         for action in self.control_plane.take_actions() {
-            match action {
-                ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
-                ControlAction::SendRequest { request_id, at, request } => {
-                    let (bus, events) = (self.bus.clone(), self.events.clone());
-                    tokio::spawn(async move {
-                        let result = bus.call(&at, request).await;
-                        if let Ok((_, here)) = &result {
-                            let _ = events.send(ControlEvent::LocalAddress(here.ip())).await;
-                        }
-                        let result = result.map(|(response, _)| response);
-                        // The receiver is only gone at shutdown.
-                        let _ = events.send(ControlEvent::Response { request_id, result }).await;
-                    });
-                }
-                ControlAction::Respond(waiter_id, mut response) => {
-                    if let ClusterResponse::Status(status) = &mut response {
-                        status.unreached = self.unreachable_nodes();
-                    }
-                    if let Some(reply) = self.pending_requests.remove(&waiter_id) {
-                        // The other node may have given up.
-                        let _ = reply.send(response);
-                    }
-                }
-                ControlAction::HandOver(waiter_id, to) => {
-                    let (handover, reply) =
-                        (self.handover.clone(), self.pending_requests.remove(&waiter_id));
-                    let work = move || {
-                        let result = handover.hand_over(Some(to), false);
-                        let response = result
-                            .map_or_else(ClusterResponse::Refused, |()| ClusterResponse::Done);
-                        if let Some(reply) = reply {
-                            // The other node may have given up.
-                            let _ = reply.send(response);
-                        }
-                    };
-                    // Without a thread the other node gets no response, and proposes the failover
-                    // itself.
-                    let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
-                }
-                ControlAction::ReplyToClient(waiter_id, result) => {
-                    if let Some(on_result) = self.pending_changes.remove(&waiter_id) {
-                        on_result(result);
-                    }
-                }
-            }
+            self.perform_action(action);
         }
     }
 

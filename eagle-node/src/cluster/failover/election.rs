@@ -140,8 +140,8 @@ impl ElectionState {
             let in_sync: Vec<String> = group.in_sync.iter().map(NodeId::to_string).collect();
             tracing::error!(
                 "The group of node {} stays down: no node in sync can take over. Start one of them \
-                 with its current directory ({}), or accept a loss of writes: send CLUSTER FAILOVER \
-                 TAKEOVER to the node of the group that has the best data",
+                 with its current directory ({}), or accept a loss of writes: send CLUSTER \
+                 FAILOVER TAKEOVER to the node of the group that has the best data",
                 group.primary,
                 in_sync.join(", ")
             );
@@ -254,7 +254,7 @@ impl ControlPlane {
         Some(self.describe_pools(group, status))
     }
 
-    /// See [`crate::cluster::Member::last_lease_tick`].
+    /// See [`crate::cluster::RaftMember::last_lease_tick`].
     pub fn last_lease_tick(&mut self) -> Option<u64> {
         self.member.last_lease_tick()
     }

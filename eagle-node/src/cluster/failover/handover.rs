@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   pause writes ─▶ in-sync replicas catch up ─▶ Raft entry ─▶ replicate the new primary ─▶ MOVED
-//!       ▲                     │
+//!        ▲                     │
 //!        └─ resume writes ◀────┴─ timeout
 //! ```
 //!

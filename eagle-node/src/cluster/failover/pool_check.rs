@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   the host verifies the pools in the directory ───┐    ┌─ same incarnation: it stays in sync
-//!                                                  ├─▶ ─┼─ another one: it announces that, and is out of sync
-//!  other nodes report their watermarks of it ──────┘    └─ stale, and the last in sync: the group stays down
+//!                                                   ├─▶ ─┼─ another one: it announces that, and is out of sync
+//!   other nodes report their watermarks of it ──────┘    └─ stale, and the last in sync: the group stays down
 //! ```
 //!
 //! A backup of a whole data directory is self-consistent, so only other nodes can detect that it is

@@ -1,9 +1,9 @@
 //! Atomic slot migration: whole slots move to another node while clients keep writing.
 //!
 //! ```text
-//!   source: attempt ─▶ snapshot ─▶ stream of writes ─▶ pause slots, send the rest ─▶ commit ─▶ MOVED
-//!                        │              │                       │                     │
-//!   target: deletes ─▶ pipelines of ordinary commands ──────▶ has all data ───▶ serves the slots
+//!   source: attempt ─▶ snapshot ─▶ stream of writes ─▶ pause, send the rest ─▶ commit ─▶ MOVED
+//!              │           │              │                     │                │
+//!   target: deletes ─▶ applies them as ordinary commands ─▶ has all data ─▶ serves the slots
 //!           old keys
 //! ```
 //!
@@ -173,7 +173,7 @@ impl SlotMigrator {
 
 impl std::fmt::Debug for SlotMigrator {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Mover").finish_non_exhaustive()
+        out.debug_struct("SlotMigrator").finish_non_exhaustive()
     }
 }
 

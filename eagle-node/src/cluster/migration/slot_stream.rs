@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   cores ─▶ snapshot of these slots ─────────────────────────▶ file ─▶ target
-//!  cores ─▶ the whole stream ─▶ thread: commands of these slots ─▶ file ─▶ target
+//!   cores ─▶ the whole stream ─▶ thread: commands of these slots ─▶ file ─▶ target
 //! ```
 
 use std::{

@@ -4,7 +4,7 @@
 //! ```text
 //!   leader ──✕── follower      no direct response ─▶ the leader also sends via another member
 //!       ╲         ╱            the follower responds on the routes on which it hears the leader
-//!        another
+//!         another
 //! ```
 //!
 //! A link may be broken in only one direction. A member that receives nothing directly does not

@@ -2,7 +2,7 @@
 //! rustls does no I/O itself; the ring carries its bytes like those of any other connection.
 //!
 //! ```text
-//!  socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)
+//!   socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)
 //!   socket ◀─ send buffer ◀── encrypt, a slice at a time ◀── plaintext ◀── Core::take_output
 //! ```
 //!

@@ -4,7 +4,7 @@
 //! ```text
 //!   core 0 ─▶ effects ─┐                       ┌─▶ replica: full sync, then the stream
 //!   core 1 ─▶ effects ─┼─▶ merge ─▶ backlog ───┼─▶ replica: partial resync
-//!  core n ─▶ effects ─┘                       └─▶ ...
+//!   core n ─▶ effects ─┘                       └─▶ ...
 //!   snapshot thread ─▶ the RDB for a full sync, in an unnamed file
 //! ```
 //!

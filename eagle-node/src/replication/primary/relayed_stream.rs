@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   replica: chunks of the primary's stream ─▶ backlog, at the same offsets
-//!     │  ▲
+//!      │  ▲
 //!      │  └── demotion: the cores stop propagating
-//!     ▼
+//!      ▼
 //!   primary: the cores' writes ─▶ backlog, after the relayed stream
 //! ```
 //!

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   bytes ─▶ requests ─┬─ a command ───────────────────────────┬─▶ pipeline ─▶ cores
-//!                     ├─ MULTI ... ─▶ kept until its EXEC ────┤
-//!                     └─ PING, REPLCONF GETACK                └─▶ relay: own replicas
+//!                      ├─ MULTI ... ─▶ kept until its EXEC ────┤
+//!                      └─ PING, REPLCONF GETACK                └─▶ relay: own replicas
 //! ```
 //!
 //! A transaction is sent to the cores only when it is complete, so the data never reflects a

@@ -211,6 +211,6 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
 
 impl std::fmt::Debug for ReplicaController {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Follower").finish_non_exhaustive()
+        out.debug_struct("ReplicaController").finish_non_exhaustive()
     }
 }

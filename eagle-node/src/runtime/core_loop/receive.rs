@@ -52,11 +52,8 @@ impl CoreLoop {
                     match &mut connection.tls {
                         None => {
                             let is_full = bytes.len() == ring::BUFFER_SIZE;
-                            self.core.step(
-                                CoreEvent::Received { conn, bytes },
-                                now,
-                                &mut self.actions,
-                            );
+                            let event = CoreEvent::Received { conn, bytes };
+                            self.core.step(event, now, &mut self.actions);
                             if is_full && more && self.core.wants_in_place_receive(conn) {
                                 self.throttle_input(conn);
                             }

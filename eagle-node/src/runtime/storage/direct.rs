@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   range of a commit   ├── page ──┼── page ──┼── page (records, free) ──┤
-//!  what is written     └────── the log's ────┴── a copy of it ──────────┘   one write of two vectors
+//!   what is written     └────── the log's ────┴── a copy of it ──────────┘   one write of two vectors
 //! ```
 //!
 //! From: open(2), "O_DIRECT"; statx(2), `STATX_DIOALIGN`.

@@ -11,7 +11,7 @@
 //! extent is unreadable.
 //!
 //! Invariant: only the kernel uses the buffer while a read is in flight. The owner must not drop
-//! this unless [`Reading::is_idle`] ([`super::Storage::is_idle`]).
+//! this unless [`ScrubReader::is_idle`] ([`super::PoolIo::is_idle`]).
 
 use std::{
     fs::File,

@@ -1,0 +1,56 @@
+//! Performs the actions that the control plane asks for: requests to other nodes, and responses.
+
+use std::thread;
+
+use super::{ClusterThread, ControlEvent};
+use crate::cluster::{ClusterResponse, ControlAction};
+
+impl ClusterThread {
+    pub(super) fn perform_action(&mut self, action: ControlAction) {
+        match action {
+            ControlAction::Forward(to, message) => self.send_raft_messages(vec![(to, message)]),
+            ControlAction::SendRequest { request_id, at, request } => {
+                let (bus, events) = (self.bus.clone(), self.events.clone());
+                tokio::spawn(async move {
+                    let result = bus.call(&at, request).await;
+                    if let Ok((_, here)) = &result {
+                        let _ = events.send(ControlEvent::LocalAddress(here.ip())).await;
+                    }
+                    let result = result.map(|(response, _)| response);
+                    // The receiver is only gone at shutdown.
+                    let _ = events.send(ControlEvent::Response { request_id, result }).await;
+                });
+            }
+            ControlAction::Respond(waiter_id, mut response) => {
+                if let ClusterResponse::Status(status) = &mut response {
+                    status.unreached = self.unreachable_nodes();
+                }
+                if let Some(reply) = self.pending_requests.remove(&waiter_id) {
+                    // The other node may have given up.
+                    let _ = reply.send(response);
+                }
+            }
+            ControlAction::HandOver(waiter_id, to) => {
+                let (handover, reply) =
+                    (self.handover.clone(), self.pending_requests.remove(&waiter_id));
+                let work = move || {
+                    let result = handover.hand_over(Some(to), false);
+                    let response =
+                        result.map_or_else(ClusterResponse::Refused, |()| ClusterResponse::Done);
+                    if let Some(reply) = reply {
+                        // The other node may have given up.
+                        let _ = reply.send(response);
+                    }
+                };
+                // Without a thread the other node gets no response, and proposes the failover
+                // itself.
+                let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
+            }
+            ControlAction::ReplyToClient(waiter_id, result) => {
+                if let Some(on_result) = self.pending_changes.remove(&waiter_id) {
+                    on_result(result);
+                }
+            }
+        }
+    }
+}
