@@ -3,7 +3,7 @@
 //!
 //! A startup error is printed as one sentence on standard error, with exit code 1.
 
-use std::process::ExitCode;
+use std::{error::Error, fmt, process::ExitCode};
 
 use eagle_node::{
     config::{Config, StartupAction, args::DirectiveSources},
@@ -81,18 +81,18 @@ fn abort_on_panic() {
     }));
 }
 
-fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result<(), String> {
+fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result<(), ServeError> {
     // This must happen before the log thread is spawned.
     server::hold_signals_back();
     log::start(&config)
-        .map_err(|error| with_directive_source(Some(error.directive()), &error, sources))?;
+        .map_err(|error| ServeError::new(Some(error.directive()), error, sources))?;
     log::log_banner(&config);
     for note in notes {
         tracing::warn!("{note}");
     }
     let has_file = !config.logfile.is_empty();
-    let result = server::run(config)
-        .map_err(|error| with_directive_source(error.directive(), &error, sources));
+    let result =
+        server::run(config).map_err(|error| ServeError::new(error.directive(), error, sources));
     if let (Err(message), true) = (&result, has_file) {
         // Also write it to the log file, where an operator may look.
         tracing::error!("{message}");
@@ -101,15 +101,32 @@ fn serve(config: Config, notes: &[String], sources: &DirectiveSources) -> Result
     result
 }
 
-/// Formats an error, prefixed with the directive that it concerns and where that was set.
-fn with_directive_source(
-    directive: Option<&'static str>,
-    error: &dyn std::error::Error,
-    sources: &DirectiveSources,
-) -> String {
-    match directive.map(|name| (name, sources.get(name))) {
-        Some((name, Some(source))) => format!("{source}: '{name}': {error}"),
-        Some((name, None)) => format!("by default: '{name}': {error}"),
-        None => error.to_string(),
+/// Why the node did not start, or has failed.
+#[derive(Debug)]
+struct ServeError {
+    /// The directive that the error concerns, and where that was set, unless it has its default.
+    directive: Option<(&'static str, Option<String>)>,
+    error: Box<dyn Error>,
+}
+
+impl ServeError {
+    fn new(
+        directive: Option<&'static str>,
+        error: impl Error + 'static,
+        sources: &DirectiveSources,
+    ) -> Self {
+        let directive = directive.map(|name| (name, sources.get(name).map(ToString::to_string)));
+        Self { directive, error: Box::new(error) }
+    }
+}
+
+impl fmt::Display for ServeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let error = &self.error;
+        match &self.directive {
+            Some((name, Some(source))) => write!(f, "{source}: '{name}': {error}"),
+            Some((name, None)) => write!(f, "by default: '{name}': {error}"),
+            None => write!(f, "{error}"),
+        }
     }
 }

@@ -1,9 +1,17 @@
-//! A blocking connection to another server, such as the primary, and its errors.
+//! [`ServerConnection`]: a blocking RESP connection to another server, or to a core of this node.
+//!
+//! Replies are read in one of two ways:
+//!
+//! - As values ([`ServerConnection::call`]), for ordinary commands. The socket's timeout applies.
+//! - As lines and bytes ([`ServerConnection::call_for_line`]), for the replication protocol. This
+//!   never reads past the line, so the caller may take over the socket. It also checks the stop
+//!   flag while it waits.
 
 use std::{
+    fmt,
     io::{self, Read, Write},
-    net::{TcpStream, ToSocketAddrs},
-    os::fd::OwnedFd,
+    net::{SocketAddr, TcpStream, ToSocketAddrs},
+    os::{fd::OwnedFd, unix::net::UnixStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,7 +23,7 @@ use socket2::Socket;
 
 use super::{ConnectionPurpose, TlsConnectFn};
 use crate::{config::Config, origin::PeerAddr};
-use eagle_resp::encode;
+use eagle_resp::{RespValue, encode, value::skip};
 
 /// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,74 +32,115 @@ pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum size of a reply to `INFO`.
 const INFO_BYTES_MAX: usize = 1 << 20;
 
-/// The reason why a link ends.
+/// Bytes that are read at once for replies.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Why a connection to a server has failed. The texts call the server "it".
 #[derive(Debug)]
-pub(crate) enum LinkError {
-    /// The link broke. The node reconnects.
-    Transient(String),
-    /// This node cannot apply something that the other server sent. Continuing would lose it.
-    Permanent(String),
-    /// The link was stopped.
+pub(crate) enum ConnectionError {
+    Io(io::Error),
+    /// The TLS handshake failed.
+    Tls(io::Error),
+    /// The server rejected the password of `masterauth`.
+    AuthRejected {
+        reply: String,
+    },
+    /// The server requires a password.
+    AuthRequired {
+        reply: String,
+    },
+    UnexpectedReply {
+        reply: String,
+    },
+    Timeout,
+    Closed,
+    LineTooLong,
+    InfoTooLong {
+        bytes: usize,
+    },
+    /// The stop flag was set.
     Stopped,
 }
 
-impl LinkError {
-    /// Why the link has ended, for the log.
-    pub(crate) fn into_reason(self) -> String {
+impl fmt::Display for ConnectionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Transient(reason) | Self::Permanent(reason) => reason,
-            Self::Stopped => "it was ended".to_owned(),
+            Self::Io(error) => error.fmt(f),
+            Self::Tls(error) => write!(f, "no TLS (tls-replication): {error}"),
+            Self::AuthRejected { reply } => {
+                write!(f, "it says '{reply}' to the password of masterauth")
+            }
+            Self::AuthRequired { reply } => write!(f, "it says '{reply}': set masterauth"),
+            Self::UnexpectedReply { reply } => write!(f, "it says '{reply}'"),
+            Self::Timeout => f.write_str("it says nothing"),
+            Self::Closed => f.write_str("it closed the connection"),
+            Self::LineTooLong => f.write_str("its reply is no line"),
+            Self::InfoTooLong { bytes } => write!(f, "its reply to INFO has {bytes} bytes"),
+            Self::Stopped => f.write_str("it was ended"),
         }
     }
 }
 
-impl From<io::Error> for LinkError {
+impl std::error::Error for ConnectionError {}
+
+impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
-        Self::Transient(error.to_string())
+        Self::Io(error)
     }
 }
 
-/// A blocking connection that checks a stop flag between reads.
+/// What is needed to start TLS on a new connection.
+#[derive(Clone, Copy)]
+pub(crate) struct TlsOptions<'a> {
+    pub(crate) connect: TlsConnectFn,
+    pub(crate) config: &'a Config,
+    pub(crate) purpose: ConnectionPurpose,
+    /// The name that the server's certificate must have.
+    pub(crate) host: &'a str,
+}
+
+/// A blocking RESP connection. See the [module](self).
 pub(crate) struct ServerConnection {
     pub(crate) stream: Socket,
     /// The local and the remote address of the underlying connection, outside any TLS.
     pub(crate) peer: PeerAddr,
     stop_flag: Arc<AtomicBool>,
-    /// Bytes that were read ahead, after a line.
-    pub(crate) read_ahead: Vec<u8>,
+    /// Received bytes that have not been returned yet.
+    received: Vec<u8>,
+    /// The buffer for a read from the socket, allocated on first use.
+    chunk: Vec<u8>,
+    /// How long [`Self::read`] waits for bytes.
     pub(crate) timeout: Duration,
 }
 
 impl ServerConnection {
-    /// Connects to a host and port. The connection ends when `stop_flag` is set.
+    fn new(stream: Socket, peer: PeerAddr) -> Self {
+        let (received, chunk) = (Vec::new(), Vec::new());
+        Self { stream, peer, stop_flag: Arc::default(), received, chunk, timeout: CONNECT_TIMEOUT }
+    }
+
+    /// Connects as a replica does, to a host and a port that are separated by a space. The
+    /// connection ends when `stop_flag` is set.
     pub(crate) fn connect(
         server: &str,
         config: &Config,
         tls_connect: TlsConnectFn,
         stop_flag: Arc<AtomicBool>,
-    ) -> Result<Self, LinkError> {
+    ) -> Result<Self, ConnectionError> {
         let (host, port) = server.split_once(' ').unwrap_or((server, "6379"));
         let port = port.parse().unwrap_or(6379);
+        let purpose = ConnectionPurpose::Replicate;
+        let tls = TlsOptions { connect: tls_connect, config, purpose, host };
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in (host, port).to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
                 Ok(stream) => {
-                    stream.set_nodelay(true)?;
-                    let peer = PeerAddr::Tcp { remote: address, local: stream.local_addr()? };
-                    let stream = if config.replica.uses_tls {
-                        let secured =
-                            tls_connect(config, ConnectionPurpose::Replicate, stream, host);
-                        let tls_error = |error| {
-                            LinkError::Transient(format!("no TLS (tls-replication): {error}"))
-                        };
-                        Socket::from(OwnedFd::from(secured.map_err(tls_error)?))
-                    } else {
-                        Socket::from(stream)
-                    };
-                    stream.set_read_timeout(Some(STOP_POLL_INTERVAL))?;
-                    let timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
-                    stream.set_write_timeout(Some(timeout))?;
-                    return Ok(Self { stream, peer, stop_flag, read_ahead: Vec::new(), timeout });
+                    let tls = config.replica.uses_tls.then_some(tls);
+                    let mut connection = Self::from_tcp(stream, address, tls)?;
+                    connection.set_stop_flag(stop_flag)?;
+                    connection.timeout = Duration::from_secs(u64::from(config.replica.timeout_s));
+                    connection.stream.set_write_timeout(Some(connection.timeout))?;
+                    return Ok(connection);
                 }
                 Err(error) => last = error,
             }
@@ -99,99 +148,192 @@ impl ServerConnection {
         Err(last.into())
     }
 
-    /// Wraps a loopback connection to this node.
-    pub(crate) fn loopback(stream: Socket, stop_flag: Arc<AtomicBool>) -> io::Result<Self> {
-        stream.set_read_timeout(Some(STOP_POLL_INTERVAL))?;
-        let peer = PeerAddr::Node { holds_locks: false };
-        Ok(Self { stream, peer, stop_flag, read_ahead: Vec::new(), timeout: CONNECT_TIMEOUT })
+    /// Connects to the first address of a host. `timeout` applies to connecting, and to each read
+    /// and write.
+    pub(crate) fn connect_with_timeout(
+        server: (&str, u16),
+        timeout: Duration,
+        tls: Option<TlsOptions<'_>>,
+    ) -> Result<Self, ConnectionError> {
+        let address = server.to_socket_addrs()?.next();
+        let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        let connection = Self::from_tcp(stream, address, tls)?;
+        connection.stream.set_read_timeout(Some(timeout))?;
+        connection.stream.set_write_timeout(Some(timeout))?;
+        Ok(connection)
+    }
+
+    /// Connects to `host:port` without TLS, as the command-line tools do.
+    pub(crate) fn connect_plain(address: &str, reply_timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(reply_timeout))?;
+        let peer = PeerAddr::Tcp { remote: stream.peer_addr()?, local: stream.local_addr()? };
+        Ok(Self::new(stream.into(), peer))
+    }
+
+    fn from_tcp(
+        stream: TcpStream,
+        remote: SocketAddr,
+        tls: Option<TlsOptions<'_>>,
+    ) -> Result<Self, ConnectionError> {
+        stream.set_nodelay(true)?;
+        let peer = PeerAddr::Tcp { remote, local: stream.local_addr()? };
+        let Some(TlsOptions { connect, config, purpose, host }) = tls else {
+            return Ok(Self::new(stream.into(), peer));
+        };
+        let plaintext = connect(config, purpose, stream, host).map_err(ConnectionError::Tls)?;
+        Ok(Self::new(OwnedFd::from(plaintext).into(), peer))
+    }
+
+    /// Wraps a loopback connection to a core of this node. It has no timeout.
+    pub(crate) fn loopback(stream: UnixStream) -> Self {
+        Self::new(OwnedFd::from(stream).into(), PeerAddr::Node { holds_locks: false })
+    }
+
+    /// Makes [`Self::read`] fail once this flag is set.
+    pub(crate) fn set_stop_flag(&mut self, stop_flag: Arc<AtomicBool>) -> io::Result<()> {
+        self.stop_flag = stop_flag;
+        self.stream.set_read_timeout(Some(STOP_POLL_INTERVAL))
+    }
+
+    /// Sends `AUTH` with a password, or with a user and a password. The caller reads the reply.
+    pub(crate) fn send_auth(&self, credentials: &[&[u8]]) -> io::Result<()> {
+        self.send(&[&[&b"AUTH"[..]], credentials].concat())
+    }
+
+    /// Logs in with a password, or with a user and a password. Returns the reply.
+    pub(crate) fn log_in(&mut self, credentials: &[&[u8]]) -> io::Result<RespValue> {
+        self.send_auth(credentials)?;
+        self.read_reply()
     }
 
     /// Authenticates as a replica does.
-    pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), LinkError> {
+    pub(crate) fn authenticate(&mut self, config: &Config) -> Result<(), ConnectionError> {
         let [user, password] = config.node_login();
         if !password.is_empty() {
-            let reply = if user.is_empty() {
-                self.call(&[b"AUTH", password])?
-            } else {
-                self.call(&[b"AUTH", user, password])?
-            };
+            self.send_auth(&[user, password][usize::from(user.is_empty())..])?;
+            let reply = self.read_line()?;
             // A node that has no password yet rejects `requirepass`, but admits everyone.
             if !reply.starts_with('+') && !config.replica.password.is_empty() {
-                return Err(LinkError::Transient(format!(
-                    "it says '{reply}' to the password of masterauth"
-                )));
+                return Err(ConnectionError::AuthRejected { reply });
             }
         }
-        let reply = self.call(&[b"PING"])?;
-        if !reply.starts_with('+') {
-            let hint = if reply.starts_with("-NOAUTH") { ": set masterauth" } else { "" };
-            return Err(LinkError::Transient(format!("it says '{reply}'{hint}")));
+        match self.call_for_line(&[b"PING"])? {
+            reply if reply.starts_with('+') => Ok(()),
+            reply if reply.starts_with("-NOAUTH") => Err(ConnectionError::AuthRequired { reply }),
+            reply => Err(ConnectionError::UnexpectedReply { reply }),
+        }
+    }
+
+    /// Sends a request without waiting for its reply.
+    pub(crate) fn send(&self, argv: &[&[u8]]) -> io::Result<()> {
+        (&self.stream).write_all(&encode(argv))
+    }
+
+    /// Reads the next reply.
+    pub(crate) fn read_reply(&mut self) -> io::Result<RespValue> {
+        loop {
+            if let Some((value, len)) =
+                RespValue::parse(&self.received).map_err(io::Error::other)?
+            {
+                self.received.drain(..len);
+                return Ok(value);
+            }
+            self.receive()?;
+        }
+    }
+
+    /// Sends a request and returns its reply.
+    pub(crate) fn call(&mut self, argv: &[&[u8]]) -> io::Result<RespValue> {
+        self.send(argv)?;
+        self.read_reply()
+    }
+
+    /// Pipelines encoded requests, and returns their replies.
+    pub(crate) fn call_all(&mut self, requests: &[Vec<u8>]) -> io::Result<Vec<RespValue>> {
+        self.stream.write_all(&requests.concat())?;
+        requests.iter().map(|_| self.read_reply()).collect()
+    }
+
+    /// Waits for more bytes of replies. The end of the stream is an error.
+    pub(super) fn receive(&mut self) -> io::Result<()> {
+        self.chunk.resize(CHUNK_BYTES, 0);
+        match self.stream.read(&mut self.chunk)? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            read => self.received.extend_from_slice(&self.chunk[..read]),
         }
         Ok(())
     }
 
+    /// Passes each complete reply that has been received to `on_reply`, without parsing it.
+    pub(super) fn drain_replies(&mut self, mut on_reply: impl FnMut(&[u8])) {
+        let mut done = 0;
+        while let Ok(Some(len)) = skip(&self.received[done..]) {
+            on_reply(&self.received[done..done + len]);
+            done += len;
+        }
+        self.received.drain(..done);
+    }
+
     /// Reads some bytes. Returns 0 at the end of the stream.
-    pub(crate) fn read(&mut self, into: &mut [u8]) -> Result<usize, LinkError> {
-        if !self.read_ahead.is_empty() {
-            let len = self.read_ahead.len().min(into.len());
-            into[..len].copy_from_slice(&self.read_ahead[..len]);
-            self.read_ahead.drain(..len);
+    pub(crate) fn read(&mut self, into: &mut [u8]) -> Result<usize, ConnectionError> {
+        if !self.received.is_empty() {
+            let len = self.received.len().min(into.len());
+            into[..len].copy_from_slice(&self.received[..len]);
+            self.received.drain(..len);
             return Ok(len);
         }
         let started = Instant::now();
         loop {
             if self.stop_flag.load(Ordering::Acquire) {
-                return Err(LinkError::Stopped);
+                return Err(ConnectionError::Stopped);
             }
             match self.stream.read(into) {
                 Err(error) if is_timeout(&error) && started.elapsed() < self.timeout => {}
-                Err(error) if is_timeout(&error) => {
-                    return Err(LinkError::Transient("it says nothing".to_owned()));
-                }
+                Err(error) if is_timeout(&error) => return Err(ConnectionError::Timeout),
                 read => return Ok(read?),
             }
         }
     }
 
     /// Reads the next non-empty line.
-    pub(crate) fn read_line(&mut self) -> Result<String, LinkError> {
+    pub(crate) fn read_line(&mut self) -> Result<String, ConnectionError> {
         let mut line = Vec::new();
         loop {
             let mut byte = [0];
             if self.read(&mut byte)? == 0 {
-                return Err(LinkError::Transient("it closed the connection".to_owned()));
+                return Err(ConnectionError::Closed);
             }
             match byte[0] {
                 b'\n' if line.is_empty() => {}
                 b'\n' => return Ok(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()),
-                _ if line.len() > 4096 => {
-                    return Err(LinkError::Transient("its reply is no line".to_owned()));
-                }
+                _ if line.len() > 4096 => return Err(ConnectionError::LineTooLong),
                 byte => line.push(byte),
             }
         }
     }
 
     /// Sends a request and returns the first line of the reply.
-    pub(crate) fn call(&mut self, argv: &[&[u8]]) -> Result<String, LinkError> {
-        self.stream.write_all(&encode(argv))?;
+    pub(crate) fn call_for_line(&mut self, argv: &[&[u8]]) -> Result<String, ConnectionError> {
+        self.send(argv)?;
         self.read_line()
     }
 
     /// Requests a section of `INFO`. It is empty if the server refuses, as for a user without the
     /// permission.
-    pub(crate) fn request_info(&mut self, section: &str) -> Result<InfoReply, LinkError> {
-        let header = self.call(&[b"INFO", section.as_bytes()])?;
+    pub(crate) fn request_info(&mut self, section: &str) -> Result<InfoReply, ConnectionError> {
+        let header = self.call_for_line(&[b"INFO", section.as_bytes()])?;
         let Some(len) = header.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()) else {
             return Ok(InfoReply::default());
         };
         if len > INFO_BYTES_MAX {
-            return Err(LinkError::Transient(format!("its reply to INFO has {len} bytes")));
+            return Err(ConnectionError::InfoTooLong { bytes: len });
         }
         let (mut text, mut filled) = (vec![0; len + 2], 0);
         while filled < text.len() {
             match self.read(&mut text[filled..])? {
-                0 => return Err(LinkError::Transient("it closed the connection".to_owned())),
+                0 => return Err(ConnectionError::Closed),
                 read => filled += read,
             }
         }

@@ -11,8 +11,8 @@ mod replay;
 
 use std::{
     collections::VecDeque,
-    io::{Read, Write},
-    os::fd::OwnedFd,
+    fmt,
+    io::{self, Write},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread,
     time::{Duration, Instant},
@@ -25,7 +25,7 @@ use eagle_resp::{
 use socket2::Socket;
 
 use self::replay::ReplayState;
-use super::{LoopbackListeners, request_parser::split_args};
+use super::{LoopbackListeners, connection::ServerConnection, request_parser::split_args};
 
 /// Bytes that are sent in one write.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
@@ -33,6 +33,41 @@ pub(crate) const BATCH_BYTES: usize = 64 << 10;
 const SPARE_MAX: usize = 4;
 /// How often a waiting thread checks for a timeout.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a pipeline has failed.
+#[derive(Debug)]
+pub(crate) enum PipelineError {
+    Connect {
+        core: usize,
+        error: io::Error,
+    },
+    Write(io::Error),
+    /// A command got an error reply. `command` is its name and first argument, or the key of a
+    /// `RESTORE`.
+    Rejected {
+        command: Option<Vec<u8>>,
+        reply: String,
+    },
+    Closed,
+    Timeout,
+}
+
+impl fmt::Display for PipelineError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connect { core, error } => write!(f, "no way to core {core}: {error}"),
+            Self::Write(error) => write!(f, "a core reads no more: {error}"),
+            Self::Rejected { command: Some(command), reply } => {
+                write!(f, "'{}': {reply}", command.escape_ascii())
+            }
+            Self::Rejected { command: None, reply } => f.write_str(reply),
+            Self::Closed => f.write_str("the node ends"),
+            Self::Timeout => f.write_str("it gives no answer"),
+        }
+    }
+}
+
+impl std::error::Error for PipelineError {}
 
 /// The replies received from a core so far.
 #[derive(Debug, Default)]
@@ -123,23 +158,23 @@ impl CommandPipeline {
         listeners: &LoopbackListeners,
         core: usize,
         skips_unknown: bool,
-    ) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("no way to core {core}: {error}");
-        let stream = Socket::from(OwnedFd::from(listeners.connect(core).map_err(failed)?));
-        Self::from_socket(stream, skips_unknown, Duration::MAX).map_err(failed)
+    ) -> Result<Self, PipelineError> {
+        let failed = |error| PipelineError::Connect { core, error };
+        let connection = ServerConnection::loopback(listeners.connect(core).map_err(failed)?);
+        Self::from_connection(connection, skips_unknown, Duration::MAX).map_err(failed)
     }
 
-    /// Creates a pipeline over a connection.
-    pub(crate) fn from_socket(
-        stream: Socket,
+    /// Creates a pipeline over a connection that has no outstanding replies.
+    pub(crate) fn from_connection(
+        connection: ServerConnection,
         skips_unknown: bool,
         timeout: Duration,
-    ) -> std::io::Result<Self> {
+    ) -> io::Result<Self> {
         let replies = Arc::new(SharedReplies::default());
-        let (reader, shared_replies) = (stream.try_clone()?, replies.clone());
+        let (stream, shared_replies) = (connection.stream.try_clone()?, replies.clone());
         thread::Builder::new()
             .name("intake".into())
-            .spawn(move || read_replies(reader, &shared_replies))?;
+            .spawn(move || read_replies(connection, &shared_replies))?;
         Ok(Self {
             stream,
             out: Vec::with_capacity(2 * BATCH_BYTES),
@@ -154,14 +189,14 @@ impl CommandPipeline {
     }
 
     /// Sends an encoded request.
-    pub(crate) fn send(&mut self, request: &[u8]) -> Result<(), String> {
+    pub(crate) fn send(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         self.out.extend_from_slice(request);
         self.sent += 1;
         if self.out.len() >= BATCH_BYTES { self.flush() } else { Ok(()) }
     }
 
     /// Sends a batch, and leaves it empty.
-    pub(crate) fn send_batch(&mut self, batch: &mut CommandBatch) -> Result<(), String> {
+    pub(crate) fn send_batch(&mut self, batch: &mut CommandBatch) -> Result<(), PipelineError> {
         if self.database != batch.database {
             self.database = batch.database;
             self.send(&encode(&[b"SELECT", batch.database.to_string().as_bytes()]))?;
@@ -175,7 +210,7 @@ impl CommandPipeline {
     }
 
     /// Sends the buffered requests. Blocks while the core is busy.
-    pub(crate) fn flush(&mut self) -> Result<(), String> {
+    pub(crate) fn flush(&mut self) -> Result<(), PipelineError> {
         let written = self.stream.write_all(&self.out);
         if !self.out.is_empty() {
             let next = self.spare.pop().unwrap_or_default();
@@ -189,15 +224,15 @@ impl CommandPipeline {
                 self.spare.push(bytes);
             }
         }
-        written.map_err(|error| format!("a core reads no more: {error}"))
+        written.map_err(PipelineError::Write)
     }
 
     /// The number of requests that have been applied, or the first error.
-    pub(crate) fn poll_completed(&self) -> Result<u64, String> {
+    pub(crate) fn poll_completed(&self) -> Result<u64, PipelineError> {
         let state = self.replies.lock();
         match &state.first_error {
             Some((number, line)) => Err(self.describe_error(*number, line)),
-            None if state.is_closed => Err("the node ends".to_owned()),
+            None if state.is_closed => Err(PipelineError::Closed),
             None => Ok(state.count),
         }
     }
@@ -207,17 +242,16 @@ impl CommandPipeline {
         self.sent
     }
 
-    /// Prefixes an error with the command or key of its request.
-    fn describe_error(&self, number: u64, line: &str) -> String {
-        let label =
-            self.find_request(number).map(|request| split_args(request)).unwrap_or_default();
-        let label = match label.as_slice() {
+    /// The error for a reply, with the command or key of its request.
+    fn describe_error(&self, number: u64, line: &str) -> PipelineError {
+        let argv = self.find_request(number).map(|request| split_args(request)).unwrap_or_default();
+        let command = match argv.as_slice() {
             // This is how the keys of a snapshot are loaded.
-            [b"RESTORE", key, ..] => key.to_vec(),
-            [command, first, ..] => [command, &b" "[..], first].concat(),
-            _ => return line.to_owned(),
+            [b"RESTORE", key, ..] => Some(key.to_vec()),
+            [command, first, ..] => Some([command, &b" "[..], first].concat()),
+            _ => None,
         };
-        format!("'{}': {line}", label.escape_ascii())
+        PipelineError::Rejected { command, reply: line.to_owned() }
     }
 
     fn find_request(&self, number: u64) -> Option<&[u8]> {
@@ -233,14 +267,14 @@ impl CommandPipeline {
     }
 
     /// Waits until everything that was sent has been applied.
-    pub(crate) fn wait_for_replies(&mut self) -> Result<(), String> {
+    pub(crate) fn wait_for_replies(&mut self) -> Result<(), PipelineError> {
         self.flush()?;
         let mut state = self.replies.lock();
         let (mut last, mut last_progress) = (state.count, Instant::now());
         while state.count < self.sent && state.first_error.is_none() && !state.is_closed {
             let left = self.timeout.saturating_sub(last_progress.elapsed());
             if left.is_zero() {
-                return Err("it gives no answer".to_owned());
+                return Err(PipelineError::Timeout);
             }
             let woken = self.replies.changed.wait_timeout(state, left.min(POLL_INTERVAL));
             (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
@@ -253,7 +287,7 @@ impl CommandPipeline {
     }
 
     /// The number of requests that have not been applied yet.
-    pub(crate) fn in_flight(&mut self) -> Result<u64, String> {
+    pub(crate) fn in_flight(&mut self) -> Result<u64, PipelineError> {
         if !self.out.is_empty() {
             self.flush()?;
         }
@@ -268,19 +302,12 @@ impl Drop for CommandPipeline {
     }
 }
 
-fn read_replies(mut stream: Socket, replies: &SharedReplies) {
-    let (mut bytes, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
-    while let Ok(read @ 1..) = stream.read(&mut chunk) {
-        bytes.extend_from_slice(&chunk[..read]);
-        let mut done = 0;
+fn read_replies(mut connection: ServerConnection, replies: &SharedReplies) {
+    while connection.receive().is_ok() {
         let mut state = replies.lock();
-        while let Ok(Some(len)) = skip(&bytes[done..]) {
-            state.process_reply(&bytes[done..done + len]);
-            done += len;
-        }
+        connection.drain_replies(|reply| state.process_reply(reply));
         drop(state);
         replies.changed.notify_all();
-        bytes.drain(..done);
     }
     replies.lock().is_closed = true;
     replies.changed.notify_all();
@@ -327,7 +354,7 @@ mod tests {
         }
         pipeline.send_batch(&mut batch).expect("sent");
         assert!(batch.bytes.is_empty() && batch.count == 0 && pipeline.sent() == 5);
-        let label = |number| pipeline.describe_error(number, "ERR no");
+        let label = |number| pipeline.describe_error(number, "ERR no").to_string();
         assert_eq!(
             [1, 2, 3, 5, 6].map(label),
             [
@@ -340,6 +367,7 @@ mod tests {
         );
         let mut stream = std::os::unix::net::UnixStream::from(socket);
         stream.write_all(b"+OK\r\n+OK\r\n+OK\r\n-ERR no\r\n").expect("the pipeline reads");
-        assert_eq!(pipeline.wait_for_replies(), Err("'three': ERR no".to_owned()));
+        let error = pipeline.wait_for_replies().expect_err("a command has failed");
+        assert_eq!(error.to_string(), "'three': ERR no");
     }
 }

@@ -1,5 +1,7 @@
 //! An incremental parser for the commands in another server's AOF or replication stream.
 
+use std::fmt;
+
 use eagle_resp::value::{array_header, skip};
 
 /// Precedes the parts of a transaction that a primary has split because some replicas may not know
@@ -7,6 +9,18 @@ use eagle_resp::value::{array_header, skip};
 pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
 /// Follows the parts. Any `PING` will do, so that a new primary ends what the old one started.
 pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+
+/// The bytes are not a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InvalidRequest;
+
+impl fmt::Display for InvalidRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("what is there is no command")
+    }
+}
+
+impl std::error::Error for InvalidRequest {}
 
 /// A buffer of received bytes, and the parse position in it.
 #[derive(Debug, Default)]
@@ -29,16 +43,16 @@ impl RequestParser {
     }
 
     /// The next request, if it is complete.
-    pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, &'static str> {
+    pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, InvalidRequest> {
         let rest = &self.bytes[self.consumed..];
         let len = match rest.first() {
             None => return Ok(None),
-            Some(b'*') => skip(rest).map_err(|_| "what is there is no command")?,
+            Some(b'*') => skip(rest).map_err(|_| InvalidRequest)?,
             // An AOF comment, or a keepalive newline.
             Some(b'#' | b'\n' | b'\r') => {
                 rest.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
             }
-            Some(_) => return Err("what is there is no command"),
+            Some(_) => return Err(InvalidRequest),
         };
         let Some(len) = len else { return Ok(None) };
         self.consumed += len;

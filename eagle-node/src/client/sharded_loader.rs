@@ -19,7 +19,7 @@ use eagle_shard::slot::SlotId;
 
 use super::{
     LoopbackListeners,
-    pipeline::{BATCH_BYTES, CommandBatch, CommandPipeline},
+    pipeline::{BATCH_BYTES, CommandBatch, CommandPipeline, PipelineError},
 };
 use eagle_resp::{encode, encode_into};
 
@@ -31,7 +31,10 @@ pub(crate) struct ShardedLoader {
 
 impl ShardedLoader {
     /// Opens a pipeline to each core.
-    pub(crate) fn open(listeners: &LoopbackListeners, skips_unknown: bool) -> Result<Self, String> {
+    pub(crate) fn open(
+        listeners: &LoopbackListeners,
+        skips_unknown: bool,
+    ) -> Result<Self, PipelineError> {
         let pipelines = (0..listeners.cores())
             .map(|core| CommandPipeline::open(listeners, core, skips_unknown));
         Ok(Self {
@@ -67,14 +70,14 @@ impl ShardedLoader {
     }
 
     /// Removes all data.
-    pub(crate) fn clear(&mut self) -> Result<(), String> {
+    pub(crate) fn clear(&mut self) -> Result<(), PipelineError> {
         self.ordered_pipeline().send(&encode(&[b"FLUSHALL"]))?;
         self.ordered_pipeline().send(&encode(&[b"FUNCTION", b"FLUSH"]))?;
         self.wait_for_replies()
     }
 
     /// Waits until everything that was sent is durable.
-    pub(crate) fn wait_until_durable(&mut self) -> Result<(), String> {
+    pub(crate) fn wait_until_durable(&mut self) -> Result<(), PipelineError> {
         self.wait_for_replies()?;
         self.ordered_pipeline().send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
         self.wait_for_replies()
@@ -86,20 +89,20 @@ impl ShardedLoader {
     }
 
     /// Sends a PING to each core, and waits until all have finished a turn after it.
-    pub(crate) fn ping_all_cores(&mut self) -> Result<(), String> {
+    pub(crate) fn ping_all_cores(&mut self) -> Result<(), PipelineError> {
         self.pipelines().try_for_each(|pipeline| pipeline.send(&encode(&[b"PING"])))?;
         self.wait_for_replies()
     }
 
     /// Waits until all client writes in progress have finished. A transaction with a keyless read
     /// locks all keys, so on each core it runs after those writes.
-    pub(crate) fn write_barrier(&mut self) -> Result<(), String> {
+    pub(crate) fn write_barrier(&mut self) -> Result<(), PipelineError> {
         self.start_write_barrier()?;
         self.wait_for_replies()
     }
 
     /// Sends the barrier transaction without waiting for it.
-    pub(crate) fn start_write_barrier(&mut self) -> Result<(), String> {
+    pub(crate) fn start_write_barrier(&mut self) -> Result<(), PipelineError> {
         for command in [&b"MULTI"[..], b"DBSIZE", b"EXEC"] {
             self.pipelines().try_for_each(|pipeline| pipeline.send(&encode(&[command])))?;
         }
@@ -107,12 +110,12 @@ impl ShardedLoader {
     }
 
     /// The number of commands that have not been applied yet.
-    pub(crate) fn in_flight(&mut self) -> Result<u64, String> {
+    pub(crate) fn in_flight(&mut self) -> Result<u64, PipelineError> {
         self.pipelines().try_fold(0, |sum, pipeline| Ok(sum + pipeline.in_flight()?))
     }
 
     /// Waits until everything that was sent has been applied.
-    pub(crate) fn wait_for_replies(&mut self) -> Result<(), String> {
+    pub(crate) fn wait_for_replies(&mut self) -> Result<(), PipelineError> {
         self.pipelines().try_for_each(CommandPipeline::flush)?;
         self.pipelines().try_for_each(CommandPipeline::wait_for_replies)
     }
@@ -140,16 +143,16 @@ impl CoreBatcher<'_> {
         database: u64,
         key: &[u8],
         argv: &[&[u8]],
-    ) -> Result<(), String> {
+    ) -> Result<(), PipelineError> {
         self.add(usize::from(SlotId::of(key).get()) % self.batches.len(), database, argv)
     }
 
     /// Sends a request that has no key.
-    pub(crate) fn send_keyless(&mut self, argv: &[&[u8]]) -> Result<(), String> {
+    pub(crate) fn send_keyless(&mut self, argv: &[&[u8]]) -> Result<(), PipelineError> {
         self.add(0, 0, argv)
     }
 
-    fn add(&mut self, core: usize, database: u64, argv: &[&[u8]]) -> Result<(), String> {
+    fn add(&mut self, core: usize, database: u64, argv: &[&[u8]]) -> Result<(), PipelineError> {
         if self.batches[core].database != database {
             self.send_batch(core)?;
             self.batches[core].database = database;
@@ -161,7 +164,7 @@ impl CoreBatcher<'_> {
     }
 
     /// Sends a core's batch. Blocks while that core is busy.
-    fn send_batch(&mut self, core: usize) -> Result<(), String> {
+    fn send_batch(&mut self, core: usize) -> Result<(), PipelineError> {
         if self.batches[core].count == 0 {
             return Ok(());
         }
@@ -170,7 +173,7 @@ impl CoreBatcher<'_> {
     }
 
     /// Sends all batches.
-    pub(crate) fn flush(&mut self) -> Result<(), String> {
+    pub(crate) fn flush(&mut self) -> Result<(), PipelineError> {
         (0..self.batches.len()).try_for_each(|core| self.send_batch(core))
     }
 }

@@ -28,14 +28,15 @@ use super::{
 };
 use crate::{
     cluster::{
+        ClusterChangeError,
         membership::{JoinState, RequestPurpose},
         messages::{ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress, NodeIdentity},
     },
     core::jobs::ClusterChange,
     shared::cluster::{ClusterView, PoolState, RaftStatus},
     topology::{
-        GroupId, NodeEndpoints, NodeId, SlotSet, Topology, TopologyEntry, TopologyError,
-        TopologyNode, TopologyProposal,
+        GroupId, NodeEndpoints, NodeId, SlotSet, Topology, TopologyEntry, TopologyNode,
+        TopologyProposal,
     },
 };
 
@@ -45,9 +46,6 @@ const RETRY_TICKS: u64 = 5;
 const SEEN_MESSAGES_MAX: usize = 4096;
 /// Ticks after which an undecided proposal times out.
 pub(super) const PROPOSAL_TIMEOUT_TICKS: u64 = 80;
-/// The error reply for that timeout.
-pub(super) const UNDECIDED: &str =
-    "ERR The cluster has not decided in time. The change may still come";
 
 /// The reason why a cloned node stops when it starts at another address.
 const OLD_LOG: &str = "its log is an old copy, and is of a node at another address. If that node \
@@ -237,8 +235,8 @@ impl ControlPlane {
         seed: u64,
     ) -> Result<Self, String> {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let member =
-            RaftMember::new(identity.id.raft_id(), persisted, tuning.clone(), rng.u64(..))?;
+        let member = RaftMember::new(identity.id.raft_id(), persisted, tuning.clone(), rng.u64(..))
+            .map_err(|error| error.to_string())?;
         let join_state = match identity.joining {
             Some(_) => JoinState::Joining {
                 waiter: ProposalWaiter::Nobody,
@@ -301,7 +299,7 @@ impl ControlPlane {
         self.pending = waiting;
         let expired: Vec<PendingProposal> = expired;
         for request in expired {
-            self.notify_waiter(request.waiter, Err(UNDECIDED.to_owned()));
+            self.notify_waiter(request.waiter, Err(ClusterChangeError::Undecided));
         }
         self.run_elections();
         self.retry_proposals();
@@ -442,10 +440,7 @@ impl ControlPlane {
             let index = self.pending.iter().position(|waiting| waiting.proposal.request == request);
             if let Some(index) = index {
                 let waiter = self.pending.remove(index).waiter;
-                self.notify_waiter(
-                    waiter,
-                    result.map_err(|rejection: TopologyError| rejection.to_string()),
-                );
+                self.notify_waiter(waiter, result.map_err(ClusterChangeError::Topology));
             }
         }
         self.resolve_invitations();
@@ -468,16 +463,13 @@ impl ControlPlane {
             .chain(self.join_state.take_waiter())
             .collect();
         for waiter in waiters {
-            self.notify_waiter(waiter, Err(UNDECIDED.to_owned()));
+            self.notify_waiter(waiter, Err(ClusterChangeError::Undecided));
         }
     }
 
-    /// The error reply for requests to a stopped node.
-    pub(super) fn stopped_error(&self) -> String {
-        format!(
-            "ERR This node takes no part in its cluster: {}",
-            self.member.stop_reason().unwrap_or_default()
-        )
+    /// The error for requests to a stopped node.
+    pub(super) fn stopped_error(&self) -> ClusterChangeError {
+        ClusterChangeError::Stopped(self.member.stop_reason().unwrap_or_default().to_owned())
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -661,11 +653,15 @@ impl ControlPlane {
         }
     }
 
-    pub(super) fn notify_waiter(&mut self, waiter: ProposalWaiter, result: Result<(), String>) {
+    pub(super) fn notify_waiter(
+        &mut self,
+        waiter: ProposalWaiter,
+        result: Result<(), ClusterChangeError>,
+    ) {
         let action = match (waiter, result) {
             (ProposalWaiter::Nobody, _) => return,
             (ProposalWaiter::Client(waiter_id), result) => {
-                ControlAction::ReplyToClient(waiter_id, result)
+                ControlAction::ReplyToClient(waiter_id, result.map_err(|error| error.to_string()))
             }
             (ProposalWaiter::JoiningPeer(waiter_id), Ok(())) => {
                 let (cluster, index) = (self.identity.cluster, self.member.applied());
@@ -678,7 +674,7 @@ impl ControlPlane {
                     },
                 )
             }
-            (ProposalWaiter::JoiningPeer(waiter_id), Err(reason)) if reason == UNDECIDED => {
+            (ProposalWaiter::JoiningPeer(waiter_id), Err(ClusterChangeError::Undecided)) => {
                 ControlAction::Respond(waiter_id, ClusterResponse::Undecided)
             }
             (ProposalWaiter::Peer(waiter_id), Ok(())) => {
@@ -686,8 +682,8 @@ impl ControlPlane {
             }
             (
                 ProposalWaiter::Peer(waiter_id) | ProposalWaiter::JoiningPeer(waiter_id),
-                Err(reason),
-            ) => ControlAction::Respond(waiter_id, ClusterResponse::Refused(reason)),
+                Err(error),
+            ) => ControlAction::Respond(waiter_id, ClusterResponse::Refused(error.to_string())),
         };
         self.actions.push(action);
     }

@@ -24,9 +24,10 @@ use std::{collections::VecDeque, net::IpAddr};
 use super::raft::{log::PersistedLog, member::RaftMember};
 use crate::{
     cluster::{
+        ClusterChangeError,
         control_plane::{
             ControlAction, ControlPlane, LocalWrite, PROPOSAL_TIMEOUT_TICKS, ProposalWaiter,
-            RpcError, StateWrite, UNDECIDED, WaiterId, bootstrap, learned_host_of,
+            RpcError, StateWrite, WaiterId, bootstrap, learned_host_of,
         },
         messages::{ClusterRequest, ClusterResponse, NodeAddress, NodeIdentity, PendingJoin},
     },
@@ -43,12 +44,6 @@ const LEAVE_TIMEOUT_TICKS: u64 = 600;
 const REMEMBERED_MAX: usize = 64;
 /// Ticks between attempts to contact the seed nodes.
 const DISCOVERY_TICKS: u64 = 10;
-
-const BUSY: &str = "ERR The node is joining or leaving a cluster";
-const BOTH_IN_CLUSTERS: &str = "ERR Both nodes belong to clusters of several nodes. CLUSTER RESET lets a node \
-                    leave its cluster first";
-const NO_MAJORITY: &str = "ERR The node does not reach a majority of its cluster. CLUSTER RESET \
-                           HARD makes it leave all the same";
 
 /// Whether the node is joining, leaving or a settled member.
 #[derive(Clone, Debug)]
@@ -128,7 +123,7 @@ impl ControlPlane {
                     || self.may_reject_join(&proposal) =>
             {
                 remember(&mut self.rejected_joins, proposal.request);
-                ClusterResponse::Refused(BUSY.to_owned())
+                ClusterResponse::Refused(ClusterChangeError::Busy.to_string())
             }
             ClusterRequest::Join(_) | ClusterRequest::Invite(_) if !is_settled => {
                 ClusterResponse::Busy
@@ -137,7 +132,7 @@ impl ControlPlane {
                 return self.accept_join(waiter_id, proposal, from);
             }
             ClusterRequest::Invite(_) if !self.is_alone() => {
-                ClusterResponse::Refused(BOTH_IN_CLUSTERS.to_owned())
+                ClusterResponse::Refused(ClusterChangeError::BothInClusters.to_string())
             }
             ClusterRequest::Invite(mut at) => {
                 if at.host.is_empty() {
@@ -151,7 +146,7 @@ impl ControlPlane {
             ClusterRequest::IsMember { node, .. } => self.membership_of(node),
             ClusterRequest::Status => ClusterResponse::Status(self.status()),
             ClusterRequest::Leave if self.is_stopped() => {
-                ClusterResponse::Refused(self.stopped_error())
+                ClusterResponse::Refused(self.stopped_error().to_string())
             }
             ClusterRequest::Leave => return self.leave(waiter, false),
             ClusterRequest::Move(_) if !is_settled => ClusterResponse::Busy,
@@ -235,7 +230,7 @@ impl ControlPlane {
                         RequestPurpose::Invite(waiter, node),
                     );
                 } else {
-                    self.notify_waiter(waiter, Err(BOTH_IN_CLUSTERS.to_owned()));
+                    self.notify_waiter(waiter, Err(ClusterChangeError::BothInClusters));
                 }
             }
             (RequestPurpose::Invite(waiter, node), Ok(ClusterResponse::Done)) => {
@@ -243,12 +238,12 @@ impl ControlPlane {
                 self.resolve_invitations();
             }
             (RequestPurpose::Meet(waiter, _) | RequestPurpose::Invite(waiter, _), result) => {
-                let reason = match result {
-                    Ok(ClusterResponse::Refused(reason)) => reason,
-                    Ok(_) => BUSY.to_owned(),
-                    Err(error) => format!("ERR {}", error.reason),
+                let error = match result {
+                    Ok(ClusterResponse::Refused(reply)) => ClusterChangeError::Refused(reply),
+                    Ok(_) => ClusterChangeError::Busy,
+                    Err(error) => ClusterChangeError::Unreachable(error),
                 };
-                self.notify_waiter(waiter, Err(reason));
+                self.notify_waiter(waiter, Err(error));
             }
             (
                 RequestPurpose::Membership,
@@ -294,7 +289,7 @@ impl ControlPlane {
             || !self.local_writes.is_empty()
             || !self.is_alone()
         {
-            return self.notify_waiter(waiter, Err(BUSY.to_owned()));
+            return self.notify_waiter(waiter, Err(ClusterChangeError::Busy));
         }
         let node = self.own_node();
         let (slots, group) = (self.topology().slots_of(node.id), self.topology().group_of(node.id));
@@ -326,23 +321,25 @@ impl ControlPlane {
                     Some(waiter),
                 );
             }
-            Ok(ClusterResponse::Refused(reason)) => self.abort_join(waiter, reason),
+            Ok(ClusterResponse::Refused(reply)) => {
+                self.abort_join(waiter, ClusterChangeError::Refused(reply));
+            }
             Err(error) if !*may_be_known && !error.may_have_arrived => {
-                self.abort_join(waiter, format!("ERR {}", error.reason));
+                self.abort_join(waiter, ClusterChangeError::Unreachable(error));
             }
             Err(_) | Ok(ClusterResponse::Undecided) => *may_be_known = true,
             Ok(_) => {}
         }
     }
 
-    fn abort_join(&mut self, waiter: ProposalWaiter, reason: String) {
+    fn abort_join(&mut self, waiter: ProposalWaiter, error: ClusterChangeError) {
         self.identity.joining = None;
         self.queue_local_write(
             StateWrite { identity: Some(self.identity.clone()), ..StateWrite::default() },
             None,
         );
         self.join_state = JoinState::Settled;
-        self.notify_waiter(waiter, Err(reason));
+        self.notify_waiter(waiter, Err(error));
     }
 
     /// Leaves the cluster, or drops the slots of a single-node cluster.
@@ -353,7 +350,7 @@ impl ControlPlane {
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary == me);
         if !is_cut_off && !is_joining && group.is_some_and(|group| !group.replicas.is_empty()) {
-            return self.notify_waiter(waiter, Err(TopologyError::HasReplicas(me).to_string()));
+            return self.notify_waiter(waiter, Err(TopologyError::HasReplicas(me).into()));
         }
         if !is_cut_off && !is_joining && !self.is_alone() {
             self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
@@ -362,8 +359,9 @@ impl ControlPlane {
             self.join_state = JoinState::Leaving { waiter, is_hard, since: self.now };
             self.bootstrap_new_cluster();
         } else {
-            let reason = if is_joining { BUSY } else { NO_MAJORITY };
-            self.notify_waiter(waiter, Err(reason.to_owned()));
+            let error =
+                if is_joining { ClusterChangeError::Busy } else { ClusterChangeError::NoMajority };
+            self.notify_waiter(waiter, Err(error));
         }
     }
 
@@ -490,14 +488,14 @@ impl ControlPlane {
         let waiter = std::mem::replace(waiter, ProposalWaiter::Nobody);
         match self.join_state {
             JoinState::Joining { may_be_known: false, .. } => {
-                return self.abort_join(waiter, BUSY.to_owned());
+                return self.abort_join(waiter, ClusterChangeError::Busy);
             }
             JoinState::Leaving { .. } if self.topology().node(self.identity.id).is_some() => {
                 self.join_state = JoinState::Settled;
             }
             _ => {}
         }
-        self.notify_waiter(waiter, Err(UNDECIDED.to_owned()));
+        self.notify_waiter(waiter, Err(ClusterChangeError::Undecided));
     }
 
     /// Asks another node whether this one is still a member.
@@ -541,12 +539,7 @@ impl ControlPlane {
             if self.topology().node(node).is_some() {
                 self.notify_waiter(waiter, Ok(()));
             } else if deadline <= self.now {
-                self.notify_waiter(
-                    waiter,
-                    Err(format!(
-                        "ERR The node {node} has joined, and this node has not heard of it yet"
-                    )),
-                );
+                self.notify_waiter(waiter, Err(ClusterChangeError::JoinNotSeen(node)));
             } else {
                 self.invited.push((waiter, node, deadline));
             }

@@ -8,6 +8,7 @@
 //! | `replacement` | how an empty node replaces a lost one |
 //! | `recovery` | recovery from a permanent loss of the majority |
 //! | `messages` | the requests and responses between nodes |
+//! | `error` | the errors of changes, and of the stored state |
 //! | `raft` | the Raft group: members, voters, the log and its store |
 //! | [`bus`] | connections between nodes: authentication, frames, pub/sub and searches |
 //! | [`failover`] | elections, leases, handover, and checks for stale data |
@@ -20,6 +21,7 @@
 pub mod bus;
 pub(crate) mod control_plane;
 pub(crate) mod driver;
+mod error;
 pub mod failover;
 pub(crate) mod membership;
 pub(crate) mod messages;
@@ -33,6 +35,7 @@ pub use self::{
         ControlAction, ControlPlane, ControlReady, LocalNode, RpcError, StateWrite, WaiterId,
         bootstrap,
     },
+    error::{ClusterChangeError, ClusterRecoveryError, RaftStateError, StoreError},
     failover::{
         election::NodeStatus,
         health::{HealthMonitor, ServiceHealth},

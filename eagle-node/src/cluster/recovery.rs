@@ -10,6 +10,7 @@ use super::raft::{
 };
 use crate::{
     cluster::{
+        ClusterRecoveryError,
         control_plane::StateWrite,
         messages::{NodeAddress, NodeIdentity},
     },
@@ -32,7 +33,7 @@ impl StoredClusterState {
         identity: NodeIdentity,
         mut persisted: PersistedLog,
         tuning: RaftTuning,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ClusterRecoveryError> {
         // An entry that gives a slot away is written after the slot's last key has gone, so
         // uncommitted entries count too.
         persisted.hard_state.commit =
@@ -43,7 +44,7 @@ impl StoredClusterState {
             member.on_persisted();
         }
         match member.stop_reason() {
-            Some(reason) => Err(reason.to_owned()),
+            Some(reason) => Err(ClusterRecoveryError::Stopped(reason.to_owned())),
             None => Ok(Self { identity, member }),
         }
     }
@@ -76,10 +77,13 @@ impl StoredClusterState {
     ///
     /// # Errors
     /// The cluster has forgotten the node.
-    pub fn recover(&self, rng: &mut fastrand::Rng) -> Result<(SlotSet, StateWrite), String> {
+    pub fn recover(
+        &self,
+        rng: &mut fastrand::Rng,
+    ) -> Result<(SlotSet, StateWrite), ClusterRecoveryError> {
         let (id, known) = (self.identity.id, self.member.topology());
         let (Some(node), Some(group)) = (known.node(id), known.group_of(id)) else {
-            return Err("the cluster has forgotten this node".to_owned());
+            return Err(ClusterRecoveryError::Forgotten);
         };
         // If the primary is lost, its slots go to the replica.
         let (mut topology, slots) = (Topology::default(), known.slots_of(group.primary));

@@ -3,7 +3,7 @@
 //! The file holds the payload of `FUNCTION DUMP`, with its checksum. Each change rewrites it in a
 //! job, before any core applies the change. A node without pools has no such file.
 
-use std::{fs, io, path::Path, sync::Arc};
+use std::{fmt, fs, io, path::Path, sync::Arc};
 
 use super::pools::file_error;
 use crate::{
@@ -16,17 +16,41 @@ use crate::{
 /// The file's name.
 const FILE_NAME: &str = "eagle.functions";
 
+/// Why the libraries were not changed. The text is the error reply for the client.
+#[derive(Debug)]
+pub(crate) enum LibraryChangeError {
+    /// [`LibrarySet::apply_change`] rejected the change, with this message.
+    Invalid(String),
+    NotStored,
+}
+
+impl fmt::Display for LibraryChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(message) => write!(f, "ERR {message}"),
+            Self::NotStored => {
+                f.write_str("MISCONF The libraries of functions could not be written. See the log.")
+            }
+        }
+    }
+}
+
+impl std::error::Error for LibraryChangeError {}
+
 /// Changes the libraries, stores them, and publishes them.
-pub(crate) fn change(shared: &SharedState, change: &LibraryChange) -> Result<(), String> {
+pub(crate) fn change(
+    shared: &SharedState,
+    change: &LibraryChange,
+) -> Result<(), LibraryChangeError> {
     let before = shared.libraries.load().clone();
-    let after = before.apply_change(change).map_err(|line| format!("ERR {line}"))?;
+    let after = before.apply_change(change).map_err(LibraryChangeError::Invalid)?;
     if let Some(path) = &shared.libraries_file {
         rewrite::replace_file(path, &after.dump()).map_err(|error| {
             tracing::warn!(
                 "the libraries of functions could not be written to {}: {error}",
                 path.display()
             );
-            "MISCONF The libraries of functions could not be written. See the log.".to_owned()
+            LibraryChangeError::NotStored
         })?;
     }
     let after = Arc::new(after);

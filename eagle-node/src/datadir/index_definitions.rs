@@ -8,7 +8,7 @@
 
 use std::{
     convert::Infallible,
-    fs, io,
+    fmt, fs, io,
     path::Path,
     sync::{Arc, OnceLock, mpsc},
 };
@@ -18,33 +18,80 @@ use eagle_shard::{command::args::is, search::IndexCatalog};
 
 use super::pools::file_error;
 use crate::{
-    cluster::driver::ClusterHandle,
+    cluster::{ClusterChangeError, bus::search::NodeQueryError, driver::ClusterHandle},
     config::rewrite,
     core::jobs::{ClusterChange, NodeRequests},
     os::start_error::StartError,
     shared::{SharedState, published::RcuCell},
-    topology::{IndexDefinitions, NodeId, TopologyEntry, TopologyError},
+    topology::{DefinitionsTooLarge, IndexDefinitions, NodeId, TopologyEntry, TopologyError},
 };
 
 /// The file's name.
 const FILE_NAME: &str = "eagle.search";
 
-fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), String> {
+/// Why the definitions were not changed. The text is the error reply for the client.
+#[derive(Debug)]
+pub(crate) enum DefinitionChangeError {
+    /// The command's error reply, from the catalog here or from another node.
+    Rejected(String),
+    NotStored,
+    ClusterDown,
+    TooLarge(DefinitionsTooLarge),
+    Proposal(ClusterChangeError),
+    NodeQuery(NodeQueryError),
+}
+
+impl fmt::Display for DefinitionChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rejected(reply) => f.write_str(reply),
+            Self::NotStored => {
+                f.write_str("MISCONF The definitions of indexes could not be written. See the log.")
+            }
+            Self::ClusterDown => f.write_str("CLUSTERDOWN The cluster is down"),
+            Self::TooLarge(error) => error.fmt(f),
+            Self::Proposal(error) => error.fmt(f),
+            Self::NodeQuery(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for DefinitionChangeError {}
+
+impl From<DefinitionsTooLarge> for DefinitionChangeError {
+    fn from(error: DefinitionsTooLarge) -> Self {
+        Self::TooLarge(error)
+    }
+}
+
+impl From<ClusterChangeError> for DefinitionChangeError {
+    fn from(error: ClusterChangeError) -> Self {
+        Self::Proposal(error)
+    }
+}
+
+impl From<NodeQueryError> for DefinitionChangeError {
+    fn from(error: NodeQueryError) -> Self {
+        Self::NodeQuery(error)
+    }
+}
+
+fn store(shared: &SharedState, catalog: &IndexCatalog) -> Result<(), DefinitionChangeError> {
     let Some(path) = &shared.definitions_file else { return Ok(()) };
     rewrite::replace_file(path, &catalog.dump()).map_err(|error| {
         tracing::warn!(
             "the definitions of indexes could not be written to {}: {error}",
             path.display()
         );
-        "MISCONF The definitions of indexes could not be written. See the log.".to_owned()
+        DefinitionChangeError::NotStored
     })
 }
 
 /// Executes a command that changes definitions, then stores and publishes them. Returns the integer
 /// for its reply.
-pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, String> {
+pub(crate) fn change(shared: &SharedState, args: Args<'_>) -> Result<i64, DefinitionChangeError> {
     let before = shared.definitions.load().clone();
-    let (after, number) = before.with_command(args)?;
+    let (after, number) = before.with_command(args).map_err(DefinitionChangeError::Rejected)?;
     store(shared, &after)?;
     let after = Arc::new(after);
     shared
@@ -69,13 +116,18 @@ pub(crate) fn change_in_cluster(
     shared: &SharedState,
     control: &ClusterHandle,
     args: Args<'_>,
-) -> Result<i64, String> {
+) -> Result<i64, DefinitionChangeError> {
     let redefined = TopologyError::Redefined.to_string();
     for _ in 0..ATTEMPTS_MAX {
-        let view = shared.cluster.view().ok_or("CLUSTERDOWN The cluster is down")?;
+        let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
         let known = view.topology.definitions();
         shared.adopt_definitions();
-        let (after, number) = shared.definitions.load().clone().with_command(args)?;
+        let (after, number) = shared
+            .definitions
+            .load()
+            .clone()
+            .with_command(args)
+            .map_err(DefinitionChangeError::Rejected)?;
         if args.get(0) == Some(DROP_INDEX) && args.get(2).is_some_and(|arg| is(arg, "DD")) {
             let drop: OwnedArgs = [DROP_INDEX, &args[1], b"DD"].into_iter().collect();
             let primaries = view.topology.groups().map(|group| (group.primary, drop.clone()));
@@ -85,10 +137,10 @@ pub(crate) fn change_in_cluster(
         known.check_size(&commands)?;
         let entry = TopologyEntry::Define { known: known.version(), commands };
         match control.submit_change(ClusterChange::Change(entry)) {
-            Err(line) if line == redefined => continue,
+            Err(ClusterChangeError::Refused(reply)) if reply == redefined => continue,
             result => result?,
         }
-        let view = shared.cluster.view().ok_or("CLUSTERDOWN The cluster is down")?;
+        let view = shared.cluster.view().ok_or(DefinitionChangeError::ClusterDown)?;
         shared.adopt_definitions();
         let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
         let others = others.map(|node| (node, OwnedArgs::default())).collect();
@@ -99,7 +151,7 @@ pub(crate) fn change_in_cluster(
         }
         return Ok(number);
     }
-    Err(redefined)
+    Err(ClusterChangeError::from(TopologyError::Redefined).into())
 }
 
 /// Sends requests to nodes, and waits for their responses.
@@ -108,7 +160,7 @@ fn query_nodes(
     requests: Vec<(NodeId, OwnedArgs)>,
     topology_version: u64,
     timeout_ms: u64,
-) -> Result<(), String> {
+) -> Result<(), DefinitionChangeError> {
     let (sender, receiver) = mpsc::channel();
     let responses: Arc<OnceLock<Vec<Vec<u8>>>> = Arc::default();
     let query =
@@ -118,14 +170,17 @@ fn query_nodes(
         let _ = sender.send(result);
     };
     control.send_searches(query, Box::new(sender));
-    receiver.recv().unwrap_or_else(|_| Err("ERR The node ends".to_owned()))?;
+    receiver.recv().unwrap_or(Err(NodeQueryError::ShuttingDown))?;
     let error =
         responses.get().into_iter().flatten().find_map(|response| response.strip_prefix(b"-"));
-    error.map_or(Ok(()), |line| Err(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()))
+    let Some(line) = error else { return Ok(()) };
+    Err(DefinitionChangeError::Rejected(
+        String::from_utf8_lossy(line.trim_ascii_end()).into_owned(),
+    ))
 }
 
 /// Stores the current definitions, after a flush has changed them.
-pub(crate) fn store_current(shared: &SharedState) -> Result<i64, String> {
+pub(crate) fn store_current(shared: &SharedState) -> Result<i64, DefinitionChangeError> {
     let current = shared.definitions.load().clone();
     store(shared, &current).map(|()| 0)
 }

@@ -12,7 +12,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::rdb::{self, LoadOptions, LoadSummary};
+use super::{
+    error::{AofTruncation, ImportError},
+    rdb::{self, LoadOptions, LoadSummary},
+};
 use crate::client::{
     request_parser::{RequestParser, split_args},
     sharded_loader::ShardedLoader,
@@ -20,29 +23,35 @@ use crate::client::{
 use eagle_resp::encode;
 
 /// The files listed in an AOF manifest, oldest first.
-pub(super) fn manifest_files(manifest: &Path) -> Result<Vec<PathBuf>, String> {
-    let error_for = |reason: String| format!("'{}' cannot be read: {reason}", manifest.display());
-    let text = fs::read_to_string(manifest).map_err(|error| error_for(error.to_string()))?;
+pub(super) fn manifest_files(manifest: &Path) -> Result<Vec<PathBuf>, ImportError> {
+    let invalid = |line: &str| ImportError::InvalidManifest {
+        path: manifest.to_path_buf(),
+        line: line.to_owned(),
+    };
+    let text =
+        fs::read_to_string(manifest).map_err(|error| ImportError::unreadable(manifest, error))?;
     let mut files = Vec::new();
     for line in
         text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        let argv = eagle_resp::words::split(line.as_bytes())
-            .ok_or_else(|| error_for(format!("'{line}'")))?;
+        let argv = eagle_resp::words::split(line.as_bytes()).ok_or_else(|| invalid(line))?;
         let value = |name: &str| {
             let at =
                 argv.iter().step_by(2).position(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))?;
             argv.get(2 * at + 1).map(|arg| String::from_utf8_lossy(arg).into_owned())
         };
         let (Some(file), Some(kind)) = (value("file"), value("type")) else {
-            return Err(error_for(format!("'{line}'")));
+            return Err(invalid(line));
         };
         // The others are history files, which Redis deletes.
         if kind == "b" || kind == "i" {
             files.push(manifest.with_file_name(file));
         }
     }
-    if files.is_empty() { Err(error_for("it names no file".to_owned())) } else { Ok(files) }
+    if files.is_empty() {
+        return Err(ImportError::EmptyManifest { path: manifest.to_path_buf() });
+    }
+    Ok(files)
 }
 
 /// Loads these files in order. Returns the number of commands applied, and the totals of the
@@ -52,11 +61,10 @@ pub(super) fn load(
     loader: &mut ShardedLoader,
     options: LoadOptions<'_>,
     allows_truncated: bool,
-) -> Result<(u64, LoadSummary), String> {
+) -> Result<(u64, LoadSummary), ImportError> {
     let (mut commands, mut all, mut base_offset) = (0, LoadSummary::default(), options.base_offset);
     for (number, path) in (1..).zip(files) {
-        let failed =
-            |error: std::io::Error| format!("'{}' cannot be read: {error}", path.display());
+        let failed = |error| ImportError::unreadable(path, error);
         let mut file = File::open(path).map_err(failed)?;
         let mut magic = Vec::new();
         file.by_ref().take(6).read_to_end(&mut magic).map_err(failed)?;
@@ -101,15 +109,13 @@ fn load_commands(
     options: LoadOptions<'_>,
     base_offset: u64,
     allows_truncated: bool,
-) -> Result<u64, String> {
+) -> Result<u64, ImportError> {
     let (mut requests, mut chunk, mut read) = (RequestParser::default(), vec![0; 1 << 20], start);
     let (mut commands, mut transaction) = (0, None);
     let pipeline = loader.ordered_pipeline();
     pipeline.replay(&encode(&[b"SELECT", b"0"]))?;
     loop {
-        let len = file
-            .read(&mut chunk)
-            .map_err(|error| format!("'{}' cannot be read: {error}", path.display()))?;
+        let len = file.read(&mut chunk).map_err(|error| ImportError::unreadable(path, error))?;
         if len == 0 {
             break;
         }
@@ -117,8 +123,8 @@ fn load_commands(
         read += len as u64;
         loop {
             let at = read - requests.pending_bytes() as u64;
-            let error_for = |reason: &str| format!("'{}': {reason} (at byte {at})", path.display());
-            let Some(request) = requests.next().map_err(error_for)? else { break };
+            let invalid = |_| ImportError::InvalidAof { path: path.to_path_buf(), offset: at };
+            let Some(request) = requests.next().map_err(invalid)? else { break };
             let argv = split_args(request);
             let Some(name) = argv.first() else { continue };
             commands += 1;
@@ -140,16 +146,11 @@ fn load_commands(
     let rest = requests.pending_bytes() as u64;
     if rest > 0 || transaction.is_some() {
         let at = transaction.map_or(read - rest, |(at, _)| at);
-        let message = format!(
-            "'{}' ends in the midst of a command, or of a transaction, at byte {at}",
-            path.display()
-        );
+        let truncation = AofTruncation { path: path.to_path_buf(), offset: at };
         if !allows_truncated {
-            return Err(format!(
-                "{message}: 'aof-load-truncated yes' loads the last file up to there"
-            ));
+            return Err(ImportError::TruncatedAof(truncation));
         }
-        tracing::warn!("{message}. All commands before that are loaded (aof-load-truncated)");
+        tracing::warn!("{truncation}. All commands before that are loaded (aof-load-truncated)");
     }
     loader.wait_for_replies()?;
     Ok(commands)

@@ -17,6 +17,7 @@ use std::{
 
 use super::{
     aof,
+    error::ImportError,
     rdb::{self, LoadOptions, LoadSummary},
 };
 use crate::{
@@ -54,7 +55,7 @@ pub(super) fn read_marker(dir: &Path) -> Option<String> {
 }
 
 /// Durably marks the pools as incomplete until [`remove_marker`].
-pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), String> {
+pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), ImportError> {
     let path = dir.join(MARKER_FILE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -62,18 +63,17 @@ pub(crate) fn write_marker(dir: &Path, text: &str) -> Result<(), String> {
     });
     written
         .and_then(|()| sync_directory(dir))
-        .map_err(|error| format!("'{}' cannot be written: {error}", path.display()))
+        .map_err(|error| ImportError::MarkerNotWritten { path, error })
 }
 
 /// Removes the marker, once the pools durably hold all data.
-pub(crate) fn remove_marker(dir: &Path) -> Result<(), String> {
+pub(crate) fn remove_marker(dir: &Path) -> Result<(), ImportError> {
     let removed = match fs::remove_file(dir.join(MARKER_FILE)) {
         // An earlier attempt may have removed it without syncing the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     };
-    let failed =
-        |error| format!("'{}' cannot be removed: {error}", dir.join(MARKER_FILE).display());
+    let failed = |error| ImportError::MarkerNotRemoved { path: dir.join(MARKER_FILE), error };
     removed.and_then(|()| sync_directory(dir)).map_err(failed)
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn unix_ms() -> u64 {
 
 impl ImportSource {
     /// Classifies a path: a snapshot, an AOF manifest or a single AOF file.
-    fn from_path(path: PathBuf) -> Result<Self, String> {
+    fn from_path(path: PathBuf) -> Result<Self, ImportError> {
         if !path.exists() {
             return Ok(Self::Missing(path));
         }
@@ -117,7 +117,7 @@ impl ImportSource {
 }
 
 /// The AOF or the snapshot that Redis or Valkey has left in the directory, if there is one.
-fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, String> {
+fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, ImportError> {
     let dir = Path::new(&config.dir);
     let (name, directory) = (&config.import.aof_name, &config.import.aof_dir);
     let logs = [dir.join(directory).join(format!("{name}.manifest")), dir.join(name)];
@@ -125,14 +125,7 @@ fn find_redis_file(config: &Config) -> Result<Option<PathBuf>, String> {
     let snapshot = Some(dir.join(&config.dbfilename)).filter(|path| path.is_file());
     Ok(match (log, snapshot, config.appendonly) {
         (Some(log), Some(snapshot), None) => {
-            return Err(format!(
-                "A Redis has left a log ('{}') and a snapshot ('{}') here, and EagleDB begins \
-                     with one of them: start it once with '--appendonly yes' if that Redis had \
-                     'appendonly yes', else with '--load-snapshot {}'.",
-                log.display(),
-                snapshot.display(),
-                snapshot.display()
-            ));
+            return Err(ImportError::AmbiguousSource { aof: log, snapshot });
         }
         (Some(log), _, None | Some(true)) => Some(log),
         (_, snapshot, _) => snapshot,
@@ -148,7 +141,7 @@ impl ImportPlan {
         config: &Config,
         has_data: bool,
         has_persistence: bool,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, ImportError> {
         let dir = Path::new(&config.dir);
         let plan = |source: ImportSource, is_retry| {
             let bytes = source.bytes();
@@ -181,9 +174,7 @@ impl ImportPlan {
         if !wanted.is_empty() {
             let path = absolute(Path::new(wanted));
             return match ImportSource::from_path(path)? {
-                ImportSource::Missing(path) => {
-                    Err(format!("'{}' is not there: 'load-snapshot' names it", path.display()))
-                }
+                ImportSource::Missing(path) => Err(ImportError::MissingSnapshot { path }),
                 source => Ok(plan(source, false)),
             };
         }
@@ -207,7 +198,7 @@ impl ImportPlan {
         &self,
         config: &Config,
         shared: &crate::shared::loading::LoadingProgress,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         shared.begin_import(self.bytes, unix_ms());
         if self.has_persistence && !self.is_retry {
             write_marker(Path::new(&config.dir), &self.source.path().display().to_string())?;
@@ -223,11 +214,11 @@ impl ImportPlan {
         &self,
         listeners: &LoopbackListeners,
         shared: &SharedState,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         let config = shared.config().1;
         while !shared.loading.are_pools_loaded() {
             if listeners.is_closed() {
-                return Err("the node ends".to_owned());
+                return Err(ImportError::ShuttingDown);
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
@@ -253,8 +244,8 @@ impl ImportPlan {
                 LoadSummary::default()
             }
             ImportSource::Snapshot(path) => {
-                let file = File::open(path)
-                    .map_err(|error| format!("'{}' cannot be read: {error}", path.display()))?;
+                let file =
+                    File::open(path).map_err(|error| ImportError::unreadable(path, error))?;
                 rdb::load(&file, path, &mut loader, options)?
             }
             ImportSource::Aof(files, _) => {

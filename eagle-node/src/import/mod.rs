@@ -4,6 +4,7 @@
 //! ([`crate::client`]).
 
 mod aof;
+pub(crate) mod error;
 pub(crate) mod files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;

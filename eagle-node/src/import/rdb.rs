@@ -6,12 +6,15 @@ use eagle_shard::{
     IDLE_SECONDS_MAX,
     rdb::{
         AUX_SEARCH,
-        snapshot::{AccessInfo, KeyContent, RdbError, RdbItem, RdbKey, RdbParser},
+        snapshot::{AccessInfo, KeyContent, RdbItem, RdbKey, RdbParser},
     },
     search::IndexCatalog,
 };
 
-use super::rdb_reader::{self, FileRange, RdbItemSink};
+use super::{
+    error::{ImportError, SnapshotLoadError, list_counts},
+    rdb_reader::{self, FileRange, RdbItemSink},
+};
 use crate::{
     client::sharded_loader::{CoreBatcher, ShardedLoader},
     shared::loading::LoadingProgress,
@@ -47,15 +50,6 @@ pub(crate) struct LoadSummary {
     pub(crate) bytes: u64,
 }
 
-/// A load error or a corrupt file, as a message.
-struct LoadError(String);
-
-impl From<RdbError> for LoadError {
-    fn from(error: RdbError) -> Self {
-        Self(error.to_string())
-    }
-}
-
 impl LoadSummary {
     fn skip(&mut self, name: String) {
         *self.unknown.entry(name).or_insert(0) += 1;
@@ -63,8 +57,7 @@ impl LoadSummary {
 
     /// A one-line summary of the skipped data.
     pub(crate) fn unknown_list(&self) -> String {
-        let each = self.unknown.iter().map(|(name, count)| format!("{count} of {name}"));
-        each.collect::<Vec<_>>().join(", ")
+        list_counts(&self.unknown)
     }
 }
 
@@ -74,16 +67,16 @@ pub(crate) fn load(
     path: &Path,
     sharded_loader: &mut ShardedLoader,
     options: LoadOptions<'_>,
-) -> Result<LoadSummary, String> {
+) -> Result<LoadSummary, ImportError> {
     load_items(file, sharded_loader, options)
-        .map_err(|LoadError(reason)| format!("'{}': {reason}", path.display()))
+        .map_err(|error| ImportError::Snapshot { path: path.to_path_buf(), error })
 }
 
 fn load_items(
     file: &File,
     sharded_loader: &mut ShardedLoader,
     options: LoadOptions<'_>,
-) -> Result<LoadSummary, LoadError> {
+) -> Result<LoadSummary, SnapshotLoadError> {
     let loader = |_| ItemLoader {
         batcher: sharded_loader.batcher(),
         options,
@@ -98,7 +91,7 @@ fn load_items(
     })?;
     let mut all = LoadSummary { bytes, ..LoadSummary::default() };
     for ItemLoader { mut batcher, loaded, .. } in loaders {
-        batcher.flush().map_err(LoadError)?;
+        batcher.flush()?;
         all.keys += loaded.keys;
         all.expired += loaded.expired;
         all.recounted += loaded.recounted;
@@ -118,12 +111,9 @@ fn load_items(
         tracing::warn!("{} collections had no element and were left out", all.empty);
     }
     if !all.unknown.is_empty() && !options.skips_unknown {
-        let list = all.unknown_list();
-        return Err(LoadError(format!(
-            "EagleDB has no type for {list}: 'skip-unknown yes' leaves that out"
-        )));
+        return Err(SnapshotLoadError::UnknownTypes(all.unknown));
     }
-    sharded_loader.wait_for_replies().map_err(LoadError)?;
+    sharded_loader.wait_for_replies()?;
     Ok(all)
 }
 
@@ -136,13 +126,13 @@ struct ItemLoader<'a> {
 }
 
 impl RdbItemSink for ItemLoader<'_> {
-    type Error = LoadError;
+    type Error = SnapshotLoadError;
 
     fn consume(
         &mut self,
         item: RdbItem,
         snapshot: &mut RdbParser<FileRange<'_>>,
-    ) -> Result<(), LoadError> {
+    ) -> Result<(), SnapshotLoadError> {
         // After an unknown type without `skip-unknown`, nothing more is loaded: the rest is only
         // counted.
         let keeps_loading = self.options.skips_unknown || self.loaded.unknown.is_empty();
@@ -151,7 +141,7 @@ impl RdbItemSink for ItemLoader<'_> {
                 let commands = IndexCatalog::stored_commands(&text).unwrap_or_default();
                 commands.iter().try_for_each(|command| {
                     let argv: Vec<&[u8]> = command.as_args().iter().collect();
-                    self.batcher.send_keyless(&argv).map_err(LoadError)
+                    self.batcher.send_keyless(&argv).map_err(SnapshotLoadError::Pipeline)
                 })
             }
             RdbItem::Aux { .. } | RdbItem::End { .. } => Ok(()),
@@ -165,7 +155,7 @@ impl RdbItemSink for ItemLoader<'_> {
             }
             RdbItem::Library(code) if keeps_loading => {
                 let argv = [&b"FUNCTION"[..], b"LOAD", b"REPLACE", &code];
-                self.batcher.send_keyless(&argv).map_err(LoadError)
+                self.batcher.send_keyless(&argv).map_err(SnapshotLoadError::Pipeline)
             }
             RdbItem::Library(_) => Ok(()),
             RdbItem::Key(key) => self.load_key(&key, keeps_loading, snapshot),
@@ -179,7 +169,7 @@ impl ItemLoader<'_> {
         key: &RdbKey,
         keeps_loading: bool,
         snapshot: &mut RdbParser<FileRange<'_>>,
-    ) -> Result<(), LoadError> {
+    ) -> Result<(), SnapshotLoadError> {
         let has_expired = key.expiry.is_some_and(|at| at.0 <= self.options.expires_before);
         let mut expiry = itoa::Buffer::new();
         let expiry = expiry.format(key.expiry.map_or(0, |at| at.0.max(1))).as_bytes();
@@ -200,12 +190,14 @@ impl ItemLoader<'_> {
                 let (name, option, number) = (&key.name[..], option, number.as_bytes());
                 let argv = [b"RESTORE", name, expiry, payload, b"ABSTTL", option, number];
                 let argv = &argv[..if key.access.is_some() { 7 } else { 5 }];
-                batcher.send_keyed(database, name, argv).map_err(LoadError)?;
+                batcher.send_keyed(database, name, argv)?;
             }
             KeyContent::Payload(_) => {}
             KeyContent::Large => {
                 let mut send = |argv: &[&[u8]]| match is_loaded {
-                    true => batcher.send_keyed(database, &key.name, argv).map_err(LoadError),
+                    true => batcher
+                        .send_keyed(database, &key.name, argv)
+                        .map_err(SnapshotLoadError::Pipeline),
                     false => Ok(()),
                 };
                 snapshot.emit_commands(&mut send)?;

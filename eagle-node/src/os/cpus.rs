@@ -13,7 +13,7 @@
 //! `numactl --interleave` or a container's policy would override it. It prefers its node, but falls
 //! back to another rather than fail.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fmt, fs, path::Path, sync::Arc};
 
 use hwlocality::{
     Topology,
@@ -45,6 +45,26 @@ pub struct CpuPlacement {
 
 /// The CPUs of a physical core, and its NUMA node.
 type PhysicalCore = (Option<usize>, Vec<CpuNumber>);
+
+/// Why a thread's memory was not bound to a NUMA node.
+#[derive(Debug)]
+pub enum BindMemoryError {
+    /// The node number is out of range.
+    NoSuchNode(usize),
+    /// hwloc's error.
+    Refused(Box<dyn std::error::Error>),
+}
+
+impl fmt::Display for BindMemoryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoSuchNode(node) => write!(f, "there is no node {node}"),
+            Self::Refused(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for BindMemoryError {}
 
 impl CpuPlacement {
     /// Reads the machine's topology from hwloc, and this thread's affinity mask.
@@ -102,8 +122,8 @@ impl CpuPlacement {
     /// Binds this thread's allocations to a core's NUMA node, if there is more than one node.
     ///
     /// # Errors
-    /// The system refuses. The error is a one-sentence message.
-    pub fn bind_memory(&self, core: u16) -> Result<(), String> {
+    /// The node does not exist, or the system refuses.
+    pub fn bind_memory(&self, core: u16) -> Result<(), BindMemoryError> {
         let (Some(topology), Some(node)) = (&self.topology, self.node_of_core(core)) else {
             return Ok(());
         };
@@ -112,11 +132,11 @@ impl CpuPlacement {
         }
         let nodes = NodeSet::from(
             hwlocality::bitmap::BitmapIndex::try_from(node)
-                .map_err(|_| format!("there is no node {node}"))?,
+                .map_err(|_| BindMemoryError::NoSuchNode(node))?,
         );
         topology
             .bind_memory(&nodes, MemoryBindingPolicy::Bind, MemoryBindingFlags::THREAD)
-            .map_err(|error| error.to_string())
+            .map_err(|error| BindMemoryError::Refused(Box::new(error)))
     }
 
     /// The NUMA node of a core.

@@ -9,10 +9,11 @@ use std::{
     thread,
 };
 
-use super::{offload_pool::OffloadPool, settings::ProcessSettings};
+use super::{job_error::JobError, offload_pool::OffloadPool, settings::ProcessSettings};
 use crate::{
     client::{LoopbackListeners, tls_proxy},
     cluster::{
+        ClusterChangeError,
         driver::ClusterHandle,
         migration::{SlotMigrator, empty_check::change_if_empty, migrate_command::migrate},
     },
@@ -64,8 +65,7 @@ impl SubmittedJob {
     pub(super) fn run(self, settings: &ProcessSettings<'_>, context: &JobContext) {
         let Self { job: BackgroundJob { fan_out, task }, reply_to } = self;
         if let JobTask::ConfigSet(configure) = &task {
-            let result =
-                settings.apply(configure).map(|()| 0).map_err(|error| format!("ERR {error}"));
+            let result = settings.apply(configure).map(|()| 0).map_err(JobError::ConfigSet);
             return send_result(&reply_to, settings.waker, fan_out, result);
         }
         if let JobTask::Offload(job) = task {
@@ -75,10 +75,13 @@ impl SubmittedJob {
             let waker = settings.waker.clone();
             return match &context.control {
                 Some(control) => {
-                    let on_result = move |result| send_result(&reply_to, &waker, fan_out, result);
+                    let on_result = move |result: Result<(), _>| {
+                        let result = result.map(|()| 0).map_err(JobError::NodeQuery);
+                        send_result(&reply_to, &waker, fan_out, result);
+                    };
                     control.send_searches(requests, Box::new(on_result));
                 }
-                None => send_result(&reply_to, &waker, fan_out, Err("ERR no cluster".to_owned())),
+                None => send_result(&reply_to, &waker, fan_out, Err(JobError::NoCluster)),
             };
         }
         let (shared, waker, sender) =
@@ -89,12 +92,7 @@ impl SubmittedJob {
             send_result(&sender, &waker, fan_out, result);
         };
         if let Err(error) = thread::Builder::new().name("errand".to_owned()).spawn(work) {
-            send_result(
-                &reply_to,
-                settings.waker,
-                fan_out,
-                Err(format!("ERR no thread for it: {error}")),
-            );
+            send_result(&reply_to, settings.waker, fan_out, Err(JobError::NoThread(error)));
         }
     }
 }
@@ -104,59 +102,48 @@ fn run_blocking_job(
     task: &JobTask,
     shared: &SharedState,
     context: &JobContext,
-) -> Result<i64, String> {
+) -> Result<i64, JobError> {
     match task {
-        JobTask::Cluster(changes) => changes
-            .iter()
-            .try_for_each(|cluster_change| {
-                change_cluster(context, shared, cluster_change).map(drop)
-            })
-            .map(|()| changes.len() as i64),
+        JobTask::Cluster(changes) => {
+            changes.iter().try_for_each(|change| change_cluster(context, shared, change))?;
+            return Ok(changes.len() as i64);
+        }
         JobTask::ImportSlots { id, attempt } => {
-            let prepared =
-                context.migrator.as_ref().map(|migrator| migrator.prepare_incoming(*id, *attempt));
-            prepared.transpose().map(|_| 0)
+            if let Some(migrator) = &context.migrator {
+                migrator.prepare_incoming(*id, *attempt)?;
+            }
         }
         JobTask::AwaitSlots(id) => {
-            let ended =
-                context.migrator.as_ref().map(|migrator| migrator.wait_for_migration_end(*id));
-            ended.transpose().map(|_| 0)
+            if let Some(migrator) = &context.migrator {
+                migrator.wait_for_migration_end(*id)?;
+            }
         }
         JobTask::ClusterIfEmpty { slot, error: reason, cluster_change } => {
-            let change =
-                |cluster_change: &ClusterChange| change_cluster(context, shared, cluster_change);
-            change_if_empty(&context.loopback, shared, (*slot, reason), cluster_change, change)
-                .map(|()| 0)
+            let propose = |change: &ClusterChange| change_cluster(context, shared, change);
+            change_if_empty(&context.loopback, shared, (*slot, reason), cluster_change, propose)?;
         }
-        JobTask::ReplicaOf { primary, is_deferred: is_async } => {
-            replicate_from(&context.replica_controller, primary, *is_async)
+        JobTask::ReplicaOf { primary, is_deferred: true } => {
+            context.replica_controller.replicate_from_async(primary);
         }
-        JobTask::Failover { request, is_deferred: is_async } => {
-            context.replica_controller.fail_over(request.clone(), *is_async).map(|()| 0)
+        JobTask::ReplicaOf { primary, is_deferred: false } => {
+            context.replica_controller.replicate_from(primary)?;
+        }
+        JobTask::Failover { request, is_deferred } => {
+            context.replica_controller.fail_over(request.clone(), *is_deferred)?;
         }
         JobTask::Migrate { args: argv, database, migrated } => {
             let (loopback, args) = (&context.loopback, argv.as_args());
-            migrate(loopback, shared, tls_proxy::connect, database.0, args, migrated).map(i64::from)
+            let has_keys =
+                migrate(loopback, shared, tls_proxy::connect, database.0, args, migrated)?;
+            return Ok(i64::from(has_keys));
         }
-        JobTask::ChangeDefinitions(argv) => match &context.control {
-            Some(control) => index_definitions::change_in_cluster(shared, control, argv.as_args()),
-            None => run_file_job(task, shared),
-        },
-        _ => run_file_job(task, shared),
+        JobTask::ChangeDefinitions(argv) => {
+            let Some(control) = &context.control else { return perform_file_job(task, shared) };
+            return Ok(index_definitions::change_in_cluster(shared, control, argv.as_args())?);
+        }
+        _ => return perform_file_job(task, shared),
     }
-}
-
-/// Makes the server a replica of this host and port, or a primary.
-fn replicate_from(
-    replica_controller: &ReplicaController,
-    primary: &str,
-    is_async: bool,
-) -> Result<i64, String> {
-    if is_async {
-        replica_controller.replicate_from_async(primary);
-        return Ok(0);
-    }
-    replica_controller.replicate_from(primary).map(|()| 0)
+    Ok(0)
 }
 
 /// Runs an offloaded command on the thread pool, and notifies the core.
@@ -173,12 +160,7 @@ fn offload(
         send_result(&sender, &waker, fan_out, Ok(0));
     });
     if let Err(error) = pool.submit(usize::from(settings.handles.cores), work) {
-        send_result(
-            reply_to,
-            settings.waker,
-            fan_out,
-            Err(format!("ERR no thread for it: {error}")),
-        );
+        send_result(reply_to, settings.waker, fan_out, Err(JobError::NoThread(error)));
     }
 }
 
@@ -187,9 +169,9 @@ fn change_cluster(
     context: &JobContext,
     shared: &SharedState,
     cluster_change: &ClusterChange,
-) -> Result<i64, String> {
+) -> Result<(), ClusterChangeError> {
     let Some(control) = &context.control else {
-        return Err("ERR This instance has cluster support disabled".to_owned());
+        return Err(ClusterChangeError::Disabled);
     };
     if let ClusterChange::Change(TopologyEntry::SlotMigrating { to, .. }) = cluster_change
         && let Some(migrator) = &context.migrator
@@ -198,8 +180,8 @@ fn change_cluster(
         tracing::warn!("Node {to} has not got the function libraries of this node: {reason}");
     }
     match control.submit_change(cluster_change.clone()) {
-        Err(_) if is_already_applied(shared, cluster_change) => Ok(0),
-        result => result.map(|()| 0),
+        Err(_) if is_already_applied(shared, cluster_change) => Ok(()),
+        result => result,
     }
 }
 
@@ -226,24 +208,30 @@ fn send_result(
     reply_to: &Sender<JobResult>,
     waker: &CoreWaker,
     fan_out: u32,
-    result: Result<i64, String>,
+    result: Result<i64, JobError>,
 ) {
     // The core is only gone at shutdown.
-    let _ = reply_to.send((fan_out, result));
+    let _ = reply_to.send((fan_out, result.map_err(|error| error.to_string())));
     waker.wake_all();
 }
 
-/// Runs a file job. Returns an integer for the reply, or the error.
+/// Runs a file job for a test node, which has no job threads. Returns what its core would get.
+#[cfg(test)]
 pub(crate) fn run_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, String> {
+    perform_file_job(task, shared).map_err(|error| error.to_string())
+}
+
+/// Runs a file job. Returns an integer for the reply.
+fn perform_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, JobError> {
     /// Two jobs may touch the same file.
     static FILES: Mutex<()> = Mutex::new(());
     let _one_at_a_time = FILES.lock().unwrap_or_else(PoisonError::into_inner);
     let (_, config) = shared.config();
     let done = match task {
         JobTask::ChangeDefinitions(argv) => {
-            return index_definitions::change(shared, argv.as_args());
+            return Ok(index_definitions::change(shared, argv.as_args())?);
         }
-        JobTask::StoreDefinitions => return index_definitions::store_current(shared),
+        JobTask::StoreDefinitions => return Ok(index_definitions::store_current(shared)?),
         JobTask::ConfigSet(_)
         | JobTask::Offload(_)
         | JobTask::ReplicaOf { .. }
@@ -269,20 +257,18 @@ pub(crate) fn run_file_job(task: &JobTask, shared: &SharedState) -> Result<i64, 
             rewritten.map(|()| record_rewritten_role(shared, &config.replica.primary)).map_err(
                 |reason| {
                     tracing::warn!("CONFIG REWRITE of {} failed: {reason}", config.config_file);
-                    format!("ERR Rewriting config file: {reason}")
+                    JobError::RewriteConfig(reason)
                 },
             )
         }
         JobTask::SaveUsers => users::save(&config).map_err(|error| {
             tracing::warn!("the users could not be written to {}: {error}", config.aclfile);
-            "ERR There was an error trying to save the ACLs. Please check the server logs for more \
-             information"
-                .to_owned()
+            JobError::SaveUsers
         }),
-        JobTask::ChangeLibraries(change) => functions::change(shared, change),
-        JobTask::LoadUsers => {
-            shared.change_config(users::load).map_err(|error| format!("ERR {error}"))
+        JobTask::ChangeLibraries(change) => {
+            functions::change(shared, change).map_err(JobError::Libraries)
         }
+        JobTask::LoadUsers => shared.change_config(users::load).map_err(JobError::LoadUsers),
     };
     done.map(|()| 0)
 }

@@ -10,7 +10,7 @@
 //! | [`preflight`] | checks of the kernel and of resource limits |
 //! | `start` | the directory, listeners, pools and shared state, before the cores start |
 //! | `core_thread` | a core's pinned thread, which runs the event loop of `crate::runtime` |
-//! | `jobs` | background jobs that the cores submit |
+//! | `jobs`, `job_error` | background jobs that the cores submit, and their errors |
 //! | `offload_pool` | the threads that run offloaded commands |
 //! | `settings` | `CONFIG SET` for process-wide settings |
 //! | `http` | the admin port: metrics and health checks |
@@ -20,6 +20,7 @@
 
 mod core_thread;
 mod http;
+mod job_error;
 pub(crate) mod jobs;
 mod offload_pool;
 pub mod preflight;
@@ -168,6 +169,11 @@ enum MainEvent {
     CoreExited(Result<(), StartError>),
 }
 
+/// The startup error for data that cannot be loaded from a file or from a primary.
+fn import_error(error: impl std::fmt::Display) -> StartError {
+    StartError::Import(error.to_string())
+}
+
 /// Applies the process-wide settings that precede everything else.
 fn prepare_process(config: &Config) -> Result<(), StartError> {
     allocator::tune_malloc(host::usable_memory(config.maxmemory));
@@ -231,7 +237,7 @@ impl ServerNode {
         }
         let cpus = CpuPlacement::of_this_process()?;
         let mut directories = PoolSet::lock_dirs(&config)?;
-        restore_role(&mut config).map_err(StartError::Pools)?;
+        restore_role(&mut config).map_err(|error| StartError::Pools(error.to_string()))?;
         let saved_backlog =
             directories.as_mut().and_then(|directories| directories.saved_backlog.take());
         start::decide_size(&mut config, directories.as_ref(), &cpus)?;
@@ -341,10 +347,7 @@ impl ServerNode {
         if let Some(control) = &self.job_context.control {
             control.attach_replica_controller(self.job_context.replica_controller.clone());
         } else if !primary.is_empty() {
-            self.job_context
-                .replica_controller
-                .replicate_from(&primary)
-                .map_err(StartError::Import)?;
+            self.job_context.replica_controller.replicate_from(&primary).map_err(import_error)?;
         }
         Ok(())
     }
@@ -373,7 +376,7 @@ impl ServerNode {
         let work = move || {
             let event = match plan.run(&loopback, &shared) {
                 Err(reason) if !loopback.is_closed() => {
-                    MainEvent::CoreExited(Err(StartError::Import(reason)))
+                    MainEvent::CoreExited(Err(import_error(reason)))
                 }
                 _ => MainEvent::Loaded,
             };

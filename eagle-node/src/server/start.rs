@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 
 use eagle_pmem::SlotMap;
 
-use super::{core_config, extent_bytes, preflight};
+use super::{core_config, extent_bytes, import_error, preflight};
 use crate::{
     client::{LoopbackListeners, tls_proxy},
     cluster::{
@@ -122,11 +122,10 @@ pub(super) fn open_pools(
         )?;
     }
     let has_data = pool_set.as_ref().is_some_and(PoolSet::has_data);
-    let plan =
-        ImportPlan::find(config, has_data, pool_set.is_some()).map_err(StartError::Import)?;
+    let plan = ImportPlan::find(config, has_data, pool_set.is_some()).map_err(import_error)?;
     let loading = LoadingProgress::begin(&vec![pool_set.is_some(); usize::from(cores)], now.unix.0);
     if let Some(plan) = &plan {
-        plan.start(config, &loading).map_err(StartError::Import)?;
+        plan.start(config, &loading).map_err(import_error)?;
     }
     let pools = match pool_set {
         Some(pool_set) => pool_set.open(&nodes, params)?.into_iter().map(Some).collect(),

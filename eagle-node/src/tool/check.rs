@@ -14,7 +14,7 @@
 //! its checksums match, and the pool has the same keys and values when opened with it as without.
 
 use std::{
-    fmt::Write as _,
+    fmt::{self, Write as _},
     fs::File,
     io,
     os::unix::fs::FileExt,
@@ -23,8 +23,8 @@ use std::{
 
 use clap::Parser;
 use eagle_pmem::{
-    ExtentKind, MappedCheckpoint, PoolFile, RecordKind, RecoveryReport, SUPERBLOCK_BYTES,
-    Superblock, SuperblockError, stage,
+    ExtentKind, MappedCheckpoint, PoolError, PoolFile, RecordKind, RecoveryReport,
+    SUPERBLOCK_BYTES, Superblock, SuperblockError, stage,
 };
 use eagle_shard::{
     DataDigest, ReplayError,
@@ -34,9 +34,12 @@ use eagle_shard::{
 };
 use serde::Serialize;
 
-use crate::datadir::{
-    pools::{boot_id, checkpoint_path, found_in as pools_in, lock_shared as share_folder},
-    transactions::FoundTransactions,
+use crate::{
+    datadir::{
+        pools::{boot_id, checkpoint_path, found_in as pools_in, lock_shared as share_folder},
+        transactions::FoundTransactions,
+    },
+    os::start_error::StartError,
 };
 
 /// Records read between two progress checks.
@@ -153,6 +156,35 @@ struct DamagedBytes {
     what: &'static str,
 }
 
+/// Why a directory or a pool cannot be checked.
+#[derive(Debug)]
+enum PoolCheckError {
+    /// The directory cannot be locked or listed.
+    Directory(StartError),
+    NoPools(PathBuf),
+    Unreadable(io::Error),
+    Pool(PoolError),
+}
+
+impl fmt::Display for PoolCheckError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(error) => error.fmt(f),
+            Self::NoPools(dir) => write!(f, "there are no pools in '{}'", dir.display()),
+            Self::Unreadable(error) => write!(f, "cannot be read: {error}"),
+            Self::Pool(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for PoolCheckError {}
+
+impl From<PoolError> for PoolCheckError {
+    fn from(error: PoolError) -> Self {
+        Self::Pool(error)
+    }
+}
+
 /// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(arguments: &[String]) -> (String, u8) {
@@ -170,11 +202,11 @@ pub fn run(arguments: &[String]) -> (String, u8) {
     }
 }
 
-fn check(dir: &Path) -> Result<CheckReport, String> {
-    let _lock = share_folder(dir).map_err(|error| error.to_string())?;
-    let found = pools_in(&[dir.to_path_buf()]).map_err(|error| error.to_string())?;
+fn check(dir: &Path) -> Result<CheckReport, PoolCheckError> {
+    let _lock = share_folder(dir).map_err(PoolCheckError::Directory)?;
+    let found = pools_in(&[dir.to_path_buf()]).map_err(PoolCheckError::Directory)?;
     if found.is_empty() {
-        return Err(format!("there are no pools in '{}'", dir.display()));
+        return Err(PoolCheckError::NoPools(dir.to_path_buf()));
     }
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
     // A pool that cannot be opened is reported below.
@@ -205,7 +237,7 @@ fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> PoolCheckRep
         Err(error) => PoolCheckReport {
             path: name,
             condition: PoolCondition::Unreadable,
-            error: Some(error),
+            error: Some(error.to_string()),
             contents: None,
         },
     }
@@ -216,15 +248,13 @@ fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> PoolCheckRep
 fn contents(
     path: &Path,
     transactions: &mut FoundTransactions,
-) -> Result<(PoolContents, Option<ReplayError>), String> {
-    let superblocks_damaged =
-        superblocks_damaged(path).map_err(|error| format!("cannot be read: {error}"))?;
-    let pool = PoolFile::open_read_only(path).map_err(|error| error.to_string())?;
+) -> Result<(PoolContents, Option<ReplayError>), PoolCheckError> {
+    let superblocks_damaged = superblocks_damaged(path).map_err(PoolCheckError::Unreadable)?;
+    let pool = PoolFile::open_read_only(path)?;
     let (superblock, pool_bytes) = (*pool.superblock(), pool.bytes());
-    let staged_bytes = stage::staged_bytes(&pool, boot_id()).map_err(|error| error.to_string())?;
+    let staged_bytes = stage::staged_bytes(&pool, boot_id())?;
     let config = ShardConfig { databases: u16::MAX, ..ShardConfig::default() };
-    let mut shard =
-        Shard::with_pool(&config, pool, None, true).map_err(|error| error.to_string())?;
+    let mut shard = Shard::with_pool(&config, pool, None, true)?;
     transactions.resolve(superblock.shard, &mut shard);
     let error = load(&mut shard).err();
     let checkpoint = check_checkpoint(path, &shard, transactions)?;
@@ -269,23 +299,21 @@ fn check_checkpoint(
     path: &Path,
     without: &Shard,
     transactions: &mut FoundTransactions,
-) -> Result<CheckpointState, String> {
+) -> Result<CheckpointState, PoolCheckError> {
     let checkpoint_file = checkpoint_path(path);
     if !checkpoint_file.exists() {
         return Ok(CheckpointState::None);
     }
-    let pool = PoolFile::open_read_only(path).map_err(|error| error.to_string())?;
+    let pool = PoolFile::open_read_only(path)?;
     let number = pool.superblock().shard;
-    let opened = MappedCheckpoint::open(&checkpoint_file, pool.superblock().pool_id)
-        .map_err(|error| error.to_string())?;
+    let opened = MappedCheckpoint::open(&checkpoint_file, pool.superblock().pool_id)?;
     let Some(checkpoint) = opened else { return Ok(CheckpointState::Damaged) };
     // The checkpoint records how many databases were used.
     let config = ShardConfig {
         databases: checkpoint_database_count(&checkpoint).unwrap_or(u16::MAX),
         ..ShardConfig::default()
     };
-    let mut with = Shard::with_pool(&config, pool, Some(&checkpoint), true)
-        .map_err(|error| error.to_string())?;
+    let mut with = Shard::with_pool(&config, pool, Some(&checkpoint), true)?;
     if !with.restored_checkpoint() {
         return Ok(CheckpointState::Damaged);
     }

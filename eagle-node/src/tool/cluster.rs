@@ -9,7 +9,8 @@
 //! | 2 | the node does not respond, or the arguments are invalid |
 
 use std::{
-    fmt::Write as _,
+    fmt::{self, Write as _},
+    io,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -18,10 +19,12 @@ use std::{
 use super::rebalance::{BalanceMetric, take_metric};
 use crate::{
     cluster::{
-        ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
-        driver::{BusOptions, bus_options, bus_port_of, recover},
+        ClusterRecoveryError, ClusterRequest, ClusterResponse, ClusterStatus, NodeAddress,
+        RpcError,
+        driver::{BusOptions, BusPortOverflow, bus_options, bus_port_of, recover},
     },
-    config::{Config, StartupAction},
+    config::{Config, ConfigError, StartupAction},
+    os::start_error::StartError,
     topology::{NodeId, TopologyNode},
 };
 
@@ -46,6 +49,47 @@ FILE and the directives are those with which the node was started. Slots keep mo
 ";
 /// How long a transfer of leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why the subcommand has failed.
+#[derive(Debug)]
+pub(super) enum ClusterToolError {
+    Config(ConfigError),
+    /// The options ask for this text, such as the help, in place of naming a node.
+    PrintRequested(String),
+    BusOptions(StartError),
+    BusPort(BusPortOverflow),
+    /// The async runtime cannot be created.
+    Runtime(io::Error),
+    NoResponse(RpcError),
+    NoStatus(NodeAddress),
+    UnexpectedMoveResponse,
+    NoSlotStats {
+        address: String,
+        error: io::Error,
+    },
+    Recovery(ClusterRecoveryError),
+}
+
+impl fmt::Display for ClusterToolError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Config(error) => error.fmt(f),
+            Self::PrintRequested(text) => f.write_str(text),
+            Self::BusOptions(error) => error.fmt(f),
+            Self::BusPort(error) => error.fmt(f),
+            Self::Runtime(error) => error.fmt(f),
+            Self::NoResponse(error) => f.write_str(&error.reason),
+            Self::NoStatus(at) => write!(f, "Node {at} did not report its status"),
+            Self::UnexpectedMoveResponse => f.write_str("The node does not say whether slots move"),
+            Self::NoSlotStats { address, error } => {
+                write!(f, "{address} did not report its key counts: {error}")
+            }
+            Self::Recovery(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for ClusterToolError {}
 
 /// A client for a node's cluster port.
 pub(super) struct NodeClient {
@@ -90,27 +134,29 @@ pub fn run(args: &[String], environment: &[(String, String)]) -> (String, u8) {
         "recover" => client.recover(),
         _ => client.transfer(to),
     });
-    result.unwrap_or_else(|reason| (format!("{}\n", reason.trim_start_matches("ERR ")), 2))
+    result
+        .unwrap_or_else(|error| (format!("{}\n", error.to_string().trim_start_matches("ERR ")), 2))
 }
 
 impl NodeClient {
-    fn new(options: &[String], environment: &[(String, String)]) -> Result<Self, String> {
+    fn new(options: &[String], environment: &[(String, String)]) -> Result<Self, ClusterToolError> {
         let mut config = match Config::from_args(options, environment) {
             Ok(StartupAction::Serve { config, .. } | StartupAction::Topology(config)) => config,
-            Ok(StartupAction::Print(text)) => return Err(text),
-            Err(error) => return Err(error.to_string()),
+            Ok(StartupAction::Print(text)) => return Err(ClusterToolError::PrintRequested(text)),
+            Err(error) => return Err(ClusterToolError::Config(error)),
         };
         let bind_hosts = config.bind.iter().map(|arg| arg.trim_start_matches('-'));
         let bind_hosts = bind_hosts.filter(|arg| !matches!(*arg, "*" | "0.0.0.0" | "::" | "::*"));
         let host = bind_hosts.clone().next().unwrap_or("127.0.0.1").to_owned();
-        let bus = bus_options(&config, None).map_err(|error| error.to_string())?;
+        let bus = bus_options(&config, None).map_err(ClusterToolError::BusOptions)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| error.to_string())?;
+        let runtime = runtime.map_err(ClusterToolError::Runtime)?;
         let file = Path::new(&config.dir).join(&config.cluster.file);
         // The node is in a cluster, even if these options do not say so.
         config.cluster.is_enabled = true;
         let credentials = config.node_login().map(<[u8]>::to_vec);
-        let address = NodeAddress { host, port: bus_port_of(&config)? };
+        let port = bus_port_of(&config).map_err(ClusterToolError::BusPort)?;
+        let address = NodeAddress { host, port };
         Ok(Self { bus, address, file, credentials, runtime })
     }
 
@@ -118,19 +164,19 @@ impl NodeClient {
         &self,
         at: &NodeAddress,
         request: ClusterRequest,
-    ) -> Result<ClusterResponse, String> {
+    ) -> Result<ClusterResponse, ClusterToolError> {
         let response = self.runtime.block_on(self.bus.call(at, request));
-        response.map(|(response, _)| response).map_err(|error| error.reason)
+        response.map(|(response, _)| response).map_err(ClusterToolError::NoResponse)
     }
 
-    pub(super) fn status(&self, at: &NodeAddress) -> Result<ClusterStatus, String> {
+    pub(super) fn status(&self, at: &NodeAddress) -> Result<ClusterStatus, ClusterToolError> {
         match self.call(at, ClusterRequest::Status)? {
             ClusterResponse::Status(status) => Ok(status),
-            _ => Err(format!("Node {at} did not report its status")),
+            _ => Err(ClusterToolError::NoStatus(at.clone())),
         }
     }
 
-    fn leave(&self) -> Result<(String, u8), String> {
+    fn leave(&self) -> Result<(String, u8), ClusterToolError> {
         let status = self.status(&self.address)?;
         let slots = status.topology.slots_of(status.node);
         if status.topology.nodes().count() == 1 {
@@ -151,8 +197,9 @@ impl NodeClient {
         })
     }
 
-    fn recover(&self) -> Result<(String, u8), String> {
-        Ok(match self.runtime.block_on(recover(&self.file, &self.bus))? {
+    fn recover(&self) -> Result<(String, u8), ClusterToolError> {
+        let recovered = self.runtime.block_on(recover(&self.file, &self.bus));
+        Ok(match recovered.map_err(ClusterToolError::Recovery)? {
             Ok(slots) if slots.is_empty() => {
                 ("The node is a cluster of its own now, without slots.\n".to_owned(), 0)
             }
@@ -169,7 +216,7 @@ impl NodeClient {
     }
 
     /// Asks the leader to transfer leadership, and waits until it has.
-    fn transfer(&self, to: Option<NodeId>) -> Result<(String, u8), String> {
+    fn transfer(&self, to: Option<NodeId>) -> Result<(String, u8), ClusterToolError> {
         let status = self.status(&self.address)?;
         let Some(leader) = status.leader.and_then(|leader| status.topology.node(leader)) else {
             return Ok(("The cluster has no leader.\n".to_owned(), 1));

@@ -13,7 +13,10 @@ use std::{
 
 use eagle_shard::slot::SLOT_COUNT;
 
-use super::{cluster::NodeClient, slot_weights::SlotStatsClient};
+use super::{
+    cluster::{ClusterToolError, NodeClient},
+    slot_weights::SlotStatsClient,
+};
 use crate::{
     cluster::{ClusterRequest, ClusterResponse},
     topology::{MigrationId, NodeId, Topology},
@@ -50,7 +53,7 @@ impl NodeClient {
         &self,
         metric: BalanceMetric,
         drained: Option<NodeId>,
-    ) -> Result<(String, u8), String> {
+    ) -> Result<(String, u8), ClusterToolError> {
         let (mut last_line, mut seen) = (String::new(), BTreeSet::<MigrationId>::new());
         let mut rounds = 0;
         loop {
@@ -88,13 +91,17 @@ impl NodeClient {
                 ClusterResponse::Refused(reason) => {
                     return Ok((format!("{}\n", reason.trim_start_matches("ERR ")), 1));
                 }
-                _ => return Err("The node does not say whether slots move".to_owned()),
+                _ => return Err(ClusterToolError::UnexpectedMoveResponse),
             }
         }
     }
 
     /// The weight of each slot.
-    fn weights(&self, topology: &Topology, metric: BalanceMetric) -> Result<Vec<u64>, String> {
+    fn weights(
+        &self,
+        topology: &Topology,
+        metric: BalanceMetric,
+    ) -> Result<Vec<u64>, ClusterToolError> {
         let mut weights = vec![1; SLOT_COUNT];
         if metric == BalanceMetric::Slots {
             return Ok(weights);
@@ -107,8 +114,7 @@ impl NodeClient {
                 _ => client.key_counts(),
             };
             let slots = SlotStatsClient::connect(&address, &self.credentials).and_then(weigh);
-            let slots = slots
-                .map_err(|reason| format!("{address} did not report its key counts: {reason}"))?;
+            let slots = slots.map_err(|error| ClusterToolError::NoSlotStats { address, error })?;
             slots.into_iter().for_each(|(slot, weight)| weights[slot.index()] += weight);
         }
         Ok(weights)

@@ -1,13 +1,11 @@
 //! Fetches the weights of slots for rebalancing from their primaries: key counts or memory usage.
 
-use std::{
-    io::{self, Read, Write},
-    net::TcpStream,
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use eagle_resp::{RespValue, encode};
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
+
+use crate::client::connection::ServerConnection;
 
 /// The response timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,24 +19,19 @@ const BATCH_SLOTS: usize = 100;
 
 /// A client that queries a node's slot statistics.
 pub(super) struct SlotStatsClient {
-    stream: TcpStream,
-    received: Vec<u8>,
+    connection: ServerConnection,
 }
 
 impl SlotStatsClient {
     /// Connects to a node, and authenticates if there is a password.
     pub(super) fn connect(address: &str, [user, password]: &[Vec<u8>; 2]) -> io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let mut client = Self { stream, received: Vec::new() };
+        let mut connection = ServerConnection::connect_plain(address, REPLY_TIMEOUT)?;
         if !password.is_empty() {
-            let argv = [&b"AUTH"[..], user, password];
-            let argv: Vec<&[u8]> = argv.into_iter().filter(|arg| !arg.is_empty()).collect();
             // A node without a password rejects this. One with another password rejects the next
             // request.
-            client.call_all(&[encode(&argv)])?;
+            connection.log_in(&[&user[..], password][usize::from(user.is_empty())..])?;
         }
-        Ok(client)
+        Ok(Self { connection })
     }
 
     /// The node's slots, each with its number of keys.
@@ -68,14 +61,15 @@ impl SlotStatsClient {
                 let slot = slot.get().to_string();
                 encode(&[b"CLUSTER", b"GETKEYSINSLOT", slot.as_bytes(), SAMPLE_KEYS])
             };
-            let names = self.call_all(&slots.iter().map(names).collect::<Vec<_>>())?;
+            let names = self.connection.call_all(&slots.iter().map(names).collect::<Vec<_>>())?;
             for ((_, keys), names) in slots.iter_mut().zip(names) {
                 let RespValue::Array(names) = names else { continue };
                 let size = |name: &RespValue| match name {
                     RespValue::Bulk(name) => Some(encode(&[b"MEMORY", b"USAGE", name])),
                     _ => None,
                 };
-                let sizes = self.call_all(&names.iter().filter_map(size).collect::<Vec<_>>())?;
+                let sizes =
+                    self.connection.call_all(&names.iter().filter_map(size).collect::<Vec<_>>())?;
                 let bytes = sizes.iter().map(|size| match size {
                     RespValue::Integer(bytes) => bytes.unsigned_abs(),
                     // The key was just deleted.
@@ -88,31 +82,11 @@ impl SlotStatsClient {
     }
 
     fn call(&mut self, argv: &[&[u8]]) -> io::Result<RespValue> {
-        match self.call_all(&[encode(argv)])?.pop() {
-            Some(RespValue::Error(line)) => {
+        match self.connection.call(argv)? {
+            RespValue::Error(line) => {
                 Err(io::Error::other(String::from_utf8_lossy(&line).into_owned()))
             }
-            reply => reply.ok_or_else(|| io::ErrorKind::UnexpectedEof.into()),
+            reply => Ok(reply),
         }
-    }
-
-    /// Pipelines requests, and returns their replies.
-    fn call_all(&mut self, requests: &[Vec<u8>]) -> io::Result<Vec<RespValue>> {
-        self.stream.write_all(&requests.concat())?;
-        let (mut replies, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
-        while replies.len() < requests.len() {
-            if let Some((reply, len)) =
-                RespValue::parse(&self.received).map_err(io::Error::other)?
-            {
-                self.received.drain(..len);
-                replies.push(reply);
-                continue;
-            }
-            match self.stream.read(&mut chunk)? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                read => self.received.extend_from_slice(&chunk[..read]),
-            }
-        }
-        Ok(replies)
     }
 }

@@ -1,7 +1,10 @@
 //! Search index definitions, which are the same on all nodes. They are stored as the commands that
 //! create them, which only the shards interpret.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+};
 
 use eagle_resp::OwnedArgs;
 use serde::{Deserialize, Serialize};
@@ -20,6 +23,21 @@ pub struct IndexDefinitions {
     /// Each character stands for a byte.
     commands: Vec<Vec<String>>,
 }
+
+/// The definitions exceed the size limit. The text is the error reply for the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DefinitionsTooLarge;
+
+impl fmt::Display for DefinitionsTooLarge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "ERR The indexes and dictionaries of a cluster are limited to {ENCODED_BYTES_MAX} bytes"
+        )
+    }
+}
+
+impl std::error::Error for DefinitionsTooLarge {}
 
 impl IndexDefinitions {
     /// Incremented by each change. 0 if there was none.
@@ -63,14 +81,11 @@ impl IndexDefinitions {
     ///
     /// # Errors
     /// The error reply for the client.
-    pub fn check_size(&self, commands: &[Vec<String>]) -> Result<(), String> {
+    pub fn check_size(&self, commands: &[Vec<String>]) -> Result<(), DefinitionsTooLarge> {
         let size = |commands| serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len());
         let proposed = size(commands);
         if proposed > ENCODED_BYTES_MAX && proposed > size(&self.commands) {
-            return Err(format!(
-                "ERR The indexes and dictionaries of a cluster are limited to {ENCODED_BYTES_MAX} \
-                 bytes"
-            ));
+            return Err(DefinitionsTooLarge);
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    definitions::IndexDefinitions,
+    definitions::{DefinitionsTooLarge, IndexDefinitions},
     domains::{FailureDomain, VoterConcentration},
     entry::{SlotNumber, TopologyEntry, TopologyError, TopologyProposal},
     group::ReplicaGroup,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use eagle_resp::{OwnedArgs, encode};
 use eagle_shard::command::args::is;
 
-use super::CommandPipeline;
+use super::{CommandPipeline, PipelineError};
 use crate::{
     client::request_parser::split_args,
     table::{self, FoundCommand},
@@ -51,7 +51,7 @@ impl ReplayState {
 
 impl CommandPipeline {
     /// Sends a command that another server has executed.
-    pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), String> {
+    pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), PipelineError> {
         let argv = split_args(request);
         let Some(name) = argv.first().copied() else { return Ok(()) };
         if !self.replay.skips_unknown {
@@ -106,7 +106,7 @@ impl CommandPipeline {
         request: &[u8],
         name: &[u8],
         others: &[(&str, &'static str)],
-    ) -> Result<(), String> {
+    ) -> Result<(), PipelineError> {
         if let Some((_, line)) = TOLERATED.iter().chain(others).find(|(known, _)| is(name, known)) {
             self.replies.lock().tolerated.push_back((self.sent + 1, line));
         }

@@ -8,4 +8,4 @@ pub mod frame;
 pub(super) mod links;
 pub(super) mod listener;
 pub(super) mod relay;
-pub(super) mod search;
+pub(crate) mod search;

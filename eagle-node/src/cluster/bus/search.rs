@@ -10,7 +10,7 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    fmt, io,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -32,8 +32,42 @@ use crate::{
 /// Maximum number of idle connections kept per node.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
+/// Why a node has not responded to a search. The text is the error reply for the client.
+#[derive(Debug)]
+pub(crate) enum NodeQueryError {
+    NodeLeft(NodeId),
+    Io {
+        address: NodeAddress,
+        error: io::Error,
+    },
+    Timeout {
+        address: NodeAddress,
+    },
+    /// The task that sends the request was cancelled.
+    Task(tokio::task::JoinError),
+    ShuttingDown,
+}
+
+impl fmt::Display for NodeQueryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NodeLeft(node) => write!(f, "ERR Node {node} has left"),
+            Self::Io { address, error } => {
+                write!(f, "ERR Node {address} did not answer the search: {error}")
+            }
+            Self::Timeout { address } => {
+                write!(f, "ERR Node {address} did not answer the search: no answer in time")
+            }
+            Self::Task(error) => write!(f, "ERR {error}"),
+            Self::ShuttingDown => f.write_str("ERR The node ends"),
+        }
+    }
+}
+
+impl std::error::Error for NodeQueryError {}
+
 /// Called when all nodes have responded, or with the error of one that has not.
-pub(crate) type SearchCallback = Box<dyn FnOnce(Result<i64, String>) + Send>;
+pub(crate) type SearchCallback = Box<dyn FnOnce(Result<(), NodeQueryError>) + Send>;
 
 /// The requests of one search, and its callback.
 pub(crate) struct PendingSearch {
@@ -71,9 +105,9 @@ impl SearchClient {
             tokio::spawn(self.clone().query_node(*node, (topology_version, request), time_limit))
         };
         let tasks: Vec<_> = requests.iter().map(spawn_query).collect();
-        let (mut collected, mut result) = (Vec::new(), Ok(0));
+        let (mut collected, mut result) = (Vec::new(), Ok(()));
         for response in tasks {
-            match response.await.unwrap_or_else(|error| Err(format!("ERR {error}"))) {
+            match response.await.unwrap_or_else(|error| Err(NodeQueryError::Task(error))) {
                 Ok(response) => collected.push(response),
                 Err(reason) => result = result.and(Err(reason)),
             }
@@ -88,20 +122,18 @@ impl SearchClient {
         node: NodeId,
         (topology, request): (u64, Vec<u8>),
         time_limit: Duration,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, NodeQueryError> {
         let view = self.inbound.shared.cluster.view();
         if view.as_ref().is_some_and(|view| view.me == node) {
             return Ok(self.inbound.new_core_link().search(node, topology, &request).await);
         }
         let address = view.as_ref().and_then(|view| view.topology.node(node)).map(bus_address_of);
-        let Some(address) = address else { return Err(format!("ERR Node {node} has left")) };
-        let no_response =
-            |reason: &str| format!("ERR Node {address} did not answer the search: {reason}");
+        let Some(address) = address else { return Err(NodeQueryError::NodeLeft(node)) };
         let frame = BusFrame::Search { topology, request }.encode(0);
         match timeout(time_limit, self.exchange(&address, &frame)).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(no_response(&error.to_string())),
-            Err(_) => Err(no_response("no answer in time")),
+            Ok(Err(error)) => Err(NodeQueryError::Io { address, error }),
+            Err(_) => Err(NodeQueryError::Timeout { address }),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::thread;
 
 use super::{ClusterThread, ControlEvent};
-use crate::cluster::{ClusterResponse, ControlAction};
+use crate::cluster::{ClusterChangeError, ClusterResponse, ControlAction};
 
 impl ClusterThread {
     pub(super) fn perform_action(&mut self, action: ControlAction) {
@@ -35,8 +35,10 @@ impl ClusterThread {
                     (self.handover.clone(), self.pending_requests.remove(&waiter_id));
                 let work = move || {
                     let result = handover.hand_over(Some(to), false);
-                    let response =
-                        result.map_or_else(ClusterResponse::Refused, |()| ClusterResponse::Done);
+                    let response = result.map_or_else(
+                        |error| ClusterResponse::Refused(error.to_string()),
+                        |()| ClusterResponse::Done,
+                    );
                     if let Some(reply) = reply {
                         // The other node may have given up.
                         let _ = reply.send(response);
@@ -48,7 +50,7 @@ impl ClusterThread {
             }
             ControlAction::ReplyToClient(waiter_id, result) => {
                 if let Some(on_result) = self.pending_changes.remove(&waiter_id) {
-                    on_result(result);
+                    on_result(result.map_err(ClusterChangeError::Refused));
                 }
             }
         }

@@ -18,6 +18,7 @@ mod recover_command;
 
 use std::{
     collections::BTreeMap,
+    fmt,
     net::{IpAddr, TcpListener},
     path::Path,
     sync::{
@@ -49,17 +50,17 @@ use super::{
         links::{BusLinks, unix_ms},
         listener,
         relay::{self, InboundRelay},
-        search::{PendingSearch, SearchCallback, SearchClient},
+        search::{NodeQueryError, PendingSearch, SearchCallback, SearchClient},
     },
     failover::{handover::PrimaryHandover, position_file::PositionRecorder},
-    raft::store::{ClusterStore, StoreError},
+    raft::store::ClusterStore,
 };
 use crate::{
     client::LoopbackListeners,
     cluster::{
-        ClusterRequest, ClusterResponse, ControlPlane, LocalNode, NodeAddress, NodeIdentity,
-        NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth, StateWrite,
-        WaiterId, bootstrap,
+        ClusterChangeError, ClusterRequest, ClusterResponse, ControlPlane, LocalNode, NodeAddress,
+        NodeIdentity, NodeStatus, PersistedLog, PrimaryLease, RaftTuning, RpcError, ServiceHealth,
+        StateWrite, StoreError, WaiterId, bootstrap,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeRequests},
@@ -100,7 +101,7 @@ const BUS_PORT_OFFSET: u16 = 10_000;
 pub(crate) type PublishSender = UnboundedSender<Vec<u8>>;
 
 /// Reports the result of a client's change.
-pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub(super) type ReplyCallback = Box<dyn FnOnce(Result<(), ClusterChangeError>) + Send>;
 
 /// A message to the cluster thread.
 pub(super) enum ControlEvent {
@@ -137,9 +138,9 @@ pub(super) enum ControlEvent {
     Shutdown(mpsc::Sender<()>),
 }
 
-impl std::fmt::Debug for ControlEvent {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("Event")
+impl fmt::Debug for ControlEvent {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("ControlEvent")
     }
 }
 
@@ -155,15 +156,26 @@ pub(crate) struct ClusterHandle {
     pub(crate) positions: Option<Arc<PositionRecorder>>,
 }
 
+/// The client port is too high to derive a cluster port from it.
+#[derive(Debug)]
+pub(crate) struct BusPortOverflow {
+    client_port: u16,
+}
+
+impl fmt::Display for BusPortOverflow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = self.client_port;
+        write!(f, "It would be {port} and 10000, which is no port: set it to one that is free.")
+    }
+}
+
+impl std::error::Error for BusPortOverflow {}
+
 /// The cluster port of a configuration.
-pub(crate) fn bus_port_of(config: &Config) -> Result<u16, String> {
+pub(crate) fn bus_port_of(config: &Config) -> Result<u16, BusPortOverflow> {
     let client_port = if config.port == 0 { config.tls.port } else { config.port };
     match config.cluster.port {
-        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or_else(|| {
-            format!(
-                "It would be {client_port} and 10000, which is no port: set it to one that is free."
-            )
-        }),
+        0 => client_port.checked_add(BUS_PORT_OFFSET).ok_or(BusPortOverflow { client_port }),
         port => Ok(port),
     }
 }
@@ -222,7 +234,7 @@ fn local_node_of(config: &Config, bus_port: u16, incarnation: u64) -> LocalNode 
 fn open_store(
     config: &Config,
     local: &LocalNode,
-) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), String> {
+) -> Result<(ClusterStore, (NodeIdentity, PersistedLog)), StoreError> {
     let (mut store, persisted) = ClusterStore::open(Path::new(&config.cluster.file))?;
     if let Some(persisted) = persisted {
         return Ok((store, persisted));
@@ -230,8 +242,13 @@ fn open_store(
     let (identity, persisted) = bootstrap(None, local, &mut fastrand::Rng::new());
     let (identity, new_log) = (Some(identity), Some(persisted));
     let write = StateWrite { identity, new_log, ..StateWrite::default() };
-    store.write(&write).map_err(StoreError::into_reason)?;
+    store.write(&write)?;
     Ok((store, (write.identity.expect("set above"), write.new_log.expect("set above"))))
+}
+
+/// The startup error for a cluster state file that cannot be used.
+fn unusable_state(error: impl fmt::Display) -> StartError {
+    StartError::Cluster("cluster-config-file", format!("{error}."))
 }
 
 /// The seed nodes from `cluster-join`.
@@ -291,17 +308,16 @@ impl ClusterHandle {
         if !config.cluster.is_enabled {
             return Ok(None);
         }
-        let port =
-            bus_port_of(&config).map_err(|reason| StartError::Cluster("cluster-port", reason))?;
-        let unusable = |reason| StartError::Cluster("cluster-config-file", format!("{reason}."));
+        let port = bus_port_of(&config)
+            .map_err(|error| StartError::Cluster("cluster-port", error.to_string()))?;
         let local = local_node_of(&config, port, pool_report::incarnation(positions.as_deref()));
-        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable)?;
+        let (store, (identity, persisted)) = open_store(&config, &local).map_err(unusable_state)?;
         let (mut bus, has_left) = (bus_options(&config, Some(identity.id))?, identity.has_left);
         bus.traffic = Arc::clone(&shared.cluster.traffic);
         let (listeners, seeds) = (listener::listen(&config, port)?, seed_nodes(&config)?);
         let control_plane =
             ControlPlane::new(identity, persisted, local, TUNING, &seeds, fastrand::u64(..))
-                .map_err(unusable)?;
+                .map_err(unusable_state)?;
         let (events, receiver) = channel(EVENT_QUEUE_LEN);
         let mut host = ClusterThread {
             control_plane,
@@ -353,7 +369,7 @@ impl ClusterHandle {
     /// Sends search requests to other nodes. `on_result` is called when all have responded.
     pub(crate) fn send_searches(&self, requests: NodeRequests, on_result: SearchCallback) {
         if let Err(error) = self.searches.send(PendingSearch { requests, on_result }) {
-            (error.0.on_result)(Err("ERR The node ends".to_owned()));
+            (error.0.on_result)(Err(NodeQueryError::ShuttingDown));
         }
     }
 
@@ -369,17 +385,16 @@ impl ClusterHandle {
     }
 
     /// Submits a client's change, and waits for the result.
-    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), String> {
+    pub(crate) fn submit_change(&self, change: ClusterChange) -> Result<(), ClusterChangeError> {
         let (on_result, result_receiver) = mpsc::channel();
         let on_result = Box::new(move |result| {
             // The job waits for the result.
             let _ = on_result.send(result);
         });
-        let shutdown_error = |_| "ERR The node ends".to_owned();
         self.events
             .blocking_send(ControlEvent::ClusterChange(change, on_result))
-            .map_err(|_| shutdown_error(()))?;
-        result_receiver.recv().map_err(|_| shutdown_error(()))?
+            .map_err(|_| ClusterChangeError::ShuttingDown)?;
+        result_receiver.recv().map_err(|_| ClusterChangeError::ShuttingDown)?
     }
 
     /// Hands over to a replica before shutdown. See [`PrimaryHandover::start_shutdown_handover`].
@@ -651,7 +666,7 @@ impl ClusterThread {
                 tokio::task::yield_now().await;
             }
             if let Err(reason) = self.persist(&ready.write).await {
-                self.control_plane.stop(&reason);
+                self.control_plane.stop(&reason.to_string());
                 break;
             }
             let messages = self.control_plane.on_persisted();
@@ -673,7 +688,7 @@ impl ClusterThread {
     }
 
     /// Waits until a change is on disk. Fails if that can never be known.
-    async fn persist(&mut self, write: &StateWrite) -> Result<(), String> {
+    async fn persist(&mut self, write: &StateWrite) -> Result<(), StoreError> {
         let mut has_failed = false;
         loop {
             match self.store.write(write) {
@@ -682,8 +697,8 @@ impl ClusterThread {
                     return Ok(());
                 }
                 Ok(()) => return Ok(()),
-                Err(StoreError::Permanent(reason)) => return Err(reason),
-                Err(StoreError::Transient(reason)) => {
+                Err(error) if error.is_permanent() => return Err(error),
+                Err(reason) => {
                     if !std::mem::replace(&mut has_failed, true) {
                         tracing::error!(
                             "{reason}. This node takes no part in its cluster until that succeeds"

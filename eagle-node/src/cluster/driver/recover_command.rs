@@ -6,8 +6,8 @@ use std::path::Path;
 use super::{BusOptions, TUNING};
 use crate::{
     cluster::{
-        ClusterRequest, ClusterResponse, StoredClusterState,
-        raft::store::{ClusterStore, StoreError},
+        ClusterRecoveryError, ClusterRequest, ClusterResponse, StoredClusterState,
+        raft::store::ClusterStore,
     },
     topology::{NodeId, SlotSet},
 };
@@ -20,13 +20,13 @@ use crate::{
 pub(crate) async fn recover(
     path: &Path,
     bus: &BusOptions,
-) -> Result<Result<SlotSet, Vec<NodeId>>, String> {
-    let name = path.display();
+) -> Result<Result<SlotSet, Vec<NodeId>>, ClusterRecoveryError> {
     if !path.exists() {
-        return Err(format!("There is no file '{name}': no node of a cluster was here"));
+        return Err(ClusterRecoveryError::NoFile(path.to_path_buf()));
     }
     let (mut store, persisted) = ClusterStore::open(path)?;
-    let (identity, persisted) = persisted.ok_or_else(|| format!("'{name}' is empty"))?;
+    let (identity, persisted) =
+        persisted.ok_or_else(|| ClusterRecoveryError::EmptyFile(path.to_path_buf()))?;
     let stored = StoredClusterState::new(identity, persisted, TUNING)?;
     let mut alive = Vec::new();
     for (node, address) in stored.other_voters() {
@@ -42,6 +42,6 @@ pub(crate) async fn recover(
         return Ok(Err(alive));
     }
     let (slots, write) = stored.recover(&mut fastrand::Rng::new())?;
-    store.write(&write).map_err(StoreError::into_reason)?;
+    store.write(&write)?;
     Ok(Ok(slots))
 }

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     cluster::{
+        ClusterChangeError,
         control_plane::{ControlPlane, ProposalWaiter, RpcError, bus_address_of},
         membership::RequestPurpose,
         messages::{ClusterRequest, ClusterResponse},
@@ -271,7 +272,7 @@ impl ControlPlane {
                 let request = ClusterRequest::Succeed { node: me, since };
                 self.send_request(at, request, RequestPurpose::Handover(waiter, since));
             }
-            None => self.notify_waiter(waiter, Err(TopologyError::Outdated.to_string())),
+            None => self.notify_waiter(waiter, Err(TopologyError::Outdated.into())),
         }
     }
 
@@ -285,7 +286,9 @@ impl ControlPlane {
     ) {
         match result {
             Ok(ClusterResponse::Done) => self.notify_waiter(waiter, Ok(())),
-            Ok(ClusterResponse::Refused(reason)) => self.notify_waiter(waiter, Err(reason)),
+            Ok(ClusterResponse::Refused(reply)) => {
+                self.notify_waiter(waiter, Err(ClusterChangeError::Refused(reply)));
+            }
             _ => {
                 let node = self.identity.id;
                 let entry = TopologyEntry::Lead { node, since, is_forced: false, has_ended: false };

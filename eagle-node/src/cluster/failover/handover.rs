@@ -9,6 +9,7 @@
 //! It is triggered by `CLUSTER FAILOVER`, and by shutdown.
 
 use std::{
+    fmt,
     sync::{
         Arc, Mutex,
         mpsc::{self, Receiver},
@@ -20,7 +21,7 @@ use std::{
 use tokio::sync::mpsc::Sender;
 
 use crate::{
-    cluster::driver::ControlEvent,
+    cluster::{ClusterChangeError, driver::ControlEvent},
     core::jobs::ClusterChange,
     os::ring_mesh::CoreWaker,
     shared::{SharedState, cluster::ClusterView, shutdown::ShutdownState},
@@ -37,6 +38,30 @@ const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_millis(200);
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Why a graceful failover has failed. The text is the error reply for the client.
+#[derive(Debug)]
+pub(crate) enum HandoverError {
+    InProgress,
+    WritesTimedOut,
+    NoReplica,
+    Election(ClusterChangeError),
+}
+
+impl fmt::Display for HandoverError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InProgress => f.write_str("ERR Another failover is under way"),
+            Self::WritesTimedOut => {
+                f.write_str("ERR Some writes take too long. Try again, or add FORCE")
+            }
+            Self::NoReplica => f.write_str("ERR No replica is in sync"),
+            Self::Election(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for HandoverError {}
 
 /// Performs graceful failovers. See the [module](self).
 #[derive(Clone, Debug)]
@@ -107,9 +132,13 @@ impl PrimaryHandover {
 
     /// Hands over to an in-sync replica: the given one, or any. If a write does not finish in time,
     /// the node continues with `is_forced`, and otherwise aborts.
-    pub(crate) fn hand_over(&self, to: Option<NodeId>, is_forced: bool) -> Result<(), String> {
+    pub(crate) fn hand_over(
+        &self,
+        to: Option<NodeId>,
+        is_forced: bool,
+    ) -> Result<(), HandoverError> {
         let Ok(_guard) = self.in_progress.try_lock() else {
-            return Err("ERR Another failover is under way".to_owned());
+            return Err(HandoverError::InProgress);
         };
         let _pause = WritePauseGuard::new(self);
         let started = Instant::now();
@@ -118,7 +147,7 @@ impl PrimaryHandover {
                 break;
             }
             if started.elapsed() >= QUIESCE_TIMEOUT {
-                return Err("ERR Some writes take too long. Try again, or add FORCE".to_owned());
+                return Err(HandoverError::WritesTimedOut);
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -133,22 +162,21 @@ impl PrimaryHandover {
             Some((to.or_else(|| choose_candidate(view))?, led_group(view)?.since))
         });
         let Some((node, since)) = candidate else {
-            return Err("ERR No replica is in sync".to_owned());
+            return Err(HandoverError::NoReplica);
         };
         self.elect(TopologyEntry::Lead { node, since, is_forced: false, has_ended: false })
+            .map_err(HandoverError::Election)
     }
 
     /// Waits until the entry is applied, and until this node replicates the new primary.
-    fn elect(&self, entry: TopologyEntry) -> Result<(), String> {
+    fn elect(&self, entry: TopologyEntry) -> Result<(), ClusterChangeError> {
         let (deadline, end) = (Instant::now() + ELECTION_TIMEOUT, self.shared.replicas.offset());
         let (sender, receiver) = mpsc::channel();
         // The receiver is gone if the result comes too late.
         let sender = Box::new(move |result| drop(sender.send(result)));
         let change = ControlEvent::ClusterChange(ClusterChange::Change(entry), sender);
-        self.events.blocking_send(change).map_err(|_| "ERR The node ends".to_owned())?;
-        receiver.recv_timeout(ELECTION_TIMEOUT).unwrap_or_else(|_| {
-            Err("ERR The cluster has not decided in time. The change may still come".to_owned())
-        })?;
+        self.events.blocking_send(change).map_err(|_| ClusterChangeError::ShuttingDown)?;
+        receiver.recv_timeout(ELECTION_TIMEOUT).unwrap_or(Err(ClusterChangeError::Undecided))?;
         while !self.shared.primary_link.is_up() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }

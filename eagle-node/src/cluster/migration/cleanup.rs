@@ -11,11 +11,11 @@ use std::{
 use eagle_resp::RespValue;
 
 use super::{
-    ABORT_TIMEOUT, POLL_INTERVAL, RETRY_DELAY, SlotMigrator, migrate_command::MigrateConnection,
+    ABORT_TIMEOUT, POLL_INTERVAL, RETRY_DELAY, SlotMigrator, error::MigrationError,
     rebalance::TopologyStability,
 };
 use crate::{
-    client::sharded_loader::ShardedLoader,
+    client::{connection::ServerConnection, sharded_loader::ShardedLoader},
     import::files::unix_ms,
     shared::cluster::{ClusterView, migration::IncomingMigration},
     topology::{MigrationId, SlotMigration, SlotSet, TopologyEntry},
@@ -46,9 +46,10 @@ impl SlotMigrator {
             if view.topology.leftovers_of(view.me).is_none() {
                 continue;
             }
-            if let Err(reason) = self.delete_leftovers()
+            if let Err(error) = self.delete_leftovers()
                 && !self.listeners.is_closed()
             {
+                let reason = error.to_string();
                 if last_logged != reason {
                     tracing::warn!("Keys of slots that have moved are still here: {reason}");
                     last_logged = reason;
@@ -58,7 +59,7 @@ impl SlotMigrator {
         }
     }
 
-    fn delete_leftovers(&self) -> Result<(), String> {
+    fn delete_leftovers(&self) -> Result<(), MigrationError> {
         let _one_at_a_time = self.cleanup_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(view) = self.view_if_primary() else { return Ok(()) };
         let topology = &view.topology;
@@ -75,22 +76,25 @@ impl SlotMigrator {
         }
         self.close_stale_incoming(&view)?;
         self.remove_keys(&slots)?;
-        (self.propose)(TopologyEntry::MoveClean { group, mark: marker, slots })
+        Ok((self.propose)(TopologyEntry::MoveClean { group, mark: marker, slots })?)
     }
 
     /// Prepares an incoming migration. Its keys may arrive as soon as this returns.
     ///
     /// # Errors
     /// This node is not the target, or could not delete its old keys of these slots.
-    pub fn prepare_incoming(&self, id: MigrationId, number: u64) -> Result<(), String> {
-        const UNKNOWN: &str = "ERR This node does not know this move of slots";
+    pub(crate) fn prepare_incoming(
+        &self,
+        id: MigrationId,
+        number: u64,
+    ) -> Result<(), MigrationError> {
         let is_known = |view: &ClusterView| find_attempt(view, id, number).is_some();
-        self.wait_for_view(is_known).ok_or(UNKNOWN)?;
+        self.wait_for_view(is_known).ok_or(MigrationError::UnknownMigration)?;
         let _one_at_a_time = self.cleanup_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let view = self.view_if_primary().ok_or("ERR This node is the primary of no group")?;
-        let migration = find_attempt(&view, id, number).ok_or(UNKNOWN)?;
+        let view = self.view_if_primary().ok_or(MigrationError::TargetNotPrimary)?;
+        let migration = find_attempt(&view, id, number).ok_or(MigrationError::UnknownMigration)?;
         if view.topology.primary_of(migration.into) != Some(view.me) {
-            return Err("ERR These slots move to another node".to_owned());
+            return Err(MigrationError::NotTarget);
         }
         self.close_stale_incoming(&view)?;
         self.remove_keys(&migration.slots)?;
@@ -107,10 +111,10 @@ impl SlotMigrator {
     ///
     /// # Errors
     /// This node does not learn the result in time.
-    pub fn wait_for_migration_end(&self, id: MigrationId) -> Result<(), String> {
+    pub(crate) fn wait_for_migration_end(&self, id: MigrationId) -> Result<(), MigrationError> {
         let is_over =
             |view: &ClusterView| !view.topology.migrations().any(|migration| migration.id == id);
-        self.wait_for_view(is_over).ok_or_else(|| "ERR This move of slots has not ended".to_owned())
+        self.wait_for_view(is_over).ok_or(MigrationError::NotEnded)
     }
 
     fn wait_for_view(&self, predicate: impl Fn(&ClusterView) -> bool) -> Option<()> {
@@ -125,7 +129,7 @@ impl SlotMigrator {
     }
 
     /// Rejects further commands from attempts that have ended.
-    fn close_stale_incoming(&self, view: &ClusterView) -> Result<(), String> {
+    fn close_stale_incoming(&self, view: &ClusterView) -> Result<(), MigrationError> {
         let is_current = |incoming: &&Arc<IncomingMigration>| {
             find_attempt(view, incoming.id, incoming.attempt).is_some()
         };
@@ -142,21 +146,23 @@ impl SlotMigrator {
         };
         self.shared.cluster.update_incoming_migrations(rest);
         // Commands already received from them are applied first.
-        ShardedLoader::open(&self.listeners, false)?.write_barrier()
+        Ok(ShardedLoader::open(&self.listeners, false)?.write_barrier()?)
     }
 
     /// Deletes all keys of these slots.
-    fn remove_keys(&self, slots: &SlotSet) -> Result<(), String> {
-        let failed = |error: std::io::Error| format!("this node does not answer itself: {error}");
-        let mut local = MigrateConnection::new(self.listeners.connect(0).map_err(failed)?);
+    fn remove_keys(&self, slots: &SlotSet) -> Result<(), MigrationError> {
+        let failed = MigrationError::Loopback;
+        let mut local = ServerConnection::loopback(self.listeners.connect(0).map_err(failed)?);
         let slots = slots.to_string();
         loop {
             let argv =
                 [b"CLUSTER", &b"SYNCSLOTS"[..], b"LIST", DELETE_BATCH_KEYS, slots.as_bytes()];
             let reply = local.call(&argv).map_err(failed)?;
-            let RespValue::Array(parts) = &reply else { return Err(format!("{reply:?}")) };
+            let RespValue::Array(parts) = &reply else {
+                return Err(MigrationError::UnexpectedReply(reply));
+            };
             let [RespValue::Integer(has_more), RespValue::Array(keys)] = &parts[..] else {
-                return Err(format!("{reply:?}"));
+                return Err(MigrationError::UnexpectedReply(reply));
             };
             let names = keys.iter().filter_map(|key| match key {
                 RespValue::Bulk(name) => Some(&name[..]),
@@ -166,7 +172,9 @@ impl SlotMigrator {
             if argv.len() > 1
                 && let RespValue::Error(line) = local.call(&argv).map_err(failed)?
             {
-                return Err(String::from_utf8_lossy(&line).into_owned());
+                return Err(MigrationError::ErrorReply(
+                    String::from_utf8_lossy(&line).into_owned(),
+                ));
             }
             if *has_more == 0 {
                 return Ok(());

@@ -4,13 +4,13 @@
 //! As in Redis, each primary has its own libraries, so the source sends them to the target. Index
 //! definitions are the same on all nodes, because they are in the topology.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use eagle_resp::RespValue;
-use socket2::Socket;
 
-use super::{SlotMigrator, migrate_command::MigrateConnection};
+use super::{SlotMigrator, error::MigrationError};
 use crate::{
+    client::connection::ServerConnection,
     script::library::LibrarySet,
     shared::cluster::ClusterView,
     topology::{IndexDefinitions, NodeId, TopologyEntry},
@@ -21,16 +21,20 @@ impl SlotMigrator {
     ///
     /// # Errors
     /// The target does not respond.
-    pub fn send_libraries(&self, to: NodeId, sent: &mut Arc<LibrarySet>) -> Result<(), String> {
+    pub(crate) fn send_libraries(
+        &self,
+        to: NodeId,
+        sent: &mut Arc<LibrarySet>,
+    ) -> Result<(), MigrationError> {
         let libraries = self.shared.libraries.load().clone();
         if libraries.iter().eq(sent.iter()) {
             return Ok(());
         }
-        let view = self.shared.cluster.view().ok_or("the node is in no cluster")?;
+        let view = self.shared.cluster.view().ok_or(MigrationError::NoCluster)?;
         let (mut target, _) = self.connect_to(&view, to)?;
         // Clients of the target's own slots rely on its versions.
         let replaces = view.topology.slots_of(to).is_empty();
-        load_libraries(&mut target, &libraries, replaces).map_err(|error| error.to_string())?;
+        load_libraries(&mut target, &libraries, replaces)?;
         *sent = libraries;
         Ok(())
     }
@@ -54,10 +58,10 @@ impl SlotMigrator {
 
 /// Loads the libraries that the target lacks. With `replaces`, also those that differ there.
 fn load_libraries(
-    target: &mut MigrateConnection<Socket>,
+    target: &mut ServerConnection,
     libraries: &LibrarySet,
     replaces: bool,
-) -> io::Result<()> {
+) -> Result<(), MigrationError> {
     let listed = target.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
     for library in libraries.iter() {
         let name = &library.name;
@@ -73,7 +77,7 @@ fn load_libraries(
         let RespValue::Error(line) = reply else { continue };
         let line = String::from_utf8_lossy(&line);
         if !["ERR", "NOPERM", "NOAUTH"].iter().any(|code| line.starts_with(code)) {
-            return Err(io::Error::other(format!("the target says '{line}' to a library")));
+            return Err(MigrationError::LibraryRejected { reply: line.into_owned() });
         }
         // A retry would not help: a function name is taken, or the user may not load functions.
         tracing::warn!("The target of a migration refuses the library '{name}': {line}");

@@ -11,9 +11,10 @@
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
 
-use super::migrate_command::MigrateConnection;
+use super::error::EmptyCheckError;
 use crate::{
-    client::LoopbackListeners,
+    client::{LoopbackListeners, connection::ServerConnection},
+    cluster::ClusterChangeError,
     core::jobs::ClusterChange,
     shared::SharedState,
     topology::{NodeId, SlotNumber, TopologyEntry},
@@ -29,8 +30,8 @@ pub(crate) fn change_if_empty(
     shared: &SharedState,
     (slot, not_empty_error): (Option<(SlotId, NodeId)>, &str),
     proposal: &ClusterChange,
-    propose: impl Fn(&ClusterChange) -> Result<i64, String>,
-) -> Result<(), String> {
+    propose: impl Fn(&ClusterChange) -> Result<(), ClusterChangeError>,
+) -> Result<(), EmptyCheckError> {
     // Another node may have just requested the same change.
     let is_reassigned = || match (slot, shared.cluster.view()) {
         (Some((slot, to)), Some(view)) => view.topology.owner(slot) == Some(to),
@@ -58,19 +59,20 @@ pub(crate) fn change_if_empty(
         _ => None,
     };
     let counted = count_keys(listeners, slot.map(|(slot, _)| slot));
-    if counted == Ok(0) {
-        return propose(proposal).map(drop);
+    if matches!(counted, Ok(0)) {
+        return Ok(propose(proposal)?);
     }
     if let Some(entry) = undo_entry {
         propose(&ClusterChange::Change(entry))?;
     }
-    Err(counted.map_or_else(|error| error, |_| not_empty_error.to_owned()))
+    counted?;
+    Err(EmptyCheckError::NotEmpty { reply: not_empty_error.to_owned() })
 }
 
 /// Counts the keys of a slot, or all keys.
-fn count_keys(listeners: &LoopbackListeners, slot: Option<SlotId>) -> Result<i64, String> {
-    let failed = |error: std::io::Error| format!("ERR this node does not answer itself: {error}");
-    let mut local = MigrateConnection::new(listeners.connect(0).map_err(failed)?);
+fn count_keys(listeners: &LoopbackListeners, slot: Option<SlotId>) -> Result<i64, EmptyCheckError> {
+    let failed = EmptyCheckError::Loopback;
+    let mut local = ServerConnection::loopback(listeners.connect(0).map_err(failed)?);
     let reply = match slot {
         Some(slot) => {
             local.call(&[b"CLUSTER", b"COUNTKEYSINSLOT", slot.get().to_string().as_bytes()])
@@ -79,6 +81,6 @@ fn count_keys(listeners: &LoopbackListeners, slot: Option<SlotId>) -> Result<i64
     };
     match reply.map_err(failed)? {
         RespValue::Integer(keys) => Ok(keys),
-        other => Err(format!("ERR this node does not count its keys: {other:?}")),
+        other => Err(EmptyCheckError::UnexpectedReply(other)),
     }
 }

@@ -11,40 +11,24 @@ use std::{io, thread};
 
 use eagle_resp::RespValue;
 use eagle_shard::slot::SlotId;
-use socket2::Socket;
 
 use super::{
-    POLL_INTERVAL, RETRY_DELAY, SlotMigrator,
-    migrate_command::{MigrateConnection, fence},
+    POLL_INTERVAL, RETRY_DELAY, SlotMigrator, error::MigrationError, migrate_command::fence,
 };
-use crate::{shared::cluster::ClusterView, topology::NodeId};
+use crate::{client::connection::ServerConnection, shared::cluster::ClusterView, topology::NodeId};
 
 /// The number of keys that are looked up or migrated together.
 const BATCH_KEYS: usize = 100;
 /// The timeout of `MIGRATE`, in milliseconds.
 const TIMEOUT_MS: &[u8] = b"10000";
 
-/// Why a slot was not recovered.
-enum RecoveryError {
-    /// A retry may succeed.
-    Temporary(String),
-    /// The target denies this node access.
-    Denied(String),
-}
-
-impl From<io::Error> for RecoveryError {
-    fn from(error: io::Error) -> Self {
-        Self::Temporary(error.to_string())
-    }
-}
-
 /// The reply, unless it is an error.
-fn check_reply(reply: RespValue) -> Result<RespValue, RecoveryError> {
+fn check_reply(reply: RespValue) -> Result<RespValue, MigrationError> {
     let RespValue::Error(line) = reply else { return Ok(reply) };
     let line = String::from_utf8_lossy(&line).into_owned();
     match line.contains("NOAUTH") || line.contains("NOPERM") {
-        true => Err(RecoveryError::Denied(line)),
-        false => Err(RecoveryError::Temporary(line)),
+        true => Err(MigrationError::AccessDenied(line)),
+        false => Err(MigrationError::ErrorReply(line)),
     }
 }
 
@@ -61,11 +45,12 @@ impl SlotMigrator {
                 let number = slot.get();
                 match self.recover_slot(&view, slot) {
                     Ok(()) => logged.clear(),
-                    Err(RecoveryError::Denied(reason)) => tracing::warn!(
+                    Err(MigrationError::AccessDenied(reason)) => tracing::warn!(
                         "Keys of slot {number} may be on two nodes, and the target replied '{reason}'. \
                          Set masterauth, and run 'redis-cli --cluster fix'"
                     ),
-                    Err(RecoveryError::Temporary(reason)) => {
+                    Err(error) => {
+                        let reason = error.to_string();
                         if logged != reason {
                             tracing::warn!(
                                 "Writes to slot {number} are refused until the target of its \
@@ -84,17 +69,16 @@ impl SlotMigrator {
         }
     }
 
-    fn recover_slot(&self, view: &ClusterView, slot: SlotId) -> Result<(), RecoveryError> {
+    fn recover_slot(&self, view: &ClusterView, slot: SlotId) -> Result<(), MigrationError> {
         let importer = view.topology.migrating(slot).and_then(|migration| migration.into);
         // A `SETSLOT` that raced with a failover names the former primary.
         let primary_of = |node: NodeId| view.topology.group_of(node).map(|group| group.primary);
         let importer = importer.and_then(|(into, _)| primary_of(into));
         let target = view.migrates_to(slot).and_then(primary_of);
         let Some(node) = target.filter(|_| target == importer) else { return Ok(()) };
-        let (mut target, credentials) =
-            self.connect_to(view, node).map_err(RecoveryError::Temporary)?;
-        fence(&mut target, &self.shared, RETRY_DELAY).map_err(RecoveryError::Temporary)?;
-        let mut local = MigrateConnection::new(self.listeners.connect(0)?);
+        let (mut target, credentials) = self.connect_to(view, node)?;
+        fence(&mut target, &self.shared, RETRY_DELAY).map_err(MigrationError::Fence)?;
+        let mut local = ServerConnection::loopback(self.listeners.connect(0)?);
         let (number, all) = (slot.get().to_string(), u32::MAX.to_string());
         let listed =
             local.call(&[b"CLUSTER", b"GETKEYSINSLOT", number.as_bytes(), all.as_bytes()])?;
@@ -124,9 +108,9 @@ impl SlotMigrator {
 
 /// The source's keys that the target also has.
 fn find_duplicates<'k>(
-    target: &mut MigrateConnection<Socket>,
+    target: &mut ServerConnection,
     keys: &'k [RespValue],
-) -> Result<Vec<&'k [u8]>, RecoveryError> {
+) -> Result<Vec<&'k [u8]>, MigrationError> {
     let names = keys.iter().filter_map(|key| match key {
         RespValue::Bulk(name) => Some(&name[..]),
         _ => None,
@@ -137,8 +121,8 @@ fn find_duplicates<'k>(
     }
     let mut duplicates = Vec::new();
     for name in names {
-        check_reply(target.reply()?)?;
-        if check_reply(target.reply()?)? != RespValue::Integer(0) {
+        check_reply(target.read_reply()?)?;
+        if check_reply(target.read_reply()?)? != RespValue::Integer(0) {
             duplicates.push(name);
         }
     }

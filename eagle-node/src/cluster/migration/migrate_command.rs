@@ -12,28 +12,24 @@
 //! From: `cluster.c` (`migrateCommand`) of Redis 7.2, for options and texts.
 
 use std::{
-    io::{self, Read, Write},
-    net::{TcpStream, ToSocketAddrs},
-    os::fd::OwnedFd,
-    thread,
+    io, thread,
     time::{Duration, Instant},
 };
 
-use eagle_resp::{Args, RespValue, encode, number};
+use eagle_resp::{Args, RespValue, number};
 use eagle_shard::{rdb::convert_for_valkey, slot::SlotId};
-use socket2::Socket;
 
+use super::error::MigrateCommandError;
 use crate::{
-    client::{ConnectionPurpose, LoopbackListeners, TlsConnectFn},
+    client::{
+        ConnectionPurpose, LoopbackListeners, TlsConnectFn,
+        connection::{ConnectionError, ServerConnection, TlsOptions},
+    },
     config::Config,
     core::cluster::key_migration::MigratedKeys,
     import::files::unix_ms,
     shared::SharedState,
 };
-
-/// The error for hashes that the target cannot store.
-const NO_FIELD_EXPIRY: &str = "ERR Target instance does not know hash fields that expire. Redis \
-                               7.4, Valkey 9 and later versions do";
 
 /// Delay before retrying a target that has not yet learned of an election.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -59,11 +55,8 @@ impl<'a> MigrateOptions<'a> {
     ///
     /// # Errors
     /// The error reply for the client.
-    pub(crate) fn parse(args: Args<'a>) -> Result<Self, &'static str> {
-        const SYNTAX: &str = "ERR syntax error";
-        const INTEGER: &str = "ERR value is not an integer or out of range";
-        const NOT_EMPTY: &str =
-            "ERR When using MIGRATE KEYS option, the key argument must be set to the empty string";
+    pub(crate) fn parse(args: Args<'a>) -> Result<Self, MigrateCommandError> {
+        use MigrateCommandError::{InvalidInteger, KeyWithKeysOption, Syntax};
         let arg = |at: usize| args.get(at).unwrap_or_default();
         let (mut keeps_source, mut replaces, mut credentials, mut keys) =
             (false, false, Vec::new(), vec![arg(3)]);
@@ -81,59 +74,23 @@ impl<'a> MigrateOptions<'a> {
                     credentials = vec![arg(at + 1), arg(at + 2)];
                     at += 2;
                 }
-                b"KEYS" if !arg(3).is_empty() => return Err(NOT_EMPTY),
+                b"KEYS" if !arg(3).is_empty() => return Err(KeyWithKeysOption),
                 b"KEYS" if left >= 1 => {
                     keys = args.from(at + 1).iter().collect();
                     break;
                 }
-                _ => return Err(SYNTAX),
+                _ => return Err(Syntax),
             }
             at += 1;
         }
-        let host = std::str::from_utf8(arg(1)).map_err(|_| SYNTAX)?;
-        let port =
-            number::parse_i64(arg(2)).and_then(|port| u16::try_from(port).ok()).ok_or(INTEGER)?;
-        let database = number::parse_i64(arg(4)).ok_or(INTEGER)?;
-        let ms = number::parse_i64(arg(5)).ok_or(INTEGER)?;
+        let host = std::str::from_utf8(arg(1)).map_err(|_| Syntax)?;
+        let port = number::parse_i64(arg(2))
+            .and_then(|port| u16::try_from(port).ok())
+            .ok_or(InvalidInteger)?;
+        let database = number::parse_i64(arg(4)).ok_or(InvalidInteger)?;
+        let ms = number::parse_i64(arg(5)).ok_or(InvalidInteger)?;
         let timeout = Duration::from_millis(if ms <= 0 { 1000 } else { ms.unsigned_abs() });
         Ok(Self { host, port, keys, database, timeout, keeps_source, replaces, credentials })
-    }
-}
-
-/// A blocking RESP client connection.
-pub(crate) struct MigrateConnection<S> {
-    stream: S,
-    received: Vec<u8>,
-}
-
-impl<S: Read + Write> MigrateConnection<S> {
-    pub(crate) fn new(stream: S) -> Self {
-        Self { stream, received: Vec::new() }
-    }
-
-    pub(crate) fn send(&mut self, argv: &[&[u8]]) -> io::Result<()> {
-        self.stream.write_all(&encode(argv))
-    }
-
-    pub(crate) fn reply(&mut self) -> io::Result<RespValue> {
-        let mut chunk = vec![0; 64 << 10];
-        loop {
-            if let Some((value, len)) =
-                RespValue::parse(&self.received).map_err(io::Error::other)?
-            {
-                self.received.drain(..len);
-                return Ok(value);
-            }
-            match self.stream.read(&mut chunk)? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                read => self.received.extend_from_slice(&chunk[..read]),
-            }
-        }
-    }
-
-    pub(crate) fn call(&mut self, argv: &[&[u8]]) -> io::Result<RespValue> {
-        self.send(argv)?;
-        self.reply()
     }
 }
 
@@ -149,10 +106,10 @@ pub(crate) fn migrate(
     database: u16,
     args: Args<'_>,
     moved: &MigratedKeys,
-) -> Result<bool, String> {
+) -> Result<bool, MigrateCommandError> {
     let (options, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
-    let dumped = dump_keys(listeners, database, &options.keys)
-        .map_err(|error| format!("ERR this node does not answer itself: {error}"))?;
+    let dumped =
+        dump_keys(listeners, database, &options.keys).map_err(MigrateCommandError::Loopback)?;
     let Some((first, ..)) = dumped.first() else { return Ok(false) };
     let mut target = connect(&options, &config, tls_connect)?;
     if may_be_member(shared, options.port) {
@@ -167,7 +124,7 @@ pub(crate) fn migrate(
             shared.cluster.migrations.keys.interrupt(&view, SlotId::of(first));
         }
     }
-    rejection.map_err(|error| io_error_reply(&error))?.map_or(Ok(true), Err)
+    rejection.map_err(|error| MigrateCommandError::from_io(&error))?.map_or(Ok(true), Err)
 }
 
 /// Dumps the keys that exist.
@@ -176,7 +133,7 @@ fn dump_keys<'k>(
     database: u16,
     keys: &[&'k [u8]],
 ) -> io::Result<Vec<DumpedKey<'k>>> {
-    let mut local = MigrateConnection::new(listeners.connect_holding_locks(0)?);
+    let mut local = ServerConnection::loopback(listeners.connect_holding_locks(0)?);
     local.call(&[b"SELECT", database.to_string().as_bytes()])?;
     for key in keys {
         local.send(&[b"PEXPIRETIME", key])?;
@@ -184,7 +141,7 @@ fn dump_keys<'k>(
     }
     let mut dumped = Vec::new();
     for key in keys {
-        let (expiry, value) = (local.reply()?, local.reply()?);
+        let (expiry, value) = (local.read_reply()?, local.read_reply()?);
         let ttl = match expiry {
             RespValue::Integer(at @ 0..) => {
                 at.unsigned_abs().checked_sub(unix_ms()).filter(|ttl| *ttl > 0)
@@ -205,32 +162,34 @@ fn dump_keys<'k>(
 /// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error for the
 /// first one that it rejects. After an I/O error it is unknown whether it has the others.
 fn restore_keys<'k>(
-    target: &mut MigrateConnection<Socket>,
+    target: &mut ServerConnection,
     (command, replaces): (&[u8], bool),
     keys: &[DumpedKey<'k>],
     restored: &mut Vec<&'k [u8]>,
-) -> io::Result<Option<String>> {
+) -> io::Result<Option<MigrateCommandError>> {
     let argc = if replaces { 5 } else { 4 };
     for (key, ttl, payload) in keys {
         target.send(&[command, *key, ttl.as_bytes(), payload, b"REPLACE"][..argc])?;
     }
     let (mut rejection, mut hashes) = (None, Vec::new());
     for (key, ttl, payload) in keys {
-        let RespValue::Error(line) = target.reply()? else {
+        let RespValue::Error(line) = target.read_reply()? else {
             restored.push(*key);
             continue;
         };
         match is_unknown_version(&line).then(|| convert_for_valkey(payload)).flatten() {
             Some(payload) => hashes.push((*key, ttl, payload)),
-            None => rejection = rejection.or_else(|| Some(target_error(&line))),
+            None => rejection = rejection.or(Some(MigrateCommandError::Rejected(line))),
         }
     }
     for (key, ttl, payload) in hashes {
         match target.call(&[command, key, ttl.as_bytes(), &payload, b"REPLACE"][..argc])? {
             RespValue::Error(line) if is_unknown_version(&line) => {
-                rejection = rejection.or_else(|| Some(NO_FIELD_EXPIRY.to_owned()));
+                rejection = rejection.or(Some(MigrateCommandError::NoFieldExpiry));
             }
-            RespValue::Error(line) => rejection = rejection.or_else(|| Some(target_error(&line))),
+            RespValue::Error(line) => {
+                rejection = rejection.or(Some(MigrateCommandError::Rejected(line)))
+            }
             _ => restored.push(key),
         }
     }
@@ -255,10 +214,10 @@ fn may_be_member(shared: &SharedState, port: u16) -> bool {
 /// # Errors
 /// The error reply, if the target does not respond or does not know this node as a primary.
 pub(crate) fn fence(
-    target: &mut MigrateConnection<Socket>,
+    target: &mut ServerConnection,
     shared: &SharedState,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), MigrateCommandError> {
     let Some(view) = shared.cluster.view() else { return Ok(()) };
     let since = view.topology.group_of(view.me).map_or(0, |group| group.since);
     let (node, since) = (view.me.to_string(), since.to_string());
@@ -266,34 +225,19 @@ pub(crate) fn fence(
     let argv = ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &since, &generation].map(str::as_bytes);
     let started = Instant::now();
     loop {
-        match target.call(&argv).map_err(|error| io_error_reply(&error))? {
+        match target.call(&argv).map_err(|error| MigrateCommandError::from_io(&error))? {
             RespValue::Error(line) if line.starts_with(b"TRYAGAIN") => {
                 let is_replaced = shared.cluster.view().is_some_and(|now| {
                     now.topology.group_of(now.me).is_none_or(|group| group.primary != now.me)
                 });
                 if is_replaced || started.elapsed() >= timeout {
-                    return Err(target_error(&line));
+                    return Err(MigrateCommandError::Rejected(line));
                 }
                 thread::sleep(RETRY_DELAY);
             }
             // Older releases and other servers do not know the command.
             _ => return Ok(()),
         }
-    }
-}
-
-/// The client's error reply for an error from the target.
-fn target_error(line: &[u8]) -> String {
-    format!("ERR Target instance replied with error: {}", String::from_utf8_lossy(line))
-}
-
-/// The client's error reply for a broken connection to the target.
-fn io_error_reply(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::UnexpectedEof => {
-            "IOERR error or timeout reading from target instance".to_owned()
-        }
-        _ => "IOERR error or timeout writing to target instance".to_owned(),
     }
 }
 
@@ -307,41 +251,32 @@ fn connect(
     options: &MigrateOptions<'_>,
     config: &Config,
     tls_connect: TlsConnectFn,
-) -> Result<MigrateConnection<Socket>, String> {
-    let connect_error = |error: io::Error| match error.kind() {
-        io::ErrorKind::TimedOut => "IOERR error or timeout connecting to the client".to_owned(),
-        _ => "IOERR error or timeout writing to target instance".to_owned(),
-    };
-    let address = (options.host, options.port).to_socket_addrs().map_err(connect_error)?.next();
-    let address = address.ok_or_else(|| connect_error(io::ErrorKind::NotFound.into()))?;
-    let stream = TcpStream::connect_timeout(&address, options.timeout).map_err(connect_error)?;
-    stream.set_nodelay(true).map_err(connect_error)?;
-    let stream = if config.cluster.uses_tls {
-        let secured = tls_connect(config, ConnectionPurpose::Migrate, stream, options.host);
-        Socket::from(OwnedFd::from(secured.map_err(|error| {
-            tracing::warn!("No TLS with {}:{}: {error}", options.host, options.port);
-            "IOERR error or timeout connecting to the client".to_owned()
-        })?))
-    } else {
-        Socket::from(stream)
-    };
-    let limits = stream
-        .set_read_timeout(Some(options.timeout))
-        .and(stream.set_write_timeout(Some(options.timeout)));
-    limits.map_err(connect_error)?;
-    let mut client = MigrateConnection::new(stream);
-    let mut send_checked = |argv: &[&[u8]]| match client.call(argv) {
-        Ok(RespValue::Error(line)) => Err(target_error(&line)),
+) -> Result<ServerConnection, MigrateCommandError> {
+    let MigrateOptions { host, port, timeout, .. } = *options;
+    let tls =
+        TlsOptions { connect: tls_connect, config, purpose: ConnectionPurpose::Migrate, host };
+    let tls = config.cluster.uses_tls.then_some(tls);
+    let connected = ServerConnection::connect_with_timeout((host, port), timeout, tls);
+    let mut target = connected.map_err(|error| match error {
+        ConnectionError::Tls(error) => {
+            tracing::warn!("No TLS with {host}:{port}: {error}");
+            MigrateCommandError::Connect
+        }
+        ConnectionError::Io(error) if error.kind() == io::ErrorKind::TimedOut => {
+            MigrateCommandError::Connect
+        }
+        _ => MigrateCommandError::Write,
+    })?;
+    let check = |reply: io::Result<RespValue>| match reply {
+        Ok(RespValue::Error(line)) => Err(MigrateCommandError::Rejected(line)),
         Ok(_) => Ok(()),
-        Err(_) => Err("IOERR error or timeout reading from target instance".to_owned()),
+        Err(_) => Err(MigrateCommandError::Read),
     };
     if !options.credentials.is_empty() {
-        let argv: Vec<&[u8]> =
-            [&b"AUTH"[..]].into_iter().chain(options.credentials.iter().copied()).collect();
-        send_checked(&argv)?;
+        check(target.log_in(&options.credentials))?;
     }
-    send_checked(&[b"SELECT", options.database.to_string().as_bytes()])?;
-    Ok(client)
+    check(target.call(&[b"SELECT", options.database.to_string().as_bytes()]))?;
+    Ok(target)
 }
 
 #[cfg(test)]
@@ -359,7 +294,7 @@ mod tests {
                 .map(|arg| if arg == "-" { &b""[..] } else { arg.as_bytes() })
                 .collect();
             let args = argv.as_args();
-            MigrateOptions::parse(args).map(|options| {
+            MigrateOptions::parse(args).map_err(|error| error.to_string()).map(|options| {
                 let text = |argv: &[&[u8]]| {
                     argv.iter()
                         .map(|arg| arg.escape_ascii().to_string())
@@ -383,8 +318,11 @@ mod tests {
             read("a COPY", "u p", true, true)
         );
         assert_eq!(parse("MIGRATE h 1 - 0 5 AUTH p KEYS a"), read("a", "p", false, false));
-        assert_eq!(parse("MIGRATE h 1 k 0 5 AUTH"), Err("ERR syntax error"));
+        assert_eq!(parse("MIGRATE h 1 k 0 5 AUTH"), Err("ERR syntax error".to_owned()));
         assert!(parse("MIGRATE h 1 k 0 5 KEYS a").is_err_and(|line| line.contains("empty string")));
-        assert_eq!(parse("MIGRATE h x k 0 5"), Err("ERR value is not an integer or out of range"));
+        assert_eq!(
+            parse("MIGRATE h x k 0 5"),
+            Err("ERR value is not an integer or out of range".to_owned())
+        );
     }
 }

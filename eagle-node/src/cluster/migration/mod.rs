@@ -19,6 +19,7 @@
 mod cleanup;
 mod definitions;
 pub(crate) mod empty_check;
+pub(crate) mod error;
 mod interrupted;
 pub(crate) mod migrate_command;
 mod rebalance;
@@ -34,7 +35,8 @@ use std::{
 };
 
 use crate::{
-    client::{LoopbackListeners, TlsConnectFn, connection::LinkError},
+    client::{LoopbackListeners, TlsConnectFn},
+    cluster::ClusterChangeError,
     import::files::unix_ms,
     replication::replica::relay::RelayFn,
     shared::{
@@ -55,7 +57,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Proposes a topology change, and waits until it is applied here.
-pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), String> + Send + Sync>;
+pub type ProposeFn = Box<dyn Fn(TopologyEntry) -> Result<(), ClusterChangeError> + Send + Sync>;
 
 /// Migrates slots from this node to others, and from others to this node.
 pub struct SlotMigrator {
@@ -149,7 +151,7 @@ impl SlotMigrator {
             failures.retry_at = Instant::now() + RETRY_DELAY;
             self.update_status(next.id, |status| {
                 (status.state, status.retries) = (MigrationState::Waiting, status.retries + 1);
-                status.message.clone_from(&reason);
+                status.message = reason.to_string();
             });
             let timeout_ms = self.shared.config().1.cluster.node_timeout_ms;
             if failures.since.elapsed() > ABORT_TIMEOUT + 2 * Duration::from_millis(timeout_ms)
@@ -174,13 +176,5 @@ impl SlotMigrator {
 impl std::fmt::Debug for SlotMigrator {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("SlotMigrator").finish_non_exhaustive()
-    }
-}
-
-/// Describes why a connection has ended.
-fn describe_link_error(error: LinkError) -> String {
-    match error {
-        LinkError::Transient(reason) | LinkError::Permanent(reason) => reason,
-        LinkError::Stopped => "the node ends".to_owned(),
     }
 }

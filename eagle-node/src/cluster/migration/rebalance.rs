@@ -71,15 +71,15 @@ impl SlotMigrator {
         let planned =
             TopologyEntry::IfSame { version: view.topology.version(), entry: Box::new(planned) };
         let change = |change: &ClusterChange| match change {
-            ClusterChange::Change(entry) => (self.propose)(entry.clone()).map(|()| 0),
-            _ => Ok(0),
+            ClusterChange::Change(entry) => (self.propose)(entry.clone()),
+            _ => Ok(()),
         };
         let proposal = ClusterChange::Change(planned);
         match change_if_empty(&self.listeners, &self.shared, (None, HAS_KEYS), &proposal, change) {
             Ok(()) => tracing::info!("This node is new in its cluster, and {description}"),
             Err(reason) => tracing::info!(
                 "This node is new in its cluster, and does not take part yet: {}",
-                reason.trim_start_matches("ERR ")
+                reason.to_string().trim_start_matches("ERR ")
             ),
         }
     }

@@ -8,8 +8,8 @@
 
 use std::{
     fs::File,
-    io::{self, Read, Write},
-    os::{fd::OwnedFd, unix::fs::FileExt},
+    io::{Read, Write},
+    os::unix::fs::FileExt,
     sync::{
         Arc, Condvar, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -23,14 +23,13 @@ use eagle_shard::{
     rdb::snapshot::PIECE_BYTES,
     slot::{SlotBits, SlotId},
 };
-use socket2::Socket;
 
-use super::describe_link_error;
+use super::error::MigrationError;
 use crate::{
     client::{
         LoopbackListeners,
-        connection::{LinkError, ServerConnection, is_timeout},
-        pipeline::CommandPipeline,
+        connection::{ServerConnection, is_timeout},
+        pipeline::{CommandPipeline, PipelineError},
         request_parser::{RequestParser, split_args},
         sharded_loader::ShardedLoader,
     },
@@ -55,7 +54,7 @@ struct StreamProgress {
     /// Bytes of commands for these slots so far.
     bytes: u64,
     /// The reason why the stream has ended.
-    end_reason: Option<String>,
+    end_reason: Option<Arc<MigrationError>>,
 }
 
 type SharedProgress = Arc<(Mutex<StreamProgress>, Condvar)>;
@@ -85,15 +84,13 @@ impl SlotStream {
         relay: &RelayFn,
         dir: &str,
         slots: &SlotSet,
-    ) -> Result<(File, Self), String> {
-        let local_error = |error: io::Error| format!("this node does not answer itself: {error}");
+    ) -> Result<(File, Self), MigrationError> {
+        let local_error = MigrationError::Loopback;
         let stop_flag = Arc::new(AtomicBool::new(false));
-        let stream = Socket::from(OwnedFd::from(listeners.connect(0).map_err(local_error)?));
-        let mut connection =
-            ServerConnection::loopback(stream, stop_flag.clone()).map_err(local_error)?;
+        let mut connection = ServerConnection::loopback(listeners.connect(0).map_err(local_error)?);
+        connection.set_stop_flag(stop_flag.clone()).map_err(local_error)?;
         connection.timeout = SNAPSHOT_TIMEOUT;
-        let (snapshot_file, offset) =
-            request_snapshot(&mut connection, relay, slots).map_err(describe_link_error)?;
+        let (snapshot_file, offset) = request_snapshot(&mut connection, relay, slots)?;
         let file = tempfile::tempfile_in(dir).map_err(local_error)?;
         let shared_progress: SharedProgress = Arc::new((
             Mutex::new(StreamProgress { offset, bytes: 0, end_reason: None }),
@@ -109,11 +106,10 @@ impl SlotStream {
         };
         let (stop_flag, slots) = (slot_stream.stop_flag.clone(), slots.iter().collect());
         let work = move || {
-            let reason = record_writes(&connection, file, &slots, &shared_progress, &stop_flag)
-                .err()
-                .unwrap_or_default();
+            // This only succeeds once the stream has been dropped.
+            let result = record_writes(&connection, file, &slots, &shared_progress, &stop_flag);
             shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).end_reason =
-                Some(reason);
+                result.err().map(Arc::new);
             shared_progress.1.notify_all();
         };
         thread::Builder::new().name("tap".to_owned()).spawn(work).map_err(local_error)?;
@@ -121,18 +117,18 @@ impl SlotStream {
     }
 
     /// Forwards some of the recorded commands. Returns the number of bytes left.
-    pub(super) fn forward_to(&mut self, loader: &mut ShardedLoader) -> Result<u64, String> {
+    pub(super) fn forward_to(&mut self, loader: &mut ShardedLoader) -> Result<u64, MigrationError> {
         let bytes = {
             let progress = self.shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(reason) = &progress.end_reason {
-                return Err(reason.clone());
+                return Err(MigrationError::Recorder(reason.clone()));
             }
             progress.bytes
         };
         let len = usize::try_from(bytes - self.sent).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         if len > 0 {
             let chunk = &mut self.buffer[..len];
-            self.file.read_exact_at(chunk, self.sent).map_err(|error| error.to_string())?;
+            self.file.read_exact_at(chunk, self.sent)?;
             self.sent += len as u64;
             self.requests.extend(chunk);
             while let Some(request) = self.requests.next()? {
@@ -159,7 +155,7 @@ impl SlotStream {
 
 /// Sends a command. A long string is sent in chunks, so that it does not occupy the target for
 /// long.
-fn send_chunked(pipeline: &mut CommandPipeline, request: &[u8]) -> Result<(), String> {
+fn send_chunked(pipeline: &mut CommandPipeline, request: &[u8]) -> Result<(), PipelineError> {
     let argv = if request.len() > PIECE_BYTES { split_args(request) } else { Vec::new() };
     let (key, value, expiry) = match argv.as_slice() {
         // An empty value has no chunks.
@@ -179,24 +175,24 @@ fn request_snapshot(
     connection: &mut ServerConnection,
     relay: &RelayFn,
     slots: &SlotSet,
-) -> Result<(File, u64), LinkError> {
-    let unexpected =
-        |reply: &str| LinkError::Transient(format!("this node says '{reply}' to itself"));
-    let reply = connection.call(&[b"CLIENT", b"ID"])?;
+) -> Result<(File, u64), MigrationError> {
+    let unexpected = |reply: &str| MigrationError::SnapshotRejected { reply: reply.to_owned() };
+    let reply = connection.call_for_line(&[b"CLIENT", b"ID"])?;
     let client = reply.strip_prefix(':').and_then(|client| client.parse().ok());
     let client = client.ok_or_else(|| unexpected(&reply))?;
     for pair in [["capa", "psync2"], ["version", "9.0.0"], ["eagle-slots", &slots.to_string()]] {
-        let reply = connection.call(&[b"REPLCONF", pair[0].as_bytes(), pair[1].as_bytes()])?;
+        let reply =
+            connection.call_for_line(&[b"REPLCONF", pair[0].as_bytes(), pair[1].as_bytes()])?;
         if reply != "+OK" {
             return Err(unexpected(&reply));
         }
     }
-    let reply = connection.call(&[b"PSYNC", b"?", b"-1"])?;
+    let reply = connection.call_for_line(&[b"PSYNC", b"?", b"-1"])?;
     let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1));
     let offset = offset.and_then(|offset| offset.parse().ok()).ok_or_else(|| unexpected(&reply))?;
     let file =
         query_relay(relay, |reply_to| RelayMessage::SnapshotFile(client, reply_to)).flatten();
-    Ok((file.ok_or_else(|| LinkError::Transient("the copy is gone".to_owned()))?, offset))
+    Ok((file.ok_or(MigrationError::SnapshotGone)?, offset))
 }
 
 /// Records the commands for these slots until the stream is dropped.
@@ -206,7 +202,7 @@ fn record_writes(
     slots: &SlotBits,
     shared_progress: &SharedProgress,
     stop_flag: &AtomicBool,
-) -> Result<(), String> {
+) -> Result<(), MigrationError> {
     let (mut chunk, mut requests, mut matching) =
         (vec![0; CHUNK_BYTES], RequestParser::default(), Vec::new());
     let mut offset = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner).offset;
@@ -214,13 +210,13 @@ fn record_writes(
     while !stop_flag.load(Ordering::Acquire) {
         if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {
             last_keepalive = Instant::now();
-            (&connection.stream).write_all(b"\n").map_err(|error| error.to_string())?;
+            (&connection.stream).write_all(b"\n")?;
         }
         let len = match (&connection.stream).read(&mut chunk) {
-            Ok(0) => return Err("this node tells its changes no more".to_owned()),
+            Ok(0) => return Err(MigrationError::StreamClosed),
             Ok(len) => len,
             Err(error) if is_timeout(&error) => continue,
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         requests.extend(&chunk[..len]);
         while let Some(request) = requests.next()? {
@@ -228,7 +224,7 @@ fn record_writes(
                 matching.extend_from_slice(request);
             }
         }
-        file.write_all(&matching).map_err(|error| error.to_string())?;
+        file.write_all(&matching)?;
         offset += len as u64;
         let mut progress = shared_progress.0.lock().unwrap_or_else(PoisonError::into_inner);
         progress.offset = offset - requests.pending_bytes() as u64;
@@ -242,7 +238,7 @@ fn record_writes(
 
 /// Whether a command in the stream touches keys of these slots. No client sees them on the target
 /// before it has everything, so transactions need not stay atomic.
-fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
+fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, MigrationError> {
     let argv = split_args(request);
     if argv.is_empty() {
         return Ok(false);
@@ -250,10 +246,10 @@ fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
     let args: OwnedArgs = argv.iter().copied().collect();
     let name = || String::from_utf8_lossy(argv[0]).into_owned();
     let FoundCommand::Command(row) = table::find(args.as_args()) else {
-        return Err(format!("'{}' is no command", name()));
+        return Err(MigrationError::UnknownCommand { name: name() });
     };
     if is_flush(row.spec) {
-        return Err("all keys were removed".to_owned());
+        return Err(MigrationError::Flushed);
     }
     let is_in_slots = |at: usize| slots.has(SlotId::of(argv[at]));
     let mut keys = row.spec.key_indices(args.as_args()).map(is_in_slots);
@@ -261,7 +257,7 @@ fn touches_slots(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
     if keys.all(|other| other == first) {
         return Ok(first);
     }
-    Err(format!("a {} is about several slots", name()))
+    Err(MigrationError::CrossSlotCommand { name: name() })
 }
 
 #[cfg(test)]
@@ -289,11 +285,11 @@ mod tests {
             ("PUBLISH a 1", false),
             ("REPLCONF GETACK *", false),
         ] {
-            assert_eq!(is_of_slots(line), Ok(is_in_slots), "{line}");
+            assert_eq!(is_of_slots(line).ok(), Some(is_in_slots), "{line}");
         }
         for line in ["FLUSHALL", "FLUSHDB ASYNC", "DEL a b", "NONSENSE a"] {
             assert!(is_of_slots(line).is_err(), "{line}");
         }
-        assert_eq!(touches_slots(b"\n", &slots), Ok(false));
+        assert_eq!(touches_slots(b"\n", &slots).ok(), Some(false));
     }
 }

@@ -9,17 +9,11 @@ use std::{
 };
 
 use eagle_resp::RespValue;
-use socket2::Socket;
 
-use super::{
-    POLL_INTERVAL, SlotMigrator, describe_link_error, migrate_command::MigrateConnection,
-    slot_stream::SlotStream,
-};
+use super::{POLL_INTERVAL, SlotMigrator, error::MigrationError, slot_stream::SlotStream};
 use crate::{
     client::{
-        connection::{LinkError, ServerConnection},
-        pipeline::CommandPipeline,
-        sharded_loader::ShardedLoader,
+        connection::ServerConnection, pipeline::CommandPipeline, sharded_loader::ShardedLoader,
     },
     import::rdb::{self, LoadOptions},
     replication::replica::relay::{RelayMessage, query_relay},
@@ -77,24 +71,24 @@ impl SlotMigrator {
     ///
     /// # Errors
     /// The slots are still on this node.
-    pub(super) fn migrate_slots(&self, migration: &SlotMigration) -> Result<(), String> {
+    pub(super) fn migrate_slots(&self, migration: &SlotMigration) -> Result<(), MigrationError> {
         let attempt_id = fastrand::u64(1..);
-        let source = self.view_if_primary().ok_or("this node leads no more")?.me;
+        let source = self.view_if_primary().ok_or(MigrationError::SourceNotPrimary)?.me;
         self.update_status(migration.id, |status| status.state = MigrationState::Connecting);
         (self.propose)(TopologyEntry::MoveAttempt {
             id: migration.id,
             number: attempt_id,
             by: source,
         })?;
-        let view = self.view_if_primary().ok_or("this node leads no more")?;
-        let node =
-            view.topology.primary_of(migration.into).ok_or("the target is none of the cluster")?;
+        let view = self.view_if_primary().ok_or(MigrationError::SourceNotPrimary)?;
+        let node = view.topology.primary_of(migration.into).ok_or(MigrationError::UnknownTarget)?;
         let address = self.client_address_of(&view, node)?;
         let mut target = self.connect(&address)?;
         send_syncslots(&mut target, b"TAKE", (migration, attempt_id))?;
         let pipelines =
             (0..PIPELINES).map(|_| self.open_pipeline(&address, (migration, attempt_id)));
-        let mut loader = ShardedLoader::from_pipelines(pipelines.collect::<Result<_, String>>()?);
+        let mut loader =
+            ShardedLoader::from_pipelines(pipelines.collect::<Result<_, MigrationError>>()?);
         self.update_status(migration.id, |status| status.state = MigrationState::Snapshotting);
         let (snapshot_file, slot_stream) = SlotStream::open(
             &self.listeners,
@@ -104,7 +98,7 @@ impl SlotMigrator {
         )?;
         self.send_snapshot(&snapshot_file, &mut loader)?;
         drop(snapshot_file);
-        wait_until_durable(&mut target).map_err(describe_link_error)?;
+        wait_until_durable(&mut target)?;
         // From here on, clients wait while the target responds.
         target.timeout = HANDOVER_TIMEOUT;
         let local_loader = ShardedLoader::open(&self.listeners, false)?;
@@ -124,20 +118,23 @@ impl SlotMigrator {
     }
 
     /// The host and port of the target's primary.
-    fn client_address_of(&self, view: &ClusterView, node: NodeId) -> Result<String, String> {
+    fn client_address_of(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+    ) -> Result<String, MigrationError> {
         let target = view.topology.node(node);
-        let addresses = &target.ok_or("the target is none of the cluster")?.addresses;
+        let addresses = &target.ok_or(MigrationError::UnknownTarget)?.addresses;
         let uses_tls = self.shared.config().1.replica.uses_tls || addresses.port == 0;
         let port = if uses_tls { addresses.tls_port } else { addresses.port };
         Ok(format!("{} {port}", addresses.host))
     }
 
-    fn connect(&self, address: &str) -> Result<ServerConnection, String> {
+    fn connect(&self, address: &str) -> Result<ServerConnection, MigrationError> {
         let (_, config) = self.shared.config();
         let mut connection =
-            ServerConnection::connect(address, &config, self.tls_connect, Arc::default())
-                .map_err(describe_link_error)?;
-        connection.authenticate(&config).map_err(describe_link_error)?;
+            ServerConnection::connect(address, &config, self.tls_connect, Arc::default())?;
+        connection.authenticate(&config)?;
         Ok(connection)
     }
 
@@ -147,22 +144,17 @@ impl SlotMigrator {
         &self,
         view: &ClusterView,
         node: NodeId,
-    ) -> Result<(MigrateConnection<Socket>, Option<NodeCredentials>), String> {
+    ) -> Result<(ServerConnection, Option<NodeCredentials>), MigrationError> {
         let (address, (_, config)) = (self.client_address_of(view, node)?, self.shared.config());
-        let connection =
-            ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())
-                .map_err(describe_link_error)?;
-        connection
-            .stream
-            .set_read_timeout(Some(REPLY_TIMEOUT))
-            .map_err(|error| error.to_string())?;
-        let mut target = MigrateConnection::new(connection.stream);
+        let mut target =
+            ServerConnection::connect(&address, &config, self.tls_connect, Arc::default())?;
+        target.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let [user, password] = config.node_login();
         if password.is_empty() {
             return Ok((target, None));
         }
         let user = if user.is_empty() { &b"default"[..] } else { user };
-        let reply = target.call(&[b"AUTH", user, password]).map_err(|error| error.to_string())?;
+        let reply = target.log_in(&[user, password])?;
         let is_accepted = !matches!(reply, RespValue::Error(_));
         Ok((target, is_accepted.then(|| [user.to_vec(), password.to_vec()])))
     }
@@ -172,15 +164,12 @@ impl SlotMigrator {
         &self,
         address: &str,
         attempt: (&SlotMigration, u64),
-    ) -> Result<CommandPipeline, String> {
+    ) -> Result<CommandPipeline, MigrationError> {
         let mut connection = self.connect(address)?;
         send_syncslots(&mut connection, b"FEED", attempt)?;
-        let pipeline = connection
-            .stream
-            .set_read_timeout(None)
-            .and_then(|()| connection.stream.set_write_timeout(Some(TARGET_TIMEOUT)))
-            .and_then(|()| CommandPipeline::from_socket(connection.stream, false, TARGET_TIMEOUT));
-        pipeline.map_err(|error| error.to_string())
+        connection.stream.set_read_timeout(None)?;
+        connection.stream.set_write_timeout(Some(TARGET_TIMEOUT))?;
+        Ok(CommandPipeline::from_connection(connection, false, TARGET_TIMEOUT)?)
     }
 
     /// Sends the snapshot. The threads that read it have a lower priority than the cores.
@@ -188,7 +177,7 @@ impl SlotMigrator {
         &self,
         snapshot_file: &File,
         loader: &mut ShardedLoader,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         let lower_priority = self.lower_priority;
         let send = move || {
             lower_priority();
@@ -199,21 +188,23 @@ impl SlotMigrator {
                 loading: &LoadingProgress::default(),
                 base_offset: 0,
             };
-            rdb::load(snapshot_file, Path::new("the copy"), loader, options).map(drop)
+            rdb::load(snapshot_file, Path::new("the copy"), loader, options)
+                .map(drop)
+                .map_err(MigrationError::Snapshot)
         };
         // This thread keeps its priority, because clients wait for it while the slots change owner.
         thread::scope(|scope| {
             let sending = thread::Builder::new().name("copy".to_owned()).spawn_scoped(scope, send);
-            sending.map_err(|error| error.to_string())?.join().expect("it does not panic")
+            sending?.join().expect("it does not panic")
         })
     }
 }
 
 /// Waits until the target has persisted the snapshot. Otherwise its busy disk would delay it in
 /// learning that it owns the slots, while clients wait.
-fn wait_until_durable(target: &mut ServerConnection) -> Result<(), LinkError> {
+fn wait_until_durable(target: &mut ServerConnection) -> Result<(), MigrationError> {
     // Without a pool the reply is an error, and there is nothing to wait for.
-    if target.call(&[b"WAITAOF", b"1", b"0", PERSIST_TIMEOUT_MS])?.starts_with('*') {
+    if target.call_for_line(&[b"WAITAOF", b"1", b"0", PERSIST_TIMEOUT_MS])?.starts_with('*') {
         target.read_line()?;
         target.read_line()?;
     }
@@ -225,17 +216,16 @@ fn send_syncslots(
     target: &mut ServerConnection,
     subcommand: &[u8],
     (migration, number): (&SlotMigration, u64),
-) -> Result<(), String> {
+) -> Result<(), MigrationError> {
     let (id, number) = (migration.id.to_string(), number.to_string());
     let argv = [&b"CLUSTER"[..], b"SYNCSLOTS", subcommand, id.as_bytes(), number.as_bytes()];
-    let reply = target.call(&argv).map_err(describe_link_error)?;
-    let rejection = || format!("the target says '{}'", reply.trim_start_matches("-ERR "));
-    if reply == "+OK" { Ok(()) } else { Err(rejection()) }
+    let reply = target.call_for_line(&argv)?;
+    if reply == "+OK" { Ok(()) } else { Err(MigrationError::TargetRejected { reply }) }
 }
 
 impl OutgoingMigration<'_> {
     /// Streams client writes until the target owns the slots.
-    fn stream_writes(mut self) -> Result<(), String> {
+    fn stream_writes(mut self) -> Result<(), MigrationError> {
         self.migrator
             .update_status(self.migration.id, |status| status.state = MigrationState::Streaming);
         let (started, mut last_check, mut pause) = (Instant::now(), Instant::now(), PAUSE_MIN);
@@ -288,14 +278,14 @@ impl OutgoingMigration<'_> {
 
     /// Pauses the slots, and hands them over if the target catches up in time. Returns false if it
     /// does not.
-    fn hand_over(&mut self, pause_max: Duration) -> Result<bool, String> {
+    fn hand_over(&mut self, pause_max: Duration) -> Result<bool, MigrationError> {
         let (started, paused) = (Instant::now(), Arc::new(self.migration.slots.iter().collect()));
         self.migrator
             .update_status(self.migration.id, |status| status.state = MigrationState::Frozen);
         self.migrator.shared.cluster.freeze_slots(Some(&paused));
         let is_ready = self.drain_writes(started + pause_max);
         let ready_ms = started.elapsed().as_millis();
-        let has_moved = if is_ready == Ok(true) { self.commit_attempt()? } else { false };
+        let has_moved = if matches!(is_ready, Ok(true)) { self.commit_attempt()? } else { false };
         let decided_ms = started.elapsed().as_millis();
         if has_moved {
             // This lets the target serve redirected clients at once. They are redirected even if it
@@ -314,11 +304,12 @@ impl OutgoingMigration<'_> {
             );
             return Ok(true);
         }
-        woken.and(is_ready).and(Ok(false))
+        woken?;
+        is_ready.map(|_| false)
     }
 
     /// Sends the target all writes from before the pause. Returns false if the deadline passes.
-    fn drain_writes(&mut self, deadline: Instant) -> Result<bool, String> {
+    fn drain_writes(&mut self, deadline: Instant) -> Result<bool, MigrationError> {
         self.local_loader.start_write_barrier()?;
         while self.local_loader.in_flight()? > 0 {
             if Instant::now() > deadline {
@@ -328,8 +319,8 @@ impl OutgoingMigration<'_> {
         }
         // No client changes the libraries while the slots are paused.
         self.migrator.send_libraries(self.node, &mut self.libraries)?;
-        let end =
-            query_relay(&self.migrator.relay, RelayMessage::EndOffset).ok_or("the node ends")?;
+        let end = query_relay(&self.migrator.relay, RelayMessage::EndOffset)
+            .ok_or(MigrationError::ShuttingDown)?;
         if !self.slot_stream.wait_for_offset(end, deadline) {
             return Ok(false);
         }
@@ -349,13 +340,13 @@ impl OutgoingMigration<'_> {
 
     /// Proposes to commit the attempt, and waits for the decision. Returns whether the slots have
     /// moved.
-    fn commit_attempt(&self) -> Result<bool, String> {
+    fn commit_attempt(&self) -> Result<bool, MigrationError> {
         let (migrator, id) = (self.migrator, self.migration.id);
         let _ = (migrator.propose)(TopologyEntry::MoveEnd { id, number: self.attempt_id });
         loop {
             if migrator.listeners.is_closed() {
                 // The slots stay paused until the node has shut down.
-                return Err("the node ends".to_owned());
+                return Err(MigrationError::ShuttingDown);
             }
             let Some(view) = migrator.shared.cluster.view() else { continue };
             let current = view

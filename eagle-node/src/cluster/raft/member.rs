@@ -31,7 +31,10 @@ use super::{
     voters::{self, MemberProgress},
 };
 use crate::{
-    cluster::failover::lease::{LeaseGrants, LeaseRequest},
+    cluster::{
+        RaftStateError,
+        failover::lease::{LeaseGrants, LeaseRequest},
+    },
     topology::{Topology, TopologyError, TopologyProposal},
 };
 
@@ -134,7 +137,7 @@ impl RaftMember {
         persisted: PersistedLog,
         tuning: RaftTuning,
         start_id: u64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, RaftStateError> {
         let config = raft::Config {
             id,
             election_tick: tuning.election_ticks.start,
@@ -148,10 +151,9 @@ impl RaftMember {
             max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
             ..raft::Config::default()
         };
-        let log = RaftLog::new(persisted)
-            .map_err(|error| format!("the topology on disk cannot be read: {error}"))?;
+        let log = RaftLog::new(persisted).map_err(RaftStateError::InvalidSnapshot)?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raft = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
+        let raft = RawNode::new(&config, log, &logger).map_err(RaftStateError::Raft)?;
         let (committed, last_heard) = (Vec::new(), BTreeMap::new());
         let mut member = Self {
             raft,
@@ -557,25 +559,29 @@ impl RaftMember {
         }
     }
 
-    fn apply_one(&mut self, entry: &Entry, outcome: &mut PersistOutcome) -> Result<(), String> {
+    fn apply_one(
+        &mut self,
+        entry: &Entry,
+        outcome: &mut PersistOutcome,
+    ) -> Result<(), RaftStateError> {
         let change = match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => return Ok(()),
             EntryType::EntryNormal => {
                 let proposal: TopologyProposal =
-                    serde_json::from_slice(&entry.data).map_err(|error| error.to_string())?;
+                    serde_json::from_slice(&entry.data).map_err(RaftStateError::InvalidProposal)?;
                 let topology = Arc::make_mut(&mut self.raft.mut_store().topology);
                 outcome.applied.push((proposal.request, topology.apply(&proposal)));
                 return Ok(());
             }
-            EntryType::EntryConfChange => return Err("no release has written it".to_owned()),
+            EntryType::EntryConfChange => return Err(RaftStateError::LegacyConfChange),
             EntryType::EntryConfChangeV2 => {
                 let mut change = ConfChangeV2::default();
-                change.merge_from_bytes(&entry.data).map_err(|error| error.to_string())?;
+                change.merge_from_bytes(&entry.data).map_err(RaftStateError::InvalidConfChange)?;
                 change
             }
         };
         self.raft.mut_store().conf =
-            self.raft.apply_conf_change(&change).map_err(|error| error.to_string())?;
+            self.raft.apply_conf_change(&change).map_err(RaftStateError::Raft)?;
         Ok(())
     }
 

@@ -19,7 +19,7 @@ use protobuf::Message;
 use redb::{Database, DatabaseError, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
 use super::store_file::StoreBackend;
-use crate::cluster::{NodeIdentity, PersistedLog, StateWrite};
+use crate::cluster::{NodeIdentity, PersistedLog, StateWrite, StoreError};
 
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -38,34 +38,13 @@ pub(crate) struct ClusterStore {
     has_failed: Arc<AtomicBool>,
 }
 
-/// The reason why a write failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum StoreError {
-    /// It can be retried. The disk may be full, for example.
-    Transient(String),
-    /// The state on disk is unknown until the node restarts.
-    Permanent(String),
-}
-
-impl StoreError {
-    /// The reason.
-    pub(crate) fn into_reason(self) -> String {
-        match self {
-            Self::Transient(reason) | Self::Permanent(reason) => reason,
-        }
-    }
-}
-
-fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> Result<Database, String> {
-    let name = path.display();
+fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> Result<Database, StoreError> {
     let backend = StoreBackend::open(path, has_failed)
-        .map_err(|error| format!("'{name}' cannot be opened: {error}"))?;
+        .map_err(|error| StoreError::Open(path.to_path_buf(), error))?;
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(|error| match error {
-        DatabaseError::DatabaseAlreadyOpen => {
-            format!("'{name}' is in use by another node: give each node a folder of its own")
-        }
-        error => format!("'{name}' cannot be opened: {error}"),
+        DatabaseError::DatabaseAlreadyOpen => StoreError::InUse(path.to_path_buf()),
+        error => StoreError::OpenDatabase(path.to_path_buf(), Box::new(error)),
     })
 }
 
@@ -73,13 +52,12 @@ impl ClusterStore {
     /// Opens the file. Returns the stored state, if there is any.
     pub(crate) fn open(
         path: &Path,
-    ) -> Result<(Self, Option<(NodeIdentity, PersistedLog)>), String> {
+    ) -> Result<(Self, Option<(NodeIdentity, PersistedLog)>), StoreError> {
         let has_failed = Arc::default();
         let database = Some(open(path, &has_failed)?);
         let store = Self { path: path.to_path_buf(), database, has_failed };
-        let persisted = store
-            .read()
-            .map_err(|reason| format!("'{}' cannot be read: {reason}", path.display()))?;
+        let persisted =
+            store.read().map_err(|error| StoreError::Read(path.to_path_buf(), error))?;
         Ok((store, persisted))
     }
 
@@ -115,9 +93,9 @@ impl ClusterStore {
         if *write == StateWrite::default() {
             return Ok(());
         }
-        let name = self.path.display();
+
         if self.has_failed.load(Ordering::Acquire) {
-            return Err(StoreError::Permanent(format!("'{name}' could not be synced")));
+            return Err(StoreError::NotSynced(self.path.clone()));
         }
         let database = match self.database.take() {
             Some(database) => Ok(database),
@@ -129,11 +107,11 @@ impl ClusterStore {
                 // Its lock keeps other processes out.
                 self.database = Some(database);
             }
-            changed.map_err(|error| format!("'{name}' cannot be written: {error}"))
+            changed.map_err(|error| StoreError::Write(self.path.clone(), Box::new(error)))
         });
-        written.map_err(|reason| match self.has_failed.load(Ordering::Acquire) {
-            true => StoreError::Permanent(format!("{reason}. Start the node again")),
-            false => StoreError::Transient(reason),
+        written.map_err(|error| match self.has_failed.load(Ordering::Acquire) {
+            true => StoreError::SyncFailed(Box::new(error)),
+            false => error,
         })
     }
 }
@@ -223,7 +201,7 @@ mod tests {
         }
         assert_eq!(persisted.entries, []);
         let taken = ClusterStore::open(&path).map(|_| ()).expect_err("one node a file");
-        assert!(taken.contains("in use by another node"), "{taken}");
+        assert!(taken.to_string().contains("in use by another node"), "{taken}");
     }
 
     #[test]
@@ -239,9 +217,9 @@ mod tests {
             new_log: Some(persisted),
             ..StateWrite::default()
         };
-        assert_eq!(store.write(&write), Ok(()));
+        store.write(&write).expect("written");
         store.has_failed.store(true, Ordering::Release);
-        assert!(matches!(store.write(&write), Err(StoreError::Permanent(_))));
+        assert!(store.write(&write).is_err_and(|error| error.is_permanent()));
         assert!(ClusterStore::open(&path).is_err(), "others stay away");
         drop(store);
         let (mut store, persisted) = ClusterStore::open(&path).expect("the same file");

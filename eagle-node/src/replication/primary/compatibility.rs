@@ -11,6 +11,7 @@
 //! relayed streams, and costs nothing without such a replica.
 
 use std::{
+    fmt,
     sync::{
         Arc,
         mpsc::{self, Receiver, TryRecvError},
@@ -23,7 +24,8 @@ use eagle_shard::rdb::module_type;
 
 use super::{
     backlog::Backlog,
-    probe::{ModuleSet, ReplicaFeatures, probe_replica},
+    link::FIELD_EXPIRY_ERROR,
+    probe::{ModuleSet, ProbeError, ReplicaFeatures, probe_replica},
 };
 use crate::{client::TlsConnectFn, core::replication::session::SyncRequest, shared::SharedState};
 
@@ -33,20 +35,60 @@ const DEFAULT_DATABASES: u64 = 16;
 const PREFIX_BYTES: usize = 24;
 
 /// Whether a replica can load some data.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum CompatibilityVerdict {
     Compatible,
     /// The replica is being probed.
     Pending,
     /// It cannot, for this reason.
-    Incompatible(String),
+    Incompatible(IncompatibleReplica),
 }
+
+/// Why a replica cannot load some data.
+#[derive(Debug)]
+pub(super) enum IncompatibleReplica {
+    MissingModules(ModuleSet),
+    TooFewDatabases {
+        needed: u64,
+    },
+    /// It is unknown whether the replica has these modules.
+    ProbeFailed {
+        needed: ModuleSet,
+        error: Arc<ProbeError>,
+    },
+    /// Its RDB format has no expiring hash fields.
+    FieldExpiry,
+    InvalidOffset,
+}
+
+impl fmt::Display for IncompatibleReplica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissingModules(modules) => {
+                write!(f, "The replica lacks the module for {}", describe(*modules))
+            }
+            Self::TooFewDatabases { needed } => {
+                write!(f, "The replica needs 'databases {needed}' or more")
+            }
+            Self::ProbeFailed { needed, error } => write!(
+                f,
+                "The replica needs the module for {}, and could not be asked for it ({error}). \
+                 If it has the module, set 'replicas-have-modules yes' on the primary",
+                describe(*needed)
+            ),
+            Self::FieldExpiry => f.write_str(FIELD_EXPIRY_ERROR),
+            Self::InvalidOffset => f.write_str("No command begins at its offset"),
+        }
+    }
+}
+
+impl std::error::Error for IncompatibleReplica {}
 
 #[derive(Debug)]
 enum ProbeState {
     NotStarted,
-    Running(Receiver<Result<ReplicaFeatures, String>>),
-    Done(Result<ReplicaFeatures, String>),
+    Running(Receiver<Result<ReplicaFeatures, ProbeError>>),
+    Done(Result<ReplicaFeatures, Arc<ProbeError>>),
 }
 
 /// The compatibility check for a replica that may lack modules.
@@ -96,19 +138,14 @@ impl CompatibilityCheck {
                 return CompatibilityVerdict::Pending;
             }
             ProbeState::Done(Ok(features)) if !features.modules.contains(needs.modules) => {
-                format!(
-                    "The replica lacks the module for {}",
-                    describe(needs.modules - features.modules)
-                )
+                IncompatibleReplica::MissingModules(needs.modules - features.modules)
             }
             ProbeState::Done(Ok(features)) if features.databases < needs.databases => {
-                format!("The replica needs 'databases {}' or more", needs.databases)
+                IncompatibleReplica::TooFewDatabases { needed: needs.databases }
             }
-            ProbeState::Done(Err(reason)) if !needs.modules.is_empty() => format!(
-                "The replica needs the module for {}, and could not be asked for it ({reason}). If it \
-                 has the module, set 'replicas-have-modules yes' on the primary",
-                describe(needs.modules)
-            ),
+            ProbeState::Done(Err(error)) if !needs.modules.is_empty() => {
+                IncompatibleReplica::ProbeFailed { needed: needs.modules, error: error.clone() }
+            }
             ProbeState::Done(_) => return CompatibilityVerdict::Compatible,
         };
         CompatibilityVerdict::Incompatible(reason)
@@ -128,10 +165,10 @@ impl CompatibilityCheck {
                 ProbeState::Running(result)
             }
             ProbeState::Running(result) => match result.try_recv() {
-                Ok(result) => ProbeState::Done(result),
+                Ok(result) => ProbeState::Done(result.map_err(Arc::new)),
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => {
-                    ProbeState::Done(Err("no thread for it".to_owned()))
+                    ProbeState::Done(Err(Arc::new(ProbeError::NoThread)))
                 }
             },
             ProbeState::Done(_) => return,
@@ -147,15 +184,13 @@ impl CompatibilityCheck {
         stream: &Backlog,
         offset: u64,
         len: usize,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, IncompatibleReplica> {
         self.checked = self.checked.max(offset);
         while self.checked < offset + len as u64 {
             let mut reader = StreamReader { stream, offset: self.checked };
             let verdict = match reader.read_transaction() {
                 Some(needs) => self.check_features(needs),
-                None => {
-                    CompatibilityVerdict::Incompatible("No command begins at its offset".to_owned())
-                }
+                None => CompatibilityVerdict::Incompatible(IncompatibleReplica::InvalidOffset),
             };
             match verdict {
                 CompatibilityVerdict::Compatible => self.checked = reader.offset,

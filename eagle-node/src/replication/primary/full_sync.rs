@@ -10,7 +10,7 @@ use eagle_shard::slot::SlotBits;
 
 use super::{
     ReplicationSource, WrittenRdb,
-    compatibility::CompatibilityVerdict,
+    compatibility::{CompatibilityVerdict, IncompatibleReplica},
     link::{FIELD_EXPIRY_ERROR, ReplicaLink, ReplicaState, SyncRdb},
     probe::ReplicaFeatures,
 };
@@ -97,7 +97,7 @@ impl FullSyncLimits {
     /// useless.
     fn admit(&mut self, link: &mut ReplicaLink, now: Instant) -> bool {
         let verdict = if link.rdb_format == SyncFormats::PLAIN && now < self.field_expiry_until {
-            CompatibilityVerdict::Incompatible(FIELD_EXPIRY_ERROR.to_owned())
+            CompatibilityVerdict::Incompatible(IncompatibleReplica::FieldExpiry)
         } else if now < self.incompatible_until {
             link.check_features(self.last_needs)
         } else {
@@ -108,7 +108,7 @@ impl FullSyncLimits {
             CompatibilityVerdict::Compatible | CompatibilityVerdict::Pending => {
                 self.has_deferred = true
             }
-            CompatibilityVerdict::Incompatible(reason) => link.reject(&reason),
+            CompatibilityVerdict::Incompatible(reason) => link.reject(&reason.to_string()),
         }
         false
     }
@@ -124,7 +124,7 @@ impl FullSyncLimits {
                     self.incompatible_until = self.pause_end(now, INCOMPATIBLE_PAUSE_MAX);
                 }
                 self.last_needs = rdb.needs;
-                link.reject(&reason);
+                link.reject(&reason.to_string());
             }
         }
         false

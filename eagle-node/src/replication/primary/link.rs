@@ -295,7 +295,8 @@ impl ReplicaLink {
                         Ok(0) => return Ok(()),
                         Ok(len) => send(&self.socket, &bytes[..len])?,
                         Err(reason) => {
-                            (self.phase, self.rejection) = (ReplicaState::Rejected, reason);
+                            self.phase = ReplicaState::Rejected;
+                            self.rejection = reason.to_string();
                             continue;
                         }
                     };

@@ -1,14 +1,14 @@
 //! Finds out which modules and databases a replica has. The replication handshake does not report
 //! them, so the primary connects to the replica as a client.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use eagle_shard::rdb::ModuleType;
 
 use crate::{
     client::{
         TlsConnectFn,
-        connection::{InfoReply, LinkError, ServerConnection},
+        connection::{ConnectionError, InfoReply, ServerConnection},
     },
     config::Config,
 };
@@ -49,44 +49,59 @@ pub struct ReplicaFeatures {
     pub databases: u64,
 }
 
+/// Why a probe has failed.
+#[derive(Debug)]
+pub(crate) enum ProbeError {
+    Connection(ConnectionError),
+    NotReplica,
+    InfoRefused,
+    NoThread,
+}
+
+impl fmt::Display for ProbeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connection(error) => error.fmt(f),
+            Self::NotReplica => f.write_str("the server at its address is no replica"),
+            Self::InfoRefused => f.write_str("it refuses INFO"),
+            Self::NoThread => f.write_str("no thread for it"),
+        }
+    }
+}
+
+impl std::error::Error for ProbeError {}
+
+impl From<ConnectionError> for ProbeError {
+    fn from(error: ConnectionError) -> Self {
+        Self::Connection(error)
+    }
+}
+
 /// Probes the replica at this host and port, which is logged in here as `user`.
-///
-/// # Errors
-/// The reason why the probe failed.
 pub(crate) fn probe_replica(
     address: &str,
     user: &[u8],
     config: &Config,
     tls_connect: TlsConnectFn,
-) -> Result<ReplicaFeatures, String> {
-    request_features(address, user, config, tls_connect).map_err(LinkError::into_reason)
-}
-
-fn request_features(
-    address: &str,
-    user: &[u8],
-    config: &Config,
-    tls_connect: TlsConnectFn,
-) -> Result<ReplicaFeatures, LinkError> {
+) -> Result<ReplicaFeatures, ProbeError> {
     let mut connection = ServerConnection::connect(address, config, tls_connect, Arc::default())?;
     connection.timeout = REPLY_TIMEOUT;
-    let mut reply = connection.call(&[b"PING"])?;
+    let mut reply = connection.call_for_line(&[b"PING"])?;
     if reply.starts_with("-NOAUTH")
         && let Some(password) = password_of(user, config)
     {
-        reply = connection.call(&[b"AUTH", user, password])?;
+        connection.send_auth(&[user, password]).map_err(ConnectionError::Io)?;
+        reply = connection.read_line()?;
     }
     let info = connection.request_info("default")?;
     match info.value("role") {
         Some("slave") => {}
         // Behind NAT the address may lead to another server, even to this one.
-        Some(_) => {
-            return Err(LinkError::Transient("the server at its address is no replica".to_owned()));
-        }
+        Some(_) => return Err(ProbeError::NotReplica),
         None if reply.starts_with('-') => {
-            return Err(LinkError::Transient(format!("it says '{reply}'")));
+            return Err(ConnectionError::UnexpectedReply { reply }.into());
         }
-        None => return Err(LinkError::Transient("it refuses INFO".to_owned())),
+        None => return Err(ProbeError::InfoRefused),
     }
     let databases = request_databases(&mut connection)?.unwrap_or(config.databases.into());
     Ok(ReplicaFeatures { modules: modules_in(&info), databases })
@@ -117,8 +132,8 @@ fn modules_in(info: &InfoReply) -> ModuleSet {
 }
 
 /// `None` if the server refuses `CONFIG GET`.
-fn request_databases(connection: &mut ServerConnection) -> Result<Option<u64>, LinkError> {
-    if connection.call(&[b"CONFIG", b"GET", b"databases"])? != "*2" {
+fn request_databases(connection: &mut ServerConnection) -> Result<Option<u64>, ConnectionError> {
+    if connection.call_for_line(&[b"CONFIG", b"GET", b"databases"])? != "*2" {
         return Ok(None);
     }
     // The length of the name, the name, and the length of the value.

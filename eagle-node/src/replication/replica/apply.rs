@@ -20,8 +20,8 @@ use super::{
 };
 use crate::client::{
     LoopbackListeners,
-    pipeline::CommandPipeline,
-    request_parser::{RequestParser, SPLIT_BEGIN, split_args},
+    pipeline::{CommandPipeline, PipelineError},
+    request_parser::{InvalidRequest, RequestParser, SPLIT_BEGIN, split_args},
 };
 
 /// The lag in bytes above which several transactions are applied as one. Locking each one's keys on
@@ -73,7 +73,7 @@ impl PrimaryStream {
         listeners: &LoopbackListeners,
         (skips_unknown, synced): (bool, Option<u64>),
         relay: RelayFn,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PipelineError> {
         let mut pipeline = CommandPipeline::open(listeners, 0, skips_unknown)?;
         if position.db > 0 {
             pipeline.replay(&encode(&[b"SELECT", position.db.to_string().as_bytes()]))?;
@@ -143,7 +143,7 @@ impl PrimaryStream {
     }
 
     /// Waits until everything has been applied.
-    pub(super) fn wait_until_applied(&mut self) -> Result<(), String> {
+    pub(super) fn wait_until_applied(&mut self) -> Result<(), PipelineError> {
         self.pipeline.wait_for_replies()
     }
 
@@ -188,7 +188,7 @@ impl PrimaryStream {
     }
 
     /// Returns true if the primary requested an acknowledgement.
-    fn apply_request(&mut self, request: &[u8], applied: u64) -> Result<bool, String> {
+    fn apply_request(&mut self, request: &[u8], applied: u64) -> Result<bool, PipelineError> {
         let argv = split_args(request);
         let name = argv.first().copied().unwrap_or_default();
         let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
@@ -227,7 +227,7 @@ impl PrimaryStream {
     }
 
     /// Applies a transaction that is now complete.
-    fn apply_transaction(&mut self, applied: u64) -> Result<(), String> {
+    fn apply_transaction(&mut self, applied: u64) -> Result<(), PipelineError> {
         let Some(PartialTransaction { bytes, commands, .. }) = self.transaction.take() else {
             return Ok(());
         };
@@ -248,7 +248,7 @@ impl PrimaryStream {
     }
 
     /// Executes the transactions sent since the last `MULTI`.
-    fn end_batch(&mut self) -> Result<(), String> {
+    fn end_batch(&mut self) -> Result<(), PipelineError> {
         match std::mem::take(&mut self.is_batch_open) {
             true => self.pipeline.replay(&encode(&[b"EXEC"])),
             false => Ok(()),
@@ -281,9 +281,9 @@ impl PrimaryStream {
 #[derive(Debug)]
 pub(super) enum ApplyError {
     /// It contains something other than commands.
-    Protocol(&'static str),
+    Protocol(InvalidRequest),
     /// A command failed here.
-    Rejected(String),
+    Rejected(PipelineError),
 }
 
 #[cfg(test)]

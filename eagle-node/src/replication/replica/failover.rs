@@ -16,11 +16,12 @@
 use std::time::{Duration, Instant};
 
 use super::{
+    error::{LinkError, RoleChangeError},
     relay::{RelayMessage, query_relay},
     role::RoleSwitcher,
 };
 use crate::{
-    client::{connection::LinkError, sharded_loader::ShardedLoader},
+    client::{connection::ConnectionError, sharded_loader::ShardedLoader},
     shared::replication::failover::{
         FailoverRequest,
         FailoverState::{Aborting, Idle, InProgress, WaitingForSync},
@@ -53,12 +54,15 @@ pub(crate) struct ActiveFailover {
 
 impl RoleSwitcher {
     /// Starts a failover.
-    pub(crate) fn start_failover(&mut self, request: FailoverRequest) -> Result<(), String> {
+    pub(crate) fn start_failover(
+        &mut self,
+        request: FailoverRequest,
+    ) -> Result<(), RoleChangeError> {
         if self.failover.is_some() {
-            return Err("ERR FAILOVER already in progress.".to_owned());
+            return Err(RoleChangeError::FailoverInProgress);
         }
         if !self.shared.config().1.replica.primary.is_empty() {
-            return Err("ERR FAILOVER is not valid when server is a replica.".to_owned());
+            return Err(RoleChangeError::NotPrimary);
         }
         self.shared.primary_link.failover.transition(Idle, WaitingForSync);
         let started = Instant::now();
@@ -69,11 +73,11 @@ impl RoleSwitcher {
     }
 
     /// `FAILOVER ABORT`: this server is the primary again when it returns.
-    pub(crate) fn abort_failover(&mut self) -> Result<(), String> {
+    pub(crate) fn abort_failover(&mut self) -> Result<(), RoleChangeError> {
         let status = &self.shared.primary_link.failover;
         if !status.transition(WaitingForSync, Aborting) && !status.transition(InProgress, Aborting)
         {
-            return Err("ERR No failover in progress.".to_owned());
+            return Err(RoleChangeError::NoFailover);
         }
         tracing::warn!("FAILOVER aborted by a client");
         self.advance_failover();
@@ -152,14 +156,17 @@ impl RoleSwitcher {
 
     fn resume_as_primary(&mut self) {
         // A core that resumed writes before it knows its role would reject them.
-        let resumed = self
-            .replicate_from("")
-            .and_then(|()| ShardedLoader::open(&self.listeners, false)?.ping_all_cores());
-        if let Err(reason) = resumed {
+        if let Err(reason) = self.promote_on_all_cores() {
             tracing::warn!("Writes that FAILOVER has paused may be refused: {reason}");
         }
         self.pause_writes(false);
         self.shared.primary_link.failover.transition(Aborting, Idle);
+    }
+
+    /// Makes this server a primary, and waits until each core knows that.
+    fn promote_on_all_cores(&mut self) -> Result<(), Box<dyn std::error::Error>> {
+        self.replicate_from("")?;
+        Ok(ShardedLoader::open(&self.listeners, false)?.ping_all_cores()?)
     }
 
     fn pause_writes(&self, is_paused: bool) {
@@ -200,7 +207,7 @@ impl PromotionState {
 /// Completes the failover: the target is the primary. Fails if a client has aborted it first.
 pub(crate) fn complete(status: &FailoverStatus) -> Result<(), LinkError> {
     if !status.transition(InProgress, Idle) {
-        return Err(LinkError::Stopped);
+        return Err(ConnectionError::Stopped.into());
     }
     tracing::info!("FAILOVER is complete: the target is the primary");
     Ok(())

@@ -6,7 +6,10 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    client::{LoopbackListeners, pipeline::CommandPipeline},
+    client::{
+        LoopbackListeners,
+        pipeline::{CommandPipeline, PipelineError},
+    },
     config::SyncMode,
 };
 use eagle_resp::encode;
@@ -29,7 +32,7 @@ pub(super) struct FsyncTracker {
 
 impl FsyncTracker {
     /// Everything before `synced` is already synced.
-    pub(super) fn open(listeners: &LoopbackListeners, synced: u64) -> Result<Self, String> {
+    pub(super) fn open(listeners: &LoopbackListeners, synced: u64) -> Result<Self, PipelineError> {
         let pipeline = CommandPipeline::open(listeners, 0, false)?;
         Ok(Self { pipeline, synced, pending: None, requested_at: Instant::now(), is_wanted: false })
     }
@@ -52,7 +55,7 @@ impl FsyncTracker {
         applied: u64,
         is_requested: bool,
         sync: SyncMode,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, PipelineError> {
         let before = self.synced;
         let completed = self.pipeline.poll_completed()?;
         if let Some((_, offset)) = self.pending.take_if(|(number, _)| *number <= completed) {

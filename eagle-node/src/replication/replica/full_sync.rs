@@ -7,16 +7,14 @@
 
 use std::{fs::File, io::Write, path::Path};
 
-use eagle_shard::rdb::snapshot::{KeyContent, RdbError, RdbErrorKind, RdbItem, RdbParser};
+use eagle_shard::rdb::snapshot::{KeyContent, RdbItem, RdbParser};
 
-use super::{link::PrimaryLink, spool::StreamSpool};
+use super::{error::LinkError, link::PrimaryLink, spool::StreamSpool};
 use crate::{
-    client::{
-        connection::{LinkError, ServerConnection},
-        sharded_loader::ShardedLoader,
-    },
+    client::{connection::ServerConnection, sharded_loader::ShardedLoader},
     import::{
         FULL_SYNC_MARKER,
+        error::ImportError,
         files::{remove_marker, unix_ms, write_marker},
         rdb::{self, LoadOptions},
         rdb_reader::{self, FileRange, RdbItemSink},
@@ -44,7 +42,7 @@ pub(super) fn full_sync(
     let dir = Path::new(&config.dir);
     let text = format!("{FULL_SYNC_MARKER}{}", link.primary);
     if has_persistence {
-        write_marker(dir, &text).map_err(LinkError::Transient)?;
+        write_marker(dir, &text)?;
     }
     shared.loading.begin_import(bytes, unix_ms());
     let loaded = load(link, &file, &text, has_persistence);
@@ -58,22 +56,25 @@ pub(super) fn full_sync(
             loader.clear()?;
             if has_persistence { loader.wait_until_durable() } else { loader.wait_for_replies() }
         });
-        removed.map_err(LinkError::Transient)?;
+        removed?;
     }
     if has_persistence {
-        remove_marker(dir).map_err(LinkError::Transient)?;
+        remove_marker(dir)?;
     }
     shared.loading.end_import(*loaded.as_ref().unwrap_or(&0), unix_ms());
-    let keys = loaded.map_err(LinkError::Permanent)?;
+    let keys = loaded?;
     // The primary is notified only once clients can read the data on each core.
-    ShardedLoader::open(&link.listeners, false)
-        .and_then(|mut loader| loader.ping_all_cores())
-        .map_err(LinkError::Transient)?;
+    ShardedLoader::open(&link.listeners, false).and_then(|mut loader| loader.ping_all_cores())?;
     tracing::info!("Copied {keys} keys of {}", link.primary);
     Ok(spool)
 }
 
-fn load(link: &PrimaryLink, file: &File, name: &str, has_persistence: bool) -> Result<u64, String> {
+fn load(
+    link: &PrimaryLink,
+    file: &File,
+    name: &str,
+    has_persistence: bool,
+) -> Result<u64, ImportError> {
     let config = link.shared.config().1;
     let mut loader = ShardedLoader::open(&link.listeners, config.import.skips_unknown)?;
     // From here on no core serves clients.
@@ -108,15 +109,13 @@ fn receive(
     let header = connection.read_line()?;
     let mut file = tempfile::tempfile_in(dir)?;
     let (mut chunk, mut bytes) = (vec![0; 256 << 10], 0);
-    let closed =
-        || LinkError::Transient("it closed the connection in the midst of the copy".to_owned());
     if let Some(end) = header.strip_prefix("$EOF:") {
         let end = end.as_bytes();
         let mut last = Vec::new();
         loop {
             let read = connection.read(&mut chunk)?;
             if read == 0 {
-                return Err(closed());
+                return Err(LinkError::TruncatedRdb);
             }
             file.write_all(&chunk[..read])?;
             bytes += read as u64;
@@ -131,14 +130,12 @@ fn receive(
         }
     } else {
         let total = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
-        let total = total.ok_or_else(|| {
-            LinkError::Transient(format!("it says '{header}' in place of a copy"))
-        })?;
+        let Some(total) = total else { return Err(LinkError::InvalidRdbHeader { line: header }) };
         while bytes < total {
             let limit = usize::try_from(total - bytes).unwrap_or(usize::MAX).min(chunk.len());
             let read = connection.read(&mut chunk[..limit])?;
             if read == 0 {
-                return Err(closed());
+                return Err(LinkError::TruncatedRdb);
             }
             file.write_all(&chunk[..read])?;
             bytes += read as u64;
@@ -165,24 +162,6 @@ struct RdbVerifier {
     skips_unknown: bool,
 }
 
-impl From<RdbError> for LinkError {
-    fn from(error: RdbError) -> Self {
-        let reason = format!("its copy is refused: {error}");
-        match error.reason {
-            RdbErrorKind::Unreadable(_)
-            | RdbErrorKind::Truncated
-            | RdbErrorKind::Checksum
-            | RdbErrorKind::BlockChecksum(_) => Self::Transient(reason),
-            // The next full sync would fail the same way, and the primary would produce one in vain
-            // every second.
-            RdbErrorKind::NotRdb
-            | RdbErrorKind::Version(_)
-            | RdbErrorKind::Malformed
-            | RdbErrorKind::UnknownType(_) => Self::Permanent(reason),
-        }
-    }
-}
-
 impl RdbItemSink for RdbVerifier {
     type Error = LinkError;
 
@@ -193,11 +172,7 @@ impl RdbItemSink for RdbVerifier {
     ) -> Result<(), LinkError> {
         let unknown = match item {
             RdbItem::Database(number) if number >= u64::from(self.databases) => {
-                let reason = format!(
-                    "it has keys in database {number}: start this node with '--databases {}'",
-                    number + 1
-                );
-                return Err(LinkError::Permanent(reason));
+                return Err(LinkError::MissingDatabase { number });
             }
             RdbItem::Module(name) => format!("module {name}"),
             RdbItem::Key(key) => match key.value {
@@ -210,8 +185,6 @@ impl RdbItemSink for RdbVerifier {
         if self.skips_unknown {
             return Ok(());
         }
-        let reason =
-            format!("EagleDB has no type for its {unknown}: 'skip-unknown yes' leaves that out");
-        Err(LinkError::Permanent(reason))
+        Err(LinkError::UnknownType { name: unknown })
     }
 }

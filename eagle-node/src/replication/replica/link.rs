@@ -9,7 +9,7 @@
 //! full sync, and after a command that could not be applied.
 
 use std::{
-    io::{Read, Write},
+    io::Read,
     os::fd::AsRawFd,
     sync::{
         Arc, Mutex, PoisonError,
@@ -23,6 +23,7 @@ use socket2::Socket;
 
 use super::{
     apply::{ApplyError, PrimaryStream},
+    error::LinkError,
     failover::{self, PromotionState},
     full_sync,
     relay::{RelayFn, RelayMessage, ReplPosition, query_relay},
@@ -31,7 +32,10 @@ use super::{
 use crate::{
     client::{
         LoopbackListeners, TlsConnectFn,
-        connection::{InfoReply, LinkError, STOP_POLL_INTERVAL, ServerConnection, is_timeout},
+        connection::{
+            ConnectionError, InfoReply, STOP_POLL_INTERVAL, ServerConnection, is_timeout,
+        },
+        pipeline::PipelineError,
         request_parser::RequestParser,
         sharded_loader::ShardedLoader,
     },
@@ -39,7 +43,6 @@ use crate::{
     import::files::unix_ms,
     shared::{SharedState, replication::primary_link::PrimaryConnection},
 };
-use eagle_resp::encode;
 
 /// The delay before reconnecting, and the interval between acknowledgements.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -143,7 +146,8 @@ impl PrimaryLink {
             tracing::warn!("A full sync from {} is needed: {reason}", self.primary);
         }
         while !self.is_stopped() {
-            let reason = self.run_connection().err().unwrap_or(LinkError::Stopped).into_reason();
+            let error = self.run_connection().err().unwrap_or(ConnectionError::Stopped.into());
+            let reason = error.to_string();
             self.set_socket(None);
             self.shared.primary_link.set_connection(None);
             if self.promotion == PromotionState::Pending {
@@ -216,7 +220,7 @@ impl PrimaryLink {
 
     /// Determines the replication ID and offset of the local data, after client writes from before
     /// the demotion have finished.
-    fn restore_position(&mut self) -> Result<(), String> {
+    fn restore_position(&mut self) -> Result<(), PipelineError> {
         let mut loader = ShardedLoader::open(&self.listeners, false)?;
         loader.ping_all_cores()?;
         loader.write_barrier()?;
@@ -228,7 +232,11 @@ impl PrimaryLink {
     }
 
     /// Opens the stream at the local data's position. Everything before `synced` is synced to disk.
-    fn open_stream(&self, position: ReplPosition, synced: u64) -> Result<PrimaryStream, String> {
+    fn open_stream(
+        &self,
+        position: ReplPosition,
+        synced: u64,
+    ) -> Result<PrimaryStream, PipelineError> {
         let config = self.shared.config().1;
         let synced = (config.pool != PoolMode::None).then_some(synced);
         let options = (config.import.skips_unknown, synced);
@@ -248,10 +256,10 @@ impl PrimaryLink {
     }
 
     /// The stream cannot be applied here. Only a full sync can repair the data.
-    fn mark_diverged(&mut self, reason: String) -> LinkError {
+    fn mark_diverged(&mut self, error: PipelineError) -> LinkError {
         self.discard_stream();
         self.failure = Some(SyncFailure::Divergence);
-        LinkError::Permanent(reason)
+        LinkError::Pipeline(error)
     }
 
     fn set_socket(&self, new_socket: Option<Socket>) {
@@ -279,23 +287,22 @@ impl PrimaryLink {
                 self.report_link(&connection, created_unix_ms, false);
             }
             (Some("+FULLRESYNC"), Some(id), Some(offset), _) => {
-                let offset = offset
-                    .parse()
-                    .map_err(|_| LinkError::Transient(format!("it says '{reply}'")))?;
+                let Ok(offset) = offset.parse() else {
+                    return Err(ConnectionError::UnexpectedReply { reply }.into());
+                };
                 self.failure = Some(SyncFailure::FullSync);
                 let spool = full_sync::full_sync(self, &mut connection, offset)?;
                 // The snapshot is synced to disk.
                 let position =
                     ReplPosition { id: id.into(), last_write: offset, end: offset, db: 0 };
-                let mut stream =
-                    self.open_stream(position, offset).map_err(LinkError::Transient)?;
+                let mut stream = self.open_stream(position, offset)?;
                 stream.resume_at(offset, None);
                 self.stream = Some(stream);
                 self.report_link(&connection, created_unix_ms, true);
                 self.catch_up(&connection, spool, &mut requests)?;
                 self.failure = None;
             }
-            _ => return Err(LinkError::Transient(format!("it says '{reply}' to PSYNC"))),
+            _ => return Err(LinkError::SyncRejected { reply }),
         }
         let started = Instant::now();
         let ended = self.apply_stream(&connection, &mut requests);
@@ -322,14 +329,18 @@ impl PrimaryLink {
             next = (at + 1).to_string();
         }
         if before == PromotionState::NotNeeded {
-            return Ok((connection.call(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?, at));
+            return Ok((
+                connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?,
+                at,
+            ));
         }
         self.promotion = PromotionState::Uncertain;
-        let reply = connection.call(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
+        let reply =
+            connection.call_for_line(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
         let known = before.after_reply(&reply, &id);
         if known != PromotionState::NotNeeded {
             self.promotion = known;
-            return Err(LinkError::Transient(format!("it says '{reply}' to PSYNC FAILOVER")));
+            return Err(LinkError::FailoverRejected { reply });
         }
         failover::complete(&self.shared.primary_link.failover)?;
         self.promotion = known;
@@ -370,7 +381,7 @@ impl PrimaryLink {
             while let read @ 1.. = file.read(&mut chunk)? {
                 self.apply_bytes(&chunk[..read], requests)?;
                 if self.is_stopped() {
-                    return Err(LinkError::Stopped);
+                    return Err(ConnectionError::Stopped.into());
                 }
             }
             match next {
@@ -400,19 +411,19 @@ impl PrimaryLink {
                 connection.stream.set_nonblocking(true)?;
             }
             if !is_stopped && !self.shared.primary_link.has_connection() {
-                return Err(LinkError::Transient("a client killed the connection".to_owned()));
+                return Err(LinkError::Killed);
             }
             let mut is_ack_requested = false;
             match (&connection.stream).read(&mut chunk) {
-                Ok(0) if is_stopped => return Err(LinkError::Stopped),
+                Ok(0) if is_stopped => return Err(ConnectionError::Stopped.into()),
                 // This node is closing the link.
                 Ok(0) if self.is_stopped() => continue,
-                Ok(0) => return Err(LinkError::Transient("it closed the connection".to_owned())),
+                Ok(0) => return Err(ConnectionError::Closed.into()),
                 Ok(read) => {
                     last_received = Instant::now();
                     is_ack_requested = self.apply_bytes(&chunk[..read], requests)?;
                 }
-                Err(_) if is_stopped => return Err(LinkError::Stopped),
+                Err(_) if is_stopped => return Err(ConnectionError::Stopped.into()),
                 Err(error)
                     if is_timeout(&error) && last_received.elapsed() < connection.timeout =>
                 {
@@ -424,7 +435,7 @@ impl PrimaryLink {
                     }
                 }
                 Err(error) if is_timeout(&error) => {
-                    return Err(LinkError::Transient("it says nothing".to_owned()));
+                    return Err(ConnectionError::Timeout.into());
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -453,8 +464,8 @@ impl PrimaryLink {
     ) -> Result<bool, LinkError> {
         let stream = self.stream.as_mut().expect("a synced link has a stream");
         stream.apply_bytes(bytes, requests).map_err(|error| match error {
-            ApplyError::Protocol(reason) => LinkError::Transient(reason.to_owned()),
-            ApplyError::Rejected(reason) => self.mark_diverged(reason),
+            ApplyError::Protocol(error) => LinkError::InvalidStream(error),
+            ApplyError::Rejected(error) => self.mark_diverged(error),
         })
     }
 
@@ -465,7 +476,7 @@ impl PrimaryLink {
             return Ok(false);
         };
         log.poll(applied, is_ack_requested, self.shared.config().1.sync())
-            .map_err(|reason| self.mark_diverged(reason))
+            .map_err(|error| self.mark_diverged(error))
     }
 
     /// Sends the applied and the synced offset to the primary.
@@ -477,7 +488,7 @@ impl PrimaryLink {
         if let Some(synced) = &synced {
             argv.extend([b"FACK", synced.as_bytes()]);
         }
-        Ok((&connection.stream).write_all(&encode(&argv))?)
+        Ok(connection.send(&argv)?)
     }
 
     /// The offset up to which everything has been applied.
@@ -499,15 +510,15 @@ impl PrimaryLink {
             announced => announced,
         };
         // Errors are ignored, because servers may not know these options.
-        connection.call(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
+        connection.call_for_line(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
         if !config.replica.announced_ip.is_empty() {
             let ip = config.replica.announced_ip.as_bytes();
-            let reply = connection.call(&[b"REPLCONF", b"ip-address", ip])?;
+            let reply = connection.call_for_line(&[b"REPLCONF", b"ip-address", ip])?;
             if !reply.starts_with('+') {
                 tracing::warn!("{} replied '{reply}' to replica-announce-ip", self.primary);
             }
         }
-        connection.call(&[
+        connection.call_for_line(&[
             b"REPLCONF",
             b"capa",
             b"eof",
@@ -516,12 +527,12 @@ impl PrimaryLink {
             b"capa",
             b"eagledb",
         ])?;
-        connection.call(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
+        connection.call_for_line(&[b"REPLCONF", b"version", REPORTED_VERSION])?;
         if let Some(view) = self.shared.cluster.view()
             && let Some(group) = view.topology.group_of(view.me)
         {
             let member = format!("{} {}", view.me, group.since);
-            connection.call(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
+            connection.call_for_line(&[b"REPLCONF", b"eagle-node", member.as_bytes()])?;
         }
         Ok(())
     }

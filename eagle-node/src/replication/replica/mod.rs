@@ -18,6 +18,7 @@
 
 mod apply;
 pub mod cluster_role;
+mod error;
 mod failover;
 mod fsync_ack;
 mod full_sync;
@@ -39,7 +40,7 @@ use std::{
 };
 
 use self::{cluster_role::GroupRole, relay::RelayFn, role::RoleSwitcher};
-pub use self::{failover::WritePause, group_file::read_synced_group};
+pub use self::{error::RoleChangeError, failover::WritePause, group_file::read_synced_group};
 use crate::{
     client::{LoopbackListeners, TlsConnectFn},
     config::Config,
@@ -56,12 +57,12 @@ pub struct ReplicaController {
 
 enum RoleRequest {
     /// Replicate this server, or none. Responds once that is in effect.
-    ReplicaOf(String, Sender<Result<(), String>>),
+    ReplicaOf(String, Sender<Result<(), RoleChangeError>>),
     /// The node replicates this group from now on, or has its own data. With `has_foreign_data`,
     /// the local data belongs to another group and is deleted.
     SetGroup { synced_group: Option<GroupId>, has_foreign_data: bool },
     /// Start a failover, or abort it with `None`. Responds once that is done.
-    Failover(Option<FailoverRequest>, Sender<Result<(), String>>),
+    Failover(Option<FailoverRequest>, Sender<Result<(), RoleChangeError>>),
     /// The node is shutting down. Responds once everything received has been applied.
     Shutdown(Sender<()>),
 }
@@ -100,10 +101,8 @@ impl ReplicaController {
     ///
     /// # Errors
     /// The link thread cannot be spawned.
-    pub fn replicate_from(&self, primary: &str) -> Result<(), String> {
-        self.send_replicaof(primary)
-            .recv()
-            .unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
+    pub fn replicate_from(&self, primary: &str) -> Result<(), RoleChangeError> {
+        self.send_replicaof(primary).recv().unwrap_or(Err(RoleChangeError::ShuttingDown))
     }
 
     /// The same without waiting, for a transaction that has locked keys, because received commands
@@ -127,14 +126,14 @@ impl ReplicaController {
         &self,
         request: Option<FailoverRequest>,
         is_async: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), RoleChangeError> {
         let (done, result) = mpsc::channel();
         let role_request = RoleRequest::Failover(request, done);
         let _ = self.requests.lock().unwrap_or_else(PoisonError::into_inner).send(role_request);
         if is_async {
             return Ok(());
         }
-        result.recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
+        result.recv().unwrap_or(Err(RoleChangeError::ShuttingDown))
     }
 
     /// Applies the node's cluster role without waiting. With `has_foreign_data`, its data belongs
@@ -158,7 +157,7 @@ impl ReplicaController {
         }
     }
 
-    fn send_replicaof(&self, primary: &str) -> Receiver<Result<(), String>> {
+    fn send_replicaof(&self, primary: &str) -> Receiver<Result<(), RoleChangeError>> {
         let (done, result) = mpsc::channel();
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         // The thread only exits when the node shuts down.

@@ -27,6 +27,7 @@ use eagle_resp::encode;
 use socket2::Socket;
 
 use super::{
+    error::RoleChangeError,
     failover::{ActiveFailover, WritePause},
     group_file::write_synced_group,
     link::{OpenSocket, PrimaryLink},
@@ -71,16 +72,16 @@ pub(super) struct LinkThread {
 
 impl RoleSwitcher {
     /// The same as [`Self::replicate_from`], for a client.
-    pub(super) fn handle_replicaof(&mut self, primary: &str) -> Result<(), String> {
+    pub(super) fn handle_replicaof(&mut self, primary: &str) -> Result<(), RoleChangeError> {
         if self.failover.is_none() {
             return self.replicate_from(primary);
         }
         self.configure(|config| config.replica.pending_primary = None);
-        Err("ERR REPLICAOF not allowed while failing over.".to_owned())
+        Err(RoleChangeError::FailingOver)
     }
 
     /// Replicates the server at this host and port, or none.
-    pub(super) fn replicate_from(&mut self, primary: &str) -> Result<(), String> {
+    pub(super) fn replicate_from(&mut self, primary: &str) -> Result<(), RoleChangeError> {
         let config = self.shared.config().1;
         let is_same =
             config.replica.primary == primary && self.link.is_some() != primary.is_empty();
@@ -114,8 +115,7 @@ impl RoleSwitcher {
             tracing::warn!("This server follows no other one now, and accepts writes");
             return Ok(());
         }
-        let started =
-            self.spawn_link(primary).map_err(|error| format!("ERR no thread for it: {error}"))?;
+        let started = self.spawn_link(primary).map_err(RoleChangeError::NoThread)?;
         self.link = Some(started);
         Ok(())
     }
@@ -189,7 +189,10 @@ impl RoleSwitcher {
         let cleared = marked.and_then(|()| {
             let mut loader = ShardedLoader::open(&self.listeners, false)?;
             loader.clear()?;
-            if has_persistence { loader.wait_until_durable() } else { Ok(()) }
+            if has_persistence {
+                loader.wait_until_durable()?;
+            }
+            Ok(())
         });
         // Clients may only write after this, because a start that finds the marker deletes their
         // writes too.

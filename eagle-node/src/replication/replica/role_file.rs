@@ -7,7 +7,7 @@
 
 use std::{
     convert::Infallible,
-    fs, io,
+    fmt, fs, io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -32,6 +32,22 @@ struct SavedRole {
     port: u16,
 }
 
+/// The role file cannot be read or removed.
+#[derive(Debug)]
+pub(crate) struct RoleFileError {
+    path: PathBuf,
+    error: io::Error,
+}
+
+impl fmt::Display for RoleFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (path, error) = (self.path.display(), &self.error);
+        write!(f, "{path}: {error}. Remove the file to start in the role that 'replicaof' names")
+    }
+}
+
+impl std::error::Error for RoleFileError {}
+
 fn path_in(config: &Config) -> PathBuf {
     Path::new(&config.dir).join(FILE_NAME)
 }
@@ -44,15 +60,10 @@ fn describe(replicaof: &str) -> String {
 ///
 /// # Errors
 /// The file cannot be read. Guessing the role could overwrite a primary's data.
-pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
+pub(crate) fn restore_role(config: &mut Config) -> Result<(), RoleFileError> {
     config.replica.configured_primary.clone_from(&config.replica.primary);
     let path = path_in(config);
-    let failed = |error: io::Error| {
-        format!(
-            "{}: {error}. Remove the file to start in the role that 'replicaof' names",
-            path.display()
-        )
-    };
+    let failed = |error| RoleFileError { path: path.clone(), error };
     let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
     if config.cluster.is_enabled || saved.configured != config.replica.primary {
         tracing::info!("The configuration has changed, and replaces the role in {FILE_NAME}");

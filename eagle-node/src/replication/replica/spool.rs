@@ -14,11 +14,8 @@ use std::{
 
 use socket2::Socket;
 
-use crate::{
-    client::connection::{LinkError, ServerConnection},
-    import::files::unix_ms,
-    shared::SharedState,
-};
+use super::error::LinkError;
+use crate::{client::connection::ServerConnection, import::files::unix_ms, shared::SharedState};
 use eagle_resp::encode;
 
 /// How often an acknowledgement is sent to the primary.
@@ -57,8 +54,7 @@ impl StreamSpool {
     pub(super) fn finish(mut self) -> Result<(File, u64), LinkError> {
         self.stop_flag.store(true, Ordering::Release);
         let result = self.thread.take().and_then(|thread| thread.join().ok());
-        Ok(result
-            .ok_or_else(|| LinkError::Transient("its commands were not kept".to_owned()))??)
+        Ok(result.ok_or(LinkError::SpoolLost)??)
     }
 }
 

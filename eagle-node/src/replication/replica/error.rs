@@ -1,0 +1,137 @@
+//! The errors of a replica's link, and of role changes.
+
+use std::{fmt, io};
+
+use eagle_shard::rdb::snapshot::RdbError;
+
+use crate::{
+    client::{
+        connection::ConnectionError, pipeline::PipelineError, request_parser::InvalidRequest,
+    },
+    import::error::ImportError,
+};
+
+/// Why the link to the primary has ended. The texts call the primary "it".
+#[derive(Debug)]
+pub(crate) enum LinkError {
+    Connection(ConnectionError),
+    /// A client closed the link with `CLIENT KILL`.
+    Killed,
+    SyncRejected {
+        reply: String,
+    },
+    FailoverRejected {
+        reply: String,
+    },
+    /// The primary sent this line in place of the length of an RDB.
+    InvalidRdbHeader {
+        line: String,
+    },
+    TruncatedRdb,
+    InvalidRdb(RdbError),
+    /// The RDB has keys in a database that this node lacks.
+    MissingDatabase {
+        number: u64,
+    },
+    /// The RDB has data of an unknown type.
+    UnknownType {
+        name: String,
+    },
+    /// The RDB was not loaded.
+    Import(ImportError),
+    /// The thread that buffers the stream has failed.
+    SpoolLost,
+    InvalidStream(InvalidRequest),
+    /// A command was not applied here.
+    Pipeline(PipelineError),
+}
+
+impl fmt::Display for LinkError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connection(error) => error.fmt(f),
+            Self::Killed => f.write_str("a client killed the connection"),
+            Self::SyncRejected { reply } => write!(f, "it says '{reply}' to PSYNC"),
+            Self::FailoverRejected { reply } => write!(f, "it says '{reply}' to PSYNC FAILOVER"),
+            Self::InvalidRdbHeader { line } => write!(f, "it says '{line}' in place of a copy"),
+            Self::TruncatedRdb => f.write_str("it closed the connection in the midst of the copy"),
+            Self::InvalidRdb(error) => write!(f, "its copy is refused: {error}"),
+            Self::MissingDatabase { number } => write!(
+                f,
+                "it has keys in database {number}: start this node with '--databases {}'",
+                number + 1
+            ),
+            Self::UnknownType { name } => {
+                write!(f, "EagleDB has no type for its {name}: 'skip-unknown yes' leaves that out")
+            }
+            Self::Import(error) => error.fmt(f),
+            Self::SpoolLost => f.write_str("its commands were not kept"),
+            Self::InvalidStream(error) => error.fmt(f),
+            Self::Pipeline(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for LinkError {}
+
+impl From<ConnectionError> for LinkError {
+    fn from(error: ConnectionError) -> Self {
+        Self::Connection(error)
+    }
+}
+
+impl From<RdbError> for LinkError {
+    fn from(error: RdbError) -> Self {
+        Self::InvalidRdb(error)
+    }
+}
+
+impl From<ImportError> for LinkError {
+    fn from(error: ImportError) -> Self {
+        Self::Import(error)
+    }
+}
+
+impl From<PipelineError> for LinkError {
+    fn from(error: PipelineError) -> Self {
+        Self::Pipeline(error)
+    }
+}
+
+impl From<io::Error> for LinkError {
+    fn from(error: io::Error) -> Self {
+        Self::Connection(error.into())
+    }
+}
+
+/// Why a role change has failed. The text is the error reply for the client.
+#[derive(Debug)]
+pub enum RoleChangeError {
+    /// `REPLICAOF` during a failover.
+    FailingOver,
+    /// `FAILOVER` during a failover.
+    FailoverInProgress,
+    /// `FAILOVER` on a replica.
+    NotPrimary,
+    /// `FAILOVER ABORT` without a failover.
+    NoFailover,
+    /// The link thread cannot be spawned.
+    NoThread(io::Error),
+    /// The role thread has exited.
+    ShuttingDown,
+}
+
+impl fmt::Display for RoleChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::FailingOver => f.write_str("ERR REPLICAOF not allowed while failing over."),
+            Self::FailoverInProgress => f.write_str("ERR FAILOVER already in progress."),
+            Self::NotPrimary => f.write_str("ERR FAILOVER is not valid when server is a replica."),
+            Self::NoFailover => f.write_str("ERR No failover in progress."),
+            Self::NoThread(error) => write!(f, "ERR no thread for it: {error}"),
+            Self::ShuttingDown => f.write_str("ERR the server is shutting down"),
+        }
+    }
+}
+
+impl std::error::Error for RoleChangeError {}
