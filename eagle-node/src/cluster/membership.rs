@@ -262,7 +262,7 @@ impl ControlPlane {
                 }
             }
             (RequestPurpose::Handover(waiter, since), result) => {
-                self.on_handover_response(waiter, since, result)
+                self.on_handover_response(waiter, since, result);
             }
             (
                 RequestPurpose::Watermark(from),

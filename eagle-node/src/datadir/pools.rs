@@ -141,7 +141,7 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
         });
     match written {
         Ok(()) => {
-            tracing::info!("Wrote {} in {} ms", path.display(), started.elapsed().as_millis())
+            tracing::info!("Wrote {} in {} ms", path.display(), started.elapsed().as_millis());
         }
         Err(error) => {
             tracing::warn!(

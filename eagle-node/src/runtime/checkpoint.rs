@@ -153,16 +153,16 @@ impl CheckpointFile {
                 let len = rest.len().min(WRITE_BYTES_MAX) as u32;
                 // SAFETY: the step owns the bytes, and stays in place until the completion.
                 unsafe {
-                    ring.write(CHECKPOINT_TAG, file(), self.len, (rest.as_ptr(), len), false)
+                    ring.write(CHECKPOINT_TAG, file(), self.len, (rest.as_ptr(), len), false);
                 };
             }
             CheckpointStep::Syncing => ring.sync(CHECKPOINT_TAG, file()),
             // SAFETY: as for creating the file.
             CheckpointStep::Renaming => unsafe {
-                ring.rename(CHECKPOINT_TAG, &self.temp_path, &self.final_path)
+                ring.rename(CHECKPOINT_TAG, &self.temp_path, &self.final_path);
             },
             CheckpointStep::SyncingDirectory => {
-                ring.sync(CHECKPOINT_TAG, self.directory.as_raw_fd())
+                ring.sync(CHECKPOINT_TAG, self.directory.as_raw_fd());
             }
             // SAFETY: as for creating the file.
             CheckpointStep::Removing => unsafe { ring.remove(CHECKPOINT_TAG, &self.temp_path) },

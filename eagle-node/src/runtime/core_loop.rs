@@ -397,7 +397,7 @@ impl CoreLoop {
                 }
                 RingCompletion::Wakeup => self.on_wakeup(*now),
                 RingCompletion::Storage { operation, result } => {
-                    self.on_storage_completion(operation, result, *now)
+                    self.on_storage_completion(operation, result, *now);
                 }
             }
         }

@@ -594,7 +594,8 @@ impl PendingGrowth {
             match self.ranges.get(self.at) {
                 Some(range) => return ring.allocate(GROW, fd, &allocation_range(range)),
                 None => {
-                    (self.step, self.at, self.done) = (GrowthStep::Zeroing, 0, self.ranges[0].start)
+                    (self.step, self.at, self.done) =
+                        (GrowthStep::Zeroing, 0, self.ranges[0].start);
                 }
             }
         }

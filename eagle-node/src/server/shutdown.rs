@@ -216,7 +216,7 @@ impl ServerNode {
                 self.supervisor.notify_resumed();
             }
             ShutdownMode::Immediate if progress.acks.is_some() || progress.handover.is_some() => {
-                self.close_primary_link(progress)
+                self.close_primary_link(progress);
             }
             ShutdownMode::Abort => {}
             _ if progress.deadline.is_some() => {}

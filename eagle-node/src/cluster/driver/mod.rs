@@ -642,17 +642,17 @@ impl ClusterThread {
                 self.control_plane.on_request(self.last_waiter_id, request, from);
             }
             ControlEvent::Response { request_id, result } => {
-                self.control_plane.on_response(request_id, result)
+                self.control_plane.on_response(request_id, result);
             }
             ControlEvent::LocalAddress(address) => {
-                self.control_plane.observe_local_address(address)
+                self.control_plane.observe_local_address(address);
             }
             ControlEvent::AttachReplica(replica_controller) => {
-                self.replica_controller = Some(replica_controller)
+                self.replica_controller = Some(replica_controller);
             }
             ControlEvent::Proposal => self.submit_pending_proposal(),
             ControlEvent::Shutdown(done_sender) => {
-                self.shutdown = Some((done_sender, self.control_plane.transfer_leadership(None)))
+                self.shutdown = Some((done_sender, self.control_plane.transfer_leadership(None)));
             }
         }
     }

@@ -188,7 +188,7 @@ fn restore_keys<'k>(
                 rejection = rejection.or(Some(MigrateCommandError::NoFieldExpiry));
             }
             RespValue::Error(line) => {
-                rejection = rejection.or(Some(MigrateCommandError::Rejected(line)))
+                rejection = rejection.or(Some(MigrateCommandError::Rejected(line)));
             }
             _ => restored.push(key),
         }

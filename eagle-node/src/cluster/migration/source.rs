@@ -260,7 +260,7 @@ impl OutgoingMigration<'_> {
             }
             pause = (2 * pause).min(PAUSE_MAX);
             self.migrator.update_status(self.migration.id, |status| {
-                status.state = MigrationState::Streaming
+                status.state = MigrationState::Streaming;
             });
         }
     }

@@ -106,7 +106,7 @@ impl FullSyncLimits {
         match verdict {
             CompatibilityVerdict::Compatible if now >= self.failed_until => return true,
             CompatibilityVerdict::Compatible | CompatibilityVerdict::Pending => {
-                self.has_deferred = true
+                self.has_deferred = true;
             }
             CompatibilityVerdict::Incompatible(reason) => link.reject(&reason.to_string()),
         }

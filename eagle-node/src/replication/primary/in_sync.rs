@@ -493,7 +493,7 @@ mod tests {
                     }
                     _ => {
                         acknowledged =
-                            in_sync.committed_offset(end, 0).unwrap_or(0).max(acknowledged)
+                            in_sync.committed_offset(end, 0).unwrap_or(0).max(acknowledged);
                     }
                 }
                 let group = topology.group_of(id(1)).expect("a group");

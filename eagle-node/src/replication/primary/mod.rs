@@ -285,7 +285,7 @@ impl ReplicationSource {
             ReplEvent::StreamPart(stream) => self.append_part(&stream),
             ReplEvent::WaitRequest(acks) => self.wait_requests.add(acks, self.last_command),
             ReplEvent::ReplicaConnected(handshake, socket) => {
-                self.accept_replica(handshake, socket)
+                self.accept_replica(handshake, socket);
             }
             ReplEvent::Relayed(relayed) => self.handle_relay_message(relayed),
             // The receiver is only gone if the shutdown has timed out.

@@ -24,7 +24,7 @@ impl ReplicationSource {
         match message {
             RelayMessage::Chunk(chunk) => self.append_relayed(&chunk),
             RelayMessage::Invalidate if self.is_relayed => {
-                self.free_backlog("the data no longer matches it")
+                self.free_backlog("the data no longer matches it");
             }
             RelayMessage::Invalidate => {}
             // The receivers are only gone at shutdown.

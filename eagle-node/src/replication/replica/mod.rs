@@ -186,10 +186,10 @@ fn run_role_thread(mut roles: RoleSwitcher, requests: &Receiver<RoleRequest>) {
         // A requester that has stopped waiting needs no response.
         match role_request {
             Ok(RoleRequest::ReplicaOf(primary, done)) => {
-                drop(done.send(roles.handle_replicaof(&primary)))
+                drop(done.send(roles.handle_replicaof(&primary)));
             }
             Ok(RoleRequest::SetGroup { synced_group, has_foreign_data }) => {
-                roles.set_group(synced_group, has_foreign_data)
+                roles.set_group(synced_group, has_foreign_data);
             }
             Ok(RoleRequest::Failover(Some(request), done)) => {
                 drop(done.send(roles.start_failover(request)));

@@ -143,7 +143,7 @@ impl ScrubReader {
         self.step = Some(step);
         match step {
             ScrubStep::DropCache => {
-                ring.drop_cache(READ, file.as_raw_fd(), &(at..at + left as u64))
+                ring.drop_cache(READ, file.as_raw_fd(), &(at..at + left as u64));
             }
             // SAFETY: this is the rest of the buffer, which this struct owns and keeps until the
             // completion.
