@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! loads    ─▶ writers      a round's requests, batched over many connections; rejections are counted
-//! bystander                concurrent PINGs, from their own thread
+//! ping_thread              concurrent PINGs, from their own thread
 //! ```
 
 mod loads;

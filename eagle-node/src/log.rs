@@ -2,14 +2,14 @@
 //! run time.
 //!
 //! ```text
-//!  a core ─▶ formats its line ─▶ a queue of [`LINES_MAX`] ─▶ a thread checks for rotation, and writes
+//!  a core ─▶ formats its line ─▶ a bounded queue ─▶ a thread checks for rotation, and writes
 //! ```
 //!
 //! The levels have Redis' names; `notice` is meant for operators. No client data (keys, values,
 //! passwords) is logged. The level is process-wide, like standard output.
 //!
 //! No core waits for the log's reader: lines that do not fit in the queue are dropped and counted
-//! ([`lost`]). The queue is flushed at exit ([`flush_at_exit`]). A file that was moved or removed
+//! ([`dropped_lines`]). The queue is flushed at exit ([`flush_at_exit`]). A file that was moved or removed
 //! is recreated for the next line, so it can be rotated at any time. As in Redis, a bare file name
 //! is relative to `dir`, and stays in that directory when `CONFIG SET` changes `dir`.
 //!

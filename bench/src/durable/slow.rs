@@ -104,8 +104,8 @@ fn measure(
                 let tally =
                     generator.run(&[requests], 1, StopCondition::For(arguments.duration()))?;
                 let delays = generator.take_latencies();
-                // A load that finishes first keeps running, so that the others are still measured under
-                // it.
+                // A load that finishes first keeps running, so that the others are still measured
+                // under it.
                 while !should_stop.load(Ordering::Relaxed) {
                     generator.run(&[requests], 1, StopCondition::For(WARM_UP))?;
                 }

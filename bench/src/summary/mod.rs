@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  throughput  latency  memory  restart  saving        a part of the page each: measure, then
-//!      └──────────┴───────┴────────┴───────┘           describe as a Section
+//!      └──────────┴───────┴────────┴───────┘           describe as a section
 //!                       ▼
-//!  figure ─▶ svg ─▶ page                               tables and charts, one file
+//!  section ─▶ svg ─▶ page                              tables and charts, one file
 //! ```
 //!
 //! The page is rewritten whenever a part has new results, so a run that is interrupted by a signal

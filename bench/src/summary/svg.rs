@@ -87,19 +87,7 @@ pub(super) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
         "<svg viewBox=\"0 0 {width} {HEIGHT}\" role=\"img\" aria-label=\"{}\">\n",
         escape_html(&panel.title)
     );
-    // Writing to a String cannot fail.
-    for tick in scale.ticks() {
-        let (y, name) =
-            (scale.y(tick), if tick == 0.0 { "0".into() } else { panel.unit.text(tick) });
-        let _ = writeln!(
-            svg,
-            "<path class=\"grid\" d=\"M{LEFT} {y:.1}H{}\"/><text x=\"{}\" y=\"{:.1}\" \
-             class=\"end\">{name}</text>",
-            width - RIGHT,
-            LEFT - 5.0,
-            y + 3.5
-        );
-    }
+    draw_grid(&mut svg, panel, &scale, width);
     // A timeline is labelled at round values.
     let every = if points > MARKED_POINTS_MAX {
         points.div_ceil(MARKED_POINTS_MAX).next_multiple_of(10)
@@ -148,6 +136,23 @@ pub(super) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
     }
     svg.push_str("</svg>\n");
     svg
+}
+
+/// Draws a horizontal line and a label for each tick of the value axis.
+fn draw_grid(svg: &mut String, panel: &ChartPanel, scale: &AxisScale, width: f64) {
+    // Writing to a String cannot fail.
+    for tick in scale.ticks() {
+        let (y, name) =
+            (scale.y(tick), if tick == 0.0 { "0".into() } else { panel.unit.text(tick) });
+        let _ = writeln!(
+            svg,
+            "<path class=\"grid\" d=\"M{LEFT} {y:.1}H{}\"/><text x=\"{}\" y=\"{:.1}\" \
+             class=\"end\">{name}</text>",
+            width - RIGHT,
+            LEFT - 5.0,
+            y + 3.5
+        );
+    }
 }
 
 fn bars(

@@ -1,9 +1,9 @@
 //! Access control lists: who may connect, and what each user may do with which keys and channels.
 //!
 //! ```text
-//!  ACL SETUSER, user lines, aclfile ─▶ rules ─▶ User ─┬─ passwords, on or off
-//!                                                     └─ selectors: command bitmap, key and channel patterns
-//!  Config ─▶ Arc<Acl> ─▶ Arc<User> ◀─ Session          immutable; published with the configuration
+//!  ACL SETUSER, user lines, aclfile ─▶ rules ─▶ AclUser ─┬─ passwords, on or off
+//!                                                        └─ selectors: commands, keys, channels
+//!  Config ─▶ Arc<Acl> ─▶ Arc<AclUser> ◀─ Session    immutable; published with the configuration
 //! ```
 //!
 //! An [`Acl`] is immutable: a change builds a new one, which is published as part of the

@@ -22,6 +22,11 @@ fn truncated_text(bytes: &[u8]) -> String {
     shown
 }
 
+/// The first two arguments of a command. The others are left out, so that no value is exposed.
+fn command_text(args: &[Vec<u8>]) -> String {
+    truncated_text(&args[..args.len().min(2)].join(&b' '))
+}
+
 /// Keys with their cost, in time or bytes.
 type KeyCosts = Vec<(Vec<u8>, u64)>;
 
@@ -57,9 +62,8 @@ pub(super) fn keys(view: Option<&AdminView>) -> Value {
             "bytes": bytes,
         })).collect::<Vec<_>>(),
         "largest": largest.iter().take(LIST_LEN_MAX).map(large).collect::<Vec<_>>(),
-        // Only the first two arguments are shown, so that values are not exposed.
         "slowest": slow.iter().take(LIST_LEN_MAX).map(|entry| json!({
-            "command": truncated_text(&entry.args.iter().take(2).cloned().collect::<Vec<_>>().join(&b' ')),
+            "command": command_text(&entry.args),
             "us": entry.amount,
             "unix_s": entry.unix_s,
         })).collect::<Vec<_>>(),

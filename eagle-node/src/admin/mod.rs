@@ -6,17 +6,17 @@
 //!  GET /metrics   for Prometheus, in its text format                         redis_metrics, eagle_metrics
 //!  GET /health    full status as JSON; 200 even while not serving            health
 //!  GET /history   the last ten minutes as JSON                               history
-//!  GET /keys      the most used and the largest keys, and the slowest commands    keys
+//!  GET /keys      hot keys, largest keys and slowest commands               keys
 //!  GET /ready     200 if reads and writes are served, else 503               state
 //!  GET /serving   200 if at least reads are served, else 503                 state
 //!  GET /started   200 once data is loaded and cores respond, even if the cluster is down
 //!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
 //!
-//! This module does no I/O: it maps a path and a [`AdminView`] to an [`AdminResponse`]. Sockets,
+//! This module does no I/O: it maps a path and an [`AdminView`] to an [`AdminResponse`]. Sockets,
 //! threads and polling the cores are in `server::http`. Every number is shown by `INFO` or is one
-//! of its inputs ([`crate::core::metrics::stats::Figures`]); nothing is counted here. `/healthz`,
-//! `/readyz` and `/livez` are aliases with the names that Kubernetes' own components use.
+//! of its inputs ([`crate::core::metrics::stats::StatsSnapshot`]); nothing is counted here.
+//! `/healthz`, `/readyz` and `/livez` are aliases with the names that Kubernetes' components use.
 
 mod advice;
 mod cluster;
@@ -156,12 +156,9 @@ pub fn respond(path: &str, view: Option<&AdminView>) -> AdminResponse {
         }
         AdminRoute::Live => {
             let unresponsive = view.map(state::hung_cores).unwrap_or_default();
-            let body = serde_json::json!({ "live": unresponsive.is_empty(), "silent_cores": unresponsive });
-            AdminResponse::new(
-                if unresponsive.is_empty() { 200 } else { 503 },
-                JSON,
-                pretty_json(&body),
-            )
+            let is_live = unresponsive.is_empty();
+            let body = serde_json::json!({ "live": is_live, "silent_cores": unresponsive });
+            AdminResponse::new(if is_live { 200 } else { 503 }, JSON, pretty_json(&body))
         }
     }
 }
@@ -252,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_says_why_it_is_not() {
+    fn readiness_check_reports_its_reasons() {
         // The body gives the reason for refused writes and for shutdown. An unresponsive core does
         // not affect readiness, but fails the liveness check after a minute.
         let reasons = |view: &AdminView| {
@@ -279,7 +276,7 @@ mod tests {
         assert!(reason.contains("core 0") && reason.contains("restart"), "{reason}");
         view.is_draining = true;
         assert_eq!(reasons(&view).1, "draining");
-        assert_eq!(status("/live", &view), 200, "who ends is not to be killed for it");
+        assert_eq!(status("/live", &view), 200, "a draining node must not be killed");
     }
 
     #[test]

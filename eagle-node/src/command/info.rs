@@ -1,7 +1,7 @@
 //! The INFO command.
 //!
 //! Every core reports its metrics; the client's core sums them and writes the requested sections
-//! (`sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
+//! (`info_sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
 
 use std::fmt::Write as _;
 

@@ -29,9 +29,11 @@ pub(super) const SECTIONS: &[InfoSection] = &[
     InfoSection { name: "replication", title: "Replication", is_default: true, write: replication },
     InfoSection { name: "cpu", title: "CPU", is_default: true, write: cpu },
     InfoSection { name: "modules", title: "Modules", is_default: true, write: modules::write_info },
-    InfoSection { name: "commandstats", title: "Commandstats", is_default: false, write: commandstats },
+    InfoSection { name: "commandstats", title: "Commandstats", is_default: false,
+        write: commandstats },
     InfoSection { name: "errorstats", title: "Errorstats", is_default: true, write: errorstats },
-    InfoSection { name: "latencystats", title: "Latencystats", is_default: false, write: latencystats },
+    InfoSection { name: "latencystats", title: "Latencystats", is_default: false,
+        write: latencystats },
     InfoSection { name: "cluster", title: "Cluster", is_default: true, write: cluster },
     InfoSection { name: "keyspace", title: "Keyspace", is_default: true, write: keyspace },
 ];

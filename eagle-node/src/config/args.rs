@@ -156,7 +156,10 @@ impl Config {
             ));
         }
         let ConfigBuilder { mut config, notes, sources, .. } = settings;
-        let is_in_file = |source: &SettingSource| matches!(source, SettingSource::Line { path, .. } if path != "-");
+        let is_in_file = |source: &SettingSource| match source {
+            SettingSource::Line { path, .. } => path != "-",
+            _ => false,
+        };
         config.replica.overrides_file = !sources.get("replicaof").is_none_or(is_in_file);
         Ok(StartupAction::Serve { config: Box::new(config), notes, sources })
     }
@@ -453,9 +456,8 @@ mod tests {
         for row in TABLE {
             assert!(help.contains(row.name), "{}", row.name);
         }
-        assert!(
-            matches!(start(&["-v"]), Ok(StartupAction::Print(text)) if text.contains(crate::VERSION))
-        );
+        let Ok(StartupAction::Print(version)) = start(&["-v"]) else { panic!("no version") };
+        assert!(version.contains(crate::VERSION));
     }
 
     #[test]

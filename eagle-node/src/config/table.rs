@@ -2,9 +2,9 @@
 //! a short text for `--help`, and a full one for the configuration file and the man page.
 //!
 //! There are three kinds of rows. `live` and `fixed` directives take effect, the latter only at
-//! startup. `kept` ones are Redis directives that do nothing here: valid values are stored and
-//! echoed, and a startup log message says so. `only` ones would promise a feature that EagleDB
-//! lacks, so they accept only the value that turns it off. Directives are defined nowhere else.
+//! startup. `inert` ones are Redis directives that do nothing here: valid values are stored and
+//! echoed, and a startup log message says so. `unsupported` ones name a feature that EagleDB lacks,
+//! so they accept only the value that turns it off. Directives are defined nowhere else.
 
 mod inert;
 mod rows;
@@ -241,19 +241,27 @@ impl DirectiveSpec {
     pub fn set(&self, config: &mut Config, text: &[u8]) -> Result<(), DirectiveError> {
         let value = self.format.parse(text)?;
         config.requested_values.remove(self.name);
+        self.store(config, value)
+    }
+
+    /// Stores a parsed value in the directive's field.
+    fn store(&self, config: &mut Config, value: DirectiveValue) -> Result<(), DirectiveError> {
         match (self.field, value) {
+            (_, DirectiveValue::Choice(index)) if self.has_effect() => {
+                self.store_choice(config, index);
+            }
             (ConfigField::Flag(accessor), DirectiveValue::Flag(flag)) => *accessor(config) = flag,
             (ConfigField::U16(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number)
+                *accessor(config) = narrow(number);
             }
             (ConfigField::U32(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number)
+                *accessor(config) = narrow(number);
             }
             (ConfigField::U64(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = narrow(number)
+                *accessor(config) = narrow(number);
             }
             (ConfigField::I64(accessor), DirectiveValue::Number(number)) => {
-                *accessor(config) = number
+                *accessor(config) = number;
             }
             (ConfigField::Text(accessor), DirectiveValue::Text(text)) => {
                 *accessor(config) = String::from_utf8(text).map_err(|_| DirectiveError::NotUtf8)?;
@@ -263,42 +271,15 @@ impl DirectiveSpec {
                 config.requirepass.0 = text;
             }
             (ConfigField::Redacted(accessor), DirectiveValue::Text(text)) => {
-                accessor(config).0 = text
-            }
-            (ConfigField::Choice(accessor), DirectiveValue::Choice(index)) => {
-                *accessor(config) = narrow(index)
+                accessor(config).0 = text;
             }
             (ConfigField::Words(accessor), DirectiveValue::Words(words)) => {
-                *accessor(config) = words
-            }
-            (ConfigField::LogLevel, DirectiveValue::Choice(index)) => {
-                config.loglevel = LogLevel::ALL[index]
-            }
-            (ConfigField::Policy, DirectiveValue::Choice(index)) => {
-                config.maxmemory_policy = EvictionPolicy::ALL[index];
-            }
-            (ConfigField::Pool, DirectiveValue::Choice(index)) => {
-                config.pool = PoolMode::ALL[index]
-            }
-            (ConfigField::Endpoint, DirectiveValue::Choice(index)) => {
-                config.cluster.endpoint = EndpointType::ALL[index];
-            }
-            (ConfigField::Supervision, DirectiveValue::Choice(index)) => {
-                config.supervised = SupervisorMode::ALL[index];
-            }
-            (ConfigField::OomScoreAdj, DirectiveValue::Choice(index)) => {
-                config.oom_score_adj = OomScoreAdj::ALL[index];
+                *accessor(config) = words;
             }
             (ConfigField::AdminPort, DirectiveValue::Number(number)) => {
                 (config.admin_port, config.admin_port_is_explicit) = (narrow(number), true);
             }
-            (ConfigField::Sync, DirectiveValue::Choice(index)) => {
-                config.sync = Some(SyncMode::ALL[index])
-            }
             (ConfigField::AppendOnly, DirectiveValue::Flag(flag)) => config.appendonly = Some(flag),
-            (ConfigField::Allowed(accessor), DirectiveValue::Choice(index)) => {
-                *accessor(config) = AllowedClients::ALL[index]
-            }
             (ConfigField::OutputLimits, DirectiveValue::OutputLimits(limits)) => {
                 for (class, limit) in limits {
                     *class.limit_mut(&mut config.client_output_buffer_limit) = limit;
@@ -313,6 +294,22 @@ impl DirectiveSpec {
             (field, value) => unreachable!("{}: {field:?} cannot hold {value:?}", self.name),
         }
         Ok(())
+    }
+
+    /// Stores the keyword with this index in the directive's field.
+    fn store_choice(&self, config: &mut Config, index: usize) {
+        match self.field {
+            ConfigField::Choice(accessor) => *accessor(config) = narrow(index),
+            ConfigField::LogLevel => config.loglevel = LogLevel::ALL[index],
+            ConfigField::Policy => config.maxmemory_policy = EvictionPolicy::ALL[index],
+            ConfigField::Pool => config.pool = PoolMode::ALL[index],
+            ConfigField::Endpoint => config.cluster.endpoint = EndpointType::ALL[index],
+            ConfigField::Supervision => config.supervised = SupervisorMode::ALL[index],
+            ConfigField::OomScoreAdj => config.oom_score_adj = OomScoreAdj::ALL[index],
+            ConfigField::Sync => config.sync = Some(SyncMode::ALL[index]),
+            ConfigField::Allowed(accessor) => *accessor(config) = AllowedClients::ALL[index],
+            field => unreachable!("{}: {field:?} cannot hold a keyword", self.name),
+        }
     }
 
     fn store_inert(

@@ -144,7 +144,7 @@ pub struct ScriptEngine {
 
 impl fmt::Debug for ScriptEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engine").finish_non_exhaustive()
+        f.debug_struct("ScriptEngine").finish_non_exhaustive()
     }
 }
 

@@ -12,7 +12,8 @@
 //! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
 //! Lua 5.2 or later. We keep no patched copy of the C source either. Scripts cannot reach the code
 //! that has known memory errors: `unpack` and the four libraries are written in Rust, and
-//! `prelude.lua` guards `load` and patterns. `SECURITY.md` lists each advisory with its test.
+//! `prelude.lua` guards `load` and patterns. `deploy/manual/SECURITY.md` lists each advisory with
+//! its test.
 //!
 //! An interpreter can only hand Rust about 8,000 value references at once, so a table's values are
 //! iterated, never collected.

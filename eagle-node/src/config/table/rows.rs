@@ -51,15 +51,18 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Flag(|c| &mut c.tls.prefers_server_ciphers),
         "let the server choose the cipher").by_runtime()
         .long("Choose the cipher that the server prefers. Otherwise the client's order decides."),
-    live("tls-session-caching", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.tls.session_caching),
+    live("tls-session-caching", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.tls.session_caching),
         "let returning clients resume their TLS session").by_runtime()
         .long("Let a client that connects again resume its TLS session. This makes the handshake \
                cheaper."),
-    live("tls-client-cert-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.client_cert_file),
+    live("tls-client-cert-file", ValueFormat::Text, "",
+        ConfigField::Text(|c| &mut c.tls.client_cert_file),
         "certificate for connections to other servers, PEM").by_runtime()
         .long("The certificate that this server shows to other servers, in PEM. \"\" uses \
                tls-cert-file."),
-    live("tls-client-key-file", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.tls.client_key_file),
+    live("tls-client-key-file", ValueFormat::Text, "",
+        ConfigField::Text(|c| &mut c.tls.client_key_file),
         "private key of tls-client-cert-file, PEM").by_runtime()
         .long("The private key of tls-client-cert-file, in PEM, without a passphrase."),
     live("bind", ValueFormat::Addresses, "* -::*", ConfigField::Words(|c| &mut c.bind),
@@ -71,14 +74,16 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The TCP port of the status page, of the metrics (/metrics) and of the health checks \
                (/health, /ready, /serving, /started, /live). 0 opens none. If it is not set and \
                another process has port 9121, the server takes the next free port."),
-    fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1", ConfigField::Words(|c| &mut c.admin_bind),
+    fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1",
+        ConfigField::Words(|c| &mut c.admin_bind),
         "addresses for admin-port, which has no password")
         .long("The addresses on which admin-port listens. It has no password. Name only addresses \
                whose users may read the figures."),
     fixed("unixsocket", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.unixsocket),
         "path of a Unix socket for clients, \"\" for none")
         .long("The path of a Unix socket for clients on this machine. \"\" opens none."),
-    fixed("unixsocketperm", ValueFormat::Octal(0o777), "0", ConfigField::U32(|c| &mut c.unixsocketperm),
+    fixed("unixsocketperm", ValueFormat::Octal(0o777), "0",
+        ConfigField::U32(|c| &mut c.unixsocketperm),
         "permissions of the Unix socket, 0 to keep them")
         .long("The permissions of the Unix socket, such as 770. 0 keeps those with which the \
                system creates it."),
@@ -97,12 +102,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                moves the keys to their new shards first."),
     fixed("together", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.together),
         "patterns of keys that lie on one shard, such as \"bull:*:\"")
-        .long("Patterns of keys that belong together. A pattern matches the beginning of a key, and * \
-               stands for any characters, as few as possible. All keys with the same beginning lie \
-               on one shard, as if it were their hash tag: with \"bull:*:\" all keys of a queue of \
-               BullMQ do. So transactions and scripts on them take less CPU time. Keys with a hash \
-               tag keep to that. The next start with other patterns moves the keys to their new \
-               shards first. A cluster has no such patterns."),
+        .long("Patterns of keys that belong together. A pattern matches the beginning of a key, \
+               and * stands for any characters, as few as possible. All keys with the same \
+               beginning lie on one shard, as if it were their hash tag: with \"bull:*:\" all keys \
+               of a queue of BullMQ do. So transactions and scripts on them take less CPU time. \
+               Keys with a hash tag keep to that. The next start with other patterns moves the \
+               keys to their new shards first. A cluster has no such patterns."),
     fixed("pool", ValueFormat::Choice(PoolMode::NAMES), "auto", ConfigField::Pool,
         "where data is kept; 'none' keeps it in memory only")
         .long("Where the server keeps the data. 'file' writes it to a file for each shard, and \
@@ -123,12 +128,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The folders for new pools. Each shard takes a folder whose device is on the NUMA \
                node of its core. If there is none, shards take the folders in turn. \"\" puts \
                pools into 'dir'."),
-    fixed("pool-size-max", ValueFormat::Memory(0, MAX), "0", ConfigField::U64(|c| &mut c.pool_size_max),
+    fixed("pool-size-max", ValueFormat::Memory(0, MAX), "0",
+        ConfigField::U64(|c| &mut c.pool_size_max),
         "bytes that all pools together may take, 0 for no limit")
         .long("The size that all pools together may have. Beyond it, writes are refused and \
                deletes still work. They may use a quarter more, so leave that much space on the \
                disk. 0 is no limit."),
-    live("checkpoint-bytes", ValueFormat::Memory(0, MAX), "48mb", ConfigField::U64(|c| &mut c.checkpoint_bytes),
+    live("checkpoint-bytes", ValueFormat::Memory(0, MAX), "48mb",
+        ConfigField::U64(|c| &mut c.checkpoint_bytes),
         "new data after which a pool's index is saved")
         .long("The server saves the index of a pool after this much new data. If the index is \
                larger, it waits for as much data as that. A start after a crash then reads only \
@@ -149,13 +156,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                little slower."),
     live("lend-cores", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.lends_cores),
         "serve short requests for a sleeping core without waking it")
-        .long("If a command needs a shard whose core sleeps, the core of the client does that \
-               part itself. This saves CPU time and shortens replies. With no, each core is woken \
-               for its own shard."),
+        .long("If a command needs a shard whose core sleeps, the core of the client does that part \
+               itself. This saves CPU time and shortens replies. With no, each core is woken for \
+               its own shard."),
     fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(|c| &mut c.databases),
         "number of databases")
         .long("The number of databases that SELECT can choose."),
-    live("maxclients", ValueFormat::Integer(1, U32), "10000", ConfigField::U32(|c| &mut c.maxclients),
+    live("maxclients", ValueFormat::Integer(1, U32), "10000",
+        ConfigField::U32(|c| &mut c.maxclients),
         "connections at most").by_runtime()
         .long("How many clients may be connected. Others are refused. Each connection needs an \
                open file (LimitNOFILE, ulimit -n)."),
@@ -164,11 +172,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("After how many seconds an idle client is disconnected. 0 keeps idle clients, as \
                Redis does by default. Replicas, subscribers and clients that wait for a reply are \
                not idle."),
-    fixed("tcp-backlog", ValueFormat::Integer(0, I32), "511", ConfigField::U32(|c| &mut c.tcp_backlog),
+    fixed("tcp-backlog", ValueFormat::Integer(0, I32), "511",
+        ConfigField::U32(|c| &mut c.tcp_backlog),
         "connections that may wait to be accepted")
         .long("How many new connections may wait until the server accepts them. The system limits \
                this to net.core.somaxconn."),
-    live("tcp-keepalive", ValueFormat::Integer(0, I32), "300", ConfigField::U32(|c| &mut c.tcp_keepalive_s),
+    live("tcp-keepalive", ValueFormat::Integer(0, I32), "300",
+        ConfigField::U32(|c| &mut c.tcp_keepalive_s),
         "seconds between TCP keep-alives, 0 for none").by_runtime()
         .long("How many seconds a connection is silent before TCP checks that the client still \
                exists. 0 turns this off."),
@@ -186,8 +196,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "file with the users and their rights, \"\" for none")
         .long("The file with the users and their rights. ACL LOAD reads it and ACL SAVE writes it. \
                \"\" is no file: 'user' lines of the configuration file name them."),
-    live("acl-pubsub-default", ValueFormat::Choice(&["allchannels", "resetchannels"]), "resetchannels",
-        ConfigField::Choice(|c| &mut c.acl_pubsub_default),
+    live("acl-pubsub-default", ValueFormat::Choice(&["allchannels", "resetchannels"]),
+        "resetchannels", ConfigField::Choice(|c| &mut c.acl_pubsub_default),
         "whether new users may use channels")
         .long("Whether new users may use all channels ('allchannels') or none ('resetchannels')."),
     live("auth-failures-per-minute", ValueFormat::Integer(0, 1_000_000), "60",
@@ -196,7 +206,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("How many wrong passwords an address may try for a user in a minute. After that its \
                logins as this user are refused for a time, even with the right password. 0 is no \
                limit."),
-    live("acllog-max-len", ValueFormat::Integer(0, MAX), "128", ConfigField::U64(|c| &mut c.acllog_max_len),
+    live("acllog-max-len", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.acllog_max_len),
         "entries that ACL LOG keeps")
         .long("How many entries ACL LOG keeps."),
     live("loglevel", ValueFormat::Choice(LogLevel::NAMES), "notice", ConfigField::LogLevel,
@@ -287,28 +298,34 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The memory that data may take. At the limit, maxmemory-policy decides. Buffers of \
                clients do not count, and up to a hundredth is for the program itself. 0 is no \
                limit."),
-    live("maxmemory-clients", ValueFormat::MemoryOrPercent, "0", ConfigField::I64(|c| &mut c.maxmemory_clients),
+    live("maxmemory-clients", ValueFormat::MemoryOrPercent, "0",
+        ConfigField::I64(|c| &mut c.maxmemory_clients),
         "memory for all clients, 0 for as much as maxmemory")
         .long("The memory that the buffers of all clients may take: bytes, or a percentage of \
                maxmemory. At the limit, the largest clients are disconnected. Searches, cursors \
-               and cached scripts may take parts of it again. 0 means as much as maxmemory, but \
-               at least 128 MB, or half of the machine's memory if maxmemory is 0."),
-    live("maxmemory-policy", ValueFormat::Choice(EvictionPolicy::NAMES), "noeviction", ConfigField::Policy,
+               and cached scripts may take parts of it again. 0 means as much as maxmemory, but at \
+               least 128 MB, or half of the machine's memory if maxmemory is 0."),
+    live("maxmemory-policy", ValueFormat::Choice(EvictionPolicy::NAMES), "noeviction",
+        ConfigField::Policy,
         "keys that are evicted at maxmemory")
         .long("Which keys are evicted at maxmemory. 'noeviction' evicts none and refuses writes. \
                'volatile' policies evict only keys that expire."),
-    live("maxmemory-samples", ValueFormat::Integer(1, 64), "5", ConfigField::U32(|c| &mut c.maxmemory_samples),
+    live("maxmemory-samples", ValueFormat::Integer(1, 64), "5",
+        ConfigField::U32(|c| &mut c.maxmemory_samples),
         "keys compared to find one to evict")
         .long("How many keys are compared to find one to evict, at least. More find a better one \
                and take longer."),
-    live("lfu-log-factor", ValueFormat::Integer(0, I32), "10", ConfigField::U32(|c| &mut c.lfu_log_factor),
+    live("lfu-log-factor", ValueFormat::Integer(0, I32), "10",
+        ConfigField::U32(|c| &mut c.lfu_log_factor),
         "how slowly the use counts of LFU grow")
         .long("How slowly the use counts of the 'lfu' policies grow. With a higher value, they \
                tell apart keys that are used more often."),
-    live("lfu-decay-time", ValueFormat::Integer(0, I32), "1", ConfigField::U32(|c| &mut c.lfu_decay_time),
+    live("lfu-decay-time", ValueFormat::Integer(0, I32), "1",
+        ConfigField::U32(|c| &mut c.lfu_decay_time),
         "minutes until a use count of LFU falls by one")
         .long("After how many minutes the use count of a key falls by one. 0 never lowers it."),
-    live("save", ValueFormat::Grammar(CustomSyntax::SavePoints), "", ConfigField::Text(|c| &mut c.save),
+    live("save", ValueFormat::Grammar(CustomSyntax::SavePoints), "",
+        ConfigField::Text(|c| &mut c.save),
         "when to take a snapshot: seconds and changes")
         .long("Take a snapshot after this many seconds if there were this many changes, such as \
                'save 900 1'. By default none is taken: the pool keeps all data, and newer."),
@@ -316,10 +333,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U64(|c| &mut c.snapshot_interval_s),
         "seconds from one snapshot to the next, 0 for none")
         .long("Take a snapshot every so many seconds. 0 takes none."),
-    live("snapshot-keep", ValueFormat::Integer(1, 10_000), "1", ConfigField::U32(|c| &mut c.snapshot_keep),
+    live("snapshot-keep", ValueFormat::Integer(1, 10_000), "1",
+        ConfigField::U32(|c| &mut c.snapshot_keep),
         "snapshots to keep")
         .long("How many snapshots to keep. Older ones have their time in the name."),
-    fixed("snapshot-dir", ValueFormat::Text, "snapshots", ConfigField::Text(|c| &mut c.snapshot_dir),
+    fixed("snapshot-dir", ValueFormat::Text, "snapshots",
+        ConfigField::Text(|c| &mut c.snapshot_dir),
         "folder of the snapshots")
         .long("The folder of the snapshots. A relative path is in 'dir'. Copies for replicas are \
                written there too."),
@@ -333,7 +352,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "end snapshots with a checksum, and check it")
         .long("End each snapshot with a checksum of the whole file, and check it when a snapshot \
                is loaded."),
-    live("shutdown-timeout", ValueFormat::Integer(0, I32), "10", ConfigField::U32(|c| &mut c.shutdown_timeout_s),
+    live("shutdown-timeout", ValueFormat::Integer(0, I32), "10",
+        ConfigField::U32(|c| &mut c.shutdown_timeout_s),
         "seconds that a stop waits for replicas and clients")
         .long("How many seconds the server waits when it stops: for replicas that lag, and for \
                requests that are being answered."),
@@ -347,11 +367,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "keys to remember for clients that cache them")
         .long("How many keys the server remembers for clients that cache them. Beyond that, \
                clients are told to drop some. 0 is no limit."),
-    live("latency-tracking", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.latency_tracking),
+    live("latency-tracking", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.latency_tracking),
         "measure how long commands take")
         .long("Measure how long each command takes, for INFO latencystats and the metrics."),
-    live("latency-tracking-info-percentiles", ValueFormat::Grammar(CustomSyntax::Percentiles), "50 99 99.9",
-        ConfigField::Text(|c| &mut c.latency_percentiles),
+    live("latency-tracking-info-percentiles", ValueFormat::Grammar(CustomSyntax::Percentiles),
+        "50 99 99.9", ConfigField::Text(|c| &mut c.latency_percentiles),
         "percentiles that INFO latencystats shows")
         .long("The percentiles that INFO latencystats shows."),
     live("latency-monitor-threshold", ValueFormat::Integer(0, MAX), "0",
@@ -363,7 +384,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "microseconds from which SLOWLOG records a command").alias("commandlog-execution-slower-than")
         .long("SLOWLOG records commands that take at least this many microseconds. -1 records \
                none. Below 1000, each command takes 30 ns longer."),
-    live("slowlog-max-len", ValueFormat::Integer(0, MAX), "128", ConfigField::U64(|c| &mut c.slowlog_max_len),
+    live("slowlog-max-len", ValueFormat::Integer(0, MAX), "128",
+        ConfigField::U64(|c| &mut c.slowlog_max_len),
         "commands that SLOWLOG keeps").alias("commandlog-slow-execution-max-len")
         .long("How many commands SLOWLOG keeps."),
     live("commandlog-request-larger-than", ValueFormat::Integer(-1, MAX), "1048576",
@@ -372,7 +394,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("COMMANDLOG records requests that have at least this many bytes. -1 records none. \
                Below 65537, each command takes 30 ns longer."),
     live("commandlog-large-request-max-len", ValueFormat::Integer(0, MAX), "128",
-        ConfigField::U64(|c| &mut c.log_requests_max_len), "large requests that COMMANDLOG keeps")
+        ConfigField::U64(|c| &mut c.log_requests_max_len),
+        "large requests that COMMANDLOG keeps")
         .long("How many large requests COMMANDLOG keeps."),
     live("commandlog-reply-larger-than", ValueFormat::Integer(-1, MAX), "1048576",
         ConfigField::I64(|c| &mut c.log_replies_from_bytes),
@@ -380,7 +403,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("COMMANDLOG records commands whose reply has at least this many bytes. -1 records \
                none. Below 65537, each command takes 30 ns longer."),
     live("commandlog-large-reply-max-len", ValueFormat::Integer(0, MAX), "128",
-        ConfigField::U64(|c| &mut c.log_replies_max_len), "large replies that COMMANDLOG keeps")
+        ConfigField::U64(|c| &mut c.log_replies_max_len),
+        "large replies that COMMANDLOG keeps")
         .long("How many commands with a large reply COMMANDLOG keeps."),
     live("oom-score-adj", ValueFormat::Choice(OomScoreAdj::NAMES), "no", ConfigField::OomScoreAdj,
         "change the score by which Linux kills processes").by_runtime()
@@ -401,7 +425,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "clients that may set directives that name files")
         .long("Which clients may use CONFIG SET for directives that name files: none, all, or \
                those of this host ('local')."),
-    fixed("cluster-enabled", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.cluster.is_enabled),
+    fixed("cluster-enabled", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.cluster.is_enabled),
         "be a node of a cluster")
         .long("Be a node of a cluster. The nodes share the keys by 16384 slots."),
     fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.join),
@@ -412,10 +437,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "secret that all nodes of a cluster share, \"\" for none")
         .long("A secret that all nodes of a cluster share. A node without it cannot join. With \
                \"\", protected-mode refuses nodes of other hosts, unless the cluster has some."),
-    fixed("cluster-port", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.cluster.port),
+    fixed("cluster-port", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.port),
         "TCP port for other nodes, 0 for 'port' plus 10000")
         .long("The TCP port for other nodes. 0 is the port for clients plus 10000."),
-    fixed("cluster-config-file", ValueFormat::Text, "nodes.conf", ConfigField::Text(|c| &mut c.cluster.file),
+    fixed("cluster-config-file", ValueFormat::Text, "nodes.conf",
+        ConfigField::Text(|c| &mut c.cluster.file),
         "file in 'dir' where a node keeps its cluster")
         .long("The name of the file in 'dir' where a node keeps its name and its part of the \
                cluster's log. Never copy it to another node."),
@@ -435,7 +462,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "never take over from the primary automatically").alias("cluster-slave-no-failover")
         .long("Never become the primary automatically, neither when the primary fails nor when it \
                stops. CLUSTER FAILOVER still works."),
-    live("cluster-zone", ValueFormat::Grammar(CustomSyntax::Zone), "", ConfigField::Text(|c| &mut c.cluster.zone),
+    live("cluster-zone", ValueFormat::Grammar(CustomSyntax::Zone), "",
+        ConfigField::Text(|c| &mut c.cluster.zone),
         "zone or rack of this node, \"\" for none")
         .long("The name of what this node may fail together with: an availability zone, a rack, or \
                the machine of a container. Voters and new replicas are spread over zones, and \
@@ -446,7 +474,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("With 'auto', a new node takes its share of the slots by itself. If a primary has \
                fewer replicas than others, the new node becomes its replica. It does so once, when \
                the cluster has not changed for 5 seconds."),
-    live("cluster-announce-ip", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.cluster.announced.ip),
+    live("cluster-announce-ip", ValueFormat::Text, "",
+        ConfigField::Text(|c| &mut c.cluster.announced.ip),
         "address of this node for clients and nodes")
         .long("The address at which clients and other nodes find this node. \"\" is the address \
                that other nodes see. Set it behind NAT and in containers."),
@@ -470,7 +499,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::Text(|c| &mut c.cluster.announced.nodename),
         "name of this node for people, \"\" for none")
         .long("The name of this node in 'eagle-node cluster status'. \"\" is none."),
-    live("cluster-preferred-endpoint-type", ValueFormat::Choice(EndpointType::NAMES), "ip", ConfigField::Endpoint,
+    live("cluster-preferred-endpoint-type", ValueFormat::Choice(EndpointType::NAMES), "ip",
+        ConfigField::Endpoint,
         "how clients are told where a node is")
         .long("How clients are told where a node is. 'ip' names its address and 'hostname' its \
                host name. 'unknown-endpoint' names only the port: clients use the host that they \
@@ -493,7 +523,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "use TLS between nodes, and for MIGRATE").by_runtime()
         .long("Use TLS between the nodes of a cluster, and for MIGRATE. All nodes need the same \
                value."),
-    fixed("shard-ports", ValueFormat::Integer(0, 65535), "0", ConfigField::U16(|c| &mut c.cluster.shard_ports),
+    fixed("shard-ports", ValueFormat::Integer(0, 65535), "0",
+        ConfigField::U16(|c| &mut c.cluster.shard_ports),
         "first of a TCP port for each shard, 0 for none")
         .long("The first of several TCP ports: one for each shard, served by the core of the \
                shard. CLUSTER SLOTS, MOVED and ASK name these ports, so clients reach the right \
@@ -503,7 +534,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Keep expired keys. A tool that copies another server needs this: its connections \
                send CLIENT IMPORT-SOURCE ON, and see them. Other clients do not. Keys are evicted \
                all the same."),
-    fixed("replicaof", ValueFormat::Grammar(CustomSyntax::Primary), "", ConfigField::Text(|c| &mut c.replica.primary),
+    fixed("replicaof", ValueFormat::Grammar(CustomSyntax::Primary), "",
+        ConfigField::Text(|c| &mut c.replica.primary),
         "host and port of a server to copy and follow").alias("slaveof")
         .long("The host and port of a Redis, Valkey or EagleDB to copy and follow. This replaces \
                all data here. \"\" follows none. REPLICAOF and FAILOVER change the role while the \
@@ -518,7 +550,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("tls-replication", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.uses_tls),
         "use TLS to the server that is followed").by_runtime()
         .long("Use TLS to the server that replicaof names."),
-    live("replica-read-only", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.replica.is_read_only),
+    live("replica-read-only", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.replica.is_read_only),
         "refuse writes of clients on a replica").alias("slave-read-only")
         .long("Refuse writes of clients while this server is a replica."),
     live("replica-serve-stale-data", ValueFormat::Flag, "yes",
@@ -531,7 +564,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "let a replica evict nothing by itself").alias("slave-ignore-maxmemory")
         .long("While this server is a replica, ignore maxmemory. The followed server decides which \
                keys are evicted."),
-    live("replica-announce-ip", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.announced_ip),
+    live("replica-announce-ip", ValueFormat::Text, "",
+        ConfigField::Text(|c| &mut c.replica.announced_ip),
         "address of this replica for its primary and Sentinel").alias("slave-announce-ip")
         .long("The address that this replica announces to its primary, where Sentinel finds it. \
                \"\" is the address that the primary sees. A change applies to the next link."),
@@ -540,11 +574,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "port of this replica for its primary, 0 for 'port'").alias("slave-announce-port")
         .long("The port that this replica announces to its primary. 0 is 'port', or tls-port with \
                tls-replication. A change applies to the next link."),
-    live("replica-announced", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.replica.is_announced),
+    live("replica-announced", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.replica.is_announced),
         "let Sentinel list this replica to clients")
         .long("With 'no', Sentinel leaves this replica out of SENTINEL REPLICAS. It may still \
                promote it."),
-    live("repl-timeout", ValueFormat::Integer(1, I32), "60", ConfigField::U32(|c| &mut c.replica.timeout_s),
+    live("repl-timeout", ValueFormat::Integer(1, I32), "60",
+        ConfigField::U32(|c| &mut c.replica.timeout_s),
         "seconds of silence after which a link is closed")
         .long("After how many seconds of silence the link between a server and its replica is \
                closed. Both sides use it. The replica then connects again."),
@@ -552,9 +588,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         ConfigField::U64(|c| &mut c.replica.backlog_bytes),
         "changes kept for replicas that reconnect")
         .long("How many bytes of changes are kept for replicas. A replica that reconnects \
-               continues from there. If it lags further, it copies all data again. In a \
-               cluster, the default grows to 256mb while a node of the group is out of sync. It \
-               stays below a tenth of maxmemory, and of the memory of the machine."),
+               continues from there. If it lags further, it copies all data again. In a cluster, \
+               the default grows to 256mb while a node of the group is out of sync. It stays below \
+               a tenth of maxmemory, and of the memory of the machine."),
     live("repl-backlog-ttl", ValueFormat::Integer(0, MAX), "3600",
         ConfigField::U64(|c| &mut c.replica.backlog_ttl_s),
         "seconds until changes for absent replicas are dropped")
@@ -569,12 +605,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Copy hashes with fields that expire to replicas that do not say their version. \
                Redis 7.4 needs 'yes' for that. An older Redis loses all its data if it gets such a \
                copy. Redis 8, Valkey 9 and EagleDB do not need this."),
-    live("replicas-have-modules", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.have_modules),
+    live("replicas-have-modules", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.replica.have_modules),
         "send JSON and Bloom filters to replicas unchecked")
         .long("Trust that replicas have the modules for JSON, Bloom filters and search. With 'no', \
                this server connects to a replica and asks, before it sends such data. A Redis \
                without the module loses its data if it gets such a value in a full sync."),
-    live("min-replicas-to-write", ValueFormat::Integer(0, I32), "0", ConfigField::U32(|c| &mut c.replica.min_replicas),
+    live("min-replicas-to-write", ValueFormat::Integer(0, I32), "0",
+        ConfigField::U32(|c| &mut c.replica.min_replicas),
         "replicas that must be connected for writes").alias("min-slaves-to-write")
         .long("How many replicas must be connected for clients to write. With fewer, writes get \
                NOREPLICAS. 0 turns this off."),
@@ -587,18 +625,22 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "snapshot to load into an empty folder")
         .long("The snapshot of Redis, Valkey or EagleDB to load if 'dir' has no pools yet. \"\" \
                loads the files of a Redis in 'dir', if there are any."),
-    fixed("skip-unknown", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.import.skips_unknown),
+    fixed("skip-unknown", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.import.skips_unknown),
         "leave out data of modules when loading")
         .long("Leave out data of modules when data of another server is loaded, and log how much. \
                Otherwise such data stops the load."),
-    fixed("appenddirname", ValueFormat::Text, "appendonlydir", ConfigField::Text(|c| &mut c.import.aof_dir),
+    fixed("appenddirname", ValueFormat::Text, "appendonlydir",
+        ConfigField::Text(|c| &mut c.import.aof_dir),
         "folder of a Redis' append-only files to load")
         .long("The folder in 'dir' with append-only files of a Redis. A server without data loads \
                them."),
-    fixed("appendfilename", ValueFormat::Text, "appendonly.aof", ConfigField::Text(|c| &mut c.import.aof_name),
+    fixed("appendfilename", ValueFormat::Text, "appendonly.aof",
+        ConfigField::Text(|c| &mut c.import.aof_name),
         "name of these append-only files")
         .long("The name of these append-only files."),
-    live("aof-load-truncated", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.import.allows_truncated),
+    live("aof-load-truncated", ValueFormat::Flag, "yes",
+        ConfigField::Flag(|c| &mut c.import.allows_truncated),
         "load such files even if the last command is cut off")
         .long("Load append-only files even if the last command is cut off, and leave that command \
                out."),
@@ -607,11 +649,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "let scripts use keys that they do not declare")
         .long("Let scripts use keys that are not among their KEYS. With 'no', such keys are an \
                error, and all scripts with different keys run in parallel."),
-    live("script-keys-share-tag", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.script_keys_share_tag),
+    live("script-keys-share-tag", ValueFormat::Flag, "no",
+        ConfigField::Flag(|c| &mut c.script_keys_share_tag),
         "scripts whose keys have one tag lock only its shard")
-        .long("If all KEYS of a script have the same hash tag, or the same match of 'together', the \
-               script locks only their shard. Once it has written, a key without that tag is an \
-               error. With 'no', a script that may use undeclared keys locks all shards."),
+        .long("If all KEYS of a script have the same hash tag, or the same match of 'together', \
+               the script locks only their shard. Once it has written, a key without that tag is \
+               an error. With 'no', a script that may use undeclared keys locks all shards."),
     live("busy-reply-threshold", ValueFormat::Integer(0, MAX), "5000",
         ConfigField::U64(|c| &mut c.busy_reply_threshold_ms),
         "milliseconds until a script is busy and can be killed").alias("lua-time-limit")
