@@ -23,7 +23,7 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
     let cluster::ClusterView { me, topology, raft, .. } = &*cluster;
     for (name, help, number) in [
         ("eagle_cluster_nodes", "Nodes of the cluster.", topology.nodes().count() as f64),
-        ("eagle_cluster_voters", "Of them, nodes that vote.", raft.voters.len() as f64),
+        ("eagle_cluster_voters", "Nodes that vote in Raft.", raft.voters.len() as f64),
         (
             "eagle_cluster_voters_concentrated",
             "1 while one host or zone has a majority of the voters.",
@@ -36,19 +36,23 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
         ),
         (
             "eagle_cluster_has_leader",
-            "1 while the node hears a leader.",
+            "1 while the node knows a Raft leader.",
             flag(raft.leader.is_some()),
         ),
-        ("eagle_cluster_is_leader", "1 while the node leads.", flag(raft.leader == Some(*me))),
-        ("eagle_cluster_term", "The present term: it grows with each election.", raft.term as f64),
+        (
+            "eagle_cluster_is_leader",
+            "1 while the node is the Raft leader.",
+            flag(raft.leader == Some(*me)),
+        ),
+        ("eagle_cluster_term", "The current Raft term.", raft.term as f64),
         (
             "eagle_cluster_committed_index",
-            "The last entry of the log that is committed.",
+            "Index of the last committed Raft entry.",
             raft.committed as f64,
         ),
         (
             "eagle_cluster_applied_index",
-            "The last entry that is applied here.",
+            "Index of the last Raft entry that this node applied.",
             raft.applied as f64,
         ),
     ] {
@@ -64,7 +68,7 @@ pub(super) fn write(view: &AdminView, exposition: &mut MetricsWriter) {
         );
         exposition.gauge(
             "eagle_cluster_replicas_in_sync",
-            "Of them, replicas that have all acknowledged writes.",
+            "Replicas that have all acknowledged writes.",
             in_sync as f64,
         );
     }
@@ -82,15 +86,15 @@ fn write_links(view: &AdminView, cluster: &cluster::ClusterView, exposition: &mu
     }
     exposition.counter(
         "eagle_cluster_messages_lost_total",
-        "Messages that were lost, because a node did not read.",
+        "Messages that were dropped because a node did not read them.",
         traffic.dropped.load(Ordering::Relaxed) as f64,
     );
     let mut up = exposition.gauges("eagle_cluster_link_up", "1 while the link to a node is open.");
     for (node, link) in links {
         up.add(&[("node", &node.to_string())], flag(link.is_up));
     }
-    let mut silences =
-        exposition.gauges("eagle_cluster_link_silence_seconds", "How long a node was not heard.");
+    let mut silences = exposition
+        .gauges("eagle_cluster_link_silence_seconds", "Time since the last message from a node.");
     for (node, link) in links {
         if let Some(silence_s) = silence_s(view, link) {
             silences.add(&[("node", &node.to_string())], silence_s);

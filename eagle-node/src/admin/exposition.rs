@@ -11,7 +11,7 @@ use prometheus::{
     },
 };
 
-use crate::core::metrics::histogram;
+use crate::{command::info::stats::MetricKind, core::metrics::histogram};
 
 /// The content type of Prometheus' text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -42,6 +42,19 @@ impl MetricsWriter {
         family.set_field_type(kind);
         self.families.push(family);
         FamilyWriter { family: self.families.last_mut().expect("just pushed") }
+    }
+
+    /// Starts a family of counters or of gauges.
+    pub(super) fn family_of_kind(
+        &mut self,
+        kind: MetricKind,
+        name: &str,
+        help: &str,
+    ) -> FamilyWriter<'_> {
+        match kind {
+            MetricKind::Counter => self.counters(name, help),
+            MetricKind::Gauge => self.gauges(name, help),
+        }
     }
 
     /// Starts a family of counters.

@@ -3,7 +3,7 @@
 //!
 //! Fields may be added but never renamed, because external tools read them. Durations end in their
 //! unit and sizes in `_bytes`. Rates cover about the last 1.5 seconds. Fields that need core
-//! metrics are omitted until all cores have reported.
+//! metrics are omitted until all cores have reported. Most are rows of [`CORE_STATS`].
 
 use std::sync::atomic::Ordering;
 
@@ -12,9 +12,10 @@ use serde_json::{Map, Value, json};
 use super::{AdminView, CoreView, cluster, state};
 use crate::{
     REDIS_VERSION,
+    command::info::stats::CORE_STATS,
     core::metrics::{
         histogram::Histogram,
-        stats::{DatabaseStats, RecoveryStats, StatsSnapshot},
+        stats::{DatabaseStats, StatsSnapshot},
     },
     origin::seconds_since,
     table::all_rows,
@@ -86,16 +87,6 @@ fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
             "out_bytes_per_s": bytes_out.round(),
             "turns_per_s": turns.round(),
             "busy_percent": round_to_tenths(100.0 * turns_ns / 1e9),
-            "connections": metrics.clients,
-            "keys": metrics.usage.keys,
-            "memory_bytes": metrics.usage.memory,
-            "log_bytes": metrics.usage.log_bytes,
-            "log_live_bytes": metrics.usage.log_live_bytes,
-            "log_dead_bytes": metrics.usage.log_dead_bytes,
-            "pool_bytes": metrics.pool_bytes,
-            "compacted_bytes": metrics.shard.moved_bytes,
-            "questions_served": metrics.stats.served,
-            "questions_in_flight": metrics.requests_in_flight,
             "request_wait_us": percentiles(&metrics.stats.request_waits),
             "message_wait_us": percentiles(&metrics.stats.message_waits),
             "commit_us": percentiles(&metrics.storage.latency),
@@ -103,6 +94,11 @@ fn core(view: &AdminView, core: usize, core_view: &CoreView) -> Value {
             "lacks_space": metrics.lacks_space,
         }),
     );
+    for row in CORE_STATS {
+        if let Some(key) = row.core_health_key {
+            json[key] = (row.get)(metrics).into();
+        }
+    }
     json
 }
 
@@ -117,23 +113,13 @@ fn data_json(view: &AdminView, total: &StatsSnapshot) -> Value {
     };
     let errors: Map<String, Value> =
         total.errors().map(|(code, count)| (code.to_owned(), count.into())).collect();
-    json!({
+    let mut json = json!({
         "throughput": {
             "commands_per_s": commands.round(),
             "in_bytes_per_s": bytes_in.round(),
             "out_bytes_per_s": bytes_out.round(),
         },
-        "totals": {
-            "commands": total.commands_processed(),
-            "connections": total.stats.connections,
-            "in_bytes": total.stats.bytes_in,
-            "out_bytes": total.stats.bytes_out,
-            "keyspace_hits": total.shard.hits,
-            "keyspace_misses": total.shard.misses,
-            "expired_keys": total.shard.expired,
-            "evicted_keys": total.shard.evicted,
-            "errors": errors,
-        },
+        "totals": { "errors": errors },
         "latency_us": percentiles(&latency),
         // The upper bound in nanoseconds and the call count of each bucket. From two polls, a
         // client can compute the percentiles of the interval.
@@ -142,67 +128,29 @@ fn data_json(view: &AdminView, total: &StatsSnapshot) -> Value {
         "request_wait_us": percentiles(&total.stats.request_waits),
         "request_wait_ns_buckets": total.stats.request_waits.buckets().collect::<Vec<_>>(),
         "memory": memory(view, total),
-        "clients": {
-            "connected": total.clients,
-            "max": view.config.maxclients,
-            "bytes": total.clients_memory,
-            "rejected": total.stats.rejected,
-            "evicted": total.stats.evicted_clients,
-        },
-        "keys": total.usage.keys,
+        "clients": { "max": view.config.maxclients },
         "databases": databases.map(database).collect::<Vec<_>>(),
-        "pool": pool(total),
-        "recovery": recovery(&total.recovery, view.shared.loading.duration_ms()),
+        "pool": { "mode": total.pool_mode, "commit_us": percentiles(&total.storage.latency) },
+        "recovery": { "took_ms": view.shared.loading.duration_ms() },
         "commands": command_stats_json(total),
-    })
+    });
+    for row in CORE_STATS {
+        for path in row.health_paths {
+            let entry = path.split('.').fold(&mut json, |object, key| &mut object[key]);
+            *entry = (row.get)(total).into();
+        }
+    }
+    json
 }
 
 fn memory(view: &AdminView, total: &StatsSnapshot) -> Value {
     let shared = &view.shared;
     json!({
-        "used_bytes": total.used_memory(),
         "peak_bytes": shared.update_memory_peak(total.used_memory()),
         "rss_bytes": shared.rss_bytes.load(Ordering::Relaxed),
         "max_bytes": view.config.maxmemory,
         "policy": view.config.maxmemory_policy.name(),
         "system_bytes": shared.host.memory_bytes,
-        "index_bytes": total.usage.index_bytes,
-        "tables_bytes": total.usage.other_bytes,
-        "clients_bytes": total.clients_memory,
-    })
-}
-
-fn pool(total: &StatsSnapshot) -> Value {
-    json!({
-        "mode": total.pool_mode,
-        "bytes": total.pool_bytes,
-        "extent_bytes": total.extent_bytes,
-        "log_bytes": total.usage.log_bytes,
-        "log_live_bytes": total.usage.log_live_bytes,
-        "log_dead_bytes": total.usage.log_dead_bytes,
-        "log_free_bytes": total.usage.log_free_bytes,
-        "compacted_records": total.shard.moved,
-        "compacted_bytes": total.shard.moved_bytes,
-        "commits": total.storage.commits,
-        "committed_bytes": total.storage.bytes,
-        "commit_us": percentiles(&total.storage.latency),
-        "syncs": total.storage.syncs,
-        "syncs_delayed": total.storage.syncs_delayed,
-        "growths_failed": total.storage.growths_failed,
-        "scrub_passes": total.scrub.passes,
-        "scrub_damaged": total.scrub.damaged,
-    })
-}
-
-fn recovery(recovery: &RecoveryStats, took_ms: u64) -> Value {
-    json!({
-        "records": recovery.records,
-        "bytes": recovery.bytes,
-        "torn_bytes": recovery.torn_bytes,
-        "damaged": recovery.damaged,
-        "quarantined_bytes": recovery.quarantined_bytes,
-        "lost_keys": recovery.keys_lost,
-        "took_ms": took_ms,
     })
 }
 
@@ -272,5 +220,6 @@ mod tests {
             (&Value::Null, &json!(0))
         );
         assert_eq!(all["pool"]["mode"], "none");
+        assert_eq!((&all["pool"]["syncs"], &all["totals"]["commands"]), (&json!(0), &json!(0)));
     }
 }

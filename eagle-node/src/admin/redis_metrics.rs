@@ -10,23 +10,19 @@ use std::collections::HashMap;
 use super::{AdminView, exposition::MetricsWriter, state};
 use crate::{
     REDIS_VERSION,
-    command::{cluster::info_text, info::InfoContext},
+    command::{
+        cluster::info_text,
+        info::{
+            InfoContext,
+            stats::MetricKind::{self, Counter, Gauge},
+        },
+    },
     core::metrics::{
         latency_events::LatencyEvent,
         stats::{ClusterAvailability, StatsSnapshot},
     },
     table::all_rows,
 };
-
-/// The Prometheus type of a metric.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MetricKind {
-    /// Only increases, unless it is reset.
-    Counter,
-    /// Can go up and down.
-    Gauge,
-}
-use MetricKind::{Counter, Gauge};
 
 /// Maps `INFO` fields to metric names, without the `redis_` prefix.
 #[rustfmt::skip]
@@ -196,18 +192,11 @@ pub(super) fn write(view: &AdminView, total: StatsSnapshot, exposition: &mut Met
     };
     let text = node.all_sections_text();
     let info: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
-    exposition.gauge(
-        "redis_up",
-        "Whether the node answers, always 1: if it does not, neither does this.",
-        1.0,
-    );
+    exposition.gauge("redis_up", "Always 1: if the node is down, the scrape fails.", 1.0);
     for (field, metric, kind) in FIELDS {
         let Some(value) = info.get(field).and_then(|value| number(value)) else { continue };
         let (name, help) = (format!("redis_{metric}"), format!("The field {field} of INFO."));
-        match kind {
-            Counter => exposition.counter(&name, &help, value),
-            Gauge => exposition.gauge(&name, &help, value),
-        }
+        exposition.family_of_kind(*kind, &name, &help).add(&[], value);
     }
     write_instance_metrics(view, &info, exposition);
     write_replication_metrics(&info, exposition);
@@ -245,7 +234,7 @@ fn write_instance_metrics(
         info_field("master_replid"),
     ];
     exposition
-        .gauges("redis_instance_info", "What the node is, in its labels; always 1.")
+        .gauges("redis_instance_info", "Information about the node, in its labels; always 1.")
         .add(&labels, 1.0);
     let started_s = (view.shared.started_unix_ms / 1000) as f64;
     exposition.gauge(
@@ -275,13 +264,13 @@ fn write_instance_metrics(
     let scrapes = view.poll_count as f64;
     exposition.counter(
         "redis_exporter_scrapes_total",
-        "How often the admin port has asked how the node is.",
+        "How often the admin port has polled the cores.",
         scrapes,
     );
     let took_s = view.poll_duration.as_secs_f64();
-    let help = "How long the cores took to say how they are, in seconds.";
+    let help = "How long the last poll of the cores took, in seconds.";
     exposition.gauge("redis_exporter_last_scrape_duration_seconds", help, took_s);
-    let help = "Whether the last look failed, always 0: if it had, this would not be here.";
+    let help = "Always 0: a failed scrape returns no metrics.";
     exposition.gauges("redis_exporter_last_scrape_error", help).add(&[("err", "")], 0.0);
 }
 
@@ -294,7 +283,7 @@ fn write_replication_metrics(info: &HashMap<&str, &str>, exposition: &mut Metric
             ("master_port", info_field("master_port")),
         ];
         let is_up = f64::from(u8::from(info_field("master_link_status") == "up"));
-        let help = "1 while the link to the server that this one follows is up.";
+        let help = "1 while the link to the primary is up.";
         exposition.gauges("redis_master_link_up", help).add(&server, is_up);
         for field in ["master_last_io_seconds_ago", "master_sync_in_progress", "slave_repl_offset"]
         {
@@ -305,10 +294,7 @@ fn write_replication_metrics(info: &HashMap<&str, &str>, exposition: &mut Metric
         }
         let [host, port] = server;
         exposition
-            .gauges(
-                "redis_slave_info",
-                "The server that this one follows, in its labels; always 1.",
-            )
+            .gauges("redis_slave_info", "The primary of this replica, in its labels; always 1.")
             .add(&[host, port, ("read_only", info_field("slave_read_only"))], 1.0);
     }
     let replicas: Vec<HashMap<&str, &str>> = (0..)
@@ -316,11 +302,11 @@ fn write_replication_metrics(info: &HashMap<&str, &str>, exposition: &mut Metric
         .map(|line| line.split(',').filter_map(|pair| pair.split_once('=')).collect())
         .collect();
     for (name, field, help) in [
-        ("redis_connected_slave_offset_bytes", "offset", "How far each replica is."),
+        ("redis_connected_slave_offset_bytes", "offset", "The offset of each replica."),
         (
             "redis_connected_slave_lag_seconds",
             "lag",
-            "Seconds since each replica said how far it is.",
+            "Seconds since each replica acknowledged its offset.",
         ),
     ] {
         let mut family = exposition.gauges(name, help);
@@ -361,8 +347,8 @@ fn write_slowlog_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter)
         "Commands in the slow log.",
         node.metrics.slowlog_len as f64,
     );
-    exposition.gauge("redis_slowlog_last_id", "The number of the newest of them.", id as f64);
-    let help = "How long that took, in seconds.";
+    exposition.gauge("redis_slowlog_last_id", "The ID of the newest slow log entry.", id as f64);
+    let help = "Duration of the newest slow log entry, in seconds.";
     exposition.gauge("redis_last_slow_execution_duration_seconds", help, us as f64 / 1e6);
     let latency_events = || {
         LatencyEvent::ALL
@@ -374,8 +360,8 @@ fn write_slowlog_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter)
     let mut last = exposition.gauges("redis_latency_spike_last", help);
     latency_events()
         .for_each(|(event, spike)| last.add(&[("event_name", event.name())], spike.unix_s as f64));
-    let mut duration =
-        exposition.gauges("redis_latency_spike_duration_seconds", "How long that was, in seconds.");
+    let mut duration = exposition
+        .gauges("redis_latency_spike_duration_seconds", "Duration of the last spike, in seconds.");
     latency_events().for_each(|(event, spike)| {
         duration.add(&[("event_name", event.name())], spike.ms as f64 / 1e3);
     });
@@ -393,7 +379,7 @@ fn write_command_metrics(node: &InfoContext<'_>, exposition: &mut MetricsWriter)
     let help = "Time of each command, in seconds.";
     let mut seconds = exposition.counters("redis_commands_duration_seconds_total", help);
     called().for_each(|(cmd, stats)| seconds.add(&[("cmd", cmd)], stats.ns as f64 / 1e9));
-    let help = "Requests that were refused before they were executed, by command.";
+    let help = "Requests that were rejected before they were executed, by command.";
     let mut rejected = exposition.counters("redis_commands_rejected_calls_total", help);
     called().for_each(|(cmd, stats)| rejected.add(&[("cmd", cmd)], stats.rejected as f64));
     let help = "Calls that ended in an error, by command.";
@@ -423,7 +409,7 @@ fn write_database_metrics(metrics: &StatsSnapshot, exposition: &mut MetricsWrite
     let mut expiring =
         exposition.gauges("redis_db_keys_expiring", "Keys with an expiry of each database.");
     all().for_each(|(db, metrics)| expiring.add(&[("db", db)], metrics.expires as f64));
-    let help = "Time to live of the keys with an expiry on average, in seconds, by database.";
+    let help = "Average time to live of the keys with an expiry, in seconds, by database.";
     let mut ttl = exposition.gauges("redis_db_avg_ttl_seconds", help);
     for (db, metrics) in all().filter(|(_, metrics)| metrics.expires > 0) {
         ttl.add(&[("db", db)], metrics.ttl_ms_total as f64 / metrics.expires as f64 / 1000.0);

@@ -3,6 +3,8 @@
 //! Every core reports its metrics; the client's core sums them and writes the requested sections
 //! (`info_sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
 
+pub(crate) mod stats;
+
 use std::fmt::Write as _;
 
 use eagle_resp::{Args, Reply};
@@ -154,6 +156,19 @@ mod tests {
             !info.contains("used_memory:0\r\n") && !info.contains("index_bytes:0\r\n"),
             "{info}"
         );
+    }
+
+    #[test]
+    fn each_info_field_of_the_stats_table_is_written() {
+        // The sections name each row themselves, so a new row could be forgotten. The AOF fields
+        // appear only with a pool, which this node lacks.
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        let info = fixture.call(client, "INFO everything");
+        let fields = stats::CORE_STATS.iter().filter_map(|row| row.info_field);
+        for field in fields.filter(|field| !field.starts_with("aof_")) {
+            assert_eq!(info.matches(&format!("\r\n{field}:")).count(), 1, "{field}");
+        }
     }
 
     #[test]

@@ -7,7 +7,10 @@
 use std::{fmt::Write as _, sync::atomic::Ordering};
 
 use super::{
-    info::{InfoContext, InfoSection},
+    info::{
+        InfoContext, InfoSection,
+        stats::{self, StatRow},
+    },
     memory::MemoryFootprint,
     modules,
 };
@@ -41,6 +44,12 @@ pub(super) const SECTIONS: &[InfoSection] = &[
 /// Writes a `name:value` line.
 fn write_field(text: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(text, "{name}:{value}\r\n");
+}
+
+/// Writes the field of a statistic that other outputs show too.
+fn write_stat<Source>(text: &mut String, source: &Source, row: &StatRow<Source>) {
+    let field = row.info_field.expect("the row has an INFO field");
+    write_field(text, field, (row.get)(source));
 }
 
 /// Writes 0 for fields that do not apply to EagleDB.
@@ -124,7 +133,7 @@ fn server(node: &InfoContext<'_>, text: &mut String) {
 
 fn clients(node: &InfoContext<'_>, text: &mut String) {
     let metrics = &node.metrics;
-    write_field(text, "connected_clients", metrics.clients);
+    write_stat(text, metrics, &stats::CONNECTED_CLIENTS);
     write_field(text, "cluster_connections", 0);
     write_field(text, "maxclients", node.config.maxclients);
     write_field(text, "client_recent_max_input_buffer", metrics.query_bytes_max);
@@ -153,7 +162,8 @@ fn memory(node: &InfoContext<'_>, text: &mut String) {
     let rss = node.shared.rss_bytes.load(Ordering::Relaxed);
     let peak = node.shared.update_memory_peak(used);
     let footprint = MemoryFootprint::new(usage, metrics.clients_memory);
-    write_bytes(text, "used_memory", used);
+    write_stat(text, metrics, &stats::USED_MEMORY);
+    write_field(text, "used_memory_human", human_bytes(used));
     write_bytes(text, "used_memory_rss", rss);
     write_bytes(text, "used_memory_peak", peak);
     write_field(text, "used_memory_peak_perc", format!("{:.2}%", 100.0 * ratio(used, peak)));
@@ -201,14 +211,14 @@ fn memory(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "mem_replication_backlog", backlog);
     write_field(text, "mem_total_replication_buffers", backlog);
     write_zeros(text, &["mem_clients_slaves"]);
-    write_field(text, "mem_clients_normal", metrics.clients_memory);
+    write_stat(text, metrics, &stats::CLIENTS_MEMORY);
     write_zeros(text, &["mem_cluster_links", "mem_aof_buffer"]);
     write_field(text, "mem_allocator", "libc");
     write_zeros(text, &["active_defrag_running", "lazyfree_pending_objects", "lazyfreed_objects"]);
-    write_field(text, "index_bytes", usage.index_bytes);
-    write_field(text, "log_bytes", usage.log_bytes);
-    write_field(text, "log_live_bytes", usage.log_live_bytes);
-    write_field(text, "log_dead_bytes", usage.log_dead_bytes);
+    write_stat(text, metrics, &stats::INDEX_BYTES);
+    write_stat(text, metrics, &stats::LOG_BYTES);
+    write_stat(text, metrics, &stats::LOG_LIVE_BYTES);
+    write_stat(text, metrics, &stats::LOG_DEAD_BYTES);
 }
 
 fn persistence(node: &InfoContext<'_>, text: &mut String) {
@@ -233,8 +243,8 @@ fn persistence(node: &InfoContext<'_>, text: &mut String) {
     if has_log {
         write_field(text, "aof_current_size", metrics.pool_bytes);
         write_zeros(text, &["aof_base_size", "aof_pending_rewrite", "aof_buffer_length"]);
-        write_field(text, "aof_pending_bio_fsync", metrics.syncs_in_flight);
-        write_field(text, "aof_delayed_fsync", metrics.storage.syncs_delayed);
+        write_stat(text, metrics, &stats::SYNCS_IN_FLIGHT);
+        write_stat(text, metrics, &stats::SYNCS_DELAYED);
     }
     if loading.is_loading() {
         loading_lines(node, text);
@@ -297,32 +307,32 @@ fn loading_lines(node: &InfoContext<'_>, text: &mut String) {
 
 fn pool_lines(node: &InfoContext<'_>, text: &mut String) {
     let (metrics, config) = (&node.metrics, node.config);
-    let (storage, recovery) = (&metrics.storage, &metrics.recovery);
+    let storage = &metrics.storage;
     let us = |percent| storage.latency.percentile_ns(percent) / 1000;
     write_field(text, "eagle_pool_mode", metrics.pool_mode);
     write_field(text, "eagle_sync", config.sync().name());
-    write_field(text, "eagle_commits", storage.commits);
+    write_stat(text, metrics, &stats::COMMITS);
     write_field(text, "eagle_commit_latency_us_p50", us(50.0));
     write_field(text, "eagle_commit_latency_us_p99", us(99.0));
-    write_field(text, "eagle_committed_bytes", storage.bytes);
-    write_field(text, "eagle_syncs", storage.syncs);
-    write_field(text, "eagle_growths_failed", storage.growths_failed);
-    write_field(text, "eagle_pool_file_bytes", metrics.pool_bytes);
+    write_stat(text, metrics, &stats::COMMITTED_BYTES);
+    write_stat(text, metrics, &stats::SYNCS);
+    write_stat(text, metrics, &stats::GROWTHS_FAILED);
+    write_stat(text, metrics, &stats::POOL_BYTES);
     write_field(text, "eagle_pool_allocated_bytes", metrics.pool_allocated_bytes);
     write_field(text, "eagle_punched_bytes", storage.punched_bytes);
-    write_field(text, "eagle_recovery_records", recovery.records);
-    write_field(text, "eagle_recovery_bytes", recovery.bytes);
-    write_field(text, "eagle_recovery_torn_bytes", recovery.torn_bytes);
-    write_field(text, "eagle_recovery_damaged", recovery.damaged);
-    write_field(text, "eagle_recovery_quarantined_bytes", recovery.quarantined_bytes);
-    write_field(text, "eagle_recovery_keys_lost", recovery.keys_lost);
+    write_stat(text, metrics, &stats::RECOVERY_RECORDS);
+    write_stat(text, metrics, &stats::RECOVERY_BYTES);
+    write_stat(text, metrics, &stats::RECOVERY_TORN_BYTES);
+    write_stat(text, metrics, &stats::RECOVERY_DAMAGED);
+    write_stat(text, metrics, &stats::RECOVERY_QUARANTINED_BYTES);
+    write_stat(text, metrics, &stats::RECOVERY_KEYS_LOST);
     write_field(text, "eagle_recovery_ms", node.shared.loading.duration_ms());
-    write_field(text, "eagle_scrub_passes", metrics.scrub.passes);
-    write_field(text, "eagle_scrub_records", metrics.scrub.records);
-    write_field(text, "eagle_scrub_bytes", metrics.scrub.bytes);
-    write_field(text, "eagle_scrub_file_passes", metrics.scrub.file_passes);
-    write_field(text, "eagle_scrub_file_bytes", metrics.scrub.file_bytes);
-    write_field(text, "eagle_scrub_damaged", metrics.scrub.damaged);
+    write_stat(text, metrics, &stats::SCRUB_PASSES);
+    write_stat(text, metrics, &stats::SCRUB_RECORDS);
+    write_stat(text, metrics, &stats::SCRUB_BYTES);
+    write_stat(text, metrics, &stats::SCRUB_FILE_PASSES);
+    write_stat(text, metrics, &stats::SCRUB_FILE_BYTES);
+    write_stat(text, metrics, &stats::SCRUB_DAMAGED);
 }
 
 fn stats(node: &InfoContext<'_>, text: &mut String) {
@@ -330,33 +340,33 @@ fn stats(node: &InfoContext<'_>, text: &mut String) {
     let [commands, bytes_in, bytes_out, ..] = metrics.rates;
     let errors: u64 = metrics.errors().map(|(_, count)| count).sum();
     let kbps = |count: f64| format!("{:.2}", count / 1024.0);
-    write_field(text, "total_connections_received", metrics.stats.connections);
-    write_field(text, "total_commands_processed", metrics.commands_processed());
+    write_stat(text, metrics, &stats::CONNECTIONS_RECEIVED);
+    write_stat(text, metrics, &stats::COMMANDS);
     write_field(text, "instantaneous_ops_per_sec", commands.round());
-    write_field(text, "total_net_input_bytes", metrics.stats.bytes_in);
-    write_field(text, "total_net_output_bytes", metrics.stats.bytes_out);
+    write_stat(text, metrics, &stats::NET_INPUT_BYTES);
+    write_stat(text, metrics, &stats::NET_OUTPUT_BYTES);
     write_zeros(text, &["total_net_repl_input_bytes", "total_net_repl_output_bytes"]);
     write_field(text, "instantaneous_input_kbps", kbps(bytes_in));
     write_field(text, "instantaneous_output_kbps", kbps(bytes_out));
     write_field(text, "instantaneous_input_repl_kbps", "0.00");
     write_field(text, "instantaneous_output_repl_kbps", "0.00");
-    write_field(text, "rejected_connections", metrics.stats.rejected);
+    write_stat(text, metrics, &stats::REJECTED_CONNECTIONS);
     let replicas = &node.shared.replicas;
     write_field(text, "sync_full", replicas.full_syncs.load(Ordering::Relaxed));
     write_field(text, "sync_partial_ok", replicas.partial_resyncs.load(Ordering::Relaxed));
     write_field(text, "sync_partial_err", replicas.refused_resyncs.load(Ordering::Relaxed));
     write_field(text, "expired_subkeys", metrics.shard.expired_fields);
-    write_field(text, "expired_keys", metrics.shard.expired);
+    write_stat(text, metrics, &stats::EXPIRED_KEYS);
     write_field(text, "expired_stale_perc", "0.00");
     write_zeros(text, &["expired_time_cap_reached_count", "expire_cycle_cpu_milliseconds"]);
-    write_field(text, "evicted_keys", metrics.shard.evicted);
-    write_field(text, "evicted_clients", metrics.stats.evicted_clients);
+    write_stat(text, metrics, &stats::EVICTED_KEYS);
+    write_stat(text, metrics, &stats::EVICTED_CLIENTS);
     write_field(text, "evicted_scripts", metrics.scripts.evicted);
     let (current_us, total_us) = node.shared.budget.exceeded_us(node.now.mono_us);
     write_field(text, "total_eviction_exceeded_time", total_us / 1000);
     write_field(text, "current_eviction_exceeded_time", current_us / 1000);
-    write_field(text, "keyspace_hits", metrics.shard.hits);
-    write_field(text, "keyspace_misses", metrics.shard.misses);
+    write_stat(text, metrics, &stats::KEYSPACE_HITS);
+    write_stat(text, metrics, &stats::KEYSPACE_MISSES);
     let [channels, patterns, shard_channels, prefixes] = metrics.subscription_counts;
     write_field(text, "pubsub_channels", channels);
     write_field(text, "pubsub_patterns", patterns);
@@ -392,7 +402,7 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
     write_field(text, "client_query_buffer_limit_disconnections", metrics.stats.closed_by_input);
     write_field(text, "client_output_buffer_limit_disconnections", metrics.stats.closed_by_output);
     write_zeros(text, &["reply_buffer_shrinks", "reply_buffer_expands"]);
-    write_field(text, "eventloop_cycles", metrics.stats.turns);
+    write_stat(text, metrics, &stats::TURNS);
     write_field(text, "eventloop_duration_sum", metrics.stats.turns_ns / 1000);
     write_field(text, "eventloop_duration_cmd_sum", metrics.commands_ns() / 1000);
     write_field(text, "instantaneous_eventloop_cycles_per_sec", turns.round());
@@ -413,10 +423,10 @@ fn io_stats(node: &InfoContext<'_>, text: &mut String) {
             metrics.stats.denied[reason as usize],
         );
     }
-    write_field(text, "commands_of_other_cores", metrics.stats.served);
-    write_field(text, "lent_turns", metrics.stats.lent_turns);
-    write_field(text, "compacted_records", metrics.shard.moved);
-    write_field(text, "compacted_bytes", metrics.shard.moved_bytes);
+    write_stat(text, metrics, &stats::REQUESTS_SERVED);
+    write_stat(text, metrics, &stats::LENT_TURNS);
+    write_stat(text, metrics, &stats::COMPACTED_RECORDS);
+    write_stat(text, metrics, &stats::COMPACTED_BYTES);
     write_field(text, "patches_written", metrics.shard.patches);
     write_field(text, "patches_folded", metrics.shard.merged_patches);
 }
@@ -486,7 +496,7 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
     );
     write_field(text, "master_sync_in_progress", u8::from(link.is_syncing));
     write_field(text, "slave_read_repl_offset", link.received);
-    write_field(text, "slave_repl_offset", link.offset);
+    write_stat(text, &link, &stats::LINK_OFFSET);
     if link.is_syncing {
         write_field(text, "master_sync_total_bytes", link.sync_total_bytes);
         write_field(text, "master_sync_read_bytes", link.sync_bytes);
@@ -502,11 +512,11 @@ fn primary_link_lines(node: &InfoContext<'_>, host: &str, port: &str, text: &mut
     write_field(text, "slave_priority", node.config.value("replica-priority"));
     write_field(text, "slave_read_only", u8::from(replica.is_read_only));
     write_field(text, "replica_announced", u8::from(replica.is_announced));
-    write_field(text, "eagle_link_lag_bytes", link.received.saturating_sub(link.offset));
+    write_stat(text, &link, &stats::LINK_LAG_BYTES);
     write_field(text, "eagle_link_copies", link.full_syncs);
     write_field(text, "eagle_link_resumptions", link.partial_resyncs);
-    write_field(text, "eagle_link_divergences", link.divergences);
-    write_field(text, "eagle_link_failed_full_syncs", link.failed_full_syncs);
+    write_stat(text, &link, &stats::LINK_DIVERGENCES);
+    write_stat(text, &link, &stats::LINK_FAILED_FULL_SYNCS);
     write_field(text, "eagle_link_backoff_ms", link.retry_unix_ms.saturating_sub(node.now.unix.0));
     write_field(text, "eagle_link_down_reason", &link.down_reason);
 }
