@@ -5,6 +5,8 @@
 //! As in Redis 7.2 (`src/acl.c: ACLLoadFromFile`), tokens are separated by single spaces, there are
 //! no quotes or comments, and all errors in a file are reported in one line.
 
+use std::fmt;
+
 use super::{
     Acl, AclUser, RuleError,
     selector::{ChannelDefault, has_whitespace},
@@ -15,66 +17,108 @@ use super::{
 pub(crate) const NO_CHANGE_WARNING: &str =
     "WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
 
+/// What is wrong with a line of an ACL file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum UserLineError {
+    /// The line does not start with `user` and a name.
+    NotUserLine,
+    /// This user name has whitespace.
+    InvalidName(String),
+    /// An earlier line defines this user.
+    DuplicateUser(String),
+    /// A selector is not closed.
+    UnmatchedParenthesis,
+    /// This rule names an unknown command or category. Such a name is no secret, so it is echoed.
+    UnknownCommand(String),
+    /// Another rule is invalid. It may hold a password, so it is not echoed.
+    InvalidRule(RuleError),
+}
+
+/// All errors of an ACL file. They are displayed as one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AclFileError {
+    path: String,
+    /// Each error, with its line number.
+    errors: Vec<(usize, UserLineError)>,
+}
+
+impl std::error::Error for AclFileError {}
+
+impl fmt::Display for AclFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The stray quote and the missing space are those of Redis.
+        for (number, error) in &self.errors {
+            let location = format!("{}:{number}", self.path);
+            match error {
+                UserLineError::NotUserLine => write!(
+                    f,
+                    "{location} should start with user keyword followed by the username. "
+                ),
+                UserLineError::InvalidName(name) => {
+                    write!(f, "'{location}: username '{name}' contains invalid characters. ")
+                }
+                UserLineError::DuplicateUser(name) => {
+                    write!(f, "WARNING: Duplicate user '{name}' found on line {number}. ")
+                }
+                UserLineError::UnmatchedParenthesis => {
+                    write!(f, "{location}: Unmatched parenthesis in selector definition.")
+                }
+                UserLineError::UnknownCommand(rule) => {
+                    let error = RuleError::UnknownCommand;
+                    write!(f, "{location}: Error in applying operation '{rule}': {error}. ")
+                }
+                UserLineError::InvalidRule(error) => write!(f, "{location}: {error}. "),
+            }?;
+        }
+        f.write_str(NO_CHANGE_WARNING)
+    }
+}
+
 /// Parses the contents of an ACL file. `path` is used in error messages.
 ///
 /// # Errors
-/// All errors, joined into one line.
-pub fn parse(text: &[u8], path: &str, channels: ChannelDefault) -> Result<Acl, String> {
-    let mut errors = String::new();
+/// At least one line is invalid.
+pub fn parse(text: &[u8], path: &str, channels: ChannelDefault) -> Result<Acl, AclFileError> {
+    let mut errors = Vec::new();
     let mut acl = Acl { users: Default::default(), next_user_id: 0 };
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = line.trim_ascii();
-        if !line.is_empty()
-            && let Err(message) =
-                add_user_line(&mut acl, line, &format!("{path}:{number}"), channels)
-        {
-            errors += &message;
+        if !line.is_empty() {
+            let found = add_user_line(&mut acl, line, channels);
+            errors.extend(found.into_iter().map(|error| (number, error)));
         }
     }
-    if errors.is_empty() { Ok(acl) } else { Err(errors + NO_CHANGE_WARNING) }
+    if errors.is_empty() { Ok(acl) } else { Err(AclFileError { path: path.to_owned(), errors }) }
 }
 
-/// Adds the user that a line defines. `location` is `path:line`, for error messages.
-fn add_user_line(
-    acl: &mut Acl,
-    line: &[u8],
-    location: &str,
-    channels: ChannelDefault,
-) -> Result<(), String> {
+/// Adds the user that a line defines, and returns the errors of the line.
+fn add_user_line(acl: &mut Acl, line: &[u8], channels: ChannelDefault) -> Vec<UserLineError> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let [b"user", name, rules @ ..] = tokens.as_slice() else {
-        return Err(format!(
-            "{location} should start with user keyword followed by the username. "
-        ));
+        return vec![UserLineError::NotUserLine];
     };
-    let display_name = String::from_utf8_lossy(name);
     if has_whitespace(name) {
-        return Err(format!(
-            "'{location}: username '{display_name}' contains invalid characters. "
-        ));
+        return vec![UserLineError::InvalidName(text(name))];
     }
     if acl.users.contains_key(*name) {
-        let number = location.rsplit(':').next().unwrap_or_default();
-        return Err(format!("WARNING: Duplicate user '{display_name}' found on line {number}. "));
+        return vec![UserLineError::DuplicateUser(text(name))];
     }
     let mut user = AclUser::new(name, 0, channels);
-    let mut errors = String::new();
+    let mut errors = Vec::new();
     let mut is_reported = false;
     match user::join_selector_args(rules) {
-        Err(_) => errors = format!("{location}: Unmatched parenthesis in selector definition."),
+        Err(_) => errors.push(UserLineError::UnmatchedParenthesis),
         Ok(rules) => {
             for rule in rules.iter().map(|rule| rule.trim_ascii()) {
                 match user.apply(rule, channels) {
                     Ok(()) => {}
-                    // An unknown command name is not a secret, so it can be echoed.
-                    Err(error @ RuleError::UnknownCommand) => {
-                        let rule = String::from_utf8_lossy(rule);
-                        errors +=
-                            &format!("{location}: Error in applying operation '{rule}': {error}. ");
+                    Err(RuleError::UnknownCommand) => {
+                        errors.push(UserLineError::UnknownCommand(text(rule)));
                     }
                     // Report only the first of the other errors: later ones may be caused by it.
                     Err(error) if !is_reported => {
-                        errors += &format!("{location}: {error}. ");
+                        errors.push(UserLineError::InvalidRule(error));
                         is_reported = true;
                     }
                     Err(_) => {}
@@ -83,7 +127,7 @@ fn add_user_line(
         }
     }
     acl.users.insert(name.to_vec(), user.into());
-    if errors.is_empty() { Ok(()) } else { Err(errors) }
+    errors
 }
 
 #[cfg(test)]
@@ -95,7 +139,7 @@ mod tests {
         // Recorded from Valkey 8.1.8.
         let text = b"user a on nopass ~x +get +nosuch foo\nuser a on\nfoo\nuser\nuser b (+get\n  \
                     user c on \"a\n\n";
-        let message = parse(text, "users.acl", ChannelDefault::None).unwrap_err();
+        let message = parse(text, "users.acl", ChannelDefault::None).unwrap_err().to_string();
         assert_eq!(
             message,
             "users.acl:1: Error in applying operation '+nosuch': Unknown command or category name \

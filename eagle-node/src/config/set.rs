@@ -82,8 +82,8 @@ impl fmt::Display for ConfigSetError {
                         "Failed to apply new oom_score_adj configuration, check server logs.",
                     ),
                     SetFailure::System(code) => {
-                        let text = io::Error::from_raw_os_error(*code).to_string();
-                        f.write_str(text.split(" (os error").next().unwrap_or(&text))
+                        let error = io::Error::from_raw_os_error(*code);
+                        f.write_str(&super::rewrite::os_error_text(&error))
                     }
                 }
             }

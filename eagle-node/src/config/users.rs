@@ -1,27 +1,57 @@
 //! Loads and saves the ACL file (`aclfile`).
 
-use std::{fs, io, path::Path};
+use std::{fmt, fs, io, path::Path};
 
-use super::{Config, rewrite};
-use crate::{
-    acl::file::{self, NO_CHANGE_WARNING},
-    config::encoding,
+use super::{
+    Config,
+    encoding::{self, ZeroByte},
+    rewrite,
 };
+use crate::acl::file::{self, AclFileError, NO_CHANGE_WARNING};
+
+/// Why the ACL file cannot be loaded. The messages are those of Redis.
+#[derive(Debug)]
+pub enum AclLoadError {
+    /// The file at this path cannot be read.
+    Unreadable(String, io::Error),
+    /// The file at this path is damaged.
+    Damaged(String, ZeroByte),
+    /// The file has invalid lines.
+    Invalid(AclFileError),
+}
+
+impl std::error::Error for AclLoadError {}
+
+impl fmt::Display for AclLoadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreadable(path, error) => {
+                let error = rewrite::os_error_text(error);
+                write!(f, "Error loading ACLs, opening file '{path}': {error}")
+            }
+            Self::Damaged(path, error) => {
+                write!(f, "{path}:{}: {error}. {NO_CHANGE_WARNING}", error.line)
+            }
+            Self::Invalid(error) => write!(f, "{error}"),
+        }
+    }
+}
 
 /// Returns the configuration with the users from its ACL file.
 ///
 /// # Errors
-/// Redis' error message for the problem in the file.
+/// The message of the [`AclLoadError`].
 pub fn load(config: &Config) -> Result<Config, String> {
+    with_file_users(config).map_err(|error| error.to_string())
+}
+
+fn with_file_users(config: &Config) -> Result<Config, AclLoadError> {
     let path = &config.aclfile;
-    let bytes = fs::read(path).map_err(|error| {
-        let error = error.to_string();
-        let error = error.split(" (os error").next().unwrap_or(&error);
-        format!("Error loading ACLs, opening file '{path}': {error}")
-    })?;
-    let text = encoding::decode(&bytes)
-        .map_err(|error| format!("{path}:{}: {error}. {NO_CHANGE_WARNING}", error.line))?;
-    let parsed = file::parse(&text, path, config.default_channels())?;
+    let bytes = fs::read(path).map_err(|error| AclLoadError::Unreadable(path.clone(), error))?;
+    let text =
+        encoding::decode(&bytes).map_err(|error| AclLoadError::Damaged(path.clone(), error))?;
+    let parsed =
+        file::parse(&text, path, config.default_channels()).map_err(AclLoadError::Invalid)?;
     Ok(Config { acl: parsed.inherit_user_ids(&config.acl).into(), ..config.clone() })
 }
 

@@ -30,7 +30,7 @@ use mlua::{
 use crate::origin::monotonic_ns;
 
 use super::{
-    ACL_CHECK_COMMAND, ScriptStep, bits, errors, json,
+    ACL_CHECK_COMMAND, EngineError, LibraryError, ScriptStep, bits, errors, json,
     library::{FunctionLibrary, LibraryFunction},
     msgpack, sha1_hex,
     stack::{self, CallBridge, CallBuffers},
@@ -231,7 +231,7 @@ impl ScriptEngine {
     ///
     /// # Errors
     /// The compile error and its location.
-    pub fn compile(&self, source: &[u8]) -> Result<Function, String> {
+    pub fn compile(&self, source: &[u8]) -> Result<Function, EngineError> {
         compile(&self.lua, source, "@user_script")
     }
 
@@ -240,10 +240,15 @@ impl ScriptEngine {
     ///
     /// # Errors
     /// The script does not compile, or there is no memory for it.
-    pub fn begin(&mut self, job: &ScriptJob, args: Args<'_>, keys: usize) -> Result<(), String> {
+    pub fn begin(
+        &mut self,
+        job: &ScriptJob,
+        args: Args<'_>,
+        keys: usize,
+    ) -> Result<(), EngineError> {
         assert!(!self.is_running && self.pending_start.is_none(), "one script at a time");
-        let (keys, argv) =
-            stack::keys_and_argv(&self.lua, args, keys).map_err(|error| error.to_string())?;
+        let (keys, argv) = stack::keys_and_argv(&self.lua, args, keys)
+            .map_err(|error| EngineError::Interpreter(error.to_string()))?;
         let (lua, prelude, loaded) = (self.lua.clone(), self.prelude.clone(), self.loaded.clone());
         match job {
             ScriptJob::Script { source, name } => {
@@ -274,7 +279,7 @@ impl ScriptEngine {
         }
     }
 
-    fn compiled(&mut self, source: &[u8], name: &str) -> Result<Function, String> {
+    fn compiled(&mut self, source: &[u8], name: &str) -> Result<Function, EngineError> {
         if let Some(function) = self.compiled.get(name) {
             return Ok(function.clone());
         }
@@ -289,9 +294,9 @@ impl ScriptEngine {
     fn start(
         &mut self,
         work: impl FnOnce(&Function, &Function) -> mlua::Result<(bool, Value)> + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), EngineError> {
         if self.fiber.done() {
-            return Err("not enough memory".to_owned());
+            return Err(EngineError::OutOfMemory);
         }
         self.signals.is_stopped.set(false);
         self.signals.is_resp3.set(false);
@@ -353,15 +358,14 @@ impl ScriptEngine {
     /// Runs a library's source, and returns the functions that it registers.
     ///
     /// # Errors
-    /// The error line for the client, without its code.
+    /// The source does not compile, fails, or runs for too long.
     pub fn load_library_functions(
         &mut self,
         source: &[u8],
-    ) -> Result<Vec<LibraryFunction>, String> {
-        compile(&self.lua, source, "@user_function")
-            .map_err(|error| format!("Error compiling function: {error}"))?;
+    ) -> Result<Vec<LibraryFunction>, LibraryError> {
+        compile(&self.lua, source, "@user_function").map_err(LibraryError::Compile)?;
         let (lua, prelude, source) = (self.lua.clone(), self.prelude.clone(), source.to_vec());
-        self.start(move |_, _| load(&lua, &prelude, &source))?;
+        self.start(move |_, _| load(&lua, &prelude, &source)).map_err(LibraryError::Start)?;
         let until_ns = (self.signals.clock)() + LOAD_MAX_NS;
         let step = loop {
             self.begin_slice();
@@ -383,7 +387,7 @@ impl ScriptEngine {
             Some(ScriptStep::Failed { line, .. }) => String::from_utf8_lossy(&line).into_owned(),
             _ => "ERR unknown error".to_owned(),
         };
-        Err(format!("Error registering functions: {message}"))
+        Err(LibraryError::Register(message))
     }
 }
 
@@ -420,7 +424,7 @@ pub(super) fn create_values<T>(
     created
 }
 
-fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
+fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, EngineError> {
     // The `#!` line is left empty, so that the line numbers stay the same.
     let code_start = if source.starts_with(b"#!") {
         source.iter().position(|byte| *byte == b'\n')
@@ -435,8 +439,8 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
         lua.set_memory_limit(limit_before).and(compiled)
     });
     compiled.map_err(|error| match error {
-        Error::SyntaxError { message, .. } => message,
-        error => error.to_string(),
+        Error::SyntaxError { message, .. } => EngineError::Syntax(message),
+        error => EngineError::Interpreter(error.to_string()),
     })
 }
 

@@ -1,6 +1,8 @@
 //! The flags that scripts and functions declare, with `#!lua flags=...` or in
 //! `redis.register_function`.
 
+use super::ShebangError;
+
 /// The declared flags of a script or function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScriptFlags(u8);
@@ -66,27 +68,27 @@ impl ScriptFlags {
 /// unrestricted.
 ///
 /// # Errors
-/// The error line, without its code.
-pub fn parse_shebang_flags(source: &[u8]) -> Result<Option<ScriptFlags>, String> {
+/// The line is malformed, or names an unknown engine, option or flag.
+pub fn parse_shebang_flags(source: &[u8]) -> Result<Option<ScriptFlags>, ShebangError> {
     if !source.starts_with(b"#!") {
         return Ok(None);
     }
-    let end = source.iter().position(|byte| *byte == b'\n').ok_or("Invalid script shebang")?;
+    let end = source.iter().position(|byte| *byte == b'\n').ok_or(ShebangError::Unterminated)?;
     let line = String::from_utf8_lossy(&source[..end]);
     let mut tokens = line.split(' ').filter(|option| !option.is_empty());
     let engine = tokens.next().unwrap_or_default();
     if engine != "#!lua" {
-        return Err(format!("Unexpected engine in script shebang: {engine}"));
+        return Err(ShebangError::UnknownEngine(engine.to_owned()));
     }
     let mut declared = ScriptFlags::default();
     for option in tokens {
         let flags = option
             .strip_prefix("flags=")
-            .ok_or_else(|| format!("Unknown lua shebang option: {option}"))?;
+            .ok_or_else(|| ShebangError::UnknownOption(option.to_owned()))?;
         for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
             let found = ScriptFlags::find(flag);
-            declared = declared
-                .union(found.ok_or_else(|| format!("Unexpected flag in script shebang: {flag}"))?);
+            declared =
+                declared.union(found.ok_or_else(|| ShebangError::UnknownFlag(flag.to_owned()))?);
         }
     }
     Ok(Some(declared))

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use eagle_resp::words;
 use eagle_shard::rdb;
 
-use super::{ScriptEngine, ScriptFlags};
+use super::{LibraryError, ScriptEngine, ScriptFlags};
 
 /// A function of a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,8 +95,8 @@ impl LibrarySet {
     /// Returns a copy with the change applied.
     ///
     /// # Errors
-    /// The error line, without its code.
-    pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, String> {
+    /// The change is invalid, or conflicts with the existing libraries.
+    pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, LibraryError> {
         match change {
             LibraryChange::Load { source, replaces } => self.with_library(source, *replaces),
             LibraryChange::Delete { name } => self.without_library(name),
@@ -124,15 +124,15 @@ impl LibrarySet {
     /// Returns a copy with the library that this source defines.
     ///
     /// # Errors
-    /// The error line, without its code.
-    pub fn with_library(&self, source: &[u8], replaces: bool) -> Result<Self, String> {
+    /// The source is invalid, or the name of the library or of a function is taken.
+    pub fn with_library(&self, source: &[u8], replaces: bool) -> Result<Self, LibraryError> {
         let name = parse_library_name(source)?;
         if self.all.contains_key(&name) && !replaces {
-            return Err(format!("Library '{name}' already exists"));
+            return Err(LibraryError::LibraryExists(name));
         }
         let functions = ScriptEngine::default().load_library_functions(source)?;
         if functions.is_empty() {
-            return Err("No functions registered".to_owned());
+            return Err(LibraryError::NoFunctions);
         }
         let mut all = self.all.clone();
         all.remove(&name);
@@ -140,7 +140,7 @@ impl LibrarySet {
         if let Some(function) =
             functions.iter().find(|function| others.find(function.name.as_bytes()).is_some())
         {
-            return Err(format!("Function {} already exists", function.name));
+            return Err(LibraryError::FunctionExists(function.name.clone()));
         }
         let Self { mut all } = others;
         all.insert(
@@ -154,10 +154,10 @@ impl LibrarySet {
     ///
     /// # Errors
     /// The library does not exist.
-    pub fn without_library(&self, name: &[u8]) -> Result<Self, String> {
+    pub fn without_library(&self, name: &[u8]) -> Result<Self, LibraryError> {
         let mut all = self.all.clone();
         let removed = std::str::from_utf8(name).ok().and_then(|name| all.remove(name));
-        removed.map(|_| Self { all }).ok_or_else(|| "Library not found".to_owned())
+        removed.map(|_| Self { all }).ok_or(LibraryError::NotFound)
     }
 
     /// The sources of all libraries, as a snapshot stores them. [`LibraryChange::Load`] restores
@@ -176,15 +176,9 @@ impl LibrarySet {
     /// Returns a copy with the libraries of a dump.
     ///
     /// # Errors
-    /// The error line, without its code.
-    pub fn restore(&self, payload: &[u8], policy: RestorePolicy) -> Result<Self, String> {
-        let sources = rdb::load_functions(payload).map_err(|refused| {
-            let line = match refused {
-                rdb::PayloadError::Checksum => "DUMP payload version or checksum are wrong",
-                rdb::PayloadError::Malformed => "given type is not a function",
-            };
-            line.to_owned()
-        })?;
+    /// The payload is invalid, or the name of a library or of a function is taken.
+    pub fn restore(&self, payload: &[u8], policy: RestorePolicy) -> Result<Self, LibraryError> {
+        let sources = rdb::load_functions(payload).map_err(LibraryError::Payload)?;
         let mut new = Self::default();
         for source in &sources {
             new = new.with_library(source, false)?;
@@ -193,12 +187,12 @@ impl LibrarySet {
             if policy == RestorePolicy::Flush { Self::default() } else { self.clone() };
         for name in new.all.keys() {
             if joined.all.remove(name).is_some() && policy == RestorePolicy::Append {
-                return Err(format!("Library {name} already exists"));
+                return Err(LibraryError::RestoredLibraryExists(name.clone()));
             }
         }
         for function in new.iter().flat_map(|library| &library.functions) {
             if joined.find(function.name.as_bytes()).is_some() {
-                return Err(format!("Function {} already exists", function.name));
+                return Err(LibraryError::FunctionExists(function.name.clone()));
             }
         }
         joined.all.extend(new.all);
@@ -209,35 +203,31 @@ impl LibrarySet {
 /// Parses a library's name from its first line.
 ///
 /// # Errors
-/// The error line, without its code.
-pub fn parse_library_name(source: &[u8]) -> Result<String, String> {
+/// The `#!` line is missing or invalid.
+pub fn parse_library_name(source: &[u8]) -> Result<String, LibraryError> {
     if !source.starts_with(b"#!") {
-        return Err("Missing library metadata".to_owned());
+        return Err(LibraryError::MissingMetadata);
     }
     let line = source.iter().position(|byte| *byte == b'\n').map(|end| &source[2..end]);
     let tokens = line.and_then(words::split).filter(|tokens| !tokens.is_empty());
-    let tokens = tokens.ok_or("Invalid library metadata")?;
+    let tokens = tokens.ok_or(LibraryError::InvalidMetadata)?;
     let text = |token: &[u8]| String::from_utf8_lossy(token).into_owned();
     let mut name = None;
     for token in &tokens[1..] {
         match token.split_at_checked(5) {
             Some((key, _)) if key.eq_ignore_ascii_case(b"name=") && name.is_some() => {
-                return Err(
-                    "Invalid metadata value, name argument was given multiple times".to_owned()
-                );
+                return Err(LibraryError::RepeatedName);
             }
             Some((key, value)) if key.eq_ignore_ascii_case(b"name=") => name = Some(text(value)),
-            _ => return Err(format!("Invalid metadata value given: {}", text(token))),
+            _ => return Err(LibraryError::UnknownMetadata(text(token))),
         }
     }
-    let name = name.ok_or("Library name was not given")?;
+    let name = name.ok_or(LibraryError::MissingName)?;
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        let line = "Library names can only contain letters, numbers, or underscores(_) and must be \
-                    at least one character long";
-        return Err(line.to_owned());
+        return Err(LibraryError::InvalidName);
     }
     if !tokens[0].eq_ignore_ascii_case(b"lua") {
-        return Err(format!("Engine '{}' not found", text(&tokens[0])));
+        return Err(LibraryError::UnknownEngine(text(&tokens[0])));
     }
     Ok(name)
 }

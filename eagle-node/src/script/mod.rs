@@ -25,6 +25,7 @@ mod errors;
 pub mod flags;
 mod json;
 pub mod library;
+mod load_error;
 mod msgpack;
 pub mod outline;
 mod output;
@@ -38,6 +39,7 @@ use mlua::Value;
 
 pub use engine::{ScriptEngine, ScriptJob};
 pub use flags::{ScriptFlags, parse_shebang_flags};
+pub use load_error::{EngineError, LibraryError, ShebangError};
 pub use reply::{ReplyErrors, write};
 pub use stack::CallArgs;
 
@@ -99,7 +101,7 @@ mod tests {
         let job = ScriptJob::Script { source: source.as_bytes().into(), name: String::new() };
         let args: eagle_resp::OwnedArgs = [&b"k"[..]].iter().chain(argv).copied().collect();
         if let Err(error) = engine.begin(&job, args.as_args(), 1) {
-            return error;
+            return error.to_string();
         }
         let mut reply = None;
         loop {
