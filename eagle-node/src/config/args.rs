@@ -43,39 +43,40 @@ pub const SUBCOMMANDS: &[CliSubcommand] = &[
     CliSubcommand {
         name: "topology",
         arguments: "[FILE] [--DIRECTIVE VALUE...]...",
-        description: "Shows the cores, NUMA nodes and directories that a server with these options would \
-               use, and why.",
+        description: "Shows the cores, NUMA nodes and directories that a server with these options \
+                      would use, and why.",
     },
     CliSubcommand {
         name: "doctor",
         arguments: "[--json] [FILE] [--DIRECTIVE VALUE...]...",
-        description: "Checks whether this machine suits a server with these options, and says what to \
-               change. Exit code 0: nothing, 1: something, 2: the server would not start.",
+        description: "Checks whether this machine suits a server with these options, and says what \
+                      to change. Exit code 0: nothing, 1: something, 2: the server would not \
+                      start.",
     },
     CliSubcommand {
         name: "check",
         arguments: "--dir DIR [--json]",
-        description: "Checks the pools of a stopped server for damage, and changes nothing. Exit code 0: \
-               sound, 1: damaged, 2: unreadable.",
+        description: "Checks the pools of a stopped server for damage, and changes nothing. Exit \
+                      code 0: sound, 1: damaged, 2: unreadable.",
     },
     CliSubcommand {
         name: "cluster",
         arguments: "status|leave|transfer|recover [FILE] [--DIRECTIVE VALUE...]...",
-        description: "Shows the cluster of a running node, takes the node out of it, or lets another node \
-               lead. 'recover' makes a stopped node a cluster of its own. Exit code 0: done, 1: \
-               refused, 2: no answer.",
+        description: "Shows the cluster of a running node, takes the node out of it, or lets \
+                      another node lead. 'recover' makes a stopped node a cluster of its own. Exit \
+                      code 0: done, 1: refused, 2: no answer.",
     },
     CliSubcommand {
         name: "snapshot",
         arguments: "verify|info [--json] FILE",
-        description: "Checks a snapshot of Redis, Valkey or EagleDB, or shows its contents. Exit code 0: \
-               sound, 1: damaged, 2: unreadable.",
+        description: "Checks a snapshot of Redis, Valkey or EagleDB, or shows its contents. Exit \
+                      code 0: sound, 1: damaged, 2: unreadable.",
     },
     CliSubcommand {
         name: "generate",
         arguments: "config|man|bash|zsh|fish",
-        description: "Prints the annotated default configuration, the man page, or the completions of a \
-               shell.",
+        description: "Prints the annotated default configuration, the man page, or the completions \
+                      of a shell.",
     },
 ];
 

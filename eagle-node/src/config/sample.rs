@@ -18,9 +18,9 @@ const HEAD: &str = "\
 # To change a directive, remove the # before it.
 #
 # Lines are `directive value...` as in redis.conf. Sizes take kb, mb and gb. `include FILE` reads
-# another file at this place. Of several lines with the same directive the last one wins.
+# another file at that line. Of several lines with the same directive the last one wins.
 #
-# Variables win over this file (EAGLE_CONF_MAXMEMORY=2gb), and flags over both (--maxmemory 2gb).
+# Variables override this file (EAGLE_CONF_MAXMEMORY=2gb). Flags override both (--maxmemory 2gb).
 # CONFIG SET changes a running server, except for directives that are marked \"only at start\".
 #
 # `eagle-node generate config` prints this file. `eagle-node doctor FILE` checks whether this

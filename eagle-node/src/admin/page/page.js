@@ -1,12 +1,12 @@
-/* The page: asks the node, and shows its answers. */
-const EVERY_MS = 1000, HISTORY_EVERY = 2, PATIENCE_MS = 5000, WINDOW = 10, SILENT_MS = 1000;
+/* The status page: polls the node, and renders the responses. */
+const EVERY_MS = 1000, HISTORY_EVERY = 2, TIMEOUT_MS = 5000, WINDOW = 10, UNRESPONSIVE_MS = 1000;
 const COMMANDS_MAX = 16, DATABASES_MAX = 8, ERRORS_MAX = 6;
 const $ = id => document.getElementById(id);
 const samples = [];
 let refreshes = 0, last = 0;
 
 const CHARTS = [
-  new Chart("ops-chart", "Commands a second", count, [["commands/s", "commands_per_s"]]),
+  new Chart("ops-chart", "Commands per second", count, [["commands/s", "commands_per_s"]]),
   new Chart("latency-chart", "Latency", us, [["p50", "p50_us"], ["p99", "p99_us"]]),
   new Chart("memory-chart", "Memory", bytes, [["used", "memory_bytes"], ["resident", "rss_bytes"]]),
   new Chart("keys-chart", "Keys", count, [["keys", "keys"]]),
@@ -16,7 +16,7 @@ const CHARTS = [
 
 function text(id, value) { $(id).textContent = value; }
 
-/* The parts that are there, with dots between them. */
+/* Joins the non-empty parts with dots. */
 const list = (...parts) => parts.filter(part => part).join(" · ");
 
 /* A number and its name, if it is not 0. */
@@ -76,7 +76,7 @@ function showState(h) {
   text("reasons", h.state === "ready" ? "" : list(...h.reasons));
   text("advice", h.advice || "");
   document.title = "EagleDB " + (h.port ? ":" + h.port + " " : "") + state.textContent;
-  const facts = [["version", h.version], ["answers as Redis", h.redis_version], ["pid", h.pid]];
+  const facts = [["version", h.version], ["Redis version", h.redis_version], ["pid", h.pid]];
   if (h.uptime_s != null) {
     facts.push(["up", span(h.uptime_s)], ["port", h.port || "none"]);
     facts.push(["shards", h.shards], ["sync", h.sync]);
@@ -109,7 +109,7 @@ function showNow(h, then) {
   const ever = h.request_wait_us;
   const waited = between(then.request_wait_ns_buckets, h.request_wait_ns_buckets, [.5, 1]);
   const [usual, longest] = (waited || [ever.p50, ever.max]).map(us);
-  text("wait-sub", ever.count ? "before that a wait of " + usual + ", at most " + longest : "");
+  text("wait-sub", ever.count ? "queued for " + usual + ", at most " + longest : "");
 
   const part = () => percent(m.used_bytes, m.max_bytes) + " of " + bytes(m.max_bytes);
   text("memory", bytes(m.used_bytes));
@@ -129,14 +129,15 @@ function showNow(h, then) {
   text("net-sub", list("in " + bytes(received) + "/s", "out " + bytes(sent) + "/s"));
 }
 
-/* Since when a node is not reached. */
-const unreached = ({ silence_s: s }) => "not reached" + (s == null ? "" : " for " + span(Math.round(s)));
+/* How long a node has been unreachable. */
+const unreachable = ({ silence_s: s }) =>
+  "unreachable" + (s == null ? "" : " for " + span(Math.round(s)));
 
-/* Whom a node follows, and whether it could take over. */
-const role = ({ primary, is_in_sync: has_all }) => {
+/* A node's primary, and whether it could take over. */
+const role = ({ primary, is_in_sync: inSync }) => {
   if (!primary) return "primary";
   const text = "replica of " + primary.slice(0, 8);
-  return has_all ? text : { text: text + ", not in sync", className: "bad" };
+  return inSync ? text : { text: text + ", not in sync", className: "bad" };
 };
 
 function showCluster(c) {
@@ -144,10 +145,10 @@ function showCluster(c) {
   if (!c) return;
   const slots = count(c.slots_assigned) + " of 16384 slots have an owner";
   text("cluster-sub", list(slots, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
-  table("nodes", ["node", "address", "role", "slots", "part", "link"], c.nodes.map(node => [
+  table("nodes", ["node", "address", "role", "slots", "Raft role", "link"], c.nodes.map(node => [
     node.id.slice(0, 8) + (node.is_this_node ? " (this)" : ""), node.host + ":" + node.port,
-    role(node), count(node.slots), node.is_leader ? "leads" : node.votes ? "votes" : "learns",
-    node.is_linked ? "ok" : { text: unreached(node), className: "bad" },
+    role(node), count(node.slots), node.is_leader ? "leader" : node.votes ? "voter" : "learner",
+    node.is_linked ? "ok" : { text: unreachable(node), className: "bad" },
   ]));
 }
 
@@ -157,13 +158,14 @@ function showCores(cores) {
     { text: part.toFixed(0) + " %", className: "meter", part: Math.min(100, part) }
   );
   const state = core => {
-    const bad = core.silent_ms > SILENT_MS ? "silent " + span(Math.round(core.silent_ms / 1000))
+    const bad = core.silent_ms > UNRESPONSIVE_MS
+      ? "unresponsive " + span(Math.round(core.silent_ms / 1000))
       : core.has_failed ? "failed" : core.lacks_space ? "no space" : "";
     return bad ? { text: bad, className: "bad" } : "ok";
   };
   const head = ["core", "busy", "commands/s", "clients", "keys", "memory", "wait p99", "served",
-    "asked", "message p99", "state"];
-  table("cores", head, cores.map(core => core.keys == null ? [core.core, "starts"] : [
+    "in flight", "message p99", "state"];
+  table("cores", head, cores.map(core => core.keys == null ? [core.core, "starting"] : [
     core.core, busy(core), count(core.commands_per_s), count(core.connections), count(core.keys),
     bytes(core.memory_bytes), p99(core.request_wait_us), count(core.questions_served),
     count(core.questions_in_flight), p99(core.message_wait_us), state(core),
@@ -179,9 +181,9 @@ function showCommands(commands) {
   }));
 }
 
-/* Most used keys, largest keys, slowest commands. */
+/* Hot keys, largest keys, slowest commands. */
 function showKeys(k) {
-  table("hot", ["most used key", "time", "of all"], k.by_time.map(one =>
+  table("hot", ["hot key", "time", "of all"], k.by_time.map(one =>
     [one.key, us(one.us), one.percent + " %"]));
   table("large", ["largest key", "type", "memory"], k.largest.map(one =>
     [(one.db ? "db" + one.db + " " : "") + one.key, one.type, bytes(one.bytes)]));
@@ -201,9 +203,9 @@ function showPool(h, p) {
   const file = p.mode === "none" ? ["none: nothing is kept"]
     : [bytes(p.bytes), p.mode, some(p.growths_failed, "growths failed")];
   table("pool", [], [
-    [key("living records", "live"), list(bytes(p.log_live_bytes), percent(p.log_live_bytes, log))],
+    [key("live records", "live"), list(bytes(p.log_live_bytes), percent(p.log_live_bytes, log))],
     [key("dead records", "dead"), list(bytes(p.log_dead_bytes), percent(p.log_dead_bytes, log))],
-    [key("other space of extents", "free"),
+    [key("unused extent space", "free"),
       list(bytes(Math.max(0, all - log)), "extents of " + bytes(p.extent_bytes))],
     ["file", list(...file)],
     ["compacted", list(bytes(p.compacted_bytes), count(p.compacted_records) + " records")],
@@ -231,33 +233,34 @@ function showDetails(h, m) {
   ]);
 }
 
-async function ask(path) {
-  const signal = AbortSignal.timeout(PATIENCE_MS);
+async function fetchJson(path) {
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
   return (await fetch(path, { signal, cache: "no-store" })).json();
 }
 
 async function refresh() {
   const time = () => new Date(last).toLocaleTimeString("en-GB");
   try {
-    show(await ask("health"));
+    show(await fetchJson("health"));
     if (refreshes % HISTORY_EVERY === 0) {
-      const history = await ask("history");
+      const history = await fetchJson("history");
       CHARTS.forEach(chart => chart.draw(history));
     }
-    if ($("measure").open) showKeys(await ask("keys"));
+    if ($("measure").open) showKeys(await fetchJson("keys"));
     last = Date.now();
     document.body.dataset.refreshes = ++refreshes;
     text("when", "As of " + time() + ".");
   } catch (error) {
-    $("state").textContent = "no answer";
+    $("state").textContent = "no response";
     $("state").className = "state away";
-    text("when", (last ? "No answer since " + time() : "No answer") + ": " + error.message + ".");
+    const problem = last ? "No response since " + time() : "No response";
+    text("when", problem + ": " + error.message + ".");
   } finally {
     setTimeout(next, EVERY_MS);
   }
 }
 
-/* While nobody looks, nothing is asked. */
+/* Polling pauses while the page is hidden. */
 function next() {
   if (document.hidden) document.addEventListener("visibilitychange", next, { once: true });
   else refresh();

@@ -1,12 +1,12 @@
-/* Explanations. A word of the page that is named here shows its text on hover and on focus. */
+/* Tooltips. A label of the page that is listed here shows its text on hover and on focus. */
 const WORDS = {
-  "commands": "Commands that clients sent, a second. The chart has the mean of every two seconds.",
+  "commands": "Client commands per second. The chart has the mean of every two seconds.",
   "latency": "How long commands took in the server, without the network.",
   "p50": "Half of the commands were faster.",
   "p99": "99 of 100 commands were faster.",
   "p99.9": "999 of 1000 commands were faster.",
-  "wait": "How long a request waits before its core looks at it. The server measures it with "
-    + "probes, so it has a value while no client asks.",
+  "wait": "How long a request waits before its core reads it. The server measures it with "
+    + "probes, so it has a value without any client.",
   "memory": "Used: data, index and connections, which count towards maxmemory. Resident: memory of "
     + "the whole process.",
   "keys": "Keys in all databases.",
@@ -14,37 +14,37 @@ const WORDS = {
   "network": "Bytes received from clients and sent to them.",
   "cores": "Each core owns one shard of the data and serves its own connections.",
   "busy": "Share of the time in which the core had work. At 100 %, clients wait.",
-  "commands/s": "Commands of the core's own clients, a second.",
-  "wait p99": "99 of 100 requests waited less than this before the core looked at them.",
+  "commands/s": "Commands per second of the core's own clients.",
+  "wait p99": "99 of 100 requests waited less than this before the core read them.",
   "served": "Commands that this core executed for clients of other cores.",
-  "asked": "Commands that other cores execute for this one at the moment.",
+  "in flight": "Requests of this core that other cores are executing.",
   "message p99": "99 of 100 messages of other cores waited less than this for the core.",
-  "state": "silent: the core executes one long command. failed: the disk reported an error. Check "
-    + "the disk, then restart the server. no space: free disk space, or delete keys.",
+  "state": "unresponsive: the core executes one long command. failed: the disk reported an error. "
+    + "Check the disk, then restart the server. no space: free disk space, or delete keys.",
   "failed": "Calls that ended in an error.",
-  "rejected": "Requests refused before they were executed: syntax, password, rights or memory.",
+  "rejected": "Requests rejected before execution: syntax, password, permissions or memory.",
   "cluster": "The nodes that share the data. Each key belongs to one of 16384 slots.",
-  "role": "A primary takes writes. A replica in sync has every write that was acknowledged, and "
+  "role": "A primary accepts writes. An in-sync replica has every acknowledged write, and "
     + "can take over.",
-  "part": "The leader orders changes of the cluster. Voters elect it. Learners follow.",
-  "slots": "Slots whose keys this node has.",
-  "costly": "The server counts them only while this is open. Times are of the commands on a key, "
-    + "since then. Large keys are found little by little.",
+  "Raft role": "The leader orders cluster changes. Voters elect it. Learners do not vote.",
+  "slots": "Slots that this node owns.",
+  "costly": "The server collects these only while this panel is open. A time is the total of all "
+    + "commands on a key since then. Large keys are found by an incremental scan.",
   "pools": "Each core appends its data to a log of records, kept in a pool.",
-  "living records": "Records that hold present data.",
+  "live records": "Records that hold current data.",
   "dead records": "Records that were overwritten, deleted or expired. Compaction frees them.",
-  "other space of extents": "The log grows by extents. This part of them has no record.",
+  "unused extent space": "The log grows by extents. This part of them has no record.",
   "file": "What the pools take on the disk.",
-  "compacted": "Living records that were moved so that the space of dead ones could be freed.",
+  "compacted": "Live records that were moved so that the space of dead ones could be freed.",
   "commits": "A commit writes what one turn of a core changed to the pool's file.",
   "written, synced": "Bytes written to the pools' files, and how often they were synced.",
   "recovery": "What the server found in its pools when it started.",
-  "scrub": "In quiet times the server reads its records again and checks them.",
+  "scrub": "While idle, the server verifies its records.",
   "index": "The hash tables that find each key.",
   "tables of collections": "Memory of large hashes, sets, sorted sets and lists, beyond their "
     + "records.",
   "connections": "Memory of connections and their buffers.",
-  "peak": "The most memory that was ever used.",
+  "peak": "The highest memory use since the start.",
   "machine": "Memory of the machine.",
   "policy": "The keys that the server evicts when maxmemory is reached.",
   "sync": "When writes are synced to the disk: the directive sync, or appendfsync.",

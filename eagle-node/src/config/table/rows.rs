@@ -77,8 +77,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     fixed("admin-bind", ValueFormat::Addresses, "127.0.0.1 -::1",
         ConfigField::Words(|c| &mut c.admin_bind),
         "addresses for admin-port, which has no password")
-        .long("The addresses on which admin-port listens. It has no password. Name only addresses \
-               whose users may read the figures."),
+        .long("The addresses on which admin-port listens. It has no password. List only addresses \
+               whose users may read the metrics."),
     fixed("unixsocket", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.unixsocket),
         "path of a Unix socket for clients, \"\" for none")
         .long("The path of a Unix socket for clients on this machine. \"\" opens none."),
@@ -101,13 +101,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                memory and 16 MB of disk before it has any data. The next start with another number \
                moves the keys to their new shards first."),
     fixed("together", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.together),
-        "patterns of keys that lie on one shard, such as \"bull:*:\"")
-        .long("Patterns of keys that belong together. A pattern matches the beginning of a key, \
-               and * stands for any characters, as few as possible. All keys with the same \
-               beginning lie on one shard, as if it were their hash tag: with \"bull:*:\" all keys \
-               of a queue of BullMQ do. So transactions and scripts on them take less CPU time. \
-               Keys with a hash tag keep to that. The next start with other patterns moves the \
-               keys to their new shards first. A cluster has no such patterns."),
+        "patterns of keys that share a shard, such as \"bull:*:\"")
+        .long("Patterns of keys that belong together. A pattern matches a prefix of a key, and * \
+               stands for any characters, as few as possible. All keys with the same prefix are \
+               stored on one shard, as if it were their hash tag: with \"bull:*:\" all keys of a \
+               BullMQ queue share a shard. So transactions and scripts on them take less CPU time. \
+               A hash tag takes precedence. The next start with other patterns moves the keys to \
+               their new shards first. Patterns are not available in cluster mode."),
     fixed("pool", ValueFormat::Choice(PoolMode::NAMES), "auto", ConfigField::Pool,
         "where data is kept; 'none' keeps it in memory only")
         .long("Where the server keeps the data. 'file' writes it to a file for each shard, and \
@@ -115,8 +115,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                files otherwise. 'none' writes no pool: a restart loses all keys that are not in a \
                snapshot."),
     live("sync", ValueFormat::Choice(SyncMode::NAMES), "everysec", ConfigField::Sync,
-        "what a reply survives: a crash, or a power failure too").alias("appendfsync")
-        .long("What the data in a reply survives. 'always' survives a power failure. 'everysec' \
+        "what a write survives: a crash, or a power failure too").alias("appendfsync")
+        .long("What an acknowledged write survives. 'always' survives a power failure. 'everysec' \
                survives a crash of the server, and a power failure except for the last second. \
                'no' survives a crash of the server. With 'appendonly no' the default is 'no'."),
     live("appendonly", ValueFormat::Flag, "yes", ConfigField::AppendOnly,
@@ -142,13 +142,13 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                newer data. 0 saves the index only when the server stops."),
     fixed("accept-damage", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.accept_damage),
         "start without records that are damaged")
-        .long("Start even if saved records are damaged, and leave them out. Older values of \
-               damaged keys may come back. The damaged bytes are copied to a quarantine file."),
+        .long("Start even if saved records are damaged, and skip them. Older values of damaged \
+               keys may come back. The damaged bytes are copied to a quarantine file."),
     live("scrub-mb-per-second", ValueFormat::Integer(0, 100_000), "4",
         ConfigField::U32(|c| &mut c.scrub_mb_per_second),
         "MB a second that each shard checks for damage")
-        .long("How many megabytes a second each shard reads again to look for damage, in memory \
-               and on the disk. 0 turns this off."),
+        .long("How many megabytes a second each shard verifies to detect damage, in memory and on \
+               the disk. 0 turns this off."),
     live("spin-us", ValueFormat::Integer(0, 1000), "100", ConfigField::U32(|c| &mut c.spin_us),
         "microseconds that an idle core polls before it sleeps")
         .long("How long an idle core polls for new requests before it sleeps, in microseconds. It \
@@ -156,9 +156,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                little slower."),
     live("lend-cores", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.lends_cores),
         "serve short requests for a sleeping core without waking it")
-        .long("If a command needs a shard whose core sleeps, the core of the client does that part \
-               itself. This saves CPU time and shortens replies. With no, each core is woken for \
-               its own shard."),
+        .long("If a command needs a shard whose core sleeps, the core of the client executes that \
+               part itself. This saves CPU time and shortens replies. With 'no', each core is \
+               woken for its own shard."),
     fixed("databases", ValueFormat::Integer(1, 65535), "16", ConfigField::U16(|c| &mut c.databases),
         "number of databases")
         .long("The number of databases that SELECT can choose."),
@@ -180,7 +180,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("tcp-keepalive", ValueFormat::Integer(0, I32), "300",
         ConfigField::U32(|c| &mut c.tcp_keepalive_s),
         "seconds between TCP keep-alives, 0 for none").by_runtime()
-        .long("How many seconds a connection is silent before TCP checks that the client still \
+        .long("How many seconds a connection is idle before TCP checks that the client still \
                exists. 0 turns this off."),
     live("disable-thp", ValueFormat::Flag, "yes", ConfigField::Flag(|c| &mut c.disable_thp),
         "use small memory pages for data").at_start()
@@ -193,9 +193,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "password of the default user, \"\" for none")
         .long("The password of the default user. \"\" is no password."),
     fixed("aclfile", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.aclfile),
-        "file with the users and their rights, \"\" for none")
-        .long("The file with the users and their rights. ACL LOAD reads it and ACL SAVE writes it. \
-               \"\" is no file: 'user' lines of the configuration file name them."),
+        "file with the users and their permissions, \"\" for none")
+        .long("The file with the users and their permissions. ACL LOAD reads it and ACL SAVE \
+               writes it. \"\" is no file: 'user' lines of the configuration file define them."),
     live("acl-pubsub-default", ValueFormat::Choice(&["allchannels", "resetchannels"]),
         "resetchannels", ConfigField::Choice(|c| &mut c.acl_pubsub_default),
         "whether new users may use channels")
@@ -222,8 +222,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         "log lines of JSON")
         .long("Write each line of the log as JSON."),
     fixed("supervised", ValueFormat::Choice(SupervisorMode::NAMES), "no", ConfigField::Supervision,
-        "service manager that is told when the server is ready")
-        .long("The service manager that is told when the server is ready, alive and stopping: \
+        "service manager that is notified when the server is ready")
+        .long("The service manager that is notified when the server is ready, alive and stopping: \
                systemd (Type=notify, WatchdogSec) or upstart (expect stop). 'auto' chooses by the \
                environment."),
     live("hash-max-listpack-entries", ValueFormat::Integer(0, MAX), "512",
@@ -296,7 +296,7 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("maxmemory", ValueFormat::Memory(0, MAX), "0", ConfigField::U64(|c| &mut c.maxmemory),
         "memory for data, 0 for no limit")
         .long("The memory that data may take. At the limit, maxmemory-policy decides. Buffers of \
-               clients do not count, and up to a hundredth is for the program itself. 0 is no \
+               clients do not count, and up to 1 % is reserved for the program itself. 0 is no \
                limit."),
     live("maxmemory-clients", ValueFormat::MemoryOrPercent, "0",
         ConfigField::I64(|c| &mut c.maxmemory_clients),
@@ -317,18 +317,20 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                and take longer."),
     live("lfu-log-factor", ValueFormat::Integer(0, I32), "10",
         ConfigField::U32(|c| &mut c.lfu_log_factor),
-        "how slowly the use counts of LFU grow")
-        .long("How slowly the use counts of the 'lfu' policies grow. With a higher value, they \
-               tell apart keys that are used more often."),
+        "how slowly the access counters of LFU grow")
+        .long("How slowly the access counters of the 'lfu' policies grow. With a higher value, \
+               they distinguish keys that are accessed more often."),
     live("lfu-decay-time", ValueFormat::Integer(0, I32), "1",
         ConfigField::U32(|c| &mut c.lfu_decay_time),
-        "minutes until a use count of LFU falls by one")
-        .long("After how many minutes the use count of a key falls by one. 0 never lowers it."),
+        "minutes until an LFU access counter falls by one")
+        .long("After how many minutes the access counter of a key falls by one. 0 never lowers \
+               it."),
     live("save", ValueFormat::Grammar(CustomSyntax::SavePoints), "",
         ConfigField::Text(|c| &mut c.save),
         "when to take a snapshot: seconds and changes")
         .long("Take a snapshot after this many seconds if there were this many changes, such as \
-               'save 900 1'. By default none is taken: the pool keeps all data, and newer."),
+               'save 900 1'. By default none is taken: the pool already has all data, and is more \
+               recent."),
     live("snapshot-interval", ValueFormat::Integer(0, I32), "0",
         ConfigField::U64(|c| &mut c.snapshot_interval_s),
         "seconds from one snapshot to the next, 0 for none")
@@ -336,12 +338,12 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("snapshot-keep", ValueFormat::Integer(1, 10_000), "1",
         ConfigField::U32(|c| &mut c.snapshot_keep),
         "snapshots to keep")
-        .long("How many snapshots to keep. Older ones have their time in the name."),
+        .long("How many snapshots to keep. Older ones have a timestamp in their name."),
     fixed("snapshot-dir", ValueFormat::Text, "snapshots",
         ConfigField::Text(|c| &mut c.snapshot_dir),
         "folder of the snapshots")
-        .long("The folder of the snapshots. A relative path is in 'dir'. Copies for replicas are \
-               written there too."),
+        .long("The folder of the snapshots. A relative path is in 'dir'. Snapshots for full syncs \
+               are written there too."),
     live("dbfilename", ValueFormat::Text, "dump.rdb", ConfigField::Text(|c| &mut c.dbfilename),
         "name of the newest snapshot").protected()
         .long("The name of the newest snapshot, without a path."),
@@ -354,19 +356,19 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                is loaded."),
     live("shutdown-timeout", ValueFormat::Integer(0, I32), "10",
         ConfigField::U32(|c| &mut c.shutdown_timeout_s),
-        "seconds that a stop waits for replicas and clients")
+        "seconds that a shutdown waits for replicas and clients")
         .long("How many seconds the server waits when it stops: for replicas that lag, and for \
-               requests that are being answered."),
+               requests in progress."),
     live("notify-keyspace-events", ValueFormat::Grammar(CustomSyntax::Events), "",
         ConfigField::Text(|c| &mut c.notify_keyspace_events),
-        "changes of keys that are published, \"\" for none")
-        .long("Which changes of keys are published to subscribers, as letters of Redis: 'KEA' is \
-               nearly all. \"\" publishes none."),
+        "keyspace events to publish, \"\" for none")
+        .long("Which keyspace events are published to subscribers, in the flag letters of Redis: \
+               'KEA' is nearly all. \"\" publishes none."),
     live("tracking-table-max-keys", ValueFormat::Integer(0, MAX), "1000000",
         ConfigField::U64(|c| &mut c.tracking_table_max_keys),
-        "keys to remember for clients that cache them")
-        .long("How many keys the server remembers for clients that cache them. Beyond that, \
-               clients are told to drop some. 0 is no limit."),
+        "keys to track for client-side caching")
+        .long("How many keys the server tracks for client-side caching. Beyond that, it sends \
+               invalidations for some of them. 0 is no limit."),
     live("latency-tracking", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.latency_tracking),
         "measure how long commands take")
@@ -431,8 +433,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Be a node of a cluster. The nodes share the keys by 16384 slots."),
     fixed("cluster-join", ValueFormat::Words, "", ConfigField::Words(|c| &mut c.cluster.join),
         "nodes whose cluster a new node joins, each host:port")
-        .long("The nodes whose cluster a new node joins when it starts: host:port, with blanks \
-               between them. The first node of the list founds the cluster."),
+        .long("The nodes whose cluster a new node joins when it starts: host:port, separated by \
+               spaces. The first node of the list creates the cluster."),
     fixed("cluster-secret", ValueFormat::Text, "", ConfigField::Redacted(|c| &mut c.cluster.secret),
         "secret that all nodes of a cluster share, \"\" for none")
         .long("A secret that all nodes of a cluster share. A node without it cannot join. With \
@@ -443,20 +445,20 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The TCP port for other nodes. 0 is the port for clients plus 10000."),
     fixed("cluster-config-file", ValueFormat::Text, "nodes.conf",
         ConfigField::Text(|c| &mut c.cluster.file),
-        "file in 'dir' where a node keeps its cluster")
-        .long("The name of the file in 'dir' where a node keeps its name and its part of the \
-               cluster's log. Never copy it to another node."),
+        "file in 'dir' with the node's cluster state")
+        .long("The name of the file in 'dir' where a node stores its ID and its Raft log. Never \
+               copy it to another node."),
     live("cluster-node-timeout", ValueFormat::Integer(0, MAX), "15000",
         ConfigField::U64(|c| &mut c.cluster.node_timeout_ms),
-        "milliseconds until a silent node counts as failed")
-        .long("After how many milliseconds a silent node is shown as failed. A node that has not \
-               heard of a leader for this long serves no keys."),
+        "milliseconds until an unreachable node counts as failed")
+        .long("After how many milliseconds an unreachable node is shown as failed. A node that has \
+               no contact with a leader for this long serves no keys."),
     live("cluster-wait-for-replicas", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.cluster.waits_for_replicas),
-        "reply when all replicas in sync have a write")
-        .long("Reply to a write when all replicas in sync have it, so that no acknowledged write \
-               dies with a node. With 'no', replies leave at once, and a failover can lose the \
-               last writes."),
+        "reply when all in-sync replicas have a write")
+        .long("Reply to a write when all in-sync replicas have it, so that no acknowledged write \
+               is lost with a node. With 'no', replies are sent at once, and a failover can lose \
+               the last writes."),
     live("cluster-replica-no-failover", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.cluster.no_failover),
         "never take over from the primary automatically").alias("cluster-slave-no-failover")
@@ -465,9 +467,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("cluster-zone", ValueFormat::Grammar(CustomSyntax::Zone), "",
         ConfigField::Text(|c| &mut c.cluster.zone),
         "zone or rack of this node, \"\" for none")
-        .long("The name of what this node may fail together with: an availability zone, a rack, or \
-               the machine of a container. Voters and new replicas are spread over zones, and \
-               within them over hosts. \"\" is none."),
+        .long("The failure domain of this node: an availability zone, a rack, or the machine of a \
+               container. Voters and new replicas are spread over zones, and within them over \
+               hosts. \"\" is none."),
     live("cluster-rebalance", ValueFormat::Choice(&["no", "auto"]), "no",
         ConfigField::Choice(|c| &mut c.cluster.auto_rebalance),
         "whether a new node takes its share of the slots by itself")
@@ -494,17 +496,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
     live("cluster-announce-hostname", ValueFormat::Grammar(CustomSyntax::Hostname), "",
         ConfigField::Text(|c| &mut c.cluster.announced.hostname),
         "host name of this node for clients, \"\" for none")
-        .long("The host name that clients are told for this node. \"\" is none."),
+        .long("The host name that this node announces to clients. \"\" is none."),
     live("cluster-announce-human-nodename", ValueFormat::Grammar(CustomSyntax::NodeName), "",
         ConfigField::Text(|c| &mut c.cluster.announced.nodename),
-        "name of this node for people, \"\" for none")
+        "readable name of this node, \"\" for none")
         .long("The name of this node in 'eagle-node cluster status'. \"\" is none."),
     live("cluster-preferred-endpoint-type", ValueFormat::Choice(EndpointType::NAMES), "ip",
         ConfigField::Endpoint,
-        "how clients are told where a node is")
-        .long("How clients are told where a node is. 'ip' names its address and 'hostname' its \
-               host name. 'unknown-endpoint' names only the port: clients use the host that they \
-               know."),
+        "endpoint type that is announced to clients")
+        .long("Which endpoint of a node is announced to clients. 'ip' is its address and \
+               'hostname' its host name. 'unknown-endpoint' is only the port: clients use the host \
+               that they know."),
     live("cluster-require-full-coverage", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.cluster.needs_all_slots),
         "serve no keys while a slot has no owner")
@@ -536,19 +538,19 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                all the same."),
     fixed("replicaof", ValueFormat::Grammar(CustomSyntax::Primary), "",
         ConfigField::Text(|c| &mut c.replica.primary),
-        "host and port of a server to copy and follow").alias("slaveof")
-        .long("The host and port of a Redis, Valkey or EagleDB to copy and follow. This replaces \
-               all data here. \"\" follows none. REPLICAOF and FAILOVER change the role while the \
-               server runs. That role is kept in 'dir' until this directive is changed."),
+        "host and port of the primary to replicate").alias("slaveof")
+        .long("The host and port of a Redis, Valkey or EagleDB to replicate. This replaces all \
+               data here. \"\" makes this server a primary. REPLICAOF and FAILOVER change the role \
+               while the server runs. That role is kept in 'dir' until this directive is changed."),
     live("masterauth", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.password),
-        "password for the server that is followed").alias("primaryauth")
+        "password for the primary").alias("primaryauth")
         .long("The password for the server that replicaof names, and for the other nodes of a \
                cluster. \"\" is no password; in a cluster, it is that of requirepass."),
     live("masteruser", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.replica.user),
-        "user for the server that is followed").alias("primaryuser")
+        "user for the primary").alias("primaryuser")
         .long("The user for the server that replicaof names. \"\" is the default user."),
     live("tls-replication", ValueFormat::Flag, "no", ConfigField::Flag(|c| &mut c.replica.uses_tls),
-        "use TLS to the server that is followed").by_runtime()
+        "use TLS to the primary").by_runtime()
         .long("Use TLS to the server that replicaof names."),
     live("replica-read-only", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.replica.is_read_only),
@@ -556,14 +558,14 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("Refuse writes of clients while this server is a replica."),
     live("replica-serve-stale-data", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.replica.serves_stale),
-        "let a replica without a link answer reads").alias("slave-serve-stale-data")
-        .long("Let clients read while the link to the followed server is down. They may read old \
-               values. With 'no' they get MASTERDOWN."),
+        "let a replica without a link serve reads").alias("slave-serve-stale-data")
+        .long("Let clients read while the link to the primary is down. They may read old values. \
+               With 'no' they get MASTERDOWN."),
     live("replica-ignore-maxmemory", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.replica.ignores_maxmemory),
         "let a replica evict nothing by itself").alias("slave-ignore-maxmemory")
-        .long("While this server is a replica, ignore maxmemory. The followed server decides which \
-               keys are evicted."),
+        .long("While this server is a replica, ignore maxmemory. The primary decides which keys \
+               are evicted."),
     live("replica-announce-ip", ValueFormat::Text, "",
         ConfigField::Text(|c| &mut c.replica.announced_ip),
         "address of this replica for its primary and Sentinel").alias("slave-announce-ip")
@@ -581,19 +583,19 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                promote it."),
     live("repl-timeout", ValueFormat::Integer(1, I32), "60",
         ConfigField::U32(|c| &mut c.replica.timeout_s),
-        "seconds of silence after which a link is closed")
-        .long("After how many seconds of silence the link between a server and its replica is \
+        "seconds without data after which a link is closed")
+        .long("After how many seconds without data the link between a primary and its replica is \
                closed. Both sides use it. The replica then connects again."),
     live("repl-backlog-size", ValueFormat::Memory(1, MAX), "1mb",
         ConfigField::U64(|c| &mut c.replica.backlog_bytes),
-        "changes kept for replicas that reconnect")
-        .long("How many bytes of changes are kept for replicas. A replica that reconnects \
-               continues from there. If it lags further, it copies all data again. In a cluster, \
-               the default grows to 256mb while a node of the group is out of sync. It stays below \
-               a tenth of maxmemory, and of the memory of the machine."),
+        "size of the replication backlog")
+        .long("How many bytes of the replication stream are kept in the backlog. A replica that \
+               reconnects uses it for a partial resync. If it lags further, it needs a full sync. \
+               In a cluster, the default grows to 256mb while a node of the group is out of sync. \
+               It stays below a tenth of maxmemory, and of the memory of the machine."),
     live("repl-backlog-ttl", ValueFormat::Integer(0, MAX), "3600",
         ConfigField::U64(|c| &mut c.replica.backlog_ttl_s),
-        "seconds until changes for absent replicas are dropped")
+        "seconds without replicas until the backlog is freed")
         .long("How many seconds without any replica the backlog is kept. 0 keeps it."),
     live("repl-ping-replica-period", ValueFormat::Integer(1, I32), "10",
         ConfigField::U32(|c| &mut c.replica.ping_period_s),
@@ -601,16 +603,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("How many seconds pass between PINGs to replicas."),
     live("replicas-know-field-expiry", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.replica.know_field_expiry),
-        "copy fields that expire to replicas without a version")
-        .long("Copy hashes with fields that expire to replicas that do not say their version. \
+        "send expiring fields to replicas of unknown version")
+        .long("Send hashes with expiring fields to replicas that do not report their version. \
                Redis 7.4 needs 'yes' for that. An older Redis loses all its data if it gets such a \
-               copy. Redis 8, Valkey 9 and EagleDB do not need this."),
+               hash in a full sync. Redis 8, Valkey 9 and EagleDB do not need this."),
     live("replicas-have-modules", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.replica.have_modules),
         "send JSON and Bloom filters to replicas unchecked")
         .long("Trust that replicas have the modules for JSON, Bloom filters and search. With 'no', \
-               this server connects to a replica and asks, before it sends such data. A Redis \
-               without the module loses its data if it gets such a value in a full sync."),
+               this server connects to a replica and queries its modules before it sends such \
+               data. A Redis without the module loses its data if it gets such a value in a full \
+               sync."),
     live("min-replicas-to-write", ValueFormat::Integer(0, I32), "0",
         ConfigField::U32(|c| &mut c.replica.min_replicas),
         "replicas that must be connected for writes").alias("min-slaves-to-write")
@@ -618,17 +621,17 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
                NOREPLICAS. 0 turns this off."),
     live("min-replicas-max-lag", ValueFormat::Integer(0, I32), "10",
         ConfigField::U32(|c| &mut c.replica.lag_max_s),
-        "seconds of silence until a replica does not count").alias("min-slaves-max-lag")
-        .long("A replica that has been silent for more seconds than this does not count for \
-               min-replicas-to-write. 0 always counts it."),
+        "seconds of lag until a replica does not count").alias("min-slaves-max-lag")
+        .long("A replica that has sent no acknowledgement for more seconds than this does not \
+               count for min-replicas-to-write. 0 always counts it."),
     fixed("load-snapshot", ValueFormat::Text, "", ConfigField::Text(|c| &mut c.import.snapshot),
         "snapshot to load into an empty folder")
         .long("The snapshot of Redis, Valkey or EagleDB to load if 'dir' has no pools yet. \"\" \
                loads the files of a Redis in 'dir', if there are any."),
     fixed("skip-unknown", ValueFormat::Flag, "no",
         ConfigField::Flag(|c| &mut c.import.skips_unknown),
-        "leave out data of modules when loading")
-        .long("Leave out data of modules when data of another server is loaded, and log how much. \
+        "skip data of modules when loading")
+        .long("Skip data of modules when data of another server is loaded, and log how much. \
                Otherwise such data stops the load."),
     fixed("appenddirname", ValueFormat::Text, "appendonlydir",
         ConfigField::Text(|c| &mut c.import.aof_dir),
@@ -641,9 +644,9 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("The name of these append-only files."),
     live("aof-load-truncated", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.import.allows_truncated),
-        "load such files even if the last command is cut off")
-        .long("Load append-only files even if the last command is cut off, and leave that command \
-               out."),
+        "load such files even if the last command is truncated")
+        .long("Load append-only files even if the last command is truncated, and skip that \
+               command."),
     live("script-undeclared-keys", ValueFormat::Flag, "yes",
         ConfigField::Flag(|c| &mut c.script_undeclared_keys),
         "let scripts use keys that they do not declare")
