@@ -237,7 +237,7 @@ mod tests {
             for (number, stream) in listener.incoming().enumerate() {
                 let (stream, misrouted) = (stream.unwrap(), Arc::clone(&misrouted));
                 std::thread::spawn(move || {
-                    serve(BufReader::new(stream), number % CORES, &misrouted)
+                    serve(BufReader::new(stream), number % CORES, &misrouted);
                 });
             }
         });

@@ -6,7 +6,7 @@
 //! does not slow the server.
 //!
 //! ```text
-//! compare  memory  elements  large  messages  eviction  cache  overwrite  ...
+//! compare  memory  elements  large  messages  eviction  cache  restart    ...
 //!    └────────┴───────┴───────┴──────┬─┴─────────┴────────┴────────┘      one benchmark each
 //!    setup ─▶ server ─▶ process     start, pin, CPU time, memory   (peers: where their binaries are)
 //!    requests ─▶ generator, paced ─▶ replies                       the load
@@ -22,7 +22,6 @@
 mod cache;
 mod client;
 mod compare;
-mod connections;
 mod cpu_hogs;
 mod crossing;
 mod documents;
@@ -39,7 +38,6 @@ mod memory;
 mod messages;
 mod million;
 mod moves;
-mod overwrite;
 mod paced;
 mod peers;
 mod pinger;
@@ -88,14 +86,10 @@ enum BenchCommand {
     Documents(documents::DocumentsArgs),
     /// Pub/Sub: throughput, CPU time per message, and bytes per subscription
     Messages(messages::MessagesArgs),
-    /// SET throughput, fresh and after all keys were overwritten ten times
-    Overwrite(overwrite::OverwriteArgs),
     /// CPU time of commands that arrive on a different core from their key's
     Crossing(crossing::CrossingArgs),
     /// CPU time of scripts, transactions and other commands over several shards
     Shards(shards::ShardsArgs),
-    /// Ten thousand connections: whether each is served, and bytes per connection
-    Connections(connections::ConnectionsArgs),
     /// Memory and hit ratio of a cache at its limit
     Eviction(eviction::EvictionArgs),
     /// Key churn under `maxmemory`: keys held, writes rejected, and the latency of other clients
@@ -135,10 +129,8 @@ fn main() -> Result<()> {
         BenchCommand::Million(arguments) => million::run(&arguments),
         BenchCommand::Documents(arguments) => documents::run(&arguments),
         BenchCommand::Messages(arguments) => messages::run(&arguments),
-        BenchCommand::Overwrite(arguments) => overwrite::run(&arguments),
         BenchCommand::Crossing(arguments) => crossing::run(&arguments),
         BenchCommand::Shards(arguments) => shards::run(&arguments),
-        BenchCommand::Connections(arguments) => connections::run(&arguments),
         BenchCommand::Eviction(arguments) => eviction::run(&arguments),
         BenchCommand::Cache(arguments) => cache::run(&arguments),
         BenchCommand::Quiet(arguments) => quiet::run(&arguments),

@@ -115,7 +115,7 @@ pub(super) fn draw(panel: &ChartPanel, servers: &[String]) -> String {
         match panel.shape {
             ChartKind::Bars => bars(&mut svg, class, server, panel, &scale, step),
             ChartKind::Lines | ChartKind::LinesFromZero => {
-                line(&mut svg, class, values, &scale, &middle)
+                line(&mut svg, class, values, &scale, &middle);
             }
         }
         if let Some(Some(span)) = panel.spans.get(server) {
