@@ -159,7 +159,7 @@ struct CommandRule {
 /// One set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclSelector {
-    /// Bitmap of allowed commands, indexed by [`Row::index`].
+    /// Bitmap of allowed commands, indexed by [`CommandRow::index`].
     commands: Vec<u64>,
     /// All commands are allowed, so the bitmap is not consulted.
     all_commands: bool,

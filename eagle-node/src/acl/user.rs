@@ -214,16 +214,16 @@ impl AclUser {
             _ if is("resetpass") => (self.nopass, self.passwords) = (false, Vec::new()),
             [b'>', password @ ..] => self.add_password(PasswordHash::from_password(password)),
             [b'#', hash @ ..] => {
-                self.add_password(PasswordHash::parse(hash).ok_or(RuleError::InvalidHash)?)
+                self.add_password(PasswordHash::parse(hash).ok_or(RuleError::InvalidHash)?);
             }
             [b'<', password @ ..] => {
-                self.remove_password(&PasswordHash::from_password(password))?
+                self.remove_password(&PasswordHash::from_password(password))?;
             }
             [b'!', hash @ ..] => {
                 self.remove_password(&PasswordHash::parse(hash).ok_or(RuleError::InvalidHash)?)?;
             }
             [b'(', inner @ .., b')'] => {
-                self.extra_selectors.push(AclSelector::parse(inner, channels)?)
+                self.extra_selectors.push(AclSelector::parse(inner, channels)?);
             }
             _ if is("clearselectors") => self.extra_selectors.clear(),
             _ if is("reset") => *self = Self::new(&self.name, self.id, channels),

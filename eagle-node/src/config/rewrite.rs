@@ -111,8 +111,12 @@ pub(super) fn os_error_text(error: &io::Error) -> String {
 /// Updates the configuration file. With `include_defaults`, it includes every directive.
 ///
 /// # Errors
-/// The file cannot be read or replaced, or is damaged. The old file is then unchanged.
-pub fn rewrite_file(config: &Config, include_defaults: bool) -> Result<(), RewriteError> {
+/// The message of the [`RewriteError`]. The old file is then unchanged.
+pub fn rewrite_file(config: &Config, include_defaults: bool) -> Result<(), String> {
+    update_file(config, include_defaults).map_err(|error| error.to_string())
+}
+
+fn update_file(config: &Config, include_defaults: bool) -> Result<(), RewriteError> {
     let path = Path::new(&config.config_file);
     let old = match fs::read(path) {
         // A missing file is recreated.

@@ -95,14 +95,15 @@ impl LibrarySet {
     /// Returns a copy with the change applied.
     ///
     /// # Errors
-    /// The change is invalid, or conflicts with the existing libraries.
-    pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, LibraryError> {
-        match change {
+    /// The message of the [`LibraryError`].
+    pub fn apply_change(&self, change: &LibraryChange) -> Result<Self, String> {
+        let changed = match change {
             LibraryChange::Load { source, replaces } => self.with_library(source, *replaces),
             LibraryChange::Delete { name } => self.without_library(name),
             LibraryChange::Flush => Ok(Self::default()),
             LibraryChange::Restore { payload, policy } => self.restore(payload, *policy),
-        }
+        };
+        changed.map_err(|error| error.to_string())
     }
 
     /// All libraries, sorted by name.
