@@ -383,7 +383,8 @@ pub(super) const EFFECTIVE: &[DirectiveSpec] = &[
         .long("LATENCY records events that take at least this many milliseconds. 0 records none."),
     live("slowlog-log-slower-than", ValueFormat::Integer(-1, MAX), "10000",
         ConfigField::I64(|c| &mut c.slowlog_slower_than_us),
-        "microseconds from which SLOWLOG records a command").alias("commandlog-execution-slower-than")
+        "microseconds from which SLOWLOG records a command")
+        .alias("commandlog-execution-slower-than")
         .long("SLOWLOG records commands that take at least this many microseconds. -1 records \
                none. Below 1000, each command takes 30 ns longer."),
     live("slowlog-max-len", ValueFormat::Integer(0, MAX), "128",
