@@ -12,7 +12,8 @@
 //! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
 //! Lua 5.2 or later. We keep no patched copy of the C source either. Scripts cannot reach the code
 //! that has known memory errors: `unpack` and the four libraries are written in Rust, and
-//! `prelude.lua` guards `load` and patterns. `SECURITY.md` lists each advisory with its test.
+//! `prelude.lua` guards `load` and patterns. `deploy/manual/SECURITY.md` lists each advisory with
+//! its test.
 //!
 //! An interpreter can only hand Rust about 8,000 value references at once, so a table's values are
 //! iterated, never collected.
@@ -24,6 +25,7 @@ mod errors;
 pub mod flags;
 mod json;
 pub mod library;
+mod load_error;
 mod msgpack;
 pub mod outline;
 mod output;
@@ -37,6 +39,7 @@ use mlua::Value;
 
 pub use engine::{ScriptEngine, ScriptJob};
 pub use flags::{ScriptFlags, parse_shebang_flags};
+pub use load_error::{EngineError, LibraryError, ShebangError};
 pub use reply::{ReplyErrors, write};
 pub use stack::CallArgs;
 
@@ -98,7 +101,7 @@ mod tests {
         let job = ScriptJob::Script { source: source.as_bytes().into(), name: String::new() };
         let args: eagle_resp::OwnedArgs = [&b"k"[..]].iter().chain(argv).copied().collect();
         if let Err(error) = engine.begin(&job, args.as_args(), 1) {
-            return error;
+            return error.to_string();
         }
         let mut reply = None;
         loop {
