@@ -11,40 +11,36 @@ pub(crate) mod execute;
 mod import;
 mod incoming;
 pub(crate) mod internal;
+mod node_command;
+mod route;
 pub(crate) mod streamed_value;
 
-use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol, Reply};
+use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol};
 use eagle_shard::{
     call::{DbId, KeyRef, UnixMs},
-    command::{SHARD_SEARCH, request_check, stream::wait},
+    command::{SHARD_SEARCH, request_check},
     dash::HashedKey,
     error::Error,
     memory::free_space::WriteSize,
-    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandRunner, MultiKeyPlan},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner},
 };
 use smallvec::SmallVec;
 use tracing::span::EnteredSpan;
 
 use self::context::{DecodedRequest, DispatchFlow, RequestContext, RequestMeta};
-use super::{
-    BATCH_MAX, Core,
-    call::{NodeCall, NodeHandler, StartOutcome},
-    cluster::redirect::SlotCheck,
-};
+use super::{BATCH_MAX, Core, call::NodeHandler, cluster::redirect::SlotCheck};
 use crate::{
     config::Config,
     core::{
         connection::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
-            random_fields,
         },
         metrics::timing::{SampleEnd, SampledBatch},
-        rpc::message::{RequestId, RequestKind},
-        transaction::{key_analysis::KeyScope, script::ScriptSource},
+        transaction::script::ScriptSource,
     },
     log,
-    origin::{self, CoreId, PeerAddr, TurnTime},
+    origin::{self, PeerAddr, TurnTime},
     table::{self, CommandRow, FoundCommand},
 };
 
@@ -204,12 +200,8 @@ impl Core {
             {
                 tracing::trace!(arguments = args.len(), "executed");
             }
-            if self.metrics.monitor.has_monitors()
-                && session.commands > commands
-                && let FoundCommand::Command(row) = resolved.lookup
-                && !session.defer_monitor_line(row.spec, args)
-            {
-                self.feed_monitors(session, row.spec, args, now);
+            if self.metrics.monitor.has_monitors() && session.commands > commands {
+                self.show_to_monitors(session, resolved, args, now);
             }
             session.turn_reply_bytes += session.unsent_bytes().saturating_sub(unsent);
             let reply_bytes = session.turn_reply_bytes.saturating_sub(reply_bytes_before);
@@ -219,38 +211,18 @@ impl Core {
                     session.commands > commands && session.replies.pending_count() <= awaited;
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
-                self.end_sample(
-                    session,
-                    &batch.with_range(from..index + 1, reply_bytes),
-                    ended_by,
-                    now,
-                );
+                let sample = batch.with_range(from..index + 1, reply_bytes);
+                self.end_sample(session, &sample, ended_by, now);
                 from = index + 1;
             }
-            result = match flow {
-                DispatchFlow::Next
-                    if session.is_runnable() && session.turn_reply_bytes < QUOTA_REPLY_BYTES =>
-                {
-                    continue;
-                }
-                DispatchFlow::Next if session.is_runnable() => {
-                    (index + 1, DispatchFlow::QuotaExhausted)
-                }
-                DispatchFlow::Next
-                | DispatchFlow::Stop
-                | DispatchFlow::Restart
-                | DispatchFlow::QuotaExhausted => (index + 1, DispatchFlow::Stop),
-                DispatchFlow::Wait => (index, DispatchFlow::Wait),
-            };
-            break;
+            if let Some(end) = batch_end(session, flow, index) {
+                result = end;
+                break;
+            }
         }
         if from < result.0 {
-            self.end_sample(
-                session,
-                &batch.with_range(from..result.0, 0),
-                SampleEnd::BatchDone,
-                now,
-            );
+            let sample = batch.with_range(from..result.0, 0);
+            self.end_sample(session, &sample, SampleEnd::BatchDone, now);
         }
         if self.ongoing.per_shard.is_some() {
             self.send_per_shard(session, now);
@@ -258,6 +230,21 @@ impl Core {
         }
         self.decoded = decoded_batch;
         result
+    }
+
+    /// Shows a started command to `MONITOR` clients, unless its transaction shows it later.
+    fn show_to_monitors(
+        &mut self,
+        session: &mut Session,
+        resolved: &DecodedRequest,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
+        if let FoundCommand::Command(row) = resolved.lookup
+            && !session.defer_monitor_line(row.spec, args)
+        {
+            self.feed_monitors(session, row.spec, args, now);
+        }
     }
 
     /// Prefetches the data that a batch uses on this shard.
@@ -571,236 +558,24 @@ impl Core {
         self.queue_request(session, row.spec, args)
     }
 
-    fn run_data_command(
-        &mut self,
-        session: &mut Session,
-        context: RequestContext<'_>,
-        owner: CoreId,
-    ) -> DispatchFlow {
-        if let Some(error) = self.flush_error(session, context.meta.spec) {
-            return self.reject_command(session, table::row(context.meta.spec), error);
-        }
-        let waits = match context.meta.spec.route {
-            // A transaction does not wait for keys.
-            _ if session.keys_are_locked() => false,
-            CommandRoute::Keys(MultiKeyPlan::BlockingPop | MultiKeyPlan::BlockingMove) => true,
-            CommandRoute::Keys(MultiKeyPlan::Streams) => wait::block_ms(context.args).is_some(),
-            _ => false,
-        };
-        if self.cores == 1
-            && !waits
-            && !matches!(
-                context.meta.spec.route,
-                CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)
-                    | CommandRoute::Search(_)
-            )
-            && !self.flushes_stored_definitions(&context.meta)
-        {
-            return self.run_on_one_shard(session, context, owner);
-        }
-        match context.meta.spec.route {
-            CommandRoute::Keys(MultiKeyPlan::RandomFields)
-                if random_fields::sliced_count(context.args).is_some() =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::RandomFields)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Copy)
-                if !self.is_single_step_copy(&context, owner) =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::Copy)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Fetch)
-                if context.meta.spec.deriving_option(context.args).is_some() =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::FetchDerived)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
-            | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
-            _ if waits && self.has_single_owner(context, owner) => {
-                self.start_blocking_command(session, &context, owner)
-            }
-            CommandRoute::Keys(_) if self.has_single_owner(context, owner) => {
-                self.run_on_one_shard(session, context, owner)
-            }
-            CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
-            CommandRoute::Split(merge) => {
-                let is_single =
-                    self.ongoing.per_shard.is_none() && self.has_single_owner(context, owner);
-                if is_single || !context.meta.spec.keys_are_complete(context.args) {
-                    self.run_on_one_shard(session, context, owner)
-                } else {
-                    self.begin_per_shard(session, context, merge)
-                }
-            }
-            CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
-                self.start_on_all_shards(session, context)
-            }
-            CommandRoute::Broadcast(_) | CommandRoute::Cursor | CommandRoute::Random
-                if session.sees_one_shard() =>
-            {
-                self.run_on_one_shard(session, context, self.id)
-            }
-            CommandRoute::Broadcast(merge) => self.start_read_all_shards(session, context, merge),
-            CommandRoute::Cursor => self.begin_scan(session, context),
-            CommandRoute::Search(topic) => self.begin_search(session, context, topic),
-            CommandRoute::Random => self.start_on_all_shards(session, context),
-        }
-    }
-
-    /// Whether a COPY runs in one step: its keys are on this shard, and the value is small. This
-    /// core cannot know the size if keys are locked or on another shard.
-    fn is_single_step_copy(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
-        let is_local = owner == self.id
-            && self.ongoing.locks.is_empty()
-            && self.has_single_owner(*context, owner);
-        is_local && !self.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
-    }
-
-    fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
-        context
-            .meta
-            .spec
-            .key_indices(context.args)
-            .skip(1)
-            .all(|index| self.owner(&self.key(&context.args[index])) == owner)
-    }
-
-    /// Reserves the reply slot for a single-shard command.
-    pub(super) fn reserve_reply_slot(session: &mut Session, context: &RequestContext<'_>) -> u32 {
-        let request = session.replies.reserve_slot();
-        if context.meta.spec.writes() {
-            session.replies.mark_last_write();
-        }
-        request
-    }
-
-    fn run_on_one_shard(
-        &mut self,
-        session: &mut Session,
-        context: RequestContext<'_>,
-        owner: CoreId,
-    ) -> DispatchFlow {
-        if owner != self.id {
-            if !self.has_credit(owner, session) {
-                session.stop_reason = StopReason::Credit;
-                return DispatchFlow::Wait;
-            }
-            let request = Self::reserve_reply_slot(session, &context);
-            let request_id = RequestId::Reply { conn: session.conn, request };
-            let kind =
-                if session.keys_are_locked() { RequestKind::RunLocked } else { RequestKind::Run };
-            self.send_request(owner, request_id, session.conn, kind, &context);
-            return DispatchFlow::Next;
-        }
-        if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
-            let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = RequestKind::for_standalone(&context);
-            if self.ongoing.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
-                if self.is_blocked_by_busy_script(kind, &context) {
-                    let row = table::row(context.meta.spec);
-                    return self.reject_command(session, row, self.busy_error());
-                }
-                if !self.has_credit(self.id, session) {
-                    session.stop_reason = StopReason::Credit;
-                    return DispatchFlow::Wait;
-                }
-                let request = Self::reserve_reply_slot(session, &context);
-                let request_id = RequestId::Reply { conn: session.conn, request };
-                self.wait_for_keys(self.id, request_id, session.conn, kind, &context);
-                return DispatchFlow::Next;
-            }
-        }
-        if session.keys_are_locked()
-            && context.meta.spec.writes()
-            && !self.ongoing.transactions.in_slice()
-        {
-            self.join_transaction(self.id, session.conn);
-        }
-        self.execute_for_session(session, &context);
-        DispatchFlow::Next
-    }
-
-    fn run_node_command(
-        &mut self,
-        session: &mut Session,
-        run: &NodeHandler,
-        args: Args<'_>,
-        now: TurnTime,
-        row: &'static CommandRow,
-    ) -> DispatchFlow {
-        // Log lines of admin commands always identify the connection. Those of other commands only
-        // do at verbose levels.
-        let _connection =
-            row.spec.flags.contains(CommandFlags::ADMIN).then(|| connection_span(session));
-        let mut out = std::mem::take(&mut self.scratch);
-        out.clear();
-        let protocol = session.protocol;
-        let reply = Reply::with_limit(
-            &mut out,
-            protocol,
-            self.sessions.output_limit.remaining_for(session),
-        );
-        let mut call = NodeCall { spec: row.spec, args, session, now, reply };
-        let result = match run {
-            NodeHandler::Local(function) | NodeHandler::Immediate(function) => {
-                function(self, &mut call).map(|()| StartOutcome::Replied)
-            }
-            NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {
-                unreachable!("these handlers are dispatched earlier")
-            }
-            NodeHandler::AllCores { begin, .. } | NodeHandler::AllCoresDelayed { begin, .. } => {
-                begin(self, &mut call)
-            }
-        };
-        let is_truncated = call.reply.is_truncated();
-        let flow = match result {
-            Ok(StartOutcome::Replied) if is_truncated => {
-                let is_muted = session.replies.is_muted();
-                session.replies.write_ready(|_| None);
-                self.handle_truncated_reply(session, is_muted);
-                DispatchFlow::Next
-            }
-            Ok(StartOutcome::Replied) => {
-                session.replies.write_ready(|replies| {
-                    replies.extend_from_slice(&out);
-                    None
-                });
-                DispatchFlow::Next
-            }
-            Ok(StartOutcome::FanOut) => self.start_reports(session, row, args, 0),
-            Ok(StartOutcome::FanOutTo(cores)) => {
-                self.request_reports_from(session, row, args, &cores)
-            }
-            Ok(StartOutcome::Retry) => {
-                session.stop_reason = StopReason::Credit;
-                DispatchFlow::Wait
-            }
-            Ok(StartOutcome::FanOutWith(merge_arg)) => {
-                self.start_reports(session, row, args, merge_arg)
-            }
-            Ok(StartOutcome::Lock) => {
-                self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
-            }
-            Ok(StartOutcome::LockAll) => {
-                self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
-            }
-            Ok(StartOutcome::BackgroundJob(task, log_job)) => {
-                self.start_job(session, row, args, task, log_job)
-            }
-            Ok(StartOutcome::Snapshot(after)) => {
-                self.begin_snapshot(session, row, args, after, now)
-            }
-            Err(error) => self.fail_command(session, row, error),
-        };
-        if out.capacity() <= SCRATCH_CAPACITY_MAX {
-            self.scratch = out;
-        }
-        flow
-    }
-
     /// The key at this argument index, with its hash and slot.
     pub(crate) fn key_at<'a>(&self, args: Args<'a>, index: usize) -> KeyRef<'a> {
         self.key(args.get(index).expect("a row's key specification stays within its arguments"))
+    }
+}
+
+/// If the batch ends at the request with this index: how many requests were started, and why.
+#[inline]
+fn batch_end(session: &Session, flow: DispatchFlow, index: usize) -> Option<(usize, DispatchFlow)> {
+    match flow {
+        DispatchFlow::Next if session.is_runnable() => (session.turn_reply_bytes
+            >= QUOTA_REPLY_BYTES)
+            .then_some((index + 1, DispatchFlow::QuotaExhausted)),
+        DispatchFlow::Next
+        | DispatchFlow::Stop
+        | DispatchFlow::Restart
+        | DispatchFlow::QuotaExhausted => Some((index + 1, DispatchFlow::Stop)),
+        DispatchFlow::Wait => Some((index, DispatchFlow::Wait)),
     }
 }
 

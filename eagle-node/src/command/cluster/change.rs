@@ -302,32 +302,7 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
         if !is_primary(to) {
             return Err(Error::Line("ERR Target node is not a master"));
         }
-        if owner == Some(to) && view.topology.migrating(slot).is_none() {
-            call.reply.ok();
-            return Ok(StartOutcome::Replied);
-        }
-        if owner == Some(to) {
-            return Ok(propose(TopologyEntry::SlotStable { slot: number, node: me }));
-        }
-        let entry = TopologyEntry::SlotAssign {
-            slots: [slot].into_iter().collect(),
-            from: owner,
-            to: Some(to),
-        };
-        if owner != Some(me) {
-            return Ok(propose(entry));
-        }
-        let error_line = format!(
-            "ERR Can't assign hashslot {} to a different node while I still hold keys for this \
-             hash slot.",
-            slot.get()
-        );
-        let task = JobTask::ClusterIfEmpty {
-            slot: Some((slot, to)),
-            error: error_line,
-            cluster_change: Box::new(ClusterChange::Change(entry)),
-        };
-        return Ok(StartOutcome::BackgroundJob(task, log_change));
+        return Ok(assign_slot(call, &view, slot, to));
     }
     let is_migrating = is(action, "MIGRATING");
     if !is_migrating && !is(action, "IMPORTING") {
@@ -355,6 +330,42 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Er
     } else {
         TopologyEntry::SlotImporting { slot: number, into: me, from: other }
     }))
+}
+
+/// `CLUSTER SETSLOT slot NODE to`. This node gives up a slot only if it has no keys in it.
+fn assign_slot(
+    call: &mut NodeCall<'_>,
+    view: &ClusterView,
+    slot: SlotId,
+    to: NodeId,
+) -> StartOutcome {
+    let (owner, me) = (view.topology.owner(slot), view.me);
+    if owner == Some(to) && view.topology.migrating(slot).is_none() {
+        call.reply.ok();
+        return StartOutcome::Replied;
+    }
+    if owner == Some(to) {
+        return propose(TopologyEntry::SlotStable { slot: SlotNumber(slot), node: me });
+    }
+    let entry = TopologyEntry::SlotAssign {
+        slots: [slot].into_iter().collect(),
+        from: owner,
+        to: Some(to),
+    };
+    if owner != Some(me) {
+        return propose(entry);
+    }
+    let error_line = format!(
+        "ERR Can't assign hashslot {} to a different node while I still hold keys for this \
+         hash slot.",
+        slot.get()
+    );
+    let task = JobTask::ClusterIfEmpty {
+        slot: Some((slot, to)),
+        error: error_line,
+        cluster_change: Box::new(ClusterChange::Change(entry)),
+    };
+    StartOutcome::BackgroundJob(task, log_change)
 }
 
 /// A primary must be empty. A replica may switch to another primary, whose data then replaces its

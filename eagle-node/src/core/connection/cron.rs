@@ -16,6 +16,7 @@ use crate::{
         connection::{fairness::PENDING_INPUT_CROWDED, table::find_session},
         durability::commit_gate::DurableWatermarks,
         event::CoreActions,
+        metrics::stats::CoreStats,
     },
     origin::{ConnId, TurnTime},
 };
@@ -55,6 +56,12 @@ impl BufferSizes {
     }
 }
 
+/// Counts a connection that is closed because it exceeded a limit.
+fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {
+    stats.closed_by_output += u64::from(*exceeded == ExceededLimit::Output);
+    stats.closed_by_input += u64::from(*exceeded == ExceededLimit::Input);
+}
+
 impl Core {
     /// Sends replies, pauses reading and closes connections for the sessions touched in this turn.
     pub(crate) fn process_touched_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
@@ -62,6 +69,7 @@ impl Core {
         self.touch_due_sessions(reached, now);
         let mut touched = std::mem::take(&mut self.sessions.touched);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
+        let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
         for conn in touched.drain(..) {
             let Some(session) = find_session(&mut self.sessions.all, conn) else {
                 continue;
@@ -77,10 +85,8 @@ impl Core {
                 continue;
             }
             let exceeded = exceeded_limit(session, &self.config, now);
-            self.metrics.stats.closed_by_output +=
-                u64::from(exceeded == Some(ExceededLimit::Output));
-            self.metrics.stats.closed_by_input += u64::from(exceeded == Some(ExceededLimit::Input));
             if let Some(exceeded) = &exceeded {
+                count_exceeded_limit(exceeded, &mut self.metrics.stats);
                 exceeded.log(session);
             }
             if exceeded.is_some() || session.close_state == CloseState::Immediate {
@@ -88,20 +94,13 @@ impl Core {
                 actions.close.push(conn);
                 continue;
             }
-            apply_backpressure(
-                session,
-                if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX },
-                actions,
-            );
+            apply_backpressure(session, input_max, actions);
             if session.replies.is_sendable(reached) {
                 match update_linger(session, is_crowded, now) {
                     LingerState::No => actions.send.push(conn),
                     LingerState::Starts => {
-                        insert_by_deadline(
-                            &mut self.sessions.lingering,
-                            conn,
-                            session.linger_until_us,
-                        );
+                        let until_us = session.linger_until_us;
+                        insert_by_deadline(&mut self.sessions.lingering, conn, until_us);
                     }
                     LingerState::Continues => {}
                 }

@@ -1,12 +1,13 @@
 //! RPC between the cores of a node, batched into at most one message per core and turn.
 //!
-//! A core puts a request into the [`outbox`] for another core. That core [serves](serve) it, and
-//! its response carries the request's ID. [`events`] travel in the same messages and have no
-//! response.
+//! A core [sends](send) a request through the [`outbox`] for another core. That core
+//! [serves](serve) it, and its response carries the request's ID. [`events`] travel in the same
+//! messages and have no response.
 
 pub mod events;
 pub mod gated;
 pub mod link;
 pub mod message;
 pub mod outbox;
+pub mod send;
 pub mod serve;

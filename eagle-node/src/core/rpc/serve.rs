@@ -1,17 +1,7 @@
-//! How a core sends requests to other cores, and serves their requests.
+//! How a core serves the requests of other cores ([`send`](super::send) is the other side).
 //!
-//! Requests and responses for another core collect in its outbox ([`crate::core::rpc::outbox`]) and
-//! are sent as one message at the end of the turn. A core's requests to itself (its own parts of a
-//! fan-out) take the same path, but are served in the same turn.
-//!
-//! **Credit.** A request of an ordinary command takes one of the sender's credits for that core,
-//! and the response returns it. Without credit, only that connection stops before the command. A
-//! transaction needs no credit, because the requests that used it up may be waiting for the
-//! transaction's locks. So the requests in flight between two cores are bounded in number and
-//! bytes, and no core ever blocks. If a ring is full, the message stays in the outbox until the
-//! next turn. A core's requests to itself are bounded likewise, because they may wait for locks.
-//!
-//! A response that must wait for a commit is held in [`gated`](super::gated).
+//! A core's requests to itself (its own parts of a fan-out) take the same path, but are served in
+//! the same turn. A response that must wait for a commit is held in [`gated`](super::gated).
 
 use eagle_resp::{Args, Reply};
 
@@ -20,19 +10,15 @@ use crate::{
         Core,
         blocked::pause::PauseRequest,
         call::{self, NodeHandler, ReportPayload},
-        connection::{
-            CloseState, Session, StopReason, command_memory::LARGE_BYTES,
-            fairness::QUOTA_REPLY_BYTES, table::find_session,
-        },
+        connection::{command_memory::LARGE_BYTES, fairness::QUOTA_REPLY_BYTES},
         dispatch::{
             context::RequestContext,
             execute::{CommandCaller, ExecOutcome, NoReply},
         },
         durability::commit_gate::DurablePosition,
-        event::CoreActions,
         locks::table::{KeyHashes, LockWaiter},
         rpc::{
-            link::{DelayedReport, REQUEST_BYTES_MAX, UnservedMessage},
+            link::{DelayedReport, UnservedMessage},
             message::{
                 PeerMessage, PeerRequest, PeerResponse, REDIRECT_PREFIX, RequestId, RequestKind,
                 RequestOutcome, WOULD_BLOCK,
@@ -44,44 +30,6 @@ use crate::{
 };
 
 impl Core {
-    /// Whether a session's ordinary command may send a request to `to`. If not, the session is
-    /// resumed when credit returns.
-    pub(crate) fn has_credit(&mut self, to: CoreId, session: &Session) -> bool {
-        if session.keys_are_locked() {
-            // The requests that used up the credit may be waiting for its keys.
-            return true;
-        }
-        let link = &mut self.peers.links[to.index()];
-        // Unlock requests have no response, so the size of the outbox bounds them.
-        let has_capacity = to == self.id || link.outbox.request_bytes() < REQUEST_BYTES_MAX;
-        let is_allowed = has_capacity && link.has_credit(self.peers.credit);
-        if !is_allowed {
-            link.waiters.push_back(session.conn);
-        }
-        is_allowed
-    }
-
-    /// Puts a request into the outbox.
-    pub(crate) fn send_request(
-        &mut self,
-        to: CoreId,
-        request_id: RequestId,
-        conn: ConnId,
-        kind: RequestKind,
-        context: &RequestContext<'_>,
-    ) {
-        if matches!(kind, RequestKind::RunPart | RequestKind::RunLocked)
-            && context.meta.spec.writes()
-        {
-            self.join_transaction(to, conn);
-        }
-        let link = &mut self.peers.links[to.index()];
-        if kind.has_response() {
-            link.expect_response(context.args.bytes_len());
-        }
-        link.outbox.add_request(request_id, conn, kind, context);
-    }
-
     /// Queues a request until its keys are unlocked.
     pub(crate) fn wait_for_keys(
         &mut self,
@@ -630,83 +578,6 @@ impl Core {
         self.peers.links[to.index()].outbox.add_response(response);
     }
 
-    /// Handles one response.
-    fn on_response(&mut self, from: CoreId, response: PeerResponse, bytes: &[u8], now: TurnTime) {
-        let link = &mut self.peers.links[from.index()];
-        link.outstanding -= u32::from(!response.is_after_offload);
-        link.outstanding_bytes -= response.request_bytes;
-        if link.has_credit(self.peers.credit) {
-            while let Some(conn) = self.peers.links[from.index()].waiters.pop_front() {
-                self.resume_session(conn, StopReason::Credit);
-            }
-        }
-        if matches!(response.outcome, RequestOutcome::Offloaded) {
-            return;
-        }
-        match response.request_id {
-            RequestId::FanOut { fan_out, part } => {
-                self.on_fan_out_response(fan_out, part, response.outcome, bytes, now);
-            }
-            RequestId::Reply { conn, request } => {
-                // The other core flushed its changes before this response, so this core's next
-                // replication batch comes after them.
-                let is_unreplicated =
-                    matches!(response.outcome, RequestOutcome::Unreplicated { .. });
-                let replicated =
-                    if is_unreplicated { self.durability.gate.replicas.require_batch() } else { 0 };
-                let gate = (replicated > 0).then(|| DurablePosition::replicated(replicated));
-                let is_demoted = is_unreplicated && self.is_demoted();
-                let Some(session) = find_session(&mut self.sessions.all, conn) else {
-                    return;
-                };
-                // A transaction must not wait for a reply that will never come.
-                let is_in_transaction = session.is_in_transaction();
-                let is_reply = response.outcome.reply_len().is_some()
-                    || matches!(response.outcome, RequestOutcome::Pieces(_));
-                if is_in_transaction && !is_reply {
-                    session.replies.fill(request, &[], None);
-                }
-                match response.outcome {
-                    RequestOutcome::Reply { .. }
-                    | RequestOutcome::Unreplicated { .. }
-                    | RequestOutcome::Pieces(_) => {
-                        let spare = &mut self.sessions.spare;
-                        session.replies.supply_buffer(|| spare.pop().unwrap_or_default());
-                        match response.outcome {
-                            RequestOutcome::Pieces(pieces) => {
-                                session.replies.fill_pieces(request, pieces)
-                            }
-                            _ => session.replies.fill(request, bytes, gate),
-                        }
-                        if is_demoted
-                            && session.close_state != CloseState::Closed
-                            && !session.is_internal()
-                        {
-                            session.close_state = CloseState::Immediate;
-                        }
-                        let unsent = session.unsent_bytes();
-                        if session.replies.has_free_slots() {
-                            self.resume_session(conn, StopReason::Replies);
-                        }
-                        self.sessions.touch(conn);
-                        self.check_client_growth(conn, unsent);
-                    }
-                    RequestOutcome::Failed => self.kill(conn, false),
-                    RequestOutcome::Truncated => {
-                        self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
-                        self.sessions.touch(conn);
-                    }
-                    RequestOutcome::Report(_) | RequestOutcome::Offloaded => {
-                        unreachable!("a command has a reply")
-                    }
-                }
-                if is_in_transaction {
-                    self.try_end_transaction(conn, now);
-                }
-            }
-        }
-    }
-
     /// Serves this core's requests to itself, and passes the replies of finished fan-outs to their
     /// sessions, until nothing is left. A borrower leaves that to the core's own thread.
     pub(crate) fn drain_local_messages(&mut self, now: TurnTime) {
@@ -718,107 +589,6 @@ impl Core {
             } else {
                 return;
             }
-        }
-    }
-
-    /// Posts one message to each core for which there is anything to send.
-    pub(crate) fn flush_links(&mut self, now: TurnTime, actions: &mut CoreActions) {
-        self.peers.large_bytes_in_turn = 0;
-        let first = actions.post.len();
-        for index in 0..self.peers.links.len() {
-            let link = &mut self.peers.links[index];
-            if index == self.id.index() {
-                continue;
-            }
-            let Some(mut message) = link.outbox.take() else { continue };
-            // A message that a full ring rejected retains its original timestamp.
-            message.posted_us = if message.posted_us > 0 { message.posted_us } else { now.mono_us };
-            actions.post.push((CoreId(index as u16), message));
-            if link.outstanding == 0 {
-                // The outbox was full of unlock requests. They have no response that would resume
-                // the connections waiting for credit.
-                for conn in std::mem::take(&mut link.waiters) {
-                    self.resume_session(conn, StopReason::Credit);
-                }
-            }
-        }
-        // Invalidations are posted before the response to the write that caused them.
-        actions.post[first..]
-            .sort_by_key(|(_, message)| (message.events.is_empty(), !message.responses.is_empty()));
-    }
-
-    /// Requests to other cores that have no response yet.
-    #[must_use]
-    pub fn requests_in_flight(&self) -> u64 {
-        let others =
-            self.peers.links.iter().enumerate().filter(|(index, _)| *index != self.id.index());
-        others.map(|(_, link)| u64::from(link.outstanding)).sum()
-    }
-
-    /// Takes back a message that a full ring rejected. It is sent in the next turn.
-    pub fn requeue_message(&mut self, to: CoreId, message: Box<PeerMessage>) {
-        self.peers.links[to.index()].outbox.put_back(message);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::{
-        config::Config,
-        core::{CoreConfig, PENDING_INPUT_MAX, event::CoreEvent},
-        origin::PeerAddr,
-        shared::SharedState,
-    };
-
-    #[test]
-    fn pipeline_to_an_unresponsive_core_gets_backpressure() {
-        // The other core never responds: first while a FLUSHALL that waits for it has locked all
-        // keys, then without that. Of 50,000 requests, some would wait here and some there. Only a
-        // few are in flight, the rest stay in the input, and reading is paused.
-        const CREDIT: u32 = 100;
-        const REQUESTS: usize = 50_000;
-        for is_locked in [true, false] {
-            let shared = Arc::new(SharedState::new(Config::default(), 2, 0, 0));
-            let small = CoreConfig::small(0, 2);
-            let config = CoreConfig { credit: CREDIT, message_bytes_max: 1 << 20, ..small };
-            let mut core = Core::new(&config, shared).expect("memory for a shard");
-            let (now, mut actions) =
-                (TurnTime { mono_us: 1, ..TurnTime::default() }, CoreActions::default());
-            let [flusher, writer] = [0, 1].map(|index| ConnId { index, generation: 0 });
-            for conn in [flusher, writer] {
-                let peer = PeerAddr::Unix { path: String::new() };
-                core.step(CoreEvent::Accepted { conn, peer, fd: 0 }, now, &mut actions);
-            }
-            if is_locked {
-                core.step(
-                    CoreEvent::Received { conn: flusher, bytes: &mut b"FLUSHALL\r\n".to_vec() },
-                    now,
-                    &mut actions,
-                );
-                core.end_turn(now, &mut actions);
-            }
-            let value = "v".repeat(100);
-            let requests = (0..REQUESTS).map(|number| format!("SET key:{number} {value}\r\n"));
-            let mut bytes = requests.collect::<String>().into_bytes();
-            core.step(CoreEvent::Received { conn: writer, bytes: &mut bytes }, now, &mut actions);
-            for _ in 0..REQUESTS {
-                core.end_turn(now, &mut actions);
-            }
-            let session = core.sessions().find(|session| session.conn == writer).expect("open");
-            assert!(
-                session.commands < 5 * u64::from(CREDIT),
-                "{} commands were started",
-                session.commands
-            );
-            assert!(
-                session.query_bytes() > PENDING_INPUT_MAX && actions.pause == [writer],
-                "reading is paused"
-            );
-            let in_flight: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();
-            assert!(in_flight <= 2 * CREDIT + 2, "{in_flight} requests are in flight");
         }
     }
 }

@@ -15,6 +15,8 @@
 //!
 //! Based on `multi.c` of Redis 7.2.
 
+mod session;
+
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
@@ -22,11 +24,10 @@ use eagle_shard::{
     error::Error,
     memory::free_space::WriteSize,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
 };
 
 use crate::{
-    acl::log::DenialContext,
     core::{
         Core,
         blocked::pause::may_replicate,
@@ -191,163 +192,6 @@ impl MultiState {
     pub(crate) fn memory(&self) -> usize {
         let written = self.write_estimates.capacity() * size_of::<(usize, WriteSize)>();
         size_of::<Self>() + self.requests.capacity() + self.keys.memory() + written
-    }
-}
-
-impl Session {
-    /// Whether requests are being queued for `EXEC`.
-    #[inline]
-    pub(crate) fn is_queueing(&self) -> bool {
-        self.transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.stage == ExecStage::Queueing)
-    }
-
-    /// Whether any queued request writes.
-    pub(crate) fn has_queued_writes(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.write_command.is_some())
-    }
-
-    /// Whether queued requests may remove all keys.
-    pub(crate) fn may_flush(&self) -> bool {
-        let transaction = self.transaction.as_ref();
-        transaction.is_some_and(|queued| queued.locks_all && queued.write_command.is_some())
-    }
-
-    /// The number of queued requests, if there is a transaction.
-    pub(crate) fn queued_count(&self) -> Option<usize> {
-        self.transaction.as_ref().map(|transaction| transaction.count)
-    }
-
-    /// The keys of the queued requests, if there is a transaction.
-    pub(crate) fn queued_keys(&self) -> Option<Args<'_>> {
-        self.transaction.as_ref().map(|transaction| transaction.keys.as_args())
-    }
-
-    /// Whether its transaction may use keys of a slot that is being imported.
-    pub(crate) fn is_asking_in_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.is_asking)
-    }
-
-    /// The context of its command in the ACL log.
-    pub(crate) fn acl_context(&self) -> DenialContext {
-        match &self.transaction {
-            _ if self.script.is_some() => DenialContext::Script,
-            Some(transaction) if !transaction.is_single_command => DenialContext::Transaction,
-            _ => DenialContext::TopLevel,
-        }
-    }
-
-    /// Whether it is running a transaction or script, which must run to completion.
-    #[inline]
-    pub(crate) fn is_in_transaction(&self) -> bool {
-        self.script.is_some()
-            || self.transaction.as_ref().is_some_and(|transaction| {
-                matches!(
-                    transaction.stage,
-                    ExecStage::Running | ExecStage::Finishing | ExecStage::Preparing
-                )
-            })
-    }
-
-    /// Whether the keys of its next command are already locked: by its transaction or script, or by
-    /// the command that this session works for.
-    #[inline]
-    pub(crate) fn keys_are_locked(&self) -> bool {
-        self.is_in_transaction() || self.has_locks()
-    }
-
-    /// When its running transaction or script started.
-    pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
-        let script = self.script.as_ref().map(|script| script.as_of);
-        match &mut self.transaction {
-            Some(transaction) if script.is_none() || !transaction.is_single_command => {
-                *transaction.as_of.get_or_insert(now.unix)
-            }
-            _ => script.unwrap_or(UnixMs(0)),
-        }
-    }
-
-    /// Suppresses the reply after that of `EXEC`, if a transaction is running.
-    pub(crate) fn skip_reply_after_exec(&mut self) -> bool {
-        let is_running = self.is_in_transaction();
-        self.transaction
-            .as_mut()
-            .filter(|_| is_running)
-            .map(|transaction| transaction.skips_next = true)
-            .is_some()
-    }
-
-    /// Whether it has started a transaction or script that may write.
-    pub(crate) fn has_started_writing(&self) -> bool {
-        match (&self.transaction, &self.script) {
-            (Some(transaction), _) => {
-                transaction.stage != ExecStage::Queueing && transaction.write_command.is_some()
-            }
-            (None, Some(script)) => !script.is_read_only(),
-            (None, None) => false,
-        }
-    }
-
-    /// Whether its transaction has locked keys, for which others may wait.
-    pub(crate) fn has_locked_keys(&self) -> bool {
-        let locks = self.transaction.as_ref().and_then(|transaction| transaction.locks.as_ref());
-        locks.is_some_and(LockedKeys::has_keys)
-    }
-
-    /// Whether it is running a transaction or script that started on a primary. That runs to
-    /// completion if the server becomes a replica, so that nothing is left half done.
-    pub(crate) fn started_on_primary(&self) -> bool {
-        self.script.as_ref().is_some_and(|script| script.started_on_primary)
-            || self.transaction.as_ref().is_some_and(|transaction| {
-                transaction.stage == ExecStage::Running && transaction.started_on_primary
-            })
-    }
-
-    /// Whether its running transaction started with too few replicas. `None` if it has none.
-    pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
-        let transaction = self.transaction.as_ref().filter(|_| self.is_running_transaction());
-        transaction.map(|transaction| transaction.lacks_replicas)
-    }
-
-    /// Records that a queued script declares that it writes.
-    pub(crate) fn queue_declared_write(&mut self) {
-        self.transaction.iter_mut().for_each(|transaction| transaction.is_write = true);
-    }
-
-    /// Whether its next requests come from a running transaction.
-    #[inline]
-    pub(crate) fn is_running_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Running)
-    }
-
-    /// Whether `MONITOR` shows this request only when its transaction ends. As in Redis, `EXEC`
-    /// follows the commands that it runs.
-    pub(crate) fn defer_monitor_line(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
-        match &mut self.transaction {
-            Some(transaction) if spec.traits.contains(CommandTraits::MONITOR_LAST) => {
-                args.iter().for_each(|arg| transaction.exec_for_monitor.push(arg));
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// Whether replies are pending, besides the one that the transaction withholds until all shards
-    /// have prepared.
-    pub(crate) fn has_other_pending_replies(&self) -> bool {
-        let withheld =
-            self.transaction.as_ref().is_some_and(|transaction| transaction.withheld.is_some());
-        self.replies.pending_count() > usize::from(withheld)
-    }
-
-    /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
-    pub(crate) fn flag_transaction_dirty(&mut self) {
-        if let Some(transaction) = &mut self.transaction
-            && transaction.stage == ExecStage::Queueing
-        {
-            transaction.is_dirty = true;
-        }
     }
 }
 

@@ -10,6 +10,8 @@
 //! script, and the client's queue is set aside (`ScriptRun::client_replies`). The core does other
 //! work while the script awaits a reply.
 
+mod calls;
+
 use std::sync::Arc;
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
@@ -18,38 +20,35 @@ use eagle_shard::{
     command::args::integer,
     error::Error,
     memory::{free_space::WriteSize, reservation::MemoryReservation},
-    search::IndexCatalog,
     slot::SlotId,
-    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandSpec},
+    spec::{CommandFlags, CommandGroup, CommandSpec},
 };
 
+use self::calls::take_reply;
 use crate::{
     core::{
         Core,
-        blocked::pause,
         call::NodeHandler,
-        cluster::redirect::{self, SlotRedirect},
         connection::{
             CloseState, Session, StopReason, command_memory::LARGE_BYTES, replies::ReplyQueue,
         },
-        dispatch::context::{DecodedRequest, DispatchFlow},
+        dispatch::context::DispatchFlow,
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
         rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::BusyScriptGuard,
             fan_out::node_context,
-            key_analysis::{self, AllowedKeys, KeyScope},
+            key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
             script_cache::ScriptCache,
         },
     },
     origin::{ConnId, CoreId, TurnTime},
     script::{
-        ACL_CHECK_COMMAND, CallArgs, ScriptEngine, ScriptFlags, ScriptJob, ScriptStep,
-        parse_shebang_flags, sha1_hex, write,
+        ScriptEngine, ScriptFlags, ScriptJob, ScriptStep, parse_shebang_flags, sha1_hex, write,
     },
-    table::{self, CommandRow, FoundCommand},
+    table::{self, CommandRow},
 };
 
 /// A stand-in for a command that needs memory, to admit scripts that may need it.
@@ -420,7 +419,8 @@ impl Core {
 
     /// Whether a command's script declares flags, and by those may need memory.
     pub(crate) fn script_needs_memory(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
-        matches!(self.resolve_script(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
+        let resolved = self.resolve_script(source, args);
+        matches!(resolved, Ok((_, Some(declared))) if !declared.allows_oom())
     }
 
     /// Whether a request runs a script that has declared `no-writes`. A function does not count,
@@ -550,184 +550,6 @@ impl Core {
         }
     }
 
-    /// Executes a script's call. `None` if the reply arrives later.
-    fn execute_script_call(
-        &mut self,
-        session: &mut Session,
-        script_args: CallArgs,
-        now: TurnTime,
-    ) -> Option<Vec<u8>> {
-        let args = match script_args {
-            Ok(args) => args,
-            Err(line) => return error_reply(line),
-        };
-        match args.as_args().get(0) {
-            None => {
-                return error_reply(
-                    "ERR Please specify at least one argument for this redis lib call",
-                );
-            }
-            Some(ACL_CHECK_COMMAND) => {
-                return acl_check_cmd(session, args.as_args().from(1), self.shard.catalog());
-            }
-            Some(_) => {}
-        }
-        let resolved = self.resolve_request(args.as_args());
-        let FoundCommand::Command(row) = resolved.lookup else {
-            return self.refuse_call(None, "ERR Unknown Redis command called from script");
-        };
-        if !row.spec.accepts_argc(args.as_args().len()) {
-            return self.refuse_call(
-                Some(row),
-                "ERR Wrong number of args calling Redis command from script",
-            );
-        }
-        if row.spec.flags.contains(CommandFlags::NOSCRIPT) {
-            return self
-                .refuse_call(Some(row), "ERR This Redis command is not allowed from script");
-        }
-        if let Some(line) = self.script_call_error(session, row.spec) {
-            return self.refuse_call(Some(row), line);
-        }
-        if self.slots.is_some()
-            && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
-        {
-            return self.refuse_call(Some(row), line);
-        }
-        let script = session.script.as_mut()?;
-        if let Some(keys) = &script.keys
-            && !key_analysis::uses_only_keys(row.spec, args.as_args(), |key| {
-                keys.contains(script.command.as_args().from(3), key, &self.colocation)
-            })
-        {
-            return self.on_undeclared_key(session, row);
-        }
-        script.has_visible_effects |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
-        if script.is_read_only && (row.spec.writes() || pause::may_replicate(row.spec)) {
-            return self.refuse_call(
-                Some(row),
-                "ERR Write commands are not allowed from read-only scripts.",
-            );
-        }
-        if row.spec.writes()
-            && !std::mem::replace(&mut script.has_written, true)
-            && !script.allows_oom
-            && let Err(error) = self.admit_command(row.spec)
-        {
-            let mut line = String::new();
-            error.write(&mut line);
-            script.has_written = false;
-            return self.refuse_call(Some(row), &line);
-        }
-        self.begin_call(session, resolved, args, now)
-    }
-
-    /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is
-    /// allowed and none of its effects can have been seen.
-    fn on_undeclared_key(&mut self, session: &mut Session, row: &CommandRow) -> Option<Vec<u8>> {
-        let script = session.script.as_mut()?;
-        if !self.config.script_undeclared_keys {
-            return self.refuse_call(
-                Some(row),
-                "ERR Script attempted to access a key that it did not declare",
-            );
-        }
-        self.ongoing.scripts.mark_key_unsafe(&script.job);
-        if script.has_visible_effects && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
-            return self.refuse_call(
-                Some(row),
-                "ERR Script attempted to access a key without the tag of its keys, after it had \
-                 written. See 'script-keys-share-tag'",
-            );
-        }
-        if script.has_visible_effects {
-            return self.refuse_call(
-                Some(row),
-                "ERR Script attempted to access a key that it did not declare, after it had \
-                 written",
-            );
-        }
-        script.needs_restart = true;
-        self.ongoing.scripts.yielded.push(session.conn);
-        None
-    }
-
-    /// Replies to a script's call with a rejection.
-    fn refuse_call(&mut self, row: Option<&CommandRow>, line: &str) -> Option<Vec<u8>> {
-        if let Some(row) = row {
-            self.metrics.stats.count_rejected(row);
-        }
-        self.metrics.stats.count_error(row, line);
-        error_reply(line)
-    }
-
-    /// The error if a script may not use a call's keys on this cluster node. Declared keys were
-    /// checked before it started.
-    fn script_slot_error(
-        &self,
-        session: &mut Session,
-        spec: &CommandSpec,
-        args: Args<'_>,
-    ) -> Option<&'static str> {
-        const CROSS_SLOT: &str =
-            "ERR Script attempted to access keys that do not hash to the same slot";
-        let slot_check = session.slot_check;
-        let script = session.script.as_mut()?;
-        let keys = redirect::command_keys(spec, args);
-        let slot = SlotId::of(keys.first()?);
-        let declared = script.command.as_args();
-        if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
-            match self.redirect_for_keys(spec, &keys, slot_check) {
-                None if self.knows_slot_keys(slot, slot_check) && !self.is_slot_frozen(slot) => {}
-                // A lease that expires in the middle of a script must not leave it half done.
-                Some(SlotRedirect::Down | SlotRedirect::ReadOnly)
-                    if script.has_written && script.slot == Some(slot) && self.owns_slot(slot) => {}
-                Some(SlotRedirect::Down) => {
-                    return Some(
-                        "ERR Script attempted to execute a command while the cluster is down",
-                    );
-                }
-                Some(SlotRedirect::ReadOnly) => {
-                    return Some(
-                        "ERR Script attempted to execute a write command while the cluster is down \
-                         and readonly",
-                    );
-                }
-                Some(SlotRedirect::CrossSlot) => return Some(CROSS_SLOT),
-                _ => {
-                    return Some(
-                        "ERR Script attempted to access a non local key in a cluster node",
-                    );
-                }
-            }
-        }
-        let is_other = *script.slot.get_or_insert(slot) != slot;
-        (is_other && !script.crosses_slots).then_some(CROSS_SLOT)
-    }
-
-    fn begin_call(
-        &mut self,
-        session: &mut Session,
-        resolved: DecodedRequest,
-        args: OwnedArgs,
-        now: TurnTime,
-    ) -> Option<Vec<u8>> {
-        let engine = &session.script.as_ref()?.engine;
-        session.replies.supply_buffer(|| engine.reply_buffer());
-        let flow = self.dispatch(session, resolved, args.as_args(), now);
-        if flow == DispatchFlow::Wait {
-            session.script.as_mut()?.pending_call = Some(args);
-            return None;
-        }
-        if self.metrics.monitor.has_monitors()
-            && let FoundCommand::Command(row) = resolved.lookup
-        {
-            self.feed_monitors(session, row.spec, args.as_args(), now);
-        }
-        session.script.as_ref()?.engine.recycle_args(args);
-        take_reply(session)
-    }
-
     /// Resumes a script whose call may now start, or may have its reply.
     pub(crate) fn resume_script(&mut self, session: &mut Session, now: TurnTime) {
         let opened_slice =
@@ -799,37 +621,4 @@ impl Core {
         self.record_elapsed(script.row, script.timer);
         self.sessions.touch(session.conn);
     }
-}
-
-/// Takes the reply to a script's call, if it has arrived.
-fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
-    if session.replies.has_pending() {
-        return None;
-    }
-    let (bytes, durable_position) = session.replies.take_all();
-    let script = session.script.as_mut()?;
-    if let Some(mut durable_position) = durable_position
-        && script.durable_position.is_none_or(|before| !before.covers(durable_position))
-    {
-        let replicated = script.durable_position.map_or(0, |before| before.replicated);
-        durable_position.replicated = durable_position.replicated.max(replicated);
-        script.durable_position = Some(durable_position);
-    }
-    Some(bytes)
-}
-
-/// Encodes an error as the reply to a script's call.
-fn error_reply(line: &str) -> Option<Vec<u8>> {
-    let mut reply = Vec::new();
-    Reply::new(&mut reply, Protocol::Resp2).error_line(line);
-    Some(reply)
-}
-
-/// Whether the script's user may call a command (`redis.acl_check_cmd`).
-fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> Option<Vec<u8>> {
-    let FoundCommand::Command(row) = table::find(args) else {
-        return error_reply("ERR Invalid command passed to redis.acl_check_cmd()");
-    };
-    let is_allowed = session.user.check(row, args, session.db, indexes).is_ok();
-    Some(if is_allowed { b":1\r\n" } else { b":0\r\n" }.to_vec())
 }

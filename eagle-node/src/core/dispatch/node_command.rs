@@ -1,0 +1,108 @@
+//! Dispatch of node commands: connection and server commands, whose handlers run on the client's
+//! core.
+
+use eagle_resp::{Args, Reply};
+use eagle_shard::spec::CommandFlags;
+
+use super::{SCRATCH_CAPACITY_MAX, connection_span, context::DispatchFlow};
+use crate::{
+    core::{
+        Core,
+        call::{NodeCall, NodeHandler, StartOutcome},
+        connection::{Session, StopReason},
+        transaction::key_analysis::KeyScope,
+    },
+    origin::TurnTime,
+    table::CommandRow,
+};
+
+impl Core {
+    /// Runs the handler of a node command, and queues its reply or starts its further steps.
+    pub(super) fn run_node_command(
+        &mut self,
+        session: &mut Session,
+        run: &NodeHandler,
+        args: Args<'_>,
+        now: TurnTime,
+        row: &'static CommandRow,
+    ) -> DispatchFlow {
+        // Log lines of admin commands always identify the connection. Those of other commands only
+        // do at verbose levels.
+        let _connection =
+            row.spec.flags.contains(CommandFlags::ADMIN).then(|| connection_span(session));
+        let mut out = std::mem::take(&mut self.scratch);
+        out.clear();
+        let protocol = session.protocol;
+        let reply = Reply::with_limit(
+            &mut out,
+            protocol,
+            self.sessions.output_limit.remaining_for(session),
+        );
+        let mut call = NodeCall { spec: row.spec, args, session, now, reply };
+        let result = match run {
+            NodeHandler::Local(function) | NodeHandler::Immediate(function) => {
+                function(self, &mut call).map(|()| StartOutcome::Replied)
+            }
+            NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {
+                unreachable!("these handlers are dispatched earlier")
+            }
+            NodeHandler::AllCores { begin, .. } | NodeHandler::AllCoresDelayed { begin, .. } => {
+                begin(self, &mut call)
+            }
+        };
+        let is_truncated = call.reply.is_truncated();
+        let flow = match result {
+            Ok(StartOutcome::Replied) if is_truncated => {
+                let is_muted = session.replies.is_muted();
+                session.replies.write_ready(|_| None);
+                self.handle_truncated_reply(session, is_muted);
+                DispatchFlow::Next
+            }
+            Ok(outcome) => self.continue_node_command(session, (row, args), outcome, &out, now),
+            Err(error) => self.fail_command(session, row, error),
+        };
+        if out.capacity() <= SCRATCH_CAPACITY_MAX {
+            self.scratch = out;
+        }
+        flow
+    }
+
+    /// Acts on the outcome of a handler. `reply` is what the handler has written.
+    fn continue_node_command(
+        &mut self,
+        session: &mut Session,
+        (row, args): (&'static CommandRow, Args<'_>),
+        outcome: StartOutcome,
+        reply: &[u8],
+        now: TurnTime,
+    ) -> DispatchFlow {
+        match outcome {
+            StartOutcome::Replied => {
+                session.replies.write_ready(|replies| {
+                    replies.extend_from_slice(reply);
+                    None
+                });
+                DispatchFlow::Next
+            }
+            StartOutcome::FanOut => self.start_reports(session, row, args, 0),
+            StartOutcome::FanOutTo(cores) => self.request_reports_from(session, row, args, &cores),
+            StartOutcome::Retry => {
+                session.stop_reason = StopReason::Credit;
+                DispatchFlow::Wait
+            }
+            StartOutcome::FanOutWith(merge_arg) => {
+                self.start_reports(session, row, args, merge_arg)
+            }
+            StartOutcome::Lock => {
+                self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
+            }
+            StartOutcome::LockAll => {
+                self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
+            }
+            StartOutcome::BackgroundJob(task, log_job) => {
+                self.start_job(session, row, args, task, log_job)
+            }
+            StartOutcome::Snapshot(after) => self.begin_snapshot(session, row, args, after, now),
+        }
+    }
+}

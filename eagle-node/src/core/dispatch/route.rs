@@ -1,0 +1,186 @@
+//! Routing of data commands: to the one shard that owns their keys, or to a fan-out or coordinator
+//! if they need several shards or steps.
+
+use eagle_shard::{
+    command::stream::wait,
+    spec::{CommandRoute, MultiKeyPlan},
+};
+
+use super::context::{DispatchFlow, RequestContext};
+use crate::{
+    core::{
+        Core,
+        connection::{Session, StopReason, random_fields},
+        rpc::message::{RequestId, RequestKind},
+    },
+    origin::CoreId,
+    table,
+};
+
+impl Core {
+    /// Starts a data command. `owner` is the core that owns its first key.
+    #[inline]
+    pub(super) fn run_data_command(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+        owner: CoreId,
+    ) -> DispatchFlow {
+        if let Some(error) = self.flush_error(session, context.meta.spec) {
+            return self.reject_command(session, table::row(context.meta.spec), error);
+        }
+        let waits = match context.meta.spec.route {
+            // A transaction does not wait for keys.
+            _ if session.keys_are_locked() => false,
+            CommandRoute::Keys(MultiKeyPlan::BlockingPop | MultiKeyPlan::BlockingMove) => true,
+            CommandRoute::Keys(MultiKeyPlan::Streams) => wait::block_ms(context.args).is_some(),
+            _ => false,
+        };
+        if self.cores == 1
+            && !waits
+            && !matches!(
+                context.meta.spec.route,
+                CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)
+                    | CommandRoute::Search(_)
+            )
+            && !self.flushes_stored_definitions(&context.meta)
+        {
+            return self.run_on_one_shard(session, context, owner);
+        }
+        self.route_command(session, context, owner, waits)
+    }
+
+    /// Starts a command on the shards that its route selects. `waits`: it may block.
+    #[inline]
+    fn route_command(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+        owner: CoreId,
+        waits: bool,
+    ) -> DispatchFlow {
+        match context.meta.spec.route {
+            CommandRoute::Keys(MultiKeyPlan::RandomFields)
+                if random_fields::sliced_count(context.args).is_some() =>
+            {
+                self.start_multi_step(session, context, MultiKeyPlan::RandomFields)
+            }
+            CommandRoute::Keys(MultiKeyPlan::Copy)
+                if !self.is_single_step_copy(&context, owner) =>
+            {
+                self.start_multi_step(session, context, MultiKeyPlan::Copy)
+            }
+            CommandRoute::Keys(MultiKeyPlan::Fetch)
+                if context.meta.spec.deriving_option(context.args).is_some() =>
+            {
+                self.start_multi_step(session, context, MultiKeyPlan::FetchDerived)
+            }
+            CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
+            | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
+            _ if waits && self.has_single_owner(context, owner) => {
+                self.start_blocking_command(session, &context, owner)
+            }
+            CommandRoute::Keys(_) if self.has_single_owner(context, owner) => {
+                self.run_on_one_shard(session, context, owner)
+            }
+            CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
+            CommandRoute::Split(merge) => {
+                let is_single =
+                    self.ongoing.per_shard.is_none() && self.has_single_owner(context, owner);
+                if is_single || !context.meta.spec.keys_are_complete(context.args) {
+                    self.run_on_one_shard(session, context, owner)
+                } else {
+                    self.begin_per_shard(session, context, merge)
+                }
+            }
+            CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
+                self.start_on_all_shards(session, context)
+            }
+            CommandRoute::Broadcast(_) | CommandRoute::Cursor | CommandRoute::Random
+                if session.sees_one_shard() =>
+            {
+                self.run_on_one_shard(session, context, self.id)
+            }
+            CommandRoute::Broadcast(merge) => self.start_read_all_shards(session, context, merge),
+            CommandRoute::Cursor => self.begin_scan(session, context),
+            CommandRoute::Search(topic) => self.begin_search(session, context, topic),
+            CommandRoute::Random => self.start_on_all_shards(session, context),
+        }
+    }
+
+    /// Whether a COPY runs in one step: its keys are on this shard, and the value is small. This
+    /// core cannot know the size if keys are locked or on another shard.
+    fn is_single_step_copy(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
+        let is_local = owner == self.id
+            && self.ongoing.locks.is_empty()
+            && self.has_single_owner(*context, owner);
+        is_local && !self.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
+    }
+
+    fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
+        context
+            .meta
+            .spec
+            .key_indices(context.args)
+            .skip(1)
+            .all(|index| self.owner(&self.key(&context.args[index])) == owner)
+    }
+
+    /// Reserves the reply slot for a single-shard command.
+    pub(in crate::core) fn reserve_reply_slot(
+        session: &mut Session,
+        context: &RequestContext<'_>,
+    ) -> u32 {
+        let request = session.replies.reserve_slot();
+        if context.meta.spec.writes() {
+            session.replies.mark_last_write();
+        }
+        request
+    }
+
+    fn run_on_one_shard(
+        &mut self,
+        session: &mut Session,
+        context: RequestContext<'_>,
+        owner: CoreId,
+    ) -> DispatchFlow {
+        if owner != self.id {
+            if !self.has_credit(owner, session) {
+                session.stop_reason = StopReason::Credit;
+                return DispatchFlow::Wait;
+            }
+            let request = Self::reserve_reply_slot(session, &context);
+            let request_id = RequestId::Reply { conn: session.conn, request };
+            let kind =
+                if session.keys_are_locked() { RequestKind::RunLocked } else { RequestKind::Run };
+            self.send_request(owner, request_id, session.conn, kind, &context);
+            return DispatchFlow::Next;
+        }
+        if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
+            let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
+            let kind = RequestKind::for_standalone(&context);
+            if self.ongoing.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
+                if self.is_blocked_by_busy_script(kind, &context) {
+                    let row = table::row(context.meta.spec);
+                    return self.reject_command(session, row, self.busy_error());
+                }
+                if !self.has_credit(self.id, session) {
+                    session.stop_reason = StopReason::Credit;
+                    return DispatchFlow::Wait;
+                }
+                let request = Self::reserve_reply_slot(session, &context);
+                let request_id = RequestId::Reply { conn: session.conn, request };
+                self.wait_for_keys(self.id, request_id, session.conn, kind, &context);
+                return DispatchFlow::Next;
+            }
+        }
+        if session.keys_are_locked()
+            && context.meta.spec.writes()
+            && !self.ongoing.transactions.in_slice()
+        {
+            self.join_transaction(self.id, session.conn);
+        }
+        self.execute_for_session(session, &context);
+        DispatchFlow::Next
+    }
+}
