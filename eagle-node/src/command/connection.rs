@@ -11,6 +11,7 @@ use eagle_shard::{
 use crate::{
     REDIS_VERSION,
     acl::{DEFAULT_USER, log::DenialReason},
+    config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler, reply_error},
@@ -190,11 +191,11 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     call.session.protocol = protocol;
     call.reply.protocol = protocol;
-    write_hello_reply(call, core.config().cluster.is_enabled);
+    write_hello_reply(call, core.config());
     Ok(())
 }
 
-fn write_hello_reply(call: &mut NodeCall<'_>, is_clustered: bool) {
+fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config) {
     let reply = &mut call.reply;
     reply.map(7);
     reply.bulk(b"server");
@@ -209,9 +210,9 @@ fn write_hello_reply(call: &mut NodeCall<'_>, is_clustered: bool) {
     reply.bulk(b"id");
     reply.integer(call.session.id as i64);
     reply.bulk(b"mode");
-    reply.bulk(if is_clustered { b"cluster" } else { b"standalone" });
+    reply.bulk(if config.cluster.is_enabled { b"cluster" } else { b"standalone" });
     reply.bulk(b"role");
-    reply.bulk(b"master");
+    reply.bulk(if config.replica.primary.is_empty() { b"master" } else { b"replica" });
     reply.bulk(b"modules");
     reply.array(0);
 }
@@ -313,6 +314,20 @@ mod tests {
             ],
             Config::default().with_changes(&[(b"requirepass", b"secret")], true).unwrap(),
         );
+    }
+
+    #[test]
+    fn hello_reports_the_role() {
+        // Redis says `replica` here, although ROLE and INFO say `slave`.
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        for (request, role) in
+            [("REPLICAOF 127.0.0.1 1", "$7\r\nreplica"), ("REPLICAOF NO ONE", "$6\r\nmaster")]
+        {
+            fixture.call(client, request);
+            let reply = fixture.call(client, "HELLO");
+            assert!(reply.contains(&format!("$4\r\nrole\r\n{role}\r\n")), "{request}: {reply}");
+        }
     }
 
     #[test]
