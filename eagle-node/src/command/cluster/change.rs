@@ -205,7 +205,7 @@ fn meet(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error>
     };
     let bus_port = match call.args.get(4).map(number::parse_i64) {
         Some(Some(port)) => port,
-        None => port + BUS_OFFSET,
+        None => port.saturating_add(BUS_OFFSET),
         Some(None) => {
             let line = format!("ERR Invalid bus port specified: {}", text(4));
             return Ok(reject(core, call, &line));

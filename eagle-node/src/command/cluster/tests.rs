@@ -403,6 +403,10 @@ fn errors_match_those_of_redis() {
                 "CLUSTER MEET 127.0.0.1 99999",
                 "-ERR Invalid node address specified: 127.0.0.1:99999",
             ),
+            (
+                "CLUSTER MEET 127.0.0.1 9223372036854775807",
+                "-ERR Invalid node address specified: 127.0.0.1:9223372036854775807",
+            ),
             ("CLUSTER FORGET x", "-ERR Unknown node x"),
             ("CLUSTER ADDSLOTS x", range),
             ("CLUSTER DELSLOTS 1 1", "-ERR Slot 1 specified multiple times"),
