@@ -580,7 +580,7 @@ mod tests {
     #[test]
     fn users_are_loaded_from_and_saved_to_the_acl_file() {
         // Loading an invalid file changes nothing.
-        let path = std::env::temp_dir().join(format!("eagle-users-{}.acl", std::process::id()));
+        let path = std::env::temp_dir().join(format!("eagle-acl-save-{}.acl", std::process::id()));
         let mut fixture =
             TestNode::new(2, Config { aclfile: path.display().to_string(), ..Config::default() });
         let admin = fixture.connect(0);
