@@ -22,7 +22,7 @@ use eagle_resp::{Args, number};
 
 pub use self::{
     effect::ReplEffect,
-    traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, VariableFlagsFn},
+    traits::{ClusterCheck, CommandTraits, IndexAccess, SecretArgs, TimeClass, VariableFlagsFn},
 };
 use crate::{call::Call, error::Error, shard::Shard};
 
@@ -53,6 +53,8 @@ pub struct CommandSpec {
     pub since: &'static str,
     /// As in the command reference, or empty.
     pub complexity: &'static str,
+    /// What `complexity` says about the running time of a shard command, for code that depends on it.
+    pub time_class: TimeClass,
     /// One sentence, as in the command reference.
     pub summary: &'static str,
     /// Later changes: version and change, as in the command reference.
@@ -653,6 +655,7 @@ impl CommandSpec {
         group: CommandGroup::Generic,
         since: "",
         complexity: "",
+        time_class: TimeClass::Variable,
         summary: "",
         history: &[],
         is_internal: false,

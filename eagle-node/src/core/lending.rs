@@ -17,7 +17,7 @@
 //! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
 //! cores between threads.
 
-use eagle_shard::spec::{CommandFlags, CommandRoute};
+use eagle_shard::spec::{CommandFlags, CommandRoute, TimeClass};
 
 use crate::{
     core::{
@@ -55,7 +55,7 @@ impl PeerRequest {
             RequestKind::Run | RequestKind::Read | RequestKind::RunPart => {
                 spec.flags.contains(CommandFlags::FAST)
                     || matches!(spec.route, CommandRoute::Split(_))
-                    || spec.complexity == "O(1)"
+                    || spec.time_class == TimeClass::Constant
             }
             // Such calls come in sequence, and other clients wait for the locks meanwhile.
             RequestKind::RunLocked => !spec.keys.is_empty(),

@@ -16,7 +16,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect,
+        DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
     },
 };
 
@@ -42,6 +42,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
         since: "6.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Pops an element from a list, pushes it to another list and returns it. Blocks \
                   until an element is available otherwise. Deletes the list if the last element \
                   was moved.",
@@ -121,6 +122,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
         since: "2.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Pops an element from a list, pushes it to another list and returns it. Block \
                   until an element is available otherwise. Deletes the list if the last element \
                   was popped.",

@@ -15,7 +15,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{
         BLOOM,
@@ -53,6 +53,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key error-rate:double capacity:integer [EXPANSION expansion:integer] [NONSCALING]",
         arity: -4,
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Creates a new Bloom Filter",
         run: CommandRunner::Shard(reserve),
         ..WRITE
@@ -108,6 +109,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key [single-value: CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]",
         arity: -2,
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns information about a Bloom Filter",
         run: CommandRunner::Shard(info),
         ..READ
@@ -117,6 +119,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key",
         arity: 2,
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the cardinality of a Bloom filter",
         run: CommandRunner::Shard(card),
         ..READ

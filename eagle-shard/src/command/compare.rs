@@ -11,7 +11,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::StringRef,
 };
 
@@ -40,6 +40,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "8.4.0",
         complexity: "O(1) for IFEQ/IFNE, O(N) for IFDEQ/IFDNE where N is the length of the string \
                      value.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Conditionally removes the specified key based on value or digest comparison.",
         run: CommandRunner::Shard(delex),
         ..STRING
@@ -53,6 +54,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "9.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Deletes the key if its value matches the given string.",
         run: CommandRunner::Shard(delifeq),
         ..STRING

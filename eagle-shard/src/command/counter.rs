@@ -11,7 +11,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::{StringEncoding, StringRef},
 };
 
@@ -24,6 +24,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Increments the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
         run: CommandRunner::Shard(incr),
@@ -37,6 +38,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Decrements the integer value of a key by one. Uses 0 as initial value if the key \
                   doesn't exist.",
         run: CommandRunner::Shard(decr),
@@ -50,6 +52,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Increments the integer value of a key by a number. Uses 0 as initial value if \
                   the key doesn't exist.",
         run: CommandRunner::Shard(incrby),
@@ -63,6 +66,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Decrements a number from the integer value of a key. Uses 0 as initial value if \
                   the key doesn't exist.",
         run: CommandRunner::Shard(decrby),
@@ -77,6 +81,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Increment the floating point value of a key by a number. Uses 0 as initial value \
                   if the key doesn't exist.",
         run: CommandRunner::Shard(incrbyfloat),

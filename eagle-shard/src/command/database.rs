@@ -10,7 +10,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        DatabaseAccess, ReplyMerge,
+        DatabaseAccess, ReplyMerge, TimeClass,
     },
 };
 
@@ -24,6 +24,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         group: CommandGroup::Server,
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the number of keys in the database.",
         run: CommandRunner::Shard(dbsize),
         ..GENERIC

@@ -17,7 +17,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRunner, CommandSpec, KeyFlags, KeySpec,
-        ReplEffect,
+        ReplEffect, TimeClass,
     },
 };
 
@@ -34,6 +34,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      number of objects composing the value and M their average size. For small \
                      string values the time complexity is thus O(1)+O(1*M) where M is small, so \
                      simply O(1).",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns a serialized representation of the value stored at a key.",
         run: CommandRunner::Shard(dump),
         ..GENERIC
@@ -48,6 +49,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         categories: AclCategories::KEYSPACE.union(AclCategories::DANGEROUS),
         since: "2.6.0",
         complexity: RESTORE_COMPLEXITY,
+        time_class: TimeClass::NearlyConstant,
         summary: "Creates a key from the serialized representation of a value.",
         history: RESTORE_HISTORY,
         run: CommandRunner::Shard(restore),
@@ -64,6 +66,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         group: CommandGroup::Server,
         since: "3.0.0",
         complexity: RESTORE_COMPLEXITY,
+        time_class: TimeClass::NearlyConstant,
         summary: "An internal command for migrating keys in a cluster.",
         history: RESTORE_HISTORY,
         is_internal: true,

@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
 };
 
 pub(super) const ROWS: &[CommandSpec] = &[
@@ -27,6 +27,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in seconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(expire),
@@ -41,6 +42,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key in milliseconds.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(pexpire),
@@ -55,6 +57,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "1.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(expireat),
@@ -69,6 +72,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the expiration time of a key to a Unix milliseconds timestamp.",
         history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
         run: CommandRunner::Shard(pexpireat),
@@ -83,6 +87,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         tips: &["nondeterministic_output"],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the expiration time in seconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
         run: CommandRunner::Shard(ttl),
@@ -97,6 +102,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the expiration time in milliseconds of a key.",
         history: &[("2.8.0", "Added the -2 reply.")],
         run: CommandRunner::Shard(pttl),
@@ -110,6 +116,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "7.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix timestamp.",
         run: CommandRunner::Shard(expiretime),
         ..GENERIC
@@ -122,6 +129,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "7.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the expiration time of a key as a Unix milliseconds timestamp.",
         run: CommandRunner::Shard(pexpiretime),
         ..GENERIC
@@ -135,6 +143,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "2.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Removes the expiration time of a key.",
         run: CommandRunner::Shard(persist),
         ..GENERIC

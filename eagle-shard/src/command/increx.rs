@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::{StringEncoding, StringRef},
 };
 
@@ -36,6 +36,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
     since: "8.8.0",
     complexity: "O(1)",
+    time_class: TimeClass::Constant,
     summary: "Increments the numeric value of a key by a number and sets its expiration time. Uses \
               0 as initial value if the key doesn't exist.",
     run: CommandRunner::Shard(increx),

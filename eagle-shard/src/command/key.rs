@@ -14,7 +14,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, DatabaseAccess,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplyMerge, TimeClass,
     },
 };
 
@@ -48,6 +48,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) for each key removed regardless of its size. Then the command does O(N) \
                      work in a different thread in order to reclaim memory, where N is the number \
                      of allocations the deleted objects where composed of.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Asynchronously deletes one or more keys.",
         run: CommandRunner::Shard(unlink),
         ..GENERIC
@@ -91,6 +92,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Determines the type of value stored at a key.",
         run: CommandRunner::Shard(type_of),
         ..GENERIC
@@ -104,6 +106,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Renames a key and overwrites the destination.",
         run: CommandRunner::Shard(rename),
         ..GENERIC
@@ -118,6 +121,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         route: CommandRoute::Keys(MultiKeyPlan::Move),
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Renames a key only when the target key name doesn't exist.",
         history: &[(
             "3.2.0",
@@ -157,6 +161,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Moves a key to another database.",
         run: CommandRunner::Shard(move_key),
         ..GENERIC

@@ -11,6 +11,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        TimeClass,
     },
 };
 
@@ -67,6 +68,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns the reference count of a value of a key.",
             run: CommandRunner::Shard(refcount),
             ..GENERIC
@@ -80,6 +82,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns the internal encoding of a Redis object.",
             run: CommandRunner::Shard(encoding),
             ..GENERIC
@@ -93,6 +96,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             tips: &["nondeterministic_output"],
             since: "2.2.3",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns the time since the last access to a Redis object.",
             run: CommandRunner::Shard(idletime),
             ..GENERIC
@@ -106,6 +110,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             tips: &["nondeterministic_output"],
             since: "4.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns the logarithmic access frequency counter of a Redis object.",
             run: CommandRunner::Shard(freq),
             ..GENERIC
@@ -117,6 +122,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
             route: CommandRoute::Local,
             since: "6.2.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
             ..GENERIC

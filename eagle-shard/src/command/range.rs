@@ -7,7 +7,8 @@ use crate::{
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
     spec::{
-        CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags, KeySpec,
+        CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
+        KeySpec, TimeClass,
     },
     value::StringEncoding,
 };
@@ -24,6 +25,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
                      small and the already present value is of any size, since the dynamic string \
                      library used by Redis will double the free space available on every \
                      reallocation.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
         run: CommandRunner::Shard(append),
         ..STRING
@@ -36,6 +38,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the length of a string value.",
         run: CommandRunner::Shard(strlen),
         ..STRING
@@ -83,6 +86,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         complexity: "O(1), not counting the time taken to copy the new string in place. Usually, \
                      this string is very small so the amortized complexity is O(1). Otherwise, \
                      complexity is O(M) with M being the length of the value argument.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Overwrites a part of a string value with another by an offset. Creates the key \
                   if it doesn't exist.",
         run: CommandRunner::Shard(setrange),

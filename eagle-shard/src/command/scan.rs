@@ -18,7 +18,10 @@ use crate::{
     glob::{self, MatchCase},
     shard::Shard,
     slot::SlotId,
-    spec::{AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, ReplyMerge},
+    spec::{
+        AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, ReplyMerge,
+        TimeClass,
+    },
 };
 
 // With 11 bits for the shard number, cursors stay exact in clients that only have doubles.
@@ -57,6 +60,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements inside \
                      the collection.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Iterates over the key names in the database.",
         history: &[("6.0.0", "Added the `TYPE` subcommand.")],
         run: CommandRunner::Shard(scan),
@@ -70,6 +74,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         route: CommandRoute::Random,
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns a random key name from the database.",
         run: CommandRunner::Shard(randomkey),
         ..GENERIC

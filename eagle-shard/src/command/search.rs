@@ -5,7 +5,7 @@ use crate::{
     search::{exec::shard_commands, search_single_shard},
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        IndexAccess, SearchKind,
+        IndexAccess, SearchKind, TimeClass,
     },
 };
 
@@ -16,6 +16,7 @@ const SEARCH: CommandSpec = CommandSpec {
     route: CommandRoute::Local,
     group: CommandGroup::Search,
     complexity: "O(1)",
+    time_class: TimeClass::Constant,
     ..CommandSpec::BLANK
 };
 
@@ -48,6 +49,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "1.0.0",
         complexity: "O(N) where N is the number of documents that may match",
+        time_class: TimeClass::Variable,
         summary: "Searches the index with a textual query, returning either documents or just ids",
         run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
@@ -66,6 +68,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "1.1.0",
         complexity: "O(N) where N is the number of documents that match",
+        time_class: TimeClass::Variable,
         summary: "Run a search query on an index and perform aggregate transformations on the \
                   results",
         run: CommandRunner::Shard(search_single_shard),
@@ -80,6 +83,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "8.4.0",
         complexity: "O(N+M) where N is the complexity of the text search and M is the complexity \
                      of the vector search",
+        time_class: TimeClass::Variable,
         summary: "Performs hybrid search combining text search and vector similarity search",
         run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
@@ -92,6 +96,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "2.2.0",
         complexity: "O(N)",
+        time_class: TimeClass::Variable,
         summary: "Performs a `FT.SEARCH` or `FT.AGGREGATE` command and collects performance \
                   information",
         run: CommandRunner::Shard(search_single_shard),
@@ -146,6 +151,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "8.10.0",
         complexity: "O(N) where N is the number of aliases",
+        time_class: TimeClass::Variable,
         summary: "Returns the aliases of an index",
         run: CommandRunner::Shard(shard_commands::aliases),
         ..SEARCH
@@ -158,6 +164,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "1.0.0",
         complexity: "O(N) where N is the number of distinct tags",
+        time_class: TimeClass::Variable,
         summary: "Returns the distinct tags indexed in a Tag field",
         run: CommandRunner::Shard(search_single_shard),
         ..SEARCH
@@ -171,6 +178,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "1.4.0",
         complexity: "O(N) where N is the number of distinct words",
+        time_class: TimeClass::Variable,
         summary: "Performs spelling correction on a query, returning suggestions for misspelled \
                   terms",
         run: CommandRunner::Shard(search_single_shard),
@@ -182,6 +190,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         arity: 2,
         since: "1.4.0",
         complexity: "O(N), where N is the size of the dictionary",
+        time_class: TimeClass::Variable,
         summary: "Dumps all terms in the given dictionary",
         run: CommandRunner::Shard(shard_commands::dictdump),
         ..SEARCH
@@ -193,6 +202,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         indexes: IndexAccess::FIRST,
         since: "1.2.0",
         complexity: "O(N) where N is the number of synonyms",
+        time_class: TimeClass::Variable,
         summary: "Dumps the contents of a synonym group",
         run: CommandRunner::Shard(shard_commands::synonyms),
         ..SEARCH
@@ -204,6 +214,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         categories: AclCategories::empty(),
         since: "1.1.0",
         complexity: "Depends on subcommand.",
+        time_class: TimeClass::Variable,
         summary: "A container for the commands of cursors",
         run: CommandRunner::Container,
         subcommands: &[

@@ -18,7 +18,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRunner, CommandSpec, CommandTraits, DeprecationInfo, KeyFlags,
-        KeySpec, ReplEffect,
+        KeySpec, ReplEffect, TimeClass,
     },
     value::StringEncoding,
 };
@@ -32,6 +32,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the string value of a key.",
         traits: CommandTraits::RETURNS_STRING,
         run: CommandRunner::Shard(get),
@@ -51,6 +52,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             .with_notes("RW and ACCESS due to the optional `GET` argument")],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the string value of a key, ignoring its type. The key is created if it \
                   doesn't exist.",
         history: &[
@@ -73,6 +75,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the previous string value of a key after setting it to a new value.",
         deprecated: Some(DeprecationInfo {
             since: "6.2.0",
@@ -91,6 +94,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CREATE)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Set the string value of a key only when the key doesn't exist.",
         deprecated: Some(DeprecationInfo {
             since: "2.6.12",
@@ -109,6 +113,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the string value and expiration time of a key. Creates the key if it \
                   doesn't exist.",
         deprecated: Some(DeprecationInfo {
@@ -128,6 +133,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::REPLACE)],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets both string value and expiration time in milliseconds of a key. The key is \
                   created if it doesn't exist.",
         deprecated: Some(DeprecationInfo {
@@ -147,6 +153,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::TAKE)],
         since: "6.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the string value of a key after deleting the key.",
         run: CommandRunner::Shard(getdel),
         ..STRING
@@ -162,6 +169,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
             .with_notes("RW and UPDATE because it changes the TTL")],
         since: "6.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the string value of a key after setting its expiration time.",
         run: CommandRunner::Shard(getex),
         ..STRING

@@ -28,7 +28,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{CollectionView, RankBound, SORTED_SET},
 };
@@ -94,6 +94,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         flags: CommandFlags::READONLY,
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Gets the size of an auto-complete suggestion dictionary",
         run: CommandRunner::Shard(len),
         ..SUGGESTION

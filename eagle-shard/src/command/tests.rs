@@ -14,7 +14,7 @@ use super::{
 use crate::{
     call::UnixMs,
     shard::ShardConfig,
-    spec::{CommandFlags, CommandRunner, ReplyMerge},
+    spec::{CommandFlags, CommandRunner, ReplyMerge, TimeClass},
 };
 
 /// All specs, including those of subcommands.
@@ -57,6 +57,21 @@ fn all_specs_are_complete() {
             !matches!(row.route, CommandRoute::Keys(_) | CommandRoute::Split(_)),
             "{name}"
         );
+    }
+}
+
+#[test]
+fn time_class_agrees_with_complexity() {
+    let internal = [&COMBINE, &COMPUTE, &FETCH, &ABANDON, &COPY, &CUT, &EXPORT, &IMPORT, &MOVED];
+    let steps = [&CHECK_JSON, &SHARD_SEARCH, &SCAN, &RANDOM, &sort::VALUES];
+    let stream_steps = [&stream::read::CHECK, &stream::wait::CHECK_READY, &stream::wait::LAST_ID];
+    for row in all_specs().into_iter().chain(internal).chain(steps).chain(stream_steps) {
+        let expected = match row.complexity.strip_prefix("O(1)") {
+            Some("") => TimeClass::Constant,
+            Some(_) => TimeClass::NearlyConstant,
+            None => TimeClass::Variable,
+        };
+        assert_eq!(row.time_class, expected, "{}", row.name);
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::StringEncoding,
 };
 
@@ -36,6 +36,7 @@ pub(super) const ROWS: &[CommandSpec] = &[CommandSpec {
     // The first Redis version that could load redis-cell.
     since: "4.0.0",
     complexity: "O(1)",
+    time_class: TimeClass::Constant,
     summary: "Takes from a rate limit, and says whether the request is within it.",
     run: CommandRunner::Shard(throttle),
     ..STRING

@@ -27,6 +27,17 @@ bitflags::bitflags! {
     }
 }
 
+/// How the running time of a shard command grows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeClass {
+    /// It is constant (`GET`).
+    Constant,
+    /// It is constant per argument, per call, or in the usual case (`HSET`, `SCAN`, `APPEND`).
+    NearlyConstant,
+    /// It grows with the data.
+    Variable,
+}
+
 /// Which arguments of a command are redacted in logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretArgs {

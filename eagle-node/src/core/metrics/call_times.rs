@@ -11,7 +11,7 @@
 //! are sampled. Waiting for locks, a commit or a key does not count.
 
 use eagle_resp::Args;
-use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec};
+use eagle_shard::spec::{CommandFlags, CommandRunner, CommandSpec, TimeClass};
 
 use super::timing::Stopwatch;
 use crate::{
@@ -155,7 +155,7 @@ impl CallTimes {
 
 fn takes_constant_time(spec: &CommandSpec) -> bool {
     matches!(spec.run, CommandRunner::Shard(_))
-        && (spec.flags.contains(CommandFlags::FAST) || spec.complexity.starts_with("O(1)"))
+        && (spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable)
 }
 
 impl Core {

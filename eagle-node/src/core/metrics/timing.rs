@@ -34,7 +34,7 @@ use std::ops::Range;
 
 use eagle_resp::{Args, ArgsBatch};
 use eagle_shard::spec::{
-    CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, MultiKeyPlan,
+    CommandFlags, CommandRoute, CommandRunner, CommandSpec, CommandTraits, MultiKeyPlan, TimeClass,
 };
 
 use super::slowlog::{self, CommandLogEntry, CommandLogKind};
@@ -239,7 +239,7 @@ fn is_quick(spec: &CommandSpec) -> bool {
         );
     one_shard
         && (spec.flags.contains(CommandFlags::FAST)
-            || spec.complexity.starts_with("O(1)")
+            || spec.time_class != TimeClass::Variable
             || spec.traits.contains(CommandTraits::BOUNDED_BY_REPLY))
 }
 

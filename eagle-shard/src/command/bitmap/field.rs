@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
     value::StringRef,
 };
 
@@ -34,6 +34,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
             .with_notes("This command allows both access and modification of the key")],
         since: "3.2.0",
         complexity: "O(1) for each subcommand specified",
+        time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary bitfield integer operations on strings.",
         run: CommandRunner::Shard(bitfield),
         ..BITMAP
@@ -46,6 +47,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "6.0.0",
         complexity: "O(1) for each subcommand specified",
+        time_class: TimeClass::NearlyConstant,
         summary: "Performs arbitrary read-only bitfield integer operations on strings.",
         run: CommandRunner::Shard(bitfield_ro),
         ..BITMAP

@@ -19,7 +19,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{StringEncoding, StringRef},
 };
@@ -45,6 +45,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets or clears the bit at offset of the string value. Creates the key if it \
                   doesn't exist.",
         run: CommandRunner::Shard(setbit),
@@ -58,6 +59,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns a bit value by offset.",
         run: CommandRunner::Shard(getbit),
         ..BITMAP

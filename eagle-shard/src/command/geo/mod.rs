@@ -23,7 +23,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{self, decode_score},
 };
@@ -63,6 +63,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the distance between two members of a geospatial index.",
         run: CommandRunner::Shard(geodist),
         ..GEO
@@ -75,6 +76,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns members from a geospatial index as geohash strings.",
         run: CommandRunner::Shard(geohash),
         ..GEO
@@ -87,6 +89,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "3.2.0",
         complexity: "O(1) for each member requested.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns the longitude and latitude of members from a geospatial index.",
         run: CommandRunner::Shard(geopos),
         ..GEO

@@ -11,7 +11,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value,
 };
 
@@ -28,6 +28,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
         run: CommandRunner::Shard(hincrby),
@@ -42,6 +43,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
         since: "2.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Increments the floating point value of a field by a number. Uses 0 as initial \
                   value if the field doesn't exist.",
         run: CommandRunner::Shard(hincrbyfloat),

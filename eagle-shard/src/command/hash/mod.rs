@@ -14,7 +14,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan,
+        CommandTraits, DeprecationInfo, KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{self, CollectionView, EntryRef},
 };
@@ -43,6 +43,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "2.0.0",
         complexity: "O(1) for each field/value pair added, so O(N) to add N field/value pairs when \
                      the command is called with multiple field/value pairs.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Creates or modifies the value of a field in a hash.",
         history: &[("4.0.0", "Accepts multiple `field` and `value` arguments.")],
         run: CommandRunner::Shard(hset),
@@ -72,6 +73,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the value of a field in a hash only when the field doesn't exist.",
         run: CommandRunner::Shard(hsetnx),
         ..HASH
@@ -98,6 +100,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the value of a field in a hash.",
         run: CommandRunner::Shard(hget),
         ..HASH
@@ -164,6 +167,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the number of fields in a hash.",
         run: CommandRunner::Shard(hlen),
         ..HASH
@@ -176,6 +180,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "2.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Determines whether a field exists in a hash.",
         run: CommandRunner::Shard(hexists),
         ..HASH
@@ -188,6 +193,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "3.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the length of the value of a field.",
         run: CommandRunner::Shard(hstrlen),
         ..HASH

@@ -7,6 +7,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        TimeClass,
     },
     value,
 };
@@ -37,6 +38,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements inside \
                      the collection.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Iterates over fields and values of a hash.",
         run: CommandRunner::Shard(hscan),
         ..HASH

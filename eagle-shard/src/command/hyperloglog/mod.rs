@@ -12,7 +12,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{StringEncoding, StringRef},
 };
@@ -42,6 +42,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::EXTEND)],
         since: "2.8.9",
         complexity: "O(1) to add every element.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Adds elements to a HyperLogLog key. Creates the key if it doesn't exist.",
         run: CommandRunner::Shard(pfadd),
         ..HYPERLOGLOG
@@ -60,6 +61,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) with a very small average constant time when called with a single key. \
                      O(N) with N being the number of keys, and much bigger constant times, when \
                      called with multiple keys.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns the approximated cardinality of the set(s) observed by the HyperLogLog \
                   key(s).",
         run: CommandRunner::Shard(pfcount),

@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
     value::document::{
         JsonDocument, JsonRef,
         write::{JsonLayout, write},
@@ -25,6 +25,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key path value...",
         arity: -4,
         complexity: PATH_COMPLEXITY,
+        time_class: TimeClass::NearlyConstant,
         summary: "Append one or more json values into the array at path after the last element in it.",
         run: CommandRunner::Shard(arrappend),
         ..WRITE

@@ -11,7 +11,10 @@ use crate::{
     command::{args::is, first_key, for_each_key},
     error::Error,
     shard::Shard,
-    spec::{CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplyMerge},
+    spec::{
+        CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplyMerge,
+        TimeClass,
+    },
     value::document::{
         JsonDocument, JsonRef, JsonToken,
         path::JsonPath,
@@ -26,6 +29,7 @@ const READ: CommandSpec = CommandSpec {
     keys: &[KeySpec::one(1, KeyFlags::SHOW)],
     syntax: "key [path]",
     complexity: PATH_COMPLEXITY,
+    time_class: TimeClass::NearlyConstant,
     ..JSON
 };
 
@@ -36,6 +40,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(N) when path is evaluated to a single value where N is the size of the \
                      value, O(N) when path is evaluated to multiple values, where N is the size \
                      of the key",
+        time_class: TimeClass::Variable,
         summary: "Gets the value at one or more paths in JSON serialized form",
         run: CommandRunner::Shard(get),
         ..READ
@@ -51,6 +56,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                      and N is the size of the value, O(N1+N2+...+Nm) when path is evaluated to \
                      multiple values where m is the number of keys and Ni is the size of the i-th \
                      key",
+        time_class: TimeClass::Variable,
         summary: "Returns the values at a path from one or more keys",
         run: CommandRunner::Shard(mget),
         ..READ
@@ -82,6 +88,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.objkeys",
         complexity: VALUE_COMPLEXITY,
+        time_class: TimeClass::Variable,
         summary: "Returns the JSON keys of the object at path",
         run: CommandRunner::Shard(objkeys),
         ..READ
@@ -89,6 +96,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
     CommandSpec {
         name: "json.resp",
         complexity: VALUE_COMPLEXITY,
+        time_class: TimeClass::Variable,
         summary: "Returns the JSON value at path in Redis Serialization Protocol (RESP)",
         run: CommandRunner::Shard(resp),
         ..READ
@@ -100,6 +108,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[],
         route: CommandRoute::Local,
         complexity: "Depends on subcommand.",
+        time_class: TimeClass::Variable,
         summary: "Debugging container command",
         subcommands: &[
             CommandSpec {
@@ -115,6 +124,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
                 arity: 2,
                 route: CommandRoute::Local,
                 complexity: "O(1)",
+                time_class: TimeClass::Constant,
                 summary: "Returns helpful text about the different subcommands.",
                 run: CommandRunner::Shard(help),
                 ..JSON

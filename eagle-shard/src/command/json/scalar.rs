@@ -10,7 +10,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
     value::document::JsonToken,
 };
 
@@ -20,6 +20,7 @@ const NUMBER: CommandSpec = CommandSpec {
     arity: 4,
     keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
     complexity: PATH_COMPLEXITY,
+    time_class: TimeClass::NearlyConstant,
     ..WRITE
 };
 
@@ -47,6 +48,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key [path] value",
         arity: -3,
         complexity: PATH_COMPLEXITY,
+        time_class: TimeClass::NearlyConstant,
         summary: "Appends a string to a JSON string value at path",
         run: CommandRunner::Shard(strappend),
         ..WRITE
@@ -56,6 +58,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         syntax: "key path",
         arity: 3,
         complexity: PATH_COMPLEXITY,
+        time_class: TimeClass::NearlyConstant,
         summary: "Toggles a boolean value",
         run: CommandRunner::Shard(toggle),
         ..WRITE

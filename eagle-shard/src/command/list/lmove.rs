@@ -19,7 +19,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, DeprecationInfo, KeyFlags, KeySpec,
-        MultiKeyPlan, ReplEffect,
+        MultiKeyPlan, ReplEffect, TimeClass,
     },
     value,
 };
@@ -31,6 +31,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         arity: 5,
         since: "6.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns an element after popping it from one list and pushing it to another. \
                   Deletes the list if the last element was moved.",
         ..LIST_MOVE
@@ -53,6 +54,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         arity: 3,
         since: "1.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the last element of a list after removing and pushing it to another \
                   list. Deletes the list if the last element was popped.",
         deprecated: Some(DeprecationInfo {

@@ -18,7 +18,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{self, CollectionView},
 };
@@ -72,6 +72,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the length of a list.",
         run: CommandRunner::Shard(llen),
         ..LIST
@@ -85,6 +86,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(lpush),
@@ -99,6 +101,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Prepends one or more elements to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(lpushx),
@@ -153,6 +156,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(rpush),
@@ -167,6 +171,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "2.2.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Appends an element to a list only when the list exists.",
         history: &[("4.0.0", "Accepts multiple `element` arguments.")],
         run: CommandRunner::Shard(rpushx),

@@ -17,7 +17,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{self, CollectionView, EntryRef},
 };
@@ -46,6 +46,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "1.0.0",
         complexity: "O(1) for each element added, so O(N) to add N elements when the command is \
                      called with multiple arguments.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.",
         history: &[("2.4.0", "Accepts multiple `member` arguments.")],
         run: CommandRunner::Shard(sadd),
@@ -73,6 +74,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Determines whether a member belongs to a set.",
         run: CommandRunner::Shard(sismember),
         ..SET
@@ -97,6 +99,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the number of members in a set.",
         run: CommandRunner::Shard(scard),
         ..SET

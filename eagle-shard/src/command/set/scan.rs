@@ -9,7 +9,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
-        ReplEffect,
+        ReplEffect, TimeClass,
     },
     value,
 };
@@ -59,6 +59,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements inside \
                      the collection.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Iterates over members of a set.",
         run: CommandRunner::Shard(sscan),
         ..SET

@@ -8,6 +8,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        TimeClass,
     },
     value,
 };
@@ -20,6 +21,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
     keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
     since: "1.0.0",
     complexity: "O(1)",
+    time_class: TimeClass::Constant,
     summary: "Moves a member from one set to another.",
     route: CommandRoute::Keys(MultiKeyPlan::MoveMember),
     run: CommandRunner::Shard(smove),

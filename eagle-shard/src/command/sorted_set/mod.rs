@@ -20,7 +20,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan,
+        KeyFlags, KeySpec, MultiKeyPlan, TimeClass,
     },
     value::{self, CollectionView, EntryRef, ScoreBytes, decode_score},
 };
@@ -68,6 +68,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "1.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the number of members in a sorted set.",
         run: CommandRunner::Shard(zcard),
         ..SORTED_SET
@@ -145,6 +146,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::SHOW)],
         since: "1.2.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Returns the score of a member in a sorted set.",
         run: CommandRunner::Shard(zscore),
         ..SORTED_SET

@@ -8,6 +8,7 @@ use crate::{
     shard::Shard,
     spec::{
         CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec, MultiKeyPlan,
+        TimeClass,
     },
     value,
 };
@@ -38,6 +39,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         complexity: "O(1) for every call. O(N) for a complete iteration, including enough command \
                      calls for the cursor to return back to 0. N is the number of elements inside \
                      the collection.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Iterates over members and scores of a sorted set.",
         history: &[("8.0.0", "Added noscores option.")],
         run: CommandRunner::Shard(zscan),

@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     keyspace::{FoundKey, change::KeyEvent},
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::stream::{
         ConsumerGroup, EntryFields, PendingEntry, StreamConsumer, StreamId, StreamView,
     },
@@ -48,6 +48,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         tips: &["nondeterministic_output"],
         since: "6.2.0",
         complexity: "O(1) if COUNT is small.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Changes, or acquires, ownership of messages in a consumer group, as if the \
                   messages were delivered to as consumer group member.",
         history: &[(

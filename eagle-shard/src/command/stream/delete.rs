@@ -10,7 +10,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::stream::{StreamId, StreamView},
 };
 
@@ -24,6 +24,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         since: "5.0.0",
         complexity: "O(1) for each single item to delete in the stream, regardless of the stream \
                      size.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages after removing them from a stream.",
         run: CommandRunner::Shard(xdel),
         ..STREAM
@@ -38,6 +39,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         since: "8.2.0",
         complexity: "O(1) for each single item to delete in the stream, regardless of the stream \
                      size.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Deletes one or multiple entries from the stream.",
         run: CommandRunner::Shard(xdelex),
         ..STREAM
@@ -51,6 +53,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE.union(KeyFlags::DELETE))],
         since: "8.2.0",
         complexity: "O(1) for each entry ID processed.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Acknowledges and conditionally deletes one or multiple entries for a stream \
                   consumer group.",
         run: CommandRunner::Shard(xackdel),

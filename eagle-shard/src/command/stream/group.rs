@@ -12,6 +12,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        TimeClass,
     },
     value::stream::{ConsumerGroup, StreamId},
 };
@@ -35,6 +36,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Creates a consumer group.",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
             run: CommandRunner::Shard(create),
@@ -48,6 +50,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::EXTEND)],
             since: "6.2.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Creates a consumer in a consumer group.",
             run: CommandRunner::Shard(create_consumer),
             ..STREAM
@@ -60,6 +63,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::RW.union(KeyFlags::DELETE))],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Deletes a consumer from a consumer group.",
             run: CommandRunner::Shard(delete_consumer),
             ..STREAM
@@ -84,6 +88,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             route: CommandRoute::Local,
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
             ..STREAM
@@ -96,6 +101,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::CHANGE)],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Sets the last-delivered ID of a consumer group.",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
             run: CommandRunner::Shard(set_id),

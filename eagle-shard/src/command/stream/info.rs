@@ -21,6 +21,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandRoute, CommandRunner, CommandSpec, KeyFlags, KeySpec,
+        TimeClass,
     },
     value::stream::{ConsumerGroup, StreamConsumer, StreamId, StreamView},
 };
@@ -44,6 +45,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             tips: &["nondeterministic_output"],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns a list of the consumers in a consumer group.",
             history: &[("7.2.0", "Added the `inactive` field, and changed the meaning of `idle`.")],
             run: CommandRunner::Shard(consumers),
@@ -57,6 +59,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::SHOW)],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns a list of the consumer groups of a stream.",
             history: &[("7.0.0", "Added the `entries-read` and `lag` fields")],
             run: CommandRunner::Shard(groups),
@@ -69,6 +72,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             route: CommandRoute::Local,
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns helpful text about the different subcommands.",
             run: CommandRunner::Shard(help),
             ..STREAM
@@ -81,6 +85,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
             keys: &[KeySpec::one(2, KeyFlags::SHOW)],
             since: "5.0.0",
             complexity: "O(1)",
+            time_class: TimeClass::Constant,
             summary: "Returns information about a stream.",
             history: &[
                 ("6.0.0", "Added the `FULL` modifier."),

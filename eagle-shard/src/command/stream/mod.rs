@@ -25,7 +25,7 @@ use crate::{
     shard::Shard,
     spec::{
         AclCategories, CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec,
-        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect,
+        KeyFlags, KeySpec, MultiKeyPlan, ReplEffect, TimeClass,
     },
     value::stream::{FIELDS_BYTES_MAX, IdempotencyKey, StreamId, StreamView},
 };
@@ -71,6 +71,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         since: "5.0.0",
         complexity: "O(1) when adding a new entry, O(N) when trimming where N being the number of \
                      entries evicted.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Appends a new message to a stream. Creates the key if it doesn't exist.",
         history: &[
             (
@@ -92,6 +93,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::RO)],
         since: "5.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Return the number of messages in a stream.",
         run: CommandRunner::Shard(xlen),
         ..STREAM
@@ -126,6 +128,7 @@ pub(super) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "5.0.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "An internal command for replicating stream values.",
         history: &[("7.0.0", "Added the `entries_added` and `max_deleted_entry_id` arguments.")],
         run: CommandRunner::Shard(xsetid),

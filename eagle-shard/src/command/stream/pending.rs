@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, TimeClass},
     value::stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamId, StreamView},
 };
 
@@ -27,6 +27,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "5.0.0",
         complexity: "O(1) for each message ID processed.",
+        time_class: TimeClass::NearlyConstant,
         summary: "Returns the number of messages that were successfully acknowledged by the \
                   consumer group member of a stream.",
         run: CommandRunner::Shard(xack),

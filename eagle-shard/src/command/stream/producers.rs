@@ -19,7 +19,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::stream::{IdempotencyKey, producers::derive_idempotency_id},
 };
 
@@ -33,6 +33,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "8.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "Sets the IDMP configuration parameters for a stream.",
         run: CommandRunner::Shard(xcfgset),
         ..STREAM
@@ -46,6 +47,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[
         keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
         since: "8.6.0",
         complexity: "O(1)",
+        time_class: TimeClass::Constant,
         summary: "An internal command for replicating the idempotent IDs of a stream.",
         is_internal: true,
         run: CommandRunner::Shard(xidmprecord),

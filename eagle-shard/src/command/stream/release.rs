@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     keyspace::change::KeyEvent,
     shard::Shard,
-    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect},
+    spec::{CommandFlags, CommandRunner, CommandSpec, KeyFlags, KeySpec, ReplEffect, TimeClass},
     value::stream::{PendingEntry, StreamId},
 };
 
@@ -31,6 +31,7 @@ pub(in crate::command) const ROWS: &[CommandSpec] = &[CommandSpec {
     keys: &[KeySpec::one(1, KeyFlags::CHANGE)],
     since: "8.8.0",
     complexity: "O(1) for each message ID processed.",
+    time_class: TimeClass::NearlyConstant,
     summary: "Releases pending messages back to the group's PEL without acknowledging them, making \
               them available for re-delivery.",
     run: CommandRunner::Shard(xnack),
