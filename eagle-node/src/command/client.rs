@@ -121,7 +121,7 @@ fn durability(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if !core.is_persistent() && requested.is_some_and(|mode| mode != SyncMode::No) {
         return Err(Error::Line(NO_POOL));
     }
-    call.session.durability = requested;
+    call.session.options.durability = requested;
     call.reply.ok();
     Ok(())
 }
@@ -132,10 +132,10 @@ fn id(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn getname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    if call.session.name.is_empty() {
+    if call.session.identity.name.is_empty() {
         call.reply.null();
     } else {
-        call.reply.bulk(&call.session.name);
+        call.reply.bulk(&call.session.identity.name);
     }
     Ok(())
 }
@@ -146,7 +146,7 @@ fn getredir(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn setname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.session.name = checked_name(&call.args[2])?.to_vec();
+    call.session.identity.name = checked_name(&call.args[2])?.to_vec();
     call.reply.ok();
     Ok(())
 }
@@ -154,9 +154,9 @@ fn setname(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 fn setinfo(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (option, value) = (&call.args[2], &call.args[3]);
     let field = if is(option, "lib-name") {
-        &mut call.session.lib_name
+        &mut call.session.identity.lib_name
     } else if is(option, "lib-ver") {
-        &mut call.session.lib_ver
+        &mut call.session.identity.lib_ver
     } else {
         let line = [b"ERR Unrecognized option '", option, b"'"].concat();
         reply_error(core, call, &line);
@@ -180,7 +180,7 @@ fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn no_evict(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.session.no_evict = parse_on_off(&call.args[2])?;
+    call.session.options.no_evict = parse_on_off(&call.args[2])?;
     call.reply.ok();
     Ok(())
 }
@@ -195,7 +195,7 @@ fn capa(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 }
 
 fn no_touch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    call.session.no_touch = parse_on_off(&call.args[2])?;
+    call.session.options.no_touch = parse_on_off(&call.args[2])?;
     call.reply.ok();
     Ok(())
 }

@@ -219,7 +219,9 @@ impl<'a> ClientFilter<'a> {
             && self.addr.is_none_or(|addr| remote_address(&session.peer).as_bytes() == addr)
             && self.laddr.is_none_or(|addr| local_address(&session.peer).as_bytes() == addr)
             && self.user.is_none_or(|user| session.user.name() == user)
-            && self.age_s_min.is_none_or(|age| seconds_since(session.created_us, now) >= age)
+            && self
+                .age_s_min
+                .is_none_or(|age| seconds_since(session.activity.created_us, now) >= age)
             && !(self.skip_me && is_caller)
     }
 }

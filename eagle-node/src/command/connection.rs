@@ -65,16 +65,16 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     core.unsubscribe_all(session);
     core.disable_tracking(session);
     session.db = DbId(0);
-    session.name.clear();
+    session.identity.name.clear();
     session.protocol = Protocol::Resp2;
     session.log_out(&core.config().acl);
-    session.no_evict = false;
-    session.no_touch = false;
-    session.reads_replicas = false;
+    session.options.no_evict = false;
+    session.options.no_touch = false;
+    session.options.reads_replicas = false;
     session.set_import_source(false);
     session.fieldsets.clear();
     core.remove_monitor(session);
-    session.durability = None;
+    session.options.durability = None;
     session.set_reply_mode(MuteMode::Off);
     call.reply.protocol = Protocol::Resp2;
     call.reply.simple("RESET");
@@ -187,7 +187,7 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         return Err(Error::Line(UNAUTHENTICATED));
     }
     if let Some(name) = name {
-        call.session.name = name.to_vec();
+        call.session.identity.name = name.to_vec();
     }
     call.session.protocol = protocol;
     call.reply.protocol = protocol;

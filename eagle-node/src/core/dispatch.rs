@@ -95,7 +95,7 @@ impl Core {
         let mut requests = std::mem::take(&mut self.requests);
         let quota = self.sessions.scheduler.command_quota(now);
         let has_more = loop {
-            let remaining = quota.saturating_sub(session.turn_commands);
+            let remaining = quota.saturating_sub(session.turn.commands);
             if remaining == 0 || self.is_quota_exhausted(session) {
                 break consumed < bytes.len();
             }
@@ -119,8 +119,8 @@ impl Core {
             } else {
                 consumed
             };
-            session.turn_commands += executed;
-            session.turn_request_bytes += end - consumed;
+            session.turn.commands += executed;
+            session.turn.request_bytes += end - consumed;
             consumed = end;
             if !is_complete || flow != DispatchFlow::Next || !session.is_runnable() {
                 // Requests after the last executed one are decoded again when the session resumes.
@@ -150,9 +150,9 @@ impl Core {
     /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
-        session.turn_request_bytes >= QUOTA_REQUEST_BYTES
-            || session.turn_reply_bytes >= QUOTA_REPLY_BYTES
-            || session.turn_commands > 0 && self.is_turn_long()
+        session.turn.request_bytes >= QUOTA_REQUEST_BYTES
+            || session.turn.reply_bytes >= QUOTA_REPLY_BYTES
+            || session.turn.commands > 0 && self.is_turn_long()
     }
 
     /// The limits on a session's requests.
@@ -190,25 +190,25 @@ impl Core {
         let is_logged = log::logs_requests();
         for (index, resolved) in decoded_batch.iter().enumerate() {
             let args = requests.args(index, bytes);
-            let (commands, unsent) = (session.commands, session.unsent_bytes());
-            let reply_bytes_before = session.turn_reply_bytes;
+            let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
+            let reply_bytes_before = session.turn.reply_bytes;
             let awaited = session.replies.pending_count();
             let request = is_logged.then(|| request_span(session, resolved));
             let flow = self.dispatch(session, *resolved, args, now);
             if let Some(_request) = request
-                && session.commands > commands
+                && session.activity.commands > commands
             {
                 tracing::trace!(arguments = args.len(), "executed");
             }
-            if self.metrics.monitor.has_monitors() && session.commands > commands {
+            if self.metrics.monitor.has_monitors() && session.activity.commands > commands {
                 self.show_to_monitors(session, resolved, args, now);
             }
-            session.turn_reply_bytes += session.unsent_bytes().saturating_sub(unsent);
-            let reply_bytes = session.turn_reply_bytes.saturating_sub(reply_bytes_before);
+            session.turn.reply_bytes += session.unsent_bytes().saturating_sub(unsent);
+            let reply_bytes = session.turn.reply_bytes.saturating_sub(reply_bytes_before);
             if self.should_end_sample(resolved, args, reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
-                let is_finished =
-                    session.commands > commands && session.replies.pending_count() <= awaited;
+                let is_finished = session.activity.commands > commands
+                    && session.replies.pending_count() <= awaited;
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
                 let sample = batch.with_range(from..index + 1, reply_bytes);
@@ -324,7 +324,7 @@ impl Core {
                 Error::Line("NOAUTH Authentication required."),
             );
         }
-        if session.needs_checks
+        if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)
         {
             return flow;
@@ -412,8 +412,8 @@ impl Core {
     /// Counts a command that was started.
     #[inline]
     fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
-        session.last_command = Some(row.spec);
-        session.commands += 1;
+        session.activity.last_command = Some(row.spec);
+        session.activity.commands += 1;
         if !is_locked {
             session.clear_caching_flag(Some(row.spec));
         }
@@ -475,11 +475,11 @@ impl Core {
             db: session.db,
             protocol: session.protocol,
             key,
-            no_touch: session.no_touch,
+            no_touch: session.options.no_touch,
             is_step: false,
             is_speculative: false,
             is_tracked: session.tracks_reads(row.spec),
-            is_replayed: session.is_replaying,
+            is_replayed: session.options.is_replaying,
             in_transaction: session.keys_are_locked(),
             as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },
             level: self.durability_level(session),
@@ -568,7 +568,7 @@ impl Core {
 #[inline]
 fn batch_end(session: &Session, flow: DispatchFlow, index: usize) -> Option<(usize, DispatchFlow)> {
     match flow {
-        DispatchFlow::Next if session.is_runnable() => (session.turn_reply_bytes
+        DispatchFlow::Next if session.is_runnable() => (session.turn.reply_bytes
             >= QUOTA_REPLY_BYTES)
             .then_some((index + 1, DispatchFlow::QuotaExhausted)),
         DispatchFlow::Next
@@ -593,7 +593,7 @@ fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, E
     };
     // Spans are exited in reverse order.
     let connection = connection_span(session);
-    (log::request_span(session.commands + 1, name), connection)
+    (log::request_span(session.activity.commands + 1, name), connection)
 }
 
 #[cfg(test)]

@@ -64,12 +64,12 @@ impl MemoryAccounting {
         // Bytes in the log are accounted for by the shard.
         let memory = session.memory() - session.bytes_in_log();
         self.clients += memory as u64;
-        self.clients -= std::mem::replace(&mut session.accounted_memory, memory) as u64;
+        self.clients -= std::mem::replace(&mut session.accounting.accounted_memory, memory) as u64;
     }
 
     /// Removes a closing session from the accounting.
     pub(crate) fn remove(&mut self, session: &Session) {
-        self.clients -= session.accounted_memory as u64;
+        self.clients -= session.accounting.accounted_memory as u64;
     }
 }
 

@@ -369,7 +369,7 @@ impl Core {
         };
         let taken = session.replies.take(reached, into);
         if taken {
-            session.bytes_out += into.len() as u64;
+            session.activity.bytes_out += into.len() as u64;
             self.metrics.stats.bytes_out += into.len() as u64;
             self.metrics.stats.writes += 1;
         } else if let Some(buffer) = session.replies.reclaim_buffer() {

@@ -129,7 +129,7 @@ fn set_replica_reads(
     if !core.config().cluster.is_enabled && !call.session.accepts_redirects() {
         return Err(DISABLED);
     }
-    call.session.reads_replicas = is_enabled;
+    call.session.options.reads_replicas = is_enabled;
     call.reply.ok();
     Ok(())
 }

@@ -219,8 +219,8 @@ impl Core {
             self.ongoing.pause.requests.iter().any(is_own)
         };
         let is_done = |session: &Session| {
-            let waits =
-                session.is_waiting() && session.last_command.is_some_and(CommandSpec::writes);
+            let waits = session.is_waiting()
+                && session.activity.last_command.is_some_and(CommandSpec::writes);
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
         };
@@ -383,7 +383,7 @@ impl Core {
             session.close_after_replies();
         } else if stops {
             session.stop_reason = StopReason::Paused;
-            session.last_command = Some(spec);
+            session.activity.last_command = Some(spec);
             self.sessions.blocked += 1;
             self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
         }

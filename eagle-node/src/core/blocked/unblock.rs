@@ -59,7 +59,10 @@ impl Session {
     /// Whether it is in a blocking command, which may or may not have blocked yet.
     pub(crate) fn is_in_blocking_command(&self) -> bool {
         self.stop_reason == StopReason::Barrier
-            && self.last_command.is_some_and(|spec| spec.flags.contains(CommandFlags::BLOCKING))
+            && self
+                .activity
+                .last_command
+                .is_some_and(|spec| spec.flags.contains(CommandFlags::BLOCKING))
     }
 }
 
@@ -107,7 +110,7 @@ impl Core {
         self.refresh_cluster();
         let is_clustered = self.slots.is_some();
         let is_redirected = |session: &Session| {
-            is_clustered && session.last_command.is_some_and(|spec| !spec.keys.is_empty())
+            is_clustered && session.activity.last_command.is_some_and(|spec| !spec.keys.is_empty())
         };
         let waiting = self
             .sessions()
@@ -156,7 +159,7 @@ impl Core {
         let mut reply_override = (mode != UnblockMode::Timeout).then(Vec::new);
         if let (Some(reply), Some(line)) = (&mut reply_override, mode.error_line()) {
             Reply::new(reply, session.protocol).error_line(line);
-            let row = session.last_command.map(table::row);
+            let row = session.activity.last_command.map(table::row);
             row.into_iter().for_each(|row| self.metrics.stats.count_failed(row));
             self.metrics.stats.count_error(row, line);
         }
@@ -223,7 +226,7 @@ impl Core {
 
     /// Whether a session should close instead of pausing, because its client has closed its side.
     pub(crate) fn closes_on_pause(&self, session: &Session) -> bool {
-        session.is_eof
+        session.socket.is_eof
             && session.close_state == CloseState::Open
             && self.ongoing.pause.drops_on_disconnect()
     }

@@ -167,7 +167,7 @@ impl Core {
         spec: &'static CommandSpec,
     ) {
         session.stop_reason = StopReason::Paused;
-        session.last_command = Some(spec);
+        session.activity.last_command = Some(spec);
         self.sessions.blocked += 1;
         self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
     }

@@ -63,8 +63,8 @@ impl CoreClientMemory {
         }
         let is_counted = session.close_state != CloseState::Closed;
         let bytes = if is_counted { session.memory() as u64 } else { 0 };
-        let class =
-            (is_counted && !session.no_evict && !session.is_internal()).then(|| class_of(bytes));
+        let class = (is_counted && !session.options.no_evict && !session.is_internal())
+            .then(|| class_of(bytes));
         self.replace(session, SessionUsage { bytes, class }, client_memory);
     }
 
@@ -79,9 +79,9 @@ impl CoreClientMemory {
         usage: SessionUsage,
         client_memory: &ClientMemory,
     ) {
-        client_memory.move_class(session.memory_usage.class, usage.class);
-        self.bytes = self.bytes - session.memory_usage.bytes + usage.bytes;
-        session.memory_usage = usage;
+        client_memory.move_class(session.accounting.memory_usage.class, usage.class);
+        self.bytes = self.bytes - session.accounting.memory_usage.bytes + usage.bytes;
+        session.accounting.memory_usage = usage;
     }
 
     fn publish(&mut self, client_memory: &ClientMemory) {
@@ -161,12 +161,15 @@ impl Core {
     fn evict_while_above(&mut self, limit: u64, class: u8) -> bool {
         let (local, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
         let sessions = self.sessions.all.iter_mut().flatten().map(|session| &mut **session);
-        let mut largest: Vec<&mut Session> =
-            sessions.filter(|session| session.memory_usage.class >= Some(class)).collect();
-        largest.sort_unstable_by_key(|session| std::cmp::Reverse(session.memory_usage.bytes));
+        let mut largest: Vec<&mut Session> = sessions
+            .filter(|session| session.accounting.memory_usage.class >= Some(class))
+            .collect();
+        largest.sort_unstable_by_key(|session| {
+            std::cmp::Reverse(session.accounting.memory_usage.bytes)
+        });
         let has_any = !largest.is_empty();
         for session in largest {
-            let bytes = session.memory_usage.bytes;
+            let bytes = session.accounting.memory_usage.bytes;
             if !shared.claim_eviction(bytes, limit) {
                 return false;
             }

@@ -12,7 +12,7 @@ use crate::{
 
 /// The `CLIENT LIST` line of a client, showing its last command.
 pub(crate) fn client_info(session: &Session, now: TurnTime) -> String {
-    format_client_info(session, session.last_command.map_or("NULL", |spec| spec.name), now)
+    format_client_info(session, session.activity.last_command.map_or("NULL", |spec| spec.name), now)
 }
 
 /// The `CLIENT LIST` line of a client that is executing `spec`.
@@ -35,9 +35,9 @@ fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String
         remote_address(&session.peer),
         local_address(&session.peer),
         session.fd,
-        text(&session.name),
-        seconds_since(session.created_us, now),
-        seconds_since(session.active_us, now),
+        text(&session.identity.name),
+        seconds_since(session.activity.created_us, now),
+        seconds_since(session.activity.active_us, now),
         flags(session),
         session.db.0,
         session.subscription_count(SubscriptionKind::Channel),
@@ -56,11 +56,11 @@ fn format_client_info(session: &Session, command: &str, now: TurnTime) -> String
             eagle_resp::Protocol::Resp2 => 2,
             eagle_resp::Protocol::Resp3 => 3,
         },
-        text(&session.lib_name),
-        text(&session.lib_ver),
-        session.bytes_in,
-        session.bytes_out,
-        session.commands,
+        text(&session.identity.lib_name),
+        text(&session.identity.lib_ver),
+        session.activity.bytes_in,
+        session.activity.bytes_out,
+        session.activity.commands,
         session.core.0,
     );
     line
@@ -79,8 +79,8 @@ fn flags(session: &Session) -> String {
         (tracking.is_some_and(|tracking| tracking.is_redirect_broken), 'R'),
         (tracking.is_some_and(|tracking| tracking.mode == TrackingMode::Broadcast), 'B'),
         (matches!(session.peer, PeerAddr::Unix { .. }), 'U'),
-        (session.no_evict, 'e'),
-        (session.no_touch, 'T'),
+        (session.options.no_evict, 'e'),
+        (session.options.no_touch, 'T'),
         (session.is_import_source(), 'I'),
     ];
     let flags: String = all.into_iter().filter(|(is, _)| *is).map(|(_, flag)| flag).collect();

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use super::{CloseState, InputBuffer, Session, StopReason};
+use super::{CloseState, InputBuffer, Session, StopReason, state::TurnUsage};
 use crate::{
     config::Config,
     core::{
@@ -74,13 +74,11 @@ impl Core {
             let Some(session) = find_session(&mut self.sessions.all, conn) else {
                 continue;
             };
-            session.is_touched = false;
+            session.lists.is_touched = false;
             self.metrics.memory.account(session);
             self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.sessions.scheduler.classify_session(session);
-            session.turn_commands = 0;
-            session.turn_request_bytes = 0;
-            session.turn_reply_bytes = 0;
+            session.turn = TurnUsage::default();
             if session.close_state == CloseState::Closed {
                 continue;
             }
@@ -99,7 +97,7 @@ impl Core {
                 match update_linger(session, is_crowded, now) {
                     LingerState::No => actions.send.push(conn),
                     LingerState::Starts => {
-                        let until_us = session.linger_until_us;
+                        let until_us = session.output_timers.linger_until_us;
                         insert_by_deadline(&mut self.sessions.lingering, conn, until_us);
                     }
                     LingerState::Continues => {}
@@ -113,9 +111,9 @@ impl Core {
                 }
             }
             if is_ready_to_close(session) {
-                if session.close_state == CloseState::Refused && !session.is_eof {
+                if session.close_state == CloseState::Refused && !session.socket.is_eof {
                     // It does not count as a client while it reads its last reply.
-                    session.counts_as_client = false;
+                    session.socket.counts_as_client = false;
                     session.input = InputBuffer::default();
                     self.sessions.open -= 1;
                     self.shared.remove_client();
@@ -190,7 +188,8 @@ impl Core {
                 continue;
             }
             self.sessions.largest[0].record_max(session);
-            if session.is_replica() && now.mono_us.saturating_sub(session.active_us) < SWEEP_US_MAX
+            if session.is_replica()
+                && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {
                 self.ongoing.stream.report_replica_alive(session.id);
             }
@@ -228,7 +227,7 @@ impl ExceededLimit {
     /// Logs which client is closed, and why.
     #[cold]
     fn log(&self, session: &Session) {
-        let (id, name) = (session.id, String::from_utf8_lossy(&session.name));
+        let (id, name) = (session.id, String::from_utf8_lossy(&session.identity.name));
         match self {
             Self::Output => tracing::warn!(
                 "Client id={id} name={name} closed for overcoming of output buffer limits: {} \
@@ -256,19 +255,19 @@ fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Opti
         &limits.normal
     };
     let unsent = session.replies.unsent_bytes() as u64;
-    let never_authenticated = !session.was_authenticated && !session.is_authenticated();
+    let never_authenticated = !session.access.was_authenticated && !session.is_authenticated();
     if limit.hard_bytes > 0 && unsent > limit.hard_bytes
         || never_authenticated && unsent > UNAUTHENTICATED_OUTPUT_MAX
     {
         return Some(ExceededLimit::Output);
     }
     if limit.soft_bytes > 0 && unsent > limit.soft_bytes {
-        let since = *session.above_soft_since_us.get_or_insert(now.mono_us);
+        let since = *session.output_timers.above_soft_since_us.get_or_insert(now.mono_us);
         if now.mono_us.saturating_sub(since) > u64::from(limit.soft_seconds) * 1_000_000 {
             return Some(ExceededLimit::Output);
         }
     } else {
-        session.above_soft_since_us = None;
+        session.output_timers.above_soft_since_us = None;
     }
     let limit = config.client_query_buffer_limit.min(QUERY_BYTES_MAX);
     (session.query_bytes() as u64 > limit).then_some(ExceededLimit::Input)
@@ -284,19 +283,21 @@ enum LingerState {
 /// Decides whether to hold a session's replies back for later ones: once while replies are pending
 /// from other cores, and on a crowded core repeatedly while requests remain.
 fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> LingerState {
-    let is_pipelining = is_crowded && session.backlogged;
+    let is_pipelining = is_crowded && session.lists.is_backlogged;
     if !session.replies.has_pending() && !is_pipelining {
-        session.linger_until_us = 0;
+        session.output_timers.linger_until_us = 0;
         LingerState::No
-    } else if session.linger_until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
-        session.linger_until_us =
+    } else if session.output_timers.linger_until_us == 0
+        && session.replies.unsent_bytes() < LINGER_BYTES_MAX
+    {
+        session.output_timers.linger_until_us =
             now.mono_us + if is_pipelining { LINGER_CROWDED_US } else { LINGER_US };
         LingerState::Starts
-    } else if session.linger_until_us > now.mono_us {
+    } else if session.output_timers.linger_until_us > now.mono_us {
         LingerState::Continues
     } else {
         if is_pipelining {
-            session.linger_until_us = 0;
+            session.output_timers.linger_until_us = 0;
         }
         LingerState::No
     }
@@ -312,12 +313,12 @@ fn insert_by_deadline(lingering: &mut VecDeque<(ConnId, u64)>, conn: ConnId, unt
 /// count, because the rest of it must be read.
 fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut CoreActions) {
     let pending = session.query_bytes();
-    let stuck = session.backlogged || session.stop_reason != StopReason::None;
-    if !session.is_read_paused && stuck && pending > pending_max {
-        session.is_read_paused = true;
+    let stuck = session.lists.is_backlogged || session.stop_reason != StopReason::None;
+    if !session.socket.is_read_paused && stuck && pending > pending_max {
+        session.socket.is_read_paused = true;
         actions.pause.push(session.conn);
-    } else if session.is_read_paused && (!stuck || pending < pending_max / 2) {
-        session.is_read_paused = false;
+    } else if session.socket.is_read_paused && (!stuck || pending < pending_max / 2) {
+        session.socket.is_read_paused = false;
         actions.resume.push(session.conn);
     }
 }
@@ -325,6 +326,8 @@ fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut C
 /// Whether a closing session has nothing left to do.
 fn is_ready_to_close(session: &Session) -> bool {
     let ends = matches!(session.close_state, CloseState::AfterReplies | CloseState::Refused)
-        || (session.is_eof && !session.backlogged && session.stop_reason == StopReason::None);
+        || (session.socket.is_eof
+            && !session.lists.is_backlogged
+            && session.stop_reason == StopReason::None);
     ends && session.replies.is_idle()
 }

@@ -116,7 +116,7 @@ impl FairScheduler {
     /// Classifies a session by the commands that it executed in this turn.
     #[inline]
     pub(crate) fn classify_session(&mut self, session: &Session) {
-        self.pipelining.current += usize::from(session.turn_commands > PIPELINE_THRESHOLD);
+        self.pipelining.current += usize::from(session.turn.commands > PIPELINE_THRESHOLD);
         self.interactive.current += usize::from(is_interactive(session));
     }
 
@@ -166,7 +166,7 @@ impl Session {
     #[inline]
     pub(crate) fn batch_max(&self) -> usize {
         if self.incoming_migration.is_some() {
-            migration_batch_size(self.turn_commands, self.turn_request_bytes)
+            migration_batch_size(self.turn.commands, self.turn.request_bytes)
         } else {
             BATCH_MAX
         }
@@ -181,7 +181,7 @@ fn migration_batch_size(requests: usize, bytes: usize) -> usize {
 }
 
 fn is_interactive(session: &Session) -> bool {
-    (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn_commands)
+    (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn.commands)
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ mod tests {
         /// [`PIPELINING`].
         fn turn(&mut self, conn: ConnId, bytes: &str) -> u64 {
             let commands = |core: &Core| {
-                core.sessions().find(|session| session.conn == PIPELINING).expect("open").commands
+                core.sessions().find(|session| session.conn == PIPELINING).expect("open").activity.commands
             };
             let (before, mut actions) = (commands(&self.core), CoreActions::default());
             if !bytes.is_empty() {

@@ -24,7 +24,7 @@ impl IdleTracker {
     /// Clients that wait for a reply, replicas, subscribers and `MONITOR` clients are never idle.
     /// As in Redis, a client that does not read its replies is idle.
     pub(crate) fn check_idle(&mut self, session: &Session, config: &Config, now: TurnTime) -> bool {
-        let idle_s = now.mono_us.saturating_sub(session.active_us) / 1_000_000;
+        let idle_s = now.mono_us.saturating_sub(session.activity.active_us) / 1_000_000;
         let waits = session.replies.has_pending() || session.stop_reason != StopReason::None;
         let is_idle = config.timeout > 0
             && idle_s > u64::from(config.timeout)
@@ -56,7 +56,7 @@ impl IdleTracker {
                  s (directive 'timeout'; 0 keeps idle clients)",
                 session.id,
                 origin::remote_address(&session.peer),
-                String::from_utf8_lossy(&session.name),
+                String::from_utf8_lossy(&session.identity.name),
                 String::from_utf8_lossy(session.user.name()),
             );
         }

@@ -12,7 +12,7 @@ impl Core {
     pub(crate) fn on_sent(&mut self, conn: ConnId, bytes: usize, now: TurnTime) {
         if let Some(session) = self.sessions.get_mut(conn) {
             session.client_replies().mark_sent(bytes);
-            session.active_us = now.mono_us;
+            session.activity.active_us = now.mono_us;
             if session.stop_reason == StopReason::Socket && session.replies.is_idle() {
                 self.end_socket_wait(conn);
             }
@@ -68,7 +68,7 @@ impl Core {
     pub(crate) fn on_end_of_stream(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn) {
             // Complete requests are still executed, and their replies are sent.
-            session.is_eof = true;
+            session.socket.is_eof = true;
             self.sessions.touch(conn);
             self.unblock_on_eof(conn);
         }
@@ -88,12 +88,12 @@ impl Core {
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {
                 let _connection = dispatch::connection_span(&session);
-                tracing::debug!(commands = session.commands, "Client closed connection");
+                tracing::debug!(commands = session.activity.commands, "Client closed connection");
             }
-            if session.is_monitor {
+            if session.options.is_monitor {
                 self.unregister_monitor(conn);
             }
-            if session.counts_as_client {
+            if session.socket.counts_as_client {
                 self.sessions.open -= 1;
                 self.shared.remove_client();
             }

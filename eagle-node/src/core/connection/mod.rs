@@ -20,18 +20,22 @@ pub(crate) mod output_limit;
 pub(crate) mod random_fields;
 pub mod replies;
 pub mod socket_io;
+pub mod state;
 pub(crate) mod table;
 
 use std::sync::Arc;
 
 use eagle_resp::{Decoder, Protocol};
-use eagle_shard::{call::DbId, memory::reservation::MemoryCounter, spec::CommandSpec};
+use eagle_shard::{call::DbId, memory::reservation::MemoryCounter};
 
 use self::{
-    client_eviction::SessionUsage,
     fieldsets::FieldsetTable,
     input::InputBuffer,
     replies::{MuteMode, ReplyQueue},
+    state::{
+        AccessState, AuthState, ClientIdentity, ClientOptions, ListMembership, OutputTimers,
+        SessionAccounting, SessionActivity, SocketState, TurnUsage,
+    },
 };
 use super::{
     cluster::redirect::SlotCheck, dispatch::streamed_value::StreamedValue,
@@ -39,7 +43,6 @@ use super::{
 };
 use crate::{
     acl::{Acl, AclUser},
-    config::SyncMode,
     core::{
         notify::{pubsub::ClientSubscriptions, tracking::ClientTracking, watch::WatchSet},
         transaction::{multi::MultiState, script::ScriptRun},
@@ -83,17 +86,6 @@ pub enum CloseState {
     Closed,
 }
 
-/// A session's authentication state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AuthState {
-    /// It has to log in before it may run commands.
-    Required,
-    /// It connected while the default user had a password, which has since been removed.
-    NotRequired,
-    /// It has logged in, or the default user had no password when it connected.
-    Authenticated,
-}
-
 /// A client's routing state in cluster mode.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClusterRouting {
@@ -117,44 +109,24 @@ pub struct Session {
     pub peer: PeerAddr,
     /// Its descriptor, for `CLIENT LIST`.
     pub fd: i32,
-    /// `CLIENT SETNAME`.
-    pub name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-NAME`.
-    pub lib_name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-VER`.
-    pub lib_ver: Vec<u8>,
+    /// The names that the client has set.
+    pub identity: ClientIdentity,
     /// Selected database.
     pub db: DbId,
     /// RESP2 until `HELLO 3`.
     pub protocol: Protocol,
     /// Its user.
     pub user: Arc<AclUser>,
-    auth_state: AuthState,
-    /// It has been authenticated at some point.
-    was_authenticated: bool,
-    /// Whether its user lacks any permission.
-    pub is_restricted: bool,
-    /// Whether each command is checked: for permissions, or for the slot of its keys.
-    pub(super) needs_checks: bool,
+    /// Whether it has logged in, and which checks its commands need.
+    pub(crate) access: AccessState,
     /// Its routing state, in cluster mode.
     pub(super) routing: Option<ClusterRouting>,
     /// The slot check of the current command.
     pub(super) slot_check: SlotCheck,
-    /// `CLIENT CAPA redirect`: a replica redirects it to the primary instead of replying.
-    pub(super) accepts_redirects: bool,
-    /// `READONLY`: it accepts reads from a replica.
-    pub reads_replicas: bool,
-    /// Its commands replay those of another server: it is an internal session, or has sent `CLIENT
-    /// IMPORT-SOURCE`.
-    pub(super) is_replaying: bool,
+    /// The modes that the client has enabled.
+    pub options: ClientOptions,
     /// Its fieldsets for `HIMPORT SET`.
     pub(crate) fieldsets: FieldsetTable,
-    /// `CLIENT NO-TOUCH`.
-    pub no_touch: bool,
-    /// `CLIENT NO-EVICT`.
-    pub no_evict: bool,
-    /// It receives the commands of all clients (`MONITOR`).
-    pub(super) is_monitor: bool,
     /// Its command is blocked (`BLPOP`, `WAIT`).
     pub(super) is_waiting: bool,
     /// Its transaction, from `MULTI` on.
@@ -173,52 +145,24 @@ pub struct Session {
     pub(crate) subscriptions: Option<Box<ClientSubscriptions>>,
     /// Keys that it watches.
     pub watched: WatchSet,
-    /// `CLIENT DURABILITY`: overrides how durable writes must be before their replies are sent.
-    pub durability: Option<SyncMode>,
-    /// When it was accepted, monotonic microseconds.
-    pub created_us: u64,
-    /// When it last sent or received bytes, in monotonic microseconds.
-    pub active_us: u64,
-    /// Its last command.
-    pub last_command: Option<&'static CommandSpec>,
-    /// Commands executed for it.
-    pub commands: u64,
-    /// Bytes received from it.
-    pub bytes_in: u64,
-    /// Bytes sent to it.
-    pub bytes_out: u64,
-    /// When its output exceeded the soft limit, in monotonic microseconds.
-    pub above_soft_since_us: Option<u64>,
-    /// Until when its replies are held back to be sent together with later ones, in monotonic
-    /// microseconds. 0 if they are not.
-    pub(super) linger_until_us: u64,
-    /// Its memory as last accounted towards the limit.
-    pub(super) accounted_memory: usize,
-    /// Its contribution to the limit on total client memory.
-    pub(super) memory_usage: SessionUsage,
-    /// Memory that all cores hold for its command while it is stopped at a barrier.
-    pub(super) barrier_bytes: usize,
+    /// Its age and traffic.
+    pub activity: SessionActivity,
+    /// The timers of its unsent replies.
+    pub(super) output_timers: OutputTimers,
+    /// Its memory as the limits count it.
+    pub(super) accounting: SessionAccounting,
     /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
     pub(super) stop_reason: StopReason,
     pub(super) close_state: CloseState,
-    pub(super) is_read_paused: bool,
+    /// The state of its socket.
+    pub(super) socket: SocketState,
     /// The documents of the index that it is dropping are deleted, except for the last batch.
     pub(super) has_dropped_documents: bool,
-    /// Commands executed this turn.
-    pub(super) turn_commands: usize,
-    /// Bytes of requests executed this turn.
-    pub(super) turn_request_bytes: usize,
-    /// Bytes of replies produced this turn.
-    pub(super) turn_reply_bytes: usize,
-    /// The client has closed its side of the connection.
-    pub(super) is_eof: bool,
-    /// It counts towards the number of clients.
-    pub(super) counts_as_client: bool,
-    /// It is in the core's list of sessions to process at the end of the turn.
-    pub(super) is_touched: bool,
-    /// It is in the core's backlog of sessions with unexecuted requests.
-    pub(super) backlogged: bool,
+    /// What it has used of its quota for this turn.
+    pub(super) turn: TurnUsage,
+    /// Which of the core's session lists it is in.
+    pub(super) lists: ListMembership,
     pub(super) decoder: Decoder,
     pub(super) input: InputBuffer,
     /// The long string of a partial request, if it is being streamed to the log.
@@ -237,25 +181,20 @@ impl Session {
             id,
             peer,
             fd,
-            name: Vec::new(),
-            lib_name: Vec::new(),
-            lib_ver: Vec::new(),
+            identity: ClientIdentity::default(),
             db: DbId(0),
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
-            auth_state: AuthState::Required,
-            was_authenticated: false,
-            is_restricted: true,
-            needs_checks: true,
+            access: AccessState {
+                auth_state: AuthState::Required,
+                was_authenticated: false,
+                is_restricted: true,
+                needs_checks: true,
+            },
             routing: None,
             slot_check: SlotCheck::Unchecked,
-            accepts_redirects: false,
-            reads_replicas: false,
-            is_replaying: is_internal,
+            options: ClientOptions { is_replaying: is_internal, ..ClientOptions::default() },
             fieldsets: FieldsetTable::default(),
-            no_touch: false,
-            no_evict: false,
-            is_monitor: false,
             is_waiting: false,
             transaction: None,
             script: None,
@@ -265,112 +204,103 @@ impl Session {
             subscriptions: None,
             tracking: None,
             watched: WatchSet::default(),
-            durability: None,
-            created_us: now.mono_us,
-            active_us: now.mono_us,
-            last_command: None,
-            commands: 0,
-            bytes_in: 0,
-            bytes_out: 0,
-            above_soft_since_us: None,
-            linger_until_us: 0,
-            accounted_memory: 0,
-            memory_usage: SessionUsage::default(),
-            barrier_bytes: 0,
+            activity: SessionActivity {
+                created_us: now.mono_us,
+                active_us: now.mono_us,
+                ..SessionActivity::default()
+            },
+            output_timers: OutputTimers::default(),
+            accounting: SessionAccounting::default(),
             search_memory: None,
             stop_reason: StopReason::None,
             close_state: CloseState::Open,
-            is_read_paused: false,
+            socket: SocketState { counts_as_client: !is_internal, ..SocketState::default() },
             has_dropped_documents: false,
-            turn_commands: 0,
-            turn_request_bytes: 0,
-            turn_reply_bytes: 0,
-            is_eof: false,
-            counts_as_client: !is_internal,
-            is_touched: false,
-            backlogged: false,
+            turn: TurnUsage::default(),
+            lists: ListMembership::default(),
             decoder: Decoder::default(),
             input: InputBuffer::default(),
             streamed_value: None,
             replies: ReplyQueue::default(),
         };
         session.log_out(acl);
-        session.was_authenticated = session.is_authenticated();
+        session.access.was_authenticated = session.is_authenticated();
         session
     }
 
     /// Logs in as a user.
     pub fn log_in(&mut self, user: &Arc<AclUser>) {
         self.user = user.clone();
-        (self.auth_state, self.was_authenticated) = (AuthState::Authenticated, true);
+        (self.access.auth_state, self.access.was_authenticated) = (AuthState::Authenticated, true);
         self.update_check_flags();
     }
 
     fn update_check_flags(&mut self) {
-        self.is_restricted = !self.user.is_unrestricted();
-        self.needs_checks = self.is_restricted
+        self.access.is_restricted = !self.user.is_unrestricted();
+        self.access.needs_checks = self.access.is_restricted
             || self.routing.is_some()
-            || self.accepts_redirects
+            || self.options.accepts_redirects
             || self.incoming_migration.is_some();
     }
 
     /// Enables redirects to the primary for its commands.
     pub fn enable_redirects(&mut self) {
-        self.accepts_redirects = true;
-        self.needs_checks = true;
+        self.options.accepts_redirects = true;
+        self.access.needs_checks = true;
     }
 
     /// Sets whether its commands are treated as replayed from another server.
     pub fn set_import_source(&mut self, is_on: bool) {
-        self.is_replaying = is_on || self.is_internal() || self.incoming_migration.is_some();
+        self.options.is_replaying =
+            is_on || self.is_internal() || self.incoming_migration.is_some();
     }
 
     /// Makes it the connection that delivers the keys of an incoming slot migration.
     pub fn attach_migration(&mut self, migration: Arc<IncomingMigration>) {
         self.incoming_migration = Some(migration);
-        (self.needs_checks, self.no_evict) = (true, true);
+        (self.access.needs_checks, self.options.no_evict) = (true, true);
         self.set_import_source(false);
     }
 
     /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
     pub fn is_import_source(&self) -> bool {
-        self.is_replaying && !self.is_internal()
+        self.options.is_replaying && !self.is_internal()
     }
 
     /// Whether it has sent `CLIENT CAPA redirect`.
     #[must_use]
     pub fn accepts_redirects(&self) -> bool {
-        self.accepts_redirects
+        self.options.accepts_redirects
     }
 
     /// Enables slot checks for its commands.
     pub(super) fn enable_slot_checks(&mut self, uses_tls: bool, is_shard_port: bool) {
         self.routing = Some(ClusterRouting { uses_tls, is_shard_port, asking_command: None });
-        self.needs_checks = true;
+        self.access.needs_checks = true;
     }
 
     /// `ASKING`: the next command, or the transaction that it starts, may use keys of a slot that
     /// this node is importing.
     pub fn set_asking(&mut self) {
         if let Some(routing) = &mut self.routing {
-            routing.asking_command = Some(self.commands + 1);
+            routing.asking_command = Some(self.activity.commands + 1);
         }
     }
 
     /// The slot check of the next command.
     pub(super) fn next_slot_check(&self) -> SlotCheck {
         let Some(routing) = self.routing else { return SlotCheck::Unchecked };
-        let is_asking =
-            routing.asking_command == Some(self.commands) || self.is_asking_in_transaction();
-        let (uses_tls, reads_replicas) = (routing.uses_tls, self.reads_replicas);
+        let is_asking = routing.asking_command == Some(self.activity.commands)
+            || self.is_asking_in_transaction();
+        let (uses_tls, reads_replicas) = (routing.uses_tls, self.options.reads_replicas);
         SlotCheck::Checked { is_asking, uses_tls, reads_replicas }
     }
 
     /// Whether it may run commands: it has logged in, or need not.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.auth_state != AuthState::Required
+        self.access.auth_state != AuthState::Required
     }
 
     /// Whether it is an internal session, whose commands come from one of the node's threads:
@@ -409,11 +339,11 @@ impl Session {
         let user = acl.default_user();
         self.log_in(user);
         if self.is_internal() {
-            (self.is_restricted, self.needs_checks) = (false, false);
+            (self.access.is_restricted, self.access.needs_checks) = (false, false);
             return;
         }
         if !user.allows_passwordless_login() {
-            self.auth_state = AuthState::Required;
+            self.access.auth_state = AuthState::Required;
         }
     }
 
@@ -425,11 +355,11 @@ impl Session {
         }
         let Some(user) = acl.find_same_user(&self.user) else {
             self.log_out(acl);
-            self.auth_state = AuthState::Required;
+            self.access.auth_state = AuthState::Required;
             return false;
         };
-        if self.auth_state != AuthState::Authenticated {
-            self.auth_state = if acl.default_user().allows_passwordless_login() {
+        if self.access.auth_state != AuthState::Authenticated {
+            self.access.auth_state = if acl.default_user().allows_passwordless_login() {
                 AuthState::NotRequired
             } else {
                 AuthState::Required
@@ -485,7 +415,7 @@ impl Session {
     /// Whether it receives the commands of all clients (`MONITOR`).
     #[must_use]
     pub fn is_monitor(&self) -> bool {
-        self.is_monitor
+        self.options.is_monitor
     }
 
     /// Bytes received and not executed yet (`qbuf` of `CLIENT LIST`).
@@ -517,7 +447,8 @@ impl Session {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.memory());
         let buffers = self.input.memory() + self.replies.memory();
         let script = self.script.as_ref().map_or(0, |script| script.memory());
-        let barrier = if self.stop_reason == StopReason::Barrier { self.barrier_bytes } else { 0 };
+        let barrier =
+            if self.stop_reason == StopReason::Barrier { self.accounting.barrier_bytes } else { 0 };
         let commands = transaction + script + barrier;
         size_of::<Self>() + buffers + self.bytes_in_log() + commands + self.names_bytes()
     }
@@ -527,7 +458,9 @@ impl Session {
     fn names_bytes(&self) -> usize {
         let subscriptions_bytes = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
         let tracking_bytes = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);
-        let own = self.name.capacity() + self.lib_name.capacity() + self.lib_ver.capacity();
+        let own = self.identity.name.capacity()
+            + self.identity.lib_name.capacity()
+            + self.identity.lib_ver.capacity();
         self.watched.bytes() + subscriptions_bytes + tracking_bytes + own + self.fieldsets.memory()
     }
 }

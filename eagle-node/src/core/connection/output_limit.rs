@@ -77,7 +77,7 @@ impl ReplyLimit {
             "Client id={} name={} closed for overcoming of output buffer limits: a reply takes \
              more than {} bytes ({}), alone or with other unsent replies",
             session.id,
-            String::from_utf8_lossy(&session.name),
+            String::from_utf8_lossy(&session.identity.name),
             self.bytes,
             self.source
         );

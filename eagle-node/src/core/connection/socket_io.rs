@@ -115,15 +115,15 @@ impl Core {
         self.execute_with_sink(session, context, Some(&mut sender));
         if let Some((sent, rest)) = sender.progress {
             session.replies.finish_direct_send(rest);
-            session.turn_reply_bytes += sent;
-            session.bytes_out += sent as u64;
+            session.turn.reply_bytes += sent;
+            session.activity.bytes_out += sent as u64;
             self.metrics.stats.bytes_out += sent as u64;
             self.metrics.stats.writes += 1;
         }
         self.socket_io = Some(socket_io);
         if session.replies.unsent_bytes() >= UNSENT_BYTES_MAX
             && session.is_runnable()
-            && !session.is_read_paused
+            && !session.socket.is_read_paused
         {
             session.stop_reason = StopReason::Socket;
             self.sessions.socket_waits.insert(session.conn, context.now.mono_us);

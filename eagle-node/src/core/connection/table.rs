@@ -93,9 +93,9 @@ impl SessionTable {
     /// Marks a session for processing at the end of the turn.
     pub(crate) fn touch(&mut self, conn: ConnId) {
         if let Some(session) = find_session(&mut self.all, conn)
-            && !session.is_touched
+            && !session.lists.is_touched
         {
-            session.is_touched = true;
+            session.lists.is_touched = true;
             self.touched.push(conn);
         }
     }
@@ -108,8 +108,8 @@ impl SessionTable {
 
     /// Puts a session back, and marks it for processing at the end of the turn.
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
-        if !session.is_touched {
-            session.is_touched = true;
+        if !session.lists.is_touched {
+            session.lists.is_touched = true;
             self.touched.push(session.conn);
         }
         let index = session.conn.index as usize;

@@ -33,7 +33,7 @@ impl Core {
         args: Args<'_>,
         now: TurnTime,
     ) -> Option<DispatchFlow> {
-        if session.is_restricted
+        if session.access.is_restricted
             && let Err(denied) = session.user.check(row, args, session.db, self.shard.catalog())
             // The database of a queued command is only known when it runs.
             && !(session.is_queueing() && matches!(denied, AclDenial::Database(_)))
@@ -82,7 +82,8 @@ impl Core {
     ) -> Option<DispatchFlow> {
         let is_exec = matches!(self.handler_of(row), Some(NodeHandler::Transaction));
         let writes = row.spec.writes() || is_exec && session.has_queued_writes();
-        let reads = row.spec.flags.contains(CommandFlags::READONLY) && !session.reads_replicas;
+        let reads =
+            row.spec.flags.contains(CommandFlags::READONLY) && !session.options.reads_replicas;
         let primary = &self.config.replica.primary;
         if primary.is_empty() || self.slots.is_some() || !(writes || reads) {
             return None;
@@ -173,7 +174,7 @@ impl Core {
     pub(crate) fn is_still_allowed(&self, client: ConnId, index: u32) -> bool {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (meta, args) = (fan_out.meta, fan_out.args.as_args());
-        let session = self.sessions.get(client).filter(|session| session.is_restricted);
+        let session = self.sessions.get(client).filter(|session| session.access.is_restricted);
         session.is_none_or(|session| {
             let row = table::row(meta.spec);
             session.user.check(row, args, meta.db, self.shard.catalog()).is_ok()

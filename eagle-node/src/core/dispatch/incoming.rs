@@ -45,7 +45,7 @@ impl Core {
                 self.add_to_backlog_if(&mut session, progress.has_more);
             } else {
                 session.input.extend(bytes);
-                if session.is_runnable() && !session.backlogged {
+                if session.is_runnable() && !session.lists.is_backlogged {
                     self.run_input(&mut session, now);
                 }
             }
@@ -56,8 +56,8 @@ impl Core {
     }
 
     fn count_input(&mut self, session: &mut Session, bytes: usize, now: TurnTime) {
-        session.bytes_in += bytes as u64;
-        session.active_us = now.mono_us;
+        session.activity.bytes_in += bytes as u64;
+        session.activity.active_us = now.mono_us;
         self.metrics.stats.bytes_in += bytes as u64;
         self.metrics.stats.reads += 1;
     }
@@ -71,8 +71,9 @@ impl Core {
     /// it. [`crate::core::event::Event::Filled`] returns the buffer.
     pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
-        let waits =
-            session.close_state == CloseState::Open && session.is_runnable() && !session.backlogged;
+        let waits = session.close_state == CloseState::Open
+            && session.is_runnable()
+            && !session.lists.is_backlogged;
         if waits && !session.is_in_transaction() { session.input.lend_for_receive() } else { None }
     }
 
@@ -91,7 +92,7 @@ impl Core {
             if is_complete && session.is_runnable() && !session.is_in_transaction() && !is_late {
                 if self.should_defer_input(bytes) {
                     self.add_to_backlog_if(&mut session, true);
-                } else if !session.backlogged {
+                } else if !session.lists.is_backlogged {
                     self.run_input(&mut session, now);
                 }
             }
@@ -108,7 +109,7 @@ impl Core {
             let Some(mut session) = self.sessions.take(conn) else {
                 continue;
             };
-            session.backlogged = false;
+            session.lists.is_backlogged = false;
             if session.is_runnable() && session.has_requests() {
                 self.run_input(&mut session, now);
             }
@@ -146,8 +147,8 @@ impl Core {
     }
 
     pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, more: bool) {
-        if more && !session.backlogged && session.is_runnable() {
-            session.backlogged = true;
+        if more && !session.lists.is_backlogged && session.is_runnable() {
+            session.lists.is_backlogged = true;
             self.sessions.backlog.push_back(session.conn);
         }
     }
@@ -169,8 +170,8 @@ impl Core {
         self.sessions.blocked -= usize::from(session.is_blocked());
         session.is_waiting = false;
         session.stop_reason = StopReason::None;
-        if !session.backlogged && session.has_requests() {
-            session.backlogged = true;
+        if !session.lists.is_backlogged && session.has_requests() {
+            session.lists.is_backlogged = true;
             self.sessions.backlog.push_back(conn);
         }
         self.sessions.touch(conn);

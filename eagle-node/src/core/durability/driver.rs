@@ -77,7 +77,7 @@ impl Core {
     /// The level of durability that a connection's replies wait for.
     #[inline]
     pub(crate) fn durability_level(&self, session: &Session) -> DurabilityLevel {
-        self.durability.durability_level(session.durability)
+        self.durability.durability_level(session.options.durability)
     }
 
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.

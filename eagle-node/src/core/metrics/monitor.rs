@@ -95,9 +95,9 @@ impl Core {
     /// Registers a monitor client, and returns whether it is new. Other cores see it after their
     /// next [`Self::refresh_monitor_cores`].
     pub fn add_monitor(&mut self, session: &mut Session) -> bool {
-        let is_new = !session.is_monitor;
+        let is_new = !session.options.is_monitor;
         if is_new {
-            session.is_monitor = true;
+            session.options.is_monitor = true;
             self.metrics.monitor.clients.push(session.conn);
             self.shared.monitors.update(self.id, |count| count + 1);
         }
@@ -106,7 +106,7 @@ impl Core {
 
     /// Unregisters a monitor client.
     pub fn remove_monitor(&mut self, session: &mut Session) {
-        if std::mem::take(&mut session.is_monitor) {
+        if std::mem::take(&mut session.options.is_monitor) {
             self.unregister_monitor(session.conn);
         }
     }

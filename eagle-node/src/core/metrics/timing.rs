@@ -351,7 +351,9 @@ impl Core {
                 client: session
                     .map(|session| origin::remote_address(&session.peer))
                     .unwrap_or_default(),
-                name: session.map(|session| logged_name(&session.name)).unwrap_or_default(),
+                name: session
+                    .map(|session| logged_name(&session.identity.name))
+                    .unwrap_or_default(),
             };
             self.metrics.logs[kind as usize].push(entry, kind.len_max(&self.config));
         }

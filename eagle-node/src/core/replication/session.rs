@@ -167,8 +167,8 @@ impl Core {
             Session::new(conn, connection.id, connection.peer, connection.fd, acl, now);
         let mono_us =
             |unix_ms| now.mono_us.saturating_sub(1000 * now.unix.0.saturating_sub(unix_ms));
-        session.created_us = mono_us(connection.created_unix_ms);
-        session.active_us = mono_us(link.last_io_unix_ms.max(connection.created_unix_ms));
+        session.activity.created_us = mono_us(connection.created_unix_ms);
+        session.activity.active_us = mono_us(link.last_io_unix_ms.max(connection.created_unix_ms));
         session.user = Arc::new(AclUser::unrestricted(b"(superuser)", u64::MAX));
         session.handshake().is_primary = true;
         Some(session)

@@ -242,9 +242,9 @@ mod tests {
             }
             let session = core.sessions().find(|session| session.conn == writer).expect("open");
             assert!(
-                session.commands < 5 * u64::from(CREDIT),
+                session.activity.commands < 5 * u64::from(CREDIT),
                 "{} commands were started",
-                session.commands
+                session.activity.commands
             );
             assert!(
                 session.query_bytes() > PENDING_INPUT_MAX && actions.pause == [writer],

@@ -191,7 +191,7 @@ impl Core {
     ) -> u32 {
         if barrier {
             session.stop_reason = StopReason::Barrier;
-            session.barrier_bytes = barrier_bytes(context);
+            session.accounting.barrier_bytes = barrier_bytes(context);
             // For blocking commands with keys, the shards decide whether the client blocks.
             session.is_waiting = matches!(kind, FanOutKind::Reports)
                 && context.meta.spec.flags.contains(CommandFlags::BLOCKING);

@@ -414,7 +414,7 @@ impl Core {
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
-        session.last_command = Some(row.spec);
+        session.activity.last_command = Some(row.spec);
         let context = node_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);

@@ -245,7 +245,7 @@ impl Core {
         let waits = |session: &Session| {
             self.pause_holder_id(session.conn) == holder
                 && (matches!(session.stop_reason, StopReason::Snapshot | StopReason::Barrier)
-                    || session.backlogged)
+                    || session.lists.is_backlogged)
         };
         if !self.sessions().any(waits) {
             snapshots.resume_writes(holder);

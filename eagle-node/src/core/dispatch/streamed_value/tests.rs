@@ -281,5 +281,5 @@ fn a_client_that_sends_all_before_it_reads_does_not_wait_for_its_socket() {
     fixture.step(CoreEvent::Received { conn: CLIENT, bytes: &mut bytes });
     (0..3).for_each(|_| fixture.core.end_turn(fixture.now, &mut CoreActions::default()));
     let session = fixture.core.sessions().find(|session| session.conn == CLIENT).unwrap();
-    assert!(session.commands > 2, "{}", session.commands);
+    assert!(session.activity.commands > 2, "{}", session.activity.commands);
 }

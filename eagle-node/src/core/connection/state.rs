@@ -1,0 +1,130 @@
+//! The plain parts of a [`Session`](super::Session), grouped by subject.
+
+use eagle_shard::spec::CommandSpec;
+
+use super::client_eviction::SessionUsage;
+use crate::config::SyncMode;
+
+/// A session's authentication state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AuthState {
+    /// It has to log in before it may run commands.
+    Required,
+    /// It connected while the default user had a password, which has since been removed.
+    NotRequired,
+    /// It has logged in, or the default user had no password when it connected.
+    Authenticated,
+}
+
+/// The names that a client has set for itself.
+#[derive(Debug, Default)]
+pub struct ClientIdentity {
+    /// `CLIENT SETNAME`.
+    pub name: Vec<u8>,
+    /// `CLIENT SETINFO LIB-NAME`.
+    pub lib_name: Vec<u8>,
+    /// `CLIENT SETINFO LIB-VER`.
+    pub lib_ver: Vec<u8>,
+}
+
+/// Whether a session has logged in, and which checks its commands need.
+#[derive(Debug)]
+pub(crate) struct AccessState {
+    /// Whether it has logged in.
+    pub(super) auth_state: AuthState,
+    /// It has been authenticated at some point.
+    pub(super) was_authenticated: bool,
+    /// Whether its user lacks any permission.
+    pub is_restricted: bool,
+    /// Whether each command is checked: for permissions, or for the slot of its keys.
+    pub(in crate::core) needs_checks: bool,
+}
+
+/// The modes that a client has enabled for its connection.
+#[derive(Debug, Default)]
+pub struct ClientOptions {
+    /// `CLIENT CAPA redirect`: a replica redirects it to the primary instead of replying.
+    pub(in crate::core) accepts_redirects: bool,
+    /// `READONLY`: it accepts reads from a replica.
+    pub reads_replicas: bool,
+    /// Its commands replay those of another server: it is an internal session, or has sent `CLIENT
+    /// IMPORT-SOURCE`.
+    pub(in crate::core) is_replaying: bool,
+    /// `CLIENT NO-TOUCH`.
+    pub no_touch: bool,
+    /// `CLIENT NO-EVICT`.
+    pub no_evict: bool,
+    /// It receives the commands of all clients (`MONITOR`).
+    pub(in crate::core) is_monitor: bool,
+    /// `CLIENT DURABILITY`: overrides how durable writes must be before their replies are sent.
+    pub durability: Option<SyncMode>,
+}
+
+/// The age and traffic of a connection, for `CLIENT LIST` and the idle timeout.
+#[derive(Debug, Default)]
+pub struct SessionActivity {
+    /// When it was accepted, monotonic microseconds.
+    pub created_us: u64,
+    /// When it last sent or received bytes, in monotonic microseconds.
+    pub active_us: u64,
+    /// Its last command.
+    pub last_command: Option<&'static CommandSpec>,
+    /// Commands executed for it.
+    pub commands: u64,
+    /// Bytes received from it.
+    pub bytes_in: u64,
+    /// Bytes sent to it.
+    pub bytes_out: u64,
+}
+
+/// The timers of a session's unsent replies.
+#[derive(Debug, Default)]
+pub(crate) struct OutputTimers {
+    /// When its output exceeded the soft limit, in monotonic microseconds.
+    pub above_soft_since_us: Option<u64>,
+    /// Until when its replies are held back to be sent together with later ones, in monotonic
+    /// microseconds. 0 if they are not.
+    pub linger_until_us: u64,
+}
+
+/// A session's memory as the limits count it.
+#[derive(Debug, Default)]
+pub(crate) struct SessionAccounting {
+    /// Its memory as last accounted towards the limit.
+    pub accounted_memory: usize,
+    /// Its contribution to the limit on total client memory.
+    pub memory_usage: SessionUsage,
+    /// Memory that all cores hold for its command while it is stopped at a barrier.
+    pub barrier_bytes: usize,
+}
+
+/// The state of a session's socket.
+#[derive(Debug, Default)]
+pub(crate) struct SocketState {
+    /// The runtime was asked to stop reading, because too much input is pending.
+    pub is_read_paused: bool,
+    /// The client has closed its side of the connection.
+    pub is_eof: bool,
+    /// It counts towards the number of clients.
+    pub counts_as_client: bool,
+}
+
+/// What a session has used of its quota for the turn.
+#[derive(Debug, Default)]
+pub(crate) struct TurnUsage {
+    /// Commands executed this turn.
+    pub commands: usize,
+    /// Bytes of requests executed this turn.
+    pub request_bytes: usize,
+    /// Bytes of replies produced this turn.
+    pub reply_bytes: usize,
+}
+
+/// Which of the core's lists a session is in, so that it is added only once.
+#[derive(Debug, Default)]
+pub(crate) struct ListMembership {
+    /// It is in the core's list of sessions to process at the end of the turn.
+    pub is_touched: bool,
+    /// It is in the core's backlog of sessions with unexecuted requests.
+    pub is_backlogged: bool,
+}
