@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{command::args::is, error::Error, slot::SlotId};
 
-use super::{INVALID_SLOT, node, parse_slot, unknown_node, view};
+use super::{INVALID_SLOT, error::SlotRequestError, node, parse_slot, unknown_node, view};
 use crate::{
     config::Config,
     core::{
@@ -68,7 +68,7 @@ fn reject(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> StartOutcome 
 }
 
 /// Parses the slot arguments, given singly or as ranges.
-fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
+fn slots(args: Args<'_>) -> Result<SlotSet, SlotRequestError> {
     let mut slots: Vec<SlotId> = Vec::new();
     if is(&args[1], "ADDSLOTSRANGE") || is(&args[1], "DELSLOTSRANGE") {
         if args.len() % 2 == 1 {
@@ -77,14 +77,12 @@ fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
             } else {
                 "cluster|delslotsrange"
             };
-            return Err(Error::Arity(name));
+            return Err(Error::Arity(name).into());
         }
         for at in (2..args.len()).step_by(2) {
             let (first, last) = (parse_slot(&args[at])?.get(), parse_slot(&args[at + 1])?.get());
             if first > last {
-                let line =
-                    format!("ERR start slot number {first} is greater than end slot number {last}");
-                return Ok(Err(line));
+                return Err(SlotRequestError::ReversedRange(first, last));
             }
             slots.extend((first..=last).filter_map(SlotId::new));
         }
@@ -98,16 +96,17 @@ fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
         let mut seen = [false; eagle_shard::slot::SLOT_COUNT];
         let duplicate = slots.iter().find(|slot| std::mem::replace(&mut seen[slot.index()], true));
         let number = duplicate.map_or(0, |slot| slot.get());
-        return Ok(Err(format!("ERR Slot {number} specified multiple times")));
+        return Err(SlotRequestError::DuplicateSlot(number));
     }
-    Ok(Ok(set))
+    Ok(set)
 }
 
 fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
-    let slots = match slots(call.args)? {
+    let slots = match slots(call.args) {
         Ok(slots) => slots,
-        Err(line) => return Ok(reject(core, call, &line)),
+        Err(SlotRequestError::Fixed(error)) => return Err(error),
+        Err(error) => return Ok(reject(core, call, &error.to_string())),
     };
     // Slots that DELSLOTS released on this node are taken from their owners. This is how `redis-cli
     // --cluster fix` assigns a slot to the node that has its keys.
@@ -131,9 +130,10 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
 
 fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Error> {
     let (view, _) = view(core)?;
-    let slots = match slots(call.args)? {
+    let slots = match slots(call.args) {
         Ok(slots) => slots,
-        Err(line) => return Ok(reject(core, call, &line)),
+        Err(SlotRequestError::Fixed(error)) => return Err(error),
+        Err(error) => return Ok(reject(core, call, &error.to_string())),
     };
     if let Some(free) = slots.iter().find(|slot| view.topology.owner(*slot).is_none()) {
         let line = format!("ERR Slot {} is already unassigned", free.get());
@@ -152,7 +152,7 @@ fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome
 /// slots for a while.
 fn release_slots(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let report = refresh_topology(core, call);
-    if let Ok(Ok(slots)) = slots(call.args) {
+    if let Ok(slots) = slots(call.args) {
         core.mark_slots_claimable(&slots, call.now);
     }
     report

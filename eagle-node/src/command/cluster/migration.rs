@@ -13,7 +13,7 @@ use std::sync::Arc;
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{call::DbId, command::args::is, error::Error, slot::SlotId};
 
-use super::{node, parse_slot, unknown_node, view};
+use super::{error::SlotRequestError, node, parse_slot, unknown_node, view};
 use crate::{
     config::Config,
     core::{
@@ -72,31 +72,24 @@ fn new_migration(slots: SlotSet, from: GroupId, into: GroupId) -> SlotMigration 
 }
 
 /// Parses pairs of first and last slots, up to the first non-numeric argument. Returns the slots
-/// and that argument's index, or an error line.
-fn parse_ranges(args: Args<'_>, mut at: usize) -> Result<(SlotSet, usize), String> {
-    let line = |error: Error| {
-        let mut line = String::new();
-        error.write(&mut line);
-        line
-    };
+/// and that argument's index.
+fn parse_ranges(args: Args<'_>, mut at: usize) -> Result<(SlotSet, usize), SlotRequestError> {
     let mut slots: Vec<SlotId> = Vec::new();
     while let Some(arg) = args.get(at).filter(|arg| number::parse_i64(arg).is_some()) {
-        let first = parse_slot(arg).map_err(line)?.get();
+        let first = parse_slot(arg)?.get();
         let last = args.get(at + 1).ok_or("ERR No end slot for final slot range")?;
-        let last = parse_slot(last).map_err(line)?.get();
+        let last = parse_slot(last)?.get();
         if first > last {
-            return Err(format!(
-                "ERR Start slot number {first} is greater than end slot number {last}."
-            ));
+            return Err(SlotRequestError::ReversedMigrationRange(first, last));
         }
         if let Some(duplicate) = slots.iter().find(|slot| (first..=last).contains(&slot.get())) {
-            return Err(format!("ERR Slot {} specified multiple times", duplicate.get()));
+            return Err(SlotRequestError::DuplicateSlot(duplicate.get()));
         }
         slots.extend((first..=last).filter_map(SlotId::new));
         at += 2;
     }
     if slots.is_empty() {
-        return Err("ERR No slot ranges specified".to_owned());
+        return Err("ERR No slot ranges specified".into());
     }
     Ok((slots.into_iter().collect(), at))
 }
@@ -105,7 +98,7 @@ fn migrate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, Err
     let (view, _) = view(core)?;
     match parse_migrateslots(&view, call.args) {
         Ok(migrations) => Ok(propose(vec![TopologyEntry::MoveBegin { moves: migrations }])),
-        Err(line) => reject(core, call, &line),
+        Err(error) => reject(core, call, &error.to_string()),
     }
 }
 
@@ -114,52 +107,55 @@ fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     is(arg.strip_suffix(b"\0").unwrap_or(arg), keyword)
 }
 
-/// Parses `CLUSTER MIGRATESLOTS` into migrations, or returns an error line.
-fn parse_migrateslots(view: &ClusterView, args: Args<'_>) -> Result<Vec<SlotMigration>, String> {
+/// Parses `CLUSTER MIGRATESLOTS` into migrations.
+fn parse_migrateslots(
+    view: &ClusterView,
+    args: Args<'_>,
+) -> Result<Vec<SlotMigration>, SlotRequestError> {
     const SYNTAX: &str = "ERR syntax error";
     let own = own_group(view).ok_or("ERR Slot migration can only be used on primary nodes.")?;
     for (slot, manual) in view.topology.key_migrations() {
         if manual.into.is_some_and(|(into, _)| into == view.me) {
-            return Err("ERR Slots are being manually imported".to_owned());
+            return Err("ERR Slots are being manually imported".into());
         }
         if manual.to.is_some() && view.topology.owner(slot) == Some(view.me) {
-            return Err("ERR Slots are being manually migrated".to_owned());
+            return Err("ERR Slots are being manually migrated".into());
         }
     }
     let (mut migrations, mut at): (Vec<SlotMigration>, usize) = (Vec::new(), 2);
     while let Some(arg) = args.get(at) {
         if !is_keyword(arg, "SLOTSRANGE") {
-            return Err(SYNTAX.to_owned());
+            return Err(SYNTAX.into());
         }
         let (slots, next) = parse_ranges(args, at + 1)?;
         for slot in slots.iter() {
             let number = slot.get();
             match view.topology.owner(slot) {
-                None => return Err(format!("ERR Slot {number} has no node served.")),
+                None => return Err(SlotRequestError::UnassignedExport(number)),
                 Some(owner) if owner != view.me => {
-                    return Err("ERR Slots are not served by this node.".to_owned());
+                    return Err("ERR Slots are not served by this node.".into());
                 }
                 Some(_) => {}
             }
             if view.topology.migrations().any(|other| other.slots.contains(slot)) {
-                return Err(format!("ERR I am already migrating slot {number}."));
+                return Err(SlotRequestError::OverlappingExport(number));
             }
             if migrations.iter().any(|other| other.slots.contains(slot)) {
-                return Err("ERR Slot ranges in migrations overlap".to_owned());
+                return Err("ERR Slot ranges in migrations overlap".into());
             }
         }
         let named = args.get(next).filter(|arg| is_keyword(arg, "NODE")).and(args.get(next + 1));
         let name = named.ok_or(SYNTAX)?;
         let Some(to) = node(view, name) else {
-            return Err(format!("ERR Unknown node name: {}", String::from_utf8_lossy(name)));
+            return Err(SlotRequestError::UnknownTarget(name.to_vec()));
         };
         let group = view.topology.group_of(to).filter(|group| group.primary == to);
         let into = group.ok_or("ERR Target node is not a primary.")?.id;
         if into == own {
-            return Err("ERR Target node can not be this node.".to_owned());
+            return Err("ERR Target node can not be this node.".into());
         }
         if view.topology.is_replacing(to) {
-            return Err(super::REPLACING.to_owned());
+            return Err(super::REPLACING.into());
         }
         migrations.push(new_migration(slots, own, into));
         at = next + 2;
@@ -263,7 +259,7 @@ fn migration(core: &mut Core, call: &mut NodeCall<'_>) -> Result<StartOutcome, E
         }
         return match parse_import(&view, args) {
             Ok(new) => Ok(propose(vec![TopologyEntry::MoveBegin { moves: vec![new] }])),
-            Err(line) => reject(core, call, &line),
+            Err(error) => reject(core, call, &error.to_string()),
         };
     }
     let is_status = is(&action, "STATUS");
@@ -341,27 +337,27 @@ fn write_redis_status(status: &MigrationStatus, is_export: bool, reply: &mut Rep
     }
 }
 
-/// Parses `CLUSTER MIGRATION IMPORT` into a migration, or returns an error line.
-fn parse_import(view: &ClusterView, args: Args<'_>) -> Result<SlotMigration, String> {
+/// Parses `CLUSTER MIGRATION IMPORT` into a migration.
+fn parse_import(view: &ClusterView, args: Args<'_>) -> Result<SlotMigration, SlotRequestError> {
     let own = own_group(view).ok_or("ERR slot migration not allowed on replica.")?;
     if view.topology.key_migrations().next().is_some() {
         let line = "ERR all slot states must be STABLE to start a slot migration task.";
-        return Err(line.to_owned());
+        return Err(line.into());
     }
     let (slots, end) = parse_ranges(args, 3)?;
     if end < args.len() {
-        return Err("ERR Invalid or out of range slot".to_owned());
+        return Err("ERR Invalid or out of range slot".into());
     }
     let mut source = None;
     for slot in slots.iter() {
         let number = slot.get();
         let owner = view.topology.owner(slot);
-        let owner = owner.ok_or_else(|| format!("ERR slot has no owner: {number}"))?;
+        let owner = owner.ok_or(SlotRequestError::UnassignedImport(number))?;
         if *source.get_or_insert(owner) != owner {
-            return Err("ERR slots belong to different source nodes".to_owned());
+            return Err("ERR slots belong to different source nodes".into());
         }
         if view.topology.migrations().any(|other| other.slots.contains(slot)) {
-            return Err(format!("ERR overlapping import exists for slot range: {number}-{number}"));
+            return Err(SlotRequestError::OverlappingImport(number));
         }
     }
     let from = source.and_then(|node| view.topology.group_of(node)).map(|group| group.id);
@@ -380,11 +376,11 @@ fn merge_migration(
     if !is(&call.args[2], "IMPORT") {
         return reply.integer(call.merge_arg);
     }
-    let slots = parse_ranges(call.args, 3).map(|(slots, _)| slots);
+    let slots = parse_ranges(call.args, 3).ok().map(|(slots, _)| slots);
     let id = view(core).ok().and_then(|(view, _)| {
         let own = own_group(&view);
         let is_match =
-            |other: &&SlotMigration| Some(other.into) == own && Ok(&other.slots) == slots.as_ref();
+            |other: &&SlotMigration| Some(other.into) == own && Some(&other.slots) == slots.as_ref();
         view.topology.migrations().find(is_match).map(|other| other.id)
     });
     // The migration may have finished already.

@@ -5,6 +5,7 @@
 //! standalone Redis: tools rely on that error to proceed.
 
 mod change;
+mod error;
 mod keys;
 mod migration;
 mod scan;

@@ -12,7 +12,7 @@
 
 mod calls;
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
@@ -41,7 +41,7 @@ use crate::{
             fan_out::node_context,
             key_analysis::{AllowedKeys, KeyScope},
             multi::MultiState,
-            script_cache::ScriptCache,
+            script_cache::{ScriptCache, ScriptSyntaxError},
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -54,7 +54,31 @@ use crate::{
 /// A stand-in for a command that needs memory, to admit scripts that may need it.
 const ALLOCATING_SPEC: CommandSpec =
     CommandSpec { flags: CommandFlags::DENYOOM, ..CommandSpec::BLANK };
-const NO_SCRIPT: Error = Error::Line("NOSCRIPT No matching script. Please use EVAL.");
+const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+/// Why a script does not start. It is displayed as the error line for the client.
+#[derive(Debug)]
+enum ScriptStartError {
+    /// An error with a fixed text.
+    Fixed(&'static str),
+    /// Its source is invalid.
+    Syntax(ScriptSyntaxError),
+}
+
+impl From<&'static str> for ScriptStartError {
+    fn from(line: &'static str) -> Self {
+        Self::Fixed(line)
+    }
+}
+
+impl fmt::Display for ScriptStartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(line) => f.write_str(line),
+            Self::Syntax(error) => write!(f, "ERR {error}"),
+        }
+    }
+}
 
 /// How a command identifies the script that it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -230,12 +254,12 @@ impl Core {
         }
         let (job, declared, count) = match self.prepare_script(source, is_read_only, args) {
             Ok(prepared) => prepared,
-            Err(line) => {
+            Err(error) => {
                 // As in Redis, `MONITOR` still shows it.
                 if self.metrics.monitor.has_monitors() {
                     self.feed_monitors_script(session, args, now);
                 }
-                return self.refuse_script(session, row, &line);
+                return self.refuse_script(session, row, &error.to_string());
             }
         };
         if let Some(line) = self.script_start_error(session, declared) {
@@ -288,18 +312,17 @@ impl Core {
         }
     }
 
-    /// Resolves a command's script, its declared flags and its key count. Fails with the error line
-    /// for the client.
+    /// Resolves a command's script, its declared flags and its key count.
     fn prepare_script(
         &mut self,
         source: ScriptSource,
         is_read_only: bool,
         args: Args<'_>,
-    ) -> Result<(ScriptJob, Option<ScriptFlags>, usize), String> {
+    ) -> Result<(ScriptJob, Option<ScriptFlags>, usize), ScriptStartError> {
         if source == ScriptSource::Function
             && self.ongoing.scripts.libraries.find(&args[1]).is_none()
         {
-            return Err("ERR Function not found".to_owned());
+            return Err("ERR Function not found".into());
         }
         let count = match integer(&args[2]) {
             Err(_) if source == ScriptSource::Function => Err("ERR Bad number of keys provided"),
@@ -395,7 +418,7 @@ impl Core {
         &mut self,
         source: ScriptSource,
         args: Args<'_>,
-    ) -> Result<(ScriptJob, Option<ScriptFlags>), String> {
+    ) -> Result<(ScriptJob, Option<ScriptFlags>), ScriptStartError> {
         if source == ScriptSource::Function {
             let libraries = &self.ongoing.scripts.libraries;
             let (library, member) = libraries.find(&args[1]).ok_or("ERR Function not found")?;
@@ -408,12 +431,10 @@ impl Core {
             _ => sha1_hex(&args[1]),
         };
         if source == ScriptSource::Text && !self.ongoing.scripts.contains(&name) {
-            self.ongoing.scripts.check_syntax(&args[1]).map_err(|error| format!("ERR {error}"))?;
+            self.ongoing.scripts.check_syntax(&args[1]).map_err(ScriptStartError::Syntax)?;
             self.cache_script_on_all_cores(&args[1]);
         }
-        let mut line = String::new();
-        NO_SCRIPT.write(&mut line);
-        let (declared, source) = self.ongoing.scripts.use_script(&name).ok_or(line)?;
+        let (declared, source) = self.ongoing.scripts.use_script(&name).ok_or(NO_SCRIPT)?;
         Ok((ScriptJob::Script { source, name }, declared))
     }
 

@@ -5,7 +5,7 @@
 //! runs. Scripts that only came from `EVAL` are evicted when there are too many or they are too
 //! large. Those from `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use ahash::{AHashMap, AHashSet};
 use eagle_resp::OwnedArgs;
@@ -151,6 +151,24 @@ impl Default for ScriptCache {
     }
 }
 
+/// Why the source of a script is invalid.
+#[derive(Debug)]
+pub(crate) enum ScriptSyntaxError {
+    /// Its `#!` line is invalid, for this reason.
+    Shebang(String),
+    /// It does not compile. Holds Lua's message.
+    Lua(String),
+}
+
+impl fmt::Display for ScriptSyntaxError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shebang(reason) => f.write_str(reason),
+            Self::Lua(message) => write!(f, "Error compiling script (new function): {message}"),
+        }
+    }
+}
+
 impl ScriptCache {
     /// An empty cache. Scripts yield according to this clock.
     pub(crate) fn new(clock: fn() -> u64) -> Self {
@@ -259,12 +277,12 @@ impl ScriptCache {
     }
 
     /// Compiles a script, and returns the compile error, if any.
-    pub(crate) fn check_syntax(&mut self, source: &[u8]) -> Result<(), String> {
-        parse_shebang_flags(source)?;
+    pub(crate) fn check_syntax(&mut self, source: &[u8]) -> Result<(), ScriptSyntaxError> {
+        parse_shebang_flags(source).map_err(ScriptSyntaxError::Shebang)?;
         let engine = self.acquire_engine();
         let checked = engine.compile(source).map(drop);
         self.release_engine(engine);
-        checked.map_err(|error| format!("Error compiling script (new function): {error}"))
+        checked.map_err(ScriptSyntaxError::Lua)
     }
 
     /// Takes an idle interpreter from the pool, or creates one.
