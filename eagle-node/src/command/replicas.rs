@@ -100,7 +100,7 @@ fn attach_replica(
         return Err(Error::Line("NOMASTERLINK This node is not the present primary of the group"));
     }
     let joining = call.session.attach_as_replica(position);
-    core.queue_sync_request(joining);
+    core.replication_stream().queue_sync_request(joining);
     Ok(())
 }
 
@@ -178,7 +178,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
 /// The replica is shutting down and reads no reply.
 fn detach_replica(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.is_replica() {
-        core.report_replica_shutdown(call.session.id);
+        core.replication_stream().report_replica_shutdown(call.session.id);
     }
     Ok(())
 }
@@ -189,7 +189,7 @@ fn handle_ack(core: &mut Core, replica: u64, offset: &[u8], rest: &[&[u8]]) {
     let synced = rest.first_chunk().filter(|[name, _]| is(name, "fack"));
     let synced = synced.and_then(|[_, value]| number::parse_u64(value));
     if let Some(offset) = number::parse_u64(offset) {
-        core.report_replica_ack(replica, offset, synced);
+        core.replication_stream().report_replica_ack(replica, offset, synced);
     }
 }
 

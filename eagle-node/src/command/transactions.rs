@@ -15,8 +15,8 @@ pub(super) const HANDLERS: &[(&str, NodeHandler)] = &[
     ("watch", NodeHandler::AllCores { begin: watch, per_core: watch_each, merge: merge_ok }),
 ];
 
-fn multi(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    core.begin_multi(call.session);
+fn multi(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
+    call.session.begin_multi();
     call.reply.ok();
     Ok(())
 }

@@ -36,7 +36,10 @@ use crate::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
         },
-        metrics::timing::{SampleEnd, SampledBatch},
+        metrics::{
+            stats::CoreStats,
+            timing::{SampleEnd, SampledBatch},
+        },
         transaction::script::ScriptSource,
     },
     log,
@@ -80,6 +83,19 @@ pub fn protected_mode_error(config: &Config, peer: &PeerAddr) -> Option<&'static
     protected.then_some(PROTECTED_MODE_DENIED)
 }
 
+impl CoreStats {
+    /// Counts a command that was started.
+    #[inline]
+    fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
+        session.activity.last_command = Some(row.spec);
+        session.activity.commands += 1;
+        if !is_locked {
+            session.clear_caching_flag(Some(row.spec));
+        }
+        self.count_call(row);
+    }
+}
+
 impl Core {
     /// Decodes and executes requests from offset `from`, up to the session's quota for the turn.
     pub(crate) fn run_requests(
@@ -99,7 +115,7 @@ impl Core {
             if remaining == 0 || self.is_quota_exhausted(session) {
                 break consumed < bytes.len();
             }
-            let limits = self.decoder_limits(session);
+            let limits = decoder_limits(&self.config, session);
             let has_value = session.streamed_value.is_some();
             let is_batched = session.is_authenticated() && !has_value;
             let max = if is_batched { session.batch_max().min(remaining) } else { 1 };
@@ -155,16 +171,6 @@ impl Core {
             || session.turn.commands > 0 && self.is_turn_long()
     }
 
-    /// The limits on a session's requests.
-    fn decoder_limits(&self, session: &Session) -> DecodeLimits {
-        DecodeLimits {
-            bulk_len_max: usize::try_from(self.config.proto_max_bulk_len).unwrap_or(usize::MAX),
-            args_max: self.config.proto_max_multibulk_len as usize,
-            authenticated: session.is_authenticated(),
-            ..DecodeLimits::default()
-        }
-    }
-
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
     /// Returns how many requests were started.
     fn run_batch(
@@ -205,7 +211,7 @@ impl Core {
             }
             session.turn.reply_bytes += session.unsent_bytes().saturating_sub(unsent);
             let reply_bytes = session.turn.reply_bytes.saturating_sub(reply_bytes_before);
-            if self.should_end_sample(resolved, args, reply_bytes) {
+            if self.metrics.samples.should_end_sample(resolved, args, reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
                 let is_finished = session.activity.commands > commands
                     && session.replies.pending_count() <= awaited;
@@ -243,7 +249,7 @@ impl Core {
         if let FoundCommand::Command(row) = resolved.lookup
             && !session.defer_monitor_line(row.spec, args)
         {
-            self.feed_monitors(session, row.spec, args, now);
+            self.metrics.monitor.feed(session, row.spec, args, now);
         }
     }
 
@@ -403,21 +409,10 @@ impl Core {
             }
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
-            self.count_command(session, row, is_locked);
+            self.metrics.stats.count_command(session, row, is_locked);
             self.end_dispatch_timer(session, (row, args), timer, (flow, awaited));
         }
         flow
-    }
-
-    /// Counts a command that was started.
-    #[inline]
-    fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
-        session.activity.last_command = Some(row.spec);
-        session.activity.commands += 1;
-        if !is_locked {
-            session.clear_caching_flag(Some(row.spec));
-        }
-        self.metrics.stats.count_call(row);
     }
 
     /// Whether a command has to wait for something earlier: an unsent fan-out batch, the end of a
@@ -482,7 +477,7 @@ impl Core {
             is_replayed: session.options.is_replaying,
             in_transaction: session.keys_are_locked(),
             as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },
-            level: self.durability_level(session),
+            level: self.durability.durability_level(session.options.durability),
             slot_check: session.slot_check,
             acl_version: self.config_version as u32,
             write_estimate: WriteSize::default(),
@@ -505,7 +500,9 @@ impl Core {
             _ if session.is_internal() && args.get(0) == Some(SHARD_SEARCH.name.as_bytes()) => {
                 self.serve_remote_search(session, args, now)
             }
-            _ if cross_protocol::is_http(args) => self.close_http_client(session, now),
+            _ if cross_protocol::is_http(args) => {
+                cross_protocol::close_http_client(&self.shared, session, now)
+            }
             _ => self.reply_with_error_line(session, None, &request_check::unknown_command(args)),
         }
     }
@@ -594,6 +591,16 @@ fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, E
     // Spans are exited in reverse order.
     let connection = connection_span(session);
     (log::request_span(session.activity.commands + 1, name), connection)
+}
+
+/// The limits on a session's requests.
+fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
+    DecodeLimits {
+        bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
+        args_max: config.proto_max_multibulk_len as usize,
+        authenticated: session.is_authenticated(),
+        ..DecodeLimits::default()
+    }
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use eagle_shard::{EvictAbility, MemoryBudget, call::DbId};
 use crate::{
     core::{
         Core,
-        connection::Session,
+        connection::{Session, table::SessionTable},
         rpc::message::{RequestId, RequestKind},
         transaction::fan_out::node_context,
     },
@@ -73,18 +73,20 @@ impl MemoryAccounting {
     }
 }
 
+impl SessionTable {
+    /// The session memory that counts towards `maxmemory`, in bytes: their state, but not their
+    /// buffers.
+    pub(crate) fn sessions_bytes(&self) -> u64 {
+        (self.open * size_of::<Session>()) as u64
+    }
+}
+
 impl Core {
     /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
     /// first core also adds the running commands and cursors of all cores.
     pub fn clients_bytes(&self) -> u64 {
         let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
         self.metrics.memory.clients + (self.ongoing.tracked.bytes() + commands) as u64
-    }
-
-    /// The session memory that counts towards `maxmemory`, in bytes: their state, but not their
-    /// buffers.
-    pub fn sessions_bytes(&self) -> u64 {
-        (self.sessions.open * size_of::<Session>()) as u64
     }
 
     /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
@@ -98,7 +100,7 @@ impl Core {
         let limit = self.shared.data_memory_limit(self.config.memory_limit());
         let reclaimable = self.shard.reclaimable(limit);
         let usage = CoreUsage {
-            bytes: self.shard.memory() + self.sessions_bytes(),
+            bytes: self.shard.memory() + self.sessions.sessions_bytes(),
             pending_free: self.shard.awaited_bytes(),
             can_free: self.shard.can_free_memory(),
             // A draining core does no background work.

@@ -46,7 +46,7 @@ pub mod transaction;
 use std::sync::Arc;
 
 use eagle_pmem::{PoolError, SlotMap};
-use eagle_resp::{Args, ArgsBatch, OwnedArgs};
+use eagle_resp::ArgsBatch;
 use eagle_shard::{
     WorkBudget,
     call::KeyRef,
@@ -263,7 +263,7 @@ impl Core {
             CoreEvent::Received { conn, bytes } => self.on_received(conn, bytes, now),
             CoreEvent::Filled { conn, buffer, bytes } => self.on_filled(conn, buffer, bytes, now),
             CoreEvent::Message { from, message } => self.on_message(from, message, now),
-            CoreEvent::Sent { conn, bytes } => self.on_sent(conn, bytes, now),
+            CoreEvent::Sent { conn, bytes } => self.sessions.on_sent(conn, bytes, now),
             CoreEvent::Accepted { conn, peer, fd } => self.on_accepted(conn, peer, fd, now),
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
@@ -306,7 +306,7 @@ impl Core {
         self.expire_pauses(self.draining, now);
         self.send_due_replies(self.draining, now);
         self.expire_blocked_clients(if self.draining { u64::MAX } else { now.mono_us });
-        if !self.should_skip_backlog(now) {
+        if !self.sessions.should_skip_backlog(now) {
             self.run_backlog(now);
         }
         self.serve_requests(now);
@@ -314,9 +314,9 @@ impl Core {
         self.update_write_stall(now);
         self.retry_memory_waiters(now);
         self.wake(WakeOn::NextTurn, now);
-        self.free_offload_garbage();
+        self.ongoing.free_offload_garbage();
         self.notify_removals();
-        if self.can_serve_blocked() {
+        if self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
         self.commit_and_flush(now, actions);
@@ -411,7 +411,7 @@ impl Core {
             || !self.ongoing.scripts.yielded.is_empty()
             || self.ongoing.keyspace_events.has_pending()
             || self.ongoing.tracked.has_lost_slots()
-            || self.can_serve_blocked()
+            || self.ongoing.can_serve_blocked()
             || !self.peers.links[self.id.index()].outbox.is_empty()
             || self.background_due
             || self.draining && !self.are_transactions_stable()
@@ -727,7 +727,7 @@ impl Core {
         self.protect_locked_keys();
         self.refresh_headroom();
         let before = (self.shard.stats.expired, self.shard.stats.evicted);
-        self.start_interval();
+        self.metrics.start_interval(&self.config);
         // A later command in the AOF may extend a TTL that has expired by this clock.
         let sweeps = self.shard.active_expire;
         self.shard.active_expire &= !self.is_node_loading();
@@ -741,18 +741,9 @@ impl Core {
             (_, true) => latency_events::LatencyEvent::EvictionCycle,
             _ => latency_events::LatencyEvent::Background,
         };
-        self.end_interval(event, now);
+        self.metrics.end_interval(&self.config, event, now);
         self.background_due = progress.has_more_work;
         let (durability, mut parts) = self.durability_parts(now);
         durability.log_scrub_damage(&mut parts);
-    }
-
-    /// Copies the arguments of a command that resumes later.
-    fn copy_args(args: Args<'_>) -> OwnedArgs {
-        let mut owned = OwnedArgs::default();
-        for argument in args.iter() {
-            owned.push(argument);
-        }
-        owned
     }
 }

@@ -38,12 +38,13 @@ use crate::{
         },
         jobs::{BackgroundJob, JobTask},
         locks::table::KeyHashes,
+        ongoing::OngoingWork,
         rpc::{
             link::GatedResponse,
             message::{PeerRequest, RequestId, RequestKind, RequestOutcome},
         },
         transaction::{
-            fan_out::{FanOut, FanOutKind},
+            fan_out::{FanOut, FanOutKind, FanOutTable},
             snapshot::NO_CLIENT,
         },
     },
@@ -161,6 +162,99 @@ pub(crate) struct LentArgs {
     ranges: Vec<ArgRange>,
 }
 
+impl FanOutTable {
+    fn put_offload(&mut self, index: u32, offload: OffloadState) {
+        self[index as usize].kind = FanOutKind::Offload(Box::new(offload));
+    }
+
+    fn take_offload(&mut self, index: u32) -> OffloadState {
+        let kind = &mut self[index as usize].kind;
+        match std::mem::replace(kind, FanOutKind::Reports) {
+            FanOutKind::Offload(offload) => *offload,
+            other => unreachable!("it was offloaded: {other:?}"),
+        }
+    }
+
+    /// Gives an offloaded command the input buffer that holds its arguments. Returns the remaining
+    /// input.
+    #[cold]
+    pub(crate) fn transfer_input(
+        &mut self,
+        lent: LentArgs,
+        input: Vec<u8>,
+        consumed: usize,
+    ) -> Vec<u8> {
+        let rest = input[consumed..].to_vec();
+        if let FanOutKind::Offload(offload) = &mut self[lent.fan_out as usize].kind
+            && let OffloadStage::Queued(command) = &mut offload.stage
+        {
+            command.args = OwnedArgs::from_parts(input, lent.ranges);
+        }
+        rest
+    }
+}
+
+impl OngoingWork {
+    /// Makes a command that is about to run retain its copy, if a queued reader can reuse it.
+    fn offer_copy(
+        &mut self,
+        request: &mut OffloadedRequest,
+        command: &mut OffloadedCommand,
+        now: TurnTime,
+    ) {
+        let slot = request.slot.as_mut().expect("it has started");
+        let until_us = *slot.shared_until_us.get_or_insert(now.mono_us);
+        for index in &self.offloads.queued {
+            let (queued_us, next) = queued(&mut self.fan_outs[*index as usize]);
+            if queued_us > until_us || command.keep_copy_for(next) {
+                break;
+            }
+        }
+    }
+
+    /// Registers an offloaded command. Unless it is queued, its next slice is due.
+    fn register_offload(&mut self, offload: OffloadState) -> u32 {
+        let is_queued = matches!(offload.stage, OffloadStage::Queued(_));
+        let (meta, kind) = (offload.request.request.meta, FanOutKind::Offload(Box::new(offload)));
+        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
+        let index = self.fan_outs.insert(fan_out) as u32;
+        if is_queued {
+            self.offloads.queued.push_back(index);
+            self.offloads.may_start = true;
+        } else {
+            self.parked.add_command(WakeOn::NextTurn, index);
+        }
+        index
+    }
+
+    fn start_offload(&mut self, index: u32, slot: OffloadSlot) {
+        let OffloadState { mut request, stage } = self.fan_outs.take_offload(index);
+        let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
+        request.slot = Some(slot);
+        self.fan_outs
+            .put_offload(index, OffloadState { request, stage: OffloadStage::Copying(command) });
+        self.parked.add_command(WakeOn::NextTurn, index);
+    }
+
+    /// Incrementally frees the buffers of finished offloaded commands.
+    #[inline]
+    pub(crate) fn free_offload_garbage(&mut self) {
+        // Commands may discard buffers faster than they are freed.
+        let garbage = &mut self.offload_garbage;
+        if garbage.len() > GARBAGE_BUFFERS_MAX {
+            garbage.retain(|buffer| !buffer.is_empty());
+            garbage.truncate(GARBAGE_BUFFERS_MAX);
+        }
+        if let Some(last) = garbage.last_mut() {
+            last.truncate(last.len().saturating_sub(FREE_BYTES_PER_TURN));
+            last.shrink_to_fit();
+            if last.is_empty() {
+                garbage.pop();
+            }
+        }
+    }
+}
+
 impl Core {
     /// Offloads a local session's command, which the shard has just reported as slow.
     #[cold]
@@ -168,7 +262,7 @@ impl Core {
         let request = PeerRequest {
             request_id: RequestId::Reply {
                 conn: session.conn,
-                request: Self::reserve_reply_slot(session, context),
+                request: session.reserve_reply_slot(context.meta.spec),
             },
             conn: session.conn,
             kind: RequestKind::for_standalone(context),
@@ -215,7 +309,7 @@ impl Core {
         let queued_us = context.now.mono_us;
         let request =
             OffloadedRequest { from, request, keys, queued_us, _memory: memory, slot: None };
-        self.register_offload(OffloadState { request, stage })
+        self.ongoing.register_offload(OffloadState { request, stage })
     }
 
     /// Starts queued commands while slots and memory are available.
@@ -231,36 +325,12 @@ impl Core {
             let limit = (self.clients_limit() / 2).max(bytes);
             let reserve = || memory.offloads.try_reserve(bytes, limit);
             let Some(memory) = memory.offload_order.poll(queued_us, reserve) else {
-                return self.schedule_memory_retry(now);
+                return self.ongoing.schedule_memory_retry(now);
             };
             self.ongoing.offloads.queued.pop_front();
             self.ongoing.offloads.running += 1;
-            self.start_offload(index, OffloadSlot { _memory: memory, shared_until_us: None });
-        }
-    }
-
-    fn start_offload(&mut self, index: u32, slot: OffloadSlot) {
-        let OffloadState { mut request, stage } = self.take_offload(index);
-        let OffloadStage::Queued(command) = stage else { unreachable!("it was in the queue") };
-        request.slot = Some(slot);
-        self.put_offload(index, OffloadState { request, stage: OffloadStage::Copying(command) });
-        self.ongoing.parked.add_command(WakeOn::NextTurn, index);
-    }
-
-    /// Makes a command that is about to run retain its copy, if a queued reader can reuse it.
-    fn offer_copy(
-        &mut self,
-        request: &mut OffloadedRequest,
-        command: &mut OffloadedCommand,
-        now: TurnTime,
-    ) {
-        let slot = request.slot.as_mut().expect("it has started");
-        let until_us = *slot.shared_until_us.get_or_insert(now.mono_us);
-        for index in &self.ongoing.offloads.queued {
-            let (queued_us, next) = queued(&mut self.ongoing.fan_outs[*index as usize]);
-            if queued_us > until_us || command.keep_copy_for(next) {
-                break;
-            }
+            self.ongoing
+                .start_offload(index, OffloadSlot { _memory: memory, shared_until_us: None });
         }
     }
 
@@ -276,55 +346,22 @@ impl Core {
         if let Some(index) = next.and_then(|position| queue.remove(position)) {
             // It may have been waiting for memory.
             self.shared.command_memory.offload_order.reset();
-            self.start_offload(index, request.slot.take().expect("it has run"));
+            self.ongoing.start_offload(index, request.slot.take().expect("it has run"));
         }
-    }
-
-    /// Registers an offloaded command. Unless it is queued, its next slice is due.
-    fn register_offload(&mut self, offload: OffloadState) -> u32 {
-        let is_queued = matches!(offload.stage, OffloadStage::Queued(_));
-        let (meta, kind) = (offload.request.request.meta, FanOutKind::Offload(Box::new(offload)));
-        let fan_out = FanOut::new(NO_CLIENT, meta, OwnedArgs::default(), kind);
-        let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        if is_queued {
-            self.ongoing.offloads.queued.push_back(index);
-            self.ongoing.offloads.may_start = true;
-        } else {
-            self.ongoing.parked.add_command(WakeOn::NextTurn, index);
-        }
-        index
-    }
-
-    /// Gives an offloaded command the input buffer that holds its arguments. Returns the remaining
-    /// input.
-    #[cold]
-    pub(crate) fn transfer_input(
-        &mut self,
-        lent: LentArgs,
-        input: Vec<u8>,
-        consumed: usize,
-    ) -> Vec<u8> {
-        let rest = input[consumed..].to_vec();
-        if let FanOutKind::Offload(offload) = &mut self.ongoing.fan_outs[lent.fan_out as usize].kind
-            && let OffloadStage::Queued(command) = &mut offload.stage
-        {
-            command.args = OwnedArgs::from_parts(input, lent.ranges);
-        }
-        rest
     }
 
     /// Runs the next slice of an offloaded command.
     pub(crate) fn advance_offload(&mut self, index: u32, now: TurnTime) {
-        let OffloadState { mut request, stage } = self.take_offload(index);
+        let OffloadState { mut request, stage } = self.ongoing.fan_outs.take_offload(index);
         let stage = match stage {
             OffloadStage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
             OffloadStage::Copying(mut command) => {
                 if !self.shard.copy_offload_slice(&mut command) {
-                    self.offer_copy(&mut request, &mut command, now);
+                    self.ongoing.offer_copy(&mut request, &mut command, now);
                     let job = OffloadJob::new(command);
                     let task = JobTask::Offload(Arc::clone(&job));
                     self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
-                    return self.put_offload(
+                    return self.ongoing.fan_outs.put_offload(
                         index,
                         OffloadState { request, stage: OffloadStage::Running(job) },
                     );
@@ -339,7 +376,10 @@ impl Core {
                     Err(_) if self.waits_for_space(now) => {
                         self.ongoing.parked.add_command(WakeOn::Space, index);
                         let stage = OffloadStage::Writing(result);
-                        return self.put_offload(index, OffloadState { request, stage });
+                        return self
+                            .ongoing
+                            .fan_outs
+                            .put_offload(index, OffloadState { request, stage });
                     }
                     Err(error) => {
                         self.shard.abort_offload(&result);
@@ -353,20 +393,8 @@ impl Core {
                 unreachable!("only a copying or writing command has a slice")
             }
         };
-        self.put_offload(index, OffloadState { request, stage });
+        self.ongoing.fan_outs.put_offload(index, OffloadState { request, stage });
         self.ongoing.parked.add_command(WakeOn::NextTurn, index);
-    }
-
-    fn take_offload(&mut self, index: u32) -> OffloadState {
-        let kind = &mut self.ongoing.fan_outs[index as usize].kind;
-        match std::mem::replace(kind, FanOutKind::Reports) {
-            FanOutKind::Offload(offload) => *offload,
-            other => unreachable!("it was offloaded: {other:?}"),
-        }
-    }
-
-    fn put_offload(&mut self, index: u32, offload: OffloadState) {
-        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Offload(Box::new(offload));
     }
 
     /// Handles the end of an offloaded command's thread, or the failure to start one.
@@ -376,10 +404,12 @@ impl Core {
         job_result: Result<i64, String>,
         now: TurnTime,
     ) {
-        let OffloadState { request, stage } = self.take_offload(index);
+        let OffloadState { request, stage } = self.ongoing.fan_outs.take_offload(index);
         let OffloadStage::Running(job) = stage else { unreachable!("its thread has ended") };
         if let Some(result) = take_from_mutex(&job.result) {
-            self.put_offload(index, OffloadState { request, stage: OffloadStage::Writing(result) });
+            self.ongoing
+                .fan_outs
+                .put_offload(index, OffloadState { request, stage: OffloadStage::Writing(result) });
             return self.ongoing.parked.add_command(WakeOn::NextTurn, index);
         }
         let line = job_result.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
@@ -408,7 +438,7 @@ impl Core {
             // The key has expired or was evicted meanwhile.
             self.shard.abort_offload(&result);
             let stage = OffloadStage::Copying(result.into_command());
-            self.register_offload(OffloadState { request, stage });
+            self.ongoing.register_offload(OffloadState { request, stage });
             return;
         }
         let meta = request.request.meta;
@@ -453,24 +483,6 @@ impl Core {
         self.ongoing
             .offload_garbage
             .extend([args.into_bytes(), std::mem::take(&mut result.garbage)]);
-    }
-
-    /// Incrementally frees the buffers of finished offloaded commands.
-    #[inline]
-    pub(crate) fn free_offload_garbage(&mut self) {
-        // Commands may discard buffers faster than they are freed.
-        let garbage = &mut self.ongoing.offload_garbage;
-        if garbage.len() > GARBAGE_BUFFERS_MAX {
-            garbage.retain(|buffer| !buffer.is_empty());
-            garbage.truncate(GARBAGE_BUFFERS_MAX);
-        }
-        if let Some(last) = garbage.last_mut() {
-            last.truncate(last.len().saturating_sub(FREE_BYTES_PER_TURN));
-            last.shrink_to_fit();
-            if last.is_empty() {
-                garbage.pop();
-            }
-        }
     }
 
     fn respond_offloaded(

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use slab::Slab;
-
 use crate::{
     core::{
         blocked::{
@@ -24,7 +22,7 @@ use crate::{
             busy_script::BusyKeys,
             commit::TransactionTable,
             epoch::EpochState,
-            fan_out::{FanOut, FinishedFanOut},
+            fan_out::{FanOutTable, FinishedFanOut},
             per_shard::ShardedBatch,
             script_cache::ScriptCache,
         },
@@ -36,7 +34,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct OngoingWork {
     /// Commands that wait for responses.
-    pub fan_outs: Slab<FanOut>,
+    pub fan_outs: FanOutTable,
     /// Commands and clients that wait for an event of this core.
     pub parked: ParkedTable,
     /// When to retry the commands that wait for memory, in monotonic microseconds.

@@ -379,8 +379,9 @@ fn merge_migration(
     let slots = parse_ranges(call.args, 3).ok().map(|(slots, _)| slots);
     let id = view(core).ok().and_then(|(view, _)| {
         let own = own_group(&view);
-        let is_match =
-            |other: &&SlotMigration| Some(other.into) == own && Some(&other.slots) == slots.as_ref();
+        let is_match = |other: &&SlotMigration| {
+            Some(other.into) == own && Some(&other.slots) == slots.as_ref()
+        };
         view.topology.migrations().find(is_match).map(|other| other.id)
     });
     // The migration may have finished already.

@@ -178,6 +178,11 @@ impl PauseState {
             Some(PauseMode::All) => true,
         }
     }
+
+    /// Which commands are paused now, if any, and for how many milliseconds.
+    pub(crate) fn status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
+        Some((self.mode()?, self.until_us().saturating_sub(now.mono_us) / 1000))
+    }
 }
 
 /// Whether a command is read-only but, as in Redis, paused with the writes because it may be
@@ -189,15 +194,6 @@ pub(crate) fn may_replicate(spec: &CommandSpec) -> bool {
 }
 
 impl Core {
-    /// Which commands are paused now, if any, and for how many milliseconds.
-    #[must_use]
-    pub fn pause_status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
-        Some((
-            self.ongoing.pause.mode()?,
-            self.ongoing.pause.until_us().saturating_sub(now.mono_us) / 1000,
-        ))
-    }
-
     /// Pauses commands for `ms` milliseconds, unless an existing pause lasts longer.
     pub fn pause(&mut self, purpose: PausePurpose, mode: PauseMode, ms: u64, now: TurnTime) {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
@@ -239,7 +235,7 @@ impl Core {
         for request in std::mem::take(&mut self.ongoing.pause.requests) {
             let payload = if waits { ReportPayload::Busy } else { ReportPayload::Done };
             let report = Box::new(CoreReport { core: self.id, payload });
-            self.respond(
+            self.peers.respond(
                 request.from,
                 request.request_id,
                 request.request_bytes,
@@ -379,7 +375,7 @@ impl Core {
         spec: &'static CommandSpec,
     ) -> bool {
         let stops = self.ongoing.pause.covers(spec);
-        if stops && self.closes_on_pause(session) {
+        if stops && self.ongoing.pause.closes_session(session) {
             session.close_after_replies();
         } else if stops {
             session.stop_reason = StopReason::Paused;

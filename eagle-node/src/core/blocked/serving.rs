@@ -35,11 +35,12 @@ use crate::{
         blocked::keys::{BlockedClient, DbKey},
         cluster::redirect,
         dispatch::{
-            context::{RequestContext, RequestMeta},
+            context::{RequestContext, RequestMeta, copy_args},
             execute::{CommandCaller, ExecOutcome, NoReply},
         },
         durability::commit_gate::DurablePosition,
         locks::table::KeyHashes,
+        ongoing::OngoingWork,
         rpc::{
             link::GatedResponse,
             message::{PeerRequest, RequestId, RequestKind},
@@ -81,6 +82,15 @@ impl WakeReason {
     }
 }
 
+impl OngoingWork {
+    /// Whether there are ready keys that may be served now. Nothing is served once a pause is
+    /// acknowledged. The writes of a slice only become visible when the slice ends.
+    #[inline]
+    pub(crate) fn can_serve_blocked(&self) -> bool {
+        self.blocked.has_ready() && !self.transactions.in_slice() && !self.pause.is_quiescent()
+    }
+}
+
 impl Core {
     /// Blocks a client because its keys have no data for it.
     pub(crate) fn block_client(
@@ -105,7 +115,7 @@ impl Core {
             _ => Vec::new(),
         };
         let args = match &last[..] {
-            [] => Self::copy_args(context.args),
+            [] => copy_args(context.args),
             last => wait::resolve_dollar_ids(context.args, last.iter().map(Vec::as_slice)),
         };
         let request = PeerRequest { first_arg: 0, ..*request };
@@ -145,20 +155,11 @@ impl Core {
         self.ongoing.blocked.signal_change(change, kind);
     }
 
-    /// Whether there are ready keys that may be served now. Nothing is served once a pause is
-    /// acknowledged. The writes of a slice only become visible when the slice ends.
-    #[inline]
-    pub(crate) fn can_serve_blocked(&self) -> bool {
-        self.ongoing.blocked.has_ready()
-            && !self.ongoing.transactions.in_slice()
-            && !self.ongoing.pause.is_quiescent()
-    }
-
     /// Serves the clients blocked on ready keys, one key at a time. If a client moves an item to
     /// another key, that key joins the end of the ready queue.
     #[cold]
     pub(crate) fn serve_ready_keys(&mut self, now: TurnTime) {
-        while self.can_serve_blocked()
+        while self.ongoing.can_serve_blocked()
             && let Some(name) = self.ongoing.blocked.next_ready()
         {
             if !self.serve_key(&name, now) {
@@ -170,7 +171,7 @@ impl Core {
     /// Serves the ready keys that were deferred, after an unlock.
     pub(crate) fn serve_unlocked(&mut self, now: TurnTime) {
         self.ongoing.blocked.requeue_deferred();
-        if self.can_serve_blocked() {
+        if self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(now);
         }
     }
@@ -222,7 +223,7 @@ impl Core {
         }
         let start_ns = self.metrics.samples.start_nested();
         let (mut reply, client) = (Vec::new(), (waiter.from, waiter.request.conn));
-        let timer = self.start_request_timer(&waiter.request, args);
+        let timer = self.metrics.times.start_request_timer(&waiter.request, args);
         let done = self.execute(CommandCaller::new(client, false), &context, true, &mut reply);
         self.end_request_timer(waiter.from, &waiter.request, args, timer);
         if let Some(ns) = self.metrics.samples.end_nested(start_ns, reply.len()) {

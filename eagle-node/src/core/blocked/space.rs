@@ -18,7 +18,7 @@
 //! client's requests stay in order.
 
 use ahash::AHashMap;
-use eagle_shard::memory::free_space::WriteSize;
+use eagle_shard::{memory::free_space::WriteSize, shard::Shard};
 
 use crate::{
     core::{
@@ -162,7 +162,7 @@ impl Core {
         self.refresh_headroom();
         let lacks_space = self.ongoing.write_stall.may_wait() && self.shard.awaits_space();
         let lacks_memory = self.shard.awaits_memory() || self.shard.has_compaction_backlog();
-        let waits = lacks_space && self.may_wait_longer_for_space(waited_us)
+        let waits = lacks_space && may_wait_longer_for_space(&self.shard, waited_us)
             || lacks_memory && waited_us < MEMORY_WAIT_US_MAX;
         let is_paused = self.ongoing.pause.mode().is_some();
         if waits && !is_stuck {
@@ -181,22 +181,6 @@ impl Core {
         self.serve_lock_waiters(now);
     }
 
-    /// Whether writers should continue to wait for pool space after `waited_us`. A snapshot that
-    /// pins the space is aborted earlier.
-    fn may_wait_longer_for_space(&self, waited_us: u64) -> bool {
-        let is_deleting = self.shard.is_delete_waiting();
-        let spares_snapshot = !is_deleting && self.shard.has_space_for_snapshot();
-        if waited_us >= if spares_snapshot { SNAPSHOT_US_MAX } else { SNAPSHOT_US_MIN } {
-            self.shard.recall_snapshot();
-        }
-        let max_us = match is_deleting {
-            _ if self.shard.will_evict() => CACHE_WAIT_US_MAX,
-            true => DELETE_WAIT_US_MAX,
-            false => WAIT_US_MAX,
-        };
-        waited_us < max_us
-    }
-
     /// Triggers background work on this core and the others, to free space for the stalled writers.
     fn poll_for_space(&mut self, now: TurnTime) {
         if now.mono_us >= self.ongoing.write_stall.poll_us {
@@ -205,4 +189,20 @@ impl Core {
             self.request_remote_eviction();
         }
     }
+}
+
+/// Whether writers should continue to wait for pool space after `waited_us`. A snapshot that
+/// pins the space is aborted earlier.
+fn may_wait_longer_for_space(shard: &Shard, waited_us: u64) -> bool {
+    let is_deleting = shard.is_delete_waiting();
+    let spares_snapshot = !is_deleting && shard.has_space_for_snapshot();
+    if waited_us >= if spares_snapshot { SNAPSHOT_US_MAX } else { SNAPSHOT_US_MIN } {
+        shard.recall_snapshot();
+    }
+    let max_us = match is_deleting {
+        _ if shard.will_evict() => CACHE_WAIT_US_MAX,
+        true => DELETE_WAIT_US_MAX,
+        false => WAIT_US_MAX,
+    };
+    waited_us < max_us
 }

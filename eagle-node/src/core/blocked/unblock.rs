@@ -13,8 +13,8 @@ use eagle_shard::{call::DbId, spec::CommandFlags};
 use crate::{
     core::{
         Core,
-        blocked::serving::WakeReason,
-        connection::{CloseState, Session, StopReason, input::InputBuffer},
+        blocked::{pause::PauseState, serving::WakeReason},
+        connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
         rpc::message::{RequestId, RequestKind, RequestOutcome},
         transaction::fan_out::node_context,
     },
@@ -66,29 +66,40 @@ impl Session {
     }
 }
 
-impl Core {
-    /// How many clients are blocked.
-    #[must_use]
-    pub fn blocked_clients(&self) -> u64 {
-        self.sessions.blocked as u64
+impl PauseState {
+    /// Whether a session should close instead of pausing, because its client has closed its side.
+    pub(crate) fn closes_session(&self, session: &Session) -> bool {
+        session.socket.is_eof
+            && session.close_state == CloseState::Open
+            && self.drops_on_disconnect()
     }
+}
 
+impl SessionTable {
     /// Marks a client as blocked.
     pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.sessions.get_mut(conn)
+        if let Some(session) = self.get_mut(conn)
             && !std::mem::replace(&mut session.is_waiting, true)
         {
-            self.sessions.blocked += 1;
+            self.blocked += 1;
         }
     }
 
     /// Marks a client as unblocked, before its command is retried.
     pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.sessions.get_mut(conn)
+        if let Some(session) = self.get_mut(conn)
             && std::mem::take(&mut session.is_waiting)
         {
-            self.sessions.blocked -= 1;
+            self.blocked -= 1;
         }
+    }
+}
+
+impl Core {
+    /// How many clients are blocked.
+    #[must_use]
+    pub fn blocked_clients(&self) -> u64 {
+        self.sessions.blocked as u64
     }
 
     /// Unblocks the client with this ID, if it is on this core and in a blocking command.
@@ -218,16 +229,9 @@ impl Core {
         for waiting in self.ongoing.locks.cancel_blocking_waiters(from, conn) {
             let (request_id, request_bytes) =
                 (waiting.request.request_id, waiting.args.as_args().bytes_len());
-            self.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
+            self.peers.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
             self.send_unblocked(from, request_id, WakeReason::NoData, &[]);
         }
         self.serve_lock_waiters(now);
-    }
-
-    /// Whether a session should close instead of pausing, because its client has closed its side.
-    pub(crate) fn closes_on_pause(&self, session: &Session) -> bool {
-        session.socket.is_eof
-            && session.close_state == CloseState::Open
-            && self.ongoing.pause.drops_on_disconnect()
     }
 }

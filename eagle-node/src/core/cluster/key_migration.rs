@@ -28,6 +28,7 @@ use crate::{
         transaction::fan_out::{FanOut, FanOutKind},
     },
     origin::TurnTime,
+    shared::SharedState,
     table,
 };
 
@@ -91,14 +92,6 @@ impl Core {
         }
     }
 
-    /// Whether a command may write to a slot whose keys may also be on the target, after an
-    /// interrupted `MIGRATE`.
-    pub(crate) fn writes_interrupted_slot(&self, spec: &CommandSpec, slot: SlotId) -> bool {
-        let is_script =
-            spec.group == CommandGroup::Scripting && !spec.flags.contains(CommandFlags::READONLY);
-        (spec.writes() || is_script) && self.shared.cluster.migrations.keys.is_interrupted(slot)
-    }
-
     /// Whether a redirect depends on keys that a transaction is changing. If so, the command waits
     /// for their locks and is checked again.
     pub(crate) fn is_redirect_premature(&self, redirect: &SlotRedirect, keys: &[&[u8]]) -> bool {
@@ -146,4 +139,16 @@ impl Core {
         };
         !self.shared.cluster.migrations.keys.accepts(view, token)
     }
+}
+
+/// Whether a command may write to a slot whose keys may also be on the target, after an
+/// interrupted `MIGRATE`.
+pub(crate) fn writes_interrupted_slot(
+    shared: &SharedState,
+    spec: &CommandSpec,
+    slot: SlotId,
+) -> bool {
+    let is_script =
+        spec.group == CommandGroup::Scripting && !spec.flags.contains(CommandFlags::READONLY);
+    (spec.writes() || is_script) && shared.cluster.migrations.keys.is_interrupted(slot)
 }

@@ -32,6 +32,7 @@ use crate::{
     core::{
         Core,
         call::NodeHandler,
+        cluster::key_migration::writes_interrupted_slot,
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
         metrics::stats::ClusterAvailability,
@@ -597,7 +598,7 @@ impl Core {
         if migrating_to.is_none() && !serves_import {
             let moved = |(host, port)| SlotRedirect::Moved(slot, host, port);
             return (owner != view.me)
-                .then(|| moved(self.redirect_address(view, owner, slot, uses_tls)));
+                .then(|| moved(redirect_address(&self.config, view, owner, slot, uses_tls)));
         }
         if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.is_node_loading() {
             // The core that owns the keys checks whether they are present, once it has loaded them.
@@ -609,13 +610,13 @@ impl Core {
         present.dedup();
         missing.dedup();
         match migrating_to {
-            Some(_) if missing.is_empty() && self.writes_interrupted_slot(spec, slot) => {
+            Some(_) if missing.is_empty() && writes_interrupted_slot(&self.shared, spec, slot) => {
                 Some(SlotRedirect::Interrupted)
             }
             _ if missing.is_empty() => None,
             Some(_) if !present.is_empty() => Some(SlotRedirect::PartlyMigrated),
             Some(to) => {
-                let (host, port) = self.redirect_address(view, to, slot, uses_tls);
+                let (host, port) = redirect_address(&self.config, view, to, slot, uses_tls);
                 Some(SlotRedirect::Ask(slot, host, port))
             }
             None => (present.len() + missing.len() > 1).then_some(SlotRedirect::PartlyMigrated),
@@ -627,19 +628,6 @@ impl Core {
     pub(crate) fn knows_slot_keys(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
         let serves = self.slots.as_ref().is_none_or(|slots| slots.serves_slot(slot));
         serves || slot_check == SlotCheck::Unchecked || self.core_of(slot) == self.id
-    }
-
-    /// The host and port at which a node serves a slot.
-    fn redirect_address(
-        &self,
-        view: &ClusterView,
-        node: NodeId,
-        slot: SlotId,
-        uses_tls: bool,
-    ) -> (String, u16) {
-        let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
-        let port = node.addresses.port_of(slot, uses_tls);
-        (endpoint(&node.addresses, &self.config), port)
     }
 
     /// The slot check for a request that came from another core or has waited. Responds with a
@@ -671,7 +659,7 @@ impl Core {
         if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
             let mut reply = Vec::new();
             Reply::new(&mut reply, request.meta.protocol).error_line(&line);
-            self.respond_when_durable(
+            self.peers.respond_when_durable(
                 from,
                 request.request_id,
                 args.bytes_len(),
@@ -684,7 +672,12 @@ impl Core {
         let start = bytes.len();
         Reply::new(bytes, request.meta.protocol).error_line(&line);
         let len = bytes.len() - start;
-        self.respond(from, request.request_id, args.bytes_len(), RequestOutcome::Reply { len });
+        self.peers.respond(
+            from,
+            request.request_id,
+            args.bytes_len(),
+            RequestOutcome::Reply { len },
+        );
         true
     }
 
@@ -693,4 +686,17 @@ impl Core {
     pub(crate) fn core_of(&self, slot: SlotId) -> CoreId {
         CoreId(self.slot_map.shard_of(slot.get(), self.cores))
     }
+}
+
+/// The host and port at which a node serves a slot.
+fn redirect_address(
+    config: &Config,
+    view: &ClusterView,
+    node: NodeId,
+    slot: SlotId,
+    uses_tls: bool,
+) -> (String, u16) {
+    let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
+    let port = node.addresses.port_of(slot, uses_tls);
+    (endpoint(&node.addresses, config), port)
 }

@@ -69,7 +69,7 @@ impl Core {
             self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();
-                self.touch_watched_slots(&lost);
+                self.ongoing.watched.touch_slots(&lost);
                 self.ongoing.tracked.mark_slots_lost(&lost);
             }
         }

@@ -31,6 +31,7 @@ use crate::{
         blocked::table::WakeOn,
         connection::{Session, StopReason},
         dispatch::context::RequestMeta,
+        ongoing::OngoingWork,
         rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::fan_out::FanOutFailure,
     },
@@ -56,6 +57,13 @@ const RETRY_US: u64 = 2_000;
 /// Whether this is a step that fetches values for a command on another shard.
 pub(crate) fn fetches_values(spec: &CommandSpec) -> bool {
     std::ptr::eq(spec, &data::FETCH) || std::ptr::eq(spec, &data::sort::VALUES)
+}
+
+impl OngoingWork {
+    /// Schedules a retry of the commands that wait for memory.
+    pub(crate) fn schedule_memory_retry(&mut self, now: TurnTime) {
+        self.memory_retry_us.get_or_insert(now.mono_us + RETRY_US);
+    }
 }
 
 impl Core {
@@ -219,7 +227,7 @@ impl Core {
         if waits {
             session.stop_reason = StopReason::Credit;
             self.ongoing.parked.add_client(WakeOn::Memory, session);
-            self.schedule_memory_retry(now);
+            self.ongoing.schedule_memory_retry(now);
         }
         waits
     }
@@ -227,12 +235,7 @@ impl Core {
     /// Parks a command until memory may have been released.
     pub(crate) fn wait_for_memory(&mut self, index: u32, now: TurnTime) {
         self.ongoing.parked.add_command(WakeOn::Memory, index);
-        self.schedule_memory_retry(now);
-    }
-
-    /// Schedules a retry of the commands that wait for memory.
-    pub(crate) fn schedule_memory_retry(&mut self, now: TurnTime) {
-        self.ongoing.memory_retry_us.get_or_insert(now.mono_us + RETRY_US);
+        self.ongoing.schedule_memory_retry(now);
     }
 
     /// Retries the commands that wait for memory, if the retry is due.

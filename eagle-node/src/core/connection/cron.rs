@@ -13,7 +13,10 @@ use crate::{
     core::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
-        connection::{fairness::PENDING_INPUT_CROWDED, table::find_session},
+        connection::{
+            fairness::PENDING_INPUT_CROWDED,
+            table::{SessionTable, find_session},
+        },
         durability::commit_gate::DurableWatermarks,
         event::CoreActions,
         metrics::stats::CoreStats,
@@ -60,6 +63,14 @@ impl BufferSizes {
 fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {
     stats.closed_by_output += u64::from(*exceeded == ExceededLimit::Output);
     stats.closed_by_input += u64::from(*exceeded == ExceededLimit::Input);
+}
+
+impl SessionTable {
+    /// The largest connection buffers that the clients cron saw in the last two seconds.
+    pub(crate) fn largest_buffers(&self) -> BufferSizes {
+        let [this, last] = self.largest;
+        BufferSizes { query: this.query.max(last.query), unsent: this.unsent.max(last.unsent) }
+    }
 }
 
 impl Core {
@@ -127,7 +138,7 @@ impl Core {
         // The loop executes no commands, so it cannot have touched further sessions.
         self.sessions.touched = touched;
         // A client that cannot finish sending its pipeline may never start reading.
-        actions.pause.iter().for_each(|conn| self.end_socket_wait(*conn));
+        actions.pause.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
@@ -158,7 +169,7 @@ impl Core {
         }
         self.background_due = true;
         self.detect_busy_scripts(now);
-        self.expire_socket_waits(now);
+        self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.balance_evictions();
@@ -200,19 +211,6 @@ impl Core {
                 actions.close.push(session.conn);
             }
         }
-    }
-
-    /// The largest connection buffers that the clients cron saw in the last two seconds.
-    #[must_use]
-    pub fn largest_buffers(&self) -> BufferSizes {
-        let [this, last] = self.sessions.largest;
-        BufferSizes { query: this.query.max(last.query), unsent: this.unsent.max(last.unsent) }
-    }
-
-    /// Connections whose replies wait at the commit gate.
-    #[must_use]
-    pub fn gated_connections(&self) -> &[ConnId] {
-        &self.sessions.gated
     }
 }
 

@@ -10,11 +10,11 @@ use eagle_resp::Args;
 
 use crate::{
     core::{
-        Core,
         connection::{CloseState, Session},
         dispatch::context::DispatchFlow,
     },
     origin::{self, TurnTime},
+    shared::SharedState,
 };
 
 /// Whether a request is an HTTP line.
@@ -24,23 +24,21 @@ pub(crate) fn is_http(args: Args<'_>) -> bool {
     })
 }
 
-impl Core {
-    /// Closes a connection that has sent HTTP. Nothing after this request is executed.
-    #[cold]
-    pub(crate) fn close_http_client(
-        &mut self,
-        session: &mut Session,
-        now: TurnTime,
-    ) -> DispatchFlow {
-        session.close_state = CloseState::Immediate;
-        if self.shared.intrusion_log.should_log(now.mono_us) {
-            tracing::warn!(
-                "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or \
-                 Host: commands. This is likely due to an attacker attempting to use Cross \
-                 Protocol Scripting to compromise this server. Connection from {} aborted.",
-                origin::remote_address(&session.peer)
-            );
-        }
-        DispatchFlow::Stop
+/// Closes a connection that has sent HTTP. Nothing after this request is executed.
+#[cold]
+pub(crate) fn close_http_client(
+    shared: &SharedState,
+    session: &mut Session,
+    now: TurnTime,
+) -> DispatchFlow {
+    session.close_state = CloseState::Immediate;
+    if shared.intrusion_log.should_log(now.mono_us) {
+        tracing::warn!(
+            "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or \
+             Host: commands. This is likely due to an attacker attempting to use Cross \
+             Protocol Scripting to compromise this server. Connection from {} aborted.",
+            origin::remote_address(&session.peer)
+        );
     }
+    DispatchFlow::Stop
 }

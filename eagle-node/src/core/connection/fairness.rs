@@ -23,7 +23,7 @@
 
 use super::Session;
 use crate::{
-    core::{BATCH_MAX, Core},
+    core::{BATCH_MAX, Core, connection::table::SessionTable},
     origin::{ConnId, TurnTime},
 };
 
@@ -129,6 +129,22 @@ impl FairScheduler {
     }
 }
 
+impl SessionTable {
+    /// Whether to skip the backlog, because this turn has served an interactive client. Never true
+    /// twice in a row.
+    pub(crate) fn should_skip_backlog(&mut self, now: TurnTime) -> bool {
+        let sessions = &self.all;
+        let is_interactive =
+            |conn: &ConnId| sessions[conn.index as usize].as_deref().is_some_and(is_interactive);
+        let skips = !self.scheduler.skipped_backlog
+            && self.scheduler.is_crowded(now)
+            && !self.backlog.is_empty()
+            && self.touched.iter().any(is_interactive);
+        self.scheduler.skipped_backlog = skips;
+        skips
+    }
+}
+
 impl Core {
     /// Whether this turn has run so long that pipelines must wait for the next.
     #[inline]
@@ -144,20 +160,6 @@ impl Core {
     #[inline]
     pub(crate) fn should_defer_input(&mut self, bytes: usize) -> bool {
         bytes > INTERACTIVE_BYTES_MAX && self.is_turn_long()
-    }
-
-    /// Whether to skip the backlog, because this turn has served an interactive client. Never true
-    /// twice in a row.
-    pub(crate) fn should_skip_backlog(&mut self, now: TurnTime) -> bool {
-        let sessions = &self.sessions.all;
-        let is_interactive =
-            |conn: &ConnId| sessions[conn.index as usize].as_deref().is_some_and(is_interactive);
-        let skips = !self.sessions.scheduler.skipped_backlog
-            && self.sessions.scheduler.is_crowded(now)
-            && !self.sessions.backlog.is_empty()
-            && self.sessions.touched.iter().any(is_interactive);
-        self.sessions.scheduler.skipped_backlog = skips;
-        skips
     }
 }
 
@@ -234,7 +236,11 @@ mod tests {
         /// [`PIPELINING`].
         fn turn(&mut self, conn: ConnId, bytes: &str) -> u64 {
             let commands = |core: &Core| {
-                core.sessions().find(|session| session.conn == PIPELINING).expect("open").activity.commands
+                core.sessions()
+                    .find(|session| session.conn == PIPELINING)
+                    .expect("open")
+                    .activity
+                    .commands
             };
             let (before, mut actions) = (commands(&self.core), CoreActions::default());
             if !bytes.is_empty() {

@@ -81,6 +81,6 @@ impl Core {
         let PauseRequest { from, request_id, request_bytes, .. } = kill.request;
         let report =
             Box::new(CoreReport { core: self.id, payload: ReportPayload::Killed(kill.killed) });
-        self.respond(from, request_id, request_bytes, RequestOutcome::Report(report));
+        self.peers.respond(from, request_id, request_bytes, RequestOutcome::Report(report));
     }
 }

@@ -4,22 +4,24 @@ use eagle_resp::{Protocol, Reply};
 
 use super::{Session, StopReason};
 use crate::{
-    core::{Core, dispatch},
+    core::{Core, connection::table::SessionTable, dispatch},
     origin::{ConnId, PeerAddr, TurnTime},
 };
 
-impl Core {
+impl SessionTable {
     pub(crate) fn on_sent(&mut self, conn: ConnId, bytes: usize, now: TurnTime) {
-        if let Some(session) = self.sessions.get_mut(conn) {
+        if let Some(session) = self.get_mut(conn) {
             session.client_replies().mark_sent(bytes);
             session.activity.active_us = now.mono_us;
             if session.stop_reason == StopReason::Socket && session.replies.is_idle() {
                 self.end_socket_wait(conn);
             }
-            self.sessions.touch(conn);
+            self.touch(conn);
         }
     }
+}
 
+impl Core {
     pub(crate) fn on_accepted(&mut self, conn: ConnId, peer: PeerAddr, fd: i32, now: TurnTime) {
         let index = conn.index as usize;
         if self.sessions.all.len() <= index {
@@ -83,7 +85,7 @@ impl Core {
             self.disable_tracking(&mut session);
             self.unblock_on_disconnect(&session);
             if session.is_replica() {
-                self.report_replica_disconnect(session.id);
+                self.ongoing.stream.report_replica_disconnect(session.id);
             }
             self.sessions.client_memory.remove(&mut session, &self.shared.client_memory);
             if tracing::enabled!(tracing::Level::DEBUG) {

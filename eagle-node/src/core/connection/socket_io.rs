@@ -19,7 +19,7 @@ use eagle_shard::spec::CommandTraits;
 use crate::{
     core::{
         Core,
-        connection::{Session, StopReason},
+        connection::{Session, StopReason, table::SessionTable},
         dispatch::context::RequestContext,
     },
     origin::{ConnId, TurnTime},
@@ -77,6 +77,23 @@ impl ReplySink for DirectSender<'_> {
     }
 }
 
+impl SessionTable {
+    /// Resumes a session that was waiting for its socket.
+    pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
+        self.socket_waits.remove(&conn);
+        self.resume_session(conn, StopReason::Socket);
+    }
+
+    /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
+    /// until the client has read them all.
+    pub(crate) fn expire_socket_waits(&mut self, now: TurnTime) {
+        let waiting = self.socket_waits.iter();
+        let late = waiting.filter(|(_, since)| now.mono_us.saturating_sub(**since) >= WAIT_US_MAX);
+        let late: Vec<ConnId> = late.map(|(conn, _)| *conn).collect();
+        late.into_iter().for_each(|conn| self.end_socket_wait(conn));
+    }
+}
+
 impl Core {
     /// Enables or disables direct socket I/O.
     pub fn set_socket_io(&mut self, socket_io: Option<Box<dyn SocketIo>>) {
@@ -128,20 +145,5 @@ impl Core {
             session.stop_reason = StopReason::Socket;
             self.sessions.socket_waits.insert(session.conn, context.now.mono_us);
         }
-    }
-
-    /// Resumes a session that was waiting for its socket.
-    pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
-        self.sessions.socket_waits.remove(&conn);
-        self.resume_session(conn, StopReason::Socket);
-    }
-
-    /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
-    /// until the client has read them all.
-    pub(crate) fn expire_socket_waits(&mut self, now: TurnTime) {
-        let waiting = self.sessions.socket_waits.iter();
-        let late = waiting.filter(|(_, since)| now.mono_us.saturating_sub(**since) >= WAIT_US_MAX);
-        let late: Vec<ConnId> = late.map(|(conn, _)| *conn).collect();
-        late.into_iter().for_each(|conn| self.end_socket_wait(conn));
     }
 }

@@ -1,6 +1,6 @@
 //! The request context: the metadata and arguments that a command needs for its execution.
 
-use eagle_resp::{Args, Protocol};
+use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
     dash::HashedKey,
@@ -123,4 +123,13 @@ impl RequestContext<'_> {
             hashed.hash.raw()
         })
     }
+}
+
+/// Copies the arguments of a command that resumes later.
+pub(crate) fn copy_args(args: Args<'_>) -> OwnedArgs {
+    let mut owned = OwnedArgs::default();
+    for argument in args.iter() {
+        owned.push(argument);
+    }
+    owned
 }

@@ -17,7 +17,7 @@ use crate::{
         connection::{Session, replies::MuteMode},
         dispatch::context::{RequestContext, RequestMeta},
         durability::commit_gate::DurablePosition,
-        metrics::latency_events::LatencyEvent,
+        metrics::{latency_events::LatencyEvent, stats::CoreStats},
         rpc::{
             events::ClientId,
             message::{RequestId, RequestKind},
@@ -110,7 +110,7 @@ impl Core {
                 self.offload_local(session, context);
             }
         }
-        if !in_transaction && self.can_serve_blocked() {
+        if !in_transaction && self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
     }
@@ -118,7 +118,7 @@ impl Core {
     /// Queues a command for this core's shard as if its keys were locked.
     #[cold]
     fn queue_locally(&mut self, session: &mut Session, context: &RequestContext<'_>) {
-        let request = Self::reserve_reply_slot(session, context);
+        let request = session.reserve_reply_slot(context.meta.spec);
         let request_id = RequestId::Reply { conn: session.conn, request };
         self.wait_for_keys(
             self.id,
@@ -159,13 +159,13 @@ impl Core {
         if let Some(reason) = self.storage_error()
             && (writes || self.read_position(context).is_some())
         {
-            self.reject_unwritable(context, refusable, reason, out);
+            reject_unwritable(&mut self.metrics.stats, context, refusable, reason, out);
             return Ok(ExecOutcome::default());
         }
         if context.meta.spec.flags.contains(CommandFlags::DENYOOM) {
             match self.admit_timed(context) {
                 Err(error) if refusable => {
-                    self.write_rejection(context, error, out);
+                    write_rejection(&mut self.metrics.stats, context, error, out);
                     return Ok(ExecOutcome::default());
                 }
                 Ok(()) if refusable && self.waits_for_memory(context.now) => {
@@ -266,23 +266,6 @@ impl Core {
         }
     }
 
-    /// Refuses a command, or this core's part of it, because storage cannot be written now.
-    #[cold]
-    fn reject_unwritable(
-        &mut self,
-        context: &RequestContext<'_>,
-        refusable: bool,
-        reason: &'static str,
-        out: &mut Vec<u8>,
-    ) {
-        // Each core refuses its own part of a keyless command.
-        if refusable && !context.meta.spec.keys.is_empty() {
-            self.write_rejection(context, Error::Line(reason), out);
-        } else {
-            Reply::new(out, context.meta.protocol).error_line(reason);
-        }
-    }
-
     /// Propagates a command's changes to replicas and clients.
     #[inline]
     fn publish_command_changes(
@@ -353,25 +336,14 @@ impl Core {
         let (evicted, start_ns) = (self.shard.stats.evicted, self.metrics.samples.now_ns());
         let admitted = self.admit(bytes);
         if self.shard.stats.evicted > evicted {
-            self.record_latency_event(
+            self.metrics.record_latency_event(
+                &self.config,
                 LatencyEvent::EvictionCycle,
                 (self.metrics.samples.now_ns() - start_ns) / 1000,
                 context.now,
             );
         }
         admitted
-    }
-
-    /// Replies with an error to a command that was not started.
-    #[cold]
-    fn write_rejection(&mut self, context: &RequestContext<'_>, error: Error, out: &mut Vec<u8>) {
-        let mut line = String::new();
-        error.write(&mut line);
-        if let Some(row) = table::find_named(context.meta.spec.name.as_bytes()) {
-            self.metrics.stats.count_rejected_after_start(row);
-            self.metrics.stats.count_error(Some(row), &line);
-        }
-        Reply::new(out, context.meta.protocol).error_line(&line);
     }
 
     #[cold]
@@ -433,5 +405,39 @@ impl Core {
                 .filter_map(|hash| self.durability.gate.dirty_position(hash, level, now))
                 .max()
         }
+    }
+}
+
+/// Replies with an error to a command that was not started.
+#[cold]
+fn write_rejection(
+    stats: &mut CoreStats,
+    context: &RequestContext<'_>,
+    error: Error,
+    out: &mut Vec<u8>,
+) {
+    let mut line = String::new();
+    error.write(&mut line);
+    if let Some(row) = table::find_named(context.meta.spec.name.as_bytes()) {
+        stats.count_rejected_after_start(row);
+        stats.count_error(Some(row), &line);
+    }
+    Reply::new(out, context.meta.protocol).error_line(&line);
+}
+
+/// Refuses a command, or this core's part of it, because storage cannot be written now.
+#[cold]
+fn reject_unwritable(
+    stats: &mut CoreStats,
+    context: &RequestContext<'_>,
+    refusable: bool,
+    reason: &'static str,
+    out: &mut Vec<u8>,
+) {
+    // Each core refuses its own part of a keyless command.
+    if refusable && !context.meta.spec.keys.is_empty() {
+        write_rejection(stats, context, Error::Line(reason), out);
+    } else {
+        Reply::new(out, context.meta.protocol).error_line(reason);
     }
 }

@@ -2,9 +2,57 @@
 
 use super::Core;
 use crate::{
-    core::connection::{CloseState, Session, StopReason, table::find_session},
+    core::{
+        connection::{
+            CloseState, Session, StopReason,
+            table::{SessionTable, find_session},
+        },
+        metrics::stats::CoreStats,
+    },
     origin::{ConnId, TurnTime},
 };
+
+impl SessionTable {
+    pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, more: bool) {
+        if more && !session.lists.is_backlogged && session.is_runnable() {
+            session.lists.is_backlogged = true;
+            self.backlog.push_back(session.conn);
+        }
+    }
+
+    /// Resumes a session's requests after a transaction.
+    pub(crate) fn continue_session(&mut self, session: &mut Session) {
+        let has_requests = session.has_requests();
+        self.add_to_backlog_if(session, has_requests);
+    }
+
+    /// Resumes a session that was stopped for this reason.
+    pub(crate) fn resume_session(&mut self, conn: ConnId, stop_reason: StopReason) {
+        let Some(session) = find_session(&mut self.all, conn) else {
+            return;
+        };
+        if session.stop_reason != stop_reason {
+            return;
+        }
+        self.blocked -= usize::from(session.is_blocked());
+        session.is_waiting = false;
+        session.stop_reason = StopReason::None;
+        if !session.lists.is_backlogged && session.has_requests() {
+            session.lists.is_backlogged = true;
+            self.backlog.push_back(conn);
+        }
+        self.touch(conn);
+    }
+}
+
+impl CoreStats {
+    fn count_input(&mut self, session: &mut Session, bytes: usize, now: TurnTime) {
+        session.activity.bytes_in += bytes as u64;
+        session.activity.active_us = now.mono_us;
+        self.bytes_in += bytes as u64;
+        self.reads += 1;
+    }
+}
 
 impl Core {
     pub(crate) fn on_received(&mut self, conn: ConnId, bytes: &mut [u8], now: TurnTime) {
@@ -21,7 +69,7 @@ impl Core {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
-        self.count_input(&mut session, bytes.len(), now);
+        self.metrics.stats.count_input(&mut session, bytes.len(), now);
         if session.close_state == CloseState::Open {
             if session.is_in_transaction() || session.input.needs_more_than(bytes.len()) {
                 // The transaction must complete first, or a partial request needs more bytes.
@@ -30,19 +78,19 @@ impl Core {
             } else if session.is_runnable() && self.should_defer_input(bytes.len()) {
                 if !self.try_start_streaming(&mut session, bytes) {
                     session.input.extend(bytes);
-                    self.add_to_backlog_if(&mut session, true);
+                    self.sessions.add_to_backlog_if(&mut session, true);
                 }
             } else if session.input.is_empty() && session.is_runnable() {
                 let progress = self.run_requests(&mut session, bytes, 0, now);
                 if let Some(lent) = self.ongoing.lent_args.take() {
-                    self.transfer_input(lent, bytes.to_vec(), bytes.len());
+                    self.ongoing.fan_outs.transfer_input(lent, bytes.to_vec(), bytes.len());
                 }
                 if session.close_state == CloseState::Open {
                     session.input.extend(&bytes[progress.consumed..]);
                     session.input.set_needed(progress.need);
                     self.stream_pending_value(&mut session);
                 }
-                self.add_to_backlog_if(&mut session, progress.has_more);
+                self.sessions.add_to_backlog_if(&mut session, progress.has_more);
             } else {
                 session.input.extend(bytes);
                 if session.is_runnable() && !session.lists.is_backlogged {
@@ -53,13 +101,6 @@ impl Core {
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
         self.check_client_growth(conn, unsent);
-    }
-
-    fn count_input(&mut self, session: &mut Session, bytes: usize, now: TurnTime) {
-        session.activity.bytes_in += bytes as u64;
-        session.activity.active_us = now.mono_us;
-        self.metrics.stats.bytes_in += bytes as u64;
-        self.metrics.stats.reads += 1;
     }
 
     /// Whether the rest of a large request should be received in place.
@@ -82,16 +123,16 @@ impl Core {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
         };
-        self.count_input(&mut session, bytes, now);
+        self.metrics.stats.count_input(&mut session, bytes, now);
         if session.close_state == CloseState::Open {
             session.input.finish_receive(buffer, bytes);
             let more = self.write_streamed_value(&mut session, true);
-            self.count_input(&mut session, more, now);
+            self.metrics.stats.count_input(&mut session, more, now);
             let is_complete = !session.input.needs_more_than(0);
             let is_late = self.draining && !session.is_internal();
             if is_complete && session.is_runnable() && !session.is_in_transaction() && !is_late {
                 if self.should_defer_input(bytes) {
-                    self.add_to_backlog_if(&mut session, true);
+                    self.sessions.add_to_backlog_if(&mut session, true);
                 } else if !session.lists.is_backlogged {
                     self.run_input(&mut session, now);
                 }
@@ -136,44 +177,19 @@ impl Core {
         match self.ongoing.lent_args.take() {
             None => session.input.give_back(bytes, progress.consumed),
             Some(lent) => {
-                session.input.give_back(self.transfer_input(lent, bytes, progress.consumed), 0)
+                let rest = self.ongoing.fan_outs.transfer_input(lent, bytes, progress.consumed);
+                session.input.give_back(rest, 0);
             }
         }
         session.input.set_needed(progress.need);
         if progress.need > 0 {
             self.stream_pending_value(session);
         }
-        self.add_to_backlog_if(session, progress.has_more);
+        self.sessions.add_to_backlog_if(session, progress.has_more);
     }
 
-    pub(crate) fn add_to_backlog_if(&mut self, session: &mut Session, more: bool) {
-        if more && !session.lists.is_backlogged && session.is_runnable() {
-            session.lists.is_backlogged = true;
-            self.sessions.backlog.push_back(session.conn);
-        }
-    }
-
-    /// Resumes a session's requests after a transaction.
-    pub(crate) fn continue_session(&mut self, session: &mut Session) {
-        let has_requests = session.has_requests();
-        self.add_to_backlog_if(session, has_requests);
-    }
-
-    /// Resumes a session that was stopped for this reason.
+    /// Resumes a session if it stopped for this reason.
     pub(crate) fn resume_session(&mut self, conn: ConnId, stop_reason: StopReason) {
-        let Some(session) = find_session(&mut self.sessions.all, conn) else {
-            return;
-        };
-        if session.stop_reason != stop_reason {
-            return;
-        }
-        self.sessions.blocked -= usize::from(session.is_blocked());
-        session.is_waiting = false;
-        session.stop_reason = StopReason::None;
-        if !session.lists.is_backlogged && session.has_requests() {
-            session.lists.is_backlogged = true;
-            self.sessions.backlog.push_back(conn);
-        }
-        self.sessions.touch(conn);
+        self.sessions.resume_session(conn, stop_reason);
     }
 }

@@ -3,7 +3,7 @@
 
 use eagle_shard::{
     command::stream::wait,
-    spec::{CommandRoute, MultiKeyPlan},
+    spec::{CommandRoute, CommandSpec, MultiKeyPlan},
 };
 
 use super::context::{DispatchFlow, RequestContext};
@@ -16,6 +16,18 @@ use crate::{
     origin::CoreId,
     table,
 };
+
+impl Session {
+    /// Reserves the reply slot for a single-shard command.
+    #[inline]
+    pub(in crate::core) fn reserve_reply_slot(&mut self, spec: &CommandSpec) -> u32 {
+        let request = self.replies.reserve_slot();
+        if spec.writes() {
+            self.replies.mark_last_write();
+        }
+        request
+    }
+}
 
 impl Core {
     /// Starts a data command. `owner` is the core that owns its first key.
@@ -126,18 +138,6 @@ impl Core {
             .all(|index| self.owner(&self.key(&context.args[index])) == owner)
     }
 
-    /// Reserves the reply slot for a single-shard command.
-    pub(in crate::core) fn reserve_reply_slot(
-        session: &mut Session,
-        context: &RequestContext<'_>,
-    ) -> u32 {
-        let request = session.replies.reserve_slot();
-        if context.meta.spec.writes() {
-            session.replies.mark_last_write();
-        }
-        request
-    }
-
     fn run_on_one_shard(
         &mut self,
         session: &mut Session,
@@ -149,7 +149,7 @@ impl Core {
                 session.stop_reason = StopReason::Credit;
                 return DispatchFlow::Wait;
             }
-            let request = Self::reserve_reply_slot(session, &context);
+            let request = session.reserve_reply_slot(context.meta.spec);
             let request_id = RequestId::Reply { conn: session.conn, request };
             let kind =
                 if session.keys_are_locked() { RequestKind::RunLocked } else { RequestKind::Run };
@@ -168,7 +168,7 @@ impl Core {
                     session.stop_reason = StopReason::Credit;
                     return DispatchFlow::Wait;
                 }
-                let request = Self::reserve_reply_slot(session, &context);
+                let request = session.reserve_reply_slot(context.meta.spec);
                 let request_id = RequestId::Reply { conn: session.conn, request };
                 self.wait_for_keys(self.id, request_id, session.conn, kind, &context);
                 return DispatchFlow::Next;

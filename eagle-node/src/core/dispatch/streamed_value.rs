@@ -16,12 +16,17 @@
 
 use eagle_resp::{Args, ArgsBatch, Decoder};
 use eagle_shard::{
+    shard::Shard,
     spec::CommandTraits,
     value::incoming::{ChunkProgress, IncomingString},
 };
 
 use crate::{
-    core::{Core, connection::Session, dispatch::context::DispatchFlow},
+    core::{
+        Core,
+        connection::Session,
+        dispatch::{context::DispatchFlow, decoder_limits},
+    },
     origin::TurnTime,
     table::FoundCommand,
 };
@@ -83,7 +88,7 @@ impl Core {
             return false;
         }
         let (limits, mut requests) =
-            (self.decoder_limits(session), std::mem::take(&mut self.requests));
+            (decoder_limits(&self.config, session), std::mem::take(&mut self.requests));
         requests.clear();
         let decoded = session.decoder.decode(bytes, 0, &limits, 1, &mut requests);
         let is_partial = requests.is_empty() && decoded.error.is_none();
@@ -193,7 +198,7 @@ impl Core {
                 }
                 Err(_) => {
                     // The command is refused once it has fully arrived.
-                    self.reassemble_request(session, *value);
+                    reassemble_request(&mut self.shard, session, *value);
                     return received;
                 }
             }
@@ -248,27 +253,9 @@ impl Core {
         if !self.can_stream_values(session)
             && let Some(value) = session.streamed_value.take()
         {
-            self.reassemble_request(session, *value);
+            reassemble_request(&mut self.shard, session, *value);
         }
         true
-    }
-
-    /// Reassembles the request as the client sent it.
-    #[cold]
-    fn reassemble_request(&mut self, session: &mut Session, value: StreamedValue) {
-        let (bytes, head) = (session.input.pending(), value.current_head().len());
-        let first_end = bytes.len().min(head + IncomingString::FIRST_BYTES);
-        let len = value.head.len() + bytes.len() - head + value.bytes_written();
-        let mut whole = Vec::with_capacity(len);
-        whole.extend_from_slice(&value.head);
-        whole.extend_from_slice(&bytes[head..first_end]);
-        for chunk in self.shard.written_chunks(&value.string) {
-            whole.extend_from_slice(chunk);
-        }
-        whole.extend_from_slice(&bytes[first_end..]);
-        self.shard.drop_string(value.string);
-        session.input.replace(whole);
-        session.decoder = Decoder::new();
     }
 
     /// Executes the request with the streamed string, if it is complete.
@@ -307,6 +294,24 @@ impl Core {
             self.shard.drop_string(value.string);
         }
     }
+}
+
+/// Reassembles the request as the client sent it.
+#[cold]
+fn reassemble_request(shard: &mut Shard, session: &mut Session, value: StreamedValue) {
+    let (bytes, head) = (session.input.pending(), value.current_head().len());
+    let first_end = bytes.len().min(head + IncomingString::FIRST_BYTES);
+    let len = value.head.len() + bytes.len() - head + value.bytes_written();
+    let mut whole = Vec::with_capacity(len);
+    whole.extend_from_slice(&value.head);
+    whole.extend_from_slice(&bytes[head..first_end]);
+    for chunk in shard.written_chunks(&value.string) {
+        whole.extend_from_slice(chunk);
+    }
+    whole.extend_from_slice(&bytes[first_end..]);
+    shard.drop_string(value.string);
+    session.input.replace(whole);
+    session.decoder = Decoder::new();
 }
 
 #[cfg(test)]

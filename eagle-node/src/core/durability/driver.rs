@@ -4,10 +4,7 @@
 use crate::{
     core::{
         Core,
-        connection::Session,
-        durability::{
-            DurabilityContext, DurabilityState, commit_gate::DurabilityLevel, storage::StorageStats,
-        },
+        durability::{DurabilityContext, DurabilityState},
         event::{CoreActions, StorageOpKind},
     },
     origin::TurnTime,
@@ -74,12 +71,6 @@ impl Core {
         durability.load_slice(&mut context, records, actions);
     }
 
-    /// The level of durability that a connection's replies wait for.
-    #[inline]
-    pub(crate) fn durability_level(&self, session: &Session) -> DurabilityLevel {
-        self.durability.durability_level(session.options.durability)
-    }
-
     /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
     pub(crate) fn is_node_loading(&self) -> bool {
@@ -137,11 +128,5 @@ impl Core {
             return Some(ServiceFault::CoreHung);
         }
         self.durability.storage_fault(&self.shard, now)
-    }
-
-    /// The storage counters of the core, and how many syncs are in flight.
-    #[must_use]
-    pub fn storage_stats(&self) -> (&StorageStats, u64) {
-        self.durability.storage_stats()
     }
 }

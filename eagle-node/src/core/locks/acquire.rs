@@ -309,7 +309,7 @@ impl Core {
             .shards
             .iter()
             .for_each(|(core, keys)| self.unlock_shard(*core, locks, keys, conn, now));
-        self.remove_transaction(conn);
+        self.ongoing.transactions.remove_transaction(conn);
     }
 
     /// Unlocks only the shards that these responses show as locked.

@@ -20,8 +20,9 @@ use crate::{
         call::NodeHandler,
         connection::Session,
         dispatch::context::DispatchFlow,
+        metrics::CoreMetrics,
         rpc::message::{PeerRequest, RequestId},
-        transaction::fan_out::FanOut,
+        transaction::fan_out::{FanOut, FanOutTable},
     },
     origin::CoreId,
     table::{self, CommandRow},
@@ -151,11 +152,61 @@ impl CallTimes {
         }
         Some(self.last_row)
     }
+
+    /// Starts measuring a request that this core serves.
+    #[inline]
+    pub(crate) fn start_request_timer(
+        &mut self,
+        request: &PeerRequest,
+        args: Args<'_>,
+    ) -> Option<CallTimer> {
+        match request.request_id {
+            RequestId::Reply { .. } => {
+                let row = self.row_of(request.meta.spec)?;
+                self.start_call(row, args)
+            }
+            RequestId::FanOut { .. } => Some(self.start()),
+        }
+    }
 }
 
 fn takes_constant_time(spec: &CommandSpec) -> bool {
     matches!(spec.run, CommandRunner::Shard(_))
         && (spec.flags.contains(CommandFlags::FAST) || spec.time_class != TimeClass::Variable)
+}
+
+impl FanOutTable {
+    /// Adds to the time of a fan-out. A blocked client's fan-out may have ended meanwhile.
+    pub(crate) fn add_part_time(&mut self, index: u32, ns: u64) {
+        let fan_out = self.get_mut(index as usize);
+        if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
+            *total_ns += ns;
+        }
+    }
+
+    fn is_fan_out_of(&self, index: u32, session: &Session) -> bool {
+        let fan_out = self.get(index as usize);
+        fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
+    }
+}
+
+impl CoreMetrics {
+    /// Records the time of a finished script or transaction, including the commands that it ran.
+    pub(crate) fn record_elapsed(&mut self, row: &CommandRow, timer: Option<CallTimer>) {
+        if let Some(timer) = timer {
+            let ns = self.times.elapsed_ns(timer);
+            self.stats.record_call_time(row, ns);
+        }
+    }
+
+    /// Records the time of a completed fan-out, including the step that built the reply.
+    pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
+        let Some(parts_ns) = fan_out.call_ns else { return };
+        let times = &mut self.times;
+        let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
+        let Some(row) = times.row_of(fan_out.meta.spec) else { return };
+        self.stats.record_call_time(row, parts_ns + step_ns);
+    }
 }
 
 impl Core {
@@ -192,49 +243,19 @@ impl Core {
         let is_script = matches!(self.handler_of(row), Some(NodeHandler::Script { .. }));
         let fan_out = self.metrics.times.new_fan_out.take();
         match (is_script, &mut session.script) {
-            (true, _) if is_finished => self.record_elapsed(row, Some(timer)),
+            (true, _) if is_finished => self.metrics.record_elapsed(row, Some(timer)),
             (true, Some(script)) => script.timer = Some(timer),
             (true, None) => {}
             (false, _) => {
                 let ns = self.metrics.times.stop(timer);
                 match fan_out {
                     _ if is_finished => self.metrics.stats.record_call_time(row, ns),
-                    Some(index) if self.is_fan_out_of(index, session) => {
-                        self.add_part_time(index, ns);
+                    Some(index) if self.ongoing.fan_outs.is_fan_out_of(index, session) => {
+                        self.ongoing.fan_outs.add_part_time(index, ns);
                     }
                     _ => {}
                 }
             }
-        }
-    }
-
-    fn is_fan_out_of(&self, index: u32, session: &Session) -> bool {
-        let fan_out = self.ongoing.fan_outs.get(index as usize);
-        fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
-    }
-
-    /// Records the time of a finished script or transaction, including the commands that it ran.
-    pub(crate) fn record_elapsed(&mut self, row: &CommandRow, timer: Option<CallTimer>) {
-        if let Some(timer) = timer {
-            let ns = self.metrics.times.elapsed_ns(timer);
-            self.metrics.stats.record_call_time(row, ns);
-        }
-    }
-
-    /// Starts measuring a request that this core serves.
-    #[inline]
-    pub(crate) fn start_request_timer(
-        &mut self,
-        request: &PeerRequest,
-        args: Args<'_>,
-    ) -> Option<CallTimer> {
-        let times = &mut self.metrics.times;
-        match request.request_id {
-            RequestId::Reply { .. } => {
-                let row = times.row_of(request.meta.spec)?;
-                times.start_call(row, args)
-            }
-            RequestId::FanOut { .. } => Some(times.start()),
         }
     }
 
@@ -258,19 +279,11 @@ impl Core {
             RequestId::FanOut { fan_out, .. } => {
                 let ns = timer.map_or(0, |timer| times.stop(timer));
                 if from == self.id {
-                    self.add_part_time(fan_out, ns);
+                    self.ongoing.fan_outs.add_part_time(fan_out, ns);
                 } else {
                     self.peers.links[from.index()].outbox.add_part_time(fan_out, ns);
                 }
             }
-        }
-    }
-
-    /// Adds to the time of a fan-out. A blocked client's fan-out may have ended meanwhile.
-    pub(crate) fn add_part_time(&mut self, index: u32, ns: u64) {
-        let fan_out = self.ongoing.fan_outs.get_mut(index as usize);
-        if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
-            *total_ns += ns;
         }
     }
 
@@ -282,17 +295,8 @@ impl Core {
         step(self);
         if let Some(timer) = std::mem::replace(&mut self.metrics.times.step, outer) {
             let ns = self.metrics.times.stop(timer);
-            self.add_part_time(index, ns);
+            self.ongoing.fan_outs.add_part_time(index, ns);
         }
-    }
-
-    /// Records the time of a completed fan-out, including the step that built the reply.
-    pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
-        let Some(parts_ns) = fan_out.call_ns else { return };
-        let times = &mut self.metrics.times;
-        let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
-        let Some(row) = times.row_of(fan_out.meta.spec) else { return };
-        self.metrics.stats.record_call_time(row, parts_ns + step_ns);
     }
 }
 

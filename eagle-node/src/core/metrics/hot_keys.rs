@@ -27,7 +27,8 @@ use super::{
     timing::CommandCost,
 };
 use crate::{
-    core::{Core, cluster::redirect},
+    config::Config,
+    core::{Core, cluster::redirect, metrics::CoreMetrics},
     origin::TurnTime,
 };
 
@@ -289,6 +290,27 @@ impl HotKeys {
     fn is_command_tracking(&self) -> bool {
         self.for_command.as_ref().is_some_and(|tracker| tracker.ended.is_none())
     }
+
+    /// Attributes a command's cost to its keys, if tracking is on.
+    #[inline]
+    pub(crate) fn record_key_cost(
+        &mut self,
+        spec: &CommandSpec,
+        args: Args<'_>,
+        cost: CommandCost,
+    ) {
+        if self.is_on() {
+            let keys = redirect::command_keys(spec, args);
+            if let Some(for_command) =
+                self.for_command.as_mut().filter(|for_command| for_command.ended.is_none())
+            {
+                for_command.record(&keys, cost);
+            }
+            if let Some(for_page) = &mut self.for_page {
+                for_page.0.record(&keys, cost);
+            }
+        }
+    }
 }
 
 /// The key stats for the status page.
@@ -302,29 +324,28 @@ pub struct KeyStats {
     pub slow: Vec<CommandLogEntry>,
 }
 
-impl Core {
-    /// Attributes a command's cost to its keys, if tracking is on.
-    #[inline]
-    pub(crate) fn record_key_cost(
-        &mut self,
-        spec: &CommandSpec,
-        args: Args<'_>,
-        cost: CommandCost,
-    ) {
-        let hot_keys = &mut self.metrics.hot_keys;
-        if hot_keys.is_on() {
-            let keys = redirect::command_keys(spec, args);
-            if let Some(for_command) =
-                hot_keys.for_command.as_mut().filter(|for_command| for_command.ended.is_none())
-            {
-                for_command.record(&keys, cost);
-            }
-            if let Some(for_page) = &mut hot_keys.for_page {
-                for_page.0.record(&keys, cost);
-            }
-        }
+impl CoreMetrics {
+    /// The key stats for the status page, while it requests them.
+    pub(crate) fn key_stats(&self, now: TurnTime) -> Option<Box<KeyStats>> {
+        let for_page = self.hot_keys.for_page.as_ref()?;
+        let (tracker, largest) = &**for_page;
+        let mut slow: Vec<&CommandLogEntry> =
+            self.logs[CommandLogKind::Slow as usize].entries().collect();
+        slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
+        Some(Box::new(KeyStats {
+            hot: tracker.report(now, [0; 2]),
+            largest: largest.keys(),
+            slow: slow.into_iter().take(PAGE_KEYS).cloned().collect(),
+        }))
     }
 
+    /// Reconfigures the timing samples: tracking needs one per command.
+    fn reconfigure_timing(&mut self, config: &Config) {
+        self.samples.configure(config, self.hot_keys.is_on());
+    }
+}
+
+impl Core {
     fn cpu_us(&self) -> [u64; 2] {
         [&self.shared.cpu_user_us, &self.shared.cpu_system_us]
             .map(|time| time.load(std::sync::atomic::Ordering::Relaxed))
@@ -342,7 +363,7 @@ impl Core {
     pub fn start_hot_key_tracking(&mut self, options: HotKeyOptions, now: TurnTime) {
         let tracker = HotKeyTracker::new(options, now, self.cpu_us());
         self.metrics.hot_keys.for_command = Some(Box::new(tracker));
-        self.reconfigure_timing();
+        self.metrics.reconfigure_timing(&self.config);
     }
 
     /// Stops `HOTKEYS` tracking, and retains the results.
@@ -351,7 +372,7 @@ impl Core {
         if let Some(for_command) = &mut self.metrics.hot_keys.for_command {
             for_command.ended.get_or_insert((now, cpu_us));
         }
-        self.reconfigure_timing();
+        self.metrics.reconfigure_timing(&self.config);
     }
 
     /// Discards the `HOTKEYS` tracker and its results.
@@ -364,11 +385,6 @@ impl Core {
     pub fn hot_keys(&self, now: TurnTime) -> Option<HotKeyReport> {
         let for_command = self.metrics.hot_keys.for_command.as_ref()?;
         Some(for_command.report(now, self.cpu_us()))
-    }
-
-    /// Reconfigures the timing samples: tracking needs one per command.
-    fn reconfigure_timing(&mut self) {
-        self.metrics.samples.configure(&self.config, self.metrics.hot_keys.is_on());
     }
 
     /// Periodic work: stops tracking that has reached its duration, and scans more keys for the
@@ -395,7 +411,7 @@ impl Core {
                 };
                 Box::new((HotKeyTracker::new(options, now, [0; 2]), LargestKeyScan::default()))
             });
-            self.reconfigure_timing();
+            self.metrics.reconfigure_timing(&self.config);
         }
         if is_shown {
             self.scan_key_sizes(now);
@@ -430,20 +446,6 @@ impl Core {
                 }
             }
         }
-    }
-
-    /// The key stats for the status page, while it requests them.
-    pub(crate) fn key_stats(&self, now: TurnTime) -> Option<Box<KeyStats>> {
-        let for_page = self.metrics.hot_keys.for_page.as_ref()?;
-        let (tracker, largest) = &**for_page;
-        let mut slow: Vec<&CommandLogEntry> =
-            self.command_log(CommandLogKind::Slow).entries().collect();
-        slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
-        Some(Box::new(KeyStats {
-            hot: tracker.report(now, [0; 2]),
-            largest: largest.keys(),
-            slow: slow.into_iter().take(PAGE_KEYS).cloned().collect(),
-        }))
     }
 }
 

@@ -57,6 +57,35 @@ impl MonitorState {
     pub(crate) fn has_monitors(&self) -> bool {
         !self.monitor_cores.cores().is_empty()
     }
+
+    /// Adds the line of a command that was executed or sent to another core.
+    #[cold]
+    pub(crate) fn feed(
+        &mut self,
+        session: &mut Session,
+        spec: &CommandSpec,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
+        // The internal steps of a command are shown only as that command.
+        if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
+            && !matches!(session.peer, PeerAddr::Node { holds_locks: true })
+            && self.lines.len() <= LINES_BYTES_MAX
+            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
+        {
+            write_line(&mut self.lines, session, spec, args, now);
+        }
+    }
+
+    /// Adds the line of a script that is starting. Its calls follow it.
+    #[cold]
+    pub(crate) fn feed_script(&mut self, session: &mut Session, args: Args<'_>, now: TurnTime) {
+        if self.lines.len() <= LINES_BYTES_MAX
+            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
+        {
+            write_line(&mut self.lines, session, table::spec_by_name("eval"), args, now);
+        }
+    }
 }
 
 /// Lines for the `MONITOR` clients of another core.
@@ -121,46 +150,6 @@ impl Core {
     #[inline]
     pub fn refresh_monitor_cores(&mut self) {
         self.metrics.monitor.monitor_cores.refresh(&self.shared.monitors);
-    }
-
-    /// Adds the line of a command that was executed or sent to another core.
-    #[cold]
-    pub(crate) fn feed_monitors(
-        &mut self,
-        session: &mut Session,
-        spec: &CommandSpec,
-        args: Args<'_>,
-        now: TurnTime,
-    ) {
-        // The internal steps of a command are shown only as that command.
-        if !spec.flags.intersects(CommandFlags::ADMIN | CommandFlags::SKIP_MONITOR)
-            && !matches!(session.peer, PeerAddr::Node { holds_locks: true })
-            && self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
-            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
-        {
-            write_line(&mut self.metrics.monitor.lines, session, spec, args, now);
-        }
-    }
-
-    /// Adds the line of a script that is starting. Its calls follow it.
-    #[cold]
-    pub(crate) fn feed_monitors_script(
-        &mut self,
-        session: &mut Session,
-        args: Args<'_>,
-        now: TurnTime,
-    ) {
-        if self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
-            && session.transaction.as_mut().is_none_or(|transaction| transaction.should_show_next())
-        {
-            write_line(
-                &mut self.metrics.monitor.lines,
-                session,
-                table::spec_by_name("eval"),
-                args,
-                now,
-            );
-        }
     }
 
     /// Sends this turn's lines to the cores with monitor clients.

@@ -5,7 +5,7 @@
 //! because nothing is scanned.
 
 use eagle_pmem::{PersistenceDomain, PoolFile};
-use eagle_shard::call::DbId;
+use eagle_shard::{call::DbId, shard::Shard};
 
 use super::stats::{DatabaseStats, RecoveryStats, StatsSnapshot};
 use crate::{
@@ -20,14 +20,14 @@ impl Core {
     /// A snapshot of this core's stats.
     #[must_use]
     pub fn stats_snapshot(&self, now: TurnTime) -> StatsSnapshot {
-        let (storage, syncs_in_flight) = self.storage_stats();
-        let largest = self.largest_buffers();
+        let (storage, syncs_in_flight) = self.durability.storage_stats();
+        let largest = self.sessions.largest_buffers();
         StatsSnapshot {
             stats: self.stats().clone(),
             rates: self.stats().rates(),
             shard: self.shard().stats,
             usage: self.shard().usage(),
-            databases: self.database_stats_list(now),
+            databases: database_stats_list(&self.shard, now),
             clients: self.open_connections() as u64,
             blocked_clients: self.blocked_clients(),
             subscribers: self.ongoing.channels.clients,
@@ -38,7 +38,7 @@ impl Core {
             clients_memory: self.clients_bytes(),
             query_bytes_max: largest.query,
             unsent_bytes_max: largest.unsent,
-            paused: self.pause_status(now),
+            paused: self.ongoing.pause.status(now),
             requests_in_flight: self.requests_in_flight(),
             storage: storage.clone(),
             syncs_in_flight,
@@ -52,7 +52,7 @@ impl Core {
             has_failed: self.has_failed(),
             lacks_space: self.lacks_space(),
             lacks_memory: self.shard().free_memory() < 0,
-            recovery: self.recovery_stats(),
+            recovery: recovery_stats(&self.shard),
             scrub: self.shard().scrub_stats(),
             slowlog_len: self.command_log(CommandLogKind::Slow).entries().count() as u64,
             last_slow: self
@@ -60,28 +60,11 @@ impl Core {
                 .entries()
                 .next()
                 .map(|slow| (slow.id, slow.amount)),
-            keys: self.key_stats(now),
+            keys: self.metrics.key_stats(now),
             scripts: self.ongoing.scripts.stats(),
             latency_events: latency_events::LatencyEvent::ALL
                 .map(|event| self.metrics.latency_events.series_of(event)?.samples.back().copied()),
         }
-    }
-
-    fn database_stats_list(&self, now: TurnTime) -> Vec<DatabaseStats> {
-        let shard = self.shard();
-        let expiring_hashes = shard.count_expiring_hashes();
-        let database_stats = |db| {
-            let keys = shard.visible_len(db) as u64;
-            let expires = keys.min(shard.expires(db) as u64);
-            let ttl_ms = shard.average_ttl_ms(db, now.unix).unwrap_or(0);
-            DatabaseStats {
-                keys,
-                expires,
-                ttl_ms_total: u128::from(ttl_ms) * u128::from(expires),
-                expiring_hashes: expiring_hashes.get(&db).copied().unwrap_or(0),
-            }
-        };
-        (0..shard.databases_used()).map(DbId).map(database_stats).collect()
     }
 
     fn pool_mode(&self) -> &'static str {
@@ -91,16 +74,32 @@ impl Core {
             _ => "file",
         }
     }
+}
 
-    fn recovery_stats(&self) -> RecoveryStats {
-        let report = self.shard().recovery();
-        RecoveryStats {
-            records: report.records,
-            bytes: report.bytes,
-            torn_bytes: report.torn_bytes,
-            damaged: report.damage.len() as u64,
-            quarantined_bytes: report.quarantine.as_ref().map_or(0, |(_, bytes)| *bytes),
-            keys_lost: self.shard().keys_lost(),
+fn database_stats_list(shard: &Shard, now: TurnTime) -> Vec<DatabaseStats> {
+    let expiring_hashes = shard.count_expiring_hashes();
+    let database_stats = |db| {
+        let keys = shard.visible_len(db) as u64;
+        let expires = keys.min(shard.expires(db) as u64);
+        let ttl_ms = shard.average_ttl_ms(db, now.unix).unwrap_or(0);
+        DatabaseStats {
+            keys,
+            expires,
+            ttl_ms_total: u128::from(ttl_ms) * u128::from(expires),
+            expiring_hashes: expiring_hashes.get(&db).copied().unwrap_or(0),
         }
+    };
+    (0..shard.databases_used()).map(DbId).map(database_stats).collect()
+}
+
+fn recovery_stats(shard: &Shard) -> RecoveryStats {
+    let report = shard.recovery();
+    RecoveryStats {
+        records: report.records,
+        bytes: report.bytes,
+        torn_bytes: report.torn_bytes,
+        damaged: report.damage.len() as u64,
+        quarantined_bytes: report.quarantine.as_ref().map_or(0, |(_, bytes)| *bytes),
+        keys_lost: shard.keys_lost(),
     }
 }

@@ -44,7 +44,7 @@ use crate::{
         Core,
         connection::Session,
         dispatch::context::DecodedRequest,
-        metrics::latency_events::LatencyEvent,
+        metrics::{CoreMetrics, latency_events::LatencyEvent},
         rpc::message::{PeerRequest, RequestId, RequestKind},
         transaction::fan_out::FanOut,
     },
@@ -227,6 +227,33 @@ impl TimingSamples {
         // Test both without short-circuiting, so that the size check adds no branch.
         ((elapsed_ns >= self.report_ns) | (bytes >= self.report_bytes)).then_some(elapsed_ns)
     }
+
+    /// Whether a sample ends after this command, given the size of its reply.
+    #[inline]
+    pub(crate) fn should_end_sample(
+        &self,
+        resolved: &DecodedRequest,
+        args: Args<'_>,
+        reply_bytes: usize,
+    ) -> bool {
+        let spec = match resolved.lookup {
+            FoundCommand::Command(row) => Some(row.spec),
+            _ => None,
+        };
+        self.ends_after(spec, || args.bytes_len() + reply_bytes)
+    }
+
+    /// Whether a sample ends after a request that was served here.
+    #[inline]
+    pub(crate) fn should_end_peer_sample(
+        &self,
+        request: &PeerRequest,
+        args: Args<'_>,
+        reply_bytes: usize,
+    ) -> bool {
+        request.kind.has_response()
+            && self.ends_after(Some(request.meta.spec), || args.bytes_len() + reply_bytes)
+    }
 }
 
 /// Whether a command's work is bounded by the bytes of its arguments and its reply.
@@ -252,6 +279,24 @@ pub struct SlowPart {
     cost: CommandCost,
     /// The arguments for the slow log, if this is the command's only part.
     logged_args: Vec<Vec<u8>>,
+}
+
+impl CoreMetrics {
+    /// Starts timing work that belongs to no command, if the latency monitor is on.
+    pub(crate) fn start_interval(&mut self, config: &Config) {
+        self.samples.suspend();
+        if config.latency_threshold_ms > 0 {
+            self.samples.start_batch(1);
+        }
+    }
+
+    /// Ends the timing from [`Self::start_interval`].
+    pub(crate) fn end_interval(&mut self, config: &Config, event: LatencyEvent, now: TurnTime) {
+        if let Some(ns) = self.samples.take_sample(0) {
+            self.record_latency_event(config, event, ns / 1000, now);
+        }
+        self.samples.suspend();
+    }
 }
 
 impl Core {
@@ -293,28 +338,13 @@ impl Core {
             SampleEnd::Unfinished => return,
         };
         if let FoundCommand::Command(row) = sample.decoded[index].lookup {
-            self.record_key_cost(row.spec, args(index), cost);
+            self.metrics.hot_keys.record_key_cost(row.spec, args(index), cost);
             if self.metrics.samples.is_costly(cost) {
                 let logged_args =
                     slowlog::logged_args(row.spec, args(index), sample.streamed_bytes);
                 self.log_costly_command(row.spec, &logged_args, cost, Some(session), now);
             }
         }
-    }
-
-    /// Whether a sample ends after this command, given the size of its reply.
-    #[inline]
-    pub(crate) fn should_end_sample(
-        &self,
-        resolved: &DecodedRequest,
-        args: Args<'_>,
-        reply_bytes: usize,
-    ) -> bool {
-        let spec = match resolved.lookup {
-            FoundCommand::Command(row) => Some(row.spec),
-            _ => None,
-        };
-        self.metrics.samples.ends_after(spec, || args.bytes_len() + reply_bytes)
     }
 
     /// Records a costly command in each log whose threshold it reaches.
@@ -331,7 +361,7 @@ impl Core {
         } else {
             LatencyEvent::Command
         };
-        self.record_latency_event(event, cost.ns / 1000, now);
+        self.metrics.record_latency_event(&self.config, event, cost.ns / 1000, now);
         // The commands with which `MIGRATE` reads its keys do not come from a client.
         if spec.flags.contains(CommandFlags::SKIP_SLOWLOG)
             || session.is_some_and(Session::has_locks)
@@ -374,21 +404,6 @@ impl Core {
         }
     }
 
-    /// Whether a sample ends after a request that was served here.
-    #[inline]
-    pub(crate) fn should_end_peer_sample(
-        &self,
-        request: &PeerRequest,
-        args: Args<'_>,
-        reply_bytes: usize,
-    ) -> bool {
-        request.kind.has_response()
-            && self
-                .metrics
-                .samples
-                .ends_after(Some(request.meta.spec), || args.bytes_len() + reply_bytes)
-    }
-
     #[cold]
     pub(crate) fn report_costly_part(
         &mut self,
@@ -410,7 +425,7 @@ impl Core {
             return;
         }
         let cost = CommandCost { ns, request_bytes: slowlog::request_bytes(args, 0), reply_bytes };
-        self.record_key_cost(request.meta.spec, args, cost);
+        self.metrics.hot_keys.record_key_cost(request.meta.spec, args, cost);
         if !self.metrics.samples.is_costly(cost) {
             return;
         }
@@ -497,29 +512,12 @@ impl Core {
         let ns = self.metrics.samples.take_sample(0);
         self.ongoing.fan_outs[fan_out as usize].add_slow(ns);
         if let Some(ns) = ns {
-            self.record_key_cost(spec, args, CommandCost { ns, ..CommandCost::default() });
+            self.metrics.hot_keys.record_key_cost(
+                spec,
+                args,
+                CommandCost { ns, ..CommandCost::default() },
+            );
         }
-    }
-
-    /// Starts timing work that belongs to no command, if the latency monitor is on.
-    pub(crate) fn start_interval(&mut self) {
-        self.metrics.samples.suspend();
-        if self.config.latency_threshold_ms > 0 {
-            self.metrics.samples.start_batch(1);
-        }
-    }
-
-    /// Ends the timing from [`Self::start_interval`].
-    pub(crate) fn end_interval(&mut self, event: LatencyEvent, now: TurnTime) {
-        if let Some(ns) = self.metrics.samples.take_sample(0) {
-            self.record_latency_event(event, ns / 1000, now);
-        }
-        self.metrics.samples.suspend();
-    }
-
-    /// Records a latency event if it reaches `latency-monitor-threshold`.
-    pub(crate) fn record_latency_event(&mut self, event: LatencyEvent, us: u64, now: TurnTime) {
-        self.metrics.record_latency_event(&self.config, event, us, now);
     }
 }
 

@@ -18,6 +18,7 @@ use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
     keyspace::change::{ChangeList, ChangedFields, EventClass, KeyChange, KeyEvent},
+    shard::Shard,
 };
 
 use crate::{
@@ -82,6 +83,18 @@ impl KeyspaceEvents {
     pub(crate) fn counts(&self) -> [u64; NAME_KIND_COUNT] {
         self.counts
     }
+
+    fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
+        let cores = self.names.entry((kind, name.into())).or_default();
+        let before = *cores > 0;
+        *cores = if is_added { *cores + 1 } else { cores.saturating_sub(1) };
+        let after = *cores > 0;
+        if !after {
+            self.names.remove(&(kind, name.into()));
+        }
+        let count = &mut self.counts[usize::from(kind)];
+        *count = *count + u64::from(after) - u64::from(before);
+    }
 }
 
 impl Core {
@@ -145,22 +158,13 @@ impl Core {
             }
             if published.intersects(change.event.class)
                 && !change.event.name.is_empty()
-                && !self.is_foreign_change(&change)
+                && !is_foreign_change(&self.shard, &change)
             {
                 self.send_keyspace_event(change);
             }
         }
         changes.clear();
         self.ongoing.keyspace_events.changes = changes;
-    }
-
-    /// Whether another node owns the changed key's slot, and therefore publishes its events. The
-    /// key is being imported from there, or is deleted after migrating there.
-    fn is_foreign_change(&self, change: &KeyChange<'_>) -> bool {
-        let named = (change.event.class == EventClass::SUBKEYS)
-            .then(|| ChangedFields::parse(change.key))
-            .flatten();
-        self.shard.is_foreign_key(named.map_or(change.key, |named| named.key))
     }
 
     fn send_keyspace_event(&mut self, change: KeyChange<'_>) {
@@ -188,13 +192,15 @@ impl Core {
                         PendingEvent { sequence, event: name, db, key: key.into(), is_field_event };
                     self.ongoing.keyspace_events.pending.push(waiting);
                 }
-                PeerEvent::NameUse { kind, is_added } => self.count_name(kind, key, is_added),
+                PeerEvent::NameUse { kind, is_added } => {
+                    self.ongoing.keyspace_events.count_name(kind, key, is_added)
+                }
                 PeerEvent::Invalidate(conn, writer) => self.deliver_invalidation(conn, writer, key),
                 PeerEvent::Changed(writer) => self.ongoing.tracked.record_change(key, writer),
                 PeerEvent::Redirected(to, tracker) => {
                     self.deliver_redirected_invalidation(to, (from, tracker), key);
                 }
-                PeerEvent::RedirectBroken(tracker) => self.mark_redirect_broken(tracker),
+                PeerEvent::RedirectBroken(tracker) => self.sessions.mark_redirect_broken(tracker),
             }
         }
         if events.has_overflowed {
@@ -297,17 +303,13 @@ impl Core {
         let owner = self.owner(&self.key(name));
         self.events_for(owner).add(PeerEvent::NameUse { kind, is_added }, DbId(0), name);
     }
+}
 
-    fn count_name(&mut self, kind: u8, name: &[u8], is_added: bool) {
-        let keyspace_events = &mut self.ongoing.keyspace_events;
-        let cores = keyspace_events.names.entry((kind, name.into())).or_default();
-        let before = *cores > 0;
-        *cores = if is_added { *cores + 1 } else { cores.saturating_sub(1) };
-        let after = *cores > 0;
-        if !after {
-            keyspace_events.names.remove(&(kind, name.into()));
-        }
-        let count = &mut keyspace_events.counts[usize::from(kind)];
-        *count = *count + u64::from(after) - u64::from(before);
-    }
+/// Whether another node owns the changed key's slot, and therefore publishes its events. The
+/// key is being imported from there, or is deleted after migrating there.
+fn is_foreign_change(shard: &Shard, change: &KeyChange<'_>) -> bool {
+    let named = (change.event.class == EventClass::SUBKEYS)
+        .then(|| ChangedFields::parse(change.key))
+        .flatten();
+    shard.is_foreign_key(named.map_or(change.key, |named| named.key))
 }

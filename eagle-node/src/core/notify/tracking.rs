@@ -33,7 +33,7 @@ use smallvec::SmallVec;
 use crate::{
     core::{
         Core,
-        connection::Session,
+        connection::{Session, table::SessionTable},
         dispatch::context::RequestContext,
         notify::keyspace_events::PREFIX_KIND,
         rpc::events::{ClientId, PeerEvent},
@@ -175,6 +175,26 @@ impl Session {
             && spec.is_none_or(|spec| !spec.traits.contains(CommandTraits::KEEPS_CACHING))
         {
             tracking.has_caching_flag = false;
+        }
+    }
+}
+
+impl SessionTable {
+    /// Handles the disconnection of this client's redirect target.
+    pub(crate) fn mark_redirect_broken(&mut self, conn: ConnId) {
+        let Some(session) = self.get_mut(conn) else { return };
+        let protocol = session.client_protocol();
+        let Some(tracking) = &mut session.tracking else { return };
+        let Some((id, _)) = tracking.redirect else { return };
+        tracking.is_redirect_broken = true;
+        if protocol == Protocol::Resp3 {
+            let mut bytes = Vec::new();
+            let mut reply = Reply::new(&mut bytes, protocol);
+            reply.push(2);
+            reply.bulk(b"tracking-redir-broken");
+            reply.integer(id as i64);
+            session.send_push(&bytes);
+            self.touch(conn);
         }
     }
 }
@@ -384,24 +404,6 @@ impl Core {
         if protocol == Protocol::Resp3 || session.is_subscriber() {
             session.send_push(&invalidation_message(protocol, keys));
             self.sessions.touch(to);
-        }
-    }
-
-    /// Handles the disconnection of this client's redirect target.
-    pub(crate) fn mark_redirect_broken(&mut self, conn: ConnId) {
-        let Some(session) = self.sessions.get_mut(conn) else { return };
-        let protocol = session.client_protocol();
-        let Some(tracking) = &mut session.tracking else { return };
-        let Some((id, _)) = tracking.redirect else { return };
-        tracking.is_redirect_broken = true;
-        if protocol == Protocol::Resp3 {
-            let mut bytes = Vec::new();
-            let mut reply = Reply::new(&mut bytes, protocol);
-            reply.push(2);
-            reply.bulk(b"tracking-redir-broken");
-            reply.integer(id as i64);
-            session.send_push(&bytes);
-            self.sessions.touch(conn);
         }
     }
 

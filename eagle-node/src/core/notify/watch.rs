@@ -112,6 +112,13 @@ impl WatchedKeys {
             }
         }
     }
+
+    /// Marks the watches in these slots as dirty, because their new owner may change the keys.
+    pub(crate) fn touch_slots(&mut self, slots: &SlotBits) {
+        let watched = self.by_key.iter_mut();
+        let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
+        lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.is_dirty = true);
+    }
 }
 
 impl Core {
@@ -169,13 +176,6 @@ impl Core {
             }
         }
         self.ongoing.watched.by_key = by_key;
-    }
-
-    /// Marks the watches in these slots as dirty, because their new owner may change the keys.
-    pub(crate) fn touch_watched_slots(&mut self, slots: &SlotBits) {
-        let watched = self.ongoing.watched.by_key.iter_mut();
-        let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
-        lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.is_dirty = true);
     }
 
     /// Whether a key that a client watches has changed, expired or been evicted.

@@ -172,6 +172,26 @@ impl ReplicationStream {
     fn add(&mut self, event: StreamEvent) {
         self.pending.events.push((event, self.pending.bytes.len()));
     }
+
+    /// Reports how many stream bytes a replica has applied, and how many it has synced to its log.
+    pub(crate) fn report_replica_ack(&mut self, client: u64, applied: u64, synced: Option<u64>) {
+        self.add(StreamEvent::ReplicaAck { client, applied, synced });
+    }
+
+    /// Reports that a replica is shutting down.
+    pub(crate) fn report_replica_shutdown(&mut self, client: u64) {
+        self.add(StreamEvent::ReplicaShuttingDown(client));
+    }
+
+    /// Reports that a replica has disconnected.
+    pub(crate) fn report_replica_disconnect(&mut self, client: u64) {
+        self.add(StreamEvent::ReplicaDisconnected(client));
+    }
+
+    /// Queues a replica's sync request for the replication thread.
+    pub(crate) fn queue_sync_request(&mut self, sync_request: SyncRequest) {
+        self.sync_requests.push(sync_request);
+    }
 }
 
 impl Core {
@@ -336,26 +356,6 @@ impl Core {
         self.ongoing.stream = stream;
     }
 
-    /// Reports how many stream bytes a replica has applied, and how many it has synced to its log.
-    pub(crate) fn report_replica_ack(&mut self, client: u64, applied: u64, synced: Option<u64>) {
-        self.ongoing.stream.add(StreamEvent::ReplicaAck { client, applied, synced });
-    }
-
-    /// Reports that a replica is shutting down.
-    pub(crate) fn report_replica_shutdown(&mut self, client: u64) {
-        self.ongoing.stream.add(StreamEvent::ReplicaShuttingDown(client));
-    }
-
-    /// Reports that a replica has disconnected.
-    pub(crate) fn report_replica_disconnect(&mut self, client: u64) {
-        self.ongoing.stream.add(StreamEvent::ReplicaDisconnected(client));
-    }
-
-    /// Queues a replica's sync request for the replication thread.
-    pub(crate) fn queue_sync_request(&mut self, sync_request: SyncRequest) {
-        self.ongoing.stream.sync_requests.push(sync_request);
-    }
-
     /// Flushes the stream at the end of a turn.
     pub(crate) fn flush_replication_stream(&mut self, actions: &mut CoreActions) {
         actions.attach_replicas.append(&mut self.ongoing.stream.sync_requests);
@@ -420,5 +420,10 @@ impl Core {
         self.ongoing.stream =
             ReplicationStream { pending, sync_requests, ..ReplicationStream::default() };
         self.update_change_filter();
+    }
+
+    /// Its replication stream, for the commands that replicas send.
+    pub(crate) fn replication_stream(&mut self) -> &mut ReplicationStream {
+        &mut self.ongoing.stream
     }
 }

@@ -152,7 +152,7 @@ impl Core {
         if let Some(sync_request) =
             self.sessions.get_mut(conn).map(|session| session.attach_as_replica(psync_position))
         {
-            self.queue_sync_request(sync_request);
+            self.ongoing.stream.queue_sync_request(sync_request);
         }
     }
 

@@ -13,14 +13,14 @@ use crate::{
         call::{CoreReport, ReportPayload},
         durability::commit_gate::{DurabilityLevel, DurablePosition},
         rpc::{
-            link::{DelayedReport, GatedResponse},
+            link::{DelayedReport, GatedResponse, PeerLinks},
             message::{RequestId, RequestOutcome},
         },
     },
     origin::{ConnId, CoreId, TurnTime},
 };
 
-impl Core {
+impl PeerLinks {
     /// Responds to a request of `request_bytes` bytes once a position is durable. Replicas may lack
     /// the data that an *unreplicated* response exposes.
     pub(crate) fn respond_when_durable(
@@ -32,7 +32,7 @@ impl Core {
         (bytes, is_unreplicated): (Vec<u8>, bool),
     ) {
         let request_bytes = Some(request_bytes);
-        self.peers.push_gated(GatedResponse {
+        self.push_gated(GatedResponse {
             to,
             request_id,
             request_bytes,
@@ -42,7 +42,9 @@ impl Core {
             pieces: Vec::new(),
         });
     }
+}
 
+impl Core {
     /// Sends an empty response as soon as a position is durable.
     pub(crate) fn acknowledge_when_durable(
         &mut self,
@@ -54,7 +56,7 @@ impl Core {
         if self.durability.gate.is_active()
             && !self.durability.gate.reached().covers(durable_position)
         {
-            self.respond_when_durable(
+            self.peers.respond_when_durable(
                 to,
                 request_id,
                 request_bytes,
@@ -62,7 +64,7 @@ impl Core {
                 (Vec::new(), false),
             );
         } else {
-            self.respond(to, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
+            self.peers.respond(to, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
         }
     }
 
@@ -97,7 +99,7 @@ impl Core {
                     .response_bytes()
                     .extend_from_slice(&gated.bytes);
                 self.count_response_memory(gated.to, None, gated.bytes.len());
-                self.respond(
+                self.peers.respond(
                     gated.to,
                     gated.request_id,
                     request_bytes,
@@ -120,7 +122,7 @@ impl Core {
         for gated in due {
             let payload = ReportPayload::Synced(reached.covers(gated.durable_position));
             let report = Box::new(CoreReport { core: self.id, payload });
-            self.respond(
+            self.peers.respond(
                 gated.to,
                 gated.request_id,
                 gated.request_bytes,
@@ -176,13 +178,23 @@ impl Core {
                     self.respond_after_offload(gated.to, gated.request_id, RequestOutcome::Failed);
                 }
                 Some(request_bytes) => {
-                    self.respond(gated.to, gated.request_id, request_bytes, RequestOutcome::Failed);
+                    self.peers.respond(
+                        gated.to,
+                        gated.request_id,
+                        request_bytes,
+                        RequestOutcome::Failed,
+                    );
                 }
                 None => self.send_unblocked(gated.to, gated.request_id, WakeReason::Failed, &[]),
             }
         }
         for gated in std::mem::take(&mut self.peers.delayed_reports) {
-            self.respond(gated.to, gated.request_id, gated.request_bytes, RequestOutcome::Failed);
+            self.peers.respond(
+                gated.to,
+                gated.request_id,
+                gated.request_bytes,
+                RequestOutcome::Failed,
+            );
         }
     }
 }

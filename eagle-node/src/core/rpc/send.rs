@@ -77,7 +77,7 @@ impl Core {
         link.outstanding_bytes -= response.request_bytes;
         if link.has_credit(self.peers.credit) {
             while let Some(conn) = self.peers.links[from.index()].waiters.pop_front() {
-                self.resume_session(conn, StopReason::Credit);
+                self.sessions.resume_session(conn, StopReason::Credit);
             }
         }
         if matches!(response.outcome, RequestOutcome::Offloaded) {
@@ -135,7 +135,7 @@ impl Core {
                 }
                 let unsent = session.unsent_bytes();
                 if session.replies.has_free_slots() {
-                    self.resume_session(conn, StopReason::Replies);
+                    self.sessions.resume_session(conn, StopReason::Replies);
                 }
                 self.sessions.touch(conn);
                 self.check_client_growth(conn, unsent);
@@ -171,7 +171,7 @@ impl Core {
                 // The outbox was full of unlock requests. They have no response that would resume
                 // the connections waiting for credit.
                 for conn in std::mem::take(&mut link.waiters) {
-                    self.resume_session(conn, StopReason::Credit);
+                    self.sessions.resume_session(conn, StopReason::Credit);
                 }
             }
         }

@@ -18,7 +18,7 @@ use crate::{
         durability::commit_gate::DurablePosition,
         locks::table::{KeyHashes, LockWaiter},
         rpc::{
-            link::{DelayedReport, UnservedMessage},
+            link::{DelayedReport, PeerLinks, UnservedMessage},
             message::{
                 PeerMessage, PeerRequest, PeerResponse, REDIRECT_PREFIX, RequestId, RequestKind,
                 RequestOutcome, WOULD_BLOCK,
@@ -28,6 +28,37 @@ use crate::{
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
+
+impl PeerLinks {
+    /// Whether the large responses of this turn should be sent before more are produced.
+    #[inline]
+    fn is_response_quota_exhausted(&self) -> bool {
+        self.large_bytes_in_turn >= QUOTA_REPLY_BYTES
+    }
+
+    /// Responds to a request of `request_bytes` bytes.
+    pub(crate) fn respond(
+        &mut self,
+        to: CoreId,
+        request_id: RequestId,
+        request_bytes: usize,
+        outcome: RequestOutcome,
+    ) {
+        self.links[to.index()].outbox.add_response(PeerResponse {
+            request_id,
+            request_bytes,
+            is_after_offload: false,
+            outcome,
+        });
+    }
+
+    /// The response bytes produced for a core since the count was `before`.
+    fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
+        // The outbox may have started another message.
+        let grown = self.response_bytes(from).wrapping_sub(before);
+        usize::try_from(grown.cast_signed()).unwrap_or(0)
+    }
+}
 
 impl Core {
     /// Queues a request until its keys are unlocked.
@@ -75,7 +106,7 @@ impl Core {
             self.on_slow_part(&part, now);
         }
         for (fan_out, ns) in message.part_times.drain(..) {
-            self.add_part_time(fan_out, ns);
+            self.ongoing.fan_outs.add_part_time(fan_out, ns);
         }
         if !message.lines.is_empty() {
             let lines = std::mem::take(&mut message.lines);
@@ -123,17 +154,11 @@ impl Core {
                 self.peers.unserved.push_front(unserved);
             }
             if !self.peers.unserved.is_empty()
-                && (self.is_response_quota_exhausted() || self.is_turn_long())
+                && (self.peers.is_response_quota_exhausted() || self.is_turn_long())
             {
                 return;
             }
         }
-    }
-
-    /// Whether the large responses of this turn should be sent before more are produced.
-    #[inline]
-    fn is_response_quota_exhausted(&self) -> bool {
-        self.peers.large_bytes_in_turn >= QUOTA_REPLY_BYTES
     }
 
     /// Serves the next batch of a message's requests.
@@ -166,12 +191,12 @@ impl Core {
             if !is_clustered || !self.redirect_peer_request(from, request, args) {
                 self.serve_request(from, request, args, now);
             }
-            let bytes = self.response_bytes_since(from, before);
-            if self.should_end_peer_sample(request, args, bytes) {
+            let bytes = self.peers.response_bytes_since(from, before);
+            if self.metrics.samples.should_end_peer_sample(request, args, bytes) {
                 self.end_peer_sample(from, request, args, [message.bytes.len(), bytes]);
                 sampled = index + 1;
             }
-            if self.is_response_quota_exhausted() {
+            if self.peers.is_response_quota_exhausted() {
                 requests = &requests[..=index];
                 break;
             }
@@ -207,7 +232,9 @@ impl Core {
             RequestKind::Unlock | RequestKind::UnlockAll => {
                 self.serve_unlock(from, request, &context, now);
             }
-            RequestKind::Begin => self.begin_participant(from, request.conn, args),
+            RequestKind::Begin => {
+                self.ongoing.transactions.begin_participant(from, request.conn, args)
+            }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             RequestKind::Abort => self.on_commit_failed(),
             RequestKind::StopWaiting => self.handle_stop_waiting(from, request.conn, now),
@@ -241,7 +268,7 @@ impl Core {
                         .outbox
                         .response_bytes()
                         .extend_from_slice(WOULD_BLOCK);
-                    self.respond(
+                    self.peers.respond(
                         from,
                         request.request_id,
                         args.bytes_len(),
@@ -320,7 +347,7 @@ impl Core {
         };
         let (conn, db) = (request.conn, request.meta.db);
         let (request_id, request_bytes) = (request.request_id, args.bytes_len());
-        let timer = self.start_request_timer(request, args);
+        let timer = self.metrics.times.start_request_timer(request, args);
         let report = per_core(self, &call::CoreCall { args, now, from, conn, db });
         self.end_request_timer(from, request, args, timer);
         match report.payload {
@@ -344,7 +371,7 @@ impl Core {
                     due_us,
                 });
             }
-            _ => self.respond(
+            _ => self.peers.respond(
                 from,
                 request_id,
                 request_bytes,
@@ -407,7 +434,7 @@ impl Core {
             bytes.push(b'1');
         }
         let len = bytes.len() - start;
-        self.respond(
+        self.peers.respond(
             from,
             request.request_id,
             context.args.bytes_len(),
@@ -438,7 +465,7 @@ impl Core {
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
         let start = bytes.len();
         let is_refusable = request.kind.is_standalone() || request.kind == RequestKind::RunBlocking;
-        let timer = self.start_request_timer(request, context.args);
+        let timer = self.metrics.times.start_request_timer(request, context.args);
         let executed = self.execute(caller, context, is_refusable, &mut bytes);
         if !matches!(executed, Err(NoReply::Stalled | NoReply::NeedsOffload)) {
             self.end_request_timer(from, request, context.args, timer);
@@ -451,10 +478,15 @@ impl Core {
             bytes.truncate(start);
             *self.peers.links[from.index()].outbox.response_bytes() = bytes;
             self.block_client(from, request, context, wait_ms);
-            return self.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
+            return self.peers.respond(
+                from,
+                request_id,
+                request_bytes,
+                RequestOutcome::Reply { len: 0 },
+            );
         }
         self.respond_executed(from, request, context, executed, (bytes, start));
-        if !in_transaction && self.can_serve_blocked() {
+        if !in_transaction && self.ongoing.can_serve_blocked() {
             self.serve_ready_keys(context.now);
         }
     }
@@ -483,7 +515,7 @@ impl Core {
         match executed.map(|executed| executed.durable_position.map(waits_for)) {
             Err(NoReply::Truncated) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond(from, request_id, request_bytes, RequestOutcome::Truncated);
+                self.peers.respond(from, request_id, request_bytes, RequestOutcome::Truncated);
             }
             Err(NoReply::Stalled) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
@@ -491,19 +523,25 @@ impl Core {
             }
             Err(NoReply::NeedsOffload) => {
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
+                self.peers.respond(from, request_id, request_bytes, RequestOutcome::Offloaded);
                 self.offload_request(from, *request, context, context.args.into());
             }
             Ok(Some(durable_position)) if !reached.covers(durable_position) => {
                 let gated = (bytes.split_off(start), is_unreplicated);
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
-                self.respond_when_durable(from, request_id, request_bytes, durable_position, gated);
+                self.peers.respond_when_durable(
+                    from,
+                    request_id,
+                    request_bytes,
+                    durable_position,
+                    gated,
+                );
             }
             _ => {
                 let len = bytes.len() - start;
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
                 self.count_response_memory(from, Some(context.meta.spec), len);
-                self.respond(
+                self.peers.respond(
                     from,
                     request_id,
                     request_bytes,
@@ -535,32 +573,10 @@ impl Core {
             self.metrics.samples.start_batch(1);
             let before = self.peers.response_bytes(waiter.from);
             self.serve_now(waiter.from, &waiter.request, &context);
-            let bytes = [context.args.bytes_len(), self.response_bytes_since(waiter.from, before)];
+            let bytes =
+                [context.args.bytes_len(), self.peers.response_bytes_since(waiter.from, before)];
             self.end_peer_sample(waiter.from, &waiter.request, context.args, bytes);
         }
-    }
-
-    /// The response bytes produced for a core since the count was `before`.
-    fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
-        // The outbox may have started another message.
-        let grown = self.peers.response_bytes(from).wrapping_sub(before);
-        usize::try_from(grown.cast_signed()).unwrap_or(0)
-    }
-
-    /// Responds to a request of `request_bytes` bytes.
-    pub(crate) fn respond(
-        &mut self,
-        to: CoreId,
-        request_id: RequestId,
-        request_bytes: usize,
-        outcome: RequestOutcome,
-    ) {
-        self.peers.links[to.index()].outbox.add_response(PeerResponse {
-            request_id,
-            request_bytes,
-            is_after_offload: false,
-            outcome,
-        });
     }
 
     /// Responds to a request that was offloaded.

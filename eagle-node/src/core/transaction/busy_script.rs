@@ -154,7 +154,12 @@ impl Core {
         }
         Reply::new(bytes, request.meta.protocol).error_line(line);
         let len = bytes.len() - start;
-        self.respond(from, request.request_id, args.bytes_len(), RequestOutcome::Reply { len });
+        self.peers.respond(
+            from,
+            request.request_id,
+            args.bytes_len(),
+            RequestOutcome::Reply { len },
+        );
     }
 
     /// Handles the notice that a script holding keys of this shard is busy: refuses the requests

@@ -30,6 +30,7 @@ use eagle_shard::{
     command::{CUT, DEL},
     error::{OUT_OF_MEMORY, POOL_FULL},
     memory::free_space::WriteSize,
+    shard::Shard,
     spec::CommandSpec,
 };
 
@@ -116,6 +117,18 @@ impl TransactionTable {
     /// Whether a connection has a transaction in progress.
     pub(crate) fn has_transaction(&self, conn: ConnId) -> bool {
         self.coordinated.contains_key(&conn)
+    }
+
+    /// Enlists this shard in another core's transaction.
+    pub(crate) fn begin_participant(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
+        let id = id_from_bytes(&args[0]);
+        self.joined
+            .insert((from, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
+    }
+
+    /// Removes a connection's finished transaction, just before its keys are unlocked.
+    pub(crate) fn remove_transaction(&mut self, conn: ConnId) {
+        self.coordinated.remove(&conn);
     }
 }
 
@@ -204,7 +217,7 @@ impl Core {
         if writers.iter().next().is_none() {
             return PrepareOutcome::Nothing;
         }
-        let level = self.durability_level(session);
+        let level = self.durability.durability_level(session.options.durability);
         PrepareOutcome::WaitDurable(self.write_prepare((self.id, conn), id, writers, level))
     }
 
@@ -236,20 +249,6 @@ impl Core {
         }
     }
 
-    /// Removes a connection's finished transaction, just before its keys are unlocked.
-    pub(crate) fn remove_transaction(&mut self, conn: ConnId) {
-        self.ongoing.transactions.coordinated.remove(&conn);
-    }
-
-    /// Enlists this shard in another core's transaction.
-    pub(crate) fn begin_participant(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
-        let id = id_from_bytes(&args[0]);
-        self.ongoing
-            .transactions
-            .joined
-            .insert((from, conn), ParticipantState { id, prepared: None, is_multi_shard: false });
-    }
-
     /// Handles `Prepare`: writes the prepare record, and responds when it is durable.
     pub(crate) fn respond_prepared(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
         let client = (from, request.conn);
@@ -272,7 +271,10 @@ impl Core {
             self.ongoing.transactions.joined.get_mut(&client).expect("a writer was enlisted");
         part.is_multi_shard = shards.iter().any(|shard| shard != self.id.0);
         if part.prepared.replace(level).is_none() {
-            self.write_marker(&TransactionMark { id, step: TransactionStep::Prepare(shards) });
+            write_marker(
+                &mut self.shard,
+                &TransactionMark { id, step: TransactionStep::Prepare(shards) },
+            );
         }
         let durable_position = DurablePosition::new(self.shard.position(), level);
         if self.durability.gate.is_reported() {
@@ -314,7 +316,7 @@ impl Core {
             // Its client disconnected before the end. Its writes so far remain.
             None => {
                 let step = TransactionStep::Prepare([self.id.0].into_iter().collect());
-                self.write_marker(&TransactionMark { id: part.id, step });
+                write_marker(&mut self.shard, &TransactionMark { id: part.id, step });
             }
         }
     }
@@ -335,11 +337,6 @@ impl Core {
                 &control_context(args.as_args(), DurabilityLevel::Written),
             );
         }
-    }
-
-    fn write_marker(&mut self, mark: &TransactionMark) {
-        self.shard.begin_group();
-        self.shard.end_group(Some(mark));
     }
 
     /// Called before a command runs. If it belongs to a transaction, its records are grouped under
@@ -448,4 +445,9 @@ fn id_from_bytes(bytes: &[u8]) -> TransactionId {
         home: u16::from_le_bytes([bytes[4], bytes[5]]),
         number: u32::from_le_bytes([bytes[6], bytes[7], bytes[8], bytes[9]]),
     }
+}
+
+fn write_marker(shard: &mut Shard, mark: &TransactionMark) {
+    shard.begin_group();
+    shard.end_group(Some(mark));
 }

@@ -37,7 +37,7 @@ use crate::{
         Core,
         locks::acquire::LockedKeys,
         transaction::{
-            fan_out::{FanOut, FanOutFailure, FanOutKind},
+            fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
             per_shard::ShardedBatch,
         },
     },
@@ -92,17 +92,32 @@ impl TransactionState {
     }
 }
 
+impl FanOutTable {
+    /// Stores a transaction in its fan-out until it resumes.
+    pub(super) fn store_transaction(&mut self, index: u32, state: Box<TransactionState>) {
+        self[index as usize].kind = FanOutKind::Coordinated(state);
+    }
+
+    fn take_transaction(&mut self, index: u32) -> Box<TransactionState> {
+        let kind = &mut self[index as usize].kind;
+        match std::mem::replace(kind, FanOutKind::Reports) {
+            FanOutKind::Coordinated(state) => state,
+            other => unreachable!("it is a transaction: {other:?}"),
+        }
+    }
+}
+
 impl Core {
     /// Advances a transaction, once all the responses that it awaits have arrived.
     pub(super) fn advance_transaction(&mut self, index: u32, now: TurnTime) {
-        let mut state = self.take_transaction(index);
+        let mut state = self.ongoing.fan_outs.take_transaction(index);
         let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].parts);
         match (state.stage, &state.work) {
             (TransactionStage::Locking, _) => {
                 if state.is_nested || self.acquire_locks(index, &mut state.locks, &responses, now) {
                     self.begin_work(index, state, now);
                 } else {
-                    self.store_transaction(index, state);
+                    self.ongoing.fan_outs.store_transaction(index, state);
                 }
             }
             (TransactionStage::Running, TransactionWork::MultiStep(_)) => {
@@ -143,7 +158,7 @@ impl Core {
             return self.conclude_transaction(index, *state, now);
         }
         state.stage = TransactionStage::Preparing;
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
     }
 
     /// Unlocks the keys and replies, once all shards have prepared or some have failed.
@@ -162,19 +177,6 @@ impl Core {
             }
             TransactionWork::Parts(batch) => self.reply_to_parts(&fan_out, &batch, now),
             TransactionWork::Requests => self.reply_to_requests(&fan_out, now),
-        }
-    }
-
-    /// Stores a transaction in its fan-out until it resumes.
-    pub(super) fn store_transaction(&mut self, index: u32, state: Box<TransactionState>) {
-        self.ongoing.fan_outs[index as usize].kind = FanOutKind::Coordinated(state);
-    }
-
-    fn take_transaction(&mut self, index: u32) -> Box<TransactionState> {
-        let kind = &mut self.ongoing.fan_outs[index as usize].kind;
-        match std::mem::replace(kind, FanOutKind::Reports) {
-            FanOutKind::Coordinated(state) => state,
-            other => unreachable!("it is a transaction: {other:?}"),
         }
     }
 

@@ -6,6 +6,8 @@
 //! ([`crate::core::transaction::coordinator`]) or a node command, it resumes when the command has
 //! finished.
 
+use std::ops::{Deref, DerefMut};
+
 use eagle_resp::{
     Args, OwnedArgs, Protocol, Reply,
     value::{array_header, skip},
@@ -15,6 +17,7 @@ use eagle_shard::{
     memory::reservation::MemoryReservation,
     spec::{CommandFlags, CommandSpec, ReplyMerge},
 };
+use slab::Slab;
 
 use crate::{
     core::{
@@ -23,7 +26,7 @@ use crate::{
         call::{CoreReport, MergeCall, NodeHandler},
         cluster::key_migration::MigratedKeys,
         connection::{CloseState, Session, StopReason, table::find_session},
-        dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
+        dispatch::context::{DispatchFlow, RequestContext, RequestMeta, copy_args},
         durability::commit_gate::DurablePosition,
         jobs::LogJob,
         offload::OffloadState,
@@ -69,6 +72,26 @@ pub(crate) enum FanOutKind {
     DropDocuments(ConnId),
     /// The command runs on a separate thread ([`crate::core::offload`]).
     Offload(Box<OffloadState>),
+}
+
+/// The commands of a core that wait for responses, by the index that their requests carry.
+#[derive(Debug, Default)]
+pub(crate) struct FanOutTable(Slab<FanOut>);
+
+impl Deref for FanOutTable {
+    type Target = Slab<FanOut>;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for FanOutTable {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
 }
 
 /// A command in progress that involves several cores.
@@ -206,7 +229,7 @@ impl Core {
             barrier,
             // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
-            ..FanOut::new(session.conn, meta, Self::copy_args(context.args), kind)
+            ..FanOut::new(session.conn, meta, copy_args(context.args), kind)
         };
         if context.meta.spec.writes() {
             session.replies.mark_last_write();
@@ -397,7 +420,7 @@ impl Core {
             && fan_out.parts[0].is_empty()
         {
             // The shard sends the reply once a key has data.
-            return self.mark_blocked(fan_out.conn);
+            return self.sessions.mark_blocked(fan_out.conn);
         }
         self.time_step(index, |core| core.merge_responses(index, now));
     }
@@ -452,7 +475,7 @@ impl Core {
     ) {
         match delay {
             Some(delay) if !delay.has_enough_acks() => {
-                self.record_fan_out_time(fan_out);
+                self.metrics.record_fan_out_time(fan_out);
                 return self.ongoing.delayed.add(delay, FinishedFanOut::new(fan_out, reply));
             }
             Some(delay) => delay.complete_reply(&mut reply),
@@ -463,7 +486,7 @@ impl Core {
 
     /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
     pub(crate) fn end_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
-        self.record_fan_out_time(fan_out);
+        self.metrics.record_fan_out_time(fan_out);
         self.ongoing.finished.push(FinishedFanOut::new(fan_out, reply));
     }
 
@@ -496,9 +519,9 @@ impl Core {
         }
         if finished.failure.is_none() || is_in_transaction {
             if finished.barrier {
-                self.resume_session(finished.conn, StopReason::Barrier);
+                self.sessions.resume_session(finished.conn, StopReason::Barrier);
             } else if can_resume {
-                self.resume_session(finished.conn, StopReason::Replies);
+                self.sessions.resume_session(finished.conn, StopReason::Replies);
             }
         }
         if is_in_transaction {

@@ -35,7 +35,7 @@ use crate::{
         dispatch::context::{DispatchFlow, RequestMeta},
         durability::commit_gate::DurablePosition,
         locks::acquire::{LockedKeys, sum_by_shard},
-        metrics::call_times::CallTimer,
+        metrics::{CoreMetrics, call_times::CallTimer, stats::CoreStats},
         transaction::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
@@ -196,12 +196,6 @@ impl MultiState {
 }
 
 impl Core {
-    /// `MULTI`: starts queueing requests.
-    pub(crate) fn begin_multi(&mut self, session: &mut Session) {
-        let is_asking = session.next_slot_check().is_asking();
-        session.transaction = Some(Box::new(MultiState { is_asking, ..MultiState::default() }));
-    }
-
     /// Queues a request for `EXEC`.
     pub(crate) fn queue_request(
         &mut self,
@@ -464,11 +458,17 @@ impl Core {
             _ => {
                 match error_reply {
                     Some(line) => {
-                        self.refuse_transaction(fan_out.meta.spec, &line, is_plain, &mut reply);
+                        refuse_transaction(
+                            &mut self.metrics.stats,
+                            fan_out.meta.spec,
+                            &line,
+                            is_plain,
+                            &mut reply,
+                        );
                     }
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
-                self.remove_multi_state(&mut session, now);
+                remove_multi_state(&mut self.metrics, &mut session, now);
                 self.release_locks(&locks, conn, now);
             }
         }
@@ -484,34 +484,11 @@ impl Core {
         if session.is_running_transaction() {
             self.run_transaction(&mut session, now);
         } else {
-            self.continue_session(&mut session);
+            self.sessions.continue_session(&mut session);
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
         self.check_client_growth(conn, unsent);
-    }
-
-    /// Replies that a transaction does not run, because a shard cannot write, another node has its
-    /// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
-    /// Redis.
-    fn refuse_transaction(
-        &mut self,
-        spec: &'static CommandSpec,
-        line: &[u8],
-        is_plain: bool,
-        reply: &mut Vec<u8>,
-    ) {
-        let reason = String::from_utf8_lossy(line);
-        let reason = reason.trim_start_matches('-').trim_end();
-        let line = if is_plain {
-            reason.to_owned()
-        } else {
-            format!("EXECABORT Transaction discarded because of: {reason}")
-        };
-        let row = crate::table::row(spec);
-        self.metrics.stats.count_rejected(row);
-        self.metrics.stats.count_error(Some(row), &line);
-        Reply::new(reply, Protocol::Resp2).error_line(&line);
     }
 
     /// Runs as many of a transaction's requests as possible now.
@@ -538,22 +515,7 @@ impl Core {
             transaction.stage = ExecStage::Finishing;
             self.end_transaction(session, now);
         } else {
-            self.add_to_backlog_if(session, progress.has_more);
-        }
-    }
-
-    /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
-    fn remove_multi_state(&mut self, session: &mut Session, now: TurnTime) {
-        let ended = session.transaction.take();
-        if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
-            self.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
-        }
-        if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
-            session.replies.mute(MuteMode::Next);
-        }
-        let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();
-        if !shown.as_args().is_empty() && self.metrics.monitor.has_monitors() {
-            self.feed_monitors(session, crate::table::spec_by_name("exec"), shown.as_args(), now);
+            self.sessions.add_to_backlog_if(session, progress.has_more);
         }
     }
 
@@ -571,7 +533,10 @@ impl Core {
             PrepareOutcome::NeedsOtherShards => {
                 session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
                 let meta = RequestMeta::plain(DEL, session.db, session.protocol);
-                let meta = RequestMeta { level: self.durability_level(session), ..meta };
+                let meta = RequestMeta {
+                    level: self.durability.durability_level(session.options.durability),
+                    ..meta
+                };
                 let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
                 let index = self.ongoing.fan_outs.insert(fan_out) as u32;
                 let state = TransactionState::new(locks, true, TransactionWork::Requests);
@@ -620,9 +585,9 @@ impl Core {
         if let Some(durable_position) = all {
             session.replies.delay_until_durable(durable_position);
         }
-        self.remove_multi_state(session, now);
+        remove_multi_state(&mut self.metrics, session, now);
         session.clear_caching_flag(None);
-        self.continue_session(session);
+        self.sessions.continue_session(session);
     }
 
     /// Resumes or ends a transaction after a reply has arrived, which may be its last.
@@ -662,5 +627,43 @@ impl Core {
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
             self.release_locks(&locks, session.conn, TurnTime::default());
         }
+    }
+}
+
+/// Replies that a transaction does not run, because a shard cannot write, another node has its
+/// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
+/// Redis.
+fn refuse_transaction(
+    stats: &mut CoreStats,
+    spec: &'static CommandSpec,
+    line: &[u8],
+    is_plain: bool,
+    reply: &mut Vec<u8>,
+) {
+    let reason = String::from_utf8_lossy(line);
+    let reason = reason.trim_start_matches('-').trim_end();
+    let line = if is_plain {
+        reason.to_owned()
+    } else {
+        format!("EXECABORT Transaction discarded because of: {reason}")
+    };
+    let row = crate::table::row(spec);
+    stats.count_rejected(row);
+    stats.count_error(Some(row), &line);
+    Reply::new(reply, Protocol::Resp2).error_line(&line);
+}
+
+/// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
+fn remove_multi_state(metrics: &mut CoreMetrics, session: &mut Session, now: TurnTime) {
+    let ended = session.transaction.take();
+    if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
+        metrics.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
+    }
+    if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
+        session.replies.mute(MuteMode::Next);
+    }
+    let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();
+    if !shown.as_args().is_empty() && metrics.monitor.has_monitors() {
+        metrics.monitor.feed(session, crate::table::spec_by_name("exec"), shown.as_args(), now);
     }
 }

@@ -29,7 +29,7 @@ use crate::{
         rpc::message::{RequestKind, WOULD_BLOCK},
         transaction::{
             coordinator::{TransactionStage, TransactionState, TransactionWork},
-            fan_out::{FanOut, FanOutKind},
+            fan_out::{FanOut, FanOutKind, FanOutTable},
         },
     },
     origin::{ConnId, CoreId, TurnTime},
@@ -67,6 +67,23 @@ impl ShardedBatch {
 
     fn reads_everything(&self) -> bool {
         self.spec.keys.is_empty()
+    }
+}
+
+impl FanOutTable {
+    /// Makes a batch's transaction wait until all shards have responded to each command.
+    fn await_commands(&mut self, index: u32, batch: &ShardedBatch) {
+        self[index as usize].pending_responses = batch.commands.len() as u32;
+        batch.commands.iter().for_each(|own| self[*own as usize].locked_by = Some(index));
+    }
+
+    /// Estimates what the commands write on each shard.
+    fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
+        sum_by_shard(batch.parts.iter().map(|part| {
+            let fan_out = &self[part.fan_out as usize];
+            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
+            (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
+        }))
     }
 }
 
@@ -173,8 +190,8 @@ impl Core {
         let index = self.ongoing.fan_outs.insert(common) as u32;
         if spec.writes() {
             let mut locks = self.locks_of_batch(&batch);
-            locks.write_estimates = self.estimate_batch_writes(&batch);
-            self.store_transaction(
+            locks.write_estimates = self.ongoing.fan_outs.estimate_batch_writes(&batch);
+            self.ongoing.fan_outs.store_transaction(
                 index,
                 TransactionState::new(locks, true, TransactionWork::Parts(batch)),
             );
@@ -185,18 +202,11 @@ impl Core {
             true => (RequestKind::ReadAll, LockedKeys::whole_shards(spec, [])),
             false => (RequestKind::Read, LockedKeys::new(spec, Vec::new())),
         };
-        self.await_commands(index, &batch);
+        self.ongoing.fan_outs.await_commands(index, &batch);
         batch.parts.iter().for_each(|part| self.request_shard_part(part, conn, (kind, false), now));
         let mut state = TransactionState::new(locks, false, TransactionWork::Parts(batch));
         state.stage = TransactionStage::Running;
-        self.store_transaction(index, state);
-    }
-
-    /// Makes a batch's transaction wait until all shards have responded to each command.
-    fn await_commands(&mut self, index: u32, batch: &ShardedBatch) {
-        let fan_outs = &mut self.ongoing.fan_outs;
-        fan_outs[index as usize].pending_responses = batch.commands.len() as u32;
-        batch.commands.iter().for_each(|own| fan_outs[*own as usize].locked_by = Some(index));
+        self.ongoing.fan_outs.store_transaction(index, state);
     }
 
     /// The locks for the keys of all commands.
@@ -211,15 +221,6 @@ impl Core {
             fan_out.meta.spec.key_indices(args).filter_map(move |index| args.get(index))
         });
         LockedKeys::new(batch.spec, self.group_by_shard(keys))
-    }
-
-    /// Estimates what the commands write on each shard.
-    fn estimate_batch_writes(&self, batch: &ShardedBatch) -> Vec<(CoreId, WriteSize)> {
-        sum_by_shard(batch.parts.iter().map(|part| {
-            let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
-            let part_args = fan_out.args.as_args().with(&part.arg_ranges);
-            (part.to, WriteSize::for_command(fan_out.meta.spec, part_args))
-        }))
     }
 
     fn request_shard_part(
@@ -280,7 +281,7 @@ impl Core {
         }
         (state.locks, state.stage) = (self.locks_of_batch(batch), TransactionStage::Locking);
         state.locks.restart_in_order();
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
     }
 
@@ -299,7 +300,7 @@ impl Core {
         // Pools and replicas get all parts of a write atomically, so the keys stay locked until
         // each part has run. Otherwise the unlock immediately follows the parts.
         if batch.spec.writes() && (!self.shard.config().in_place || self.ongoing.stream.is_on()) {
-            self.await_commands(index, batch);
+            self.ongoing.fan_outs.await_commands(index, batch);
         } else {
             batch.commands.clear();
         }
@@ -316,7 +317,7 @@ impl Core {
             (fan_out.locked_by, fan_out.failure) = (None, fan_out.failure.or(common.failure));
             self.complete_fan_out(*command, now);
         }
-        self.resume_session(common.conn, StopReason::Barrier);
+        self.sessions.resume_session(common.conn, StopReason::Barrier);
     }
 
     /// Fails a command with an error before any of its parts has started.

@@ -32,7 +32,7 @@ use crate::{
         connection::{
             CloseState, Session, StopReason, command_memory::LARGE_BYTES, replies::ReplyQueue,
         },
-        dispatch::context::DispatchFlow,
+        dispatch::context::{DispatchFlow, copy_args},
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
         rpc::message::{RequestId, RequestKind},
@@ -257,7 +257,7 @@ impl Core {
             Err(error) => {
                 // As in Redis, `MONITOR` still shows it.
                 if self.metrics.monitor.has_monitors() {
-                    self.feed_monitors_script(session, args, now);
+                    self.metrics.monitor.feed_script(session, args, now);
                 }
                 return self.refuse_script(session, row, &error.to_string());
             }
@@ -369,7 +369,7 @@ impl Core {
         now: TurnTime,
     ) -> DispatchFlow {
         if self.metrics.monitor.has_monitors() {
-            self.feed_monitors_script(session, args, now);
+            self.metrics.monitor.feed_script(session, args, now);
         }
         let script_args = args.from(3);
         let mut engine = self.ongoing.scripts.acquire_engine();
@@ -384,7 +384,7 @@ impl Core {
             engine_bytes_before,
             values_memory: None,
             job,
-            command: Self::copy_args(args),
+            command: copy_args(args),
             start_us: now.mono_us,
             as_of: now.unix,
             started_on_primary: self.config.replica.primary.is_empty(),
@@ -590,7 +590,7 @@ impl Core {
         if reply.is_some() {
             self.run_script(session, reply, now);
             if session.script.is_none() {
-                self.continue_session(session);
+                self.sessions.continue_session(session);
             }
         }
     }
@@ -612,7 +612,7 @@ impl Core {
                     self.end_slice(conn, false, now);
                 }
                 if session.script.is_none() {
-                    self.continue_session(&mut session);
+                    self.sessions.continue_session(&mut session);
                 }
                 self.end_transaction(&mut session, now);
             }
@@ -639,7 +639,7 @@ impl Core {
         (session.replies, session.protocol, session.db) =
             (script.client_replies, script.protocol, script.db);
         session.replies.fill(script.request, reply, script.durable_position);
-        self.record_elapsed(script.row, script.timer);
+        self.metrics.record_elapsed(script.row, script.timer);
         self.sessions.touch(session.conn);
     }
 }

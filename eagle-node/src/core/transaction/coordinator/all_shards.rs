@@ -213,7 +213,7 @@ impl Core {
         locks.shards.retain(|(core, _)| position.is_none_or(|(first, _)| *core >= first));
         let state =
             MultiStepCommand::default().into_transaction(fan_out.meta.spec, locks, is_nested);
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
     }
 }

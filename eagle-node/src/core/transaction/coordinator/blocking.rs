@@ -30,11 +30,18 @@ use crate::{
         dispatch::context::{DispatchFlow, RequestContext, RequestMeta},
         locks::acquire::LockedKeys,
         rpc::message::{RequestId, RequestKind, WOULD_BLOCK},
-        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind},
+        transaction::fan_out::{FanOut, FanOutFailure, FanOutKind, FanOutTable},
     },
     origin::{ConnId, CoreId, TurnTime},
     table,
 };
+
+impl FanOutTable {
+    /// A client's deadline in monotonic microseconds, or 0 if it was unblocked.
+    fn client_deadline_us(&self, index: u32, multi_step: &MultiStepCommand) -> u64 {
+        if self[index as usize].is_unblocked { 0 } else { multi_step.deadline_us }
+    }
+}
 
 impl Core {
     /// Starts a blocking command whose keys are on one shard.
@@ -66,8 +73,9 @@ impl Core {
     ) {
         let multi_step = state.work.multi_step();
         (state.stage, multi_step.was_blocked) = (TransactionStage::Blocked, true);
-        let (steps, deadline_us) = (multi_step.steps, self.client_deadline_us(index, multi_step));
-        self.mark_blocked(conn);
+        let (steps, deadline_us) =
+            (multi_step.steps, self.ongoing.fan_outs.client_deadline_us(index, multi_step));
+        self.sessions.mark_blocked(conn);
         let remaining_us = deadline_us.saturating_sub(context.now.mono_us);
         let seconds = if deadline_us == u64::MAX { 0.0 } else { remaining_us.max(1) as f64 / 1e6 };
         let seconds = format!("{seconds:.6}");
@@ -175,7 +183,7 @@ impl Core {
         let locks = LockedKeys::new(meta.spec, self.group_by_shard(keys));
         let mut state = multi_step.into_transaction(meta.spec, locks, false);
         state.stage = TransactionStage::Blocked;
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.parts = vec![command_args[0].to_vec()];
         fan_out.args = args;
@@ -216,7 +224,8 @@ impl Core {
         now: TurnTime,
     ) {
         let FanOut { conn, meta, .. } = self.ongoing.fan_outs[index as usize];
-        let has_ended = now.mono_us >= self.client_deadline_us(index, state.work.multi_step())
+        let has_ended = now.mono_us
+            >= self.ongoing.fan_outs.client_deadline_us(index, state.work.multi_step())
             || self.draining
             || !self.sessions.is_open(conn);
         let rejection = if has_ended { None } else { self.recheck_command(index, now) };
@@ -228,7 +237,7 @@ impl Core {
         }
         if self.ongoing.pause.covers(meta.spec) {
             self.release_acquired_locks(&state.locks, &lock_responses, conn, now);
-            self.store_transaction(index, state);
+            self.ongoing.fan_outs.store_transaction(index, state);
             return self.ongoing.parked.add_command(WakeOn::EndOfTurn, index);
         }
         state.stage = TransactionStage::Locking;
@@ -237,9 +246,9 @@ impl Core {
         } else {
             state.locks.restart();
         }
-        self.mark_unblocked(conn);
+        self.sessions.mark_unblocked(conn);
         self.ongoing.fan_outs[index as usize].parts = lock_responses;
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
     }
 
@@ -257,16 +266,11 @@ impl Core {
         let locks = LockedKeys::new(spec, self.group_by_shard(keys));
         self.release_locks(&std::mem::replace(&mut state.locks, locks), conn, now);
         state.stage = TransactionStage::Blocked;
-        self.mark_blocked(conn);
+        self.sessions.mark_blocked(conn);
         self.ongoing.fan_outs[index as usize].parts =
             vec![WOULD_BLOCK.to_vec(); state.locks.shards.len()];
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.ongoing.parked.add_command(WakeOn::NextTick, index);
-    }
-
-    /// A client's deadline in monotonic microseconds, or 0 if it was unblocked.
-    fn client_deadline_us(&self, index: u32, multi_step: &MultiStepCommand) -> u64 {
-        if self.ongoing.fan_outs[index as usize].is_unblocked { 0 } else { multi_step.deadline_us }
     }
 
     /// Finishes a client's wait. Without a reply, it gets the timeout reply.

@@ -14,6 +14,7 @@ use eagle_shard::{
     command::{self as data, list::lmove::ListMove},
     error::Error,
     memory::reservation::MemoryReservation,
+    shard::Shard,
     spec::{CommandFlags, CommandSpec, CommandTraits, MultiKeyPlan},
 };
 
@@ -32,6 +33,7 @@ use crate::{
         locks::acquire::LockedKeys,
         rpc::message::RequestKind,
         transaction::{
+            coordinator::reservation::may_retry_with_more_space,
             fan_out::{FanOut, FanOutFailure, FanOutKind},
             snapshot::{NO_CLIENT, PendingSnapshot},
         },
@@ -117,7 +119,7 @@ impl Core {
         context: RequestContext<'_>,
         steps: MultiKeyPlan,
     ) -> DispatchFlow {
-        let target = match self.destination_of(&context, steps) {
+        let target = match destination_of(&self.shard, &context, steps) {
             Ok(target) => target,
             Err(_) => return self.reply_argument_error(session, context),
         };
@@ -192,46 +194,6 @@ impl Core {
         DispatchFlow::Next
     }
 
-    /// The destination database, and whether the command may overwrite.
-    fn destination_of(
-        &self,
-        context: &RequestContext<'_>,
-        steps: MultiKeyPlan,
-    ) -> Result<(DbId, bool), Error> {
-        match steps {
-            MultiKeyPlan::Copy => {
-                let options = data::key::parse_copy(
-                    context.args,
-                    context.meta.db,
-                    self.shard.config().databases,
-                )?;
-                if options.db == context.meta.db && context.args.get(1) == context.args.get(2) {
-                    return Err(Error::SameObject);
-                }
-                Ok((options.db, options.replace))
-            }
-            MultiKeyPlan::Move => Ok((
-                context.meta.db,
-                !context.meta.spec.traits.contains(CommandTraits::NO_OVERWRITE),
-            )),
-            MultiKeyPlan::SetAll => {
-                data::multi_key::may_set(context.meta.spec, context.args, context.now.unix, 0, 0)
-                    .map(|_| (context.meta.db, true))
-            }
-            MultiKeyPlan::MoveItem => {
-                ListMove::parse(context.meta.spec, context.args).map(|_| (context.meta.db, true))
-            }
-            MultiKeyPlan::BlockingMove => {
-                ListMove::parse(context.meta.spec, context.args)?;
-                data::blocking::timeout(context.meta.spec, context.args)
-                    .map(|_| (context.meta.db, true))
-            }
-            MultiKeyPlan::BlockingPop => data::blocking::timeout(context.meta.spec, context.args)
-                .map(|_| (context.meta.db, true)),
-            _ => Ok((context.meta.db, true)),
-        }
-    }
-
     /// Starts a command's async function, once its keys are locked.
     pub(super) fn begin_multi_step(
         &mut self,
@@ -244,7 +206,7 @@ impl Core {
             self.release_locks(&state.locks, conn, now);
             state.locks = LockedKeys::everything(meta.spec, self.cores);
             state.stage = TransactionStage::Locking;
-            self.store_transaction(index, state);
+            self.ongoing.fan_outs.store_transaction(index, state);
             return self.ongoing.parked.add_command(WakeOn::NextTick, index);
         }
         let multi_step = state.work.multi_step();
@@ -308,7 +270,7 @@ impl Core {
                 Err(requests) => {
                     multi_step.running = Some(running);
                     self.request_step(index, multi_step, &requests, now);
-                    return self.store_transaction(index, state);
+                    return self.ongoing.fan_outs.store_transaction(index, state);
                 }
             }
         };
@@ -318,7 +280,7 @@ impl Core {
             CommandEnd::Block(_) if state.is_nested => command.timeout_reply(),
             end => end,
         };
-        let retries = self.may_retry_with_more_space(&mut state, &end);
+        let retries = may_retry_with_more_space(&self.config, &mut state, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         (state.locks.shards, fan_out.args) = (command.shards, command.args);
         match end {
@@ -336,7 +298,7 @@ impl Core {
                 let context = RequestContext { meta, args: args.as_args(), reply_max, now };
                 self.block_on_shards(&mut state, index, conn, context);
                 self.ongoing.fan_outs[index as usize].args = args;
-                self.store_transaction(index, state);
+                self.ongoing.fan_outs.store_transaction(index, state);
             }
         }
     }
@@ -349,7 +311,7 @@ impl Core {
         if multi_step.overdraft.is_some() {
             return self.begin_multi_step(index, state, now);
         }
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.wait_for_memory(index, now);
     }
 
@@ -425,14 +387,14 @@ impl Core {
             self.ongoing
                 .jobs
                 .push(BackgroundJob { fan_out: index, task: JobTask::StoreDefinitions });
-            return self.store_transaction(index, state);
+            return self.ongoing.fan_outs.store_transaction(index, state);
         }
         self.commit_transaction(index, state, now);
     }
 
     /// Commits a flush once the index definitions have been persisted.
     pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: TurnTime) {
-        let mut state = self.take_transaction(index);
+        let mut state = self.ongoing.fan_outs.take_transaction(index);
         if let Err(line) = stored {
             let reply = &mut state.work.multi_step().reply;
             reply.clear();
@@ -486,5 +448,41 @@ fn is_two_phase(spec: &CommandSpec, steps: Option<MultiKeyPlan>) -> bool {
                     | MultiKeyPlan::BlockingMove
             )
         }
+    }
+}
+
+/// The destination database, and whether the command may overwrite.
+fn destination_of(
+    shard: &Shard,
+    context: &RequestContext<'_>,
+    steps: MultiKeyPlan,
+) -> Result<(DbId, bool), Error> {
+    match steps {
+        MultiKeyPlan::Copy => {
+            let options =
+                data::key::parse_copy(context.args, context.meta.db, shard.config().databases)?;
+            if options.db == context.meta.db && context.args.get(1) == context.args.get(2) {
+                return Err(Error::SameObject);
+            }
+            Ok((options.db, options.replace))
+        }
+        MultiKeyPlan::Move => {
+            Ok((context.meta.db, !context.meta.spec.traits.contains(CommandTraits::NO_OVERWRITE)))
+        }
+        MultiKeyPlan::SetAll => {
+            data::multi_key::may_set(context.meta.spec, context.args, context.now.unix, 0, 0)
+                .map(|_| (context.meta.db, true))
+        }
+        MultiKeyPlan::MoveItem => {
+            ListMove::parse(context.meta.spec, context.args).map(|_| (context.meta.db, true))
+        }
+        MultiKeyPlan::BlockingMove => {
+            ListMove::parse(context.meta.spec, context.args)?;
+            data::blocking::timeout(context.meta.spec, context.args)
+                .map(|_| (context.meta.db, true))
+        }
+        MultiKeyPlan::BlockingPop => data::blocking::timeout(context.meta.spec, context.args)
+            .map(|_| (context.meta.db, true)),
+        _ => Ok((context.meta.db, true)),
     }
 }

@@ -8,6 +8,7 @@ use eagle_shard::{error::POOL_FULL, memory::free_space::WriteSize, spec::MultiKe
 
 use super::{TransactionStage, TransactionState, driver::CommandEnd};
 use crate::{
+    config::Config,
     core::{Core, dispatch::context::RequestContext, locks::acquire::sum_by_shard},
     origin::{CoreId, TurnTime},
 };
@@ -43,21 +44,6 @@ impl Core {
         destination.map(|index| (owner(index), WriteSize::estimate(args))).into_iter().collect()
     }
 
-    /// Whether a command failed only because its result was larger than estimated.
-    pub(super) fn may_retry_with_more_space(
-        &self,
-        state: &mut TransactionState,
-        end: &CommandEnd,
-    ) -> bool {
-        let CommandEnd::Reply(reply) = end else { return false };
-        reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
-            && !state.is_nested
-            && self.config.eviction().policy.is_some()
-            && matches!(state.locks.write_estimates[..], [(_, part)] if part.is_estimate)
-            && state.work.multi_step().steps != Some(MultiKeyPlan::BlockingMove)
-            && state.work.multi_step().retries < RETRIES.len()
-    }
-
     /// Unlocks the keys of such a command, and locks them again with a larger reservation.
     pub(super) fn retry_with_more_space(
         &mut self,
@@ -80,7 +66,22 @@ impl Core {
         }
         state.locks.restart();
         state.stage = TransactionStage::Locking;
-        self.store_transaction(index, state);
+        self.ongoing.fan_outs.store_transaction(index, state);
         self.advance_transaction(index, now);
     }
+}
+
+/// Whether a command failed only because its result was larger than estimated.
+pub(super) fn may_retry_with_more_space(
+    config: &Config,
+    state: &mut TransactionState,
+    end: &CommandEnd,
+) -> bool {
+    let CommandEnd::Reply(reply) = end else { return false };
+    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
+        && !state.is_nested
+        && config.eviction().policy.is_some()
+        && matches!(state.locks.write_estimates[..], [(_, part)] if part.is_estimate)
+        && state.work.multi_step().steps != Some(MultiKeyPlan::BlockingMove)
+        && state.work.multi_step().retries < RETRIES.len()
 }

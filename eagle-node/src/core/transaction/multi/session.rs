@@ -6,7 +6,7 @@ use eagle_shard::{
     spec::{CommandSpec, CommandTraits},
 };
 
-use super::ExecStage;
+use super::{ExecStage, MultiState};
 use crate::{
     acl::log::DenialContext,
     core::{connection::Session, locks::acquire::LockedKeys},
@@ -14,6 +14,12 @@ use crate::{
 };
 
 impl Session {
+    /// `MULTI`: starts queueing requests.
+    pub(crate) fn begin_multi(&mut self) {
+        let is_asking = self.next_slot_check().is_asking();
+        self.transaction = Some(Box::new(MultiState { is_asking, ..MultiState::default() }));
+    }
+
     /// Whether requests are being queued for `EXEC`.
     #[inline]
     pub(crate) fn is_queueing(&self) -> bool {

@@ -14,6 +14,7 @@ use crate::{
         cluster::redirect::{self, SlotRedirect},
         connection::Session,
         dispatch::context::{DecodedRequest, DispatchFlow},
+        metrics::stats::CoreStats,
         transaction::key_analysis::{self, AllowedKeys},
     },
     origin::TurnTime,
@@ -46,25 +47,33 @@ impl Core {
         }
         let resolved = self.resolve_request(args.as_args());
         let FoundCommand::Command(row) = resolved.lookup else {
-            return self.refuse_call(None, "ERR Unknown Redis command called from script");
+            return refuse_call(
+                &mut self.metrics.stats,
+                None,
+                "ERR Unknown Redis command called from script",
+            );
         };
         if !row.spec.accepts_argc(args.as_args().len()) {
-            return self.refuse_call(
+            return refuse_call(
+                &mut self.metrics.stats,
                 Some(row),
                 "ERR Wrong number of args calling Redis command from script",
             );
         }
         if row.spec.flags.contains(CommandFlags::NOSCRIPT) {
-            return self
-                .refuse_call(Some(row), "ERR This Redis command is not allowed from script");
+            return refuse_call(
+                &mut self.metrics.stats,
+                Some(row),
+                "ERR This Redis command is not allowed from script",
+            );
         }
         if let Some(line) = self.script_call_error(session, row.spec) {
-            return self.refuse_call(Some(row), line);
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         if self.slots.is_some()
             && let Some(line) = self.script_slot_error(session, row.spec, args.as_args())
         {
-            return self.refuse_call(Some(row), line);
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         let script = session.script.as_mut()?;
         if let Some(keys) = &script.keys
@@ -76,7 +85,8 @@ impl Core {
         }
         script.has_visible_effects |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
         if script.is_read_only && (row.spec.writes() || pause::may_replicate(row.spec)) {
-            return self.refuse_call(
+            return refuse_call(
+                &mut self.metrics.stats,
                 Some(row),
                 "ERR Write commands are not allowed from read-only scripts.",
             );
@@ -89,7 +99,7 @@ impl Core {
             let mut line = String::new();
             error.write(&mut line);
             script.has_written = false;
-            return self.refuse_call(Some(row), &line);
+            return refuse_call(&mut self.metrics.stats, Some(row), &line);
         }
         self.begin_call(session, resolved, args, now)
     }
@@ -99,21 +109,24 @@ impl Core {
     fn on_undeclared_key(&mut self, session: &mut Session, row: &CommandRow) -> Option<Vec<u8>> {
         let script = session.script.as_mut()?;
         if !self.config.script_undeclared_keys {
-            return self.refuse_call(
+            return refuse_call(
+                &mut self.metrics.stats,
                 Some(row),
                 "ERR Script attempted to access a key that it did not declare",
             );
         }
         self.ongoing.scripts.mark_key_unsafe(&script.job);
         if script.has_visible_effects && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
-            return self.refuse_call(
+            return refuse_call(
+                &mut self.metrics.stats,
                 Some(row),
                 "ERR Script attempted to access a key without the tag of its keys, after it had \
                  written. See 'script-keys-share-tag'",
             );
         }
         if script.has_visible_effects {
-            return self.refuse_call(
+            return refuse_call(
+                &mut self.metrics.stats,
                 Some(row),
                 "ERR Script attempted to access a key that it did not declare, after it had \
                  written",
@@ -122,15 +135,6 @@ impl Core {
         script.needs_restart = true;
         self.ongoing.scripts.yielded.push(session.conn);
         None
-    }
-
-    /// Replies to a script's call with a rejection.
-    fn refuse_call(&mut self, row: Option<&CommandRow>, line: &str) -> Option<Vec<u8>> {
-        if let Some(row) = row {
-            self.metrics.stats.count_rejected(row);
-        }
-        self.metrics.stats.count_error(row, line);
-        error_reply(line)
     }
 
     /// The error if a script may not use a call's keys on this cluster node. Declared keys were
@@ -194,7 +198,7 @@ impl Core {
         if self.metrics.monitor.has_monitors()
             && let FoundCommand::Command(row) = resolved.lookup
         {
-            self.feed_monitors(session, row.spec, args.as_args(), now);
+            self.metrics.monitor.feed(session, row.spec, args.as_args(), now);
         }
         session.script.as_ref()?.engine.recycle_args(args);
         take_reply(session)
@@ -232,4 +236,13 @@ fn acl_check_cmd(session: &Session, args: Args<'_>, indexes: &IndexCatalog) -> O
     };
     let is_allowed = session.user.check(row, args, session.db, indexes).is_ok();
     Some(if is_allowed { b":1\r\n" } else { b":0\r\n" }.to_vec())
+}
+
+/// Replies to a script's call with a rejection.
+fn refuse_call(stats: &mut CoreStats, row: Option<&CommandRow>, line: &str) -> Option<Vec<u8>> {
+    if let Some(row) = row {
+        stats.count_rejected(row);
+    }
+    stats.count_error(row, line);
+    error_reply(line)
 }
