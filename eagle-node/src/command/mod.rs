@@ -78,8 +78,8 @@ const HANDLERS: [&[(&str, NodeHandler)]; 24] = [
     wait::HANDLERS,
 ];
 
-/// The handler of each command, by [`table::Row::index`]. `None` for commands that only shards
-/// execute.
+/// The handler of each command, by [`table::CommandRow::index`]. `None` for commands that only
+/// shards execute.
 ///
 /// # Panics
 /// If a node-level command has no handler.

@@ -15,7 +15,7 @@
 //!   writers compensate for the excess.
 //! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync,
 //!   an unstable transaction, a snapshot and evictable keys on other shards make it wait instead
-//!   (`core::blocked::write_stall`).
+//!   (`core::blocked::space`).
 
 use eagle_resp::Args;
 use eagle_shard::{

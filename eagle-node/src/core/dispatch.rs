@@ -4,6 +4,8 @@
 //! the keys on this shard are prefetched: first the buckets, then the slot words, then the records.
 //! A batch ends early if the connection has to wait at a barrier or for credit, or is closing.
 //! Requests that were decoded beyond that point are decoded again later.
+//!
+//! After the `checks`, a data command goes to `route` and a node command to `node_command`.
 
 pub(crate) mod checks;
 pub(crate) mod context;

@@ -92,7 +92,7 @@ impl Core {
             && !self.has_work()
     }
 
-    /// Runs a borrowed turn, which serves a [light](Message::is_light) message.
+    /// Runs a borrowed turn, which serves a [light](PeerMessage::is_light) message.
     ///
     /// Returns false if the core needs its own thread now: for its clients, a timer, or for
     /// `actions` other than messages and the replication stream.

@@ -3,7 +3,7 @@
 //! [`event`]).
 //!
 //! ```text
-//!  Received ─▶ decode a batch ─▶ prefetch ─▶ dispatch each ─┬─ own shard ──────▶ Shard::execute ─▶ Replies
+//!  Received ─▶ decode a batch ─▶ prefetch ─▶ dispatch each ─┬─ own shard ──────▶ Shard::execute ─▶ ReplyQueue
 //!  (connection)                  (batch)     (dispatch)     ├─ another shard ──▶ request to its core (rpc)
 //!                                                           └─ several shards ─▶ fan-out, or coordinator (transaction)
 //!  Message ─▶ requests: prefetch, execute, respond when durable; responses: fill the reply slot (rpc)
@@ -439,13 +439,13 @@ impl Core {
         timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
 
-    /// Background work is due: the runtime may send `Event::Background`.
+    /// Background work is due: the runtime may send `CoreEvent::Background`.
     #[must_use]
     pub fn background_due(&self) -> bool {
         self.background_due
     }
 
-    /// After `Event::Drain`: whether all received requests were served and their replies sent.
+    /// After `CoreEvent::Drain`: whether all received requests were served and their replies sent.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.draining

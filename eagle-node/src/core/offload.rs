@@ -6,7 +6,7 @@
 //!                                                     slices     a thread   slices
 //! ```
 //!
-//! [`eagle_shard::offload_request`] describes each step. In each turn, the core runs one slice of
+//! [`eagle_shard::offload`] describes each step. In each turn, the core runs one slice of
 //! each such command. The client's later commands for this shard wait, as they would for a lock.
 //!
 //! A command leaves the queue when its core has a free slot and there is memory for its copy

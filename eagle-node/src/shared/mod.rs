@@ -1,5 +1,6 @@
-//! The state that a node's cores share: a few counters and the published configuration. An ordinary
-//! command writes none of it.
+//! The state that a node's cores share: the published configuration, libraries and index
+//! definitions; the memory budgets; counters; and the state of loading, snapshots, replication and
+//! the cluster.
 
 pub mod budget;
 pub mod client_memory;

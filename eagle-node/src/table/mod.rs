@@ -132,7 +132,7 @@ pub fn all_rows() -> impl Iterator<Item = &'static CommandRow> {
     rows().flat_map(|row| std::iter::once(row).chain(&row.subcommands))
 }
 
-/// The number of rows, including subcommands: one more than the highest [`Row::index`].
+/// The number of rows, including subcommands: one more than the highest [`CommandRow::index`].
 #[must_use]
 pub fn row_count() -> usize {
     usize::from(TABLE.count)

@@ -20,7 +20,7 @@ const NAME_LEN_MAX: usize = 32;
 pub struct SpecLookup {
     /// The slots of the table. Their number is a power of two.
     slots: Box<[LookupEntry]>,
-    /// The shift that turns a hash into an index of this table; see [`place`].
+    /// The shift that turns a hash into an index of this table; see [`home_slot`].
     shift: u32,
 }
 

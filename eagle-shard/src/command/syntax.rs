@@ -22,8 +22,8 @@
 //! | `@1.2.3`           | after a word, a token or the name of a group: the version that added it  |
 //!
 //! [`format_syntax`] formats a tree in the plain notation of the command reference, and
-//! [`crate::command::describe::docs`] as `COMMAND DOCS` does. Tests generate random commands from
-//! it.
+//! [`crate::command::describe::write_docs`] as `COMMAND DOCS` does. Tests generate random commands
+//! from it.
 //!
 //! Specs are part of the program, so a syntax error in one is a panic, and a test parses them all.
 

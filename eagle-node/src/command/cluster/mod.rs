@@ -1,8 +1,9 @@
 //! The CLUSTER command, and the cluster flags of a connection (ASKING, READONLY, READWRITE).
 //!
 //! `show` replies from the published topology, `change` proposes changes to the control plane, and
-//! `keys` inspects the keys of slots. Without `cluster-enabled` all are rejected, as in a
-//! standalone Redis: tools rely on that error to proceed.
+//! `migration` starts and cancels slot migrations. `keys` and `scan` inspect the keys of slots.
+//! Without `cluster-enabled` all are rejected, as in a standalone Redis: tools rely on that error
+//! to proceed.
 
 mod change;
 mod error;

@@ -14,7 +14,7 @@
 //!
 //! A pause ends at its timeout, which the core checks each turn (about ten times a second when
 //! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
-//! have disconnected ([`crate::core::blocked::unblock_by_id`]). At shutdown, clients stopped by
+//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by
 //! `CLIENT PAUSE` are closed without a reply.
 //!
 //! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can

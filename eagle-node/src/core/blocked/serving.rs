@@ -1,7 +1,7 @@
 //! Serves clients that are blocked on keys, once those keys are ready.
 //!
 //! ```text
-//!  client's core: fan-out ── Await ─▶ the keys' core: executes ─▶ data available: the reply
+//!  client's core ─── RunBlocking ───▶ the keys' core: executes ─▶ data available: the reply
 //!         ▲                                      │ no data: the client blocks, and the response is empty
 //!         │                                      ▼
 //!         └────────── Unblocked ── a key is ready, the timeout expires, or the client disconnects

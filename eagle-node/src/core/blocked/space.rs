@@ -14,7 +14,7 @@
 //! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
 //! it.
 //!
-//! Writers wait as if a reader had locked all keys ([`crate::core::lock_count::table`]), so each
+//! Writers wait as if a reader had locked all keys ([`crate::core::locks::table`]), so each
 //! client's requests stay in order.
 
 use ahash::AHashMap;

@@ -2,7 +2,7 @@
 //! acknowledged the client's writes (`WAIT`).
 //!
 //! ```text
-//!  WAIT ─▶ Acks ─▶ Actions::acks    all cores report ─▶ merge ─┬─▶ enough: the reply
+//!  WAIT ─▶ CoreActions::acks        all cores report ─▶ merge ─┬─▶ enough: the reply
 //!                                                              └─▶ DelayedReplies ─▶ enough, or timeout: the reply
 //! ```
 //!

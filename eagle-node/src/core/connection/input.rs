@@ -5,9 +5,9 @@
 //! request is executed. So a megabyte value is not copied out of the shared receive buffers.
 //!
 //! ```text
-//!  piece ──extend──▶ partial request ──expect(need)──▶ lend_rest ──▶ kernel ──▶ take_rest
-//!                                                          ▲                        │
-//!                                                          └───── still partial ◀───┘──▶ executed
+//!  extend ─▶ partial request ─▶ set_needed ─▶ lend_for_receive ─▶ kernel ─▶ finish_receive
+//!                                                    ▲                         │
+//!                                                    └───── still partial ◀────┴─▶ executed
 //! ```
 
 /// Bytes of a request that must have arrived before capacity is reserved for the rest.

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!  client-output-buffer-limit normal ─┐
-//!  maxmemory-clients                 ─┼─▶ the smallest that is set ─▶ Reply::within ─▶ truncated? ─▶ disconnect
-//!  half of the memory, 4 GiB         ─┘                              (any command, on any core)
+//!  maxmemory-clients                 ─┼─▶ the smallest that is set ─▶ Reply::with_limit ─▶ truncated? ─▶ disconnect
+//!  half of the memory, 4 GiB         ─┘                               (any command, on any core)
 //! ```
 //!
 //! The encoder enforces the limit, so no command can bypass it. Another core that encodes the reply

@@ -109,7 +109,7 @@ impl Core {
     }
 
     /// Lends out the buffer of a partial large request, with the number of bytes to receive into
-    /// it. [`crate::core::event::Event::Filled`] returns the buffer.
+    /// it. [`crate::core::event::CoreEvent::Filled`] returns the buffer.
     pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
         let waits = session.close_state == CloseState::Open

@@ -9,7 +9,7 @@
 //!
 //! Once the whole request has arrived, the input is *collapsed*: it holds the request with only the
 //! first chunk in place of the string. That request runs like any other, and picks up the remaining
-//! chunks ([`eagle_shard::value::arriving`]).
+//! chunks ([`eagle_shard::value::incoming`]).
 //!
 //! Requests that are queued or copied need all their arguments: in a transaction, for `MONITOR` and
 //! for replicas. For these the request is *reassembled* first.

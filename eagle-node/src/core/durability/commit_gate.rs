@@ -41,7 +41,7 @@ pub enum CommitMode {
     /// No report is needed, and replies are sent immediately. Either each commit is durable at once
     /// (persistent memory), or there is no pool and replies promise nothing.
     Immediate,
-    /// The runtime or the simulator reports it with `Event::StorageDone`.
+    /// The runtime or the simulator reports it with `CoreEvent::StorageDone`.
     Reported,
 }
 

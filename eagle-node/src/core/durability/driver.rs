@@ -77,7 +77,7 @@ impl Core {
         self.durability.is_node_loading()
     }
 
-    /// Whether the core needs [`crate::core::event::Event::Load`] to load the next slice.
+    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load the next slice.
     #[inline]
     #[must_use]
     pub fn is_loading(&self) -> bool {

@@ -35,7 +35,7 @@ impl RecoveryPhase {
 }
 
 impl DurabilityState {
-    /// Whether the core needs [`crate::core::event::Event::Load`] to load the next slice.
+    /// Whether the core needs [`crate::core::event::CoreEvent::Load`] to load the next slice.
     pub(crate) fn is_loading(&self) -> bool {
         self.recovery == RecoveryPhase::Loading
     }

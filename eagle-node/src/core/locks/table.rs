@@ -12,7 +12,7 @@
 //! - A single-shard command that may access any key (`SCAN`, `SORT ... BY`) waits in the same way,
 //!   but locks nothing.
 //! - A request that finds a key locked waits here, or is refused if it is a try-lock
-//!   (`takes_locks::acquire`). Later requests from its connection to this shard queue after it.
+//!   (`locks::acquire`). Later requests from its connection to this shard queue after it.
 //!
 //! Keys are locked by hash, across all databases. A hash collision only causes needless waiting.
 //! While nothing is locked, the check costs one flag read, and otherwise one table lookup.

@@ -33,7 +33,7 @@ pub(crate) struct CoreMetrics {
     pub times: CallTimes,
     /// Its `MONITOR` state.
     pub monitor: MonitorState,
-    /// Its logs of slow or large commands, indexed by [`slowlog::Kind`].
+    /// Its logs of slow or large commands, indexed by [`slowlog::CommandLogKind`].
     pub logs: [CommandLog; 3],
     /// The cost of commands per key, while hot key tracking is on.
     pub hot_keys: HotKeys,

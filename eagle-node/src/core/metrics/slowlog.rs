@@ -83,7 +83,7 @@ pub struct CommandLogEntry {
     pub unix_s: u64,
     /// Its duration in microseconds, or its size in bytes.
     pub amount: u64,
-    /// Its arguments, as truncated by [`words`].
+    /// Its arguments, as truncated by [`logged_args`].
     pub args: Vec<Vec<u8>>,
     /// The client's address; empty if it had disconnected.
     pub client: String,

@@ -76,7 +76,7 @@ pub struct CoreStats {
     pub evicted_clients: u64,
     /// Connections closed because their unexecuted requests exceeded a limit.
     pub closed_by_input: u64,
-    /// Denied commands and logins, by [`acl::log::Reason`].
+    /// Denied commands and logins, by [`acl::log::DenialReason`].
     pub denied: [u64; acl::log::REASON_COUNT],
     /// The number of socket reads.
     pub reads: u64,

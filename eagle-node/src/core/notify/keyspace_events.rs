@@ -1,7 +1,7 @@
 //! Routes key changes from the shards to the clients that need them.
 //!
 //! ```text
-//!  Shard::changed ─▶ notification ─┬─▶ transactions that watch the key        (watch)
+//!  a key changes  ─▶ notification ─┬─▶ transactions that watch the key        (watch)
 //!   (the key's core)               ├─▶ clients that are blocked on the key    (blocked)
 //!                                  ├─▶ clients that cache the key             (tracking)
 //!                                  └─▶ PeerEvents ─▶ cores with subscribers ─▶ publish_events ─▶ channels

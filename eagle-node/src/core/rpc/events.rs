@@ -1,6 +1,6 @@
 //! One-way events between cores: key changes, and changes in their clients' subscriptions.
 //!
-//! They travel in the turn's [`Message`](super::message::Message) and are handled before its
+//! They travel in the turn's [message](super::message::PeerMessage) and are handled before its
 //! requests. They have no response, so nothing waits for them. If a core does not consume them,
 //! they are dropped beyond `EVENTS_BYTES_MAX`. The core then learns that some are missing, and so
 //! do its clients.
@@ -23,7 +23,7 @@ pub(crate) enum PeerEvent {
     /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
     Keyspace { sequence: u64, event: &'static str },
     /// The same for fields of a hash. The key is in the format of
-    /// [`eagle_shard::keyspace::change::Named`].
+    /// [`eagle_shard::keyspace::change::ChangedFields`].
     Fields { sequence: u64, event: &'static str },
     /// A client's cached copy of the key is stale. The last field is the client that changed the
     /// key.

@@ -77,7 +77,7 @@ pub(crate) struct GatedResponse {
     /// blocked.
     pub request_bytes: Option<usize>,
     pub durable_position: DurablePosition,
-    /// See [`Outcome::Unreplicated`](super::message::Outcome).
+    /// See [`super::message::RequestOutcome::Unreplicated`].
     pub is_unreplicated: bool,
     pub bytes: Vec<u8>,
     /// If not empty, the response in pieces, instead of `bytes`.

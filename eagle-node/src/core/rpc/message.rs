@@ -88,7 +88,7 @@ pub enum RequestKind {
     Prepare,
     /// Another shard could not write its part of the connection's transaction. No response.
     Abort,
-    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock_by_id`]).
+    /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]).
     /// No response.
     StopWaiting,
     /// The connection no longer watches any keys. No response.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - The coordinator is the client's core. It logs no decision: after a crash, the markers of all
-//!   shards decide the outcome ([`eagle_shard::persistence::recovery::decide`]).
+//!   shards decide the outcome ([`eagle_shard::persistence::recovery::decide_transactions`]).
 //! - A shard tags the records of each command with a transaction marker
 //!   ([`eagle_pmem::TransactionMark`]). Its last marker is the *prepare* record, which lists all
 //!   shards that have written.

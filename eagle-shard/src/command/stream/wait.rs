@@ -1,6 +1,6 @@
 //! `BLOCK` for stream reads: a client blocks until a stream has an entry for it.
 //!
-//! The handler of `XREAD` writes the timeout reply ([`crate::command::waiting`]), and the node
+//! The handler of `XREAD` writes the timeout reply ([`crate::command::blocking`]), and the node
 //! retries when a stream changes. It first runs [`CHECK_READY`] to check whether a retry would
 //! succeed, because many clients may block on the same stream, and a group read is a write.
 
