@@ -26,13 +26,14 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::{list::lmove, stream::wait},
     keyspace::change::KeyChange,
+    shard::Shard,
     spec::{CommandRoute, MultiKeyPlan},
 };
 
 use crate::{
     core::{
         Core,
-        blocked::keys::{BlockedClient, DbKey},
+        blocked::keys::{BlockedClient, BlockedClients, DbKey},
         cluster::redirect,
         dispatch::{
             context::{RequestContext, RequestMeta, copy_args},
@@ -91,6 +92,15 @@ impl OngoingWork {
     }
 }
 
+impl BlockedClients {
+    /// Handles a change that may make a key ready.
+    #[cold]
+    pub(crate) fn signal_key_change(&mut self, shard: &Shard, change: KeyChange<'_>) {
+        let kind = |db, key: &[u8]| shard.type_of(db, shard.key(key), UnixMs(0));
+        self.signal_change(change, kind);
+    }
+}
+
 impl Core {
     /// Blocks a client because its keys have no data for it.
     pub(crate) fn block_client(
@@ -145,14 +155,6 @@ impl Core {
         // The keys may have been created since the command was tried.
         self.ongoing.blocked.signal_newest_waiter();
         self.serve_ready_keys(context.now);
-    }
-
-    /// Handles a change that may make a key ready.
-    #[cold]
-    pub(crate) fn signal_key_change(&mut self, change: KeyChange<'_>) {
-        let shard = &self.shard;
-        let kind = |db, key: &[u8]| shard.type_of(db, shard.key(key), UnixMs(0));
-        self.ongoing.blocked.signal_change(change, kind);
     }
 
     /// Serves the clients blocked on ready keys, one key at a time. If a client moves an item to

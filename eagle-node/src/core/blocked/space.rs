@@ -99,6 +99,20 @@ impl WriteStall {
     pub(crate) fn lock_count(&self) -> u32 {
         u32::from(self.since_us.is_some())
     }
+
+    /// Lets a transaction's command use its reserved space, until `is_space_reserved` is cleared.
+    pub(crate) fn use_reserved_space(
+        &mut self,
+        shard: &mut Shard,
+        client: ClientId,
+        context: &RequestContext<'_>,
+    ) {
+        let written = WriteSize::by_key(context.meta.spec, context.args);
+        let bytes = written.map(|part| part.bytes).sum();
+        let reserved = self.release_reserved(client, bytes);
+        shard.release_part(reserved);
+        shard.is_space_reserved = reserved > 0;
+    }
 }
 
 impl Core {
@@ -123,15 +137,6 @@ impl Core {
                 !self.ongoing.write_stall.has_timed_out && !self.shard.has_incoming_string();
             self.stall_writers_if(waits, now)
         }
-    }
-
-    /// Lets a transaction's command use its reserved space, until `is_space_reserved` is cleared.
-    pub(crate) fn use_reserved_space(&mut self, client: ClientId, context: &RequestContext<'_>) {
-        let written = WriteSize::by_key(context.meta.spec, context.args);
-        let bytes = written.map(|part| part.bytes).sum();
-        let reserved = self.ongoing.write_stall.release_reserved(client, bytes);
-        self.shard.release_part(reserved);
-        self.shard.is_space_reserved = reserved > 0;
     }
 
     /// Stalls all writers if `waits`. Returns `waits`.

@@ -204,7 +204,7 @@ impl Core {
             && context.meta.spec.writes()
             && self.ongoing.write_stall.has_reservations()
         {
-            self.use_reserved_space(client, context);
+            self.ongoing.write_stall.use_reserved_space(&mut self.shard, client, context);
         }
         let block_ms = run(&mut self.shard, &mut call, options);
         self.shard.is_space_reserved = false;

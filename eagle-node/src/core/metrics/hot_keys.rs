@@ -18,6 +18,7 @@ use eagle_resp::Args;
 use eagle_shard::{
     call::DbId,
     dash::DashCursor,
+    shard::Shard,
     slot::{SLOT_COUNT, SlotId},
     spec::CommandSpec,
 };
@@ -311,6 +312,36 @@ impl HotKeys {
             }
         }
     }
+
+    fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
+        let Some(for_page) = &mut self.for_page else {
+            return;
+        };
+        let largest = &mut for_page.1;
+        let (mut measured, mut buckets) = (0, 0);
+        while measured < KEYS_PER_TICK && buckets < KEYS_PER_TICK {
+            let (db, cursor) = largest.cursor;
+            let next = shard.scan_sizes(
+                db,
+                cursor.unwrap_or(DashCursor::START),
+                now.unix,
+                |key, kind, bytes| {
+                    measured += 1;
+                    LargestKeyScan::record(&mut largest.current, db, (key, kind, bytes as u64));
+                },
+            );
+            buckets += 1;
+            largest.cursor = (db, Some(next));
+            if next == DashCursor::START {
+                largest.cursor = (DbId(db.0 + 1), None);
+                if db.0 + 1 >= shard.databases_used() {
+                    largest.cursor = (DbId(0), None);
+                    largest.previous = std::mem::take(&mut largest.current);
+                    return;
+                }
+            }
+        }
+    }
 }
 
 /// The key stats for the status page.
@@ -414,37 +445,7 @@ impl Core {
             self.metrics.reconfigure_timing(&self.config);
         }
         if is_shown {
-            self.scan_key_sizes(now);
-        }
-    }
-
-    fn scan_key_sizes(&mut self, now: TurnTime) {
-        let (Some(for_page), shard) = (&mut self.metrics.hot_keys.for_page, &self.shard) else {
-            return;
-        };
-        let largest = &mut for_page.1;
-        let (mut measured, mut buckets) = (0, 0);
-        while measured < KEYS_PER_TICK && buckets < KEYS_PER_TICK {
-            let (db, cursor) = largest.cursor;
-            let next = shard.scan_sizes(
-                db,
-                cursor.unwrap_or(DashCursor::START),
-                now.unix,
-                |key, kind, bytes| {
-                    measured += 1;
-                    LargestKeyScan::record(&mut largest.current, db, (key, kind, bytes as u64));
-                },
-            );
-            buckets += 1;
-            largest.cursor = (db, Some(next));
-            if next == DashCursor::START {
-                largest.cursor = (DbId(db.0 + 1), None);
-                if db.0 + 1 >= shard.databases_used() {
-                    largest.cursor = (DbId(0), None);
-                    largest.previous = std::mem::take(&mut largest.current);
-                    return;
-                }
-            }
+            self.metrics.hot_keys.scan_key_sizes(&self.shard, now);
         }
     }
 }

@@ -150,10 +150,10 @@ impl Core {
         let published = self.ongoing.keyspace_events.notify_flags.classes();
         for change in changes.iter() {
             if !self.ongoing.blocked.is_empty() && change.event.class != EventClass::SUBKEYS {
-                self.signal_key_change(change);
+                self.ongoing.blocked.signal_key_change(&self.shard, change);
             }
             if change.event.class.contains(EventClass::CHANGE) {
-                self.touch_watched_key(change);
+                self.ongoing.watched.touch_key(&self.shard, change);
                 self.invalidate_key(change);
             }
             if published.intersects(change.event.class)

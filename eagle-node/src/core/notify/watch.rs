@@ -12,6 +12,7 @@ use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
     keyspace::change::{KeyChange, KeyEvent},
+    shard::Shard,
     slot::{SlotBits, SlotId},
 };
 
@@ -119,6 +120,47 @@ impl WatchedKeys {
         let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
         lost.flat_map(|(_, watches)| watches).for_each(|watch| watch.is_dirty = true);
     }
+
+    /// Whether a key that a client watches has changed, expired or been evicted.
+    pub(crate) fn has_dirty_watch(
+        &self,
+        shard: &Shard,
+        client: (CoreId, ConnId),
+        now: TurnTime,
+    ) -> bool {
+        let keys = self.by_client.get(&client).into_iter().flatten();
+        keys.flat_map(|key| {
+            let watches = self.by_key.get(key).map_or(&[][..], Vec::as_slice);
+            watches.iter().filter(|watch| watch.client == client).map(move |watch| (key, watch))
+        })
+        .any(|(key, watch)| {
+            let exists = shard.is_visible(watch.db, shard.key(key), now.unix);
+            watch.is_dirty || watch.existed != exists
+        })
+    }
+
+    /// Marks the watches on a changed key as dirty.
+    pub(crate) fn touch_key(&mut self, shard: &Shard, change: KeyChange<'_>) {
+        if self.is_empty() {
+            return;
+        }
+        if change.event != KeyEvent::FLUSHED && change.event != KeyEvent::SWAPPED {
+            let watches = self.by_key.get_mut(change.key).into_iter().flatten();
+            // If a key had expired before the watch, its removal is no change.
+            let is_change = |watch: &&mut KeyWatch| {
+                watch.db == change.db && (watch.existed || change.event != KeyEvent::EXPIRED)
+            };
+            watches.filter(is_change).for_each(|watch| watch.is_dirty = true);
+            return;
+        }
+        // When a whole database changes, only keys that existed before or exist now have changed.
+        for (key, watches) in &mut self.by_key {
+            for watch in watches.iter_mut().filter(|watch| watch.db == change.db && !watch.is_dirty)
+            {
+                watch.is_dirty = watch.existed || shard.contains_key(watch.db, shard.key(key));
+            }
+        }
+    }
 }
 
 impl Core {
@@ -150,45 +192,6 @@ impl Core {
         });
         watched.by_client.entry(client).or_default().push(key.into());
         self.update_change_filter();
-    }
-
-    /// Marks the watches on a changed key as dirty.
-    pub(crate) fn touch_watched_key(&mut self, change: KeyChange<'_>) {
-        if self.ongoing.watched.is_empty() {
-            return;
-        }
-        if change.event != KeyEvent::FLUSHED && change.event != KeyEvent::SWAPPED {
-            let watches = self.ongoing.watched.by_key.get_mut(change.key).into_iter().flatten();
-            // If a key had expired before the watch, its removal is no change.
-            let is_change = |watch: &&mut KeyWatch| {
-                watch.db == change.db && (watch.existed || change.event != KeyEvent::EXPIRED)
-            };
-            watches.filter(is_change).for_each(|watch| watch.is_dirty = true);
-            return;
-        }
-        // When a whole database changes, only keys that existed before or exist now have changed.
-        let mut by_key = std::mem::take(&mut self.ongoing.watched.by_key);
-        for (key, watches) in &mut by_key {
-            for watch in watches.iter_mut().filter(|watch| watch.db == change.db && !watch.is_dirty)
-            {
-                watch.is_dirty =
-                    watch.existed || self.shard.contains_key(watch.db, self.shard.key(key));
-            }
-        }
-        self.ongoing.watched.by_key = by_key;
-    }
-
-    /// Whether a key that a client watches has changed, expired or been evicted.
-    pub(crate) fn has_dirty_watch(&self, client: (CoreId, ConnId), now: TurnTime) -> bool {
-        let keys = self.ongoing.watched.by_client.get(&client).into_iter().flatten();
-        keys.flat_map(|key| {
-            let watches = self.ongoing.watched.by_key.get(key).map_or(&[][..], Vec::as_slice);
-            watches.iter().filter(|watch| watch.client == client).map(move |watch| (key, watch))
-        })
-        .any(|(key, watch)| {
-            let exists = self.shard.is_visible(watch.db, self.shard.key(key), now.unix);
-            watch.is_dirty || watch.existed != exists
-        })
     }
 
     /// Drops a client's watches on this shard.

@@ -413,7 +413,7 @@ impl Core {
         let estimate = ((from, request.conn), request.meta.write_estimate);
         let error = if writes { self.reserve_for_transaction(Some(estimate)) } else { None };
         let is_watch_dirty = !self.ongoing.watched.is_empty()
-            && self.has_dirty_watch((from, request.conn), context.now);
+            && self.ongoing.watched.has_dirty_watch(&self.shard, (from, request.conn), context.now);
         let redirect = request.meta.key.and_then(|key| {
             self.redirect_for_slot(
                 request.meta.spec,
