@@ -53,7 +53,7 @@ pub struct CommandSpec {
     pub since: &'static str,
     /// As in the command reference, or empty.
     pub complexity: &'static str,
-    /// What `complexity` says about the running time of a shard command, for code that depends on it.
+    /// The running time of a shard command, for code. It must agree with `complexity`.
     pub time_class: TimeClass,
     /// One sentence, as in the command reference.
     pub summary: &'static str,

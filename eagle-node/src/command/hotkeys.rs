@@ -82,13 +82,13 @@ fn parse_start(args: Args<'_>) -> Result<HotKeyOptions, Error> {
     while let Some(arg) = options.next() {
         match arg {
             _ if is(arg, "COUNT") => {
-                settings.count = parse_bounded(&mut options, 1, COUNT_MAX)? as usize
+                settings.count = parse_bounded(&mut options, 1, COUNT_MAX)? as usize;
             }
             _ if is(arg, "DURATION") => {
-                settings.duration_s = parse_bounded(&mut options, 1, i64::MAX)?
+                settings.duration_s = parse_bounded(&mut options, 1, i64::MAX)?;
             }
             _ if is(arg, "SAMPLE") => {
-                settings.sample_ratio = parse_bounded(&mut options, 1, i64::MAX)?
+                settings.sample_ratio = parse_bounded(&mut options, 1, i64::MAX)?;
             }
             _ if is(arg, "SLOTS") => {
                 for _ in 0..parse_bounded(&mut options, 1, i64::from(u16::MAX))? {

@@ -268,7 +268,7 @@ impl Core {
             CoreEvent::EndOfStream { conn } => self.on_end_of_stream(conn),
             CoreEvent::Disconnected { conn } => self.on_disconnected(conn),
             CoreEvent::StorageDone { operation: object_and_user, result } => {
-                self.on_storage_io(object_and_user, result, now)
+                self.on_storage_io(object_and_user, result, now);
             }
             CoreEvent::CheckpointDone { result } => self.on_checkpoint_io(result, now),
             CoreEvent::ReadDone { bytes } => self.on_scrub_read(bytes, now),
@@ -277,7 +277,7 @@ impl Core {
             CoreEvent::Background { units, idle } => self.run_background_work(units, idle, now),
             CoreEvent::JobDone { fan_out, result } => self.on_job_done(fan_out, result, now),
             CoreEvent::PauseWrites(purpose, true) => {
-                self.pause(purpose, PauseMode::Writes, u64::MAX, now)
+                self.pause(purpose, PauseMode::Writes, u64::MAX, now);
             }
             CoreEvent::PauseWrites(purpose, false) => {
                 self.unpause(purpose, now);

@@ -14,7 +14,7 @@
 //! - [`list`]: lists; [`sorted_set`]: sorted sets;
 //! - [`geo`]: geospatial commands on sorted sets;
 //! - [`blocking`]: blocking commands for lists and sorted sets;
-//! - [`stream`]: streams;
+//! - [`stream`]: streams and consumer groups;
 //! - [`json`]: JSON documents;
 //! - [`sort`]: `SORT` for lists, sets and sorted sets;
 //! - [`dump`]: values in Redis' serialization format;

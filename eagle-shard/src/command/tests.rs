@@ -62,6 +62,7 @@ fn all_specs_are_complete() {
 
 #[test]
 fn time_class_agrees_with_complexity() {
+    // "O(1)" alone is constant time. With a qualification after it, the time is nearly constant.
     let internal = [&COMBINE, &COMPUTE, &FETCH, &ABANDON, &COPY, &CUT, &EXPORT, &IMPORT, &MOVED];
     let steps = [&CHECK_JSON, &SHARD_SEARCH, &SCAN, &RANDOM, &sort::VALUES];
     let stream_steps = [&stream::read::CHECK, &stream::wait::CHECK_READY, &stream::wait::LAST_ID];

@@ -289,7 +289,7 @@ impl Core {
         self.release_stale_write_pause();
         match (holds, is_held) {
             (true, false) => {
-                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now)
+                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now);
             }
             (false, true) => self.unpause(PausePurpose::FinalSnapshot, now),
             _ => {}

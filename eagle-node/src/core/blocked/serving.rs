@@ -234,7 +234,7 @@ impl Core {
         match done {
             Ok(ExecOutcome { block_ms: Some(_), .. }) => {}
             Ok(ExecOutcome { durable_position, .. }) => {
-                self.reply_to_waiter(waiter_id, reply, durable_position)
+                self.reply_to_waiter(waiter_id, reply, durable_position);
             }
             Err(NoReply::Truncated) => self.unblock_waiter(waiter_id, WakeReason::Truncated, &[]),
             Err(NoReply::Stalled | NoReply::NeedsOffload) => return false,

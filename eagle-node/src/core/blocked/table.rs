@@ -86,7 +86,7 @@ impl Core {
                 match parked {
                     ParkedEntry::Command(fan_out) => self.advance_fan_out(fan_out, now),
                     ParkedEntry::Client(conn, stop_reason) => {
-                        self.sessions.resume_session(conn, stop_reason)
+                        self.sessions.resume_session(conn, stop_reason);
                     }
                 }
             }

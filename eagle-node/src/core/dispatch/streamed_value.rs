@@ -185,7 +185,7 @@ impl Core {
             match added {
                 Ok(ChunkProgress::Written(0)) => break,
                 Ok(ChunkProgress::Written(written)) if buffered > 0 => {
-                    session.input.remove_range(first_end, written)
+                    session.input.remove_range(first_end, written);
                 }
                 Ok(ChunkProgress::Written(written)) => {
                     received += written;

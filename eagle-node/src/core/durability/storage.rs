@@ -169,7 +169,7 @@ impl StorageOperations {
     ) {
         match durable_position.level {
             DurabilityLevel::Synced => {
-                self.sync_wanted = self.sync_wanted.max(durable_position.position)
+                self.sync_wanted = self.sync_wanted.max(durable_position.position);
             }
             DurabilityLevel::Written => {
                 self.next_is_urgent |= durable_position.position > self.started_position(reached);

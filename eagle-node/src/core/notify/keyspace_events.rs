@@ -193,7 +193,7 @@ impl Core {
                     self.ongoing.keyspace_events.pending.push(waiting);
                 }
                 PeerEvent::NameUse { kind, is_added } => {
-                    self.ongoing.keyspace_events.count_name(kind, key, is_added)
+                    self.ongoing.keyspace_events.count_name(kind, key, is_added);
                 }
                 PeerEvent::Invalidate(conn, writer) => self.deliver_invalidation(conn, writer, key),
                 PeerEvent::Changed(writer) => self.ongoing.tracked.record_change(key, writer),

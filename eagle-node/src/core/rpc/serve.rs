@@ -52,6 +52,13 @@ impl PeerLinks {
         });
     }
 
+    /// Responds to a request that may not wait for its locked keys.
+    fn respond_would_block(&mut self, to: CoreId, request_id: RequestId, request_bytes: usize) {
+        self.links[to.index()].outbox.response_bytes().extend_from_slice(WOULD_BLOCK);
+        let outcome = RequestOutcome::Reply { len: WOULD_BLOCK.len() };
+        self.respond(to, request_id, request_bytes, outcome);
+    }
+
     /// The response bytes produced for a core since the count was `before`.
     fn response_bytes_since(&mut self, from: CoreId, before: usize) -> usize {
         // The outbox may have started another message.
@@ -227,13 +234,13 @@ impl Core {
         };
         match request.kind {
             RequestKind::Busy | RequestKind::BusyAll => {
-                self.on_busy_notice(from, request, &context)
+                self.on_busy_notice(from, request, &context);
             }
             RequestKind::Unlock | RequestKind::UnlockAll => {
                 self.serve_unlock(from, request, &context, now);
             }
             RequestKind::Begin => {
-                self.ongoing.transactions.begin_participant(from, request.conn, args)
+                self.ongoing.transactions.begin_participant(from, request.conn, args);
             }
             RequestKind::Prepare => self.respond_prepared(from, request, args),
             RequestKind::Abort => self.on_commit_failed(),
@@ -264,16 +271,7 @@ impl Core {
             | RequestKind::Read
             | RequestKind::ReadAll => {
                 if self.must_wait(from, request, &context) {
-                    self.peers.links[from.index()]
-                        .outbox
-                        .response_bytes()
-                        .extend_from_slice(WOULD_BLOCK);
-                    self.peers.respond(
-                        from,
-                        request.request_id,
-                        args.bytes_len(),
-                        RequestOutcome::Reply { len: WOULD_BLOCK.len() },
-                    );
+                    self.peers.respond_would_block(from, request.request_id, args.bytes_len());
                 } else {
                     self.serve_now(from, request, &context);
                 }

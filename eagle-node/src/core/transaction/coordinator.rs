@@ -125,7 +125,7 @@ impl Core {
             }
             (TransactionStage::Running, _) => self.on_batch_read(index, state, now),
             (TransactionStage::Blocked, _) => {
-                self.retry_blocked_command(index, state, responses, now)
+                self.retry_blocked_command(index, state, responses, now);
             }
             (TransactionStage::Preparing, _) => self.conclude_transaction(index, *state, now),
         }
@@ -173,7 +173,7 @@ impl Core {
         }
         match state.work {
             TransactionWork::MultiStep(function) => {
-                self.reply_to_multi_step(fan_out, function, now)
+                self.reply_to_multi_step(fan_out, function, now);
             }
             TransactionWork::Parts(batch) => self.reply_to_parts(&fan_out, &batch, now),
             TransactionWork::Requests => self.reply_to_requests(&fan_out, now),

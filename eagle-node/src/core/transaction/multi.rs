@@ -458,13 +458,8 @@ impl Core {
             _ => {
                 match error_reply {
                     Some(line) => {
-                        refuse_transaction(
-                            &mut self.metrics.stats,
-                            fan_out.meta.spec,
-                            &line,
-                            is_plain,
-                            &mut reply,
-                        );
+                        let stats = &mut self.metrics.stats;
+                        refuse_transaction(stats, fan_out.meta.spec, &line, is_plain, &mut reply);
                     }
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }

@@ -295,7 +295,7 @@ impl GeoQuery {
                 return Ok(1);
             }
             keyword if command == GeoCommand::SearchStore && is(keyword, "STOREDIST") => {
-                self.stores_distance = true
+                self.stores_distance = true;
             }
             keyword
                 if !has_options
@@ -420,7 +420,7 @@ impl GeoQuery {
             .or((self.count.is_some() && !self.any).then_some(DistanceOrder::NearestFirst));
         match order {
             Some(DistanceOrder::NearestFirst) => {
-                hits.sort_by(|a, b| a.distance_m.total_cmp(&b.distance_m))
+                hits.sort_by(|a, b| a.distance_m.total_cmp(&b.distance_m));
             }
             Some(DistanceOrder::FarthestFirst) => {
                 hits.sort_by(|a, b| b.distance_m.total_cmp(&a.distance_m));

@@ -213,7 +213,7 @@ impl ZsetOpOptions {
                     };
                 }
                 option if output == OutputMode::Reply && is(option, "WITHSCORES") => {
-                    parsed.with_scores = true
+                    parsed.with_scores = true;
                 }
                 option if output == OutputMode::Count && is(option, "LIMIT") => {
                     let limit = eagle_resp::parse_i64(options.value()?);

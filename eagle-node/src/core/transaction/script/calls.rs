@@ -47,25 +47,16 @@ impl Core {
         }
         let resolved = self.resolve_request(args.as_args());
         let FoundCommand::Command(row) = resolved.lookup else {
-            return refuse_call(
-                &mut self.metrics.stats,
-                None,
-                "ERR Unknown Redis command called from script",
-            );
+            let line = "ERR Unknown Redis command called from script";
+            return refuse_call(&mut self.metrics.stats, None, line);
         };
         if !row.spec.accepts_argc(args.as_args().len()) {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
-                "ERR Wrong number of args calling Redis command from script",
-            );
+            let line = "ERR Wrong number of args calling Redis command from script";
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         if row.spec.flags.contains(CommandFlags::NOSCRIPT) {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
-                "ERR This Redis command is not allowed from script",
-            );
+            let line = "ERR This Redis command is not allowed from script";
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         if let Some(line) = self.script_call_error(session, row.spec) {
             return refuse_call(&mut self.metrics.stats, Some(row), line);
@@ -85,11 +76,8 @@ impl Core {
         }
         script.has_visible_effects |= row.spec.writes() || row.spec.channels != ChannelArgs::None;
         if script.is_read_only && (row.spec.writes() || pause::may_replicate(row.spec)) {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
-                "ERR Write commands are not allowed from read-only scripts.",
-            );
+            let line = "ERR Write commands are not allowed from read-only scripts.";
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         if row.spec.writes()
             && !std::mem::replace(&mut script.has_written, true)
@@ -109,11 +97,8 @@ impl Core {
     fn on_undeclared_key(&mut self, session: &mut Session, row: &CommandRow) -> Option<Vec<u8>> {
         let script = session.script.as_mut()?;
         if !self.config.script_undeclared_keys {
-            return refuse_call(
-                &mut self.metrics.stats,
-                Some(row),
-                "ERR Script attempted to access a key that it did not declare",
-            );
+            let line = "ERR Script attempted to access a key that it did not declare";
+            return refuse_call(&mut self.metrics.stats, Some(row), line);
         }
         self.ongoing.scripts.mark_key_unsafe(&script.job);
         if script.has_visible_effects && matches!(script.keys, Some(AllowedKeys::Tag(_))) {
