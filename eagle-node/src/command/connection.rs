@@ -11,6 +11,7 @@ use eagle_shard::{
 use crate::{
     REDIS_VERSION,
     acl::{DEFAULT_USER, log::DenialReason},
+    config::Config,
     core::{
         Core,
         call::{NodeCall, NodeHandler, reply_error},
@@ -64,16 +65,16 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     core.unsubscribe_all(session);
     core.disable_tracking(session);
     session.db = DbId(0);
-    session.name.clear();
+    session.identity.name.clear();
     session.protocol = Protocol::Resp2;
     session.log_out(&core.config().acl);
-    session.no_evict = false;
-    session.no_touch = false;
-    session.reads_replicas = false;
+    session.options.no_evict = false;
+    session.options.no_touch = false;
+    session.options.reads_replicas = false;
     session.set_import_source(false);
     session.fieldsets.clear();
     core.remove_monitor(session);
-    session.durability = None;
+    session.options.durability = None;
     session.set_reply_mode(MuteMode::Off);
     call.reply.protocol = Protocol::Resp2;
     call.reply.simple("RESET");
@@ -186,15 +187,15 @@ fn hello(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         return Err(Error::Line(UNAUTHENTICATED));
     }
     if let Some(name) = name {
-        call.session.name = name.to_vec();
+        call.session.identity.name = name.to_vec();
     }
     call.session.protocol = protocol;
     call.reply.protocol = protocol;
-    write_hello_reply(call, core.config().cluster.is_enabled);
+    write_hello_reply(call, core.config());
     Ok(())
 }
 
-fn write_hello_reply(call: &mut NodeCall<'_>, is_clustered: bool) {
+fn write_hello_reply(call: &mut NodeCall<'_>, config: &Config) {
     let reply = &mut call.reply;
     reply.map(7);
     reply.bulk(b"server");
@@ -209,9 +210,9 @@ fn write_hello_reply(call: &mut NodeCall<'_>, is_clustered: bool) {
     reply.bulk(b"id");
     reply.integer(call.session.id as i64);
     reply.bulk(b"mode");
-    reply.bulk(if is_clustered { b"cluster" } else { b"standalone" });
+    reply.bulk(if config.cluster.is_enabled { b"cluster" } else { b"standalone" });
     reply.bulk(b"role");
-    reply.bulk(b"master");
+    reply.bulk(if config.replica.primary.is_empty() { b"master" } else { b"replica" });
     reply.bulk(b"modules");
     reply.array(0);
 }
@@ -313,6 +314,20 @@ mod tests {
             ],
             Config::default().with_changes(&[(b"requirepass", b"secret")], true).unwrap(),
         );
+    }
+
+    #[test]
+    fn hello_reports_the_role() {
+        // Redis says `replica` here, although ROLE and INFO say `slave`.
+        let mut fixture = TestNode::new(1, Config::default());
+        let client = fixture.connect(0);
+        for (request, role) in
+            [("REPLICAOF 127.0.0.1 1", "$7\r\nreplica"), ("REPLICAOF NO ONE", "$6\r\nmaster")]
+        {
+            fixture.call(client, request);
+            let reply = fixture.call(client, "HELLO");
+            assert!(reply.contains(&format!("$4\r\nrole\r\n{role}\r\n")), "{request}: {reply}");
+        }
     }
 
     #[test]

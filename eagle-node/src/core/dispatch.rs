@@ -4,6 +4,8 @@
 //! the keys on this shard are prefetched: first the buckets, then the slot words, then the records.
 //! A batch ends early if the connection has to wait at a barrier or for credit, or is closing.
 //! Requests that were decoded beyond that point are decoded again later.
+//!
+//! After the `checks`, a data command goes to `route` and a node command to `node_command`.
 
 pub(crate) mod checks;
 pub(crate) mod context;
@@ -11,40 +13,39 @@ pub(crate) mod execute;
 mod import;
 mod incoming;
 pub(crate) mod internal;
+mod node_command;
+mod route;
 pub(crate) mod streamed_value;
 
-use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol, Reply};
+use eagle_resp::{Args, ArgsBatch, DecodeLimits, Decoder, Protocol};
 use eagle_shard::{
     call::{DbId, KeyRef, UnixMs},
-    command::{SHARD_SEARCH, request_check, stream::wait},
+    command::{SHARD_SEARCH, request_check},
     dash::HashedKey,
     error::Error,
     memory::free_space::WriteSize,
-    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRoute, CommandRunner, MultiKeyPlan},
+    spec::{ChannelArgs, CommandFlags, CommandGroup, CommandRunner},
 };
 use smallvec::SmallVec;
 use tracing::span::EnteredSpan;
 
 use self::context::{DecodedRequest, DispatchFlow, RequestContext, RequestMeta};
-use super::{
-    BATCH_MAX, Core,
-    call::{NodeCall, NodeHandler, StartOutcome},
-    cluster::redirect::SlotCheck,
-};
+use super::{BATCH_MAX, Core, call::NodeHandler, cluster::redirect::SlotCheck};
 use crate::{
     config::Config,
     core::{
         connection::{
             Session, StopReason, cross_protocol,
             fairness::{QUOTA_REPLY_BYTES, QUOTA_REQUEST_BYTES},
-            random_fields,
         },
-        metrics::timing::{SampleEnd, SampledBatch},
-        rpc::message::{RequestId, RequestKind},
-        transaction::{key_analysis::KeyScope, script::ScriptSource},
+        metrics::{
+            stats::CoreStats,
+            timing::{SampleEnd, SampledBatch},
+        },
+        transaction::script::ScriptSource,
     },
     log,
-    origin::{self, CoreId, PeerAddr, TurnTime},
+    origin::{self, PeerAddr, TurnTime},
     table::{self, CommandRow, FoundCommand},
 };
 
@@ -84,6 +85,19 @@ pub fn protected_mode_error(config: &Config, peer: &PeerAddr) -> Option<&'static
     protected.then_some(PROTECTED_MODE_DENIED)
 }
 
+impl CoreStats {
+    /// Counts a command that was started.
+    #[inline]
+    fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
+        session.activity.last_command = Some(row.spec);
+        session.activity.commands += 1;
+        if !is_locked {
+            session.clear_caching_flag(Some(row.spec));
+        }
+        self.count_call(row);
+    }
+}
+
 impl Core {
     /// Decodes and executes requests from offset `from`, up to the session's quota for the turn.
     pub(crate) fn run_requests(
@@ -99,11 +113,11 @@ impl Core {
         let mut requests = std::mem::take(&mut self.requests);
         let quota = self.sessions.scheduler.command_quota(now);
         let has_more = loop {
-            let remaining = quota.saturating_sub(session.turn_commands);
+            let remaining = quota.saturating_sub(session.turn.commands);
             if remaining == 0 || self.is_quota_exhausted(session) {
                 break consumed < bytes.len();
             }
-            let limits = self.decoder_limits(session);
+            let limits = decoder_limits(&self.config, session);
             let has_value = session.streamed_value.is_some();
             let is_batched = session.is_authenticated() && !has_value;
             let max = if is_batched { session.batch_max().min(remaining) } else { 1 };
@@ -123,8 +137,8 @@ impl Core {
             } else {
                 consumed
             };
-            session.turn_commands += executed;
-            session.turn_request_bytes += end - consumed;
+            session.turn.commands += executed;
+            session.turn.request_bytes += end - consumed;
             consumed = end;
             if !is_complete || flow != DispatchFlow::Next || !session.is_runnable() {
                 // Requests after the last executed one are decoded again when the session resumes.
@@ -154,19 +168,9 @@ impl Core {
     /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn is_quota_exhausted(&mut self, session: &Session) -> bool {
-        session.turn_request_bytes >= QUOTA_REQUEST_BYTES
-            || session.turn_reply_bytes >= QUOTA_REPLY_BYTES
-            || session.turn_commands > 0 && self.is_turn_long()
-    }
-
-    /// The limits on a session's requests.
-    fn decoder_limits(&self, session: &Session) -> DecodeLimits {
-        DecodeLimits {
-            bulk_len_max: usize::try_from(self.config.proto_max_bulk_len).unwrap_or(usize::MAX),
-            args_max: self.config.proto_max_multibulk_len as usize,
-            authenticated: session.is_authenticated(),
-            ..DecodeLimits::default()
-        }
+        session.turn.request_bytes >= QUOTA_REQUEST_BYTES
+            || session.turn.reply_bytes >= QUOTA_REPLY_BYTES
+            || session.turn.commands > 0 && self.is_turn_long()
     }
 
     /// Executes a batch. `streamed_bytes` bytes of its longest argument were streamed to the log.
@@ -194,63 +198,39 @@ impl Core {
         let is_logged = log::logs_requests();
         for (index, resolved) in decoded_batch.iter().enumerate() {
             let args = requests.args(index, bytes);
-            let (commands, unsent) = (session.commands, session.unsent_bytes());
-            let reply_bytes_before = session.turn_reply_bytes;
+            let (commands, unsent) = (session.activity.commands, session.unsent_bytes());
+            let reply_bytes_before = session.turn.reply_bytes;
             let awaited = session.replies.pending_count();
             let request = is_logged.then(|| request_span(session, resolved));
             let flow = self.dispatch(session, *resolved, args, now);
             if let Some(_request) = request
-                && session.commands > commands
+                && session.activity.commands > commands
             {
                 tracing::trace!(arguments = args.len(), "executed");
             }
-            if self.metrics.monitor.has_monitors()
-                && session.commands > commands
-                && let FoundCommand::Command(row) = resolved.lookup
-                && !session.defer_monitor_line(row.spec, args)
-            {
-                self.feed_monitors(session, row.spec, args, now);
+            if self.metrics.monitor.has_monitors() && session.activity.commands > commands {
+                self.show_to_monitors(session, resolved, args, now);
             }
-            session.turn_reply_bytes += session.unsent_bytes().saturating_sub(unsent);
-            let reply_bytes = session.turn_reply_bytes.saturating_sub(reply_bytes_before);
-            if self.should_end_sample(resolved, args, reply_bytes) {
+            session.turn.reply_bytes += session.unsent_bytes().saturating_sub(unsent);
+            let reply_bytes = session.turn.reply_bytes.saturating_sub(reply_bytes_before);
+            if self.metrics.samples.should_end_sample(resolved, args, reply_bytes) {
                 // If it continues on another core or later, its duration is only known then.
-                let is_finished =
-                    session.commands > commands && session.replies.pending_count() <= awaited;
+                let is_finished = session.activity.commands > commands
+                    && session.replies.pending_count() <= awaited;
                 let ended_by =
                     if is_finished { SampleEnd::CommandDone } else { SampleEnd::Unfinished };
-                self.end_sample(
-                    session,
-                    &batch.with_range(from..index + 1, reply_bytes),
-                    ended_by,
-                    now,
-                );
+                let sample = batch.with_range(from..index + 1, reply_bytes);
+                self.end_sample(session, &sample, ended_by, now);
                 from = index + 1;
             }
-            result = match flow {
-                DispatchFlow::Next
-                    if session.is_runnable() && session.turn_reply_bytes < QUOTA_REPLY_BYTES =>
-                {
-                    continue;
-                }
-                DispatchFlow::Next if session.is_runnable() => {
-                    (index + 1, DispatchFlow::QuotaExhausted)
-                }
-                DispatchFlow::Next
-                | DispatchFlow::Stop
-                | DispatchFlow::Restart
-                | DispatchFlow::QuotaExhausted => (index + 1, DispatchFlow::Stop),
-                DispatchFlow::Wait => (index, DispatchFlow::Wait),
-            };
-            break;
+            if let Some(end) = batch_end(session, flow, index) {
+                result = end;
+                break;
+            }
         }
         if from < result.0 {
-            self.end_sample(
-                session,
-                &batch.with_range(from..result.0, 0),
-                SampleEnd::BatchDone,
-                now,
-            );
+            let sample = batch.with_range(from..result.0, 0);
+            self.end_sample(session, &sample, SampleEnd::BatchDone, now);
         }
         if self.ongoing.per_shard.is_some() {
             self.send_per_shard(session, now);
@@ -258,6 +238,21 @@ impl Core {
         }
         self.decoded = decoded_batch;
         result
+    }
+
+    /// Shows a started command to `MONITOR` clients, unless its transaction shows it later.
+    fn show_to_monitors(
+        &mut self,
+        session: &mut Session,
+        resolved: &DecodedRequest,
+        args: Args<'_>,
+        now: TurnTime,
+    ) {
+        if let FoundCommand::Command(row) = resolved.lookup
+            && !session.defer_monitor_line(row.spec, args)
+        {
+            self.metrics.monitor.feed(session, row.spec, args, now);
+        }
     }
 
     /// Prefetches the data that a batch uses on this shard.
@@ -337,7 +332,7 @@ impl Core {
                 Error::Line("NOAUTH Authentication required."),
             );
         }
-        if session.needs_checks
+        if session.access.needs_checks
             && let Some(flow) = self.check_access(session, row, &resolved, args, now)
         {
             return flow;
@@ -416,21 +411,10 @@ impl Core {
             }
         };
         if !matches!(flow, DispatchFlow::Wait | DispatchFlow::Restart) {
-            self.count_command(session, row, is_locked);
+            self.metrics.stats.count_command(session, row, is_locked);
             self.end_dispatch_timer(session, (row, args), timer, (flow, awaited));
         }
         flow
-    }
-
-    /// Counts a command that was started.
-    #[inline]
-    fn count_command(&mut self, session: &mut Session, row: &'static CommandRow, is_locked: bool) {
-        session.last_command = Some(row.spec);
-        session.commands += 1;
-        if !is_locked {
-            session.clear_caching_flag(Some(row.spec));
-        }
-        self.metrics.stats.count_call(row);
     }
 
     /// Whether a command has to wait for something earlier: an unsent fan-out batch, the end of a
@@ -488,14 +472,14 @@ impl Core {
             db: session.db,
             protocol: session.protocol,
             key,
-            no_touch: session.no_touch,
+            no_touch: session.options.no_touch,
             is_step: false,
             is_speculative: false,
             is_tracked: session.tracks_reads(row.spec),
-            is_replayed: session.is_replaying,
+            is_replayed: session.options.is_replaying,
             in_transaction: session.keys_are_locked(),
             as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },
-            level: self.durability_level(session),
+            level: self.durability.durability_level(session.options.durability),
             slot_check: session.slot_check,
             acl_version: self.config_version as u32,
             write_estimate: WriteSize::default(),
@@ -518,7 +502,9 @@ impl Core {
             _ if session.is_internal() && args.get(0) == Some(SHARD_SEARCH.name.as_bytes()) => {
                 self.serve_remote_search(session, args, now)
             }
-            _ if cross_protocol::is_http(args) => self.close_http_client(session, now),
+            _ if cross_protocol::is_http(args) => {
+                cross_protocol::close_http_client(&self.shared, session, now)
+            }
             _ => self.reply_with_error_line(session, None, &request_check::unknown_command(args)),
         }
     }
@@ -571,236 +557,24 @@ impl Core {
         self.queue_request(session, row.spec, args)
     }
 
-    fn run_data_command(
-        &mut self,
-        session: &mut Session,
-        context: RequestContext<'_>,
-        owner: CoreId,
-    ) -> DispatchFlow {
-        if let Some(error) = self.flush_error(session, context.meta.spec) {
-            return self.reject_command(session, table::row(context.meta.spec), error);
-        }
-        let waits = match context.meta.spec.route {
-            // A transaction does not wait for keys.
-            _ if session.keys_are_locked() => false,
-            CommandRoute::Keys(MultiKeyPlan::BlockingPop | MultiKeyPlan::BlockingMove) => true,
-            CommandRoute::Keys(MultiKeyPlan::Streams) => wait::block_ms(context.args).is_some(),
-            _ => false,
-        };
-        if self.cores == 1
-            && !waits
-            && !matches!(
-                context.meta.spec.route,
-                CommandRoute::Keys(MultiKeyPlan::Copy | MultiKeyPlan::RandomFields)
-                    | CommandRoute::Search(_)
-            )
-            && !self.flushes_stored_definitions(&context.meta)
-        {
-            return self.run_on_one_shard(session, context, owner);
-        }
-        match context.meta.spec.route {
-            CommandRoute::Keys(MultiKeyPlan::RandomFields)
-                if random_fields::sliced_count(context.args).is_some() =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::RandomFields)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Copy)
-                if !self.is_single_step_copy(&context, owner) =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::Copy)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Fetch)
-                if context.meta.spec.deriving_option(context.args).is_some() =>
-            {
-                self.start_multi_step(session, context, MultiKeyPlan::FetchDerived)
-            }
-            CommandRoute::Keys(MultiKeyPlan::Single | MultiKeyPlan::RandomFields)
-            | CommandRoute::Local => self.run_on_one_shard(session, context, owner),
-            _ if waits && self.has_single_owner(context, owner) => {
-                self.start_blocking_command(session, &context, owner)
-            }
-            CommandRoute::Keys(_) if self.has_single_owner(context, owner) => {
-                self.run_on_one_shard(session, context, owner)
-            }
-            CommandRoute::Keys(steps) => self.start_multi_step(session, context, steps),
-            CommandRoute::Split(merge) => {
-                let is_single =
-                    self.ongoing.per_shard.is_none() && self.has_single_owner(context, owner);
-                if is_single || !context.meta.spec.keys_are_complete(context.args) {
-                    self.run_on_one_shard(session, context, owner)
-                } else {
-                    self.begin_per_shard(session, context, merge)
-                }
-            }
-            CommandRoute::Broadcast(_) if context.meta.spec.writes() => {
-                self.start_on_all_shards(session, context)
-            }
-            CommandRoute::Broadcast(_) | CommandRoute::Cursor | CommandRoute::Random
-                if session.sees_one_shard() =>
-            {
-                self.run_on_one_shard(session, context, self.id)
-            }
-            CommandRoute::Broadcast(merge) => self.start_read_all_shards(session, context, merge),
-            CommandRoute::Cursor => self.begin_scan(session, context),
-            CommandRoute::Search(topic) => self.begin_search(session, context, topic),
-            CommandRoute::Random => self.start_on_all_shards(session, context),
-        }
-    }
-
-    /// Whether a COPY runs in one step: its keys are on this shard, and the value is small. This
-    /// core cannot know the size if keys are locked or on another shard.
-    fn is_single_step_copy(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
-        let is_local = owner == self.id
-            && self.ongoing.locks.is_empty()
-            && self.has_single_owner(*context, owner);
-        is_local && !self.shard.is_copied_in_slices(context.meta.db, self.key_at(context.args, 1))
-    }
-
-    fn has_single_owner(&self, context: RequestContext<'_>, owner: CoreId) -> bool {
-        context
-            .meta
-            .spec
-            .key_indices(context.args)
-            .skip(1)
-            .all(|index| self.owner(&self.key(&context.args[index])) == owner)
-    }
-
-    /// Reserves the reply slot for a single-shard command.
-    pub(super) fn reserve_reply_slot(session: &mut Session, context: &RequestContext<'_>) -> u32 {
-        let request = session.replies.reserve_slot();
-        if context.meta.spec.writes() {
-            session.replies.mark_last_write();
-        }
-        request
-    }
-
-    fn run_on_one_shard(
-        &mut self,
-        session: &mut Session,
-        context: RequestContext<'_>,
-        owner: CoreId,
-    ) -> DispatchFlow {
-        if owner != self.id {
-            if !self.has_credit(owner, session) {
-                session.stop_reason = StopReason::Credit;
-                return DispatchFlow::Wait;
-            }
-            let request = Self::reserve_reply_slot(session, &context);
-            let request_id = RequestId::Reply { conn: session.conn, request };
-            let kind =
-                if session.keys_are_locked() { RequestKind::RunLocked } else { RequestKind::Run };
-            self.send_request(owner, request_id, session.conn, kind, &context);
-            return DispatchFlow::Next;
-        }
-        if !self.ongoing.locks.is_empty() && !session.keys_are_locked() {
-            let (client, keys) = ((self.id, session.conn), context.key_hashes(self.hash_seed));
-            let kind = RequestKind::for_standalone(&context);
-            if self.ongoing.locks.must_wait(kind, context.meta.spec.writes(), client, keys) {
-                if self.is_blocked_by_busy_script(kind, &context) {
-                    let row = table::row(context.meta.spec);
-                    return self.reject_command(session, row, self.busy_error());
-                }
-                if !self.has_credit(self.id, session) {
-                    session.stop_reason = StopReason::Credit;
-                    return DispatchFlow::Wait;
-                }
-                let request = Self::reserve_reply_slot(session, &context);
-                let request_id = RequestId::Reply { conn: session.conn, request };
-                self.wait_for_keys(self.id, request_id, session.conn, kind, &context);
-                return DispatchFlow::Next;
-            }
-        }
-        if session.keys_are_locked()
-            && context.meta.spec.writes()
-            && !self.ongoing.transactions.in_slice()
-        {
-            self.join_transaction(self.id, session.conn);
-        }
-        self.execute_for_session(session, &context);
-        DispatchFlow::Next
-    }
-
-    fn run_node_command(
-        &mut self,
-        session: &mut Session,
-        run: &NodeHandler,
-        args: Args<'_>,
-        now: TurnTime,
-        row: &'static CommandRow,
-    ) -> DispatchFlow {
-        // Log lines of admin commands always identify the connection. Those of other commands only
-        // do at verbose levels.
-        let _connection =
-            row.spec.flags.contains(CommandFlags::ADMIN).then(|| connection_span(session));
-        let mut out = std::mem::take(&mut self.scratch);
-        out.clear();
-        let protocol = session.protocol;
-        let reply = Reply::with_limit(
-            &mut out,
-            protocol,
-            self.sessions.output_limit.remaining_for(session),
-        );
-        let mut call = NodeCall { spec: row.spec, args, session, now, reply };
-        let result = match run {
-            NodeHandler::Local(function) | NodeHandler::Immediate(function) => {
-                function(self, &mut call).map(|()| StartOutcome::Replied)
-            }
-            NodeHandler::Transaction | NodeHandler::Script { .. } | NodeHandler::HashImport => {
-                unreachable!("these handlers are dispatched earlier")
-            }
-            NodeHandler::AllCores { begin, .. } | NodeHandler::AllCoresDelayed { begin, .. } => {
-                begin(self, &mut call)
-            }
-        };
-        let is_truncated = call.reply.is_truncated();
-        let flow = match result {
-            Ok(StartOutcome::Replied) if is_truncated => {
-                let is_muted = session.replies.is_muted();
-                session.replies.write_ready(|_| None);
-                self.handle_truncated_reply(session, is_muted);
-                DispatchFlow::Next
-            }
-            Ok(StartOutcome::Replied) => {
-                session.replies.write_ready(|replies| {
-                    replies.extend_from_slice(&out);
-                    None
-                });
-                DispatchFlow::Next
-            }
-            Ok(StartOutcome::FanOut) => self.start_reports(session, row, args, 0),
-            Ok(StartOutcome::FanOutTo(cores)) => {
-                self.request_reports_from(session, row, args, &cores)
-            }
-            Ok(StartOutcome::Retry) => {
-                session.stop_reason = StopReason::Credit;
-                DispatchFlow::Wait
-            }
-            Ok(StartOutcome::FanOutWith(merge_arg)) => {
-                self.start_reports(session, row, args, merge_arg)
-            }
-            Ok(StartOutcome::Lock) => {
-                self.run_as_transaction(session, row, args, (KeyScope::Declared, true), now)
-            }
-            Ok(StartOutcome::LockAll) => {
-                self.run_as_transaction(session, row, args, (KeyScope::All, true), now)
-            }
-            Ok(StartOutcome::BackgroundJob(task, log_job)) => {
-                self.start_job(session, row, args, task, log_job)
-            }
-            Ok(StartOutcome::Snapshot(after)) => {
-                self.begin_snapshot(session, row, args, after, now)
-            }
-            Err(error) => self.fail_command(session, row, error),
-        };
-        if out.capacity() <= SCRATCH_CAPACITY_MAX {
-            self.scratch = out;
-        }
-        flow
-    }
-
     /// The key at this argument index, with its hash and slot.
     pub(crate) fn key_at<'a>(&self, args: Args<'a>, index: usize) -> KeyRef<'a> {
         self.key(args.get(index).expect("a row's key specification stays within its arguments"))
+    }
+}
+
+/// If the batch ends at the request with this index: how many requests were started, and why.
+#[inline]
+fn batch_end(session: &Session, flow: DispatchFlow, index: usize) -> Option<(usize, DispatchFlow)> {
+    match flow {
+        DispatchFlow::Next if session.is_runnable() => (session.turn.reply_bytes
+            >= QUOTA_REPLY_BYTES)
+            .then_some((index + 1, DispatchFlow::QuotaExhausted)),
+        DispatchFlow::Next
+        | DispatchFlow::Stop
+        | DispatchFlow::Restart
+        | DispatchFlow::QuotaExhausted => Some((index + 1, DispatchFlow::Stop)),
+        DispatchFlow::Wait => Some((index, DispatchFlow::Wait)),
     }
 }
 
@@ -818,7 +592,17 @@ fn request_span(session: &Session, resolved: &DecodedRequest) -> (EnteredSpan, E
     };
     // Spans are exited in reverse order.
     let connection = connection_span(session);
-    (log::request_span(session.commands + 1, name), connection)
+    (log::request_span(session.activity.commands + 1, name), connection)
+}
+
+/// The limits on a session's requests.
+fn decoder_limits(config: &Config, session: &Session) -> DecodeLimits {
+    DecodeLimits {
+        bulk_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
+        args_max: config.proto_max_multibulk_len as usize,
+        authenticated: session.is_authenticated(),
+        ..DecodeLimits::default()
+    }
 }
 
 #[cfg(test)]

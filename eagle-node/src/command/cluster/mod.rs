@@ -1,10 +1,12 @@
 //! The CLUSTER command, and the cluster flags of a connection (ASKING, READONLY, READWRITE).
 //!
 //! `show` replies from the published topology, `change` proposes changes to the control plane, and
-//! `keys` inspects the keys of slots. Without `cluster-enabled` all are rejected, as in a
-//! standalone Redis: tools rely on that error to proceed.
+//! `migration` starts and cancels slot migrations. `keys` and `scan` inspect the keys of slots.
+//! Without `cluster-enabled` all are rejected, as in a standalone Redis: tools rely on that error
+//! to proceed.
 
 mod change;
+mod error;
 mod keys;
 mod migration;
 mod scan;
@@ -129,7 +131,7 @@ fn set_replica_reads(
     if !core.config().cluster.is_enabled && !call.session.accepts_redirects() {
         return Err(DISABLED);
     }
-    call.session.reads_replicas = is_enabled;
+    call.session.options.reads_replicas = is_enabled;
     call.reply.ok();
     Ok(())
 }

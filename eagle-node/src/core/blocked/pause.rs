@@ -14,7 +14,7 @@
 //!
 //! A pause ends at its timeout, which the core checks each turn (about ten times a second when
 //! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
-//! have disconnected ([`crate::core::blocked::unblock_by_id`]). At shutdown, clients stopped by
+//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by
 //! `CLIENT PAUSE` are closed without a reply.
 //!
 //! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can
@@ -178,6 +178,11 @@ impl PauseState {
             Some(PauseMode::All) => true,
         }
     }
+
+    /// Which commands are paused now, if any, and for how many milliseconds.
+    pub(crate) fn status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
+        Some((self.mode()?, self.until_us().saturating_sub(now.mono_us) / 1000))
+    }
 }
 
 /// Whether a command is read-only but, as in Redis, paused with the writes because it may be
@@ -189,15 +194,6 @@ pub(crate) fn may_replicate(spec: &CommandSpec) -> bool {
 }
 
 impl Core {
-    /// Which commands are paused now, if any, and for how many milliseconds.
-    #[must_use]
-    pub fn pause_status(&self, now: TurnTime) -> Option<(PauseMode, u64)> {
-        Some((
-            self.ongoing.pause.mode()?,
-            self.ongoing.pause.until_us().saturating_sub(now.mono_us) / 1000,
-        ))
-    }
-
     /// Pauses commands for `ms` milliseconds, unless an existing pause lasts longer.
     pub fn pause(&mut self, purpose: PausePurpose, mode: PauseMode, ms: u64, now: TurnTime) {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
@@ -219,8 +215,8 @@ impl Core {
             self.ongoing.pause.requests.iter().any(is_own)
         };
         let is_done = |session: &Session| {
-            let waits =
-                session.is_waiting() && session.last_command.is_some_and(CommandSpec::writes);
+            let waits = session.is_waiting()
+                && session.activity.last_command.is_some_and(CommandSpec::writes);
             !session.has_started_writing()
                 && session.replies.pending_write_count() <= usize::from(waits)
         };
@@ -239,7 +235,7 @@ impl Core {
         for request in std::mem::take(&mut self.ongoing.pause.requests) {
             let payload = if waits { ReportPayload::Busy } else { ReportPayload::Done };
             let report = Box::new(CoreReport { core: self.id, payload });
-            self.respond(
+            self.peers.respond(
                 request.from,
                 request.request_id,
                 request.request_bytes,
@@ -293,7 +289,7 @@ impl Core {
         self.release_stale_write_pause();
         match (holds, is_held) {
             (true, false) => {
-                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now)
+                self.pause(PausePurpose::FinalSnapshot, PauseMode::Writes, u64::MAX, now);
             }
             (false, true) => self.unpause(PausePurpose::FinalSnapshot, now),
             _ => {}
@@ -379,11 +375,11 @@ impl Core {
         spec: &'static CommandSpec,
     ) -> bool {
         let stops = self.ongoing.pause.covers(spec);
-        if stops && self.closes_on_pause(session) {
+        if stops && self.ongoing.pause.closes_session(session) {
             session.close_after_replies();
         } else if stops {
             session.stop_reason = StopReason::Paused;
-            session.last_command = Some(spec);
+            session.activity.last_command = Some(spec);
             self.sessions.blocked += 1;
             self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
         }

@@ -13,8 +13,8 @@ use eagle_shard::{call::DbId, spec::CommandFlags};
 use crate::{
     core::{
         Core,
-        blocked::serving::WakeReason,
-        connection::{CloseState, Session, StopReason, input::InputBuffer},
+        blocked::{pause::PauseState, serving::WakeReason},
+        connection::{CloseState, Session, StopReason, input::InputBuffer, table::SessionTable},
         rpc::message::{RequestId, RequestKind, RequestOutcome},
         transaction::fan_out::node_context,
     },
@@ -59,7 +59,39 @@ impl Session {
     /// Whether it is in a blocking command, which may or may not have blocked yet.
     pub(crate) fn is_in_blocking_command(&self) -> bool {
         self.stop_reason == StopReason::Barrier
-            && self.last_command.is_some_and(|spec| spec.flags.contains(CommandFlags::BLOCKING))
+            && self
+                .activity
+                .last_command
+                .is_some_and(|spec| spec.flags.contains(CommandFlags::BLOCKING))
+    }
+}
+
+impl PauseState {
+    /// Whether a session should close instead of pausing, because its client has closed its side.
+    pub(crate) fn closes_session(&self, session: &Session) -> bool {
+        session.socket.is_eof
+            && session.close_state == CloseState::Open
+            && self.drops_on_disconnect()
+    }
+}
+
+impl SessionTable {
+    /// Marks a client as blocked.
+    pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
+        if let Some(session) = self.get_mut(conn)
+            && !std::mem::replace(&mut session.is_waiting, true)
+        {
+            self.blocked += 1;
+        }
+    }
+
+    /// Marks a client as unblocked, before its command is retried.
+    pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
+        if let Some(session) = self.get_mut(conn)
+            && std::mem::take(&mut session.is_waiting)
+        {
+            self.blocked -= 1;
+        }
     }
 }
 
@@ -68,24 +100,6 @@ impl Core {
     #[must_use]
     pub fn blocked_clients(&self) -> u64 {
         self.sessions.blocked as u64
-    }
-
-    /// Marks a client as blocked.
-    pub(crate) fn mark_blocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.sessions.get_mut(conn)
-            && !std::mem::replace(&mut session.is_waiting, true)
-        {
-            self.sessions.blocked += 1;
-        }
-    }
-
-    /// Marks a client as unblocked, before its command is retried.
-    pub(crate) fn mark_unblocked(&mut self, conn: ConnId) {
-        if let Some(session) = self.sessions.get_mut(conn)
-            && std::mem::take(&mut session.is_waiting)
-        {
-            self.sessions.blocked -= 1;
-        }
     }
 
     /// Unblocks the client with this ID, if it is on this core and in a blocking command.
@@ -107,7 +121,7 @@ impl Core {
         self.refresh_cluster();
         let is_clustered = self.slots.is_some();
         let is_redirected = |session: &Session| {
-            is_clustered && session.last_command.is_some_and(|spec| !spec.keys.is_empty())
+            is_clustered && session.activity.last_command.is_some_and(|spec| !spec.keys.is_empty())
         };
         let waiting = self
             .sessions()
@@ -156,7 +170,7 @@ impl Core {
         let mut reply_override = (mode != UnblockMode::Timeout).then(Vec::new);
         if let (Some(reply), Some(line)) = (&mut reply_override, mode.error_line()) {
             Reply::new(reply, session.protocol).error_line(line);
-            let row = session.last_command.map(table::row);
+            let row = session.activity.last_command.map(table::row);
             row.into_iter().for_each(|row| self.metrics.stats.count_failed(row));
             self.metrics.stats.count_error(row, line);
         }
@@ -215,16 +229,9 @@ impl Core {
         for waiting in self.ongoing.locks.cancel_blocking_waiters(from, conn) {
             let (request_id, request_bytes) =
                 (waiting.request.request_id, waiting.args.as_args().bytes_len());
-            self.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
+            self.peers.respond(from, request_id, request_bytes, RequestOutcome::Reply { len: 0 });
             self.send_unblocked(from, request_id, WakeReason::NoData, &[]);
         }
         self.serve_lock_waiters(now);
-    }
-
-    /// Whether a session should close instead of pausing, because its client has closed its side.
-    pub(crate) fn closes_on_pause(&self, session: &Session) -> bool {
-        session.is_eof
-            && session.close_state == CloseState::Open
-            && self.ongoing.pause.drops_on_disconnect()
     }
 }

@@ -69,7 +69,7 @@ impl Core {
             self.shard.set_foreign_slots(bits);
             if !lost.is_empty() {
                 let lost: SlotBits = lost.iter().collect();
-                self.touch_watched_slots(&lost);
+                self.ongoing.watched.touch_slots(&lost);
                 self.ongoing.tracked.mark_slots_lost(&lost);
             }
         }
@@ -167,7 +167,7 @@ impl Core {
         spec: &'static CommandSpec,
     ) {
         session.stop_reason = StopReason::Paused;
-        session.last_command = Some(spec);
+        session.activity.last_command = Some(spec);
         self.sessions.blocked += 1;
         self.ongoing.parked.add_client(WakeOn::PauseEnds, session);
     }

@@ -7,15 +7,19 @@
 
 use std::collections::VecDeque;
 
-use super::{CloseState, InputBuffer, Session, StopReason};
+use super::{CloseState, InputBuffer, Session, StopReason, state::TurnUsage};
 use crate::{
     config::Config,
     core::{
         Core, PENDING_INPUT_MAX,
         blocked::table::WakeOn,
-        connection::{fairness::PENDING_INPUT_CROWDED, table::find_session},
+        connection::{
+            fairness::PENDING_INPUT_CROWDED,
+            table::{SessionTable, find_session},
+        },
         durability::commit_gate::DurableWatermarks,
         event::CoreActions,
+        metrics::stats::CoreStats,
     },
     origin::{ConnId, TurnTime},
 };
@@ -55,6 +59,20 @@ impl BufferSizes {
     }
 }
 
+/// Counts a connection that is closed because it exceeded a limit.
+fn count_exceeded_limit(exceeded: &ExceededLimit, stats: &mut CoreStats) {
+    stats.closed_by_output += u64::from(*exceeded == ExceededLimit::Output);
+    stats.closed_by_input += u64::from(*exceeded == ExceededLimit::Input);
+}
+
+impl SessionTable {
+    /// The largest connection buffers that the clients cron saw in the last two seconds.
+    pub(crate) fn largest_buffers(&self) -> BufferSizes {
+        let [this, last] = self.largest;
+        BufferSizes { query: this.query.max(last.query), unsent: this.unsent.max(last.unsent) }
+    }
+}
+
 impl Core {
     /// Sends replies, pauses reading and closes connections for the sessions touched in this turn.
     pub(crate) fn process_touched_sessions(&mut self, now: TurnTime, actions: &mut CoreActions) {
@@ -62,25 +80,22 @@ impl Core {
         self.touch_due_sessions(reached, now);
         let mut touched = std::mem::take(&mut self.sessions.touched);
         let is_crowded = self.sessions.scheduler.is_crowded(now);
+        let input_max = if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX };
         for conn in touched.drain(..) {
             let Some(session) = find_session(&mut self.sessions.all, conn) else {
                 continue;
             };
-            session.is_touched = false;
+            session.lists.is_touched = false;
             self.metrics.memory.account(session);
             self.sessions.client_memory.account(session, &self.shared.client_memory);
             self.sessions.scheduler.classify_session(session);
-            session.turn_commands = 0;
-            session.turn_request_bytes = 0;
-            session.turn_reply_bytes = 0;
+            session.turn = TurnUsage::default();
             if session.close_state == CloseState::Closed {
                 continue;
             }
             let exceeded = exceeded_limit(session, &self.config, now);
-            self.metrics.stats.closed_by_output +=
-                u64::from(exceeded == Some(ExceededLimit::Output));
-            self.metrics.stats.closed_by_input += u64::from(exceeded == Some(ExceededLimit::Input));
             if let Some(exceeded) = &exceeded {
+                count_exceeded_limit(exceeded, &mut self.metrics.stats);
                 exceeded.log(session);
             }
             if exceeded.is_some() || session.close_state == CloseState::Immediate {
@@ -88,20 +103,13 @@ impl Core {
                 actions.close.push(conn);
                 continue;
             }
-            apply_backpressure(
-                session,
-                if is_crowded { PENDING_INPUT_CROWDED } else { PENDING_INPUT_MAX },
-                actions,
-            );
+            apply_backpressure(session, input_max, actions);
             if session.replies.is_sendable(reached) {
                 match update_linger(session, is_crowded, now) {
                     LingerState::No => actions.send.push(conn),
                     LingerState::Starts => {
-                        insert_by_deadline(
-                            &mut self.sessions.lingering,
-                            conn,
-                            session.linger_until_us,
-                        );
+                        let until_us = session.output_timers.linger_until_us;
+                        insert_by_deadline(&mut self.sessions.lingering, conn, until_us);
                     }
                     LingerState::Continues => {}
                 }
@@ -114,9 +122,9 @@ impl Core {
                 }
             }
             if is_ready_to_close(session) {
-                if session.close_state == CloseState::Refused && !session.is_eof {
+                if session.close_state == CloseState::Refused && !session.socket.is_eof {
                     // It does not count as a client while it reads its last reply.
-                    session.counts_as_client = false;
+                    session.socket.counts_as_client = false;
                     session.input = InputBuffer::default();
                     self.sessions.open -= 1;
                     self.shared.remove_client();
@@ -130,7 +138,7 @@ impl Core {
         // The loop executes no commands, so it cannot have touched further sessions.
         self.sessions.touched = touched;
         // A client that cannot finish sending its pipeline may never start reading.
-        actions.pause.iter().for_each(|conn| self.end_socket_wait(*conn));
+        actions.pause.iter().for_each(|conn| self.sessions.end_socket_wait(*conn));
         self.sessions.scheduler.end_turn(self.sessions.backlog.len(), now);
     }
 
@@ -161,7 +169,7 @@ impl Core {
         }
         self.background_due = true;
         self.detect_busy_scripts(now);
-        self.expire_socket_waits(now);
+        self.sessions.expire_socket_waits(now);
         self.metrics.stats.tick(now.mono_us);
         self.poll_hot_keys(now);
         self.balance_evictions();
@@ -191,7 +199,8 @@ impl Core {
                 continue;
             }
             self.sessions.largest[0].record_max(session);
-            if session.is_replica() && now.mono_us.saturating_sub(session.active_us) < SWEEP_US_MAX
+            if session.is_replica()
+                && now.mono_us.saturating_sub(session.activity.active_us) < SWEEP_US_MAX
             {
                 self.ongoing.stream.report_replica_alive(session.id);
             }
@@ -202,19 +211,6 @@ impl Core {
                 actions.close.push(session.conn);
             }
         }
-    }
-
-    /// The largest connection buffers that the clients cron saw in the last two seconds.
-    #[must_use]
-    pub fn largest_buffers(&self) -> BufferSizes {
-        let [this, last] = self.sessions.largest;
-        BufferSizes { query: this.query.max(last.query), unsent: this.unsent.max(last.unsent) }
-    }
-
-    /// Connections whose replies wait at the commit gate.
-    #[must_use]
-    pub fn gated_connections(&self) -> &[ConnId] {
-        &self.sessions.gated
     }
 }
 
@@ -229,7 +225,7 @@ impl ExceededLimit {
     /// Logs which client is closed, and why.
     #[cold]
     fn log(&self, session: &Session) {
-        let (id, name) = (session.id, String::from_utf8_lossy(&session.name));
+        let (id, name) = (session.id, String::from_utf8_lossy(&session.identity.name));
         match self {
             Self::Output => tracing::warn!(
                 "Client id={id} name={name} closed for overcoming of output buffer limits: {} \
@@ -257,19 +253,19 @@ fn exceeded_limit(session: &mut Session, config: &Config, now: TurnTime) -> Opti
         &limits.normal
     };
     let unsent = session.replies.unsent_bytes() as u64;
-    let never_authenticated = !session.was_authenticated && !session.is_authenticated();
+    let never_authenticated = !session.access.was_authenticated && !session.is_authenticated();
     if limit.hard_bytes > 0 && unsent > limit.hard_bytes
         || never_authenticated && unsent > UNAUTHENTICATED_OUTPUT_MAX
     {
         return Some(ExceededLimit::Output);
     }
     if limit.soft_bytes > 0 && unsent > limit.soft_bytes {
-        let since = *session.above_soft_since_us.get_or_insert(now.mono_us);
+        let since = *session.output_timers.above_soft_since_us.get_or_insert(now.mono_us);
         if now.mono_us.saturating_sub(since) > u64::from(limit.soft_seconds) * 1_000_000 {
             return Some(ExceededLimit::Output);
         }
     } else {
-        session.above_soft_since_us = None;
+        session.output_timers.above_soft_since_us = None;
     }
     let limit = config.client_query_buffer_limit.min(QUERY_BYTES_MAX);
     (session.query_bytes() as u64 > limit).then_some(ExceededLimit::Input)
@@ -285,19 +281,21 @@ enum LingerState {
 /// Decides whether to hold a session's replies back for later ones: once while replies are pending
 /// from other cores, and on a crowded core repeatedly while requests remain.
 fn update_linger(session: &mut Session, is_crowded: bool, now: TurnTime) -> LingerState {
-    let is_pipelining = is_crowded && session.backlogged;
+    let is_pipelining = is_crowded && session.lists.is_backlogged;
     if !session.replies.has_pending() && !is_pipelining {
-        session.linger_until_us = 0;
+        session.output_timers.linger_until_us = 0;
         LingerState::No
-    } else if session.linger_until_us == 0 && session.replies.unsent_bytes() < LINGER_BYTES_MAX {
-        session.linger_until_us =
+    } else if session.output_timers.linger_until_us == 0
+        && session.replies.unsent_bytes() < LINGER_BYTES_MAX
+    {
+        session.output_timers.linger_until_us =
             now.mono_us + if is_pipelining { LINGER_CROWDED_US } else { LINGER_US };
         LingerState::Starts
-    } else if session.linger_until_us > now.mono_us {
+    } else if session.output_timers.linger_until_us > now.mono_us {
         LingerState::Continues
     } else {
         if is_pipelining {
-            session.linger_until_us = 0;
+            session.output_timers.linger_until_us = 0;
         }
         LingerState::No
     }
@@ -313,12 +311,12 @@ fn insert_by_deadline(lingering: &mut VecDeque<(ConnId, u64)>, conn: ConnId, unt
 /// count, because the rest of it must be read.
 fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut CoreActions) {
     let pending = session.query_bytes();
-    let stuck = session.backlogged || session.stop_reason != StopReason::None;
-    if !session.is_read_paused && stuck && pending > pending_max {
-        session.is_read_paused = true;
+    let stuck = session.lists.is_backlogged || session.stop_reason != StopReason::None;
+    if !session.socket.is_read_paused && stuck && pending > pending_max {
+        session.socket.is_read_paused = true;
         actions.pause.push(session.conn);
-    } else if session.is_read_paused && (!stuck || pending < pending_max / 2) {
-        session.is_read_paused = false;
+    } else if session.socket.is_read_paused && (!stuck || pending < pending_max / 2) {
+        session.socket.is_read_paused = false;
         actions.resume.push(session.conn);
     }
 }
@@ -326,6 +324,8 @@ fn apply_backpressure(session: &mut Session, pending_max: usize, actions: &mut C
 /// Whether a closing session has nothing left to do.
 fn is_ready_to_close(session: &Session) -> bool {
     let ends = matches!(session.close_state, CloseState::AfterReplies | CloseState::Refused)
-        || (session.is_eof && !session.backlogged && session.stop_reason == StopReason::None);
+        || (session.socket.is_eof
+            && !session.lists.is_backlogged
+            && session.stop_reason == StopReason::None);
     ends && session.replies.is_idle()
 }

@@ -23,7 +23,7 @@
 
 use super::Session;
 use crate::{
-    core::{BATCH_MAX, Core},
+    core::{BATCH_MAX, Core, connection::table::SessionTable},
     origin::{ConnId, TurnTime},
 };
 
@@ -116,7 +116,7 @@ impl FairScheduler {
     /// Classifies a session by the commands that it executed in this turn.
     #[inline]
     pub(crate) fn classify_session(&mut self, session: &Session) {
-        self.pipelining.current += usize::from(session.turn_commands > PIPELINE_THRESHOLD);
+        self.pipelining.current += usize::from(session.turn.commands > PIPELINE_THRESHOLD);
         self.interactive.current += usize::from(is_interactive(session));
     }
 
@@ -126,6 +126,22 @@ impl FairScheduler {
         self.pipelining.current = self.pipelining.current.max(backlog);
         self.pipelining.end_turn(now);
         self.interactive.end_turn(now);
+    }
+}
+
+impl SessionTable {
+    /// Whether to skip the backlog, because this turn has served an interactive client. Never true
+    /// twice in a row.
+    pub(crate) fn should_skip_backlog(&mut self, now: TurnTime) -> bool {
+        let sessions = &self.all;
+        let is_interactive =
+            |conn: &ConnId| sessions[conn.index as usize].as_deref().is_some_and(is_interactive);
+        let skips = !self.scheduler.skipped_backlog
+            && self.scheduler.is_crowded(now)
+            && !self.backlog.is_empty()
+            && self.touched.iter().any(is_interactive);
+        self.scheduler.skipped_backlog = skips;
+        skips
     }
 }
 
@@ -145,20 +161,6 @@ impl Core {
     pub(crate) fn should_defer_input(&mut self, bytes: usize) -> bool {
         bytes > INTERACTIVE_BYTES_MAX && self.is_turn_long()
     }
-
-    /// Whether to skip the backlog, because this turn has served an interactive client. Never true
-    /// twice in a row.
-    pub(crate) fn should_skip_backlog(&mut self, now: TurnTime) -> bool {
-        let sessions = &self.sessions.all;
-        let is_interactive =
-            |conn: &ConnId| sessions[conn.index as usize].as_deref().is_some_and(is_interactive);
-        let skips = !self.sessions.scheduler.skipped_backlog
-            && self.sessions.scheduler.is_crowded(now)
-            && !self.sessions.backlog.is_empty()
-            && self.sessions.touched.iter().any(is_interactive);
-        self.sessions.scheduler.skipped_backlog = skips;
-        skips
-    }
 }
 
 impl Session {
@@ -166,7 +168,7 @@ impl Session {
     #[inline]
     pub(crate) fn batch_max(&self) -> usize {
         if self.incoming_migration.is_some() {
-            migration_batch_size(self.turn_commands, self.turn_request_bytes)
+            migration_batch_size(self.turn.commands, self.turn.request_bytes)
         } else {
             BATCH_MAX
         }
@@ -181,7 +183,7 @@ fn migration_batch_size(requests: usize, bytes: usize) -> usize {
 }
 
 fn is_interactive(session: &Session) -> bool {
-    (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn_commands)
+    (1..=INTERACTIVE_COMMANDS_MAX).contains(&session.turn.commands)
 }
 
 #[cfg(test)]
@@ -234,7 +236,11 @@ mod tests {
         /// [`PIPELINING`].
         fn turn(&mut self, conn: ConnId, bytes: &str) -> u64 {
             let commands = |core: &Core| {
-                core.sessions().find(|session| session.conn == PIPELINING).expect("open").commands
+                core.sessions()
+                    .find(|session| session.conn == PIPELINING)
+                    .expect("open")
+                    .activity
+                    .commands
             };
             let (before, mut actions) = (commands(&self.core), CoreActions::default());
             if !bytes.is_empty() {

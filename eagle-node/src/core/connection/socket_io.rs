@@ -1,8 +1,8 @@
 //! Direct socket I/O in the middle of a turn, for long strings.
 //!
 //! All other bytes enter a core through events and leave through actions, and are copied on the
-//! way. A long string is received directly into the log (`dispatch::arriving`) and sent from there.
-//! The send must happen during the command, because the next command may change the string.
+//! way. A long string is received directly into the log (`dispatch::streamed_value`) and sent from
+//! there. The send must happen during the command, because the next command may change the string.
 //!
 //! ```text
 //!  socket ──▶ SocketIo::receive ──▶ log ──▶ Reply::bulk_pieces ──▶ DirectSender ──▶ SocketIo::send ──▶ socket
@@ -19,7 +19,7 @@ use eagle_shard::spec::CommandTraits;
 use crate::{
     core::{
         Core,
-        connection::{Session, StopReason},
+        connection::{Session, StopReason, table::SessionTable},
         dispatch::context::RequestContext,
     },
     origin::{ConnId, TurnTime},
@@ -77,6 +77,23 @@ impl ReplySink for DirectSender<'_> {
     }
 }
 
+impl SessionTable {
+    /// Resumes a session that was waiting for its socket.
+    pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
+        self.socket_waits.remove(&conn);
+        self.resume_session(conn, StopReason::Socket);
+    }
+
+    /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
+    /// until the client has read them all.
+    pub(crate) fn expire_socket_waits(&mut self, now: TurnTime) {
+        let waiting = self.socket_waits.iter();
+        let late = waiting.filter(|(_, since)| now.mono_us.saturating_sub(**since) >= WAIT_US_MAX);
+        let late: Vec<ConnId> = late.map(|(conn, _)| *conn).collect();
+        late.into_iter().for_each(|conn| self.end_socket_wait(conn));
+    }
+}
+
 impl Core {
     /// Enables or disables direct socket I/O.
     pub fn set_socket_io(&mut self, socket_io: Option<Box<dyn SocketIo>>) {
@@ -115,33 +132,18 @@ impl Core {
         self.execute_with_sink(session, context, Some(&mut sender));
         if let Some((sent, rest)) = sender.progress {
             session.replies.finish_direct_send(rest);
-            session.turn_reply_bytes += sent;
-            session.bytes_out += sent as u64;
+            session.turn.reply_bytes += sent;
+            session.activity.bytes_out += sent as u64;
             self.metrics.stats.bytes_out += sent as u64;
             self.metrics.stats.writes += 1;
         }
         self.socket_io = Some(socket_io);
         if session.replies.unsent_bytes() >= UNSENT_BYTES_MAX
             && session.is_runnable()
-            && !session.is_read_paused
+            && !session.socket.is_read_paused
         {
             session.stop_reason = StopReason::Socket;
             self.sessions.socket_waits.insert(session.conn, context.now.mono_us);
         }
-    }
-
-    /// Resumes a session that was waiting for its socket.
-    pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
-        self.sessions.socket_waits.remove(&conn);
-        self.resume_session(conn, StopReason::Socket);
-    }
-
-    /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
-    /// until the client has read them all.
-    pub(crate) fn expire_socket_waits(&mut self, now: TurnTime) {
-        let waiting = self.sessions.socket_waits.iter();
-        let late = waiting.filter(|(_, since)| now.mono_us.saturating_sub(**since) >= WAIT_US_MAX);
-        let late: Vec<ConnId> = late.map(|(conn, _)| *conn).collect();
-        late.into_iter().for_each(|conn| self.end_socket_wait(conn));
     }
 }

@@ -18,6 +18,7 @@ use eagle_resp::Args;
 use eagle_shard::{
     call::DbId,
     dash::DashCursor,
+    shard::Shard,
     slot::{SLOT_COUNT, SlotId},
     spec::CommandSpec,
 };
@@ -27,7 +28,8 @@ use super::{
     timing::CommandCost,
 };
 use crate::{
-    core::{Core, cluster::redirect},
+    config::Config,
+    core::{Core, cluster::redirect, metrics::CoreMetrics},
     origin::TurnTime,
 };
 
@@ -289,20 +291,7 @@ impl HotKeys {
     fn is_command_tracking(&self) -> bool {
         self.for_command.as_ref().is_some_and(|tracker| tracker.ended.is_none())
     }
-}
 
-/// The key stats for the status page.
-#[derive(Clone, Debug)]
-pub struct KeyStats {
-    /// The hottest keys.
-    pub hot: HotKeyReport,
-    /// The largest keys, in descending order.
-    pub largest: Vec<LargeKey>,
-    /// The slowest commands in the slow log, slowest first.
-    pub slow: Vec<CommandLogEntry>,
-}
-
-impl Core {
     /// Attributes a command's cost to its keys, if tracking is on.
     #[inline]
     pub(crate) fn record_key_cost(
@@ -311,99 +300,21 @@ impl Core {
         args: Args<'_>,
         cost: CommandCost,
     ) {
-        let hot_keys = &mut self.metrics.hot_keys;
-        if hot_keys.is_on() {
+        if self.is_on() {
             let keys = redirect::command_keys(spec, args);
             if let Some(for_command) =
-                hot_keys.for_command.as_mut().filter(|for_command| for_command.ended.is_none())
+                self.for_command.as_mut().filter(|for_command| for_command.ended.is_none())
             {
                 for_command.record(&keys, cost);
             }
-            if let Some(for_page) = &mut hot_keys.for_page {
+            if let Some(for_page) = &mut self.for_page {
                 for_page.0.record(&keys, cost);
             }
         }
     }
 
-    fn cpu_us(&self) -> [u64; 2] {
-        [&self.shared.cpu_user_us, &self.shared.cpu_system_us]
-            .map(|time| time.load(std::sync::atomic::Ordering::Relaxed))
-    }
-
-    /// Whether `HOTKEYS` tracking is running.
-    #[must_use]
-    pub fn is_tracking_hot_keys(&self, now: TurnTime) -> bool {
-        let for_command = self.metrics.hot_keys.for_command.as_ref();
-        for_command
-            .is_some_and(|for_command| for_command.ended.is_none() && !for_command.has_expired(now))
-    }
-
-    /// Starts `HOTKEYS` tracking.
-    pub fn start_hot_key_tracking(&mut self, options: HotKeyOptions, now: TurnTime) {
-        let tracker = HotKeyTracker::new(options, now, self.cpu_us());
-        self.metrics.hot_keys.for_command = Some(Box::new(tracker));
-        self.reconfigure_timing();
-    }
-
-    /// Stops `HOTKEYS` tracking, and retains the results.
-    pub fn stop_hot_key_tracking(&mut self, now: TurnTime) {
-        let cpu_us = self.cpu_us();
-        if let Some(for_command) = &mut self.metrics.hot_keys.for_command {
-            for_command.ended.get_or_insert((now, cpu_us));
-        }
-        self.reconfigure_timing();
-    }
-
-    /// Discards the `HOTKEYS` tracker and its results.
-    pub fn reset_hot_keys(&mut self) {
-        self.metrics.hot_keys.for_command = None;
-    }
-
-    /// The `HOTKEYS` results, if tracking was started.
-    #[must_use]
-    pub fn hot_keys(&self, now: TurnTime) -> Option<HotKeyReport> {
-        let for_command = self.metrics.hot_keys.for_command.as_ref()?;
-        Some(for_command.report(now, self.cpu_us()))
-    }
-
-    /// Reconfigures the timing samples: tracking needs one per command.
-    fn reconfigure_timing(&mut self) {
-        self.metrics.samples.configure(&self.config, self.metrics.hot_keys.is_on());
-    }
-
-    /// Periodic work: stops tracking that has reached its duration, and scans more keys for the
-    /// status page.
-    pub(crate) fn poll_hot_keys(&mut self, now: TurnTime) {
-        let end_us = self.shared.hot_keys_until_us.load(std::sync::atomic::Ordering::Relaxed);
-        let (is_shown, hot_keys) = (end_us > now.mono_us, &self.metrics.hot_keys);
-        if hot_keys.is_command_tracking()
-            && hot_keys.for_command.as_ref().is_some_and(|for_command| for_command.has_expired(now))
-        {
-            self.stop_hot_key_tracking(now);
-        }
-        if is_shown != self.metrics.hot_keys.for_page.is_some() {
-            self.metrics.hot_keys.for_page = is_shown.then(|| {
-                let (slots, sample_ratio) = (Vec::new(), 1);
-                let [by_time, by_bytes] = [true; 2];
-                let options = HotKeyOptions {
-                    by_time,
-                    by_bytes,
-                    count: PAGE_KEYS,
-                    duration_s: 0,
-                    sample_ratio,
-                    slots,
-                };
-                Box::new((HotKeyTracker::new(options, now, [0; 2]), LargestKeyScan::default()))
-            });
-            self.reconfigure_timing();
-        }
-        if is_shown {
-            self.scan_key_sizes(now);
-        }
-    }
-
-    fn scan_key_sizes(&mut self, now: TurnTime) {
-        let (Some(for_page), shard) = (&mut self.metrics.hot_keys.for_page, &self.shard) else {
+    fn scan_key_sizes(&mut self, shard: &Shard, now: TurnTime) {
+        let Some(for_page) = &mut self.for_page else {
             return;
         };
         let largest = &mut for_page.1;
@@ -431,19 +342,111 @@ impl Core {
             }
         }
     }
+}
 
+/// The key stats for the status page.
+#[derive(Clone, Debug)]
+pub struct KeyStats {
+    /// The hottest keys.
+    pub hot: HotKeyReport,
+    /// The largest keys, in descending order.
+    pub largest: Vec<LargeKey>,
+    /// The slowest commands in the slow log, slowest first.
+    pub slow: Vec<CommandLogEntry>,
+}
+
+impl CoreMetrics {
     /// The key stats for the status page, while it requests them.
     pub(crate) fn key_stats(&self, now: TurnTime) -> Option<Box<KeyStats>> {
-        let for_page = self.metrics.hot_keys.for_page.as_ref()?;
+        let for_page = self.hot_keys.for_page.as_ref()?;
         let (tracker, largest) = &**for_page;
         let mut slow: Vec<&CommandLogEntry> =
-            self.command_log(CommandLogKind::Slow).entries().collect();
+            self.logs[CommandLogKind::Slow as usize].entries().collect();
         slow.sort_by_key(|entry| std::cmp::Reverse(entry.amount));
         Some(Box::new(KeyStats {
             hot: tracker.report(now, [0; 2]),
             largest: largest.keys(),
             slow: slow.into_iter().take(PAGE_KEYS).cloned().collect(),
         }))
+    }
+
+    /// Reconfigures the timing samples: tracking needs one per command.
+    fn reconfigure_timing(&mut self, config: &Config) {
+        self.samples.configure(config, self.hot_keys.is_on());
+    }
+}
+
+impl Core {
+    fn cpu_us(&self) -> [u64; 2] {
+        [&self.shared.cpu_user_us, &self.shared.cpu_system_us]
+            .map(|time| time.load(std::sync::atomic::Ordering::Relaxed))
+    }
+
+    /// Whether `HOTKEYS` tracking is running.
+    #[must_use]
+    pub fn is_tracking_hot_keys(&self, now: TurnTime) -> bool {
+        let for_command = self.metrics.hot_keys.for_command.as_ref();
+        for_command
+            .is_some_and(|for_command| for_command.ended.is_none() && !for_command.has_expired(now))
+    }
+
+    /// Starts `HOTKEYS` tracking.
+    pub fn start_hot_key_tracking(&mut self, options: HotKeyOptions, now: TurnTime) {
+        let tracker = HotKeyTracker::new(options, now, self.cpu_us());
+        self.metrics.hot_keys.for_command = Some(Box::new(tracker));
+        self.metrics.reconfigure_timing(&self.config);
+    }
+
+    /// Stops `HOTKEYS` tracking, and retains the results.
+    pub fn stop_hot_key_tracking(&mut self, now: TurnTime) {
+        let cpu_us = self.cpu_us();
+        if let Some(for_command) = &mut self.metrics.hot_keys.for_command {
+            for_command.ended.get_or_insert((now, cpu_us));
+        }
+        self.metrics.reconfigure_timing(&self.config);
+    }
+
+    /// Discards the `HOTKEYS` tracker and its results.
+    pub fn reset_hot_keys(&mut self) {
+        self.metrics.hot_keys.for_command = None;
+    }
+
+    /// The `HOTKEYS` results, if tracking was started.
+    #[must_use]
+    pub fn hot_keys(&self, now: TurnTime) -> Option<HotKeyReport> {
+        let for_command = self.metrics.hot_keys.for_command.as_ref()?;
+        Some(for_command.report(now, self.cpu_us()))
+    }
+
+    /// Periodic work: stops tracking that has reached its duration, and scans more keys for the
+    /// status page.
+    pub(crate) fn poll_hot_keys(&mut self, now: TurnTime) {
+        let end_us = self.shared.hot_keys_until_us.load(std::sync::atomic::Ordering::Relaxed);
+        let (is_shown, hot_keys) = (end_us > now.mono_us, &self.metrics.hot_keys);
+        if hot_keys.is_command_tracking()
+            && hot_keys.for_command.as_ref().is_some_and(|for_command| for_command.has_expired(now))
+        {
+            self.stop_hot_key_tracking(now);
+        }
+        if is_shown != self.metrics.hot_keys.for_page.is_some() {
+            self.metrics.hot_keys.for_page = is_shown.then(|| {
+                let (slots, sample_ratio) = (Vec::new(), 1);
+                let [by_time, by_bytes] = [true; 2];
+                let options = HotKeyOptions {
+                    by_time,
+                    by_bytes,
+                    count: PAGE_KEYS,
+                    duration_s: 0,
+                    sample_ratio,
+                    slots,
+                };
+                Box::new((HotKeyTracker::new(options, now, [0; 2]), LargestKeyScan::default()))
+            });
+            self.metrics.reconfigure_timing(&self.config);
+        }
+        if is_shown {
+            self.metrics.hot_keys.scan_key_sizes(&self.shard, now);
+        }
     }
 }
 

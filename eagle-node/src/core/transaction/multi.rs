@@ -15,6 +15,8 @@
 //!
 //! Based on `multi.c` of Redis 7.2.
 
+mod session;
+
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
     call::UnixMs,
@@ -22,11 +24,10 @@ use eagle_shard::{
     error::Error,
     memory::free_space::WriteSize,
     slot::SlotId,
-    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec, CommandTraits},
+    spec::{CommandFlags, CommandGroup, CommandRoute, CommandRunner, CommandSpec},
 };
 
 use crate::{
-    acl::log::DenialContext,
     core::{
         Core,
         blocked::pause::may_replicate,
@@ -34,7 +35,7 @@ use crate::{
         dispatch::context::{DispatchFlow, RequestMeta},
         durability::commit_gate::DurablePosition,
         locks::acquire::{LockedKeys, sum_by_shard},
-        metrics::call_times::CallTimer,
+        metrics::{CoreMetrics, call_times::CallTimer, stats::CoreStats},
         transaction::{
             commit::PrepareOutcome,
             coordinator::{TransactionState, TransactionWork},
@@ -194,170 +195,7 @@ impl MultiState {
     }
 }
 
-impl Session {
-    /// Whether requests are being queued for `EXEC`.
-    #[inline]
-    pub(crate) fn is_queueing(&self) -> bool {
-        self.transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.stage == ExecStage::Queueing)
-    }
-
-    /// Whether any queued request writes.
-    pub(crate) fn has_queued_writes(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.write_command.is_some())
-    }
-
-    /// Whether queued requests may remove all keys.
-    pub(crate) fn may_flush(&self) -> bool {
-        let transaction = self.transaction.as_ref();
-        transaction.is_some_and(|queued| queued.locks_all && queued.write_command.is_some())
-    }
-
-    /// The number of queued requests, if there is a transaction.
-    pub(crate) fn queued_count(&self) -> Option<usize> {
-        self.transaction.as_ref().map(|transaction| transaction.count)
-    }
-
-    /// The keys of the queued requests, if there is a transaction.
-    pub(crate) fn queued_keys(&self) -> Option<Args<'_>> {
-        self.transaction.as_ref().map(|transaction| transaction.keys.as_args())
-    }
-
-    /// Whether its transaction may use keys of a slot that is being imported.
-    pub(crate) fn is_asking_in_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.is_asking)
-    }
-
-    /// The context of its command in the ACL log.
-    pub(crate) fn acl_context(&self) -> DenialContext {
-        match &self.transaction {
-            _ if self.script.is_some() => DenialContext::Script,
-            Some(transaction) if !transaction.is_single_command => DenialContext::Transaction,
-            _ => DenialContext::TopLevel,
-        }
-    }
-
-    /// Whether it is running a transaction or script, which must run to completion.
-    #[inline]
-    pub(crate) fn is_in_transaction(&self) -> bool {
-        self.script.is_some()
-            || self.transaction.as_ref().is_some_and(|transaction| {
-                matches!(
-                    transaction.stage,
-                    ExecStage::Running | ExecStage::Finishing | ExecStage::Preparing
-                )
-            })
-    }
-
-    /// Whether the keys of its next command are already locked: by its transaction or script, or by
-    /// the command that this session works for.
-    #[inline]
-    pub(crate) fn keys_are_locked(&self) -> bool {
-        self.is_in_transaction() || self.has_locks()
-    }
-
-    /// When its running transaction or script started.
-    pub(crate) fn as_of(&mut self, now: TurnTime) -> UnixMs {
-        let script = self.script.as_ref().map(|script| script.as_of);
-        match &mut self.transaction {
-            Some(transaction) if script.is_none() || !transaction.is_single_command => {
-                *transaction.as_of.get_or_insert(now.unix)
-            }
-            _ => script.unwrap_or(UnixMs(0)),
-        }
-    }
-
-    /// Suppresses the reply after that of `EXEC`, if a transaction is running.
-    pub(crate) fn skip_reply_after_exec(&mut self) -> bool {
-        let is_running = self.is_in_transaction();
-        self.transaction
-            .as_mut()
-            .filter(|_| is_running)
-            .map(|transaction| transaction.skips_next = true)
-            .is_some()
-    }
-
-    /// Whether it has started a transaction or script that may write.
-    pub(crate) fn has_started_writing(&self) -> bool {
-        match (&self.transaction, &self.script) {
-            (Some(transaction), _) => {
-                transaction.stage != ExecStage::Queueing && transaction.write_command.is_some()
-            }
-            (None, Some(script)) => !script.is_read_only(),
-            (None, None) => false,
-        }
-    }
-
-    /// Whether its transaction has locked keys, for which others may wait.
-    pub(crate) fn has_locked_keys(&self) -> bool {
-        let locks = self.transaction.as_ref().and_then(|transaction| transaction.locks.as_ref());
-        locks.is_some_and(LockedKeys::has_keys)
-    }
-
-    /// Whether it is running a transaction or script that started on a primary. That runs to
-    /// completion if the server becomes a replica, so that nothing is left half done.
-    pub(crate) fn started_on_primary(&self) -> bool {
-        self.script.as_ref().is_some_and(|script| script.started_on_primary)
-            || self.transaction.as_ref().is_some_and(|transaction| {
-                transaction.stage == ExecStage::Running && transaction.started_on_primary
-            })
-    }
-
-    /// Whether its running transaction started with too few replicas. `None` if it has none.
-    pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
-        let transaction = self.transaction.as_ref().filter(|_| self.is_running_transaction());
-        transaction.map(|transaction| transaction.lacks_replicas)
-    }
-
-    /// Records that a queued script declares that it writes.
-    pub(crate) fn queue_declared_write(&mut self) {
-        self.transaction.iter_mut().for_each(|transaction| transaction.is_write = true);
-    }
-
-    /// Whether its next requests come from a running transaction.
-    #[inline]
-    pub(crate) fn is_running_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Running)
-    }
-
-    /// Whether `MONITOR` shows this request only when its transaction ends. As in Redis, `EXEC`
-    /// follows the commands that it runs.
-    pub(crate) fn defer_monitor_line(&mut self, spec: &CommandSpec, args: Args<'_>) -> bool {
-        match &mut self.transaction {
-            Some(transaction) if spec.traits.contains(CommandTraits::MONITOR_LAST) => {
-                args.iter().for_each(|arg| transaction.exec_for_monitor.push(arg));
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// Whether replies are pending, besides the one that the transaction withholds until all shards
-    /// have prepared.
-    pub(crate) fn has_other_pending_replies(&self) -> bool {
-        let withheld =
-            self.transaction.as_ref().is_some_and(|transaction| transaction.withheld.is_some());
-        self.replies.pending_count() > usize::from(withheld)
-    }
-
-    /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
-    pub(crate) fn flag_transaction_dirty(&mut self) {
-        if let Some(transaction) = &mut self.transaction
-            && transaction.stage == ExecStage::Queueing
-        {
-            transaction.is_dirty = true;
-        }
-    }
-}
-
 impl Core {
-    /// `MULTI`: starts queueing requests.
-    pub(crate) fn begin_multi(&mut self, session: &mut Session) {
-        let is_asking = session.next_slot_check().is_asking();
-        session.transaction = Some(Box::new(MultiState { is_asking, ..MultiState::default() }));
-    }
-
     /// Queues a request for `EXEC`.
     pub(crate) fn queue_request(
         &mut self,
@@ -570,7 +408,7 @@ impl Core {
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
         // From now on its last command is `EXEC`, which waits for locks.
-        session.last_command = Some(row.spec);
+        session.activity.last_command = Some(row.spec);
         let context = node_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
         let fan_out =
             self.begin_fan_out(session, &context, FanOutKind::Coordinated(state), 0, true);
@@ -620,11 +458,12 @@ impl Core {
             _ => {
                 match error_reply {
                     Some(line) => {
-                        self.refuse_transaction(fan_out.meta.spec, &line, is_plain, &mut reply);
+                        let stats = &mut self.metrics.stats;
+                        refuse_transaction(stats, fan_out.meta.spec, &line, is_plain, &mut reply);
                     }
                     None => Reply::new(&mut reply, session.protocol).null_array(),
                 }
-                self.remove_multi_state(&mut session, now);
+                remove_multi_state(&mut self.metrics, &mut session, now);
                 self.release_locks(&locks, conn, now);
             }
         }
@@ -640,34 +479,11 @@ impl Core {
         if session.is_running_transaction() {
             self.run_transaction(&mut session, now);
         } else {
-            self.continue_session(&mut session);
+            self.sessions.continue_session(&mut session);
         }
         let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
         self.check_client_growth(conn, unsent);
-    }
-
-    /// Replies that a transaction does not run, because a shard cannot write, another node has its
-    /// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
-    /// Redis.
-    fn refuse_transaction(
-        &mut self,
-        spec: &'static CommandSpec,
-        line: &[u8],
-        is_plain: bool,
-        reply: &mut Vec<u8>,
-    ) {
-        let reason = String::from_utf8_lossy(line);
-        let reason = reason.trim_start_matches('-').trim_end();
-        let line = if is_plain {
-            reason.to_owned()
-        } else {
-            format!("EXECABORT Transaction discarded because of: {reason}")
-        };
-        let row = crate::table::row(spec);
-        self.metrics.stats.count_rejected(row);
-        self.metrics.stats.count_error(Some(row), &line);
-        Reply::new(reply, Protocol::Resp2).error_line(&line);
     }
 
     /// Runs as many of a transaction's requests as possible now.
@@ -694,22 +510,7 @@ impl Core {
             transaction.stage = ExecStage::Finishing;
             self.end_transaction(session, now);
         } else {
-            self.add_to_backlog_if(session, progress.has_more);
-        }
-    }
-
-    /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
-    fn remove_multi_state(&mut self, session: &mut Session, now: TurnTime) {
-        let ended = session.transaction.take();
-        if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
-            self.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
-        }
-        if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
-            session.replies.mute(MuteMode::Next);
-        }
-        let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();
-        if !shown.as_args().is_empty() && self.metrics.monitor.has_monitors() {
-            self.feed_monitors(session, crate::table::spec_by_name("exec"), shown.as_args(), now);
+            self.sessions.add_to_backlog_if(session, progress.has_more);
         }
     }
 
@@ -727,7 +528,10 @@ impl Core {
             PrepareOutcome::NeedsOtherShards => {
                 session.transaction.iter_mut().for_each(|own| own.stage = ExecStage::Preparing);
                 let meta = RequestMeta::plain(DEL, session.db, session.protocol);
-                let meta = RequestMeta { level: self.durability_level(session), ..meta };
+                let meta = RequestMeta {
+                    level: self.durability.durability_level(session.options.durability),
+                    ..meta
+                };
                 let fan_out = FanOut::new(conn, meta, OwnedArgs::default(), FanOutKind::Reports);
                 let index = self.ongoing.fan_outs.insert(fan_out) as u32;
                 let state = TransactionState::new(locks, true, TransactionWork::Requests);
@@ -776,9 +580,9 @@ impl Core {
         if let Some(durable_position) = all {
             session.replies.delay_until_durable(durable_position);
         }
-        self.remove_multi_state(session, now);
+        remove_multi_state(&mut self.metrics, session, now);
         session.clear_caching_flag(None);
-        self.continue_session(session);
+        self.sessions.continue_session(session);
     }
 
     /// Resumes or ends a transaction after a reply has arrived, which may be its last.
@@ -818,5 +622,43 @@ impl Core {
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
             self.release_locks(&locks, session.conn, TurnTime::default());
         }
+    }
+}
+
+/// Replies that a transaction does not run, because a shard cannot write, another node has its
+/// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
+/// Redis.
+fn refuse_transaction(
+    stats: &mut CoreStats,
+    spec: &'static CommandSpec,
+    line: &[u8],
+    is_plain: bool,
+    reply: &mut Vec<u8>,
+) {
+    let reason = String::from_utf8_lossy(line);
+    let reason = reason.trim_start_matches('-').trim_end();
+    let line = if is_plain {
+        reason.to_owned()
+    } else {
+        format!("EXECABORT Transaction discarded because of: {reason}")
+    };
+    let row = crate::table::row(spec);
+    stats.count_rejected(row);
+    stats.count_error(Some(row), &line);
+    Reply::new(reply, Protocol::Resp2).error_line(&line);
+}
+
+/// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
+fn remove_multi_state(metrics: &mut CoreMetrics, session: &mut Session, now: TurnTime) {
+    let ended = session.transaction.take();
+    if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
+        metrics.record_elapsed(crate::table::row(crate::table::spec_by_name("exec")), Some(timer));
+    }
+    if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
+        session.replies.mute(MuteMode::Next);
+    }
+    let shown = ended.map(|transaction| transaction.exec_for_monitor).unwrap_or_default();
+    if !shown.as_args().is_empty() && metrics.monitor.has_monitors() {
+        metrics.monitor.feed(session, crate::table::spec_by_name("exec"), shown.as_args(), now);
     }
 }
