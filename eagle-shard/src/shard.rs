@@ -624,12 +624,9 @@ impl Shard {
                     );
                 }
                 if self.has_patch(record) {
+                    let items_per_entry = ValueForm::from_entry(&self.log, word).items_per_entry();
                     assert!(
-                        self.patches.matches_base(
-                            &self.log,
-                            record,
-                            ValueForm::from_entry(&self.log, word).items_per_entry()
-                        ),
+                        self.patches.matches_base(&self.log, record, items_per_entry),
                         "a patch matches its base"
                     );
                     patched += 1;

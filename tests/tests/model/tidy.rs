@@ -552,8 +552,9 @@ fn check_layers(layers: &Layers) {
     };
     let files = sources().into_iter().filter(|(path, _)| is_layered(path));
     // Skip files that are test modules.
-    let files = files
-        .filter(|(path, _)| !path.ends_with("/tests.rs") && !path.ends_with("command/test_node.rs"));
+    let files = files.filter(|(path, _)| {
+        !path.ends_with("/tests.rs") && !path.ends_with("command/test_node.rs")
+    });
     assert_none(
         "imports from a layer above",
         &files.flat_map(|(path, text)| upward_imports(layers, &path, &text)).collect::<Vec<_>>(),

@@ -336,9 +336,8 @@ fn a_server_is_replicated_and_replaced_without_a_lost_write() {
         wait_until("the link is up", &node, || {
             replication_field(&mut local, "master_link_status") == "up"
         });
-        assert!(
-            matches!(send_command(&mut local, "SET a 1"), RespValue::Error(line) if line.starts_with(b"READONLY"))
-        );
+        let refused = send_command(&mut local, "SET a 1");
+        assert!(matches!(refused, RespValue::Error(line) if line.starts_with(b"READONLY")));
         expect_ok(&mut remote, &["CLIENT", "KILL", "TYPE", "replica"]);
         wait_until("the link resumes", &node, || {
             replication_field(&mut local, "eagle_link_resumptions") == "1"
@@ -428,17 +427,14 @@ fn keys_migrate_both_ways() {
     assert_eq!(migrate(&mut local, other.port(), "a 0 5000"), RespValue::Simple(b"NOKEY".to_vec()));
     assert_eq!(migrate(&mut local, other.port(), "c 0 5000 COPY"), ok);
     let busy = migrate(&mut local, other.port(), "c 0 5000");
-    assert!(
-        matches!(&busy, RespValue::Error(line) if line.starts_with(b"ERR Target instance replied with \
-                                                                error: BUSYKEY"))
-    );
+    let expected = b"ERR Target instance replied with error: BUSYKEY";
+    assert!(matches!(&busy, RespValue::Error(line) if line.starts_with(expected)));
     assert_eq!(migrate(&mut local, other.port(), "c 0 5000 REPLACE"), ok);
     assert_eq!(keys(&mut remote, node.port(), &["REPLACE", "KEYS", "a", "b", "c"]), ok);
     assert_eq!(
         (send_command(&mut local, "EXISTS a b c"), send_command(&mut remote, "DBSIZE")),
         (RespValue::Integer(3), RespValue::Integer(0))
     );
-    assert!(
-        matches!(migrate(&mut local, 1, "c 0 100"), RespValue::Error(line) if line.starts_with(b"IOERR"))
-    );
+    let unreachable = migrate(&mut local, 1, "c 0 100");
+    assert!(matches!(unreachable, RespValue::Error(line) if line.starts_with(b"IOERR")));
 }

@@ -216,10 +216,10 @@ fn a_transaction_changes_the_role() {
         assert_eq!(text.contains(&expected), role == replicaof, "{role}: {text}");
         let first = if role == replicaof { &b"slave"[..] } else { b"master" };
         let is_first = |found: &[RespValue]| found[0] == RespValue::Bulk(first.to_vec());
-        wait_until(
-            "it has its role",
-            || matches!(send_command(&mut conn, "ROLE"), RespValue::Array(found) if is_first(&found)),
-        );
+        wait_until("it has its role", || {
+            let reply = send_command(&mut conn, "ROLE");
+            matches!(reply, RespValue::Array(found) if is_first(&found))
+        });
         if role == replicaof {
             wait_until("its full sync is done", || is_up(&server));
         }

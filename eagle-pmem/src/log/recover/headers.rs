@@ -303,6 +303,11 @@ impl Log {
             }
             lost.extend(is_damaged.then_some(id));
         }
+        self.report_lost_headers(lost, scan);
+    }
+
+    /// Reports each of these extents once, as damaged in its whole length.
+    fn report_lost_headers(&self, mut lost: Vec<ExtentId>, scan: &mut RecoveryScan) {
         lost.sort_unstable();
         lost.dedup();
         let (kind, len) = (DamageKind::Header, self.extents.bytes());

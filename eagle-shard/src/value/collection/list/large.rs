@@ -195,16 +195,7 @@ impl Shard {
         let innermost =
             if end == SequenceEnd::First { positions.last() } else { positions.first() };
         let begin = innermost.copied().unwrap_or_else(|| next_position(elements, &self.log, end));
-        let more = nodes.len() as u64 - 1;
-        let (first, limit) = match end {
-            SequenceEnd::First => (
-                begin - more * GAP,
-                positions.first().copied().unwrap_or(begin).min(begin - more * GAP),
-            ),
-            SequenceEnd::Last => {
-                (begin, positions.last().copied().unwrap_or(begin).max(begin + more * GAP))
-            }
-        };
+        let (first, limit) = packed_positions(end, begin, nodes.len(), &positions);
         let bytes =
             nodes.bytes_max() + element_bytes_max(&[0], &[0; POSITION_BYTES]) + REMOVAL_BYTES_MAX;
         let joined = joined.map(|node| node.key);
@@ -329,6 +320,18 @@ impl Shard {
 
 fn parse_position(field: &[u8]) -> u64 {
     ElementOrder::Position.rank_key(field, &[])
+}
+
+/// Places `nodes` new nodes from `begin` outwards. Returns the lowest of their positions, and the
+/// outermost position that they or the packed items at `positions` have.
+fn packed_positions(end: SequenceEnd, begin: u64, nodes: usize, positions: &[u64]) -> (u64, u64) {
+    let span = (nodes as u64 - 1) * GAP;
+    match end {
+        SequenceEnd::First => {
+            (begin - span, positions.first().copied().unwrap_or(begin).min(begin - span))
+        }
+        SequenceEnd::Last => (begin, positions.last().copied().unwrap_or(begin).max(begin + span)),
+    }
 }
 
 /// The position of the next element at an end.
