@@ -1,7 +1,22 @@
-//! Repository lints that the compiler cannot check, run over all files.
+//! Repository lints that the compiler cannot check, run over all files. This file has the rules for
+//! folders, files, functions and lines.
+//!
+//! | module | rules for |
+//! | --- | --- |
+//! | `core_methods` | the number of methods of `Core` |
+//! | `layers` | imports between the modules of a crate |
+//! | `module_tables` | tables like this one |
+//! | `names` | names of types, and retired words |
+//! | `pages` | Markdown pages |
+
+mod core_methods;
+mod layers;
+mod module_tables;
+mod names;
+mod pages;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
@@ -47,69 +62,12 @@ const COLUMNS_MAX: usize = 100;
 /// Markers of unfinished work, and meaningless file names.
 const UNFINISHED_MARKERS: [&str; 6] = ["todo!", "unimplemented!", "TODO", "FIXME", "XXX", "dbg!"];
 const BANNED_FILE_NAMES: [&str; 4] = ["util", "utils", "helper", "helpers"];
-/// The maximum number of types with the same name in a crate.
-const SAME_NAME_TYPES_MAX: usize = 3;
-
-/// The top-level modules of a crate by level, lowest first. No module imports one from a higher
-/// level; those of one level may import each other.
-struct Layers {
-    /// The folder of the crate's sources.
-    dir: &'static str,
-    levels: &'static [&'static [&'static str]],
-}
-
-const NODE_LAYERS: Layers = Layers {
-    dir: "eagle-node/src/",
-    levels: &[
-        &["origin"],
-        &["script"],
-        &["table"],
-        &["acl"],
-        &["config"],
-        &["log"],
-        &["topology"],
-        &["shared"],
-        &["core"],
-        &["command"],
-        &["admin"],
-        &["os"],
-        &["client"],
-        &["import"],
-        &["replication"],
-        &["cluster"],
-        &["datadir"],
-        &["runtime"],
-        &["server"],
-        &["tool"],
-    ],
-};
-
-const SHARD_LAYERS: Layers = Layers {
-    dir: "eagle-shard/src/",
-    levels: &[
-        &["glob"],
-        &["geo"],
-        &["slot"],
-        &["dash"],
-        // These depend on each other: `Shard` holds their state, they add methods to it, and
-        // `spec`, `call` and `error` are the types in the signatures.
-        &[
-            "background",
-            "call",
-            "error",
-            "keyspace",
-            "memory",
-            "offload",
-            "persistence",
-            "rdb",
-            "search",
-            "shard",
-            "spec",
-            "value",
-        ],
-        &["command"],
-    ],
-};
+/// The maximum number of source files in a folder of the product.
+const FILES_IN_FOLDER_MAX: usize = 20;
+/// The folders that may have more, because they have one file per group of commands.
+const COMMAND_FOLDERS: [&str; 2] = ["command", "table"];
+/// The maximum length of the reactor, which the simulator does not run.
+const RUNTIME_LINES_MAX: usize = 8000;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
@@ -153,9 +111,21 @@ fn sources() -> Vec<(String, String)> {
     files()
         .into_iter()
         .filter(rust)
-        .filter(|path| !path.ends_with("model/tidy.rs"))
+        .filter(|path| !path.ends_with("model/tidy/mod.rs"))
         .map(text)
         .collect()
+}
+
+/// The Rust files of the four product crates, including their unit tests.
+fn product_sources() -> Vec<(String, String)> {
+    let is_product =
+        |path: &str| path.starts_with("eagle-") && path.split('/').nth(1) == Some("src");
+    sources().into_iter().filter(|(path, _)| is_product(path)).collect()
+}
+
+/// One made-up file, to show that a check finds a violation.
+fn example(path: &str, text: &str) -> Vec<(String, String)> {
+    vec![(path.to_owned(), text.to_owned())]
 }
 
 /// Asserts that there are no violations, and lists all of them otherwise.
@@ -196,6 +166,57 @@ fn each_file_has_module_docs_and_a_bounded_length() {
         }
     }
     assert_none("files", &found);
+}
+
+/// The folders with too many source files.
+fn crowded_folders(sources: &[(String, String)]) -> Vec<String> {
+    let mut counts: BTreeMap<&Path, usize> = BTreeMap::new();
+    for (path, _) in sources {
+        *counts.entry(Path::new(path).parent().expect("a folder")).or_default() += 1;
+    }
+    counts.retain(|folder, count| {
+        *count > FILES_IN_FOLDER_MAX && !COMMAND_FOLDERS.iter().any(|name| folder.ends_with(name))
+    });
+    counts.iter().map(|(folder, count)| format!("{}: {count} files", folder.display())).collect()
+}
+
+#[test]
+fn no_folder_is_crowded() {
+    assert_none("crowded folders", &crowded_folders(&product_sources()));
+}
+
+#[test]
+fn a_crowded_folder_is_found() {
+    // The limit itself is allowed, and the folders of commands have none.
+    let folder = |name: &str, files: usize| {
+        let paths = (0..files).map(|nth| format!("{name}/{nth}.rs"));
+        crowded_folders(&paths.flat_map(|path| example(&path, "")).collect::<Vec<_>>())
+    };
+    assert_eq!(folder("src/os", 21), ["src/os: 21 files"]);
+    assert!(folder("src/os", 20).is_empty());
+    assert!(folder("src/command", 21).is_empty());
+}
+
+/// The length of the reactor, if it exceeds the limit.
+fn excess_runtime_lines(sources: &[(String, String)]) -> Option<usize> {
+    let runtime = sources.iter().filter(|(path, _)| path.starts_with("eagle-node/src/runtime/"));
+    let lines = runtime.map(|(_, text)| text.lines().count()).sum();
+    (lines > RUNTIME_LINES_MAX).then_some(lines)
+}
+
+#[test]
+fn the_runtime_stays_small() {
+    assert_eq!(excess_runtime_lines(&product_sources()), None, "lines in runtime/");
+}
+
+#[test]
+fn a_large_runtime_is_found() {
+    // Only the lines below `runtime/` count.
+    let mut sources = example("eagle-node/src/runtime/ring.rs", &"\n".repeat(8000));
+    sources.extend(example("eagle-node/src/server/mod.rs", "\n"));
+    assert_eq!(excess_runtime_lines(&sources), None);
+    sources.extend(example("eagle-node/src/runtime/core_loop/idle.rs", "\n"));
+    assert_eq!(excess_runtime_lines(&sources), Some(8001));
 }
 
 fn indent(line: &str) -> usize {
@@ -300,53 +321,6 @@ fn nothing_is_left_undone() {
     assert_none("left undone", &found);
 }
 
-/// The anchor of a heading: lower case, `-` for spaces, no other punctuation.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-    kept.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect()
-}
-
-#[test]
-fn all_links_in_the_manual_resolve() {
-    // Each link points to an existing file and heading, and every page is reachable from README.md.
-    let pages = files()
-        .into_iter()
-        .filter(|path| path.extension().is_some_and(|extension| extension == "md"));
-    let mut reached = BTreeSet::from([root().join("README.md")]);
-    let (mut found, pages) = (Vec::new(), pages.map(|path| root().join(path)).collect::<Vec<_>>());
-    for page in &pages {
-        let text = fs::read_to_string(page).expect("text");
-        for link in
-            text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link)
-        {
-            let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if path.is_empty() {
-                Ok(page.clone())
-            } else {
-                page.with_file_name(path).canonicalize()
-            };
-            let resolves = target.as_ref().is_ok_and(|target| {
-                let text = fs::read_to_string(target).unwrap_or_default();
-                let mut headings = text
-                    .lines()
-                    .filter(|line| line.starts_with('#'))
-                    .map(|line| line.trim_start_matches('#'));
-                heading.is_empty() || headings.any(|line| anchor(line) == heading)
-            });
-            if !resolves {
-                found.push(format!("{}: {link}", page.display()));
-            }
-            reached.extend(target);
-        }
-    }
-    let lost = pages
-        .iter()
-        .filter(|page| !reached.contains(*page))
-        .map(|page| format!("{}: no page links to it", page.display()));
-    found.extend(lost);
-    assert_none("links", &found);
-}
-
 /// Patterns that special-case a command by its name.
 const NAME_CHECKS: [&str; 5] = [
     "spec.name == \"",
@@ -413,194 +387,4 @@ fn tests_start_with_a_comment() {
         }
     }
     assert_none("tests without a leading comment", &found);
-}
-
-/// The names of the types that a file defines.
-#[derive(Default)]
-struct TypeCollector(Vec<String>);
-
-impl<'ast> Visit<'ast> for TypeCollector {
-    fn visit_item(&mut self, item: &'ast syn::Item) {
-        let name = match item {
-            syn::Item::Enum(item) => Some(&item.ident),
-            syn::Item::Struct(item) => Some(&item.ident),
-            syn::Item::Trait(item) => Some(&item.ident),
-            syn::Item::Type(item) => Some(&item.ident),
-            syn::Item::Union(item) => Some(&item.ident),
-            _ => None,
-        };
-        self.0.extend(name.map(ToString::to_string));
-        visit::visit_item(self, item);
-    }
-}
-
-#[test]
-fn few_types_of_a_crate_share_a_name() {
-    // A name that fits many types, such as `Part`, describes none of them.
-    let mut definitions: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
-    for (path, text) in sources() {
-        let crate_of = path.split('/').next().unwrap_or_default().to_owned();
-        let mut types = TypeCollector::default();
-        types.visit_file(&syn::parse_file(&text).expect("Rust"));
-        for name in types.0 {
-            definitions.entry((crate_of.clone(), name)).or_default().push(path.clone());
-        }
-    }
-    let many = definitions.iter().filter(|(_, paths)| paths.len() > SAME_NAME_TYPES_MAX);
-    let many = many.map(|((of, name), paths)| format!("{of}: {name}: {}", paths.join(", ")));
-    assert_none("types that share a name", &many.collect::<Vec<_>>());
-}
-
-/// Collects the top-level modules that a file refers to, outside of its tests.
-struct ImportCollector {
-    /// The path of the module being visited.
-    within: Vec<String>,
-    /// Each top-level module, with the full path that was found.
-    found: BTreeSet<(String, String)>,
-}
-
-impl ImportCollector {
-    /// Records a path if it starts in this crate.
-    fn record_path(&mut self, path: &[String]) {
-        let above = path.iter().take_while(|name| *name == "super").count();
-        let whole: Vec<String> = match path.first().map(String::as_str) {
-            Some("crate") => path[1..].to_vec(),
-            Some("super") => {
-                let kept = self.within.len().saturating_sub(above);
-                self.within[..kept].iter().chain(&path[above..]).cloned().collect()
-            }
-            _ => return,
-        };
-        if let Some(top) = whole.first() {
-            self.found.insert((top.clone(), whole.join("::")));
-        }
-    }
-
-    /// Records every path of a `use`.
-    fn record_use_tree(&mut self, before: &[String], tree: &syn::UseTree) {
-        let with = |name: &syn::Ident| [before, &[name.to_string()]].concat();
-        match tree {
-            syn::UseTree::Path(path) => self.record_use_tree(&with(&path.ident), &path.tree),
-            syn::UseTree::Name(name) => self.record_path(&with(&name.ident)),
-            syn::UseTree::Rename(name) => self.record_path(&with(&name.ident)),
-            syn::UseTree::Glob(_) => self.record_path(before),
-            syn::UseTree::Group(group) => {
-                group.items.iter().for_each(|tree| self.record_use_tree(before, tree));
-            }
-        }
-    }
-}
-
-impl<'ast> Visit<'ast> for ImportCollector {
-    fn visit_item_mod(&mut self, module: &'ast syn::ItemMod) {
-        let is_test = module.attrs.iter().any(|attribute| attribute.path().is_ident("cfg"));
-        if !is_test {
-            self.within.push(module.ident.to_string());
-            visit::visit_item_mod(self, module);
-            self.within.pop();
-        }
-    }
-
-    fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
-        self.record_use_tree(&[], &item.tree);
-    }
-
-    fn visit_path(&mut self, path: &'ast syn::Path) {
-        self.record_path(
-            &path.segments.iter().map(|segment| segment.ident.to_string()).collect::<Vec<_>>(),
-        );
-        visit::visit_path(self, path);
-    }
-
-    fn visit_macro(&mut self, call: &'ast syn::Macro) {
-        // Macro arguments have no syntax tree, so search their text for `crate::`.
-        let tokens = call.tokens.to_string().replace(' ', "");
-        for rest in tokens.split("crate::").skip(1) {
-            let path: String =
-                rest.chars().take_while(|c| c.is_alphanumeric() || "_:".contains(*c)).collect();
-            self.record_path(&[
-                "crate".to_owned(),
-                path.split("::").next().unwrap_or_default().to_owned(),
-            ]);
-        }
-        visit::visit_macro(self, call);
-    }
-}
-
-/// What a source file imports from layers above its own.
-fn upward_imports(layers: &Layers, path: &str, text: &str) -> Vec<String> {
-    let inside =
-        path.strip_prefix(layers.dir).expect("a file of the crate").trim_end_matches(".rs");
-    let mut within: Vec<String> = inside.split('/').map(str::to_owned).collect();
-    within.pop_if(|name| name == "mod");
-    let height = |layer: &str| layers.levels.iter().position(|level| level.contains(&layer));
-    let own = height(&within[0])
-        .unwrap_or_else(|| panic!("{path}: '{}' is in no level of `Layers`", within[0]));
-    let mut imports = ImportCollector { within, found: BTreeSet::new() };
-    imports.visit_file(&syn::parse_file(text).expect("Rust"));
-    // Constants of the crate itself, such as its version, belong to no layer.
-    let above =
-        imports.found.iter().filter(|(top, _)| height(top).is_some_and(|found| found > own));
-    above.map(|(_, whole)| format!("{path}: {whole}")).collect()
-}
-
-/// Fails if a source file of the crate imports from a layer above its own.
-fn check_layers(layers: &Layers) {
-    // `lib.rs` and `main.rs` are above all layers, and tests may use anything.
-    let is_layered = |path: &str| {
-        path.strip_prefix(layers.dir).is_some_and(|file| !["lib.rs", "main.rs"].contains(&file))
-    };
-    let files = sources().into_iter().filter(|(path, _)| is_layered(path));
-    // Skip files that are test modules.
-    let files = files.filter(|(path, _)| {
-        !path.ends_with("/tests.rs") && !path.ends_with("command/test_node.rs")
-    });
-    assert_none(
-        "imports from a layer above",
-        &files.flat_map(|(path, text)| upward_imports(layers, &path, &text)).collect::<Vec<_>>(),
-    );
-}
-
-#[test]
-fn no_layer_of_the_node_imports_one_above_it() {
-    check_layers(&NODE_LAYERS);
-}
-
-#[test]
-fn no_layer_of_the_shard_imports_one_above_it() {
-    check_layers(&SHARD_LAYERS);
-}
-
-#[test]
-fn modules_of_one_level_may_import_each_other() {
-    // But none of a higher level.
-    let text = "use crate::{dash::Dash, shard::Shard, command::args};";
-    let found = upward_imports(&SHARD_LAYERS, "eagle-shard/src/memory/evict.rs", text);
-    assert_eq!(found, ["eagle-shard/src/memory/evict.rs: command::args"]);
-}
-
-#[test]
-fn an_upward_import_is_found_however_it_is_written() {
-    // Covers a `use` tree, an inline path, `super` and a macro. Test modules are exempt.
-    for text in [
-        "use crate::{origin::Now, command::{self, config}};",
-        "fn f() { crate::server::run(); }",
-        "fn f() { super::super::admin::serve(); }",
-        "fn f() { println!(\"{}\", crate::tool::check::run()); }",
-    ] {
-        assert_eq!(
-            upward_imports(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text).len(),
-            if text.contains("command") { 2 } else { 1 },
-            "{text}"
-        );
-    }
-    for text in
-        ["use crate::{VERSION, shared::Shared};", "#[cfg(test)] mod tests { use crate::command; }"]
-    {
-        assert_eq!(
-            upward_imports(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text),
-            Vec::<String>::new(),
-            "{text}"
-        );
-    }
 }
