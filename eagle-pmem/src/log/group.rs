@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a group exceeds what it said it would take")]
+    #[should_panic(expected = "a group exceeds its declared size")]
     fn exceeding_the_declared_group_size_panics() {
         // Otherwise it would cross an extent, and half of it could survive a crash.
         append_group(&mut log(true), 2000, &[1; 299], 1000);
