@@ -24,7 +24,7 @@
 //! must not block on file I/O ([`CheckpointBlocks`]).
 //!
 //! The writer defines the contents of the blocks. The first block belongs to the log
-//! ([`LogState`]).
+//! ([`crate::LogState`]).
 
 use crate::error::PoolError;
 use std::fs::File;

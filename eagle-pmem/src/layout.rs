@@ -84,19 +84,19 @@ pub const PAGE_BYTES: u64 = 4096;
 const _: () = assert!(EXTENT_BYTES_MIN.is_multiple_of(PAGE_BYTES as usize));
 const _: () = assert!(SUPERBLOCKS_BYTES.is_multiple_of(PAGE_BYTES as usize));
 
-/// Bytes that each extent reserves for its seal: a [`crate::Kind::Meta`] record without key. Its
-/// value is the number of records before it (`u32`).
+/// Bytes that each extent reserves for its seal: a [`crate::RecordKind::Meta`] record without key.
+/// Its value is the number of records before it (`u32`).
 pub const SEAL_BYTES: usize = record_bytes(0, 0, 4);
 const _: () = assert!(SEAL_BYTES == 16);
 
 /// Bytes of an extent that are not for records.
 pub(crate) const EXTENT_OVERHEAD: u64 = (extent_header::BYTES + SEAL_BYTES) as u64;
 
-/// Tags of [`crate::Kind::Meta`] records, by which recovery distinguishes them.
+/// Tags of [`crate::RecordKind::Meta`] records, by which recovery distinguishes them.
 pub mod meta {
     /// The end of the extent.
     pub const SEAL: u8 = 1;
-    /// Records how far the medium was synced when the marker was written ([`crate::Synced`]).
+    /// Records how far the medium was synced when the marker was written ([`crate::SyncPoint`]).
     pub const MARKER: u8 = 2;
     /// Replaces damaged records. Its value starts with their count (`u32`).
     pub const FILLER: u8 = 3;
@@ -156,7 +156,7 @@ const _: () = assert!(
 pub mod record_header {
     /// `u32`: checksum of all bytes after it.
     pub const CRC: usize = 0;
-    /// `u8`: a [`crate::Kind`].
+    /// `u8`: a [`crate::RecordKind`].
     pub const KIND: usize = CRC + 4;
     /// `u8`: the flags below.
     pub const FLAGS: usize = KIND + 1;

@@ -107,7 +107,7 @@ pub struct Superblock {
     /// The kernel's boot ID when the pool was last opened. If it is unchanged, all writes are
     /// present, synced or not.
     pub boot_id: [u8; 16],
-    /// No longer used, always 0. Checkpoints are files of their own ([`crate::Checkpoint`]).
+    /// No longer used, always 0. Checkpoints are files of their own ([`crate::MappedCheckpoint`]).
     pub checkpoint: u64,
     /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
     /// This is "note" in the drawing.

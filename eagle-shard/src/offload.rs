@@ -83,7 +83,7 @@ pub(crate) enum OffloadNeeds {
     /// Nothing: it replaces the value.
     Nothing,
     /// The subtree at the end of this path prefix
-    /// ([`Path::static_prefix`](crate::value::document::path::Path::static_prefix)).
+    /// (`JsonPath::static_prefix`).
     Subtree(Vec<PathStep>),
 }
 

@@ -412,7 +412,7 @@ impl Shard {
 
     /// Executes a shard command and writes exactly one reply, which is an error if it fails. If a
     /// blocking command found no data, returns its timeout in milliseconds, 0 for none
-    /// ([`crate::command::waiting`]).
+    /// ([`crate::command::blocking`]).
     ///
     /// # Panics
     /// If the command table says that the node runs it, or its handler fails after starting a

@@ -1,8 +1,8 @@
 //! The scrub: re-reads sealed extents record by record, and verifies their checksums.
 //!
 //! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
-//! Whether the medium still matches is checked by comparing the two ([`super::mirror`]). After an
-//! invalid record, the rest of its extent is skipped.
+//! Whether the medium still matches is checked by comparing the two ([`super::file_scrub`]). After
+//! an invalid record, the rest of its extent is skipped.
 //!
 //! Long values of a log that is not replayed get their checksums here ([`Log::append_long`]).
 

@@ -1,7 +1,7 @@
 //! Dash: the hash table that maps key hashes to index words, which hold the log offsets of records.
 //!
 //! ```text
-//!  Hashed ─▶ root (256, by slot) ─▶ directory (by hash bits) ─▶ segment ─▶ home bucket, next bucket, stash
+//!  HashedKey ─▶ root (256, by slot) ─▶ directory (by hash bits) ─▶ segment ─▶ home bucket, next bucket, stash
 //! ```
 //!
 //! The index never reads a record. The caller compares the key, and only when 8 bits of fingerprint

@@ -8,14 +8,12 @@
 //! ```
 //!
 //! Nothing is copied at the cut. The log leaves its records unchanged as long as the view exists
-//! ([`eagle_pmem::Kept`]). The index is written out as for a checkpoint: segment by segment, and
-//! each segment before it changes. A shard built on both has the keys of the cut, so the normal
+//! ([`eagle_pmem::PinGuard`]). The index is written out as for a checkpoint: segment by segment,
+//! and each segment before it changes. A shard built on both has the keys of the cut, so the normal
 //! command code reads its values and no second reader of the formats is needed.
 //!
 //! This works with and without a pool. Without one, values are not modified in place until the
 //! snapshot ends.
-//!
-//! From: structure.md, "Snapshots and replicas".
 
 use std::{
     io::{self, Write},

@@ -7,7 +7,7 @@
 //! - `read` parses all encodings of Redis 2.8 to 8.8 and Valkey 9, including the compact ones
 //!   (`packed`), and the unchanged encodings of each one's next version;
 //! - `write` produces the plain encodings that Redis 7.0 and later read; a hash with expiring
-//!   fields depends on the [`Format`];
+//!   fields depends on the [`RdbFormat`];
 //! - `stream` does both for streams, and `module` for module types;
 //! - `functions` does both for function libraries;
 //! - [`format`](mod@format) writes whole RDB files;

@@ -2,9 +2,9 @@
 //! instead of its key.
 //!
 //! ```text
-//!  index entry ─▶ head record: key, id        Collections: id ─▶ Elements: Dash ─┐
-//!                                                                                │ hash of id and field
-//!                 element record: id, field, value ◀─────────────────────────────┘
+//!  index entry ─▶ head record: key, id        CollectionTable: id ─▶ ElementTable: Dash ─┐
+//!                                                                                        │ hash of id and field
+//!                 element record: id, field, value ◀─────────────────────────────────────┘
 //! ```
 //!
 //! The head record only links the key to the collection. A rename rewrites the head, and a delete
@@ -17,7 +17,7 @@
 //! Elements of lists have positions, and many may share a record ([`sequence`]).
 //!
 //! Invariant: the table holds exactly the collections with a head in the index, and those being
-//! imported (`arrivals`).
+//! imported (`Shard::imports`).
 
 use eagle_pmem::{
     CheckpointBlocks, CollectionId, Log, PoolOffset, Record, RecordEdit, RecordKind, RecordParts,

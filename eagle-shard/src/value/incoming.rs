@@ -1,7 +1,7 @@
 //! Streaming writes of a long string: its chunks are written to the log as they are received.
 //!
 //! ```text
-//!  begin_string ─▶ add_chunk ─▶ add_chunk ... ─┬─▶ set_arrived, then SET with the first chunk ─▶ head
+//!  begin_string ─▶ add_chunk ─▶ add_chunk ... ─┬─▶ set_incoming_string, then SET with the first chunk ─▶ head
 //!                                              └─▶ drop_string: the client disconnected
 //! ```
 //!

@@ -9,7 +9,7 @@
 //!
 //! At the cut the log's accounting is written, which takes about 30 ns per extent and 10 ns per
 //! large collection. Then each index segment is written as it was at the cut: by background work,
-//! or early when a command is about to change it (see `dash::write_image`). Anything created after
+//! or early when a command is about to change it (see `dash::image`). Anything created after
 //! the cut is excluded: new segments are flagged, and new collections have higher ids. Flushed
 //! tables and deleted collections are written from the queue of data that waits to be freed.
 //!

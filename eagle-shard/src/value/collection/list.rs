@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  packed, up to 16 KiB ─▶ rewritten, or above 1 KiB a patch
-//!  large ─▶ nodes of up to 64 items ([`large`])
+//!  large ─▶ nodes of up to 64 items (`large`)
 //! ```
 //!
 //! Redis packs up to `list-max-listpack-size`, 8 KiB. Here a slightly longer list takes a third of

@@ -75,7 +75,7 @@ impl Shard {
         }
     }
 
-    /// The document under a key, or its subtree at this path prefix ([`Path::static_prefix`]). A
+    /// The document under a key, or its subtree at this path prefix (`JsonPath::static_prefix`). A
     /// short document is read partially only for a read command (`is_read_only`).
     ///
     /// # Errors

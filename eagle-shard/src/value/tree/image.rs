@@ -10,7 +10,7 @@
 //!
 //! Each leaf names its successor, so they may be written in any order. Branches are rebuilt.
 //!
-//! As for an element table (`dash::write_leaf`), an image is written either all at once or while
+//! As for an element table (`dash::image`), an image is written either all at once or while
 //! the tree changes. After [`RankTree::start_image`], each leaf is written as it was at that time:
 //! in slices, or early, just before it changes. Leaves created later are excluded.
 

@@ -1,5 +1,5 @@
 //! Large lists: nodes of up to 64 items, and *loose* items, with a record each, at both ends
-//! ([`crate::value::elements::positions`]).
+//! ([`crate::value::elements::sequence`]).
 //!
 //! ```text
 //!  push         ─▶ a loose record per item, or a node with the earlier loose ones (in a short list:
